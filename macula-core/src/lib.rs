@@ -7,33 +7,30 @@
 //! seeded [random].
 
 pub mod audit;
-pub mod backoff;
-pub mod clock;
 mod compat;
 pub mod counters;
 pub mod deadlines;
-pub mod driver;
-pub mod error_code;
+#[doc(hidden)]
+pub mod error_codes;
 pub mod escape;
 pub mod fair_shares;
 pub mod features;
 pub mod hlc;
 pub mod identity;
 pub mod json_lines;
-pub mod machine;
 pub mod metrics;
 pub mod network;
 #[doc(hidden)]
 pub mod os;
-pub mod path;
-mod ractor_features;
-pub mod random;
 pub mod rate_limit;
 pub mod replica;
 pub mod settings;
 #[cfg(any(test, feature = "test-util"))]
 pub mod sim;
-pub mod stopping;
-pub mod supervision;
 pub mod topic;
 pub mod wire;
+
+pub use macula_supervision as supervision;
+#[doc(hidden)]
+pub use macula_supervision::error_codes;
+pub use macula_supervision::{backoff, clock, driver, error_code, machine, path, random, stopping};

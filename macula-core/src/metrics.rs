@@ -32,6 +32,14 @@ pub fn gauge_value(count: usize) -> f64 {
     f64::from(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
+/// Returns a count of 64 bits as the value of a gauge or histogram.
+#[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
+#[doc(hidden)]
+#[must_use]
+pub const fn real(count: u64) -> f64 {
+    count as f64
+}
+
 /// Declares constants with the names of metrics, and `METRICS` with all of them.
 ///
 /// ```

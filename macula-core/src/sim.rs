@@ -14,7 +14,8 @@
 
 mod faults;
 mod network;
-mod seeds;
+#[doc(hidden)]
+pub mod seeds;
 pub mod trace;
 
 pub use faults::Faults;

@@ -54,8 +54,10 @@
 
 mod body;
 mod canonical;
-mod decode;
-mod error;
+#[doc(hidden)]
+pub mod decode;
+#[doc(hidden)]
+pub mod error;
 mod exact;
 mod frame;
 mod limits;

@@ -5,15 +5,13 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use macula_core::supervision::{RunningTree, Supervisor, TreeOptions};
+use macula_infra_calls::remote::{RemoteService, ServiceRegistry};
+use macula_infra_peers::access::{Authorizer, RuleSet};
+use macula_infra_peers::link::{ConnId, PeerConnection, ProtocolHandlers};
+use macula_infra_transport::tls::Credentials;
+use macula_infra_transport::{AdmissionLimits, Config, Connection, Endpoint, LocalNode, Sockets};
 use tokio::sync::mpsc::Receiver;
 use tokio_util::sync::CancellationToken;
-
-use crate::access::{Authorizer, RuleSet};
-use crate::link::{ConnId, PeerConnection, ProtocolHandlers};
-use crate::remote::{RemoteService, ServiceRegistry};
-use crate::stack::connection_limits;
-use crate::transport::tls::Credentials;
-use crate::transport::{AdmissionLimits, Config, Connection, Endpoint, LocalNode, Sockets};
 
 /// Error of any kind.
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
@@ -88,12 +86,12 @@ impl BenchConnections {
     }
 
     async fn start_actor(&mut self, connection: Connection) -> Result<(), AnyError> {
-        let limits = connection_limits(self.dialler.config());
+        let limits = self.dialler.config().connection_limits();
         let id = ConnId(u64::try_from(self.links.len())?);
         let (link, ends) =
             PeerConnection::new(id, connection, limits, &self.services, Box::new(|| {}));
         let ended = Box::new(|_: &Arc<PeerConnection>, _| {});
-        let worker = crate::link::child(&link, ends, self.gone.clone(), ended);
+        let worker = macula_infra_peers::link::child(&link, ends, self.gone.clone(), ended);
         self.root.handle().start_child(worker).await?;
         self.links.push(link);
         Ok(())

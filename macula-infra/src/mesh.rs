@@ -14,22 +14,22 @@ use macula_core::supervision::Handle;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::access::Authorizer;
-use crate::dht::Dht;
-use crate::entitlement::EntitledDirectory;
-use crate::link::PeerConnection;
-use crate::membership::Membership;
-use crate::names::service::{ActorService, ServiceClient};
-use crate::names::{LocateError, NamedHandle, Resolver};
-use crate::nat::{Nat, PeerPath};
-use crate::pool::{ConnectError, ProtectReason, Stats};
-use crate::pubsub::PubSub;
-use crate::relay::Relay;
-use crate::remote::{CallContext, Remote, ReplyTo, ServedName, actor};
-use crate::rpc::Rpc;
-use crate::transport::Sockets;
-use crate::transport::overlay::is_overlay;
-use crate::transport::tls::Credentials;
+use macula_infra_calls::names::service::{ActorService, ServiceClient};
+use macula_infra_calls::names::{LocateError, NamedHandle, Resolver};
+use macula_infra_calls::remote::{CallContext, Remote, ReplyTo, ServedName, actor};
+use macula_infra_calls::rpc::Rpc;
+use macula_infra_discovery::dht::Dht;
+use macula_infra_discovery::membership::Membership;
+use macula_infra_nat::nat::{Nat, PeerPath};
+use macula_infra_nat::relay::Relay;
+use macula_infra_peers::access::Authorizer;
+use macula_infra_peers::entitlement::EntitledDirectory;
+use macula_infra_peers::link::PeerConnection;
+use macula_infra_peers::pool::{ConnectError, ProtectReason, Stats};
+use macula_infra_pubsub::PubSub;
+use macula_infra_transport::Sockets;
+use macula_infra_transport::overlay::is_overlay;
+use macula_infra_transport::tls::Credentials;
 
 pub use register::RegisterBuilder;
 

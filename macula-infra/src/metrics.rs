@@ -1,9 +1,14 @@
 //! Metrics of this tier.
 
 use macula_core::metrics::Metric;
+use macula_infra_calls::{names, remote, rpc};
+use macula_infra_discovery::{dht, membership};
+use macula_infra_nat::{nat, relay};
+use macula_infra_peers::pool;
+use macula_infra_pubsub as pubsub;
+use macula_infra_transport::{self as transport, audit};
 
 use crate::mesh::Mesh;
-use crate::{audit, dht, membership, names, nat, pool, pubsub, relay, remote, rpc, transport};
 
 /// Returns the declarations of all metrics of this tier.
 pub fn all() -> impl Iterator<Item = &'static Metric> {

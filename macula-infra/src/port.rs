@@ -15,14 +15,14 @@ use macula_core::network::{
     RequestHandler, RequestRefusal,
 };
 use macula_core::path::{InvalidId, Path};
-
-use crate::access::{Authorizer, ServiceRights};
-use crate::mesh::Mesh;
-use crate::remote::{
+use macula_infra_calls::remote::{
     CallContext, CallError, CallHandler, CallRefusal, Context, Headers, InboundRequest,
     OutboundCall, Remote, ServeError, ServiceRegistration, Unavailability, decode, encode, port,
     respond,
 };
+use macula_infra_peers::access::{Authorizer, ServiceRights};
+
+use crate::mesh::Mesh;
 
 /// Client of a named port on other nodes.
 #[derive(Clone)]

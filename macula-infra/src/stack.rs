@@ -35,34 +35,34 @@ use macula_core::settings::InvalidValue;
 use macula_core::supervision::{
     ChildSpec, Handle, Strategy, Supervisor, SupervisorHandle, TaskSupervisor, Worker,
 };
+use macula_infra_calls::names::Resolver;
+use macula_infra_calls::remote::metrics::CallMetrics;
+use macula_infra_calls::remote::{self, CallContext, RemoteService, ServiceRegistry};
+use macula_infra_calls::rpc::{self, Rpc, StreamService};
+use macula_infra_discovery::bootstrap;
+use macula_infra_discovery::dht::key::RealmId;
+use macula_infra_discovery::dht::validation::{RecordPolicy, Validators, space};
+use macula_infra_discovery::dht::{self, Dht, DhtService};
+use macula_infra_discovery::membership::update::MemberRole;
+use macula_infra_discovery::membership::{self, Membership, MembershipService};
+use macula_infra_nat::nat::{self, Nat, NatService};
+use macula_infra_nat::relay::{self, Relay, RelayService};
+use macula_infra_peers::access::{self, Authorizer};
+use macula_infra_peers::link::ProtocolHandlers;
+use macula_infra_peers::pool::{self, AddressBook, Pool};
+use macula_infra_pubsub::{self as pubsub, PubSub, PubSubService};
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::memory::MemoryBudget;
+use macula_infra_transport::overlay::Overlay;
+use macula_infra_transport::tls::Credentials;
+use macula_infra_transport::{
+    self as transport, EndpointActor, EndpointFailed, EndpointParts, EndpointSlot,
+    EndpointStartError, LocalNode, Sockets, TunnelConfig,
+};
 
 use services::MeshServices;
 
-use crate::access::{self, Authorizer};
-use crate::bootstrap;
-use crate::contact::Contact;
-use crate::dht::key::RealmId;
-use crate::dht::validation::{RecordPolicy, Validators, space};
-use crate::dht::{self, Dht, DhtService};
-use crate::link::{ConnectionLimits, ProtocolHandlers};
-use crate::membership::update::MemberRole;
-use crate::membership::{self, Membership, MembershipService};
-use crate::memory::MemoryBudget;
 use crate::mesh::Mesh;
-use crate::names::Resolver;
-use crate::nat::{self, Nat, NatService};
-use crate::pool::{self, AddressBook, Pool};
-use crate::pubsub::{self, PubSub, PubSubService};
-use crate::relay::{self, Relay, RelayService};
-use crate::remote::metrics::CallMetrics;
-use crate::remote::{self, CallContext, RemoteService, ServiceRegistry};
-use crate::rpc::{self, Rpc, StreamService};
-use crate::transport::overlay::Overlay;
-use crate::transport::tls::Credentials;
-use crate::transport::{
-    self, EndpointActor, EndpointFailed, EndpointParts, EndpointSlot, EndpointStartError,
-    LocalNode, Sockets, TunnelConfig,
-};
 
 /// Maximum number of restarts that each supervisor of the infrastructure allows in [`PERIOD`].
 const INTENSITY: u32 = 10;
@@ -347,7 +347,7 @@ fn build(
         .with(Arc::new(NatService(nat.clone())))
         .with_memory(memory_budget(&transport))
         .with(Arc::new(DhtService { dht: dht.clone(), book: book.clone(), access }));
-    let (limits, endpoint, peers) = (connection_limits(&transport), slot.clone(), peers.clone());
+    let (limits, endpoint, peers) = (transport.connection_limits(), slot.clone(), peers.clone());
     let parts = pool::ConnectionPoolParts { node, limits, services, book, endpoint, peers };
     let pool = Pool::new(parts);
     relay.connect(pool.clone());
@@ -403,12 +403,6 @@ fn attach_networks(
 fn memory_budget(config: &transport::Config) -> MemoryBudget {
     let transport::Config { node_memory_mib_max, memory_mib_max, body_len_max, .. } = *config;
     MemoryBudget::new(node_memory_mib_max, memory_mib_max, body_len_max)
-}
-
-/// Returns the limits of a connection.
-pub(crate) fn connection_limits(config: &transport::Config) -> ConnectionLimits {
-    let transport::Config { body_len_max, lane_len_max, writes_apart, .. } = *config;
-    ConnectionLimits { limits: config.limits(), body_len_max, lane_len_max, writes_apart }
 }
 
 fn dht_handle(
@@ -483,4 +477,4 @@ fn with_restart_limits(supervisor: Supervisor) -> Supervisor {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

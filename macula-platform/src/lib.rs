@@ -1,34 +1,22 @@
 //! Platform tier of Macula: consensus and shared state.
 //!
-//! This crate handles nodes, keys and values, and no bytes between nodes: its manifest has no
-//! dependency on a transport. Replicated state has two kinds. State that needs consensus is below
-//! `consensus`. State that any node may write at any time, and that converges, is below
-//! `replicator`. [`tier::spec`] builds the tier as one child of a root.
+//! The tier handles nodes, keys and values, and no bytes between nodes: it has no dependency on a transport. Each subject
+//! is a crate in a folder of this one, and [`tier::spec`] assembles them as one child of a root. State that needs
+//! consensus is below `consensus`. State that any node may write at any time, and that converges, is below `replicator`.
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::ElectionDefect::ReportsExpiredElection)`.
-///
-/// Only test builds contain the bugs and their types.
-macro_rules! planted {
-    ($found:expr, $bug:path) => {{
-        #[cfg(test)]
-        let planted = $found == Some($bug);
-        #[cfg(not(test))]
-        let planted = false;
-        planted
-    }};
-}
-
-#[doc(hidden)]
-pub mod compat;
-pub mod consensus;
-pub mod crdt;
-pub mod election;
-pub mod entity;
-mod error_codes;
-pub mod kv;
 pub mod metrics;
-pub mod raft;
-pub mod registers;
-pub mod singleton;
-pub mod supervised_task;
 pub mod tier;
+
+pub use macula_platform_crdt as crdt;
+pub use macula_platform_crdt::{crdt_type, registers};
+pub use macula_platform_entity as entity;
+pub use macula_platform_raft as raft;
+#[doc(hidden)]
+pub use macula_platform_store::compat;
+pub use macula_platform_store::{consensus, election, kv, singleton};
+
+/// Names of the actor that runs a task, as earlier releases have them.
+#[doc(hidden)]
+pub mod supervised_task {
+    pub use macula_core::supervision::{RunTask as TaskEnded, TaskWorker as SupervisedTask};
+}

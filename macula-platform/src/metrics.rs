@@ -2,7 +2,10 @@
 
 use macula_core::metrics::Metric;
 
-use crate::{crdt, election, entity, kv, raft};
+use macula_platform_crdt as crdt;
+use macula_platform_entity as entity;
+use macula_platform_raft as raft;
+use macula_platform_store::{election, kv};
 
 /// Returns the declarations of all metrics of this tier.
 pub fn all() -> impl Iterator<Item = &'static Metric> {

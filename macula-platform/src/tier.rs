@@ -15,9 +15,9 @@ use macula_core::audit::ChangeRecorder;
 use macula_core::path::InvalidId;
 use macula_core::supervision::{ChildSpec, Strategy, Supervisor, SupervisorHandle};
 
-use crate::consensus::{self, Consensus};
-use crate::crdt::{self, Replicator};
-use crate::registers::{self, Registers};
+use macula_platform_crdt::registers::{self, Registers};
+use macula_platform_crdt::{self as crdt, Replicator};
+use macula_platform_store::consensus::{self, Consensus};
 
 /// Maximum number of restarts within [`PERIOD`], for each supervisor of the tier.
 const INTENSITY: u32 = 10;
@@ -103,12 +103,14 @@ fn supervisor(id: &str, strategy: Strategy) -> Result<Supervisor, InvalidId> {
 
 #[cfg(test)]
 mod tests {
-    use super::spec;
-    use crate::consensus;
-    use crate::crdt;
-    use crate::kv::tests::world::Board;
-    use crate::raft::tests::harness::{From, Lane, Wires, node};
     use macula_core::supervision::{RunningTree, Supervisor, TreeNode, TreeOptions};
+    use macula_platform_crdt as crdt;
+    use macula_platform_raft::harness::{From, Lane, Wires};
+    use macula_platform_storage::harness::node;
+    use macula_platform_store::consensus;
+    use macula_platform_store::kv::harness::Board;
+
+    use super::spec;
     use std::sync::Arc;
 
     fn alone() -> consensus::RaftKvParts {

@@ -84,3 +84,26 @@ pub enum StartError {
     #[error("{0}")]
     Failed(ExitReason),
 }
+
+/// Path with a policy that fits no child of the tree.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "a policy is set for {0}, but the tree has no such child: correct the path, or remove its table"
+)]
+#[non_exhaustive]
+pub struct UnknownPath(pub crate::path::Path);
+
+/// Reason why a tree has not run until a signal and then stopped in order.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TreeRunError {
+    /// The root gave up or was killed. No actor of the tree runs.
+    #[error("the supervision tree has ended: {0}")]
+    Ended(ExitReason),
+    /// A second signal arrived during the stop. The remaining actors were killed.
+    #[error("a second signal has aborted the stop of the supervision tree")]
+    Aborted,
+    /// The process cannot receive signals. The tree still runs.
+    #[error("cannot listen for signals")]
+    Signals(#[source] std::io::Error),
+}

@@ -96,19 +96,17 @@ macro_rules! error_codes {
 }
 
 mod table {
+
     use super::ErrorCode::{
         Conflict, Failed, Full, Invalid, NotFound, Overloaded, Unavailable, Unknown,
     };
-    use crate::supervision::{
+    use crate::{
         ActorCallError, AdminError, ExitReason, PartitionError, PoolError, SendError, StartError,
+        path,
     };
-    use crate::{identity, path, settings, topic};
 
     error_codes! {
-        identity::InvalidNodeId { _ => Invalid }
         path::InvalidId { _ => Invalid }
-        settings::InvalidValue { _ => Invalid }
-        topic::InvalidTopic { _ => Invalid }
         ExitReason { _ => Failed }
         ActorCallError + may_have_run {
             Self::Full { .. } => Overloaded,
@@ -139,24 +137,14 @@ mod table {
             Self::Full { .. } => Overloaded,
             Self::Unavailable { .. } => Unavailable,
         }
+        crate::TreeRunError {
+            Self::Ended(_) | Self::Aborted => Failed,
+            Self::Signals(_) => Unavailable,
+        }
+        crate::UnknownPath { _ => Invalid }
         StartError {
             Self::Illegal { .. } => Invalid,
             Self::Ignored | Self::Failed(_) => Failed,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::ErrorCode;
-    use crate::wire::{decode, encode};
-
-    #[test]
-    fn codes_keep_their_names_and_later_ones_count_as_unknown() {
-        let names: Vec<_> = ErrorCode::ALL.iter().map(ToString::to_string).collect();
-        let expected = "invalid not_found unauthenticated forbidden conflict full overloaded unavailable \
-                        unsupported undecodable gap failed unknown";
-        assert_eq!(names.join(" "), expected);
-        assert_eq!(decode(&encode("later").unwrap()), Ok(ErrorCode::Unknown));
     }
 }

@@ -5,6 +5,48 @@
 //! reverse order. When restarts come too often, it shuts down, and its own supervisor decides.
 //! Terms, defaults and decisions are those of OTP's `supervisor`.
 //!
+//! The crate needs no node, no TLS and no C compiler. Each child of a tree here is also a valid child of a node of
+//! `macula-workload`.
+//!
+//! ```no_run
+//! use macula_supervision::{Supervisor, TreeOptions, Worker};
+//!
+//! async fn fetch_mail() -> std::io::Result<()> {
+//!     // After an error or a panic, the supervisor calls this function again.
+//!     std::future::pending().await
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let root = Supervisor::new("root")?.child(Worker::task("mail", fetch_mail)?);
+//!     let tree = root.start(TreeOptions::default()).await?;
+//!     Ok(tree.run_until_signal().await?)
+//! }
+//! ```
+//!
+//! # Policies
+//!
+//! [`Overrides`] replace policies of the code by the path of a child. They deserialize from a table, so they can be a
+//! field of a program's own configuration.
+//!
+//! ```
+//! use macula_supervision::{Overrides, Supervisor, TreeOptions, Worker};
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let overrides: Overrides = toml::from_str(r#"
+//!     root = { intensity = 20, period = "1m" }
+//!     mail = { restart = "permanent", backoff = { initial = "100ms", max = "10s" } }
+//! "#)?;
+//! let mail = Worker::task("mail", || async { std::io::Result::Ok(()) })?;
+//! let root = Supervisor::new("root")?.child(mail);
+//! root.check_overrides(&overrides)?;
+//! let tree = root.start(TreeOptions { overrides, ..TreeOptions::default() }).await?;
+//! # tree.stop().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
 //! # Components
 //!
 //! - [`proto`] is the supervisor as a pure state machine: what to start, stop and kill, and when.
@@ -32,27 +74,39 @@
 //! reported as stuck five seconds later. Nothing replaces it while it runs, and a stop continues
 //! without it. A node also logs the path of each actor that blocks its thread for a second.
 
+pub mod backoff;
 mod blocking;
 mod child;
+pub mod clock;
+mod compat;
 mod context;
+pub mod driver;
 pub mod error;
+pub mod error_code;
 pub mod event;
 pub mod exit;
 mod guard;
+pub mod machine;
 mod mailbox;
+mod os;
 mod overrides;
 mod partition;
+pub mod path;
 pub mod policy;
 mod pool;
 pub mod proto;
+mod ractor_features;
+pub mod random;
 mod record;
+pub mod stopping;
 mod supervisor;
 mod task;
-mod worker;
+#[doc(hidden)]
+pub mod worker;
 
 pub use child::{ChildSpec, StartContext};
 pub use context::TreeOptions;
-pub use error::{AdminError, StartError};
+pub use error::{AdminError, StartError, TreeRunError, UnknownPath};
 pub use event::{CrashReport, Event, TreeEventKind};
 pub use exit::{ExitReason, Ignore};
 pub use guard::path_of;
@@ -76,7 +130,7 @@ pub use worker::{ActorCallError, Handle, RunTask, Start, TaskWorker, Worker};
 pub use {
     blocking::{BlockingDetector, named_job},
     context::TreeEnvironment,
-    worker::{catch_panic, watched},
+    worker::{background, catch_panic, watched},
 };
 
 #[cfg(test)]

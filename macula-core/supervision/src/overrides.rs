@@ -1,5 +1,7 @@
 //! Policy overrides from the configuration, by path in the tree.
 
+mod table;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -115,6 +117,8 @@ impl BackoffOverride {
 ///
 /// A path may be a [pattern](Path::parse_pattern). If several fit a child, each value comes from the one with the fewest
 /// wildcards that sets it.
+///
+/// The type deserializes from a table with the keys of a node's `[supervision]`: see the [crate](crate#policies).
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Overrides {
     policies: BTreeMap<Path, Override>,
@@ -166,6 +170,11 @@ impl Overrides {
         if path.wildcards() > 0 {
             self.patterns.insert((path.wildcards(), path.clone()));
         }
+    }
+
+    /// Returns all paths and patterns that have overrides.
+    pub(super) fn paths(&self) -> impl Iterator<Item = &Path> {
+        self.policies.keys().chain(self.backoffs.keys())
     }
 
     /// Returns the overrides of all paths, without single values of their back-offs.

@@ -46,7 +46,7 @@ type WorkerFactory<A> = dyn Fn(usize) -> Worker<A> + Send + Sync;
 /// of the supervisor brings back as many as there were last.
 ///
 /// ```
-/// # use macula_core::supervision::{PartitionSupervisor, Supervisor, TreeOptions, Worker};
+/// # use macula_supervision::{PartitionSupervisor, Supervisor, TreeOptions, Worker};
 /// # use ractor::{Actor, ActorProcessingErr, ActorRef};
 /// # struct Carts;
 /// # impl Actor for Carts {

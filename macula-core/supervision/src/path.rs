@@ -105,17 +105,17 @@ impl Debug for ChildId {
 }
 
 /// Part of a pattern that stands for any one id.
-const ANY: &str = "*";
+pub(crate) const ANY: &str = "*";
 
 /// Position of an actor in the supervision tree: the ids below the root, joined by `/`. The root is
 /// empty.
 ///
 /// ```
-/// # use macula_core::path::Path;
+/// # use macula_supervision::path::Path;
 /// let rooms = Path::parse("workload/rooms")?;
 /// assert!(rooms.contains(&Path::parse("workload/rooms/blue")?));
 /// assert_eq!(rooms.name(), "rooms");
-/// # Ok::<(), macula_core::path::InvalidId>(())
+/// # Ok::<(), macula_supervision::path::InvalidId>(())
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Path(Arc<str>);

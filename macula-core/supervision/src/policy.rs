@@ -7,6 +7,14 @@ use serde::{Deserialize, Serialize};
 use crate::backoff::exponential_delay;
 use crate::random::SeededRng;
 
+/// Maximum configured number of restarts in a period: a supervisor remembers the time of each.
+#[doc(hidden)]
+pub const INTENSITY_MAX: u32 = 10_000;
+
+/// Maximum configured duration: a year.
+#[doc(hidden)]
+pub const DURATION_MAX: Duration = Duration::from_secs(31_557_600);
+
 /// Siblings that are restarted with a failed child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -74,14 +82,14 @@ pub enum ChildKind {
 /// row ends when the child has been up for `reset_after`. By default there is no delay, as in OTP.
 ///
 /// ```
-/// # use macula_core::supervision::{Backoff, Worker};
+/// # use macula_supervision::{Backoff, Worker};
 /// # async fn sync() -> Result<(), String> { Ok(()) }
 /// use std::time::Duration;
 ///
 /// // 100 ms after the first failure, then 200 ms, 400 ms and so on, up to 30 seconds.
 /// let backoff = Backoff::exponential(Duration::from_millis(100), Duration::from_secs(30));
 /// let worker = Worker::task("sync", sync)?.backoff(backoff);
-/// # Ok::<(), macula_core::path::InvalidId>(())
+/// # Ok::<(), macula_supervision::path::InvalidId>(())
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Backoff {

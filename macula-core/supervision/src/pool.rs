@@ -60,7 +60,7 @@ pub enum PoolError {
 /// affects no other job. The drain of a node waits for the running and queued jobs of the pools in its workload tier.
 ///
 /// ```
-/// use macula_core::supervision::{PoolError, Supervisor, TreeOptions, WorkerPool};
+/// use macula_supervision::{PoolError, Supervisor, TreeOptions, WorkerPool};
 ///
 /// async fn area((width, height): (u32, u32)) -> u32 {
 ///     width.checked_mul(height).expect("the area is too large")
@@ -134,7 +134,7 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
     /// that has begun cannot be cancelled: its worker takes the next job when the function has returned.
     ///
     /// ```
-    /// use macula_core::supervision::{Supervisor, TreeOptions, WorkerPool};
+    /// use macula_supervision::{Supervisor, TreeOptions, WorkerPool};
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {

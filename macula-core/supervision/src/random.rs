@@ -1,14 +1,20 @@
 //! Seeded randomness. Each machine gets a generator when it is created, so that a seed replays a
 //! run.
 
-use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{Rng, SeedableRng};
+use chacha20::ChaCha8Rng;
+use chacha20::rand_core::{Rng, SeedableRng};
 
 /// A deterministic stream of random numbers (`ChaCha` with 8 rounds).
 ///
 /// It is meant for jitter, choices and simulation, and not for keys.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub struct SeededRng(ChaCha8Rng);
+
+impl Clone for SeededRng {
+    fn clone(&self) -> Self {
+        Self(ChaCha8Rng::deserialize_state(&self.0.serialize_state()))
+    }
+}
 
 impl SeededRng {
     /// Creates the stream of a seed, which is the same on every machine and in every version.
@@ -73,6 +79,14 @@ mod tests {
         let mut entropy = SeededRng::from_seed(7);
         let drawn: Vec<u64> = (0..3).map(|_| entropy.next_u64()).collect();
         insta::assert_debug_snapshot!(drawn);
+    }
+
+    #[test]
+    fn clone_continues_stream_at_same_position() {
+        let mut entropy = SeededRng::from_seed(7);
+        for _ in 0..100 {
+            assert_eq!(entropy.clone().next_u64(), entropy.next_u64());
+        }
     }
 
     #[test]

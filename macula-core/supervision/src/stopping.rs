@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 /// Tells whether a node drains, and counts the work for which a drain waits. Clones share both.
 ///
 /// ```
-/// # use macula_core::stopping::DrainSignal;
+/// # use macula_supervision::stopping::DrainSignal;
 /// # async fn finish_requests() {}
 /// async fn stop_server_in_order(signal: DrainSignal) {
 ///     let hold = signal.hold("http server");

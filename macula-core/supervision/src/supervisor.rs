@@ -10,11 +10,11 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::path::{ChildId, InvalidId, Path};
+use crate::path::{ANY, ChildId, InvalidId, Path};
 use crate::random::SeededRng;
 
 use super::child::{ChildSpec, Launcher, StartContext};
-use super::error::AdminError;
+use super::error::{AdminError, UnknownPath};
 use super::exit::ExitReason;
 use super::guard::{ExitHook, add_hook};
 use super::overrides::Overrides;
@@ -45,7 +45,7 @@ type InitHook = Arc<dyn Fn(&StartContext) -> Result<Init, ExitReason> + Send + S
 ///
 /// ```
 /// # use std::time::Duration;
-/// # use macula_core::supervision::{Strategy, Supervisor, TreeOptions, Worker};
+/// # use macula_supervision::{Strategy, Supervisor, TreeOptions, Worker};
 /// # async fn read() -> Result<(), String> { std::future::pending().await }
 /// # async fn write() -> Result<(), String> { std::future::pending().await }
 /// # #[tokio::main(flavor = "current_thread")]
@@ -232,6 +232,21 @@ impl Supervisor {
         self.machine(self.flags, specs, SeededRng::from_seed(0)).map(drop)
     }
 
+    /// Checks that each path of `overrides` fits a child of this root, so that a mistyped path is noticed.
+    ///
+    /// Any path below a dynamic supervisor fits, because those children start later.
+    ///
+    /// # Errors
+    ///
+    /// [`UnknownPath`] with the first path that fits no child.
+    pub fn check_overrides(&self, overrides: &Overrides) -> Result<(), UnknownPath> {
+        let is_unknown = |path: &&Path| {
+            let ids: Vec<&str> = path.as_str().split_terminator('/').collect();
+            self.dynamic.is_none() && !fits_child(&ids, &self.list)
+        };
+        overrides.paths().find(is_unknown).map_or(Ok(()), |path| Err(UnknownPath(path.clone())))
+    }
+
     fn machine(
         &self,
         flags: SupervisorFlags,
@@ -244,6 +259,16 @@ impl Supervisor {
             Some(max) => SupervisorMachine::dynamic(flags, max, specs, entropy),
         }
     }
+}
+
+/// Returns true if the ids of a path or pattern lead to one of these children, or below a dynamic one.
+fn fits_child(ids: &[&str], children: &[ChildSpec]) -> bool {
+    let Some((first, rest)) = ids.split_first() else { return true };
+    children.iter().any(|child| {
+        let is_dynamic = child.supervisor().is_some_and(|(_flags, is_dynamic)| is_dynamic);
+        child.id().is_some_and(|id| [id.as_str(), ANY].contains(first))
+            && (is_dynamic || fits_child(rest, child.children()))
+    })
 }
 
 impl SupervisorHandle {

@@ -26,7 +26,7 @@ use super::worker::{Handle, Worker};
 /// it. Tasks are killed when the supervisor stops. The drain of a node waits for the tasks in its workload tier.
 ///
 /// ```
-/// # use macula_core::supervision::{Supervisor, TaskSupervisor, TreeOptions};
+/// # use macula_supervision::{Supervisor, TaskSupervisor, TreeOptions};
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let (spec, tasks) = TaskSupervisor::new("downloads", 100)?.split();

@@ -333,3 +333,20 @@ async fn ended_dynamic_children_leave_nothing_behind() {
     assert_eq!(Arc::strong_count(&token), 1, "functions of ended children are still stored");
     root.stop().await;
 }
+
+#[test]
+fn check_of_overrides_refuses_only_paths_that_fit_no_child() {
+    let task = |id| crate::Worker::task(id, std::future::pending::<std::io::Result<()>>).unwrap();
+    let root = crate::Supervisor::new("top")
+        .unwrap()
+        .child(crate::Supervisor::new("jobs").unwrap().child(task("mail")))
+        .child(crate::Supervisor::dynamic("rooms", 8).unwrap());
+    let check = |path| root.check_overrides(&toml::from_str(&format!("[{path:?}]")).unwrap());
+    for path in ["root", "jobs", "jobs/mail", "*/mail", "jobs/*", "rooms/7/timer"] {
+        assert_eq!(check(path), Ok(()), "{path}");
+    }
+    for path in ["job", "jobs/mails", "jobs/mail/*", "mail"] {
+        let error = check(path).unwrap_err();
+        assert_eq!((error.0.as_str(), error.code()), (path, crate::error_code::ErrorCode::Invalid));
+    }
+}

@@ -1,6 +1,7 @@
 //! Workers: ractor actors, how they are created, and their policies.
 
 mod actor;
+pub mod background;
 mod handle;
 mod record;
 mod task;
@@ -50,7 +51,7 @@ type ActorStartFn<A> = dyn Fn(&StartContext) -> Result<Start<A>, ExitReason> + S
 /// Ractor actor under supervision: how it is created, and its policy.
 ///
 /// ```
-/// use macula_core::supervision::{Restart, Worker};
+/// use macula_supervision::{Restart, Worker};
 /// use ractor::{Actor, ActorProcessingErr, ActorRef};
 ///
 /// struct Echo;
@@ -67,7 +68,7 @@ type ActorStartFn<A> = dyn Fn(&StartContext) -> Result<Start<A>, ExitReason> + S
 /// let (spec, handle) = worker.split();
 /// assert_eq!(spec.id().unwrap().as_str(), "echo");
 /// assert!(handle.cast("too early".into()).is_err());
-/// # Ok::<(), macula_core::path::InvalidId>(())
+/// # Ok::<(), macula_supervision::path::InvalidId>(())
 /// ```
 pub struct Worker<A: Actor> {
     id: Option<ChildId>,

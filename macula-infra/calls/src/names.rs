@@ -11,7 +11,8 @@ mod description;
 mod error;
 mod found;
 mod handle;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 mod proto;
 #[expect(clippy::module_name_repetitions, reason = "programs import the types without the module")]
 pub mod service;
@@ -32,11 +33,11 @@ use macula_core::clock::{Clock as _, TokioClock, format_duration};
 use macula_core::identity::NodeId;
 use macula_core::network::{AnnouncedProvider, NameStoreError};
 use macula_core::random::SeededRng;
+use macula_infra_discovery::dht::{ACTOR, Dht, PROCEDURE};
+use macula_infra_discovery::membership::Membership;
+use macula_infra_discovery::registration::RegisteredNames;
 use parking_lot::Mutex;
 
-use crate::dht::{ACTOR, Dht, PROCEDURE};
-use crate::membership::Membership;
-use crate::registration::RegisteredNames;
 use crate::remote::{
     CallContext, CallError, DEFAULT_TIMEOUT, Headers, OutboundCall, Remote, Unavailability,
     as_procedure, is_peer_draining,
@@ -85,7 +86,7 @@ impl Debug for Resolver {
 }
 
 impl Resolver {
-    pub(crate) fn new(
+    pub fn new(
         calling: CallContext,
         directory: Dht,
         membership: Membership,
@@ -109,12 +110,12 @@ impl Resolver {
     }
 
     /// Returns the names of this node that are published in the directory.
-    pub(crate) fn announced_names(&self) -> &RegisteredNames {
+    pub fn announced_names(&self) -> &RegisteredNames {
         &self.0.announced
     }
 
     /// Returns the dependencies of callers.
-    pub(crate) fn calling(&self) -> &CallContext {
+    pub fn calling(&self) -> &CallContext {
         &self.0.calling
     }
 
@@ -130,7 +131,7 @@ impl Resolver {
 
     /// Waits briefly until the directory has a name of this node. A program that serves many names waits only once for
     /// a directory that does not respond.
-    pub(crate) async fn wait_for_publication(&self, name: Arc<str>) {
+    pub async fn wait_for_publication(&self, name: Arc<str>) {
         let Shared { announced, stalled, .. } = &*self.0;
         let is_stalled = stalled.lock().as_ref().is_some_and(|(name, since)| {
             TokioClock.now() < *since + STALL_DURATION && announced.is_unannounced(name)
@@ -234,7 +235,7 @@ impl Resolver {
     }
 
     /// Returns the other nodes that are known to serve a name, without waiting for a lookup.
-    pub(crate) fn cached_providers(&self, name: &str) -> Arc<[AnnouncedProvider]> {
+    pub fn cached_providers(&self, name: &str) -> Arc<[AnnouncedProvider]> {
         self.cached(name, Freshness::Within(found::TTL)).0.nodes
     }
 
@@ -347,7 +348,7 @@ impl Resolver {
 
     /// Removes a node that has left the mesh from the cache and from the load balancer.
     /// A node that has restarted stays in the cache.
-    pub(crate) fn gone(&self, node: NodeId, has_restarted: bool) {
+    pub fn gone(&self, node: NodeId, has_restarted: bool) {
         self.0.balancer.lock().gone(node);
         if !has_restarted {
             self.0.found.lock().gone(node);

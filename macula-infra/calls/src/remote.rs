@@ -15,15 +15,18 @@ mod drain;
 mod error;
 mod headers;
 mod inbound;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 mod monitor;
 mod node;
 mod outbound;
-mod reply;
+#[doc(hidden)]
+pub mod reply;
 mod reply_queue;
 mod serve;
 mod session;
-mod wire;
+#[doc(hidden)]
+pub mod wire;
 
 pub(crate) use client::DEFAULT_TIMEOUT;
 #[expect(clippy::module_name_repetitions, reason = "the type is used by its name alone")]
@@ -35,17 +38,20 @@ pub use error::{CallError, CallRefusal, Interruption, Unavailability};
 pub use headers::{HEADERS_LEN_MAX, HEADERS_MAX, Headers, TRACEPARENT, TRACESTATE, TooManyHeaders};
 pub(crate) use inbound::CALL_LEN;
 pub use monitor::{Down, DownReason, Monitor};
-pub(crate) use node::CallContext;
+pub use node::CallContext;
 pub use node::Remote;
-pub(crate) use outbound::{OutboundCall, decode, encode, send_frame};
+pub use outbound::OutboundCall;
+pub use outbound::decode;
+pub use outbound::encode;
+pub(crate) use outbound::send_frame;
 pub use reply::ReplyTo;
-pub(crate) use reply::{CallResponseSink, Encodes, InboundCall, InboundCallParts, respond};
-pub(crate) use serve::{
-    CallHandler, InboundRequest, actor, as_procedure, converting_actor, port, procedure,
-};
+pub use reply::respond;
+pub(crate) use reply::{CallResponseSink, Encodes, InboundCall, InboundCallParts};
+pub use serve::CallHandler;
+pub use serve::InboundRequest;
+pub use serve::actor;
+pub use serve::port;
 pub use serve::{ServeError, ServedName, ServiceRegistration, ServiceRegistry};
-pub(crate) use session::RemoteService;
+pub(crate) use serve::{as_procedure, converting_actor, procedure};
+pub use session::RemoteService;
 pub(crate) use wire::CallFailure;
-
-#[cfg(test)]
-pub(crate) mod tests;

@@ -21,11 +21,13 @@ mod broadcast;
 mod calling;
 mod client;
 mod handler;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 mod options;
 mod proto;
 mod serving;
-mod stream;
+#[doc(hidden)]
+pub mod stream;
 
 pub use crate::names::Balance;
 pub use broadcast::Broadcast;
@@ -33,5 +35,5 @@ pub use calling::{RequestBuilder, StreamBuilder};
 pub use client::{Advertisement, ProcedureProvider, Rpc, TASKS_MAX};
 pub use options::{CallOptions, METADATA_LEN_MAX, Options};
 pub use serving::ProcedureBuilder;
-pub(crate) use stream::StreamService;
+pub use stream::StreamService;
 pub use stream::{StreamReceiver, StreamSender};

@@ -16,7 +16,7 @@ use tracing::Span;
 
 /// Returns the trace context for what `span` sends: it belongs to the trace of `parent`, or to a new one. Returns
 /// `None` while nothing records the span.
-pub(crate) fn outgoing(span: &Span, parent: Option<&str>) -> Option<String> {
+pub fn outgoing(span: &Span, parent: Option<&str>) -> Option<String> {
     if span.is_disabled() {
         return None;
     }
@@ -39,13 +39,13 @@ pub(crate) fn outgoing(span: &Span, parent: Option<&str>) -> Option<String> {
     not(feature = "opentelemetry"),
     expect(unused_variables, reason = "only OpenTelemetry has parents on other nodes")
 )]
-pub(crate) fn continues(span: &Span, parent: Option<&str>) {
+pub fn continues(span: &Span, parent: Option<&str>) {
     #[cfg(feature = "opentelemetry")]
     opentelemetry::continues(span, parent);
 }
 
 /// Returns the id of the trace in a `traceparent` of any version, or `None` if the text is not one.
-pub(crate) fn id(traceparent: &str) -> Option<&str> {
+pub fn id(traceparent: &str) -> Option<&str> {
     let is_hex = |part: &str, len| {
         part.len() == len && part.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
     };

@@ -7,13 +7,14 @@
 //! of one is reachable from the other. Former members are contacted by the membership itself.
 
 mod actor;
-mod config;
+#[doc(hidden)]
+pub mod config;
 mod dns;
 mod round;
 mod seed;
 mod service;
 
-pub(crate) use actor::worker;
+pub use actor::worker;
 pub use config::Config;
-pub(crate) use round::BootstrapParts;
+pub use round::BootstrapParts;
 pub use seed::{InvalidSeed, Seed, needs_zone};

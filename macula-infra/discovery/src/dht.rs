@@ -9,7 +9,8 @@ mod client;
 mod directory;
 mod error;
 pub mod key;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 mod peers;
 pub mod proto;
 pub mod provider;
@@ -24,12 +25,15 @@ mod store_access;
 pub mod validation;
 pub mod wire;
 
-pub(crate) use actor::{DhtParts, worker};
+pub use actor::DhtParts;
+pub use actor::worker;
 #[expect(clippy::module_name_repetitions, reason = "`Entry` is that of a map of the store")]
 pub use client::{Dht, DhtEntry};
 pub use error::{Error, MembersUnknown};
-pub(crate) use session::DhtService;
-pub(crate) use store_access::{ACTOR, PROCEDURE, RELAY};
+pub use session::DhtService;
+pub use store_access::ACTOR;
+pub use store_access::PROCEDURE;
+pub use store_access::RELAY;
 
 #[cfg(test)]
 mod tests;

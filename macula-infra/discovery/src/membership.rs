@@ -70,16 +70,19 @@ pub mod config;
 mod departures;
 pub mod event;
 mod limits;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 mod proof;
 pub mod proto;
 mod session;
 pub mod update;
 pub mod wire;
 
-pub(crate) use actor::{Listener, MembershipParts, worker};
+pub use actor::Listener;
+pub use actor::MembershipParts;
+pub use actor::worker;
 pub use client::{Member, Membership};
 pub use config::Config;
 pub use event::{DepartureKind, Event};
 pub use limits::RejectedMessages;
-pub(crate) use session::MembershipService;
+pub use session::MembershipService;

@@ -7,9 +7,10 @@ mod actor;
 mod announcer;
 mod quota;
 
-pub(crate) use actor::worker;
-pub(crate) use announcer::RegistrationChange;
-pub(crate) use quota::{ProviderPermit, ProviderQuota};
+pub use actor::worker;
+pub use announcer::RegistrationChange;
+pub use quota::ProviderPermit;
+pub use quota::ProviderQuota;
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -20,8 +21,8 @@ use macula_core::network::NameStore;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::actor_inbox::ActorSender;
 use announcer::Input;
+use macula_infra_peers::actor_inbox::ActorSender;
 
 /// Returns the current names.
 type ServedNamesFn = Box<dyn Fn() -> BTreeSet<Arc<str>> + Send + Sync>;
@@ -31,7 +32,7 @@ type Metadata = Box<dyn Fn(&str) -> Bytes + Send + Sync>;
 
 /// Names of one kind. Clones are the same.
 #[derive(Clone)]
-pub(crate) struct RegisteredNames(Arc<Shared>);
+pub struct RegisteredNames(Arc<Shared>);
 
 struct Shared {
     actor: ActorSender<Input>,
@@ -70,7 +71,7 @@ impl Debug for RegisteredNames {
 impl RegisteredNames {
     /// Creates a set of names. `current` returns the current names, and `metadata` the metadata to
     /// publish with a name.
-    pub(crate) fn new(
+    pub fn new(
         directory: Arc<dyn NameStore>,
         directory_name: fn(&str) -> String,
         gauge: &'static str,
@@ -91,14 +92,14 @@ impl RegisteredNames {
     }
 
     /// Reports a change. Changes of one name are reported in order.
-    pub(crate) fn change(&self, change: RegistrationChange) {
+    pub fn change(&self, change: RegistrationChange) {
         let mut changes = self.0.changes.lock();
         *changes += 1;
         self.0.actor.send_unbounded(Input::Change(change));
     }
 
     /// Returns a callback that reports changes for as long as another handle to the names exists.
-    pub(crate) fn listener(&self) -> impl Fn(RegistrationChange) + Send + Sync + 'static {
+    pub fn listener(&self) -> impl Fn(RegistrationChange) + Send + Sync + 'static {
         let shared = Arc::downgrade(&self.0);
         move |change| {
             if let Some(shared) = shared.upgrade() {
@@ -108,12 +109,12 @@ impl RegisteredNames {
     }
 
     /// Returns the number of names that are not published yet.
-    pub(crate) fn unannounced(&self) -> usize {
+    pub fn unannounced(&self) -> usize {
         self.0.progress.borrow().unannounced.len()
     }
 
     /// Returns true if the publication of a name has begun, and has not succeeded yet.
-    pub(crate) fn is_unannounced(&self, name: &Arc<str>) -> bool {
+    pub fn is_unannounced(&self, name: &Arc<str>) -> bool {
         self.0.progress.borrow().unannounced.binary_search(name).is_ok()
     }
 
@@ -122,12 +123,12 @@ impl RegisteredNames {
     /// # Cancel safety
     ///
     /// If the future is dropped, nothing happens.
-    pub(crate) async fn announced(&self) {
+    pub async fn announced(&self) {
         self.wait_for(<[_]>::is_empty).await;
     }
 
     /// Waits until the directory has one name, or the name has ended.
-    pub(crate) async fn announced_name(&self, name: &Arc<str>) {
+    pub async fn announced_name(&self, name: &Arc<str>) {
         self.wait_for(|unannounced| unannounced.binary_search(name).is_err()).await;
     }
 

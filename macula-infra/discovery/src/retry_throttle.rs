@@ -8,7 +8,7 @@ const RETRY: u32 = 1000;
 
 /// The budget, in thousandths of a retry.
 #[derive(Debug)]
-pub(crate) struct RetryThrottle {
+pub struct RetryThrottle {
     left: u32,
     max: u32,
     deposit: u32,
@@ -16,27 +16,27 @@ pub(crate) struct RetryThrottle {
 
 impl RetryThrottle {
     /// Creates a full budget of `burst` retries.
-    pub(crate) const fn new(per_mille: u32, burst: u32) -> Self {
+    pub const fn new(per_mille: u32, burst: u32) -> Self {
         let max = burst.saturating_mul(RETRY);
         Self { left: max, max, deposit: per_mille }
     }
 
-    pub(crate) fn deposit(&mut self) {
+    pub fn deposit(&mut self) {
         self.left = self.left.saturating_add(self.deposit).min(self.max);
     }
 
     /// Returns true if at least one retry is left.
-    pub(crate) const fn has_one(&self) -> bool {
+    pub const fn has_one(&self) -> bool {
         self.has(1)
     }
 
     /// Returns true if at least `count` retries are left.
-    pub(crate) const fn has(&self, count: u32) -> bool {
+    pub const fn has(&self, count: u32) -> bool {
         self.left >= count.saturating_mul(RETRY)
     }
 
     /// Withdraws one retry. Returns false if none was left.
-    pub(crate) const fn withdraw(&mut self) -> bool {
+    pub const fn withdraw(&mut self) -> bool {
         let Some(left) = self.left.checked_sub(RETRY) else { return false };
         self.left = left;
         true

@@ -8,11 +8,13 @@
 
 mod actor;
 mod client;
-mod config;
+#[doc(hidden)]
+pub mod config;
 mod interfaces;
 #[cfg(feature = "mdns")]
 mod mdns;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 #[cfg(feature = "port-mapping")]
 mod port_mapping;
 pub mod proto;
@@ -20,10 +22,11 @@ mod session;
 mod status;
 pub mod wire;
 
-pub(crate) use actor::{NatParts, worker};
+pub use actor::NatParts;
+pub use actor::worker;
 pub use client::Nat;
 pub use config::Config;
-pub(crate) use session::NatService;
+pub use session::NatService;
 #[expect(
     clippy::module_name_repetitions,
     reason = "`Kind` would not say what it is the kind of"

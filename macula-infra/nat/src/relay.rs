@@ -3,7 +3,7 @@
 //! A reachable node may *relay*: it forwards datagrams between two nodes that are both connected to
 //! it. The datagrams are QUIC packets of a connection between those two, encrypted and
 //! authenticated from end to end. The relay sees ciphertext and two node ids. To both ends the
-//! connection is one like any other, at an address of the [overlay](crate::transport::overlay).
+//! connection is one like any other, at an address of the [overlay](macula_infra_transport::overlay).
 //!
 //! A node that cannot be dialled has reservations at a few relays ([`client`]), and lists them in
 //! its own DHT record. Other nodes read the record, and send through one of these relays
@@ -20,16 +20,18 @@
 mod actor;
 mod bug;
 pub mod client;
-mod config;
+#[doc(hidden)]
+pub mod config;
 mod handle;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 pub mod routes;
 pub mod server;
 mod session;
 mod wire;
 
-pub(crate) use actor::worker;
+pub use actor::worker;
 pub use bug::ForwardingDefect;
 pub use config::{ClientMode, Config};
 pub use handle::{ForwardingStats, Relay};
-pub(crate) use session::RelayService;
+pub use session::RelayService;

@@ -3,8 +3,8 @@
 //! Each request of a peer is checked against the [`RuleSet`] before it is served, and so is each
 //! operation of this node. The first matching rule decides; without a match, the default does. A
 //! denial is recorded in the [`Audit`] and reported. A call fails with an error. The publisher's
-//! report shows that a message was [dropped](crate::pubsub::DropReason::Forbidden). A subscription gets
-//! an [event](crate::pubsub::Event::Refused).
+//! report shows that a message was [dropped](macula_infra_pubsub::DropReason::Forbidden). A subscription gets
+//! an [event](macula_infra_pubsub::Event::Refused).
 //!
 //! | action | checked at | applies to |
 //! |---|---|---|
@@ -60,17 +60,19 @@
 
 mod authorizer;
 mod principal;
-mod rules;
+#[doc(hidden)]
+pub mod rules;
 mod service_rights;
 mod verdict;
 
-pub use crate::audit::{AUDITED_MAX, Audit, ChangeRecord, DenialRecord};
 pub use authorizer::Authorizer;
-pub(crate) use authorizer::Forbidden;
-pub(crate) use principal::{Principal, ProtectedResource};
+pub use authorizer::Forbidden;
+pub use macula_infra_transport::audit::{AUDITED_MAX, Audit, ChangeRecord, DenialRecord};
+pub use principal::Principal;
+pub use principal::ProtectedResource;
 pub use rules::{Action, PermissionRule, RULES_MAX, RuleEffect, RuleSet};
-pub(crate) use service_rights::ServiceRights;
-pub(crate) use verdict::Verdict;
+pub use service_rights::ServiceRights;
+pub use verdict::Verdict;
 
 #[cfg(test)]
 mod tests;

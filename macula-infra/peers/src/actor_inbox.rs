@@ -10,7 +10,7 @@ use macula_core::driver::InputQueue;
 use parking_lot::RwLock;
 
 /// Sender of inputs to the current incarnation of an actor. Clones share the inbox.
-pub(crate) struct ActorSender<I>(Arc<RwLock<Option<InputQueue<I>>>>);
+pub struct ActorSender<I>(Arc<RwLock<Option<InputQueue<I>>>>);
 
 impl<I> Clone for ActorSender<I> {
     fn clone(&self) -> Self {
@@ -32,25 +32,25 @@ impl<I> Debug for ActorSender<I> {
 
 impl<I> ActorSender<I> {
     /// Attaches the inbox of a new incarnation, until the returned guard is dropped.
-    pub(crate) fn attach(&self, inbox: &InputQueue<I>) -> AttachGuard<I> {
+    pub fn attach(&self, inbox: &InputQueue<I>) -> AttachGuard<I> {
         *self.0.write() = Some(inbox.clone());
         AttachGuard(self.clone())
     }
 
     /// Tries to send an input. Returns false during a restart, or while the inbox is full.
-    pub(crate) fn send(&self, input: I) -> bool {
+    pub fn send(&self, input: I) -> bool {
         self.try_send(input).is_ok()
     }
 
     /// Tries to send an input, or returns the reason of the failure.
-    pub(crate) fn try_send(&self, input: I) -> Result<(), TrySendError> {
+    pub fn try_send(&self, input: I) -> Result<(), TrySendError> {
         let inbox = self.0.read();
         let inbox = inbox.as_ref().ok_or(TrySendError::NoActor)?;
         inbox.try_push(input).map_err(|_full| TrySendError::Full)
     }
 
     /// Sends an input even if the inbox is full: one that must not be lost, and is rare.
-    pub(crate) fn send_unbounded(&self, input: I) {
+    pub fn send_unbounded(&self, input: I) {
         let inbox = self.0.read().clone();
         if let Some(inbox) = inbox {
             inbox.push_unbounded(input);
@@ -60,7 +60,7 @@ impl<I> ActorSender<I> {
 
 /// Reason why an input was not accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TrySendError {
+pub enum TrySendError {
     /// The actor is restarting.
     NoActor,
     /// The inbox is full.
@@ -69,7 +69,7 @@ pub(crate) enum TrySendError {
 
 /// Guard that detaches the inbox of one incarnation when dropped.
 #[derive(Debug)]
-pub(crate) struct AttachGuard<I>(ActorSender<I>);
+pub struct AttachGuard<I>(ActorSender<I>);
 
 impl<I> Drop for AttachGuard<I> {
     fn drop(&mut self) {
@@ -78,35 +78,34 @@ impl<I> Drop for AttachGuard<I> {
     }
 }
 
+#[cfg(any(test, feature = "harness"))]
+#[expect(clippy::unwrap_used, reason = "only tests use it")]
+impl<I: Send + 'static> ActorSender<I> {
+    /// Blocks each thread that sends an input or attaches an inbox, until a state lasts. The result is false if
+    /// the state is not reached.
+    pub fn block_until(
+        &self,
+        holds: impl Fn() -> bool + Send + 'static,
+    ) -> std::thread::JoinHandle<bool> {
+        let (sender, (locked, is_locked)) = (self.clone(), std::sync::mpsc::sync_channel(1));
+        let thread = std::thread::spawn(move || {
+            let _inbox = sender.0.write();
+            locked.send(()).unwrap();
+            let sample = |_| {
+                std::thread::sleep(std::time::Duration::from_millis(1));
+                holds()
+            };
+            (0..30_000).any(|_| (0..3).all(sample))
+        });
+        is_locked.recv().unwrap();
+        thread
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::thread::JoinHandle;
-    use std::time::Duration;
-
     use super::{ActorSender, TrySendError};
     use macula_core::driver::InputQueue;
-
-    impl<I: Send + 'static> ActorSender<I> {
-        /// Blocks each thread that sends an input or attaches an inbox, until a state lasts. The result is false if
-        /// the state is not reached.
-        pub(crate) fn block_until(
-            &self,
-            holds: impl Fn() -> bool + Send + 'static,
-        ) -> JoinHandle<bool> {
-            let (sender, (locked, is_locked)) = (self.clone(), std::sync::mpsc::sync_channel(1));
-            let thread = std::thread::spawn(move || {
-                let _inbox = sender.0.write();
-                locked.send(()).unwrap();
-                let sample = |_| {
-                    std::thread::sleep(Duration::from_millis(1));
-                    holds()
-                };
-                (0..30_000).any(|_| (0..3).all(sample))
-            });
-            is_locked.recv().unwrap();
-            thread
-        }
-    }
 
     #[test]
     fn actor_sender_delivers_to_current_incarnation() {

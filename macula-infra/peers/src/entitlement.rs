@@ -23,7 +23,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns true if a node may provide a service. Connects to the node if that depends on its roles; a
 /// node that cannot be reached does not count.
-pub(crate) async fn may_provide(
+pub async fn may_provide(
     access: &Authorizer,
     pool: &Pool,
     node: NodeId,
@@ -43,7 +43,7 @@ pub(crate) async fn may_provide(
 }
 
 /// Directory that returns only providers that the access rules allow.
-pub(crate) struct EntitledDirectory {
+pub struct EntitledDirectory {
     pub(crate) directory: Arc<dyn NameStore>,
     pub(crate) access: Authorizer,
     pub(crate) pool: Pool,

@@ -17,11 +17,8 @@ mod in_flight;
 mod reader;
 mod session;
 
-pub use crate::transport::ConnectionLimits;
-pub(crate) use actor::child;
+pub use actor::child;
 pub use connection::{ConnId, ConnectionGuard, PeerConnection};
-pub(crate) use session::unsupported;
+pub use macula_infra_transport::ConnectionLimits;
+pub use session::unsupported;
 pub use session::{ConnectionHandler, ProtocolHandler, ProtocolHandlers};
-
-#[cfg(test)]
-pub(crate) mod tests;

@@ -14,15 +14,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::wire::{HEADER_LEN, HeaderFlags, MessageKind};
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::lane::Lane;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use crate::contact::Contact;
 use crate::link::ConnectionGuard;
 use crate::pacing::DialPacer;
 use crate::pool::Pool;
-use crate::transport::lane::Lane;
 
 /// Maximum number of peers that are dialled at once.
 const DIALS_MAX: usize = 256;
@@ -40,17 +40,17 @@ const LONG_MAX: usize = 256;
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A frame for a peer.
-pub(crate) struct OutgoingFrame {
+pub struct OutgoingFrame {
     /// Lane of the frame.
-    pub(crate) lane: Lane,
+    pub lane: Lane,
     /// Frame type.
-    pub(crate) kind: MessageKind,
+    pub kind: MessageKind,
     /// Correlation id.
-    pub(crate) id: u64,
+    pub id: u64,
     /// Encoded body.
-    pub(crate) body: Bytes,
+    pub body: Bytes,
     /// Called if the frame was not sent.
-    pub(crate) unsent: Box<dyn FnOnce() + Send>,
+    pub unsent: Box<dyn FnOnce() + Send>,
 }
 
 impl Debug for OutgoingFrame {
@@ -61,9 +61,9 @@ impl Debug for OutgoingFrame {
 
 /// Header of a body that is too long for a frame, sent ahead of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct BulkHeader {
+pub struct BulkHeader {
     /// Length of the body, in bytes.
-    pub(crate) len: u64,
+    pub len: u64,
 }
 
 impl OutgoingFrame {
@@ -96,7 +96,7 @@ impl OutgoingFrame {
 
 /// Sender of frames to peers. Clones share the queues.
 #[derive(Debug, Clone)]
-pub(crate) struct FrameSender {
+pub struct FrameSender {
     pool: Pool,
     waiting: Arc<Mutex<BTreeMap<NodeId, Vec<OutgoingFrame>>>>,
     /// Limits the long bodies in transfer.
@@ -105,23 +105,23 @@ pub(crate) struct FrameSender {
 }
 
 impl FrameSender {
-    pub(crate) fn new(pool: Pool) -> Self {
+    pub fn new(pool: Pool) -> Self {
         let long_bodies = Arc::new(Semaphore::new(LONG_MAX));
         Self { pool, waiting: Arc::default(), long_bodies, pacer: None }
     }
 
     /// Creates a sender whose dials are paced while the machine lacks CPU.
-    pub(crate) fn paced(pool: Pool) -> Self {
+    pub fn paced(pool: Pool) -> Self {
         Self { pacer: Some(Arc::default()), ..Self::new(pool) }
     }
 
     /// Returns the connection pool.
-    pub(crate) const fn pool(&self) -> &Pool {
+    pub const fn pool(&self) -> &Pool {
         &self.pool
     }
 
     /// Sends a frame, now or once its peer is connected.
-    pub(crate) fn send(&self, to: &Contact, frame: OutgoingFrame) {
+    pub fn send(&self, to: &Contact, frame: OutgoingFrame) {
         if let Some(in_flight) = self.pool.try_acquire(to.node) {
             return frame.send_on(in_flight, &self.long_bodies);
         }

@@ -14,18 +14,19 @@ mod client;
 pub mod config;
 mod dead_nodes;
 mod error;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 mod paths;
 pub mod proto;
 mod registry;
 
-pub(crate) use actor::worker;
+pub use actor::worker;
 pub use address_book::AddressBook;
-pub(crate) use client::ConnectionPoolParts;
+pub use client::ConnectionPoolParts;
 pub use client::Pool;
 pub use config::Config;
 pub use error::ConnectError;
 pub use proto::{ProtectReason, Stats};
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

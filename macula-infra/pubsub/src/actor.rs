@@ -13,6 +13,10 @@ use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
 use macula_core::stopping::{DrainHold, DrainSignal};
 use macula_core::supervision::{Start, Worker};
+use macula_infra_peers::actor_inbox::AttachGuard;
+use macula_infra_peers::outbound::{FrameSender, OutgoingFrame};
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::lane::Lane;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -29,10 +33,6 @@ use super::session::count_refused;
 use super::shared::Shared;
 use super::subscriber::SubscriberState;
 use super::{metrics, wire};
-use crate::actor_inbox::AttachGuard;
-use crate::contact::Contact;
-use crate::outbound::{FrameSender, OutgoingFrame};
-use crate::transport::lane::Lane;
 
 /// Maximum number of queued inputs. Publishers wait if the inbox is full. Input from other nodes is
 /// dropped, as the network could drop it.
@@ -54,27 +54,28 @@ const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Actor that runs the state machine.
 pub(crate) type PubSubActor = MachineActor<PubSubState, PubSubEffects, TokioClock>;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "harness"))]
+#[doc(hidden)]
 impl PubSub {
     /// Injects an input into the actor.
-    pub(crate) fn input(&self, input: Input) {
+    pub fn input(&self, input: Input) {
         self.0.actor.send_unbounded(input);
     }
 
     /// Returns the broadcasts in which this node takes part.
-    pub(crate) fn trees(&self) -> Vec<super::proto::broadcast::TreeId> {
+    pub fn trees(&self) -> Vec<super::proto::broadcast::TreeId> {
         self.0.trees.lock().keys().copied().collect()
     }
 }
 
 /// Components of the actor.
-pub(crate) struct PubSubParts {
-    pub(crate) pubsub: PubSub,
-    pub(crate) frames: FrameSender,
+pub struct PubSubParts {
+    pub pubsub: PubSub,
+    pub frames: FrameSender,
     /// Incarnation of the node.
-    pub(crate) incarnation: u64,
+    pub incarnation: u64,
     /// Returns `true` if the node is alone and has no seeds.
-    pub(crate) is_alone: IsAlone,
+    pub is_alone: IsAlone,
 }
 
 /// Function that returns `true` if the node is in no mesh and has no seeds to join one.
@@ -85,7 +86,7 @@ pub(crate) type IsAlone = Arc<dyn Fn() -> bool + Send + Sync>;
 /// # Errors
 ///
 /// Never: the worker's id is valid.
-pub(crate) fn worker(
+pub fn worker(
     parts: PubSubParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<PubSubActor>, InvalidId> {
@@ -113,7 +114,7 @@ pub(crate) fn worker(
         let connections = shared.connections.lock();
         let subscribers = shared.subscribers.lock();
         let forgets_pending =
-            planted!(shared.config.bug, crate::pubsub::proto::bug::PubSubDefect::ForgetsWhatItHad);
+            planted!(shared.config.bug, crate::proto::bug::PubSubDefect::ForgetsWhatItHad);
         let mut tasks = JoinSet::new();
         tasks.spawn(follow_drain(shared.host.drain.clone(), inbox.clone()));
         let (attached, lost) =
@@ -162,7 +163,7 @@ async fn follow_drain(signal: DrainSignal, inbox: InputQueue<Input>) {
 }
 
 /// Handler of the outputs of the state machine.
-pub(crate) struct PubSubEffects {
+pub struct PubSubEffects {
     shared: Arc<Shared>,
     frames: FrameSender,
     is_alone: IsAlone,

@@ -21,7 +21,7 @@ impl PubSub {
     /// Publishes a value as MessagePack. Await the result to send the message.
     ///
     /// ```no_run
-    /// # async fn example(pubsub: macula_infra::pubsub::PubSub) -> Result<(), macula_infra::pubsub::PublishError> {
+    /// # async fn example(pubsub: macula_infra_pubsub::PubSub) -> Result<(), macula_infra_pubsub::PublishError> {
     /// pubsub.send("sensor.temp.room1", &21.5).await?;
     /// pubsub.send("orders.new", &("tea", 2)).at_least_once().await?;
     /// # Ok(())
@@ -57,7 +57,7 @@ impl PubSub {
     /// publisher whose access rules forbid the subscription refuses it with [`Event::Refused`](super::Event::Refused).
     ///
     /// ```no_run
-    /// # async fn example(pubsub: macula_infra::pubsub::PubSub) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn example(pubsub: macula_infra_pubsub::PubSub) -> Result<(), Box<dyn std::error::Error>> {
     /// let mut temperatures = pubsub.receive("sensor.temp.*").await?;
     /// while let Some(message) = temperatures.next_message().await {
     ///     let celsius: f64 = message.decode()?;

@@ -9,6 +9,10 @@ use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::network::NameStore;
 use macula_core::topic::{InvalidTopic, Pattern, Topic};
+use macula_infra_calls::remote::{Context, TRACEPARENT};
+use macula_infra_calls::trace;
+use macula_infra_discovery::registration::RegisteredNames;
+use macula_infra_peers::access::{Action, Authorizer, ProtectedResource};
 use tracing::{Instrument as _, Span};
 
 use super::error::{PublishError, SubscribeError};
@@ -23,10 +27,6 @@ use super::publisher::{TOPICS_MAX, TopicPublisher, TryPublishError};
 use super::shared::{Shared, SubscriberHost};
 use super::subscriber::SubscriberState;
 use super::subscription::Subscription;
-use crate::access::{Action, Authorizer, ProtectedResource};
-use crate::registration::RegisteredNames;
-use crate::remote::{Context, TRACEPARENT};
-use crate::trace;
 
 /// Maximum number of subscriptions of a node.
 pub const SUBSCRIPTIONS_MAX: usize = 1_000_000;
@@ -46,7 +46,7 @@ pub(super) const ORPHANS_HOLD: &str = "jobs of a stopped publisher";
 /// Publish and subscribe, from one node. Clones are the same.
 ///
 /// ```no_run
-/// # async fn example(pubsub: macula_infra::pubsub::PubSub) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn example(pubsub: macula_infra_pubsub::PubSub) -> Result<(), Box<dyn std::error::Error>> {
 /// let mut temperatures = pubsub.receive("home.*.temperature").await?;
 /// pubsub.send("home.kitchen.temperature", &21.5).await?;
 /// if let Some(message) = temperatures.next_message().await {
@@ -61,7 +61,8 @@ pub struct PubSub(pub(super) Arc<Shared>);
 /// Methods for the node's own components.
 impl PubSub {
     /// Creates the pub/sub of a node. Subscriptions are announced and found in `directory`.
-    pub(crate) fn new(
+    #[doc(hidden)]
+    pub fn new(
         node: NodeId,
         realm: [u8; 32],
         access: Authorizer,
@@ -114,33 +115,39 @@ impl PubSub {
     }
 
     /// Returns the announced prefixes of subscriptions.
-    pub(crate) fn announced_prefixes(&self) -> &RegisteredNames {
+    #[doc(hidden)]
+    pub fn announced_prefixes(&self) -> &RegisteredNames {
         &self.0.announced
     }
 
     /// Ends all subscriptions, because the node has ended.
-    pub(crate) fn end(&self) {
+    #[doc(hidden)]
+    pub fn end(&self) {
         self.0.subscribers.lock().values().for_each(|subscriber| subscriber.close());
     }
 
     /// Removes a node that is gone from the mesh, with its subscriptions.
-    pub(crate) fn gone(&self, node: NodeId) {
+    #[doc(hidden)]
+    pub fn gone(&self, node: NodeId) {
         self.0.actor.send_unbounded(Input::Gone { node });
     }
 
     /// Continues as a later incarnation of this node that other nodes know.
-    pub(crate) fn exceeded(&self, incarnation: u64) {
+    #[doc(hidden)]
+    pub fn exceeded(&self, incarnation: u64) {
         self.0.exceeded.store(incarnation, Ordering::Relaxed);
         self.0.actor.send_unbounded(Input::Exceeded { incarnation });
     }
 
     /// Adds a removed node that is a member again.
-    pub(crate) fn returned(&self, node: NodeId) {
+    #[doc(hidden)]
+    pub fn returned(&self, node: NodeId) {
         self.0.actor.send_unbounded(Input::Returned { node });
     }
 
     /// Reports that a node has left the mesh gracefully.
-    pub(crate) fn left(&self, node: NodeId) {
+    #[doc(hidden)]
+    pub fn left(&self, node: NodeId) {
         self.0.actor.send_unbounded(Input::Left { node });
     }
 }

@@ -42,7 +42,7 @@ impl<'a> SubscribeBuilder<'a> {
     /// to subscribe.
     ///
     /// ```no_run
-    /// # async fn example(pubsub: macula_infra::pubsub::PubSub) -> Result<(), macula_infra::pubsub::SubscribeError> {
+    /// # async fn example(pubsub: macula_infra_pubsub::PubSub) -> Result<(), macula_infra_pubsub::SubscribeError> {
     /// async fn cook((dish, count): (String, u32)) -> Result<(), std::io::Error> {
     ///     println!("{count} times {dish}");
     ///     Ok(())

@@ -92,13 +92,29 @@
 //! calls a function for each of its messages.
 //! Received messages take memory of their node's budget until the actor has processed them.
 
+/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::BothLetGo)`.
+///
+/// Builds without the simulator contain neither the bugs nor their types.
+macro_rules! planted {
+    ($found:expr, $bug:path) => {{
+        #[cfg(any(test, feature = "turmoil"))]
+        let planted = $found == Some($bug);
+        #[cfg(not(any(test, feature = "turmoil")))]
+        let planted = false;
+        planted
+    }};
+}
+
 mod actor;
 mod builder;
 mod client;
+mod compat;
 mod error;
+mod error_codes;
 mod handler;
 mod message;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 pub mod proto;
 mod publish_queue;
 mod publisher;
@@ -109,7 +125,8 @@ mod subscription;
 mod to_actor;
 mod wire;
 
-pub(crate) use actor::{PubSubParts, worker};
+pub use actor::PubSubParts;
+pub use actor::worker;
 pub use builder::{PublishBuilder, SubscribeBuilder};
 pub use client::{PubSub, QUEUE_LEN_MAX, SUBSCRIPTIONS_MAX};
 pub use error::{InvalidPayload, PublishError, SubscribeError};
@@ -120,9 +137,9 @@ pub use message::{
     SubscriberUncertainty,
 };
 pub use proto::{Config, config};
-pub(crate) use session::PubSubService;
+pub use session::PubSubService;
 pub use shared::DEAD_LETTERS_MAX;
-pub(crate) use shared::SubscriberHost;
+pub use shared::SubscriberHost;
 pub use subscription::{ActorSubscription, Subscription};
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ macula_core::metrics! {
 }
 
 /// Records the number of pending deliveries of this node.
-pub(crate) fn record(report: &DeliveryReport) {
+pub fn record(report: &DeliveryReport) {
     ::metrics::gauge!(PENDING)
         .set(gauge_value(usize::try_from(report.pending()).unwrap_or(usize::MAX)));
 }

@@ -12,19 +12,23 @@
 //! the values of topics. `broadcast` sends to large audiences, and `sharding` distributes the
 //! subscribers of a popular prefix over more keys.
 
-pub(crate) mod api;
+#[doc(hidden)]
+pub mod api;
 #[doc(hidden)]
 pub mod archive;
-pub(crate) mod broadcast;
+#[doc(hidden)]
+pub mod broadcast;
 #[cfg(any(test, feature = "turmoil"))]
 pub(crate) mod bug;
 pub mod config;
 pub(crate) mod dedup;
 pub(crate) mod event_run;
 mod flow;
-pub(crate) mod ids;
+#[doc(hidden)]
+pub mod ids;
 mod jobs;
-pub(crate) mod message;
+#[doc(hidden)]
+pub mod message;
 pub(crate) mod progress;
 pub(crate) mod receipt;
 mod receive_flow;

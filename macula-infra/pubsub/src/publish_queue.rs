@@ -7,12 +7,12 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use macula_infra_peers::actor_inbox::ActorSender;
 use parking_lot::Mutex;
 
 use super::message::PublishOptions;
 use super::proto::api::{Input, PublishRequest, QueuedMessage, Weight};
 use super::proto::ids::TopicId;
-use crate::actor_inbox::ActorSender;
 
 /// Maximum number of queued messages. Publishers wait if the queue is full.
 const QUEUED_MAX: usize = 65_536;
@@ -160,12 +160,12 @@ impl PublishQueue {
 #[cfg(test)]
 mod tests {
     use macula_core::driver::InputQueue;
+    use macula_infra_peers::actor_inbox::ActorSender;
 
     use super::{PublishQueue, QUEUED_MAX, RUN_LEN_MAX, SHORT, TAKEN_MAX, Weight};
-    use crate::actor_inbox::ActorSender;
-    use crate::pubsub::message::PublishOptions;
-    use crate::pubsub::proto::api::PublishRequest;
-    use crate::pubsub::proto::ids::TopicId;
+    use crate::message::PublishOptions;
+    use crate::proto::api::PublishRequest;
+    use crate::proto::ids::TopicId;
 
     /// Queues a message that forms no run.
     fn push(queue: &PublishQueue, topic: u64) -> Option<u64> {

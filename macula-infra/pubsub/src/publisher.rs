@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use dashmap::DashMap;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::topic::Topic;
+use macula_infra_peers::actor_inbox::ActorSender;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 
@@ -18,7 +19,6 @@ use super::proto::archive::Archive;
 use super::proto::ids::TopicId;
 use super::proto::progress::SkippedCounter;
 use super::publish_queue::PublishQueue;
-use crate::actor_inbox::ActorSender;
 
 /// Publish capacity of a topic, in short messages that wait to be sent. A long message counts as
 /// several.

@@ -8,6 +8,13 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use macula_core::topic::Topic;
 use macula_core::wire::{Frame, Limits, MessageKind, from_body};
+use macula_infra_calls::trace;
+use macula_infra_peers::access::{Action, Principal, ProtectedResource};
+use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
+use macula_infra_peers::outbound::BulkHeader;
+use macula_infra_transport::Closed;
+use macula_infra_transport::lane::{BodyReader, Lane};
+use macula_infra_transport::memory::{MemoryPermit, MemoryPurpose};
 
 use super::client::PubSub;
 use super::proto::api::Input;
@@ -17,13 +24,6 @@ use super::proto::retained::ReplicaMessage;
 use super::proto::state::OTHER_REALM;
 use super::shared::Shared;
 use super::{metrics, wire};
-use crate::access::{Action, Principal, ProtectedResource};
-use crate::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
-use crate::memory::{MemoryPermit, MemoryPurpose};
-use crate::outbound::BulkHeader;
-use crate::trace;
-use crate::transport::Closed;
-use crate::transport::lane::{BodyReader, Lane};
 
 /// Timeout for receiving a long message.
 const BULK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ const SIZE_RATIO_MAX: usize = 4;
 
 /// Handler of pub/sub frames for all connections.
 #[derive(Debug, Clone)]
-pub(crate) struct PubSubService(pub(crate) PubSub);
+pub struct PubSubService(pub PubSub);
 
 impl ProtocolHandler for PubSubService {
     fn first_kind(&self) -> u8 {
@@ -297,14 +297,14 @@ mod tests {
     use macula_core::identity::Keypair;
 
     use super::{Action, audit_subject, size};
-    use crate::pubsub::message::{Priority, Qos};
-    use crate::pubsub::proto::broadcast::TreeInvite;
-    use crate::pubsub::proto::ids::{FlowId, SubId};
-    use crate::pubsub::proto::message::{
+    use crate::message::{Priority, Qos};
+    use crate::proto::broadcast::TreeInvite;
+    use crate::proto::ids::{FlowId, SubId};
+    use crate::proto::message::{
         FlowBatch, FlowEntry, InterestEntry, InterestKey, InterestState, InterestUpdate,
         ReplayRequest, RoutedMessage, SessionMessage,
     };
-    use crate::pubsub::proto::retained::{ReplicaMessage, RetainedValue};
+    use crate::proto::retained::{ReplicaMessage, RetainedValue};
 
     #[test]
     fn message_size_has_overhead_of_short_messages() {

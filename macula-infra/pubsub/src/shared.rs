@@ -11,6 +11,11 @@ use macula_core::network::NameStore;
 use macula_core::stopping::DrainSignal;
 use macula_core::supervision::Tasks;
 use macula_core::topic::Topic;
+use macula_infra_discovery::registration::{
+    ProviderPermit, ProviderQuota, RegisteredNames, RegistrationChange,
+};
+use macula_infra_peers::access::Authorizer;
+use macula_infra_peers::actor_inbox::ActorSender;
 use parking_lot::Mutex;
 
 use super::message::DeadLetter;
@@ -24,9 +29,6 @@ use super::proto::receipt::{ReaderReceipt, ReceiptQueue};
 use super::proto::sharding;
 use super::publisher::TopicPublishers;
 use super::subscriber::SubscriberState;
-use crate::access::Authorizer;
-use crate::actor_inbox::ActorSender;
-use crate::registration::{ProviderPermit, ProviderQuota, RegisteredNames, RegistrationChange};
 
 /// Maximum number of announced prefixes. Further subscriptions are announced under the empty
 /// prefix, which every publisher looks up. The limit is a quarter of what a node may publish in the
@@ -41,7 +43,7 @@ pub const DEAD_LETTERS_MAX: usize = 64;
 
 /// Parts of the node in which subscribers do their work.
 #[derive(Debug)]
-pub(crate) struct SubscriberHost {
+pub struct SubscriberHost {
     /// Supervisor of handlers.
     pub(crate) tasks: Tasks,
     pub(crate) drain: DrainSignal,

@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::topic::Pattern;
+use macula_infra_peers::actor_inbox::ActorSender;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -20,7 +21,6 @@ use super::proto::event_run::EventRun;
 use super::proto::ids::{SubId, Ticket};
 use super::proto::message::InterestKey;
 use super::proto::subscribers::{REPLAYED_MAX, Replayed, SubscriberCapacity, SubscriptionSpec};
-use crate::actor_inbox::ActorSender;
 
 /// Number of queued events from which short payloads are copied. Otherwise each could keep the
 /// memory of its whole batch allocated.
@@ -127,7 +127,7 @@ impl SubscriberState {
             queue: Mutex::new(queue),
             delivers_duplicates: planted!(
                 config.bug,
-                crate::pubsub::proto::bug::PubSubDefect::ResendsWhatMayBeThere
+                crate::proto::bug::PubSubDefect::ResendsWhatMayBeThere
             ),
             changed: Notify::new(),
         }

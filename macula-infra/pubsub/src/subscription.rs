@@ -28,8 +28,8 @@ pub(super) const ATTEMPTS: u32 = 5;
 /// current one too, and another member of its queue group gets them.
 ///
 /// ```no_run
-/// # use macula_infra::pubsub::Event;
-/// # async fn example(pubsub: macula_infra::pubsub::PubSub) -> Result<(), Box<dyn std::error::Error>> {
+/// # use macula_infra_pubsub::Event;
+/// # async fn example(pubsub: macula_infra_pubsub::PubSub) -> Result<(), Box<dyn std::error::Error>> {
 /// // Each message goes to one subscriber of the group.
 /// let mut orders = pubsub.receive("orders.**").group("billing").await?;
 /// while let Some(event) = orders.next().await {

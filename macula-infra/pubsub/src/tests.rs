@@ -3,18 +3,44 @@
 mod handlers;
 mod topics;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::path::ChildId;
+use macula_core::random::SeededRng;
+use macula_core::stopping::DrainSignal;
+use macula_core::supervision::TaskSupervisor;
 use macula_core::topic::Topic;
+use macula_infra_discovery::dht::validation::space;
+use macula_infra_discovery::harness::{dht_of, start_dht};
+use macula_infra_discovery::registration;
+use macula_infra_peers::harness::{PoolNode, PoolNodeParts, REALM};
+use macula_infra_peers::link::ProtocolHandlers;
+use macula_infra_peers::outbound::FrameSender;
 
-use super::PubSub;
-use crate::stack::tests::{Node, authority, node_with};
+use crate::{Config, PubSub, PubSubParts, PubSubService, SubscriberHost, worker};
 
-async fn start() -> (Node, PubSub) {
-    let node = node_with(&authority(), 1, <_>::default()).await;
-    let pubsub = node.infra.mesh.pubsub().clone();
+pub(crate) async fn start() -> (PoolNode, PubSub) {
+    start_with_seed(1).await
+}
+
+/// Starts a node that has pub/sub and its directory, and no other service.
+pub(crate) async fn start_with_seed(seed: u8) -> (PoolNode, PubSub) {
+    let parts = PoolNodeParts::new(seed);
+    let (id, access, dht) = (parts.credentials.node(), parts.access.clone(), dht_of(&parts));
+    let (handlers, tasks) = TaskSupervisor::new("handlers", 1_000).unwrap().split();
+    let host = SubscriberHost { tasks, drain: DrainSignal::default(), quota: dht.quota().clone() };
+    let directory = Arc::new(dht.in_space(space::SUB));
+    let pubsub = PubSub::new(id, REALM, access, directory, Config::default(), host);
+    let service = Arc::new(PubSubService(pubsub.clone()));
+    let node = parts.start(ProtocolHandlers::default().with(service)).await;
+    start_dht(&node, &dht).await;
+    node.spawn(registration::worker("topics", pubsub.announced_prefixes().clone()).unwrap()).await;
+    let (frames, is_alone) = (FrameSender::new(node.pool.clone()), Arc::new(|| true));
+    let parts = PubSubParts { pubsub: pubsub.clone(), frames, incarnation: 1, is_alone };
+    node.spawn(worker(parts, SeededRng::from_process).unwrap()).await;
+    node.spawn(handlers).await;
     (node, pubsub)
 }
 
@@ -32,10 +58,10 @@ async fn pass(seconds: u64) {
     tokio::time::sleep(Duration::from_secs(seconds)).await;
 }
 
-async fn terminate(node: &Node, service: &str) {
-    node.infra.services.terminate_child(ChildId::new(service).unwrap()).await.unwrap();
+async fn terminate(node: &PoolNode, service: &str) {
+    node.root.handle().terminate_child(ChildId::new(service).unwrap()).await.unwrap();
 }
 
-async fn restart(node: &Node, service: &str) {
-    node.infra.services.restart_child(ChildId::new(service).unwrap()).await.unwrap();
+async fn restart(node: &PoolNode, service: &str) {
+    node.root.handle().restart_child(ChildId::new(service).unwrap()).await.unwrap();
 }

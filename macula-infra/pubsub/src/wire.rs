@@ -14,6 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use macula_core::topic::{InvalidTopic, Topic};
 use macula_core::wire::{BodyError, EncodeError, Limits, MessageKind, from_body, to_body};
+use macula_infra_calls::trace;
 use serde::{Deserialize, Serialize};
 
 use super::message::{GROUP_LEN_MAX, GapReason, PAYLOAD_LEN_MAX};
@@ -25,7 +26,6 @@ use super::proto::message::{
 };
 use super::proto::retained::{ReplicaMessage, TOPICS_MAX, Version};
 use super::proto::stored::FollowingPayloads;
-use crate::trace;
 
 /// First kind of frames that belong to pub/sub.
 pub(super) const FIRST_KIND: u8 = 0x50;

@@ -1,8 +1,9 @@
 //! Start and end of the connections of benchmarks.
 
+use macula_infra_transport::Side;
+use macula_infra_transport::harness::{authority, credentials};
+
 use super::BenchConnections;
-use crate::stack::tests::{authority, credentials};
-use crate::transport::Side;
 
 #[tokio::test]
 async fn bench_connections_run_on_both_ends_until_stopped() {

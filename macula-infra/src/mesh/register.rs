@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use crate::names::Resolver;
-use crate::remote::{CallHandler, ServeError, ServiceRegistration};
+use macula_infra_calls::names::Resolver;
+use macula_infra_calls::remote::{CallHandler, ServeError, ServiceRegistration};
 
 /// Name of an actor, which is served once this is awaited.
 ///

@@ -6,19 +6,21 @@ use macula_core::counters::{Counters, INCARNATION};
 use macula_core::driver::Wake;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{Handle, Supervisor, Worker};
+use macula_infra_calls::remote::CallContext;
+use macula_infra_discovery::dht::proto::node::DhtMode;
+use macula_infra_discovery::membership::event::{DepartureKind, Event};
+use macula_infra_discovery::membership::update::MemberRole;
+use macula_infra_discovery::membership::{self, Membership};
+use macula_infra_discovery::{bootstrap, dht, registration};
+use macula_infra_nat::nat::proto::LocalIdentity;
+use macula_infra_nat::relay::ClientMode;
+use macula_infra_nat::{nat, relay};
+use macula_infra_peers::outbound::FrameSender;
+use macula_infra_pubsub as pubsub;
+use macula_infra_transport::contact::Contact;
 
 use super::{Discovery, Error, with_restart_limits};
-use crate::contact::Contact;
-use crate::dht::proto::node::DhtMode;
-use crate::membership::event::{DepartureKind, Event};
-use crate::membership::update::MemberRole;
-use crate::membership::{self, Membership};
 use crate::mesh::Mesh;
-use crate::nat::proto::LocalIdentity;
-use crate::outbound::FrameSender;
-use crate::relay::ClientMode;
-use crate::remote::CallContext;
-use crate::{bootstrap, dht, nat, pubsub, registration, relay};
 
 /// Supervisor of the services, and the handles to some of its children.
 pub(super) struct MeshServices {

@@ -4,12 +4,14 @@ mod access;
 mod compat;
 mod debug;
 mod discovery;
+mod link;
 mod liveness;
 mod memory;
 mod names;
 mod ports;
 mod pubsub;
 mod relay;
+mod remote;
 mod rpc;
 mod streams;
 
@@ -17,46 +19,14 @@ use std::time::Duration;
 
 use macula_core::identity::{Authority, Keypair, Validity};
 use macula_core::supervision::{Handle, RunningTree, Supervisor, TreeOptions, Worker};
+use macula_infra_calls::remote::{CallError, DownReason, ReplyTo, Unavailability};
+use macula_infra_transport::tls::{Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use super::{Config, Infrastructure, spec, transport};
-use crate::remote::{CallError, DownReason, ReplyTo, Unavailability};
-use crate::transport::tls::{Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust};
-
-const NOW: Duration = Duration::from_secs(1_800_000_000);
-
-pub(crate) fn authority() -> Authority {
-    let valid = Validity::from_now(NOW, Duration::from_secs(86_400));
-    Authority::with_key("home", Keypair::from_seed([99; 32]), valid).unwrap()
-}
-
-pub(crate) fn credentials(authority: &Authority, seed: u8) -> Credentials {
-    credentials_with(authority, seed, &[])
-}
-
-fn credentials_with(authority: &Authority, seed: u8, roles: &[&str]) -> Credentials {
-    credentials_of(&[authority], authority, seed, roles)
-}
-
-/// Of a node that one authority vouches for, and that believes several.
-fn believing(believed: &[&Authority], authority: &Authority, seed: u8) -> Credentials {
-    credentials_of(believed, authority, seed, &[])
-}
-
-fn credentials_of(
-    believed: &[&Authority],
-    authority: &Authority,
-    seed: u8,
-    roles: &[&str],
-) -> Credentials {
-    let key = Keypair::from_seed([seed; 32]);
-    let valid = Validity::from_now(NOW, Duration::from_secs(3_600));
-    let certificate = authority.issue(key.node_id(), valid, roles).unwrap();
-    let authorities = believed.iter().map(|authority| authority.certificate().clone()).collect();
-    let trust = Trust::Realm(RealmAuthorities { authorities, revocation_lists: Vec::new() });
-    let showing = KeyAndChain { key, chain: vec![certificate] };
-    Credentials::new(&showing, trust, Enforcement::Enforce, || NOW).unwrap()
-}
+use macula_infra_transport::harness::{
+    NOW, authority, believing, credentials, credentials_of, credentials_with,
+};
 
 pub(crate) enum Ask {
     Add(u64, ReplyTo<u64>),

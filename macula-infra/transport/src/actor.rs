@@ -67,7 +67,7 @@ impl EndpointSlot {
     }
 
     /// Registers a connection, whose peer is verified again whenever trust changes or its certificate expires.
-    pub(crate) fn watch(&self, peer: &Arc<PeerHandle>) {
+    pub fn watch(&self, peer: &Arc<PeerHandle>) {
         let mut watched = self.0.watched.lock();
         if watched.all.len() == watched.all.capacity() {
             watched.all.retain(|peer| peer.strong_count() > 0);

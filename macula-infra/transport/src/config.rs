@@ -113,6 +113,14 @@ pub struct ConnectionLimits {
 }
 
 impl Config {
+    /// Returns the limits of a connection.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn connection_limits(&self) -> ConnectionLimits {
+        let Self { body_len_max, lane_len_max, writes_apart, .. } = *self;
+        ConnectionLimits { limits: self.limits(), body_len_max, lane_len_max, writes_apart }
+    }
+
     /// Validates the values, alone and together.
     ///
     /// # Errors
@@ -135,7 +143,7 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::Config;
-    use crate::transport::lane::{BULKS_MAX, Lane};
+    use crate::lane::{BULKS_MAX, Lane};
     use std::time::Duration;
 
     #[test]

@@ -49,7 +49,7 @@ impl Connection {
     }
 
     /// Returns the handle, the peer's streams, and both ends of the control lane.
-    pub(crate) fn into_parts(self) -> (Arc<PeerHandle>, IncomingStreams, FrameReader, SendStream) {
+    pub fn into_parts(self) -> (Arc<PeerHandle>, IncomingStreams, FrameReader, SendStream) {
         let Self { opener, mut unaccepted, streams, control, control_out } = self;
         unaccepted.0 = None;
         (opener, streams, control, control_out)

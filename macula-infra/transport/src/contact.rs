@@ -8,14 +8,14 @@ use std::net::{IpAddr, SocketAddr};
 use macula_core::identity::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::transport::overlay::is_overlay;
+use crate::overlay::is_overlay;
 
 /// Maximum number of addresses of a contact.
 pub const ADDRESSES_MAX: usize = 8;
 
 /// Range in which an address has a meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AddressScope {
+pub enum AddressScope {
     /// No single node: unspecified, multicast and broadcast addresses, and port 0.
     None,
     /// Single machine: loopback addresses.
@@ -28,7 +28,7 @@ pub(crate) enum AddressScope {
 
 impl AddressScope {
     /// Returns the scope of an address (RFC 6890, RFC 4291).
-    pub(crate) fn of(address: SocketAddr) -> Self {
+    pub fn of(address: SocketAddr) -> Self {
         let ip = address.ip().to_canonical();
         let (is_no_node, is_link_local) = match ip {
             IpAddr::V4(ip) => {
@@ -52,7 +52,7 @@ impl AddressScope {
 }
 
 /// Returns true for an address outside of private networks (RFC 1918, RFC 6598, RFC 4193), and of this machine.
-pub(crate) fn is_public(address: SocketAddr) -> bool {
+pub fn is_public(address: SocketAddr) -> bool {
     let is_private = match address.ip().to_canonical() {
         IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..128, ..]),
         IpAddr::V6(ip) => ip.is_unique_local(),

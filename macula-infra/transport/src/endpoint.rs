@@ -26,7 +26,7 @@ pub(crate) use probes::ProbeSockets;
 #[cfg(any(test, feature = "test-util"))]
 pub(super) use quic::quic_limits;
 use shared::Shared;
-pub(crate) use tcp::TcpFallback;
+pub use tcp::TcpFallback;
 
 use super::admission::ConnectionCounters;
 use super::config::Config;
@@ -145,7 +145,7 @@ impl Endpoint {
     }
 
     /// Dials like [`dial_until`](Self::dial_until), and over TCP too if UDP gets no response.
-    pub(crate) async fn dial_with(
+    pub async fn dial_with(
         &self,
         fallback: TcpFallback,
         aborted: &CancellationToken,
@@ -156,7 +156,7 @@ impl Endpoint {
     }
 
     /// Returns the interface for hole punching.
-    pub(crate) const fn probes(&self) -> ProbeSockets<'_> {
+    pub const fn probes(&self) -> ProbeSockets<'_> {
         ProbeSockets(self)
     }
 

@@ -5,29 +5,42 @@
 //! the layers above see it. A connection carries long-lived [`lane`]s, each a QUIC stream of
 //! length-prefixed frames. A body that is too long for a frame gets a stream of its own.
 //!
-//! Only this module depends on the QUIC library (RFC 9000) and the TLS library (RFC 8446, RFC
+//! Only this crate depends on the QUIC library (RFC 9000) and the TLS library (RFC 8446, RFC
 //! 9001). The layers above see one `Endpoint`, whatever its network.
 
 mod actor;
 mod admission;
+#[doc(hidden)]
+pub mod audit;
 mod clock;
-mod close;
-mod config;
+#[doc(hidden)]
+pub mod close;
+mod compat;
+#[doc(hidden)]
+pub mod config;
 mod congestion;
 mod connection;
 mod connection_ids;
+pub mod contact;
 mod datagram_queue;
 mod datagrams;
 mod endpoint;
 mod error;
+mod error_codes;
 mod event_loop;
 mod events;
 mod handshake;
+#[cfg(any(test, feature = "harness"))]
+#[doc(hidden)]
+pub mod harness;
 mod io;
 pub mod lane;
+#[doc(hidden)]
+pub mod memory;
 #[cfg(feature = "turmoil")]
 mod memory_network;
 pub mod metrics;
+mod os;
 pub mod overlay;
 mod path;
 mod peer;
@@ -41,7 +54,8 @@ mod sockets;
 pub mod tls;
 mod tunnel;
 mod udp;
-mod wire;
+#[doc(hidden)]
+pub mod wire;
 
 pub use actor::{
     EndpointActor, EndpointActorState, EndpointFailed, EndpointParts, EndpointSlot,
@@ -50,19 +64,20 @@ pub use actor::{
 pub use close::{CloseCode, Closed, Side};
 pub use config::{AdmissionLimits, Config, Congestion, ConnectionLimits};
 pub use connection::{Connection, IncomingStreams, UntypedStream};
-pub(crate) use endpoint::TcpFallback;
+pub use endpoint::TcpFallback;
 pub use endpoint::{Endpoint, IncomingConnection};
 pub use error::{DialError, EndpointStartError};
 pub use handshake::LocalNode;
 #[cfg(feature = "turmoil")]
 #[doc(hidden)]
 pub use memory_network::MemoryNetwork;
+pub use path::Carrier;
+pub use path::PathEvent;
 pub use path::SocketId;
-pub(crate) use path::{Carrier, PathEvent};
 pub use peer::PeerHandle;
 pub use sockets::Sockets;
-pub(crate) use tunnel::TunnelConfig;
+pub use tunnel::TunnelConfig;
 pub use wire::{EmptyBody, Goodbye, TWIN_HINT, Twin, UNSUPPORTED, Unsupported, kind};
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

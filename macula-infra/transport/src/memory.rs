@@ -23,7 +23,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use budget::Budget;
-pub(crate) use budget::{MemoryPurpose, OverBudget};
+pub use budget::MemoryPurpose;
+pub use budget::OverBudget;
 
 /// Default memory for the data of one node, in MiB.
 pub(crate) const NODE_MIB_MAX: usize = 128;
@@ -43,7 +44,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Memory budget of this node for the data of others. Clones share it.
 #[derive(Debug, Clone)]
-pub(crate) struct MemoryBudget(Arc<Mutex<Budget<Peer>>>);
+pub struct MemoryBudget(Arc<Mutex<Budget<Peer>>>);
 
 /// Node whose data is counted. All peers without a proved identity count as one, since a peer could
 /// otherwise use up the budget of another node.
@@ -51,7 +52,7 @@ type Peer = Option<NodeId>;
 
 /// Budget for the peer of one connection. Clones share it.
 #[derive(Clone)]
-pub(crate) struct PeerMemory(Arc<ConnectionMemory>);
+pub struct PeerMemory(Arc<ConnectionMemory>);
 
 struct ConnectionMemory {
     budget: MemoryBudget,
@@ -64,7 +65,7 @@ struct ConnectionMemory {
 
 /// Permit for some memory, which is released on drop.
 #[derive(Debug)]
-pub(crate) struct MemoryPermit {
+pub struct MemoryPermit {
     memory: PeerMemory,
     purpose: MemoryPurpose,
     len: usize,
@@ -79,7 +80,7 @@ impl Default for MemoryBudget {
 impl MemoryBudget {
     /// Creates a budget with limits in MiB: for each node, and for all of them. 0 stands for a quarter of
     /// the machine's memory. Two bodies of `body_len_max` bytes always fit.
-    pub(crate) fn new(node_mib_max: usize, all_mib_max: usize, body_len_max: usize) -> Self {
+    pub fn new(node_mib_max: usize, all_mib_max: usize, body_len_max: usize) -> Self {
         let all = match all_mib_max {
             0 => machine::default_len_max(),
             mib => mib.saturating_mul(1 << 20),
@@ -89,7 +90,7 @@ impl MemoryBudget {
     }
 
     /// Returns the budget for the peer of a new connection.
-    pub(crate) fn of_peer(&self, peer: Option<NodeId>) -> PeerMemory {
+    pub fn of_peer(&self, peer: Option<NodeId>) -> PeerMemory {
         let (budget, released) = (self.clone(), Notify::new());
         PeerMemory(Arc::new(ConnectionMemory { budget, peer, released, receiving: Arc::default() }))
     }
@@ -107,11 +108,7 @@ impl PeerMemory {
     /// # Errors
     ///
     /// [`OverBudget`] if the node, or all nodes together, would exceed their budget.
-    pub(crate) fn try_take(
-        &self,
-        purpose: MemoryPurpose,
-        len: usize,
-    ) -> Result<MemoryPermit, OverBudget> {
+    pub fn try_take(&self, purpose: MemoryPurpose, len: usize) -> Result<MemoryPermit, OverBudget> {
         let purpose = self.0.budget.0.lock().take(self.0.peer, purpose, len)?;
         Ok(MemoryPermit { memory: self.clone(), purpose, len })
     }
@@ -160,7 +157,7 @@ impl PeerMemory {
     }
 
     /// Returns a permit for no memory yet.
-    pub(crate) fn empty_permit(&self, purpose: MemoryPurpose) -> MemoryPermit {
+    pub fn empty_permit(&self, purpose: MemoryPurpose) -> MemoryPermit {
         MemoryPermit { memory: self.clone(), purpose, len: 0 }
     }
 
@@ -177,7 +174,7 @@ impl MemoryPermit {
     /// # Errors
     ///
     /// [`OverBudget`]; the permit is unchanged.
-    pub(crate) fn resize(&mut self, len: usize) -> Result<(), OverBudget> {
+    pub fn resize(&mut self, len: usize) -> Result<(), OverBudget> {
         if len > self.len {
             let PeerMemory(connection) = &self.memory;
             let mut budget = connection.budget.0.lock();
@@ -196,7 +193,7 @@ impl MemoryPermit {
     }
 
     /// Returns the same bytes, which hold this permit until their last clone is dropped.
-    pub(crate) fn attach(self, body: Bytes) -> Bytes {
+    pub fn attach(self, body: Bytes) -> Bytes {
         Bytes::from_owner(PermittedBytes { body, _permit: self })
     }
 }
@@ -222,7 +219,7 @@ impl AsRef<[u8]> for PermittedBytes {
 }
 
 /// Estimates the memory that a MessagePack body takes once it is decoded, in bytes.
-pub(crate) fn decoded_len(body: &[u8]) -> usize {
+pub fn decoded_len(body: &[u8]) -> usize {
     let allocations = if body.len() > SHORT_BODY_LEN_MAX { count_allocations(body) } else { 0 };
     body.len().saturating_add(allocations.saturating_mul(ALLOCATION_LEN))
 }

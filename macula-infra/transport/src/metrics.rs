@@ -23,7 +23,7 @@ macula_core::metrics! {
 }
 
 /// Records the round-trip times of the connections.
-pub(crate) fn record(round_trips: impl Iterator<Item = Duration>) {
+pub fn record(round_trips: impl Iterator<Item = Duration>) {
     round_trips.for_each(|round_trip| ::metrics::histogram!(ROUND_TRIP).record(round_trip));
 }
 

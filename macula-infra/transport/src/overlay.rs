@@ -111,7 +111,7 @@ impl Overlay {
     }
 
     /// Removes the nodes that are not known, and returns the number of the remaining ones.
-    pub(crate) fn retain(&self, is_known: impl Fn(NodeId) -> bool) -> usize {
+    pub fn retain(&self, is_known: impl Fn(NodeId) -> bool) -> usize {
         self.0.nodes.retain(|_, node| is_known(*node));
         self.0.nodes.len()
     }

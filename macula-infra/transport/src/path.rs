@@ -17,7 +17,7 @@ pub struct SocketId(pub u64);
 
 /// Network that carries the packets of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Carrier {
+pub enum Carrier {
     Udp,
     /// Relays.
     Overlay,
@@ -27,22 +27,22 @@ pub(crate) enum Carrier {
 
 /// Origin of a connection.
 #[derive(Debug)]
-pub(crate) struct ConnectionPath {
-    pub(crate) carrier: Carrier,
-    pub(crate) socket: SocketId,
+pub struct ConnectionPath {
+    pub carrier: Carrier,
+    pub socket: SocketId,
     /// Port of the socket, if the node listens there.
-    pub(crate) listening_port: Option<u16>,
+    pub listening_port: Option<u16>,
     /// Address of the peer.
     pub(super) remote: SocketAddr,
     /// True if probes have opened the path.
-    pub(crate) is_punched: bool,
+    pub is_punched: bool,
     /// Guards of the tasks and sockets that exist only for this connection.
     pub(super) guards: Vec<DropGuard>,
 }
 
 /// Change of the path of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PathEvent {
+pub enum PathEvent {
     /// The peer acknowledges nothing. Repeated with each further retransmission.
     Stalled,
     /// The peer has moved to this address.

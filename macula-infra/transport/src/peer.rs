@@ -33,7 +33,7 @@ pub struct PeerHandle {
     pub side: Side,
     /// Address of the peer, as this node sees it.
     pub address: SocketAddr,
-    pub(crate) path: ConnectionPath,
+    pub path: ConnectionPath,
     /// Addresses at which the peer announces that it can be dialled.
     pub listen: Vec<SocketAddr>,
     /// Roles in the peer's certificate.
@@ -65,7 +65,7 @@ impl Debug for PeerHandle {
 
 impl PeerHandle {
     /// Returns the certificate chain that the peer has presented.
-    pub(crate) const fn chain(&self) -> &CertificateChain {
+    pub const fn chain(&self) -> &CertificateChain {
         &self.chain
     }
 
@@ -92,7 +92,7 @@ impl PeerHandle {
     }
 
     /// Returns the time at which the last packet of the peer has arrived.
-    pub(crate) fn received_at(&self) -> Option<Instant> {
+    pub fn received_at(&self) -> Option<Instant> {
         self.handle
             .query_event_context(|properties: &ConnectionProperties| properties.received_at)
             .ok()
@@ -100,18 +100,18 @@ impl PeerHandle {
     }
 
     /// Returns the current address of the peer, which differs from the first one after a migration.
-    pub(crate) fn current_address(&self) -> Option<SocketAddr> {
+    pub fn current_address(&self) -> Option<SocketAddr> {
         self.handle.remote_addr().ok().map(canonical)
     }
 
     /// Sends a packet that the peer acknowledges.
-    pub(crate) fn ping(&self) {
+    pub fn ping(&self) {
         // A closed connection needs none.
         self.handle.clone().ping().ok();
     }
 
     /// Sets the callback for changes of the path.
-    pub(crate) fn watch_path(&self, on_event: OnPathEvent) {
+    pub fn watch_path(&self, on_event: OnPathEvent) {
         let watch =
             |properties: &mut ConnectionProperties| properties.on_path_event = Some(on_event);
         // The path of a closed connection does not change.

@@ -366,8 +366,8 @@ mod tests {
     use std::time::Duration;
 
     use super::limits;
-    use crate::transport::Config;
-    use crate::transport::endpoint::quic_limits;
+    use crate::Config;
+    use crate::endpoint::quic_limits;
 
     /// The transport parameters of both are equal, except for bidirectional streams.
     #[test]

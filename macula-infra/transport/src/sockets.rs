@@ -161,7 +161,7 @@ impl Sockets {
     }
 
     /// Returns true if the sockets can reach other machines, with NATs on the way.
-    pub(crate) fn reach_other_machines(&self) -> bool {
+    pub fn reach_other_machines(&self) -> bool {
         !self.is_simulated() && !self.is_loopback()
     }
 
@@ -176,7 +176,7 @@ impl Sockets {
     }
 
     /// Lets the node use TCP. Only the first call has an effect.
-    pub(crate) fn enable_tunnels(&self, config: TunnelConfig) {
+    pub fn enable_tunnels(&self, config: TunnelConfig) {
         drop(self.tunnels.set(config));
     }
 
@@ -185,7 +185,7 @@ impl Sockets {
     }
 
     /// Sets the callback for probes. Only the first call has an effect.
-    pub(crate) fn on_probe(&self, on_probe: OnProbe) {
+    pub fn on_probe(&self, on_probe: OnProbe) {
         drop(self.on_probe.set(on_probe));
     }
 
@@ -207,15 +207,14 @@ impl Sockets {
     }
 
     /// Returns the address of this node at an IP address of its machine: a listening one if there is one.
-    pub(crate) fn address_at(&self, ip: IpAddr) -> Option<SocketAddr> {
+    pub fn address_at(&self, ip: IpAddr) -> Option<SocketAddr> {
         let open = self.open.lock();
         let (_, role) = open.iter().find(|(_, role)| role.receives_at(ip))?;
         Some(SocketAddr::new(ip, role.address.port()))
     }
 
     /// Returns the port at which other machines reach this node over IPv4.
-    #[cfg(feature = "port-mapping")]
-    pub(crate) fn ipv4_port(&self) -> Option<u16> {
+    pub fn ipv4_port(&self) -> Option<u16> {
         let is_v4 = |role: &SocketRole| role.address.is_ipv4() || role.is_dual_stack;
         let open = self.open.lock();
         let (_, role) =

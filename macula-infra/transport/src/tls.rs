@@ -24,7 +24,8 @@ mod trust;
 mod verify;
 
 pub use acceptor::TcpAcceptor;
-pub(crate) use credentials::{CertificateChain, TrustStatus};
+pub use credentials::CertificateChain;
+pub use credentials::TrustStatus;
 pub use credentials::{Credentials, IncompleteCredentials, KeyAndChain};
 pub use join_token::{InvalidJoinToken, JoinToken};
 pub use lists::UnusableList;

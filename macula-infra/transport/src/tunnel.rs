@@ -40,7 +40,7 @@ const ALIAS_PREFIX: u128 = 0x0100 << 112;
 
 /// Use of TCP by a node.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct TunnelConfig {
+pub struct TunnelConfig {
     /// True if the node accepts tunnels.
     pub(crate) accepts: bool,
     /// Ports beside those of UDP, to listen on and to dial.

@@ -9,6 +9,7 @@ use macula_core::identity::NodeId;
 use macula_core::network::{RequestClient, RequestClientError};
 use macula_core::path::InvalidId;
 use macula_core::supervision::Worker;
+use macula_core::supervision::{TaskWorker, background};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -16,7 +17,6 @@ use super::bucket_store::{BucketFrame, BucketStore};
 use super::metrics;
 use super::replication::Replica;
 use super::service::{NOT_HELD, request};
-use crate::supervised_task::{self, SupervisedTask};
 
 /// Capacity of the actor's frame queue.
 const FRAMES_MAX: usize = 8_192;
@@ -51,8 +51,8 @@ pub struct ReplicationTransport {
 pub(super) fn worker(
     store: BucketStore,
     transport: ReplicationTransport,
-) -> Result<Worker<SupervisedTask>, InvalidId> {
-    supervised_task::worker("crdt", "the task that sends replication frames has ended", move || {
+) -> Result<Worker<TaskWorker>, InvalidId> {
+    background::worker("crdt", "the task that sends replication frames has ended", move || {
         run(store.clone(), transport.clone())
     })
 }

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
+use macula_platform_storage::media::{FileStorage, Folder};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 
 use super::config::{BUCKET_LEN_MAX, CrdtConfigError, ReplicationConfig};
@@ -27,7 +28,6 @@ use super::replication::{
     ConsistencyLevel, Event, Replica, ReplicaParts, SavedBucket, UpdateFailure,
 };
 use super::state::Kinds;
-use crate::raft::media::{FileStorage, Folder};
 use disk::BucketFile;
 use members_file::{MembersByBucket, MembersFile};
 use open_bucket::RESULT_GRACE;

@@ -37,7 +37,7 @@ use super::write::MutationContext;
 /// operation may still have been carried out.
 ///
 /// ```no_run
-/// # async fn example(crdts: macula_platform::crdt::Crdts) -> Result<(), macula_platform::crdt::Error> {
+/// # async fn example(crdts: macula_platform_crdt::Crdts) -> Result<(), macula_platform_crdt::Error> {
 /// // Nodes can write at the same time, also without a connection. Their states converge.
 /// crdts.or_set::<String>("lobby/players").insert(&"ada".to_owned()).await?;
 /// crdts.counter("lobby/visits").increment(1).await?;
@@ -299,8 +299,8 @@ impl Crdts {
 /// Typed handle that reads and changes one key. Clones refer to the same key.
 ///
 /// ```no_run
-/// # use macula_platform::crdt::ConsistencyLevel;
-/// # async fn example(crdts: macula_platform::crdt::Crdts) -> Result<(), macula_platform::crdt::Error> {
+/// # use macula_platform_crdt::ConsistencyLevel;
+/// # async fn example(crdts: macula_platform_crdt::Crdts) -> Result<(), macula_platform_crdt::Error> {
 /// // The update returns when most nodes of the bucket have it.
 /// let visits = crdts.counter("lobby/visits").with_level(ConsistencyLevel::Majority);
 /// visits.increment(1).await?;
@@ -483,7 +483,7 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
 /// dropped.
 ///
 /// ```no_run
-/// # async fn example(crdts: macula_platform::crdt::Crdts) -> Result<(), macula_platform::crdt::Error> {
+/// # async fn example(crdts: macula_platform_crdt::Crdts) -> Result<(), macula_platform_crdt::Error> {
 /// let mut changes = crdts.subscribe("lobby", "").await?;
 /// while let Some(change) = changes.next().await {
 ///     println!("{change:?}");

@@ -204,7 +204,7 @@ impl CrdtConfigError {
 #[cfg(test)]
 mod tests {
     use super::{Config, CrdtConfigError, ReplicationConfig};
-    use crate::crdt::limits::Limits;
+    use crate::limits::Limits;
 
     #[test]
     fn bucket_config_accepts_defaults_and_names_invalid_settings() {

@@ -25,8 +25,8 @@ use super::traits::{Delta, StateChunk, StatePath};
 use history::{CrdtLawDefect, History, ReplicaGroup};
 use model::EventView;
 
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::write::MutationContext;
+use crate::limits::UpdateRefused;
+use crate::write::MutationContext;
 
 /// Number of encoded bytes of a state that its weight does not cover.
 const HEAD_LEN: usize = 8;

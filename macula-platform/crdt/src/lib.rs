@@ -5,7 +5,7 @@
 //! as a *delta*, which may be lost, duplicated and reordered. Replicas that have seen the same
 //! updates have the same state, in whatever order these arrived. The price: no update can be
 //! refused because of a concurrent one. A sum can drop below zero, and two nodes can take the same
-//! item. State that needs such a rule belongs in [`kv`](crate::kv).
+//! item. State that needs such a rule belongs in the key-value store.
 //!
 //! # How it works
 //!
@@ -56,20 +56,37 @@
 //! removal without tombstones; Gonçalves, Almeida, Baquero and Fonte, *Anti-entropy without Merkle
 //! trees, deletes without tombstones* (SRDS 2017), for one context for many keys.
 
+/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::ElectionDefect::ReportsExpiredElection)`.
+///
+/// Only test builds contain the bugs and their types.
+macro_rules! planted {
+    ($found:expr, $bug:path) => {{
+        #[cfg(test)]
+        let planted = $found == Some($bug);
+        #[cfg(not(test))]
+        let planted = false;
+        planted
+    }};
+}
+
 mod actor;
 mod bucket_store;
 mod client;
 pub mod codec;
+mod compat;
 pub mod config;
 mod elements;
 mod error;
+mod error_codes;
 pub mod guide;
 #[cfg(test)]
 mod laws;
 pub mod limits;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 mod model;
 mod permissions;
+pub mod registers;
 pub mod replication;
 mod service;
 mod session;

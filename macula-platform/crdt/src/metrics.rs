@@ -1,8 +1,9 @@
 //! Metrics of replicated types. All but the last two have the label `bucket`.
 
+use macula_core::metrics::real;
+
 use super::codec::count;
 use super::replication::Stats;
-use crate::raft::metrics::real;
 
 macula_core::metrics! {
     /// Keys, by bucket.

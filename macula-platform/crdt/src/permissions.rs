@@ -68,14 +68,14 @@ mod tests {
     use macula_core::network::{
         Caller, CallerRights, RequestHandler as _, RequestRefusal, ReservedOperation,
     };
+    use macula_platform_storage::harness::node;
 
-    use crate::crdt::bucket_store::{BucketStore, ReplicaOrigin};
-    use crate::crdt::config::ReplicationConfig;
-    use crate::crdt::replication::Replica;
-    use crate::crdt::service::{BucketFrameHandler, request};
-    use crate::crdt::state::Kinds;
-    use crate::crdt::{Crdts, Error};
-    use crate::raft::tests::harness::node;
+    use crate::bucket_store::{BucketStore, ReplicaOrigin};
+    use crate::config::ReplicationConfig;
+    use crate::replication::Replica;
+    use crate::service::{BucketFrameHandler, request};
+    use crate::state::Kinds;
+    use crate::{Crdts, Error};
 
     /// Rights to the buckets `app` and `app/more` only, without any role.
     #[derive(Debug)]

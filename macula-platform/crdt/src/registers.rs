@@ -7,10 +7,10 @@
 //! [`Level::Local`]. Of two concurrent writes, all nodes read the later one.
 //!
 //! The module only provides access: [`Registers`] sends a [`Message`] to the actor, which handles
-//! one at a time. For other types, levels or sessions use [`Crdts`](crate::crdt::Crdts).
+//! one at a time. For other types, levels or sessions use [`Crdts`](crate::Crdts).
 //!
-//! [`LwwRegister`]: crate::crdt::types::LwwRegister
-//! [`Level::Local`]: crate::crdt::ConsistencyLevel::Local
+//! [`LwwRegister`]: crate::types::LwwRegister
+//! [`Level::Local`]: crate::ConsistencyLevel::Local
 
 mod actor;
 mod client;

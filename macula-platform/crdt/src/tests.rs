@@ -1,6 +1,6 @@
 //! Nodes in one process: what users have of them.
 
-pub(crate) mod audited;
+mod audited;
 mod buckets;
 mod clients;
 mod deploys;
@@ -13,7 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, RequestClient, RequestClientError, RequestHandler};
+use macula_core::supervision::Handle;
+use macula_core::supervision::background;
 use macula_core::supervision::{RunningTree, Supervisor, TreeOptions};
+use macula_platform_storage::harness::node;
+use macula_platform_storage::media::{FileStorage, Memory};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -24,10 +28,6 @@ use super::state::Kinds;
 use super::tree::ReplicationTransport;
 use super::types::{OrSet, PnCounter};
 use super::{ConsistencyLevel, Crdts, DeltaBuilder, Error, Session, UpdateFailure, actor, service};
-use crate::raft::media::{FileStorage, Memory};
-use crate::raft::tests::harness::node;
-use crate::supervised_task;
-use macula_core::supervision::Handle;
 
 const SOON: Duration = Duration::from_millis(200);
 
@@ -64,7 +64,7 @@ impl RequestClient for From {
 pub(crate) struct Node {
     pub(crate) root: RunningTree,
     pub(crate) crdts: Crdts,
-    actor: Handle<supervised_task::TaskEnded>,
+    actor: Handle<macula_core::supervision::RunTask>,
 }
 
 #[derive(Default)]

@@ -16,7 +16,6 @@ use super::client::Crdts;
 use super::config::{CrdtConfigError, ReplicationConfig};
 use super::service::BucketFrameHandler;
 use super::state::Kinds;
-use crate::supervised_task;
 
 pub use super::actor::ReplicationTransport;
 pub use super::bucket_store::{ReplicaOrigin, number_of};
@@ -42,12 +41,12 @@ pub struct Replicator {
     /// RPC service for other nodes.
     pub service: Arc<dyn RequestHandler>,
     /// Actor that sends the frames of replicas.
-    pub actor: Handle<supervised_task::TaskEnded>,
+    pub actor: Handle<macula_core::supervision::RunTask>,
 }
 
 impl Replicator {
     /// Sets how to find out whether this node votes. Voters may evict members without a role.
-    pub(crate) fn set_votes(&self, votes: impl Fn() -> bool + Send + Sync + 'static) {
+    pub fn set_votes(&self, votes: impl Fn() -> bool + Send + Sync + 'static) {
         self.crdts.0.own_rights().set_votes(votes);
     }
 

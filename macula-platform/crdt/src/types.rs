@@ -1,18 +1,18 @@
 //! Built-in replicated types.
 
-/// Makes a [`Crdt`](crate::crdt::Crdt) of a type that wraps another: `crdt_type!(Type, Store,
+/// Makes a [`Crdt`](crate::Crdt) of a type that wraps another: `crdt_type!(Type, Store,
 /// "kind")` for a `struct Type(Store)`. Further methods of the trait may follow in braces.
 ///
-/// The store is another type, such as a [`Pair`](crate::crdt::types::Pair) or an
-/// [`OrMap`](crate::crdt::types::OrMap), or a [`DotFun`](crate::crdt::store::DotFun).
+/// The store is another type, such as a [`Pair`](crate::types::Pair) or an
+/// [`OrMap`](crate::types::OrMap), or a [`DotFun`](crate::store::DotFun).
 ///
 /// ```
-/// use macula_platform::crdt::limits::UpdateRefused;
-/// use macula_platform::crdt::types::{LwwRegister, OrSet, Pair};
-/// use macula_platform::crdt::write::MutationContext;
-/// use macula_platform::crdt::traits::Delta;
-/// use macula_platform::crdt::Crdt;
-/// use macula_platform::crdt_type;
+/// use macula_platform_crdt::limits::UpdateRefused;
+/// use macula_platform_crdt::types::{LwwRegister, OrSet, Pair};
+/// use macula_platform_crdt::write::MutationContext;
+/// use macula_platform_crdt::traits::Delta;
+/// use macula_platform_crdt::Crdt;
+/// use macula_platform_crdt::crdt_type;
 ///
 /// /// What a shop's customer wants, and where it is to go.
 /// #[derive(Debug, Clone, PartialEq, Default)]
@@ -26,7 +26,7 @@
 ///     }
 /// }
 /// assert_eq!(Cart::kind().as_str(), "shop.cart/1");
-/// # use macula_platform::crdt::{bucket::Bucket, state::Kinds};
+/// # use macula_platform_crdt::{bucket::Bucket, state::Kinds};
 /// # use macula_core::replica::ReplicaId;
 /// # let now = std::time::Duration::from_secs(1_700_000_000);
 /// # let kinds = std::sync::Arc::new(Kinds::default().with::<Cart>());
@@ -39,21 +39,21 @@
 #[macro_export]
 macro_rules! crdt_type {
     ($type:ty, $store:ty, $kind:literal $(, { $($more:item)* })?) => {
-        impl $crate::crdt::Crdt for $type {
-            fn kind() -> $crate::crdt::kind::Kind {
-                const { $crate::crdt::kind::Kind::new($kind) }
+        impl $crate::Crdt for $type {
+            fn kind() -> $crate::kind::Kind {
+                const { $crate::kind::Kind::new($kind) }
             }
 
             fn join(
                 &mut self,
-                ours: &$crate::crdt::context::DotSet,
+                ours: &$crate::context::DotSet,
                 theirs: &Self,
-                context: &$crate::crdt::context::DotSet,
+                context: &$crate::context::DotSet,
             ) -> bool {
                 self.0.join(ours, &theirs.0, context)
             }
 
-            fn visit(&self, each: &mut dyn FnMut($crate::crdt::dot::Dot)) {
+            fn visit(&self, each: &mut dyn FnMut($crate::dot::Dot)) {
                 self.0.visit(each);
             }
 
@@ -65,13 +65,13 @@ macro_rules! crdt_type {
                 self.0.weight()
             }
 
-            fn encode(&self, out: &mut $crate::crdt::codec::Encoder) {
+            fn encode(&self, out: &mut $crate::codec::Encoder) {
                 self.0.encode(out);
             }
 
             fn decode(
-                from: &mut $crate::crdt::codec::Decoder<'_>,
-            ) -> Result<Self, $crate::crdt::codec::InvalidEncoding> {
+                from: &mut $crate::codec::Decoder<'_>,
+            ) -> Result<Self, $crate::codec::InvalidEncoding> {
                 Ok(Self(<$store>::decode(from)?))
             }
 
@@ -79,7 +79,7 @@ macro_rules! crdt_type {
                 &self,
                 from: &[std::sync::Arc<[u8]>],
                 weight_max: usize,
-            ) -> $crate::crdt::traits::StateChunk<Self> {
+            ) -> $crate::traits::StateChunk<Self> {
                 self.0.piece(from, weight_max).map(Self)
             }
 

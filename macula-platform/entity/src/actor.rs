@@ -10,6 +10,8 @@ use macula_core::metrics::gauge_value;
 use macula_core::path::InvalidId;
 use macula_core::stopping::DrainHold;
 use macula_core::supervision::{ChildSpec, Shutdown, SupervisorHandle, Worker};
+use macula_platform_store::kv::command::{KvRejection, Revision};
+use macula_platform_store::kv::{self, Kv};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -28,8 +30,6 @@ use super::store::{EntityStore, StoreCommit, rows};
 use super::table::StoreMarker;
 use super::wire::Request;
 use super::worker::{EntityWorker, KindRuntime};
-use crate::kv::command::{KvRejection, Revision};
-use crate::kv::{self, Kv};
 
 /// Id of the host in its supervisor.
 pub const HOST_ID: &str = "entities";

@@ -4,6 +4,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_platform_store::kv::command::Event;
+use macula_platform_store::kv::limits::PLACEMENT;
+use macula_platform_store::kv::{Kv, Watch};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -12,9 +15,6 @@ use super::address::EntityAddress;
 use super::error::Error;
 use super::limits::millis;
 use super::table::{PlacementTable, ShardClaim};
-use crate::kv::command::Event;
-use crate::kv::limits::PLACEMENT;
-use crate::kv::{Kv, Watch};
 
 /// Minimum time between two reads of the whole table.
 const READ_INTERVAL: Duration = Duration::from_millis(500);

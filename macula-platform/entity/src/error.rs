@@ -70,10 +70,10 @@ impl From<EntityStoreError> for Error {
     }
 }
 
-impl From<crate::kv::Error> for Error {
-    fn from(error: crate::kv::Error) -> Self {
+impl From<macula_platform_store::kv::Error> for Error {
+    fn from(error: macula_platform_store::kv::Error) -> Self {
         match error {
-            crate::kv::Error::Forbidden(reason) => Self::Forbidden(reason),
+            macula_platform_store::kv::Error::Forbidden(reason) => Self::Forbidden(reason),
             error => Self::Unavailable(error.to_string()),
         }
     }

@@ -211,7 +211,11 @@ impl EntityRuntime {
             .unwrap_or_default()
             .max(first.clone());
         let page = store
-            .range(from, rows::end_of(&first), max.clamp(1, crate::kv::limits::PAGE_MAX))
+            .range(
+                from,
+                rows::end_of(&first),
+                max.clamp(1, macula_platform_store::kv::limits::PAGE_MAX),
+            )
             .await?;
         let id = |(key, _): &(String, Bytes)| key.strip_prefix(&states).map(str::to_owned);
         // An entity that has expired keeps its replies for some minutes.

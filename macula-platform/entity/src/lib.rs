@@ -12,6 +12,19 @@
 
 #![expect(clippy::module_name_repetitions, reason = "the items are used by their names alone")]
 
+/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::ElectionDefect::ReportsExpiredElection)`.
+///
+/// Only test builds contain the bugs and their types.
+macro_rules! planted {
+    ($found:expr, $bug:path) => {{
+        #[cfg(test)]
+        let planted = $found == Some($bug);
+        #[cfg(not(test))]
+        let planted = false;
+        planted
+    }};
+}
+
 mod actor;
 mod address;
 #[cfg(test)]
@@ -21,10 +34,12 @@ mod config;
 mod cycles;
 mod directory;
 mod error;
+mod error_codes;
 mod inspect;
 mod job;
 pub mod limits;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 mod proto;
 mod record;
 mod runtime;

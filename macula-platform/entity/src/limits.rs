@@ -31,10 +31,11 @@ pub(super) const SESSION_TTL: Duration = Duration::from_secs(600);
 pub(super) const RETRY_WINDOW: Duration = Duration::from_secs(300);
 
 /// Maximum number of rows in a commit.
-pub(super) const COMMIT_ROWS_MAX: usize = crate::kv::limits::OPS_MAX;
+pub(super) const COMMIT_ROWS_MAX: usize = macula_platform_store::kv::limits::OPS_MAX;
 
 /// Maximum length of the keys and values of a commit, in bytes.
-pub(super) const COMMIT_LEN_MAX: usize = crate::kv::limits::TXN_LEN_MAX - (64 << 10);
+pub(super) const COMMIT_LEN_MAX: usize =
+    macula_platform_store::kv::limits::TXN_LEN_MAX - (64 << 10);
 
 /// Number of rows that one read of a range returns.
 pub(super) const PAGE_ROWS: usize = 256;

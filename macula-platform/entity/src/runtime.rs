@@ -10,6 +10,7 @@ use macula_core::identity::NodeId;
 use macula_core::network::{CallerRights, RequestClient};
 use macula_core::path::Path;
 use macula_core::stopping::DrainSignal;
+use macula_platform_store::kv::Kv;
 use parking_lot::{Mutex, RwLock};
 
 use super::address::EntityAddress;
@@ -21,7 +22,6 @@ use super::proto::host::KindReport;
 use super::session::CallSessions;
 use super::store::selection::EntityStores;
 use super::worker::KindRuntime;
-use crate::kv::Kv;
 
 /// Receiver of the messages that entities publish.
 pub trait EntityPublisher: Debug + Send + Sync {

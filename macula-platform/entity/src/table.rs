@@ -13,12 +13,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::wire;
+use macula_platform_store::kv::command::{KeyValue, LeaseId, Revision};
+use macula_platform_store::kv::limits::PLACEMENT;
 use serde::{Deserialize, Serialize};
 
 use super::address::ShardId;
 use super::limits::SHARDS;
-use crate::kv::command::{KeyValue, LeaseId, Revision};
-use crate::kv::limits::PLACEMENT;
 
 pub(super) const COPY_KEY: &str = "macula/placement/copy";
 

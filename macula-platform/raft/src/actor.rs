@@ -11,6 +11,7 @@ use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, RequestHandler};
 use macula_core::path::InvalidId;
 use macula_core::supervision::{Backoff, Shutdown, Worker};
+use macula_platform_storage::media::{StoreError, archive};
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::watch;
@@ -19,7 +20,6 @@ use tokio::task::JoinSet;
 use super::bootstrap::RaftCounters;
 use super::error::{ConsensusStartError, ProposeError};
 use super::machine::ReplicatedState;
-use super::media::{StoreError, archive};
 use super::member::{ConsensusNode, ConsensusNodeParts};
 use super::types::MemberId;
 use super::{log, snapshots};
@@ -29,7 +29,7 @@ use super::{log, snapshots};
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Delay before a failed member is started again. Disk errors usually last for a while.
-pub(crate) const BACKOFF: Backoff =
+pub const BACKOFF: Backoff =
     Backoff::exponential(Duration::from_millis(100), Duration::from_secs(10));
 
 /// Interval at which the last applied index is recorded.
@@ -88,7 +88,7 @@ impl<R> RaftSlot<R> {
     }
 
     /// Returns the counters of the numbers that the node's clusters have issued.
-    pub(crate) fn counters(&self) -> &RaftCounters {
+    pub fn counters(&self) -> &RaftCounters {
         &self.0.counters
     }
 
@@ -99,7 +99,7 @@ impl<R> RaftSlot<R> {
     }
 
     /// Sets the member of this node.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "harness"))]
     pub(crate) fn put(&self, member: Option<Arc<ConsensusNode<R>>>) {
         self.0.status.store(Arc::new(member.map_or(RaftNodeStatus::Away, RaftNodeStatus::Here)));
     }
@@ -114,12 +114,12 @@ impl<R> RaftSlot<R> {
     }
 
     /// Returns true if the member was retired, and the node is a client.
-    pub(crate) fn is_retired(&self) -> bool {
+    pub fn is_retired(&self) -> bool {
         *self.0.discard.lock() == Some(DiscardReason::Retired)
     }
 
     /// Founds a cluster of a member that has none, unless the node was stopped during a rebuild.
-    pub(crate) async fn found(&self, member: &ConsensusNode<R>) -> Result<(), ProposeError>
+    pub async fn found(&self, member: &ConsensusNode<R>) -> Result<(), ProposeError>
     where
         R: ReplicatedState,
     {

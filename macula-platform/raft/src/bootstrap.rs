@@ -133,12 +133,12 @@ impl RaftCounters {
     }
 
     /// Returns true if the last cluster of this node had other voters, which may still have its data.
-    pub(crate) fn has_other_voters(&self) -> bool {
+    pub fn has_other_voters(&self) -> bool {
         self.counters.last(SHARED) % 2 == 1
     }
 
     /// Records whether the cluster of this node has other voters. Waits for the disk on a change.
-    pub(crate) fn set_other_voters(&self, has_others: bool) {
+    pub fn set_other_voters(&self, has_others: bool) {
         if self.has_other_voters() != has_others {
             let _stored = self.counters.next(SHARED, 0);
         }

@@ -2,7 +2,7 @@
 
 /// Deliberate bug that tests must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RaftDefect {
+pub enum RaftDefect {
     /// Entries are acknowledged before they are on disk.
     AcknowledgesEarly,
     /// Entries are applied before they are on disk.

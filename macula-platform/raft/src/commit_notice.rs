@@ -95,7 +95,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::{CommitNotifier, DELAY, FollowerProgress, Vote};
-    use crate::raft::timer;
+    use crate::timer;
 
     #[tokio::test(start_paused = true)]
     async fn notice_waits_only_after_last_one_was_overtaken() {

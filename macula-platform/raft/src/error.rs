@@ -2,10 +2,10 @@
 
 use std::fmt::Display;
 
+use macula_platform_storage::media::StoreError;
 use openraft::EmptyNode;
 use openraft::error::{ClientWriteError, RaftError};
 
-use super::media::StoreError;
 use super::types::MemberId;
 
 /// Reason why a member does not start.

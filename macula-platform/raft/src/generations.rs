@@ -13,11 +13,11 @@ use std::io::{Error, Result};
 use std::sync::Arc;
 
 use macula_core::wire::decode_next;
+use macula_platform_storage::checksummed;
+use macula_platform_storage::media::FileStorage;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::checksummed;
-use super::media::FileStorage;
 use super::types::MemberId;
 
 /// Name of the file.
@@ -202,9 +202,10 @@ impl Generations {
 
 #[cfg(test)]
 mod tests {
+    use macula_platform_storage::media::Memory;
+
     use super::{GenerationPair, Generations, PEERS_MAX};
-    use crate::raft::media::Memory;
-    use crate::raft::types::MemberId;
+    use crate::types::MemberId;
 
     #[tokio::test]
     async fn generations_of_latest_voters_fit_into_file_and_belong_to_one_log() {

@@ -1,47 +1,47 @@
 //! Whole members, over a network that can be cut, in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::features::FeatureSet;
-use macula_core::identity::{Keypair, NodeId};
+use macula_core::identity::NodeId;
 use macula_core::network::{
     BoxedFuture, Caller, CallerRights, RequestClient, RequestClientError, RequestHandler,
     RequestRefusal,
 };
+use macula_platform_storage::harness::faulty::Faulty;
+use macula_platform_storage::harness::node;
 use parking_lot::Mutex;
 
-use super::faulty::Faulty;
-use crate::raft::bootstrap::Beginning;
-pub(crate) use crate::raft::bug::RaftDefect;
-use crate::raft::timer::{self, Ticking, Timer};
-use crate::raft::types::{LogId, MemberId};
-use crate::raft::{
+use crate::bootstrap::Beginning;
+pub use crate::bug::RaftDefect;
+use crate::timer::{self, Ticking, Timer};
+use crate::types::{LogId, MemberId};
+use crate::{
     Config, ConsensusNode, ConsensusNodeParts, ConsensusStartError, ProposeError, ReplicatedState,
 };
 
 /// Longer than any election takes.
-pub(crate) const SETTLED: Duration = Duration::from_secs(5);
+pub const SETTLED: Duration = Duration::from_secs(5);
 
 /// Latency of a message.
-pub(super) const LATENCY: Duration = Duration::from_millis(1);
+pub const LATENCY: Duration = Duration::from_millis(1);
 
 /// Longer messages have a stream of their own, and wait for one another.
 const FRAME_LEN_MAX: usize = 64 << 10;
 
 /// Link between two nodes that differs from all others.
 #[derive(Debug)]
-pub(crate) struct Link {
+pub struct Link {
     latency: Duration,
     bytes_per_s: u64,
     long: tokio::sync::Mutex<()>,
 }
 
 impl Link {
-    pub(crate) fn new(latency: Duration, bytes_per_s: u64) -> Arc<Self> {
+    pub fn new(latency: Duration, bytes_per_s: u64) -> Arc<Self> {
         Arc::new(Self { latency, bytes_per_s, long: tokio::sync::Mutex::default() })
     }
 
@@ -53,37 +53,37 @@ impl Link {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Wires {
+pub struct Wires {
     serving: Mutex<BTreeMap<(NodeId, u8), Arc<dyn RequestHandler>>>,
     /// Rights of nodes that may not do everything.
-    pub(crate) rights: Mutex<BTreeMap<NodeId, Arc<dyn CallerRights>>>,
+    pub rights: Mutex<BTreeMap<NodeId, Arc<dyn CallerRights>>>,
     /// Number of requests to each node on each lane.
-    pub(crate) asked: Mutex<BTreeMap<(NodeId, u8), u64>>,
+    pub asked: Mutex<BTreeMap<(NodeId, u8), u64>>,
     /// Nodes that neither send nor receive any message.
-    pub(crate) isolated: Mutex<BTreeSet<NodeId>>,
+    pub isolated: Mutex<BTreeSet<NodeId>>,
     /// Nodes that exchange no messages with other members.
-    pub(crate) parted: Mutex<BTreeSet<NodeId>>,
+    pub parted: Mutex<BTreeSet<NodeId>>,
     /// Pairs of nodes that exchange no messages.
-    pub(crate) cut_pairs: Mutex<BTreeSet<(NodeId, NodeId)>>,
+    pub cut_pairs: Mutex<BTreeSet<(NodeId, NodeId)>>,
     /// Links that lose all messages in one direction, by sender and receiver.
-    pub(crate) one_way_cuts: Mutex<BTreeSet<(NodeId, NodeId)>>,
+    pub one_way_cuts: Mutex<BTreeSet<(NodeId, NodeId)>>,
     /// Features of the nodes that do not announce all.
-    pub(crate) features: Mutex<BTreeMap<NodeId, FeatureSet>>,
+    pub features: Mutex<BTreeMap<NodeId, FeatureSet>>,
     /// Links that have a latency and a rate of their own, by sender and receiver.
-    pub(crate) links: Mutex<BTreeMap<(NodeId, NodeId), Arc<Link>>>,
+    pub links: Mutex<BTreeMap<(NodeId, NodeId), Arc<Link>>>,
     /// Processes that do not run, and until when. Their clocks go on.
-    pub(crate) paused: Mutex<BTreeMap<NodeId, tokio::time::Instant>>,
+    pub paused: Mutex<BTreeMap<NodeId, tokio::time::Instant>>,
     /// End of the call within which all requests are made.
-    pub(crate) call_ends: Mutex<Option<tokio::time::Instant>>,
+    pub call_ends: Mutex<Option<tokio::time::Instant>>,
 }
 
 impl Wires {
-    pub(crate) fn serve(&self, node: NodeId, lane: Lane, server: Arc<dyn RequestHandler>) {
+    pub fn serve(&self, node: NodeId, lane: Lane, server: Arc<dyn RequestHandler>) {
         self.serving.lock().insert((node, lane as u8), server);
     }
 
     /// Cuts two members off from each other, or joins them.
-    pub(crate) fn cut_pair(&self, one: u8, other: u8, is_cut: bool) {
+    pub fn cut_pair(&self, one: u8, other: u8, is_cut: bool) {
         let mut pairs = self.cut_pairs.lock();
         for pair in [(node(one), node(other)), (node(other), node(one))] {
             if is_cut {
@@ -95,14 +95,14 @@ impl Wires {
     }
 
     /// Gives the link between two members a latency and a rate, in both directions.
-    pub(crate) fn slow_pair(&self, one: u8, other: u8, latency: Duration, bytes_per_s: u64) {
+    pub fn slow_pair(&self, one: u8, other: u8, latency: Duration, bytes_per_s: u64) {
         for pair in [(node(one), node(other)), (node(other), node(one))] {
             self.links.lock().insert(pair, Link::new(latency, bytes_per_s));
         }
     }
 
     /// Restores all connections, and makes all links fast.
-    pub(crate) fn mend(&self) {
+    pub fn mend(&self) {
         self.parted.lock().clear();
         self.isolated.lock().clear();
         self.cut_pairs.lock().clear();
@@ -128,30 +128,14 @@ impl Wires {
         }
     }
 
-    pub(crate) fn asked(&self, node: NodeId, lane: Lane) -> u64 {
+    pub fn asked(&self, node: NodeId, lane: Lane) -> u64 {
         self.asked.lock().get(&(node, lane as u8)).copied().unwrap_or(0)
-    }
-}
-
-/// A folder that goes with its test.
-pub(crate) struct Files(pub(crate) PathBuf);
-
-impl Files {
-    pub(crate) fn new(name: &str) -> Self {
-        let name = format!("macula-{name}-{}", std::process::id());
-        Self(std::env::temp_dir().join(name))
-    }
-}
-
-impl Drop for Files {
-    fn drop(&mut self) {
-        drop(std::fs::remove_dir_all(&self.0));
     }
 }
 
 /// Source of requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lane {
+pub enum Lane {
     /// The members' own.
     Raft,
     /// The clients'.
@@ -166,7 +150,7 @@ pub(crate) enum Lane {
 
 /// A node's way to others, on one lane.
 #[derive(Debug)]
-pub(crate) struct From(pub(crate) Arc<Wires>, pub(crate) NodeId, pub(crate) Lane);
+pub struct From(pub Arc<Wires>, pub NodeId, pub Lane);
 
 impl From {
     fn is_cut(&self, to: NodeId) -> bool {
@@ -243,29 +227,29 @@ impl RequestClient for From {
 
 impl<R: ReplicatedState> ConsensusNode<R> {
     /// Founds a cluster of this member alone, whose first index is 1.
-    pub(crate) async fn found(&self) -> Result<(), ProposeError> {
+    pub async fn found(&self) -> Result<(), ProposeError> {
         self.found_at(Beginning::default()).await
     }
 
     /// Plants a bug.
-    pub(crate) fn plant(&self, bug: RaftDefect) {
+    pub fn plant(&self, bug: RaftDefect) {
         self.network.log.plant(bug);
     }
 
     /// Returns the position of the last entry.
-    pub(crate) fn last_log(&self) -> Option<LogId> {
+    pub fn last_log(&self) -> Option<LogId> {
         self.network.log.last()
     }
 }
 
-pub(crate) struct Group<R> {
-    pub(crate) wires: Arc<Wires>,
-    pub(crate) members: BTreeMap<u8, Arc<ConsensusNode<R>>>,
-    pub(crate) disks: BTreeMap<u8, Faulty>,
+pub struct Group<R> {
+    pub wires: Arc<Wires>,
+    pub members: BTreeMap<u8, Arc<ConsensusNode<R>>>,
+    pub disks: BTreeMap<u8, Faulty>,
     /// The clocks of those whose clocks are not like all others'.
-    pub(crate) timers: BTreeMap<u8, Arc<dyn Timer>>,
+    pub timers: BTreeMap<u8, Arc<dyn Timer>>,
     /// Deliberate bug in the logs of members that are started.
-    pub(crate) bug: Option<RaftDefect>,
+    pub bug: Option<RaftDefect>,
     config: Config,
     lives: u64,
 }
@@ -279,21 +263,17 @@ impl<R> Drop for Group<R> {
     }
 }
 
-pub(crate) fn node(number: u8) -> NodeId {
-    Keypair::from_seed([number; 32]).node_id()
-}
-
 impl<R: ReplicatedState> Group<R> {
-    pub(crate) fn new(config: Config) -> Self {
+    pub fn new(config: Config) -> Self {
         let (wires, members, disks, timers) = Default::default();
         Self { wires, members, disks, timers, bug: None, config, lives: 0 }
     }
 
-    pub(crate) async fn start(&mut self, number: u8) -> MemberId {
+    pub async fn start(&mut self, number: u8) -> MemberId {
         self.try_start(number).await.unwrap()
     }
 
-    pub(crate) async fn try_start(&mut self, number: u8) -> Result<MemberId, ConsensusStartError> {
+    pub async fn try_start(&mut self, number: u8) -> Result<MemberId, ConsensusStartError> {
         self.lives += 1;
         let disk = self.disks.entry(number).or_insert_with(|| Faulty::new(number.into()));
         let parts = ConsensusNodeParts {
@@ -314,12 +294,12 @@ impl<R: ReplicatedState> Group<R> {
     }
 
     /// The power of a member goes; what it has not brought to disk may be gone.
-    pub(crate) async fn kill(&mut self, number: u8) {
+    pub async fn kill(&mut self, number: u8) {
         self.kill_all(&[number]).await;
     }
 
     /// The power of members goes at one moment.
-    pub(crate) async fn kill_all(&mut self, numbers: &[u8]) {
+    pub async fn kill_all(&mut self, numbers: &[u8]) {
         let nodes: BTreeSet<NodeId> = numbers.iter().map(|number| node(*number)).collect();
         self.wires.serving.lock().retain(|(served, _), _| !nodes.contains(served));
         numbers.iter().for_each(|number| self.disks[number].cut_after(0));
@@ -330,7 +310,7 @@ impl<R: ReplicatedState> Group<R> {
     }
 
     /// Creates a cluster of `count` voters.
-    pub(crate) async fn of(count: u8, config: Config) -> Self {
+    pub async fn of(count: u8, config: Config) -> Self {
         let mut group = Self::new(config);
         let first = group.start(1).await;
         group.members[&1].found().await.unwrap();
@@ -346,7 +326,7 @@ impl<R: ReplicatedState> Group<R> {
     }
 
     /// Waits until all members have applied what this one has.
-    pub(crate) async fn all_applied(&self, at: u8) {
+    pub async fn all_applied(&self, at: u8) {
         let index = *self.members[&at].applied().borrow();
         for member in self.members.values() {
             let mut applied = member.applied();
@@ -358,7 +338,7 @@ impl<R: ReplicatedState> Group<R> {
     }
 
     /// Waits until one leads and knows it for certain.
-    pub(crate) async fn leader(&self) -> u8 {
+    pub async fn leader(&self) -> u8 {
         let found = async {
             loop {
                 for (number, member) in &self.members {
@@ -376,20 +356,13 @@ impl<R: ReplicatedState> Group<R> {
     }
 }
 
-/// Asserts that `result` is an error whose message contains `text`.
-#[track_caller]
-pub(crate) fn assert_fails<T, E: std::fmt::Display>(result: Result<T, E>, text: &str) {
-    let Err(error) = result else { panic!("succeeded instead of failing with {text:?}") };
-    assert!(error.to_string().contains(text), "{text:?} is not in: {error}");
-}
-
 /// Waits until a condition holds, for at most the time of some elections.
-pub(crate) async fn until(condition: impl FnMut() -> bool) {
+pub async fn until(condition: impl FnMut() -> bool) {
     until_timeout(SETTLED * 4, condition).await;
 }
 
 /// Waits until a condition holds, and panics after the timeout.
-pub(crate) async fn until_timeout(timeout: Duration, mut condition: impl FnMut() -> bool) {
+pub async fn until_timeout(timeout: Duration, mut condition: impl FnMut() -> bool) {
     let reached = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;

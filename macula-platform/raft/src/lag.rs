@@ -36,7 +36,7 @@ impl FollowerLag {
 #[cfg(test)]
 mod tests {
     use super::{FollowerLag, LAG_MAX};
-    use crate::raft::timer;
+    use crate::timer;
 
     #[test]
     fn follower_is_behind_until_it_has_caught_up_and_after_it_falls_back() {

@@ -1,7 +1,7 @@
 //! Consensus: a replicated log, and the state that results from it.
 //!
 //! The protocol is Raft (Ongaro and Ousterhout, *In Search of an Understandable Consensus
-//! Algorithm*, 2014), implemented by openraft. Only this module uses openraft, and it adds what
+//! Algorithm*, 2014), implemented by openraft. Only this crate uses openraft, and it adds what
 //! version 0.9 lacks:
 //!
 //! - A member is a node and the [incarnation](types::MemberId) of its log. A node that has lost its
@@ -33,24 +33,43 @@
 //!            machine -> state, snapshots
 //! ```
 
+/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::ElectionDefect::ReportsExpiredElection)`.
+///
+/// Only test builds contain the bugs and their types.
+macro_rules! planted {
+    ($found:expr, $bug:path) => {{
+        #[cfg(any(test, feature = "harness"))]
+        let planted = $found == Some($bug);
+        #[cfg(not(any(test, feature = "harness")))]
+        let planted = false;
+        planted
+    }};
+}
+
 pub mod actor;
 mod admission;
 pub mod bootstrap;
-#[cfg(test)]
-pub(crate) mod bug;
-pub mod checksummed;
+#[cfg(any(test, feature = "harness"))]
+#[doc(hidden)]
+pub mod bug;
 mod commit_notice;
 mod compaction;
-mod config;
-mod election;
+mod compat;
+#[doc(hidden)]
+pub mod config;
+#[doc(hidden)]
+pub mod election;
 mod error;
 mod generations;
+#[cfg(any(test, feature = "harness"))]
+#[doc(hidden)]
+pub mod harness;
 mod lag;
 mod log;
 mod machine;
-pub mod media;
 mod member;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 mod network;
 mod pace;
 mod restored;
@@ -59,22 +78,26 @@ mod service;
 pub mod snapshots;
 pub mod timer;
 pub mod types;
-pub(crate) mod wire;
+#[doc(hidden)]
+pub mod wire;
 
 pub use config::Config;
 pub use election::election_timer;
 pub use election::leader_lease::{DRIFT, minus_drift};
 pub use error::{ConsensusStartError, ProposeError};
 pub use machine::ReplicatedState;
-pub(crate) use member::Proposal;
+pub use macula_platform_storage::{checksummed, media};
+pub use member::Proposal;
 pub use member::{ClusterMembers, ConsensusNode, ConsensusNodeParts};
-pub(crate) use pace::{round_trips, transfer_time};
+pub use pace::round_trips;
+pub use pace::transfer_time;
 
 /// Returns true if a folder has the log of a voter.
-pub(crate) fn has_log(folder: &std::path::Path) -> bool {
+pub fn has_log(folder: &std::path::Path) -> bool {
     let names = log::names(&media::Folder(folder.to_owned()));
     names.is_ok_and(|names| !names.is_empty())
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+#[doc(hidden)]
+pub mod tests;

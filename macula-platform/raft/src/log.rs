@@ -53,12 +53,12 @@ use std::ops::{Bound, Deref, RangeBounds};
 use std::sync::{Arc, OnceLock};
 
 use macula_core::identity::NodeId;
+use macula_platform_storage::checksummed::Damage;
+use macula_platform_storage::media::{FileStorage, StoreError};
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader, StorageIOError};
 use tokio::sync::{mpsc, oneshot};
 
-use super::checksummed::Damage;
-use super::media::{FileStorage, StoreError};
 use super::pace::entries_len;
 use super::snapshots::Snapshots;
 use super::types::{LogId, MemberId, RaftEntry, StorageError, Types, Vote};

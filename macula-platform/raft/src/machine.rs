@@ -4,6 +4,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use macula_platform_storage::checksummed::Damage;
+use macula_platform_storage::media::{Pause, StoreError};
 use openraft::entry::RaftPayload as _;
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError};
@@ -11,9 +13,7 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
 use super::bootstrap::Beginning;
-use super::checksummed::Damage;
 use super::log::LogStore;
-use super::media::{Pause, StoreError};
 use super::snapshots::{self, SnapshotReader, Snapshots};
 use super::types::{LogId, RaftEntry, SnapshotMeta, StorageError, StoredMembership, Types};
 

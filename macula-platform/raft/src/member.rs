@@ -10,8 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use macula_core::metrics::real;
 use macula_core::network::{RequestClient, RequestHandler};
 use macula_core::random::SeededRng;
+use macula_platform_storage::media::FileStorage;
 use openraft::{Raft, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -29,8 +31,7 @@ use super::election::step_down;
 use super::error::{ConsensusStartError, ProposeError};
 use super::log::LogStore;
 use super::machine::{ReplicatedState, StateMachineStore};
-use super::media::FileStorage;
-use super::metrics::{self, real};
+use super::metrics;
 use super::network::RaftPeerClientFactory;
 use super::restored::{RestoredVoter, exchange};
 use super::service::RaftServer;
@@ -39,7 +40,7 @@ use super::types::{MemberId, Types, Vote};
 
 use files::MemberFiles;
 pub use membership::ClusterMembers;
-pub(crate) use proposal::Proposal;
+pub use proposal::Proposal;
 
 /// Number of leases without progress of the disk, though writes wait for it, after which the member fails.
 const DISK_TIMEOUT_LEASES: u32 = 20;
@@ -331,18 +332,18 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     }
 
     /// Returns true if the files of this member are a copy, and it may lack what it has promised.
-    pub(crate) fn is_restoring(&self) -> bool {
+    pub fn is_restoring(&self) -> bool {
         self.restored.is_incomplete()
     }
 
     /// Returns true if this member has not caught up since its start, or has fallen behind since.
-    pub(crate) fn is_behind(&self) -> bool {
+    pub fn is_behind(&self) -> bool {
         let lags = self.leader() != Some(self.id()) && self.server.is_behind();
         lags || !self.restored.is_start_reported()
     }
 
     /// Returns the percentage of the store that has arrived, while this member copies it from a leader.
-    pub(crate) fn copy_percent(&self) -> Option<u64> {
+    pub fn copy_percent(&self) -> Option<u64> {
         self.server.copy_percent().filter(|_| self.is_healthy())
     }
 

@@ -28,9 +28,3 @@ macula_core::metrics! {
     /// Log writes that one sync to disk covered.
     pub(super) Histogram COMMIT_WRITES = "macula_raft_log_commit_writes";
 }
-
-/// Returns a count as the value of a gauge or histogram.
-#[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
-pub(crate) const fn real(count: u64) -> f64 {
-    count as f64
-}

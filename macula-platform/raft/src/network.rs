@@ -471,14 +471,16 @@ impl RaftNetwork<Types> for RaftPeerClient {
 
 #[cfg(test)]
 mod tests {
+    use crate::tests::Sum;
+    use macula_platform_storage::harness::node;
+
     use super::{MemberId, TRAFFIC_MAX};
-    use crate::kv::state::State;
-    use crate::raft::Config;
-    use crate::raft::tests::harness::{Group, node};
+    use crate::Config;
+    use crate::harness::Group;
 
     #[tokio::test(start_paused = true)]
     async fn full_traffic_table_keeps_only_members_with_pending_requests() {
-        let mut group = Group::<State>::new(Config::default());
+        let mut group = Group::<Sum>::new(Config::default());
         group.start(1).await;
         let (network, peer) = (&group.members[&1].network, node(2));
         let member = |number: usize| MemberId::new(peer, u64::try_from(number).unwrap());

@@ -31,13 +31,13 @@ const ENTRY_LEN: usize = 128;
 const TIMEOUT_LEASES_MAX: u32 = 4;
 
 /// Returns the time that a timeout adds for the distance of a node: two round trips.
-pub(crate) fn round_trips(call: &dyn RequestClient, node: NodeId) -> Duration {
+pub fn round_trips(call: &dyn RequestClient, node: NodeId) -> Duration {
     call.round_trip(node).unwrap_or_default().saturating_mul(2).min(ROUND_TRIPS_MAX)
 }
 
 /// Returns how long `len` bytes take on the slowest supported link.
 #[must_use]
-pub(crate) fn transfer_time(len: usize) -> Duration {
+pub fn transfer_time(len: usize) -> Duration {
     Duration::from_millis(u64::try_from(len).unwrap_or(u64::MAX).saturating_mul(1_000) / RATE_MIN)
 }
 
@@ -112,8 +112,8 @@ mod tests {
     use openraft::EntryPayload;
 
     use super::{BATCH_LEN_MAX, BATCH_LEN_MIN, Pace, RATE_MIN};
-    use crate::raft::tests::log_id;
-    use crate::raft::types::{Command, RaftEntry};
+    use crate::tests::log_id;
+    use crate::types::{Command, RaftEntry};
 
     const LEASE: Duration = Duration::from_millis(500);
 

@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use macula_platform_storage::media::CopyDetector;
 use openraft::Raft;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use parking_lot::Mutex;
@@ -28,7 +29,6 @@ use tokio::sync::watch;
 
 use super::generations::Generations;
 use super::log::LogStore;
-use super::media::CopyDetector;
 use super::network::RaftPeerClientFactory;
 use super::timer;
 use super::types::{LogId, MemberId, StoredMembership, Types, Vote};

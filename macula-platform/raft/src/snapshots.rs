@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use macula_platform_storage::checksummed::{self, Damage};
+use macula_platform_storage::media::{DatabaseFile, FACTS, Facts, FileStorage, StoreError};
 use parking_lot::Mutex;
 use redb::TableDefinition;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use super::checksummed::{self, Damage};
-use super::media::{DatabaseFile, FACTS, Facts, FileStorage, StoreError};
 use super::types::{LogId, SnapshotMeta};
 
 /// Name of the file.
@@ -276,7 +276,7 @@ impl Snapshots {
     }
 
     /// Returns the space of each large snapshot that was still being sent when a small one replaced it. Never ends.
-    pub(crate) async fn reclaim_when_released(self) {
+    pub async fn reclaim_when_released(self) {
         loop {
             self.0.released.notified().await;
             let snapshots = self.clone();

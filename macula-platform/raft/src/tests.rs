@@ -5,19 +5,16 @@ mod commit_notices;
 mod crashes;
 mod damage;
 mod deposed;
-pub(crate) mod faulty;
 mod files;
 mod flips;
 mod founding;
 mod full;
 mod gates;
 mod group;
-pub(crate) mod harness;
 mod import;
 mod leadership;
 mod logs;
 mod openraft_behaviour;
-pub(crate) mod pause;
 mod purging;
 mod refusals;
 mod restored;
@@ -36,7 +33,7 @@ use super::media::{FileStorage, StoreError};
 use super::types::{Command, LogId, MemberId, RaftEntry, Vote};
 
 /// Name of the first file of a log.
-pub(crate) const LOG: &str = "raft-0000000001.log";
+pub const LOG: &str = "raft-0000000001.log";
 
 fn node() -> NodeId {
     Keypair::from_seed([1; 32]).node_id()
@@ -65,7 +62,7 @@ async fn all(log: &mut LogStore) -> Vec<RaftEntry> {
 
 /// Adds up how many bytes were applied.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Sum(u64, u64);
+pub(crate) struct Sum(u64, u64);
 
 impl ReplicatedState for Sum {
     fn apply(&mut self, index: u64, command: &Bytes) -> Bytes {

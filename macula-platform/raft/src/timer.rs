@@ -30,6 +30,6 @@ impl Timer for Ticking {
 }
 
 /// Returns the time of Tokio's clock, for timeouts on which no lease depends.
-pub(crate) fn now() -> Instant {
+pub fn now() -> Instant {
     TokioClock.now()
 }

@@ -65,7 +65,7 @@ impl MemberId {
     }
 
     /// Returns the 32 bytes of the node's id.
-    pub(crate) const fn node_bytes(&self) -> &[u8; 32] {
+    pub const fn node_bytes(&self) -> &[u8; 32] {
         &self.node
     }
 

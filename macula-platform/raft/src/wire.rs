@@ -101,7 +101,7 @@ pub(super) enum RaftResponse {
 }
 
 /// Encodes a message in MessagePack, with the names of its fields.
-pub(crate) fn write<T: Serialize>(message: &T) -> Result<Bytes, String> {
+pub fn write<T: Serialize>(message: &T) -> Result<Bytes, String> {
     encode(message).map_err(|error| error.to_string())
 }
 
@@ -113,7 +113,7 @@ pub(super) fn last_entry(request: &AppendEntriesRequest<Types>) -> Option<LogId>
 /// Decodes a message from another node, within limits for its size, depth and number of elements.
 ///
 /// Requests come from a port, which has taken memory for them.
-pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     from_body(bytes, &LIMITS).map_err(|error| error.to_string())
 }
 

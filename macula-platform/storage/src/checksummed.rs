@@ -9,10 +9,10 @@ use serde::de::DeserializeOwned;
 
 const VERSION: u8 = 1;
 /// Size of a checksum, in bytes.
-pub(crate) const SUM_LEN: usize = 16;
+pub const SUM_LEN: usize = 16;
 
 /// Size of a row without its body, in bytes.
-pub(crate) const OVERHEAD: usize = 1 + SUM_LEN;
+pub const OVERHEAD: usize = 1 + SUM_LEN;
 
 /// Reason why a stored row cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -49,7 +49,7 @@ pub enum Damage {
 }
 
 /// Returns the checksum of bytes under a key.
-pub(crate) fn sum(key: &[u8], body: &[u8]) -> [u8; SUM_LEN] {
+pub fn sum(key: &[u8], body: &[u8]) -> [u8; SUM_LEN] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&u64::try_from(key.len()).unwrap_or(u64::MAX).to_be_bytes());
     hasher.update(key);
@@ -60,7 +60,7 @@ pub(crate) fn sum(key: &[u8], body: &[u8]) -> [u8; SUM_LEN] {
 }
 
 /// Encodes bytes as a row.
-pub(crate) fn seal_bytes(key: &[u8], body: &[u8]) -> Vec<u8> {
+pub fn seal_bytes(key: &[u8], body: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(1 + SUM_LEN + body.len());
     row.push(VERSION);
     row.extend_from_slice(&sum(key, body));
@@ -69,7 +69,7 @@ pub(crate) fn seal_bytes(key: &[u8], body: &[u8]) -> Vec<u8> {
 }
 
 /// Verifies a row, and returns its body. `what` names the row in errors.
-pub(crate) fn open_bytes<'a>(what: &str, key: &[u8], row: &'a [u8]) -> Result<&'a [u8], Damage> {
+pub fn open_bytes<'a>(what: &str, key: &[u8], row: &'a [u8]) -> Result<&'a [u8], Damage> {
     let damaged = || Damage::Checksum { what: what.to_owned() };
     let (version, rest) = row.split_first().ok_or_else(damaged)?;
     let (stored, body) = rest.split_at_checked(SUM_LEN).ok_or_else(damaged)?;
@@ -87,7 +87,7 @@ pub(crate) fn open_bytes<'a>(what: &str, key: &[u8], row: &'a [u8]) -> Result<&'
 /// # Errors
 ///
 /// [`Damage::Meaning`] if the value cannot be encoded.
-pub(crate) fn encode<T: Serialize>(what: &str, key: &[u8], value: &T) -> Result<Vec<u8>, Damage> {
+pub fn encode<T: Serialize>(what: &str, key: &[u8], value: &T) -> Result<Vec<u8>, Damage> {
     let body = wire::encode(value).map_err(|error| meaning(what, &error))?;
     Ok(seal_bytes(key, &body))
 }

@@ -23,8 +23,10 @@ use redb::backends::InMemoryBackend;
 
 pub use folder::Folder;
 pub use mark::CopyDetector;
+pub use store::DatabaseFile;
+pub use store::FACTS;
+pub use store::Facts;
 pub use store::StoreError;
-pub(crate) use store::{DatabaseFile, FACTS, Facts};
 
 /// Storage of files.
 pub trait FileStorage: Debug + Send + Sync + 'static {
@@ -90,7 +92,7 @@ pub trait SimulatedLatency: Debug + Send + Sync + 'static {
 /// # Errors
 ///
 /// If one of them cannot be renamed; those before it are.
-pub(super) fn archive<'a>(
+pub fn archive<'a>(
     storage: &dyn FileStorage,
     names: impl IntoIterator<Item = &'a str>,
     suffix: &str,
@@ -124,12 +126,12 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_
 
 /// Growing delay between attempts to write to a full disk.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Pause {
+pub struct Pause {
     failures: u32,
 }
 
 impl Pause {
-    pub(crate) async fn wait(&mut self) {
+    pub async fn wait(&mut self) {
         let (first, max) = RETRY;
         self.failures = self.failures.saturating_add(1);
         tokio::time::sleep(exponential_delay(first, max, self.failures)).await;

@@ -32,16 +32,15 @@ use macula_core::path::InvalidId;
 use macula_core::settings::Settings as _;
 use macula_core::stopping::DrainSignal;
 use macula_core::supervision::{Handle, Strategy, Supervisor};
+use macula_platform_raft as raft;
+use macula_platform_raft::actor::{self, RaftMsg, RaftSlot};
+use macula_platform_raft::bootstrap::RaftCounters;
+use macula_platform_raft::timer::Ticking;
+use macula_platform_storage::media::{FileStorage, Folder, Memory};
 
 use crate::election::{self, Elections};
 use crate::kv::client::known_voters::KnownVotersServer;
 use crate::kv::{self, Kv, StoreServer};
-use crate::raft;
-use crate::raft::actor::{self, RaftMsg, RaftSlot};
-use crate::raft::bootstrap::RaftCounters;
-use crate::raft::media::{FileStorage, Folder, Memory};
-use crate::raft::timer::Ticking;
-use crate::supervised_task;
 use departure::Departures;
 use joining::{JoinState, JoinTask};
 use plan::VoterPlan;
@@ -112,7 +111,7 @@ pub struct Consensus {
     /// Client of elections.
     pub elections: Elections,
     /// Actor that drives this node's candidacies.
-    pub election: Handle<supervised_task::TaskEnded>,
+    pub election: Handle<macula_core::supervision::RunTask>,
     /// Handles of this node's voter, if it can vote.
     pub voter: Option<VoterHandles>,
     departures: Departures,
@@ -210,7 +209,7 @@ pub struct VoterHandles {
     /// Actor of the member.
     pub raft: Handle<RaftMsg>,
     /// Actor of the service.
-    pub counting: Handle<supervised_task::TaskEnded>,
+    pub counting: Handle<macula_core::supervision::RunTask>,
     joining: Arc<JoinState>,
 }
 

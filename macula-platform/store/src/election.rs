@@ -29,7 +29,7 @@
 //!    lease, another node can lead before the holder notices. [`resign`](Elections::resign) avoids that.
 //! 2. A lease does not expire before its TTL has passed since the holder *sent* the last
 //!    acknowledged keep-alive. That holds by any voter's clock, if no two clocks differ by more
-//!    than a [tenth](crate::raft::DRIFT) over that time. See the [rule of
+//!    than a [tenth](macula_platform_raft::DRIFT) over that time. See the [rule of
 //!    leases](crate::kv::lease_timers). The holder leads for a tenth less, by its own clock, counted from
 //!    the same moment and not from the response. So its last action has a tenth of the TTL to
 //!    complete.
@@ -63,7 +63,8 @@ mod error;
 pub mod fence;
 mod leadership;
 pub mod limits;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 mod name;
 pub mod observation;
 pub mod proto;

@@ -29,11 +29,16 @@
 //!                                             leases, at the leader
 //! ```
 
-pub(crate) mod client;
+#[doc(hidden)]
+pub mod client;
 pub mod command;
 mod config;
+#[cfg(any(test, feature = "harness"))]
+#[doc(hidden)]
+pub mod harness;
 pub mod limits;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 pub(crate) mod server;
 pub mod state;
 mod validate;

@@ -50,9 +50,9 @@ type ElectedChildFactory = dyn Fn(Leadership) -> Result<ChildSpec, InvalidId> + 
 /// Child that runs only on the node that leads its election.
 ///
 /// ```no_run
-/// # use macula_platform::singleton::Singleton;
+/// # use macula_platform_store::singleton::Singleton;
 /// # async fn delete_old_files() -> std::io::Result<()> { Ok(()) }
-/// # async fn example(elections: macula_platform::election::Elections) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn example(elections: macula_platform_store::election::Elections) -> Result<(), Box<dyn std::error::Error>> {
 /// // Runs on one of the nodes that start it. If that node fails, the task runs on another one.
 /// let cleaner = Singleton::task("cleaner", &elections, |_leadership| async {
 ///     delete_old_files().await
@@ -121,8 +121,8 @@ impl Singleton {
     /// failure within five seconds: then another node can lead.
     ///
     /// ```
-    /// use macula_platform::election::{Elections, Leadership};
-    /// use macula_platform::singleton::Singleton;
+    /// use macula_platform_store::election::{Elections, Leadership};
+    /// use macula_platform_store::singleton::Singleton;
     ///
     /// async fn send_reports(leadership: Leadership) -> Result<(), std::io::Error> {
     ///     while leadership.is_valid() {
@@ -157,8 +157,8 @@ impl Singleton {
     /// the TTL, the sooner another node takes over after the leader's node was lost.
     ///
     /// ```
-    /// # use macula_platform::election::{Elections, Leadership};
-    /// # use macula_platform::singleton::Singleton;
+    /// # use macula_platform_store::election::{Elections, Leadership};
+    /// # use macula_platform_store::singleton::Singleton;
     /// # async fn send_reports(_leadership: Leadership) -> Result<(), std::io::Error> { Ok(()) }
     /// # fn reports(elections: &Elections) -> Singleton {
     /// Singleton::task("reports", elections, send_reports).ttl(std::time::Duration::from_secs(2))

@@ -16,7 +16,7 @@ use super::suggest::nearest;
 use super::text::Text;
 
 /// The longest duration: a year. Timers do not support more.
-pub(super) const DURATION_MAX: Duration = Duration::from_secs(31_557_600);
+pub(super) const DURATION_MAX: Duration = macula_core::supervision::policy::DURATION_MAX;
 
 const DURATION: &str = "a duration such as \"250ms\", \"5s\" or \"1m 30s\"";
 

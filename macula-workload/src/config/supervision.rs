@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use macula_core::path::Path;
+use macula_core::supervision::policy::INTENSITY_MAX;
 use macula_core::supervision::{
     AutoShutdown, Backoff, BackoffOverride, Override, Restart, Shutdown, Strategy,
 };
@@ -14,9 +15,6 @@ use super::entry::{ConfigEntry, set};
 use super::error::{Error, Problem};
 use super::sources::quoted;
 use super::table::{Table, duration_schema, join};
-
-/// Maximum number of restarts in a period: a supervisor remembers the time of each.
-const INTENSITY_MAX: u64 = 10_000;
 
 /// Default of `backoff`, as TOML.
 const BACKOFF: &str = "{ initial = \"0s\", max = \"0s\", jitter = 0.0, reset_after = \"1m\" }";
@@ -124,7 +122,7 @@ pub(super) fn supervisor_keys() -> Table<Section> {
     Table::<Section>::new()
         .word("strategy", "one_for_one", STRATEGIES, |section, word| section.strategy = Some(word))
         .key("intensity", "10", |section, entry| {
-            section.intensity = u32::try_from(entry.integer(0, INTENSITY_MAX)?).ok();
+            section.intensity = u32::try_from(entry.integer(0, INTENSITY_MAX.into())?).ok();
             Ok(())
         })
         .schema(json!({ "minimum": 0, "maximum": INTENSITY_MAX }))

@@ -242,9 +242,31 @@ fn directives(text: &str) -> Vec<String> {
 fn targets(directives: &[String]) -> Result<Targets, String> {
     let names_library = directives.iter().any(|directive| directive.starts_with("openraft"));
     let default = (!names_library).then_some(LIBRARY_DEFAULT);
-    let directives: Vec<&str> =
-        default.into_iter().chain(directives.iter().map(String::as_str)).collect();
+    let moved = directives.iter().flat_map(|directive| in_subject_crates(directive));
+    let directives: Vec<String> =
+        default.map(str::to_owned).into_iter().chain(moved).chain(directives.to_vec()).collect();
     directives.join(",").parse::<Targets>().map_err(|error| error.to_string())
+}
+
+/// Returns the directives for the crates that have the modules of a directive.
+///
+/// A filter may name a module by its public path, such as `macula_infra::dht`. The target of its events is the path in
+/// the crate of its subject: `macula_infra_discovery::dht`.
+fn in_subject_crates(directive: &str) -> Vec<String> {
+    if directive.split('=').next() == Some("macula_core") {
+        return vec![directive.replacen("core", "supervision", 1)];
+    }
+    let Some((tier, module)) = directive.split_once("::") else { return Vec::new() };
+    let (prefix, subjects): (_, &[_]) = match tier {
+        "macula_core" => ("macula", &["supervision"]),
+        "macula_infra" => (tier, &["calls", "discovery", "nat", "peers", "transport"]),
+        "macula_platform" => (tier, &["crdt", "store"]),
+        _ => return Vec::new(),
+    };
+    let as_module = subjects.iter().map(|subject| format!("{prefix}_{subject}::{module}"));
+    // The root of the crate `nat` has the module `nat`, and is not that module.
+    let as_root = (!module.starts_with("nat")).then(|| format!("{prefix}_{module}"));
+    as_module.chain(as_root).collect()
 }
 
 /// Returns the text after the end of a span.
@@ -262,6 +284,35 @@ mod tests {
     use super::super::log_level::set_log_level;
     use super::format::{Format, SUBSCRIBER};
     use super::{filtered_layer, log_layer, parse, select};
+
+    #[test]
+    fn public_path_of_module_selects_its_target_in_subject_crate() {
+        for (module, target, other) in [
+            ("macula_core", "macula_supervision::context", "macula_infra_peers::pool"),
+            ("macula_core::supervision", "macula_supervision::context", "macula_core::os"),
+            ("macula_infra", "macula_infra_pubsub::actor", "macula_platform_raft::log"),
+            (
+                "macula_infra::dht",
+                "macula_infra_discovery::dht",
+                "macula_infra_discovery::membership",
+            ),
+            ("macula_infra::nat", "macula_infra_nat::nat::actor", "macula_infra_nat::relay"),
+            (
+                "macula_infra::pubsub::actor",
+                "macula_infra_pubsub::actor",
+                "macula_infra_pubsub::handler",
+            ),
+            (
+                "macula_platform::kv",
+                "macula_platform_store::kv::client",
+                "macula_platform_raft::log",
+            ),
+        ] {
+            let parsed = parse(&format!("warn,{module}=debug")).unwrap();
+            assert!(parsed.would_enable(target, &Level::DEBUG), "{module} omits {target}");
+            assert!(!parsed.would_enable(other, &Level::DEBUG), "{module} includes {other}");
+        }
+    }
 
     #[test]
     fn log_filter_has_levels_and_modules() {

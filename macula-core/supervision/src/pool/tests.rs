@@ -9,8 +9,8 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
 
 use crate::clock::{Clock as _, TokioClock};
-use crate::supervision::tests::yield_until;
-use crate::supervision::{
+use crate::tests::yield_until;
+use crate::{
     Backoff, ExitReason, PoolError, PoolHandle, RunningTree, Supervisor, TreeOptions, WorkerPool,
 };
 

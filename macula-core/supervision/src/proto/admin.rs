@@ -3,9 +3,9 @@
 use std::fmt::Debug;
 use std::time::Instant;
 
+use crate::error::AdminError;
 use crate::path::ChildId;
-use crate::supervision::error::AdminError;
-use crate::supervision::policy::SupervisorFlags;
+use crate::policy::SupervisorFlags;
 
 use super::child::{Child, StartCause, State};
 use super::{

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use crate::exit::{ExitReason, SharedReason};
 use crate::path::ChildId;
-use crate::supervision::exit::{ExitReason, SharedReason};
-use crate::supervision::policy::{Backoff, ChildPolicy, Restart};
+use crate::policy::{Backoff, ChildPolicy, Restart};
 
 use super::timer::{ChildDeadline, Timers};
 use super::{AdminRequestId, ChildInfo, ChildKey, ChildState, FailureRow, Spec};

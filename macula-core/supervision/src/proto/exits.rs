@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::clock::deadline_after;
-use crate::supervision::error::AdminError;
-use crate::supervision::exit::ExitReason;
-use crate::supervision::policy::{AutoShutdown, Backoff, Restart, Shutdown, SupervisorFlags};
+use crate::error::AdminError;
+use crate::exit::ExitReason;
+use crate::policy::{AutoShutdown, Backoff, Restart, Shutdown, SupervisorFlags};
 
 use super::child::{StartCause, State};
 use super::timer::ChildDeadline;

@@ -5,8 +5,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Debug;
 use std::time::Instant;
 
-use crate::supervision::exit::ExitReason;
-use crate::supervision::policy::{Restart, Strategy};
+use crate::exit::ExitReason;
+use crate::policy::{Restart, Strategy};
 
 use super::child::{Child, StartCause, State};
 use super::{ChildFate, ChildKey, Output, Phase, SupervisorMachine};

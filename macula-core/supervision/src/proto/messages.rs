@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
+use crate::error::AdminError;
+use crate::exit::{ExitReason, SharedReason};
 use crate::path::ChildId;
-use crate::supervision::error::AdminError;
-use crate::supervision::exit::{ExitReason, SharedReason};
-use crate::supervision::policy::{Backoff, ChildKind, ChildPolicy, SupervisorFlags};
+use crate::policy::{Backoff, ChildKind, ChildPolicy, SupervisorFlags};
 
 /// Number of a listed child. The supervisor never uses it again for another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -4,9 +4,9 @@ use std::fmt::Debug;
 use std::time::Instant;
 
 use crate::clock::deadline_after;
-use crate::supervision::error::AdminError;
-use crate::supervision::exit::ExitReason;
-use crate::supervision::policy::{Restart, Shutdown};
+use crate::error::AdminError;
+use crate::exit::ExitReason;
+use crate::policy::{Restart, Shutdown};
 
 use super::child::{StartCause, State};
 use super::timer::ChildDeadline;

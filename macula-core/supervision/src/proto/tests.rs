@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use proptest::prelude::{ProptestConfig, any, prop, prop_assert, prop_assert_eq, proptest};
 
-use crate::supervision::exit::ExitReason;
-use crate::supervision::policy::{Backoff, Strategy, SupervisorFlags};
+use crate::exit::ExitReason;
+use crate::policy::{Backoff, Strategy, SupervisorFlags};
 
 use super::{Request, Target};
 use script::{Make, Op};

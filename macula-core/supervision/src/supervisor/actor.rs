@@ -8,19 +8,19 @@ use futures_util::FutureExt as _;
 use tokio::sync::oneshot;
 use tracing::Instrument as _;
 
+use crate::child::{ChildSpec, Launcher, RunningChild, StartRequest, StartResult};
 use crate::clock::TokioClock;
+use crate::context::SharedTreeContext;
 use crate::driver::{Effects, InputQueue, MachineActor};
+use crate::event::{CrashReport, Offender, TreeEventKind};
+use crate::exit::ExitReason;
+use crate::guard::{ExitGuard, ExitListener};
 use crate::path::{ChildId, Path};
-use crate::supervision::child::{ChildSpec, Launcher, RunningChild, StartRequest, StartResult};
-use crate::supervision::context::SharedTreeContext;
-use crate::supervision::event::{CrashReport, Offender, TreeEventKind};
-use crate::supervision::exit::ExitReason;
-use crate::supervision::guard::{ExitGuard, ExitListener};
-use crate::supervision::proto::{
+use crate::proto::{
     AdminReply, AdminRequestId, ChildFate, ChildInfo, ChildKey, Input, LifecycleChange, Output,
     ReportContext, SupervisorMachine,
 };
-use crate::supervision::record::{Availability, ChildRecord};
+use crate::record::{Availability, ChildRecord};
 
 use super::record::{PendingAdminRequests, SupervisorRecord};
 

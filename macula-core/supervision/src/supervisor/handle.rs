@@ -5,23 +5,21 @@ use std::sync::Arc;
 
 use ractor::ActorCell;
 
+use crate::child::{ChildSpec, Launcher};
+use crate::error::AdminError;
+use crate::exit::ExitReason;
 use crate::path::{ChildId, Path};
+use crate::policy::{Restart, SupervisorFlags};
+use crate::proto::{AdminReply, ChildCounts, ChildInfo, ChildKey, Input, Request, Target};
+use crate::record::{Availability, wait_for};
 use crate::stopping::DrainHold;
-use crate::supervision::child::{ChildSpec, Launcher};
-use crate::supervision::error::AdminError;
-use crate::supervision::exit::ExitReason;
-use crate::supervision::policy::{Restart, SupervisorFlags};
-use crate::supervision::proto::{
-    AdminReply, ChildCounts, ChildInfo, ChildKey, Input, Request, Target,
-};
-use crate::supervision::record::{Availability, wait_for};
 
 use super::record::SupervisorRecord;
 
 /// Stable handle to a supervisor, which survives restarts.
 ///
 /// ```
-/// # use macula_core::supervision::{Supervisor, TreeOptions, Worker};
+/// # use macula_supervision::{Supervisor, TreeOptions, Worker};
 /// # async fn open_room() -> Result<(), String> { std::future::pending().await }
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -122,7 +120,7 @@ impl SupervisorHandle {
     }
 
     /// Makes a drain wait for a job of this supervisor, if the supervisor belongs to the workload of a node.
-    pub(in crate::supervision) fn hold_drain(&self) -> Option<DrainHold> {
+    pub(crate) fn hold_drain(&self) -> Option<DrainHold> {
         let (path, tree) = self.0.position.with_tree()?;
         tree.hold_drain(&path)
     }

@@ -8,20 +8,20 @@ use futures_util::future::BoxFuture;
 use ractor::Actor;
 use tokio::sync::{oneshot, watch};
 
-use crate::clock::TokioClock;
-use crate::driver::{InputQueue, MachineParts};
-use crate::path::Path;
-use crate::supervision::child::{
+use crate::child::{
     ChildSpec, Launcher, RunningChild, StartChild, StartContext, StartRequest, StartResult,
     call_user,
 };
-use crate::supervision::context::{SharedTreeContext, TreeEnvironment, TreeOptions};
-use crate::supervision::error::StartError;
-use crate::supervision::exit::ExitReason;
-use crate::supervision::guard::{ExitGuard, ExitListener};
-use crate::supervision::policy::SupervisorFlags;
-use crate::supervision::proto::{ChildFate, Input, SupervisorMachine};
-use crate::supervision::record::ChildRecord;
+use crate::clock::TokioClock;
+use crate::context::{SharedTreeContext, TreeEnvironment, TreeOptions};
+use crate::driver::{InputQueue, MachineParts};
+use crate::error::StartError;
+use crate::exit::ExitReason;
+use crate::guard::{ExitGuard, ExitListener};
+use crate::path::Path;
+use crate::policy::SupervisorFlags;
+use crate::proto::{ChildFate, Input, SupervisorMachine};
+use crate::record::ChildRecord;
 
 use super::actor::{SupervisorActor, SupervisorEffects};
 use super::record::{ChildSpecs, PendingAdminRequests, RunningSupervisor, SupervisorRecord};

@@ -8,16 +8,14 @@ use parking_lot::Mutex;
 use ractor::ActorCell;
 use tokio::sync::{Notify, oneshot};
 
+use crate::child::{ChildSpec, Launcher};
+use crate::context::TreePosition;
 use crate::driver::InputQueue;
+use crate::error::AdminError;
 use crate::path::ChildId;
-use crate::supervision::child::{ChildSpec, Launcher};
-use crate::supervision::context::TreePosition;
-use crate::supervision::error::AdminError;
-use crate::supervision::policy::SupervisorFlags;
-use crate::supervision::proto::{
-    AdminReply, AdminRequestId, ChildFate, FailureRow, Input, Request,
-};
-use crate::supervision::record::{ChildRecord, ChildStatus};
+use crate::policy::SupervisorFlags;
+use crate::proto::{AdminReply, AdminRequestId, ChildFate, FailureRow, Input, Request};
+use crate::record::{ChildRecord, ChildStatus};
 
 pub(super) struct SupervisorRecordState {
     pub(super) status: ChildStatus,

@@ -7,15 +7,17 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{broadcast, watch};
 
+use crate::clock::{Clock as _, TokioClock};
+use crate::context::SharedTreeContext;
+use crate::error::{AdminError, TreeRunError};
+use crate::event::Event;
+use crate::exit::ExitReason;
+use crate::guard::records_below;
+use crate::os::StopSignals;
 use crate::path::Path;
-use crate::supervision::context::SharedTreeContext;
-use crate::supervision::error::AdminError;
-use crate::supervision::event::Event;
-use crate::supervision::exit::ExitReason;
-use crate::supervision::guard::records_below;
-use crate::supervision::policy::{ChildKind, Restart, Strategy};
-use crate::supervision::proto::ChildState;
-use crate::supervision::record::Availability;
+use crate::policy::{ChildKind, Restart, Strategy};
+use crate::proto::ChildState;
+use crate::record::Availability;
 
 use super::handle::SupervisorHandle;
 
@@ -27,6 +29,9 @@ const FLUSH_ROUNDS_MAX: u32 = 4;
 
 /// Interval at which [`RunningTree::flush_mailboxes`] checks the mailboxes.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Time in which further signals count as the same request. `timeout` signals both a process and its group.
+const SIGNAL_REPEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Running supervision tree. The tree runs until it is [stopped](Self::stop), even if this value is
 /// dropped.
@@ -88,6 +93,58 @@ impl RunningTree {
         self.wait().await
     }
 
+    /// Runs the tree until SIGINT or SIGTERM, and then [stops](Self::stop) it in order.
+    ///
+    /// The process handles these signals from this call on, even before the future is awaited. The future also completes
+    /// when another task stops the tree, or when the root shuts down with its significant children.
+    ///
+    /// # Errors
+    ///
+    /// [`TreeRunError`]. A second signal kills the tree, unless it follows the first within 0.5 s.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a Tokio runtime with IO, such as that of `#[tokio::main]`.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the tree keeps running, or continues its stop. Later signals have no effect.
+    pub fn run_until_signal(&self) -> impl Future<Output = Result<(), TreeRunError>> + Send {
+        let signals = StopSignals::new();
+        async move {
+            let mut signals = signals.map_err(TreeRunError::Signals)?;
+            let reason = tokio::select! {
+                reason = self.wait() => reason,
+                () = signals.next() => self.stop_unless_signalled(signals).await?,
+            };
+            match reason {
+                ExitReason::Normal | ExitReason::Shutdown | ExitReason::ShutdownWith { .. } => {
+                    Ok(())
+                }
+                failure => Err(TreeRunError::Ended(failure)),
+            }
+        }
+    }
+
+    async fn stop_unless_signalled(
+        &self,
+        mut signals: StopSignals,
+    ) -> Result<ExitReason, TreeRunError> {
+        let first = TokioClock.now();
+        let second = async {
+            while TokioClock.now() < first + SIGNAL_REPEAT_INTERVAL {
+                signals.next().await;
+            }
+        };
+        tokio::select! {
+            reason = self.stop() => Ok(reason),
+            () = second => {
+                self.kill();
+                Err(TreeRunError::Aborted)
+            }
+        }
+    }
+
     /// Begins a stop: waits until the actors of the workload have handled the messages that are queued now.
     ///
     /// Messages that arrive meanwhile get further rounds. The number of rounds is limited, so a steady load ends the
@@ -112,7 +169,7 @@ impl RunningTree {
     }
 
     #[cfg(test)]
-    pub(in crate::supervision) fn supervisor_paths(&self) -> Vec<Path> {
+    pub(crate) fn supervisor_paths(&self) -> Vec<Path> {
         self.tree.supervisor_paths()
     }
 

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 
-use crate::supervision::{
-    ActorCallError, AdminError, Mailbox, Restart, Supervisor, WhileRestarting, Worker,
-};
+use crate::{ActorCallError, AdminError, Mailbox, Restart, Supervisor, WhileRestarting, Worker};
 
 use super::{Counter, Msg, counter, start};
 

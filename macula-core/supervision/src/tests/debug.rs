@@ -2,7 +2,7 @@
 
 use std::future::ready;
 
-use crate::supervision::{
+use crate::{
     Availability, ChildPolicy, Mailbox, PartitionSupervisor, SendError, Supervisor,
     SupervisorFlags, TaskSupervisor, WorkerPool,
 };

@@ -7,8 +7,8 @@ use tokio::runtime::Builder;
 use tokio::sync::broadcast::error::TryRecvError;
 use tokio::time::{sleep, timeout};
 
-use crate::supervision::proto::LifecycleChange;
-use crate::supervision::{
+use crate::proto::LifecycleChange;
+use crate::{
     AdminError, ChildSpec, ExitReason, Init, StartError, Strategy, Supervisor, TreeEnvironment,
     TreeEventKind, TreeOptions,
 };

@@ -6,7 +6,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 
 use crate::path::ChildId;
-use crate::supervision::{
+use crate::{
     ActorCallError, AdminError, Availability, ExitReason, Mailbox, PartitionSupervisor,
     TaskSupervisor, WhileRestarting, Worker,
 };

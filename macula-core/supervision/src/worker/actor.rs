@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 
-use crate::supervision::blocking::as_actor;
-use crate::supervision::exit::{ExitReason, Ignore};
-use crate::supervision::guard::{ExitGuard, StopReasonMonitor};
-use crate::supervision::record::ChildRecord;
+use crate::blocking::as_actor;
+use crate::exit::{ExitReason, Ignore};
+use crate::guard::{ExitGuard, StopReasonMonitor};
+use crate::record::ChildRecord;
 
 use super::record::{WorkerRecord, is_wake_up};
 use super::watch::watched;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use ractor::{ActorRef, RpcReplyPort};
 
 use crate::clock::{Clock as _, TokioClock};
+use crate::exit::ExitReason;
+use crate::mailbox::{MailboxStats, Overflow, SendError, WhileRestarting};
 use crate::path::Path;
-use crate::supervision::exit::ExitReason;
-use crate::supervision::mailbox::{MailboxStats, Overflow, SendError, WhileRestarting};
-use crate::supervision::record::Availability;
+use crate::record::Availability;
 
 use super::record::WorkerRecord;
 
@@ -40,12 +40,12 @@ pub enum ActorCallError {
 /// Stable handle to a supervised actor that takes messages of type `M`.
 ///
 /// The handle refers to the actor's position in the tree. The actor behind it may be restarted any
-/// number of times. The child's [`Mailbox`](crate::supervision::Mailbox) configures what happens to
+/// number of times. The child's [`Mailbox`](crate::Mailbox) configures what happens to
 /// messages meanwhile. Messages of one sender arrive in order. Clones are cheap and refer to the
 /// same actor.
 ///
 /// ```
-/// # use macula_core::supervision::{Supervisor, TreeOptions, Worker};
+/// # use macula_supervision::{Supervisor, TreeOptions, Worker};
 /// use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 ///
 /// /// Counts its messages, each of which asks for the count.
@@ -188,7 +188,7 @@ impl<M: Send + 'static> Handle<M> {
         with_timeout(timeout, call).await.unwrap_or(Err(ActorCallError::Timeout(timeout)))
     }
 
-    /// Returns a handle whose calls have another time limit than that of the [`Mailbox`](crate::supervision::Mailbox).
+    /// Returns a handle whose calls have another time limit than that of the [`Mailbox`](crate::Mailbox).
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self(Arc::clone(&self.0), Some(timeout))

@@ -15,15 +15,13 @@ use ractor::pg::GroupChangeMessage;
 use ractor::{ActorCell, SupervisionEvent};
 use tokio::sync::Notify;
 
+use crate::context::{SharedTreeContext, TreePosition};
+use crate::event::DeadLetterReason;
+use crate::exit::ExitReason;
+use crate::mailbox::{Mailbox, MailboxStats, Overflow, SendError, WhileRestarting, admit};
 use crate::path::Path;
-use crate::supervision::context::{SharedTreeContext, TreePosition};
-use crate::supervision::event::DeadLetterReason;
-use crate::supervision::exit::ExitReason;
-use crate::supervision::mailbox::{
-    Mailbox, MailboxStats, Overflow, SendError, WhileRestarting, admit,
-};
-use crate::supervision::proto::{ChildFate, FailureRow};
-use crate::supervision::record::{Availability, ChildRecord, ChildStatus, wait_for};
+use crate::proto::{ChildFate, FailureRow};
+use crate::record::{Availability, ChildRecord, ChildStatus, wait_for};
 
 /// After this many messages from the handle, ractor's own mailbox gets a turn.
 const FAIR_SHARE: u32 = 32;

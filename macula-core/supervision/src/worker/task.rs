@@ -6,16 +6,25 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
+use crate::child::{Launcher, StartContext};
 use crate::path::{ChildId, InvalidId};
-use crate::supervision::child::{Launcher, StartContext};
-use crate::supervision::policy::{Restart, Shutdown};
+use crate::policy::{Restart, Shutdown};
 
+use super::background::BackgroundTask;
 use super::{Start, Worker, WorkerLaunch, launcher};
 
 type TaskFn = dyn Fn() -> BoxFuture<'static, Result<(), ActorProcessingErr>> + Send + Sync;
 
+/// Context in which the function of a [`TaskWorker`] runs.
+pub(super) enum TaskMode {
+    /// In the handler of [`RunTask`], which a stop has to kill.
+    Handler(Arc<TaskFn>),
+    /// In a task beside the actor. [`RunTask`] reports the end of that task.
+    Background(BackgroundTask),
+}
+
 /// Actor that runs an async function. See [`Worker::task`].
-pub struct TaskWorker(Arc<TaskFn>);
+pub struct TaskWorker(pub(super) TaskMode);
 
 impl Debug for TaskWorker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -25,7 +34,7 @@ impl Debug for TaskWorker {
 
 /// Message that starts the function of a [`TaskWorker`]. Only the worker itself can send it.
 #[derive(Debug)]
-pub struct RunTask(());
+pub struct RunTask(pub(super) ());
 
 impl Worker<TaskWorker> {
     /// Creates a worker that runs an async function.
@@ -38,7 +47,7 @@ impl Worker<TaskWorker> {
     /// ```
     /// use std::sync::atomic::{AtomicU32, Ordering};
     ///
-    /// use macula_core::supervision::{ExitReason, Supervisor, TreeOptions, Worker};
+    /// use macula_supervision::{ExitReason, Supervisor, TreeOptions, Worker};
     ///
     /// static CALLS: AtomicU32 = AtomicU32::new(0);
     ///
@@ -72,7 +81,7 @@ impl Worker<TaskWorker> {
     }
 
     /// Creates a [`task`](Self::task) with a valid id.
-    pub(in crate::supervision) fn task_with_id<F, E>(
+    pub(crate) fn task_with_id<F, E>(
         id: ChildId,
         run: impl Fn() -> F + Send + Sync + 'static,
     ) -> Self
@@ -84,7 +93,9 @@ impl Worker<TaskWorker> {
             let task = run();
             Box::pin(async move { task.await.map_err(Into::<ActorProcessingErr>::into) })
         });
-        let make = move |_context: &StartContext| Ok(Start::Run(TaskWorker(Arc::clone(&run)), ()));
+        let make = move |_context: &StartContext| {
+            Ok(Start::Run(TaskWorker(TaskMode::Handler(Arc::clone(&run))), ()))
+        };
         Self::build(Some(id), make, task_launcher)
             .restart(Restart::Transient)
             .shutdown(Shutdown::Brutal)
@@ -93,7 +104,7 @@ impl Worker<TaskWorker> {
 
 /// Has no type parameter and is not inlined, so that programs do not compile the actor again for their tasks.
 #[inline(never)]
-fn task_launcher(launch: WorkerLaunch<TaskWorker>) -> Launcher {
+pub(super) fn task_launcher(launch: WorkerLaunch<TaskWorker>) -> Launcher {
     launcher(launch)
 }
 
@@ -103,7 +114,10 @@ impl Actor for TaskWorker {
     type Arguments = ();
 
     async fn pre_start(&self, myself: ActorRef<RunTask>, (): ()) -> Result<(), ActorProcessingErr> {
-        myself.send_message(RunTask(()))?;
+        match &self.0 {
+            TaskMode::Handler(_) => myself.send_message(RunTask(()))?,
+            TaskMode::Background(task) => task.report_end_to(myself),
+        }
         Ok(())
     }
 
@@ -113,8 +127,18 @@ impl Actor for TaskWorker {
         RunTask(()): RunTask,
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
-        (self.0)().await?;
+        match &self.0 {
+            TaskMode::Handler(run) => run().await?,
+            TaskMode::Background(task) => return Err(task.reason.into()),
+        }
         myself.stop(None);
+        Ok(())
+    }
+
+    async fn post_stop(&self, _: ActorRef<RunTask>, (): &mut ()) -> Result<(), ActorProcessingErr> {
+        if let TaskMode::Background(task) = &self.0 {
+            task.stop().await;
+        }
         Ok(())
     }
 }
@@ -128,7 +152,7 @@ mod tests {
 
     use tokio::sync::Notify;
 
-    use crate::supervision::{
+    use crate::{
         Availability, ChildSpec, ExitReason, RunningTree, Supervisor, TreeOptions, Worker,
     };
 
@@ -180,7 +204,9 @@ mod tests {
 
     #[test]
     fn debug_of_task_worker_omits_function() {
-        let worker = super::TaskWorker(Arc::new(|| Box::pin(std::future::pending())));
+        let worker = super::TaskWorker(super::TaskMode::Handler(Arc::new(|| {
+            Box::pin(std::future::pending())
+        })));
         assert_eq!(format!("{worker:?}"), "TaskWorker");
     }
 }

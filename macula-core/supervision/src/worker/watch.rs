@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Once;
 use std::task::Poll;
 
-use crate::supervision::exit::ExitReason;
+use crate::exit::ExitReason;
 
 thread_local! {
     static WATCHING: Cell<bool> = const { Cell::new(false) };

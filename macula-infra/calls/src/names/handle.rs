@@ -21,9 +21,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// after another replaces it.
 ///
 /// ```no_run
-/// # async fn example(mesh: macula_infra::mesh::Mesh) -> Result<(), macula_infra::remote::CallError> {
+/// # async fn example(scores: macula_infra_calls::names::NamedHandle<String, u32>) -> Result<(), macula_infra_calls::remote::CallError> {
 /// // The node that serves the actor is found at each call.
-/// let scores = mesh.named::<String, u32>("scores");
 /// let points = scores.call(&"ada".to_owned()).await?;
 /// # Ok(())
 /// # }

@@ -48,7 +48,8 @@ impl<M> Debug for ActorService<M> {
 }
 
 impl<M: Send + 'static> ActorService<M> {
-    pub(crate) fn new(registry: ServiceRegistry, name: &str) -> Self {
+    #[doc(hidden)]
+    pub fn new(registry: ServiceRegistry, name: &str) -> Self {
         Self { registry, name: name.into(), requests: BTreeMap::new() }
     }
 
@@ -116,7 +117,8 @@ fn only_entry<Q: DeserializeOwned>(request: &InboundRequest) -> Result<(String, 
 pub struct ServiceClient(NamedHandle<(), ()>);
 
 impl ServiceClient {
-    pub(crate) fn new(names: &Resolver, name: &str) -> Self {
+    #[doc(hidden)]
+    pub fn new(names: &Resolver, name: &str) -> Self {
         Self(names.handle(name))
     }
 

@@ -36,7 +36,7 @@ impl Remote {
 ///
 /// ```no_run
 /// # use std::time::Duration;
-/// # async fn example(scores: macula_infra::remote::RemoteHandle<String, u32>) -> Result<(), macula_infra::remote::CallError> {
+/// # async fn example(scores: macula_infra_calls::remote::RemoteHandle<String, u32>) -> Result<(), macula_infra_calls::remote::CallError> {
 /// match scores.timeout(Duration::from_secs(1)).call(&"ada".to_owned()).await {
 ///     Ok(points) => println!("{points} points"),
 ///     // The error says whether the actor may have handled the request.

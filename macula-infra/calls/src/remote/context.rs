@@ -20,7 +20,7 @@ tokio::task_local! {
 /// time, and belong to its trace.
 ///
 /// ```
-/// # use macula_infra::remote::Context;
+/// # use macula_infra_calls::remote::Context;
 /// async fn whoami(_request: ()) -> Result<String, String> {
 ///     let context = Context::current().ok_or("not called by a node")?;
 ///     Ok(format!("{}, with {:?} left", context.caller(), context.left()))
@@ -149,10 +149,11 @@ pub(crate) fn nested_depth() -> u8 {
 
 #[cfg(test)]
 mod tests {
-    use super::{Context, inherited};
-    use crate::remote::headers::{Headers, TRACEPARENT};
     use macula_core::clock::{Clock as _, TokioClock};
     use macula_core::identity::Keypair;
+
+    use super::{Context, inherited};
+    use crate::remote::headers::{Headers, TRACEPARENT};
     use std::time::Duration;
 
     #[tokio::test(start_paused = true)]

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use macula_infra_peers::link::PeerConnection;
 use tokio::sync::oneshot;
 
 use super::node::CallContext;
 use super::session::{Calls, ExpectedResponse};
 use super::wire::FIRST_KIND;
-use crate::link::PeerConnection;
 
 /// Name of the hold by which a drain waits for calls.
 const HOLD: &str = "responses to calls";
@@ -31,7 +31,7 @@ pub(crate) fn is_peer_draining(link: &PeerConnection) -> bool {
 
 impl CallContext {
     /// Begins a drain, and holds it until the callers of all accepted calls have their responses.
-    pub(crate) fn drain(&self) {
+    pub fn drain(&self) {
         let hold = self.served.drain_signal().hold(HOLD);
         self.served.set_draining(true);
         // Without a runtime, the node is stopping.
@@ -48,7 +48,7 @@ impl CallContext {
     }
 
     /// Takes calls again, and publishes the names again.
-    pub(crate) fn cancel_drain(&self) {
+    pub fn cancel_drain(&self) {
         self.served.set_draining(false);
         for link in self.pool.links() {
             if let Some(calls) = link.session::<Calls>(FIRST_KIND) {

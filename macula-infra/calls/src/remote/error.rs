@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use macula_core::topic::InvalidTopic;
+use macula_infra_peers::pool::ConnectError;
+use macula_infra_transport::lane::SendFrameError;
+use macula_infra_transport::{CloseCode, Closed};
 
 use super::wire::{CallFailure, code};
-use crate::pool::ConnectError;
-use crate::transport::lane::SendFrameError;
-use crate::transport::{CloseCode, Closed};
 
 /// Reason why a call has no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -209,7 +209,8 @@ impl CallError {
         earlier.filter(|earlier| rank(earlier) > rank(&self)).unwrap_or(self)
     }
 
-    pub(crate) fn too_large(what: &'static str, len: usize, max: usize) -> Self {
+    #[doc(hidden)]
+    pub fn too_large(what: &'static str, len: usize, max: usize) -> Self {
         let wide = |of| u64::try_from(of).unwrap_or(u64::MAX);
         Self::TooLarge { what, len: wide(len), max: wide(max) }
     }
@@ -231,7 +232,8 @@ impl CallError {
     }
 
     /// Converts a failure from the wire. `within` is the timeout of the caller.
-    pub(crate) fn from_wire(failure: CallFailure, timeout: Duration) -> Self {
+    #[doc(hidden)]
+    pub fn from_wire(failure: CallFailure, timeout: Duration) -> Self {
         let CallFailure { code, text, len, max } = failure;
         match code.as_str() {
             code::BUSY => Self::Refused(CallRefusal::Busy(text)),
@@ -286,6 +288,7 @@ impl From<ConnectError> for CallError {
             ConnectError::Full { live, high } => Unavailability::Full { live, high },
             ConnectError::Failed { why: reason } => Unavailability::Unreachable(reason),
             ConnectError::NotReady(reason) => Unavailability::NotReady(reason.to_owned()),
+            other => Unavailability::Unreachable(other.to_string()),
         })
     }
 }

@@ -35,10 +35,10 @@ pub struct TooManyHeaders {
 /// Texts under names, at most [`HEADERS_MAX`] of at most [`HEADERS_LEN_MAX`] bytes together.
 ///
 /// ```
-/// # use macula_infra::remote::Headers;
+/// # use macula_infra_calls::remote::Headers;
 /// let headers = Headers::default().with("tenant", "blue")?;
 /// assert_eq!(headers.get("tenant"), Some("blue"));
-/// # Ok::<(), macula_infra::remote::TooManyHeaders>(())
+/// # Ok::<(), macula_infra_calls::remote::TooManyHeaders>(())
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "BTreeMap<String, String>")]
@@ -114,8 +114,9 @@ impl TryFrom<BTreeMap<String, String>> for Headers {
 
 #[cfg(test)]
 mod tests {
-    use super::{HEADERS_LEN_MAX, HEADERS_MAX, Headers, TRACEPARENT, TRACESTATE};
     use macula_core::wire::{Limits, from_body, to_body};
+
+    use super::{HEADERS_LEN_MAX, HEADERS_MAX, Headers, TRACEPARENT, TRACESTATE};
 
     const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 

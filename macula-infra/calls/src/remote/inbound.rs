@@ -8,6 +8,10 @@ use ::metrics::Counter;
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock, WAIT_MAX};
 use macula_core::wire::{EncodeError, Frame, HeaderFlags, MessageKind, from_body, to_body};
+use macula_infra_peers::link::{ConnectionGuard, PeerConnection};
+use macula_infra_transport::CloseCode;
+use macula_infra_transport::lane::{BodyReader, Lane, ReadError, SendFrameError};
+use macula_infra_transport::memory::{MemoryPermit, MemoryPurpose, OverBudget, decoded_len};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -20,10 +24,6 @@ use super::reply::{
 use super::reply_queue::{QueuedFrame, ReplyEnqueueResult, ReplyQueue};
 use super::serve::{InboundRequest, ServiceRegistry, is_port};
 use super::wire::{BULK, BulkReply, CallRequest, FAILURE, REPLY};
-use crate::link::{ConnectionGuard, PeerConnection};
-use crate::memory::{MemoryPermit, MemoryPurpose, OverBudget, decoded_len};
-use crate::transport::CloseCode;
-use crate::transport::lane::{BodyReader, Lane, ReadError, SendFrameError};
 
 /// Maximum number of open requests of one peer. Further ones are refused.
 const REQUESTS_MAX: usize = 8_192;

@@ -8,23 +8,23 @@ use super::error::CallError;
 
 macula_core::metrics! {
     /// Calls of remote actors that this node made, by outcome.
-    pub(crate) Counter CALLS = "macula_remote_calls_total";
+    pub Counter CALLS = "macula_remote_calls_total";
     /// Duration of calls of remote actors.
-    pub(crate) Histogram CALL_DURATION = "macula_remote_call_duration_seconds";
+    pub Histogram CALL_DURATION = "macula_remote_call_duration_seconds";
     /// Calls of other nodes, by outcome: taken by the actor, or the reason of the refusal.
     pub(super) Counter QUESTIONS = "macula_remote_questions_total";
 }
 
 /// Handles of the metrics that each call changes. A lookup by name for each call costs 4 % of the rate of calls.
 #[derive(Debug)]
-pub(crate) struct CallMetrics {
+pub struct CallMetrics {
     calls: &'static str,
     answered: Counter,
     duration: Histogram,
 }
 
 impl CallMetrics {
-    pub(crate) fn new(calls: &'static str, duration: &'static str) -> Self {
+    pub fn new(calls: &'static str, duration: &'static str) -> Self {
         let answered = ::metrics::counter!(calls, "outcome" => ANSWERED);
         Self { calls, answered, duration: ::metrics::histogram!(duration) }
     }

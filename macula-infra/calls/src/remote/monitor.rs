@@ -6,6 +6,9 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use macula_core::identity::NodeId;
 use macula_core::wire::HeaderFlags;
+use macula_infra_peers::link::ConnectionGuard;
+use macula_infra_transport::EmptyBody;
+use macula_infra_transport::lane::Lane;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
@@ -14,9 +17,6 @@ use super::node::Remote;
 use super::outbound::send_frame;
 use super::session::{Calls, ExpectedResponse, lost};
 use super::wire::{DEMONITOR, FIRST_KIND, MONITOR, MonitorNotification, MonitorRequest};
-use crate::link::ConnectionGuard;
-use crate::transport::EmptyBody;
-use crate::transport::lane::Lane;
 
 /// Timeout for moving a monitor to another connection.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,7 +58,7 @@ pub enum DownReason {
 /// monitor moves to the next one.
 ///
 /// ```no_run
-/// # async fn example(scores: macula_infra::remote::RemoteHandle<String, u32>) -> Result<(), macula_infra::remote::CallError> {
+/// # async fn example(scores: macula_infra_calls::remote::RemoteHandle<String, u32>) -> Result<(), macula_infra_calls::remote::CallError> {
 /// let mut monitor = scores.monitor().await?;
 /// if let Some(down) = monitor.down().await {
 ///     println!("the actor ended: {down:?}");

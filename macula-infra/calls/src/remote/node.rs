@@ -5,23 +5,23 @@ use std::sync::Arc;
 use macula_core::driver::Wake;
 use macula_core::identity::NodeId;
 use macula_core::supervision::Handle;
+use macula_infra_discovery::membership::Membership;
+use macula_infra_peers::link::ConnectionGuard;
+use macula_infra_peers::pool::Pool;
 
 use super::error::{CallError, Unavailability};
 use super::metrics::CallMetrics;
 use super::serve::ServiceRegistry;
-use crate::link::ConnectionGuard;
-use crate::membership::Membership;
-use crate::pool::Pool;
 
 /// Dependencies of callers: the connections of the node, and the names that it serves itself.
 #[derive(Debug, Clone)]
-pub(crate) struct CallContext {
-    pub(crate) pool: Pool,
-    pub(crate) served: ServiceRegistry,
+pub struct CallContext {
+    pub pool: Pool,
+    pub served: ServiceRegistry,
     /// Actor that makes connections. It is restarted until the node has stopped.
-    pub(crate) policy: Handle<Wake>,
+    pub policy: Handle<Wake>,
     /// Source of the nodes that are gone.
-    pub(crate) membership: Membership,
+    pub membership: Membership,
     pub(crate) metrics: Arc<CallMetrics>,
 }
 
@@ -30,7 +30,7 @@ impl CallContext {
         self.pool.node()
     }
 
-    pub(crate) fn body_len_max(&self) -> usize {
+    pub fn body_len_max(&self) -> usize {
         self.pool.limits().body_len_max
     }
 
@@ -49,8 +49,8 @@ impl CallContext {
 /// Another node, whose actors can be called.
 ///
 /// ```no_run
-/// # async fn example(mesh: macula_infra::mesh::Mesh, node: macula_core::identity::NodeId) -> Result<(), macula_infra::remote::CallError> {
-/// let scores = mesh.remote(node).handle::<String, u32>("scores");
+/// # async fn example(remote: macula_infra_calls::remote::Remote) -> Result<(), macula_infra_calls::remote::CallError> {
+/// let scores = remote.handle::<String, u32>("scores");
 /// let points = scores.call(&"ada".to_owned()).await?;
 /// # Ok(())
 /// # }

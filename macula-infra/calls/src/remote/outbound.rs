@@ -11,6 +11,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire::{EncodeError, HeaderFlags, Limits, MessageKind, from_body, to_body};
+use macula_infra_peers::link::{ConnectionGuard, PeerConnection};
+use macula_infra_transport::EmptyBody;
+use macula_infra_transport::lane::{BulkError, BulkSender, Lane, SendFrameError};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -26,17 +29,14 @@ use super::reply::{CallResponseSink, Encodes, InboundCall, InboundCallParts, enc
 use super::serve::{InboundRequest, is_port};
 use super::session::{Calls, ExpectedResponse, lost};
 use super::wire::{BULK, CALL, CANCEL, CallRequest, FIRST_KIND};
-use crate::link::{ConnectionGuard, PeerConnection};
 use crate::trace;
-use crate::transport::EmptyBody;
-use crate::transport::lane::{BulkError, BulkSender, Lane, SendFrameError};
 
 /// Delay before a call that waits for its node asks the pool for a connection again.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Target and options of an outbound call.
 #[derive(Debug, Clone)]
-pub(crate) struct OutboundCall {
+pub struct OutboundCall {
     pub(crate) remote: Remote,
     /// Name under which the actor is served.
     pub(crate) name: Arc<str>,
@@ -54,10 +54,7 @@ pub(crate) struct OutboundCall {
 /// # Errors
 ///
 /// [`CallError::TooLarge`] or [`CallError::Unsupported`].
-pub(crate) fn encode<Q: Serialize + ?Sized>(
-    request: &Q,
-    len_max: usize,
-) -> Result<Bytes, CallError> {
+pub fn encode<Q: Serialize + ?Sized>(request: &Q, len_max: usize) -> Result<Bytes, CallError> {
     to_body(request, len_max).map_err(|error| match error {
         EncodeError::TooLong { len, max } => CallError::too_large("question", len, max),
         error => CallError::Unsupported(error.to_string()),
@@ -69,10 +66,7 @@ pub(crate) fn encode<Q: Serialize + ?Sized>(
 /// # Errors
 ///
 /// [`CallError::NotUnderstood`].
-pub(crate) fn decode<R: DeserializeOwned>(
-    response: &Bytes,
-    len_max: usize,
-) -> Result<R, CallError> {
+pub fn decode<R: DeserializeOwned>(response: &Bytes, len_max: usize) -> Result<R, CallError> {
     let limits = Limits::for_body(len_max);
     from_body(response, &limits).map_err(|error| CallError::NotUnderstood(error.to_string()))
 }
@@ -97,7 +91,7 @@ pub(crate) async fn send_frame<T: Serialize>(
 
 impl OutboundCall {
     /// Sends the request and waits for the response.
-    pub(crate) fn send(self, body: Bytes) -> BoxFuture<'static, Result<Bytes, CallError>> {
+    pub fn send(self, body: Bytes) -> BoxFuture<'static, Result<Bytes, CallError>> {
         // Boxed, so that programs do not compile it again.
         Box::pin(self.exchange(body))
     }

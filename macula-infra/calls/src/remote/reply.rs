@@ -10,6 +10,9 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::wire::{EncodeError, HeaderFlags, MessageKind, to_body};
+use macula_infra_transport::PeerHandle;
+use macula_infra_transport::lane::{FrameWriter, SendFrameError};
+use macula_infra_transport::memory::MemoryPermit;
 use ractor::RpcReplyPort;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -19,10 +22,7 @@ use super::context::{Context, ServiceState};
 use super::error::{CallError, Interruption};
 use super::headers::{Headers, TRACEPARENT};
 use super::metrics;
-use crate::memory::MemoryPermit;
 use crate::trace;
-use crate::transport::PeerHandle;
-use crate::transport::lane::{FrameWriter, SendFrameError};
 
 /// Sends responses to a caller on another node, or on this one.
 pub(crate) trait CallResponseSink: Send + Sync {
@@ -37,7 +37,7 @@ pub(crate) trait CallResponseSink: Send + Sync {
 }
 
 /// Response whose type is unknown to the sink.
-pub(crate) trait Encodes {
+pub trait Encodes {
     /// Encodes the response as a body.
     fn encode(&self, len_max: usize) -> Result<Bytes, EncodeError>;
     /// Sends the response as a frame.
@@ -63,7 +63,7 @@ impl<T: Serialize> Encodes for T {
 }
 
 /// Encodes a response for a caller on this node, or for a stream of its own.
-pub(super) fn encode_response(response: &dyn Encodes, len_max: usize) -> Result<Bytes, CallError> {
+pub fn encode_response(response: &dyn Encodes, len_max: usize) -> Result<Bytes, CallError> {
     response.encode(len_max).map_err(|error| match error {
         EncodeError::TooLong { len, max } => CallError::too_large("answer", len, max),
         other => CallError::NotUnderstood(other.to_string()),
@@ -76,7 +76,7 @@ pub(super) fn accepted_requests() -> Counter {
 }
 
 /// Inbound request, until its response.
-pub(crate) struct InboundCall {
+pub struct InboundCall {
     parts: InboundCallParts,
     has_response: AtomicBool,
     /// Memory of the request.
@@ -171,11 +171,11 @@ impl InboundCall {
     }
 
     /// Returns the calling peer. `None` for this node.
-    pub(crate) const fn peer(&self) -> Option<&Arc<PeerHandle>> {
+    pub const fn peer(&self) -> Option<&Arc<PeerHandle>> {
         self.parts.peer.as_ref()
     }
 
-    pub(crate) fn context(&self) -> Context {
+    pub fn context(&self) -> Context {
         let service = self.open.get().map(|(_, service)| Arc::clone(service));
         Context::new(self.parts.caller, self.parts.deadline, self.parts.headers.clone())
             .in_service(self.parts.depth, service)
@@ -197,7 +197,7 @@ impl InboundCall {
     }
 
     /// Refuses the request, which no handler has accepted.
-    pub(crate) fn refuse(&self, error: &CallError) {
+    pub fn refuse(&self, error: &CallError) {
         if self.begin_response() {
             ::metrics::counter!(metrics::QUESTIONS, "outcome" => error.kind()).increment(1);
             self.parts.sink.fail(self.parts.id, error);
@@ -205,7 +205,7 @@ impl InboundCall {
     }
 
     /// Reports an error in place of a response. A caller that no longer waits is not notified.
-    pub(crate) fn fail(&self, error: &CallError) {
+    pub fn fail(&self, error: &CallError) {
         if self.begin_response() {
             tracing::debug!(trace = self.parts.headers.trace(), %error, "request failed");
             self.parts.sink.fail(self.parts.id, error);
@@ -232,7 +232,7 @@ impl Drop for EncodePanicGuard<'_> {
 /// otherwise a dropped request.
 ///
 /// ```
-/// # use macula_infra::remote::ReplyTo;
+/// # use macula_infra_calls::remote::ReplyTo;
 /// /// Message of an actor that other nodes call.
 /// enum ScoreMessage {
 ///     Add(u32),
@@ -387,7 +387,7 @@ impl<R> Drop for ReplyTo<R> {
 }
 
 /// Runs a handler and sends its response, for as long as the caller waits.
-pub(crate) async fn respond<R, E, F>(call: &Arc<InboundCall>, handler: impl FnOnce(Context) -> F)
+pub async fn respond<R, E, F>(call: &Arc<InboundCall>, handler: impl FnOnce(Context) -> F)
 where
     R: Serialize + Send + 'static,
     E: Display,

@@ -17,15 +17,15 @@ use macula_core::stopping::DrainSignal;
 use macula_core::supervision::{Availability, ExitReason, Handle, SendError};
 use macula_core::topic::{InvalidTopic, Topic};
 use macula_core::wire::{Limits, from_body};
+use macula_infra_discovery::registration::{ProviderPermit, ProviderQuota, RegistrationChange};
+use macula_infra_peers::access::{Action, Authorizer, Forbidden, Principal, ProtectedResource};
+use macula_infra_transport::PeerHandle;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::context::ServiceState;
 use super::error::{CallError, CallRefusal, Unavailability};
 use super::reply::{InboundCall, ReplyTo};
-use crate::access::{Action, Authorizer, Forbidden, Principal, ProtectedResource};
-use crate::registration::{ProviderPermit, ProviderQuota, RegistrationChange};
-use crate::transport::PeerHandle;
 
 /// Reason why an actor cannot be served under a name. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -83,7 +83,7 @@ pub(crate) fn as_procedure(name: &str) -> Option<&str> {
 const PORT: char = '~';
 
 /// Returns the name under which a port is served.
-pub(crate) fn port(name: &str) -> Arc<str> {
+pub fn port(name: &str) -> Arc<str> {
     format!("{PORT}{name}").into()
 }
 
@@ -113,8 +113,8 @@ fn not_served(name: &str) -> CallError {
 }
 
 /// Encoded inbound request.
-pub(crate) struct InboundRequest {
-    pub(crate) ticket: Arc<InboundCall>,
+pub struct InboundRequest {
+    pub ticket: Arc<InboundCall>,
     body: Bytes,
     limits: Limits,
 }
@@ -134,7 +134,7 @@ impl InboundRequest {
     /// # Errors
     ///
     /// [`CallError::Unsupported`] if the request is not of this type.
-    pub(crate) fn decode<Q: DeserializeOwned>(&self) -> Result<Q, CallError> {
+    pub fn decode<Q: DeserializeOwned>(&self) -> Result<Q, CallError> {
         let request = from_body(&self.body, &self.limits);
         request.map_err(|error| CallError::Unsupported(format!("malformed request: {error}")))
     }
@@ -154,7 +154,7 @@ impl InboundRequest {
 }
 
 /// Handler of the requests for one name.
-pub(crate) trait CallHandler: Any + Send + Sync {
+pub trait CallHandler: Any + Send + Sync {
     /// Handles a request without waiting.
     fn on_request(&self, request: InboundRequest);
 
@@ -176,7 +176,7 @@ pub(crate) trait CallHandler: Any + Send + Sync {
 
 /// Returns the request handler for an actor. `message` converts a request into the actor's own
 /// message.
-pub(crate) fn actor<M, Q, R>(
+pub fn actor<M, Q, R>(
     handle: &Handle<M>,
     message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
 ) -> Arc<dyn CallHandler>
@@ -350,7 +350,7 @@ impl Drop for ServiceRegistration {
 }
 
 impl ServiceRegistry {
-    pub(crate) fn new(access: Authorizer, quota: ProviderQuota) -> Self {
+    pub fn new(access: Authorizer, quota: ProviderQuota) -> Self {
         Self(Arc::new(ServiceTable {
             access,
             entries: DashMap::new(),
@@ -364,12 +364,12 @@ impl ServiceRegistry {
     }
 
     /// Removes all names. A handler may hold this registry, and both would outlive their node.
-    pub(crate) fn clear(&self) {
+    pub fn clear(&self) {
         self.0.entries.clear();
     }
 
     /// Returns the access control of the node.
-    pub(crate) fn access(&self) -> &Authorizer {
+    pub fn access(&self) -> &Authorizer {
         &self.0.access
     }
 
@@ -414,7 +414,7 @@ impl ServiceRegistry {
     }
 
     /// Refuses to serve any name from now on, since this is a bootstrap node.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         self.0.is_closed.store(true, Ordering::Relaxed);
     }
 
@@ -445,16 +445,16 @@ impl ServiceRegistry {
     }
 
     /// Returns true while actors and procedures take no new calls.
-    pub(crate) fn is_draining(&self) -> bool {
+    pub fn is_draining(&self) -> bool {
         self.0.drain.is_draining()
     }
 
-    pub(crate) fn drain_signal(&self) -> &DrainSignal {
+    pub fn drain_signal(&self) -> &DrainSignal {
         &self.0.drain
     }
 
     /// Returns the number of open calls and streams of actors and procedures.
-    pub(crate) fn open_calls(&self) -> u64 {
+    pub fn open_calls(&self) -> u64 {
         u64::try_from(Arc::strong_count(&self.0.open) - 1).unwrap_or(u64::MAX)
     }
 
@@ -465,7 +465,7 @@ impl ServiceRegistry {
         }
     }
 
-    pub(crate) fn overloaded_calls(&self) -> u64 {
+    pub fn overloaded_calls(&self) -> u64 {
         self.0.overloaded.load(Ordering::Relaxed)
     }
 
@@ -479,7 +479,7 @@ impl ServiceRegistry {
     }
 
     /// Returns the names of actors and procedures, with the number of their calls.
-    pub(crate) fn counted(&self) -> Vec<ServedName> {
+    pub fn counted(&self) -> Vec<ServedName> {
         let announced = self.0.entries.iter().filter(|entry| is_announced(entry.key()));
         let mut names: Vec<ServedName> = announced
             .map(|entry| ServedName {
@@ -513,7 +513,7 @@ impl ServiceRegistry {
     }
 
     /// Serves the handler of an actor, if the name is valid.
-    pub(crate) fn serve_actor(
+    pub fn serve_actor(
         &self,
         name: &str,
         handler: Arc<dyn CallHandler>,
@@ -531,7 +531,7 @@ impl ServiceRegistry {
     /// # Errors
     ///
     /// [`ServeError`]; nothing changed.
-    pub(crate) fn put(
+    pub fn put(
         &self,
         name: Arc<str>,
         handler: Arc<dyn CallHandler>,

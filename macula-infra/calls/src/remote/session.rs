@@ -10,6 +10,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use macula_core::supervision::ExitReason;
 use macula_core::wire::{BodyError, Frame, HeaderFlags, MessageKind, from_body};
+use macula_infra_peers::link::{
+    ConnectionGuard, ConnectionHandler, PeerConnection, ProtocolHandler, unsupported,
+};
+use macula_infra_transport::lane::{BodyReader, Lane, ReadError};
+use macula_infra_transport::memory::MemoryPurpose;
+use macula_infra_transport::{Closed, EmptyBody};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -22,19 +28,13 @@ use super::wire::{
     BulkReply, CALL, CANCEL, CallFailure, DEMONITOR, DOWN, DRAIN, DrainNotice, FAILURE, FIRST_KIND,
     MONITOR, MONITORING, MonitorConfirmation, MonitorNotification, MonitorRequest, REPLY,
 };
-use crate::link::{
-    ConnectionGuard, ConnectionHandler, PeerConnection, ProtocolHandler, unsupported,
-};
-use crate::memory::MemoryPurpose;
-use crate::transport::lane::{BodyReader, Lane, ReadError};
-use crate::transport::{Closed, EmptyBody};
 
 /// Maximum number of actors of this node that one peer monitors. Further ones are refused.
 const MONITORS_MAX: usize = 8_192;
 
 /// Service for calls and monitors.
 #[derive(Debug, Clone)]
-pub(crate) struct RemoteService(pub(crate) ServiceRegistry);
+pub struct RemoteService(pub ServiceRegistry);
 
 impl ProtocolHandler for RemoteService {
     fn first_kind(&self) -> u8 {

@@ -10,125 +10,125 @@ use serde_bytes::Bytes;
 use super::headers::Headers;
 
 /// The first of the kinds of frames that belong to calls.
-pub(super) const FIRST_KIND: u8 = 0x10;
+pub const FIRST_KIND: u8 = 0x10;
 
 /// Request: the body is a [`CallRequest`].
-pub(super) const CALL: MessageKind = MessageKind(0x10);
+pub const CALL: MessageKind = MessageKind(0x10);
 /// Response: the body is the response itself.
-pub(super) const REPLY: MessageKind = MessageKind(0x11);
+pub const REPLY: MessageKind = MessageKind(0x11);
 /// Error in place of a response: the body is a [`CallFailure`].
-pub(super) const FAILURE: MessageKind = MessageKind(0x12);
+pub const FAILURE: MessageKind = MessageKind(0x12);
 /// Cancellation of a request by the caller.
-pub(super) const CANCEL: MessageKind = MessageKind(0x13);
+pub const CANCEL: MessageKind = MessageKind(0x13);
 /// Request to monitor a served actor: the body is a [`MonitorRequest`].
-pub(super) const MONITOR: MessageKind = MessageKind(0x14);
+pub const MONITOR: MessageKind = MessageKind(0x14);
 /// Confirmation of a monitor: the body is a [`MonitorConfirmation`].
-pub(super) const MONITORING: MessageKind = MessageKind(0x15);
+pub const MONITORING: MessageKind = MessageKind(0x15);
 /// Removal of a monitor.
-pub(super) const DEMONITOR: MessageKind = MessageKind(0x16);
+pub const DEMONITOR: MessageKind = MessageKind(0x16);
 /// End of a monitored actor: the body is a [`MonitorNotification`].
-pub(super) const DOWN: MessageKind = MessageKind(0x17);
+pub const DOWN: MessageKind = MessageKind(0x17);
 /// Beginning or end of the sender's drain: the body is a [`DrainNotice`]. The peer confirms it with an empty [`REPLY`].
-pub(super) const DRAIN: MessageKind = MessageKind(0x18);
+pub const DRAIN: MessageKind = MessageKind(0x18);
 
 /// The frame holds only metadata, and the body follows on the same stream.
-pub(super) const BULK: HeaderFlags = HeaderFlags(1);
+pub const BULK: HeaderFlags = HeaderFlags(1);
 
 /// Request to a served actor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct CallRequest<'a> {
+pub struct CallRequest<'a> {
     /// Name under which the actor is served.
-    pub(super) to: &'a str,
+    pub to: &'a str,
     /// Timeout of the caller in milliseconds.
-    pub(super) within_ms: u64,
+    pub within_ms: u64,
     /// Body of the request. Empty if the body is on a stream of its own.
     #[serde(borrow)]
-    pub(super) body: &'a Bytes,
+    pub body: &'a Bytes,
     /// Length of a body on its own stream, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) bulk_len: Option<u64>,
+    pub bulk_len: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) headers: Option<Cow<'a, Headers>>,
+    pub headers: Option<Cow<'a, Headers>>,
     /// Number of handlers that wait for this call, each for the next one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) depth: Option<u8>,
+    pub depth: Option<u8>,
 }
 
 /// Notice whether the sender drains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct DrainNotice {
-    pub(super) is_draining: bool,
+pub struct DrainNotice {
+    pub is_draining: bool,
 }
 
 /// Metadata of a response on its own stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct BulkReply {
-    pub(super) bulk_len: u64,
+pub struct BulkReply {
+    pub bulk_len: u64,
 }
 
 /// Error in place of a response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CallFailure {
+pub struct CallFailure {
     /// Code from the list below. An unknown code counts as an interruption.
-    pub(super) code: String,
+    pub code: String,
     /// Details, for people.
     #[serde(default)]
-    pub(super) text: String,
+    pub text: String,
     /// Length that was too large, in bytes.
     #[serde(default)]
-    pub(super) len: u64,
+    pub len: u64,
     /// Maximum length, in bytes.
     #[serde(default)]
-    pub(super) max: u64,
+    pub max: u64,
 }
 
 /// Values of [`CallFailure::code`].
-pub(super) mod code {
-    pub(crate) const BUSY: &str = "busy";
-    pub(crate) const OVERLOADED: &str = "overloaded";
-    pub(crate) const FAILED: &str = "failed";
-    pub(crate) const FORBIDDEN: &str = "forbidden";
-    pub(crate) const NOT_SERVED: &str = "not_served";
-    pub(crate) const ABSENT: &str = "absent";
-    pub(crate) const EXPIRED: &str = "expired";
-    pub(crate) const PANIC: &str = "panic";
-    pub(crate) const DROPPED: &str = "dropped";
-    pub(crate) const TOO_LARGE: &str = "too_large";
-    pub(crate) const UNSUPPORTED: &str = "unsupported";
-    pub(crate) const NOT_UNDERSTOOD: &str = "not_understood";
-    pub(crate) const UNSENT: &str = "unsent";
+pub mod code {
+    pub const BUSY: &str = "busy";
+    pub const OVERLOADED: &str = "overloaded";
+    pub const FAILED: &str = "failed";
+    pub const FORBIDDEN: &str = "forbidden";
+    pub const NOT_SERVED: &str = "not_served";
+    pub const ABSENT: &str = "absent";
+    pub const EXPIRED: &str = "expired";
+    pub const PANIC: &str = "panic";
+    pub const DROPPED: &str = "dropped";
+    pub const TOO_LARGE: &str = "too_large";
+    pub const UNSUPPORTED: &str = "unsupported";
+    pub const NOT_UNDERSTOOD: &str = "not_understood";
+    pub const UNSENT: &str = "unsent";
 }
 
 /// Request to monitor an actor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct MonitorRequest {
-    pub(super) to: String,
+pub struct MonitorRequest {
+    pub to: String,
     /// Incarnation to monitor; `None` for the current one.
     #[serde(default)]
-    pub(super) incarnation: Option<u64>,
+    pub incarnation: Option<u64>,
 }
 
 /// Confirmation of a monitor, with the monitored incarnation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct MonitorConfirmation {
-    pub(super) incarnation: u64,
+pub struct MonitorConfirmation {
+    pub incarnation: u64,
 }
 
 /// Notification that a monitored incarnation has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct MonitorNotification {
-    pub(super) incarnation: u64,
+pub struct MonitorNotification {
+    pub incarnation: u64,
     /// Kind of the exit reason; `None` if it is no longer known.
     #[serde(default)]
-    pub(super) kind: Option<String>,
+    pub kind: Option<String>,
     /// The reason in words.
     #[serde(default)]
-    pub(super) reason: String,
+    pub reason: String,
 }
 
 impl MonitorNotification {
     /// Returns the notification for an exit reason. `None` if the reason is no longer known.
-    pub(super) fn new(incarnation: u64, reason: Option<&ExitReason>) -> Self {
+    pub fn new(incarnation: u64, reason: Option<&ExitReason>) -> Self {
         Self {
             incarnation,
             kind: reason.map(|reason| reason.kind().to_owned()),

@@ -21,7 +21,7 @@ impl Rpc {
     /// Calls a procedure on any node that provides it. Await the result to send the request.
     ///
     /// ```no_run
-    /// # async fn example(rpc: macula_infra::rpc::Rpc) -> Result<(), macula_infra::remote::CallError> {
+    /// # async fn example(rpc: macula_infra_calls::rpc::Rpc) -> Result<(), macula_infra_calls::remote::CallError> {
     /// let sum: u64 = rpc.request("math.add", &(2, 3)).await?;
     /// # Ok(())
     /// # }

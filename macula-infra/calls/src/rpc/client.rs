@@ -29,7 +29,7 @@ pub const TASKS_MAX: usize = 65_536;
 /// Client of the procedures of the mesh. Clones share the state.
 ///
 /// ```no_run
-/// # async fn example(rpc: macula_infra::rpc::Rpc) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn example(rpc: macula_infra_calls::rpc::Rpc) -> Result<(), Box<dyn std::error::Error>> {
 /// async fn area((width, height): (u32, u32)) -> Result<u32, &'static str> {
 ///     width.checked_mul(height).ok_or("the area is too large")
 /// }
@@ -94,7 +94,8 @@ impl Debug for Rpc {
 }
 
 impl Rpc {
-    pub(crate) fn new(names: Resolver, tasks: Tasks) -> Self {
+    #[doc(hidden)]
+    pub fn new(names: Resolver, tasks: Tasks) -> Self {
         let metrics = CallMetrics::new(metrics::CALLS, metrics::CALL_DURATION);
         Self(Arc::new(Shared { names, tasks, metrics }))
     }

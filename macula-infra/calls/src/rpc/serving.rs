@@ -21,7 +21,7 @@ impl Rpc {
     /// begin.
     ///
     /// ```no_run
-    /// # async fn example(rpc: macula_infra::rpc::Rpc) -> Result<(), macula_infra::remote::ServeError> {
+    /// # async fn example(rpc: macula_infra_calls::rpc::Rpc) -> Result<(), macula_infra_calls::remote::ServeError> {
     /// async fn add((a, b): (u64, u64)) -> Result<u64, &'static str> {
     ///     a.checked_add(b).ok_or("the sum is too large")
     /// }

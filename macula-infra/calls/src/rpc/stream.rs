@@ -17,7 +17,8 @@
 
 mod endpoint;
 mod session;
-mod wire;
+#[doc(hidden)]
+pub mod wire;
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -44,7 +45,7 @@ use crate::remote::{
     CallError, CallHandler, CallRefusal, Context, decode, nested_depth, respond, send_frame,
 };
 use endpoint::{ItemSendError, StreamEndpoint, StreamTimeouts, StreamTransport};
-pub(crate) use session::StreamService;
+pub use session::StreamService;
 use session::{ConnectionStreams, InboundStreamRequest, OutboundStreamGuard};
 use wire::{FIRST_KIND, OPEN, StreamOpenRequest};
 
@@ -108,9 +109,9 @@ impl Drop for Half {
 /// Sends the items of one side of a stream.
 ///
 /// ```no_run
-/// # use macula_infra::remote::CallError;
-/// # use macula_infra::rpc::{StreamReceiver, StreamSender};
-/// # async fn example(rpc: macula_infra::rpc::Rpc) -> Result<(), Box<dyn std::error::Error>> {
+/// # use macula_infra_calls::remote::CallError;
+/// # use macula_infra_calls::rpc::{StreamReceiver, StreamSender};
+/// # async fn example(rpc: macula_infra_calls::rpc::Rpc) -> Result<(), Box<dyn std::error::Error>> {
 /// async fn double(
 ///     mut numbers: StreamReceiver<u64>, mut doubles: StreamSender<u64>,
 /// ) -> Result<(), CallError> {
@@ -135,7 +136,7 @@ pub struct StreamSender<T> {
 /// Reads the items of the other side of a stream.
 ///
 /// ```no_run
-/// # async fn example(rpc: macula_infra::rpc::Rpc) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn example(rpc: macula_infra_calls::rpc::Rpc) -> Result<(), Box<dyn std::error::Error>> {
 /// let (mut requests, mut lines) = rpc.stream::<String, String>("logs.follow").await?;
 /// requests.send(&"errors".to_owned()).await?;
 /// while let Some(line) = lines.next().await? {
@@ -334,6 +335,3 @@ async fn request(
     send_frame(&link, (OPEN, HeaderFlags::default(), id), &request).await?;
     Ok(halves)
 }
-
-#[cfg(test)]
-mod tests;

@@ -15,18 +15,18 @@ use super::round::{BootstrapParts, SeedState};
 
 /// End of a round: the number of consecutive rounds without members, or `None` if the round panicked.
 #[derive(Debug)]
-pub(crate) struct RoundEnded(Option<u32>);
+pub struct RoundEnded(Option<u32>);
 
 /// Actor that runs the discovery rounds.
 #[derive(Debug)]
-pub(crate) struct Bootstrap;
+pub struct Bootstrap;
 
 /// Creates the worker. `entropy` creates the RNG of each incarnation.
 ///
 /// # Errors
 ///
 /// Never: its id is valid.
-pub(crate) fn worker(
+pub fn worker(
     parts: BootstrapParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<Bootstrap>, InvalidId> {
@@ -35,7 +35,7 @@ pub(crate) fn worker(
 
 /// State of one incarnation. A round in progress is aborted with it.
 #[derive(Debug)]
-pub(crate) struct State {
+pub struct State {
     parts: BootstrapParts,
     entropy: SeededRng,
     seeds: Arc<Mutex<SeedState>>,

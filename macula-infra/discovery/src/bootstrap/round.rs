@@ -11,6 +11,8 @@ use macula_core::backoff::exponential_delay;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
+use macula_infra_peers::pool::Pool;
+use macula_infra_transport::contact::Contact;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -18,9 +20,7 @@ use super::config::Config;
 use super::dns::Lookups;
 use super::seed::Seed;
 use super::service::{Host, in_order};
-use crate::contact::Contact;
 use crate::membership::Membership;
-use crate::pool::Pool;
 
 /// Interval at which a node with members checks that it still has some.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -39,12 +39,12 @@ const HOST_DELAY: Duration = Duration::from_millis(250);
 
 /// Dependencies of the rounds.
 #[derive(Debug, Clone)]
-pub(crate) struct BootstrapParts {
-    pub(crate) config: Config,
-    pub(crate) pool: Pool,
-    pub(crate) membership: Membership,
+pub struct BootstrapParts {
+    pub config: Config,
+    pub pool: Pool,
+    pub membership: Membership,
     /// Addresses of this node.
-    pub(crate) own: Vec<SocketAddr>,
+    pub own: Vec<SocketAddr>,
 }
 
 /// State of the seeds over all rounds.

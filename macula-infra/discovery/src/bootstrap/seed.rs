@@ -15,10 +15,10 @@ const LABEL_LEN_MAX: usize = 63;
 /// Configured location of a node of the mesh.
 ///
 /// ```
-/// # use macula_infra::bootstrap::Seed;
+/// # use macula_infra_discovery::bootstrap::Seed;
 /// let by_address: Seed = "192.0.2.7:7000".parse()?;
 /// let by_name: Seed = "mesh.example.org:7000".parse()?;
-/// # Ok::<(), macula_infra::bootstrap::InvalidSeed>(())
+/// # Ok::<(), macula_infra_discovery::bootstrap::InvalidSeed>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
@@ -127,8 +127,9 @@ impl Display for Seed {
 
 #[cfg(test)]
 mod tests {
-    use super::Seed;
     use macula_core::identity::Keypair;
+
+    use super::Seed;
 
     #[test]
     fn seed_round_trips_through_text() {

@@ -13,6 +13,10 @@ use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{Start, Worker};
 use macula_core::wire::MessageKind;
+use macula_infra_peers::actor_inbox::AttachGuard;
+use macula_infra_peers::outbound::{FrameSender, OutgoingFrame};
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::lane::Lane;
 use tokio::task::JoinSet;
 
 use super::client::Dht;
@@ -24,10 +28,6 @@ use super::proto::table::RoutingSnapshot;
 use super::proto::time::ClockReading;
 use super::session::{REPLY, REQUEST, undelivered};
 use super::wire::{DhtRejectReason, Request};
-use crate::actor_inbox::AttachGuard;
-use crate::contact::Contact;
-use crate::outbound::{FrameSender, OutgoingFrame};
-use crate::transport::lane::Lane;
 
 /// Maximum number of queued inputs. Further ones are rejected with an error.
 const INBOX_LEN_MAX: usize = 65_536;
@@ -51,14 +51,14 @@ const SET_MIN: Duration = Duration::from_secs(1);
 pub(crate) type DhtActor = MachineActor<Kademlia, DhtEffects, TokioClock>;
 
 /// Dependencies of the actor.
-pub(crate) struct DhtParts {
-    pub(crate) dht: Dht,
-    pub(crate) frames: FrameSender,
-    pub(crate) own: Contact,
-    pub(crate) mode: DhtMode,
-    pub(crate) config: Config,
+pub struct DhtParts {
+    pub dht: Dht,
+    pub frames: FrameSender,
+    pub own: Contact,
+    pub mode: DhtMode,
+    pub config: Config,
     /// Returns the current members of the mesh.
-    pub(crate) members: Box<dyn Fn() -> Vec<Contact> + Send + Sync>,
+    pub members: Box<dyn Fn() -> Vec<Contact> + Send + Sync>,
 }
 
 /// Creates the worker of the DHT. `entropy` creates the RNG of each incarnation.
@@ -66,7 +66,7 @@ pub(crate) struct DhtParts {
 /// # Errors
 ///
 /// Never: the id is valid.
-pub(crate) fn worker(
+pub fn worker(
     parts: DhtParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<DhtActor>, InvalidId> {
@@ -148,7 +148,7 @@ async fn follow_clock(dht: Dht) {
 }
 
 /// Output handler of the DHT.
-pub(crate) struct DhtEffects {
+pub struct DhtEffects {
     dht: Dht,
     frames: FrameSender,
     saved_at: Instant,

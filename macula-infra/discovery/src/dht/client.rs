@@ -10,6 +10,10 @@ use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_core::identity::NodeId;
+use macula_infra_peers::actor_inbox::{ActorSender, TrySendError};
+use macula_infra_peers::pool::AddressBook;
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::tls::Credentials;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
@@ -31,11 +35,7 @@ use super::record;
 use super::skew::SkewWatch;
 use super::validation::{Oversized, Part, RecordPolicy, SignError, space};
 use super::wire::DhtRejectReason;
-use crate::actor_inbox::{ActorSender, TrySendError};
-use crate::contact::Contact;
-use crate::pool::AddressBook;
 use crate::registration::ProviderQuota;
-use crate::transport::tls::Credentials;
 
 pub use entry::DhtEntry;
 
@@ -89,7 +89,8 @@ impl Debug for Dht {
 
 /// Methods for the node's own components.
 impl Dht {
-    pub(crate) fn new(
+    #[doc(hidden)]
+    pub fn new(
         credentials: Credentials,
         own: Contact,
         rules: RecordPolicy,
@@ -119,13 +120,15 @@ impl Dht {
     }
 
     /// Returns the quota of the providers of this node.
-    pub(crate) fn quota(&self) -> &ProviderQuota {
+    #[doc(hidden)]
+    pub fn quota(&self) -> &ProviderQuota {
         &self.0.quota
     }
 
     /// Returns a handle whose names as a [name store](macula_core::network::NameStore) are those of
     /// another key space.
-    pub(crate) fn in_space(&self, space: &'static str) -> Self {
+    #[doc(hidden)]
+    pub fn in_space(&self, space: &'static str) -> Self {
         Self(Arc::clone(&self.0), space)
     }
 
@@ -136,7 +139,8 @@ impl Dht {
 
     /// Makes puts with a quorum of most or all nodes wait until this node knows its mesh. A node
     /// that has just started would else count only itself.
-    pub(crate) fn wait_for_mesh(&self, knows_mesh: watch::Receiver<bool>) {
+    #[doc(hidden)]
+    pub fn wait_for_mesh(&self, knows_mesh: watch::Receiver<bool>) {
         // A process has one membership.
         drop(self.0.knows_mesh.set(knows_mesh));
     }
@@ -158,7 +162,8 @@ impl Dht {
         &self.0.actor
     }
 
-    pub(crate) fn rules(&self) -> &Arc<RecordPolicy> {
+    #[doc(hidden)]
+    pub fn rules(&self) -> &Arc<RecordPolicy> {
         &self.0.rules
     }
 
@@ -196,7 +201,8 @@ impl Dht {
     }
 
     /// Reports members of the mesh that are new, or have new addresses.
-    pub(crate) fn add_members(&self, mut contacts: Vec<Contact>) {
+    #[doc(hidden)]
+    pub fn add_members(&self, mut contacts: Vec<Contact>) {
         let mut peers = self.0.peers.lock();
         contacts.retain(|contact| !peers.is_foreign(contact.node));
         contacts.iter().for_each(|contact| peers.remove_former(contact.node));
@@ -205,7 +211,8 @@ impl Dht {
     }
 
     /// Reports that a peer has left the mesh.
-    pub(crate) fn gone(&self, node: NodeId) {
+    #[doc(hidden)]
+    pub fn gone(&self, node: NodeId) {
         self.0.skew.retain(&|other| other != node);
         self.0.actor.send(Input::Gone(node));
     }
@@ -381,7 +388,8 @@ impl Dht {
     /// # Errors
     ///
     /// [`Error`].
-    pub(crate) async fn get_any(&self, space: &str, name: &[u8]) -> Result<GetRecordOk, Error> {
+    #[doc(hidden)]
+    pub async fn get_any(&self, space: &str, name: &[u8]) -> Result<GetRecordOk, Error> {
         let key = self.checked_key(space, name)?;
         match self.ask(self.0.timeout, Command::GetAny { key }).await? {
             DhtQueryResult::Value(got) => Ok(got),

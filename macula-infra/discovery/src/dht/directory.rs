@@ -50,7 +50,8 @@ fn announced(entry: &VerifiedProviderEntry) -> AnnouncedProvider {
 
 impl Dht {
     /// Returns up to `max` providers of a name, and the failure by which some of these may be missing.
-    pub(crate) async fn find_some(
+    #[doc(hidden)]
+    pub async fn find_some(
         &self,
         name: &str,
         max: usize,

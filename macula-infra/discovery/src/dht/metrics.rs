@@ -52,7 +52,7 @@ pub(super) fn ended(command: &'static str, took: Duration, is_answered: bool) {
 }
 
 /// Records the state of this node's part of the table.
-pub(crate) fn record(stats: &Stats) {
+pub fn record(stats: &Stats) {
     let gauges = [
         (QUESTIONABLE, stats.table.questionable),
         (BUCKETS, stats.table.buckets),

@@ -15,12 +15,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::wire::{EncodeError, to_body};
+use macula_infra_transport::contact::{ADDRESSES_MAX, Contact};
 use serde::{Deserialize, Serialize};
 
 use super::key::{KademliaId, RealmId};
 use super::signed::{self, SIGNED_LEN_MAX, SignableContent};
 use super::validation::{Content, Limits, SignError, millis};
-use crate::contact::{ADDRESSES_MAX, Contact};
 
 pub use super::signed::ContentRejected;
 

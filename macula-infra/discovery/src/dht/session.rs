@@ -8,22 +8,22 @@ use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::wire::{Frame, MessageKind, from_body};
+use macula_infra_peers::access::Authorizer;
+use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
+use macula_infra_peers::outbound::BulkHeader;
+use macula_infra_peers::pool::AddressBook;
+use macula_infra_peers::pool::metrics::remembered;
+use macula_infra_transport::Closed;
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::lane::{BodyReader, Lane};
+use macula_infra_transport::memory::MemoryPurpose;
+use macula_infra_transport::overlay::is_overlay;
 use parking_lot::Mutex;
 
 use super::client::Dht;
 use super::proto::node::Input;
 use super::proto::requests::{DhtOutboundFailure, RequestId};
 use super::wire::{self, BODY_LEN_MAX, DhtReply, Request};
-use crate::access::Authorizer;
-use crate::contact::Contact;
-use crate::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
-use crate::memory::MemoryPurpose;
-use crate::outbound::BulkHeader;
-use crate::pool::AddressBook;
-use crate::pool::metrics::remembered;
-use crate::transport::Closed;
-use crate::transport::lane::{BodyReader, Lane};
-use crate::transport::overlay::is_overlay;
 
 /// First message kind of the DHT.
 const FIRST_KIND: u8 = 0x30;
@@ -47,7 +47,7 @@ pub(super) const fn undelivered(id: RequestId) -> Input {
 
 /// Opens a session on each connection.
 #[derive(Debug, Clone)]
-pub(crate) struct DhtService {
+pub struct DhtService {
     pub(crate) dht: Dht,
     pub(crate) book: AddressBook,
     pub(crate) access: Authorizer,

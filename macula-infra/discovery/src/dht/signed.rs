@@ -12,13 +12,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::{Envelope, Keypair, NodeId, digest};
 use macula_core::wire::{self, BodyError, EncodeError, from_body};
+use macula_infra_transport::contact::ADDRESSES_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::key::{KademliaId, RealmId};
 use super::validation::{
     Content, Limits, Oversized, Part, RecordPolicy, SignError, ValidatorInput,
 };
-use crate::contact::ADDRESSES_MAX;
 
 /// Maximum size of signed content, in bytes.
 pub(super) const SIGNED_LEN_MAX: usize = 1 << 20;

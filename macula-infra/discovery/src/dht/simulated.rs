@@ -16,8 +16,8 @@ use std::time::Duration;
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
 use macula_core::sim::{Address, ContractViolation, Faults, Sent, Sim};
+use macula_infra_transport::contact::Contact;
 
-use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::proto::peer::KeyedContact;
 
@@ -356,7 +356,7 @@ impl Debug for DhtSimMesh {
 }
 
 /// Returns a node id without an owner: random bytes that are a point on the curve.
-pub(crate) fn node_id(entropy: &mut SeededRng) -> NodeId {
+pub fn node_id(entropy: &mut SeededRng) -> NodeId {
     loop {
         if let Ok(node) = NodeId::from_bytes(*KademliaId::random(entropy).as_bytes()) {
             return node;

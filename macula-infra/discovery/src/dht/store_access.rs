@@ -6,18 +6,18 @@
 //! rules.
 
 use macula_core::identity::NodeId;
+use macula_infra_peers::access::{Action, Authorizer, ProtectedResource, Verdict};
 
 use super::validation::{StoreAccess, space};
-use crate::access::{Action, Authorizer, ProtectedResource, Verdict};
 
 /// Prefix of the names of actors in the directory, which separates them from other names.
-pub(crate) const ACTOR: &str = "actor/";
+pub const ACTOR: &str = "actor/";
 
 /// Prefix of the names of procedures in the directory.
-pub(crate) const PROCEDURE: &str = "rpc/";
+pub const PROCEDURE: &str = "rpc/";
 
 /// Name of relays in access rules.
-pub(crate) const RELAY: &str = "macula.relay";
+pub const RELAY: &str = "macula.relay";
 
 impl StoreAccess for Authorizer {
     fn verdict(&self, node: NodeId, space: &str, name: &[u8]) -> Verdict {
@@ -52,8 +52,9 @@ fn resource<'a>(space: &str, name: &'a str) -> Option<ProtectedResource<'a>> {
 
 #[cfg(test)]
 mod tests {
+    use macula_infra_peers::access::ProtectedResource;
+
     use super::resource;
-    use crate::access::ProtectedResource;
     use crate::dht::validation::space;
 
     #[test]

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::InputQueue;
 use macula_core::settings::MINUTE;
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::harness::{authority, credentials};
 
 use super::key::RealmId;
 use super::proto::node::{CommandId, DhtQueryResult, Quorum};
 use super::signed::ContentRejected;
 use super::validation::{RecordPolicy, space};
 use super::{Dht, Error};
-use crate::contact::Contact;
-use crate::stack::tests::{authority, credentials};
 
 fn dht() -> (Dht, Contact) {
     let credentials = credentials(&authority(), 1);

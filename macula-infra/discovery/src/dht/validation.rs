@@ -12,9 +12,9 @@ use std::time::Duration;
 use macula_core::identity::NodeId;
 use macula_core::settings::{DAY, HOUR, InvalidValue, MINUTE, Settings as _, secs};
 use macula_core::wire::EncodeError;
+use macula_infra_peers::access::Verdict;
 
 use super::key::RealmId;
-use crate::access::Verdict;
 
 /// The key spaces that every node knows.
 pub mod space {
@@ -95,7 +95,7 @@ pub trait Validator: Debug + Send + Sync {
 }
 
 /// Access rules for what nodes may store.
-pub(crate) trait StoreAccess: Debug + Send + Sync {
+pub trait StoreAccess: Debug + Send + Sync {
     /// Decides whether a node may store under a name. The node need not be connected.
     fn verdict(&self, node: NodeId, space: &str, name: &[u8]) -> Verdict;
 }
@@ -169,7 +169,7 @@ impl Validators {
 
     /// Sets the access rules for storing.
     #[must_use]
-    pub(crate) fn with_access(mut self, access: Arc<dyn StoreAccess>) -> Self {
+    pub fn with_access(mut self, access: Arc<dyn StoreAccess>) -> Self {
         self.access = Some(access);
         self
     }

@@ -12,6 +12,12 @@ use macula_core::metrics::gauge_value;
 use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{Start, Worker};
+use macula_infra_peers::actor_inbox::AttachGuard;
+use macula_infra_peers::outbound::{FrameSender, OutgoingFrame};
+use macula_infra_peers::pool::metrics::remembered;
+use macula_infra_transport::TWIN_HINT;
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::lane::Lane;
 
 use super::client::Membership;
 use super::config::Config;
@@ -21,12 +27,6 @@ use super::proof::CertifiedSigner;
 use super::proto::{Input, LocalNodeInfo, Output, Swim};
 use super::update::{MemberRole, RecordVersion};
 use super::wire::{MESSAGE, MESSAGE_LEN_MAX, NodeRecordSigner, encode};
-use crate::actor_inbox::AttachGuard;
-use crate::contact::Contact;
-use crate::outbound::{FrameSender, OutgoingFrame};
-use crate::pool::metrics::remembered;
-use crate::transport::TWIN_HINT;
-use crate::transport::lane::Lane;
 
 /// Maximum number of queued inputs. Further ones are dropped, as on a lossy network.
 const INBOX_LEN_MAX: usize = 16_384;
@@ -38,23 +38,23 @@ const FORGET_INTERVAL: Duration = Duration::from_secs(300);
 pub(crate) type MembershipActor = MachineActor<Swim, MembershipEffects, TokioClock>;
 
 /// Dependencies of the membership actor.
-pub(crate) struct MembershipParts {
-    pub(crate) membership: Membership,
-    pub(crate) frames: FrameSender,
-    pub(crate) contact: Contact,
-    pub(crate) incarnation: u64,
+pub struct MembershipParts {
+    pub membership: Membership,
+    pub frames: FrameSender,
+    pub contact: Contact,
+    pub incarnation: u64,
     /// Called with the new incarnation of this node if the mesh knew a later one than its own.
-    pub(crate) on_exceeded: IncarnationListener,
-    pub(crate) role: MemberRole,
+    pub on_exceeded: IncarnationListener,
+    pub role: MemberRole,
     /// Name of the node.
-    pub(crate) name: Option<Arc<str>>,
-    pub(crate) config: Config,
-    pub(crate) listener: Listener,
+    pub name: Option<Arc<str>>,
+    pub config: Config,
+    pub listener: Listener,
 }
 
 /// Callback for events, with the last known contact of the node. The actor calls it, so it must not
 /// block.
-pub(crate) type Listener = Arc<dyn Fn(&Event, Option<&Contact>) + Send + Sync>;
+pub type Listener = Arc<dyn Fn(&Event, Option<&Contact>) + Send + Sync>;
 
 /// Callback for a new incarnation of this node. The actor calls it, so it must not block.
 pub(crate) type IncarnationListener = Arc<dyn Fn(u64) + Send + Sync>;
@@ -65,7 +65,7 @@ pub(crate) type IncarnationListener = Arc<dyn Fn(u64) + Send + Sync>;
 /// # Errors
 ///
 /// Never: its id is valid.
-pub(crate) fn worker(
+pub fn worker(
     parts: MembershipParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<MembershipActor>, InvalidId> {
@@ -122,7 +122,7 @@ pub(crate) fn worker(
 }
 
 /// Effects of the membership state machine.
-pub(crate) struct MembershipEffects {
+pub struct MembershipEffects {
     membership: Membership,
     frames: FrameSender,
     /// Events since the members were last observed.

@@ -11,6 +11,10 @@ use dashmap::DashMap;
 use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::wire::Limits as BodyLimits;
+use macula_infra_peers::actor_inbox::ActorSender;
+use macula_infra_peers::pool::metrics::remembered;
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::tls::Credentials;
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
@@ -24,10 +28,6 @@ use super::proof::{Receiver, Sender};
 use super::proto::{Input, SEEDS_MAX};
 use super::update::{MemberRole, MemberStatus, RecordVersion, SignedNodeRecord};
 use super::wire::{MESSAGE_LEN_MAX, RELEASE, decode_for};
-use crate::actor_inbox::ActorSender;
-use crate::contact::Contact;
-use crate::pool::metrics::remembered;
-use crate::transport::tls::Credentials;
 
 /// Maximum number of queued events for one subscriber.
 const EVENTS_MAX: usize = 1_024;
@@ -53,7 +53,7 @@ pub struct Member {
 /// Handle to the membership of one node in the mesh. Clones share it.
 ///
 /// ```no_run
-/// # async fn example(membership: macula_infra::membership::Membership) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn example(membership: macula_infra_discovery::membership::Membership) -> Result<(), Box<dyn std::error::Error>> {
 /// for member in membership.members() {
 ///     println!("{} is {:?}", member.contact.node, member.status);
 /// }
@@ -102,7 +102,8 @@ impl Debug for Membership {
 }
 
 impl Membership {
-    pub(crate) fn new(credentials: Credentials, seeds: Vec<Contact>, config: &Config) -> Self {
+    #[doc(hidden)]
+    pub fn new(credentials: Credentials, seeds: Vec<Contact>, config: &Config) -> Self {
         Self(Arc::new(Shared {
             actor: ActorSender::default(),
             credentials,
@@ -169,7 +170,8 @@ impl Membership {
     }
 
     /// Returns true for a member of release 0.1.0.
-    pub(crate) fn runs_first_release(&self, node: NodeId) -> bool {
+    #[doc(hidden)]
+    pub fn runs_first_release(&self, node: NodeId) -> bool {
         self.version_of(node).as_deref() == Some(super::wire::FIRST_RELEASE)
     }
 
@@ -242,12 +244,14 @@ impl Membership {
     }
 
     /// Returns the contact of a member.
-    pub(crate) fn contact(&self, node: NodeId) -> Option<Contact> {
+    #[doc(hidden)]
+    pub fn contact(&self, node: NodeId) -> Option<Contact> {
         self.0.members.get(&node).map(|entry| entry.value().0.presence().contact.clone())
     }
 
     /// Changes the addresses that this node announces.
-    pub(crate) fn set_addresses(&self, addresses: Vec<SocketAddr>) {
+    #[doc(hidden)]
+    pub fn set_addresses(&self, addresses: Vec<SocketAddr>) {
         if let Some((own, role)) = self.0.own.lock().as_mut().filter(|(own, _)| *own != addresses) {
             own.clone_from(&addresses);
             self.0.actor.send_unbounded(Input::ChangeRecord { addresses, role: *role });
@@ -284,7 +288,8 @@ impl Membership {
 
     /// Returns a token that is cancelled once this incarnation of a node, or a later one, has
     /// departed.
-    pub(crate) fn departure(&self, node: NodeId, incarnation: u64) -> Arc<CancellationToken> {
+    #[doc(hidden)]
+    pub fn departure(&self, node: NodeId, incarnation: u64) -> Arc<CancellationToken> {
         self.0.departures.of(node, incarnation)
     }
 

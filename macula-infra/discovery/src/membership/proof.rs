@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
+use macula_infra_transport::tls::{CertificateChain, Credentials, TrustStatus};
 
 use super::client::Membership;
 use super::metrics;
 use super::update::{NodeRecord, Proof, SignedNodeRecord};
 use super::wire::certificates::{CHAIN_LEN_MAX, NodeCertificate};
 use super::wire::{KnownNodes, NodeRecordSigner, RELEASE, Seal};
-use crate::transport::tls::{CertificateChain, Credentials, TrustStatus};
 
 /// Sender of a message, as its connection has proved it.
 #[derive(Debug, Clone, Copy)]

@@ -7,19 +7,19 @@ use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::wire::{Frame, MessageKind};
+use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
+use macula_infra_transport::Closed;
+use macula_infra_transport::lane::{BodyReader, Lane};
 
 use super::client::Membership;
 use super::limits::GossipRejection;
 use super::proof::Sender;
 use super::proto::Input;
 use super::wire::MESSAGE;
-use crate::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
-use crate::transport::Closed;
-use crate::transport::lane::{BodyReader, Lane};
 
 /// Creates the handlers of connections.
 #[derive(Debug, Clone)]
-pub(crate) struct MembershipService(pub(crate) Membership);
+pub struct MembershipService(pub Membership);
 
 impl ProtocolHandler for MembershipService {
     fn first_kind(&self) -> u8 {

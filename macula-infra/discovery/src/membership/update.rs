@@ -9,8 +9,8 @@ use macula_core::features::FeatureSet;
 use macula_core::identity::{Envelope, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::contact::Contact;
-use crate::transport::tls::{CertificateChain, TrustStatus};
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::tls::{CertificateChain, TrustStatus};
 
 /// Role of a node.
 #[derive(
@@ -332,12 +332,12 @@ mod tests {
     use std::net::SocketAddr;
     use std::sync::Arc;
 
+    use macula_core::identity::Keypair;
+    use macula_infra_transport::contact::Contact;
     use proptest::prelude::*;
 
     use super::super::wire::tests::unsigned;
     use super::{MemberRole, MemberState, MemberStatus, NodeRecord, RecordVersion};
-    use crate::contact::Contact;
-    use macula_core::identity::Keypair;
 
     fn state() -> impl Strategy<Value = MemberState> {
         let node = Keypair::from_seed([1; 32]).node_id();

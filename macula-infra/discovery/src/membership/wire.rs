@@ -13,6 +13,7 @@ use bytes::Bytes;
 use macula_core::features::FeatureSet;
 use macula_core::identity::{BadSignature, Envelope, Keypair, NodeId};
 use macula_core::wire::{BodyError, EncodeError, Limits, MessageKind, from_body, to_body};
+use macula_infra_transport::contact::{ADDRESSES_MAX, Contact};
 use serde::{Deserialize, Serialize};
 
 use self::certificates::{CHAINS_MAX, NodeCertificate};
@@ -22,7 +23,6 @@ use super::proto::{
 use super::update::{
     Accusation, MemberRole, NodeRecord, Proof, RecordVersion, SignedNodeRecord, Update,
 };
-use crate::contact::{ADDRESSES_MAX, Contact};
 
 /// Frame type of messages: the first of those that belong to the membership.
 pub(super) const MESSAGE: MessageKind = MessageKind(0x20);

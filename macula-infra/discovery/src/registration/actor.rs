@@ -9,11 +9,11 @@ use macula_core::metrics::gauge_value;
 use macula_core::network::NameStoreError;
 use macula_core::path::InvalidId;
 use macula_core::supervision::{Start, Worker};
+use macula_infra_peers::actor_inbox::AttachGuard;
 use tokio::task::JoinSet;
 
 use super::announcer::{Input, Output, RegistrationSync};
 use super::{Progress, RegisteredNames};
-use crate::actor_inbox::AttachGuard;
 
 /// Timeout of a directory operation.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -26,10 +26,7 @@ pub(crate) type AnnouncerActor = MachineActor<RegistrationSync, RegistrationEffe
 /// # Errors
 ///
 /// If the id is invalid.
-pub(crate) fn worker(
-    id: &str,
-    announced: RegisteredNames,
-) -> Result<Worker<AnnouncerActor>, InvalidId> {
+pub fn worker(id: &str, announced: RegisteredNames) -> Result<Worker<AnnouncerActor>, InvalidId> {
     Worker::with(id, move |_: &_| {
         // Unbounded: the number of changes is limited by the calls of the components that own the
         // names.
@@ -48,7 +45,7 @@ pub(crate) fn worker(
 
 /// Output handler. Operations in progress are aborted when the actor stops.
 #[derive(Debug)]
-pub(crate) struct RegistrationEffects {
+pub struct RegistrationEffects {
     announced: RegisteredNames,
     operations: JoinSet<()>,
     _attached: AttachGuard<Input>,

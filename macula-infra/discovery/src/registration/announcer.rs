@@ -25,7 +25,7 @@ const WITHDRAWALS_MAX: u32 = 3;
 
 /// Change of a name on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum RegistrationChange {
+pub enum RegistrationChange {
     /// The name is now served.
     Served(Arc<str>),
     /// The name is no longer served.
@@ -34,7 +34,7 @@ pub(crate) enum RegistrationChange {
 
 /// Input of the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Input {
+pub enum Input {
     /// A name has changed.
     Change(RegistrationChange),
     /// A directory operation has ended.
@@ -48,7 +48,7 @@ pub(crate) enum Input {
 
 /// Directory operation to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Output {
+pub enum Output {
     /// Publish that this node serves the name.
     Announce(Arc<str>),
     /// Withdraw the name.
@@ -76,7 +76,7 @@ struct NameSyncState {
 
 /// Names of this node, and their state in the directory.
 #[derive(Debug, Default)]
-pub(crate) struct RegistrationSync {
+pub struct RegistrationSync {
     names: BTreeMap<Arc<str>, NameSyncState>,
     /// Names that may need a directory operation, first in, first out.
     queue: VecDeque<Arc<str>>,

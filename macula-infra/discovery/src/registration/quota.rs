@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Number of providers that a node may still publish. Clones share the number.
 #[derive(Debug, Clone)]
-pub(crate) struct ProviderQuota(Arc<AtomicUsize>);
+pub struct ProviderQuota(Arc<AtomicUsize>);
 
 /// Right to publish one provider, until this is dropped.
 #[derive(Debug)]
-pub(crate) struct ProviderPermit(ProviderQuota);
+pub struct ProviderPermit(ProviderQuota);
 
 impl Default for ProviderQuota {
     /// Returns a quota without a limit.
@@ -22,12 +22,12 @@ impl Default for ProviderQuota {
 
 impl ProviderQuota {
     /// Sets the limit, before any permit is taken. A 64th stays free for the node's own entries, which need no permit.
-    pub(crate) fn set_max(&self, providers_max: usize) {
+    pub fn set_max(&self, providers_max: usize) {
         self.0.store(providers_max - providers_max / 64, Ordering::Relaxed);
     }
 
     /// Returns a permit, or `None` at the limit.
-    pub(crate) fn take(&self) -> Option<ProviderPermit> {
+    pub fn take(&self) -> Option<ProviderPermit> {
         let taken =
             self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1));
         taken.is_ok().then(|| ProviderPermit(self.clone()))

@@ -13,6 +13,13 @@ use macula_core::random::SeededRng;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
 use macula_core::supervision::{Start, Worker};
 use macula_core::wire::{HeaderFlags, MessageKind};
+use macula_infra_peers::actor_inbox::AttachGuard;
+use macula_infra_peers::link::{ConnId, PeerConnection};
+use macula_infra_peers::pool::Pool;
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::lane::Lane;
+use macula_infra_transport::overlay::Overlay;
+use macula_infra_transport::{Endpoint, SocketId, Sockets};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -23,13 +30,6 @@ use super::proto::{Input, LocalIdentity, Output, Traversal, UdpPath};
 use super::status::RelayReason;
 use super::wire::{Probe, ProbeKind, REPORT, Report, SIGNAL, Token};
 use super::{interfaces, metrics};
-use crate::actor_inbox::AttachGuard;
-use crate::contact::Contact;
-use crate::link::{ConnId, PeerConnection};
-use crate::pool::Pool;
-use crate::transport::lane::Lane;
-use crate::transport::overlay::Overlay;
-use crate::transport::{Endpoint, SocketId, Sockets};
 
 /// Maximum number of queued inputs. Further ones are dropped, as on a lossy network.
 const INBOX_LEN_MAX: usize = 8_192;
@@ -44,20 +44,16 @@ const DIAL_BACKS: usize = 2;
 pub(crate) type NatActor = MachineActor<Traversal, NatEffects, TokioClock>;
 
 /// Dependencies of the actor.
-pub(crate) struct NatParts {
-    pub(crate) nat: Nat,
-    pub(crate) config: Config,
-    pub(crate) identity: LocalIdentity,
+pub struct NatParts {
+    pub nat: Nat,
+    pub config: Config,
+    pub identity: LocalIdentity,
     /// Contact of this node, as its configuration gives it.
-    pub(crate) contact: Contact,
-    pub(crate) pool: Pool,
-    pub(crate) sockets: Arc<Sockets>,
+    pub contact: Contact,
+    pub pool: Pool,
+    pub sockets: Arc<Sockets>,
     /// Hash of the realm's name.
-    #[cfg_attr(
-        not(feature = "mdns"),
-        expect(dead_code, reason = "only discovery on the LAN reads it")
-    )]
-    pub(crate) realm: [u8; 32],
+    pub realm: [u8; 32],
 }
 
 /// Creates the worker. `entropy` creates the RNG of each incarnation.
@@ -65,7 +61,7 @@ pub(crate) struct NatParts {
 /// # Errors
 ///
 /// Never: its id is valid.
-pub(crate) fn worker(
+pub fn worker(
     parts: NatParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<NatActor>, InvalidId> {
@@ -115,7 +111,7 @@ pub(crate) fn worker(
 }
 
 /// Effects of the state machine. Pending ones end with the actor.
-pub(crate) struct NatEffects {
+pub struct NatEffects {
     parts: Arc<NatParts>,
     tasks: JoinSet<()>,
     /// Open sockets of port probing.

@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::InputQueue;
 use macula_core::identity::NodeId;
+use macula_infra_discovery::membership::Membership;
+use macula_infra_peers::actor_inbox::{ActorSender, AttachGuard};
+use macula_infra_peers::link::{ConnId, PeerConnection};
+use macula_infra_transport::contact::is_public;
+use macula_infra_transport::{Carrier, Side};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::interfaces::InterfaceAddress;
 use super::proto::{Input, Link, Route};
 use super::status::{PathKind, PeerPath, Reachability, RelayReason};
-use crate::actor_inbox::{ActorSender, AttachGuard};
-use crate::contact::is_public;
-use crate::link::{ConnId, PeerConnection};
-use crate::membership::Membership;
 use crate::relay::Relay;
-use crate::transport::{Carrier, Side};
 
 /// Time after a failed dial from which a member without a connection counts as unreachable. A crashed one has been
 /// removed by then.
@@ -73,7 +73,8 @@ impl Debug for Nat {
 }
 
 impl Nat {
-    pub(crate) fn new(relay: Relay, membership: Membership, is_enabled: bool) -> Self {
+    #[doc(hidden)]
+    pub fn new(relay: Relay, membership: Membership, is_enabled: bool) -> Self {
         Self(Arc::new(Shared {
             actor: ActorSender::default(),
             relay,
@@ -176,7 +177,8 @@ impl Nat {
     }
 
     /// Forgets the failed dials of a node that has connected, or whose record has changed.
-    pub(crate) fn forget_failures(&self, node: NodeId) {
+    #[doc(hidden)]
+    pub fn forget_failures(&self, node: NodeId) {
         self.0.failed.lock().remove(&node);
     }
 

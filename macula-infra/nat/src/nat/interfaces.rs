@@ -6,7 +6,7 @@ use std::time::Duration;
 use if_addrs::IfAddr;
 use macula_core::clock::{Clock as _, TokioClock};
 
-use crate::contact::AddressScope;
+use macula_infra_transport::contact::AddressScope;
 
 /// Interval at which the interfaces are read.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);

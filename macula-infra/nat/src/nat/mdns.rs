@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use data_encoding::HEXLOWER;
 use macula_core::identity::NodeId;
+use macula_infra_transport::contact::Contact;
 use mdns_sd::{ResolvedService, ServiceDaemon, ServiceEvent, ServiceInfo};
 use tokio::task::JoinSet;
 
 use super::actor::NatParts;
-use crate::contact::Contact;
 
 /// Type of the service.
 const SERVICE: &str = "_macula._udp.local.";

@@ -20,7 +20,7 @@ macula_core::metrics! {
 }
 
 /// Records the kind of the node's NAT, and the paths to its peers.
-pub(crate) fn record(nat: NatKind, paths: &[PathKind]) {
+pub fn record(nat: NatKind, paths: &[PathKind]) {
     for kind in NatKind::ALL {
         ::metrics::gauge!(KIND, "kind" => kind.name()).set(u8::from(kind == nat));
     }

@@ -11,15 +11,15 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
 use macula_core::wire::{Frame, HeaderFlags, MessageKind, from_body, to_body};
+use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
+use macula_infra_peers::pool::metrics::remembered;
+use macula_infra_transport::lane::{BodyReader, Lane};
+use macula_infra_transport::{Carrier, Closed, PathEvent};
 use parking_lot::Mutex;
 
 use super::client::{FailedDials, Nat};
 use super::proto::{Input, Link, Route};
 use super::wire::{FIRST_KIND, INTRODUCE, Introduce, RELAYING, REPORT, SIGNAL, WANTED};
-use crate::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
-use crate::pool::metrics::remembered;
-use crate::transport::lane::{BodyReader, Lane};
-use crate::transport::{Carrier, Closed, PathEvent};
 
 /// Rate limit of the frames of one connection. Further ones are dropped.
 const FRAMES: TokenRate = TokenRate { per_s: 20, burst: 40 };
@@ -35,7 +35,7 @@ const INTRODUCERS: usize = 2;
 
 /// Creates the handlers of connections.
 #[derive(Debug, Clone)]
-pub(crate) struct NatService(pub(crate) Nat);
+pub struct NatService(pub Nat);
 
 impl ProtocolHandler for NatService {
     fn first_kind(&self) -> u8 {

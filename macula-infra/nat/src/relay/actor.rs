@@ -12,17 +12,17 @@ use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{Start, Worker};
 use macula_core::wire::to_body;
+use macula_infra_discovery::dht::Dht;
+use macula_infra_discovery::dht::proto::node::Quorum;
+use macula_infra_discovery::dht::validation::space;
+use macula_infra_peers::access::{Action, Verdict};
+use macula_infra_peers::actor_inbox::AttachGuard;
 use tokio::task::JoinSet;
 
 use super::client::{Input, Output, ReservationManager};
 use super::handle::{KEY, Relay, SERVICE};
 use super::metrics;
 use super::wire::{RESERVE, Reserve};
-use crate::access::{Action, Verdict};
-use crate::actor_inbox::AttachGuard;
-use crate::dht::Dht;
-use crate::dht::proto::node::Quorum;
-use crate::dht::validation::space;
 
 /// Maximum number of queued inputs. Further ones are dropped, as on a lossy network.
 const INBOX_LEN_MAX: usize = 4_096;
@@ -41,7 +41,7 @@ pub(crate) type RelayActor = MachineActor<ReservationManager, RelayEffects, Toki
 /// # Errors
 ///
 /// Never: its id is valid.
-pub(crate) fn worker(
+pub fn worker(
     relay: Relay,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<RelayActor>, InvalidId> {
@@ -67,7 +67,7 @@ pub(crate) fn worker(
 }
 
 /// Effects of the reservation manager. Pending ones end with the actor.
-pub(crate) struct RelayEffects {
+pub struct RelayEffects {
     relay: Relay,
     tasks: JoinSet<()>,
     /// Publication of this node's record: only the latest one.

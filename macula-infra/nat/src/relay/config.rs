@@ -47,13 +47,15 @@ impl Config {
 
     /// Returns true if the node relays for others, or may use relays.
     #[must_use]
-    pub(crate) fn is_on(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_on(&self) -> bool {
         self.gives.serve || self.uses != ClientMode::Never
     }
 
     /// Returns the number of relays at which the node should have a reservation.
     #[must_use]
-    pub(crate) const fn reservations_wanted(&self, can_be_dialled: bool) -> usize {
+    #[doc(hidden)]
+    pub const fn reservations_wanted(&self, can_be_dialled: bool) -> usize {
         match self.uses {
             ClientMode::Always => self.places,
             ClientMode::Auto if !can_be_dialled => self.places,

@@ -11,6 +11,18 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::wire::{HeaderFlags, Limits, MessageKind, from_body, to_body};
+use macula_infra_discovery::dht::validation::space;
+use macula_infra_discovery::dht::{Dht, RELAY};
+use macula_infra_peers::access::{Action, Authorizer, ProtectedResource, Verdict};
+use macula_infra_peers::actor_inbox::ActorSender;
+use macula_infra_peers::entitlement::may_provide;
+use macula_infra_peers::link::{ConnectionGuard, PeerConnection};
+use macula_infra_peers::outbound::{FrameSender, OutgoingFrame};
+use macula_infra_peers::pool::{Pool, ProtectReason};
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::lane::Lane;
+use macula_infra_transport::overlay::{Datagram, Overlay, is_overlay};
+use macula_infra_transport::{Carrier, PeerHandle};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
@@ -20,18 +32,6 @@ use super::metrics;
 use super::routes::{RELAYS_MAX, RelayRoute, RouteTable};
 use super::server::ReservationTable;
 use super::wire::{CARRY, REACHED, RECORD_LEN_MAX, ReachabilityRecord, encode};
-use crate::access::{Action, Authorizer, ProtectedResource, Verdict};
-use crate::actor_inbox::ActorSender;
-use crate::contact::Contact;
-use crate::dht::validation::space;
-use crate::dht::{Dht, RELAY};
-use crate::entitlement::may_provide;
-use crate::link::{ConnectionGuard, PeerConnection};
-use crate::outbound::{FrameSender, OutgoingFrame};
-use crate::pool::{Pool, ProtectReason};
-use crate::transport::lane::Lane;
-use crate::transport::overlay::{Datagram, Overlay, is_overlay};
-use crate::transport::{Carrier, PeerHandle};
 
 /// Maximum number of nodes whose records are read concurrently.
 const LOOKUPS_MAX: usize = 256;
@@ -90,7 +90,8 @@ pub struct ForwardingStats {
 }
 
 impl Relay {
-    pub(crate) fn new(
+    #[doc(hidden)]
+    pub fn new(
         overlay: Overlay,
         dht: Dht,
         access: Authorizer,
@@ -124,12 +125,14 @@ impl Relay {
     }
 
     /// Sets the connection pool.
-    pub(crate) fn connect(&self, pool: Pool) {
+    #[doc(hidden)]
+    pub fn connect(&self, pool: Pool) {
         *self.0.frames.write() = Some(FrameSender::new(pool));
     }
 
     /// Removes the connection pool. The pool refers to this relay, so both would outlive the node.
-    pub(crate) fn disconnect(&self) {
+    #[doc(hidden)]
+    pub fn disconnect(&self) {
         *self.0.frames.write() = None;
     }
 
@@ -153,7 +156,8 @@ impl Relay {
     }
 
     /// Reports a new node, or new addresses of one.
-    pub(crate) fn on_mesh_change(&self) {
+    #[doc(hidden)]
+    pub fn on_mesh_change(&self) {
         self.0.actor.send(Input::Changed);
     }
 
@@ -180,7 +184,8 @@ impl Relay {
     }
 
     /// Returns the number of relays at which this node should have a reservation now.
-    pub(crate) fn reservations_wanted(&self) -> usize {
+    #[doc(hidden)]
+    pub fn reservations_wanted(&self) -> usize {
         self.0
             .config
             .reservations_wanted(self.0.has_address && !self.0.is_needed.load(Ordering::Relaxed))
@@ -192,7 +197,8 @@ impl Relay {
     }
 
     /// Returns true if this node is a relay.
-    pub(crate) fn serves(&self) -> bool {
+    #[doc(hidden)]
+    pub fn serves(&self) -> bool {
         self.0.config.gives.serve
     }
 
@@ -211,7 +217,8 @@ impl Relay {
     }
 
     /// Reports the departure of a node.
-    pub(crate) fn gone(&self, node: NodeId) {
+    #[doc(hidden)]
+    pub fn gone(&self, node: NodeId) {
         self.0.actor.send(Input::Lost { relay: node });
         self.0.routes.lock().lost(TokioClock.now(), node);
     }

@@ -11,6 +11,11 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
 use macula_core::wire::{Frame, HeaderFlags, MessageKind, from_body};
+use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
+use macula_infra_peers::pool::metrics::remembered;
+use macula_infra_transport::Closed;
+use macula_infra_transport::lane::{BodyReader, Lane};
+use macula_infra_transport::overlay::is_overlay;
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -22,11 +27,6 @@ use super::wire::{
     CARRIED, CARRY, DENIED, Denied, FIRST_KIND, REACHED, RESERVE, RESERVED, Reserved, UNCARRIED,
     Uncarried, decode, encode,
 };
-use crate::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
-use crate::pool::metrics::remembered;
-use crate::transport::Closed;
-use crate::transport::lane::{BodyReader, Lane};
-use crate::transport::overlay::is_overlay;
 
 /// Audit reason if the receiver has a reservation in another realm than the sender.
 const OTHER_REALM: &str = "the receiver's reservation belongs to another realm";
@@ -36,7 +36,7 @@ const NOTICES: TokenRate = TokenRate { per_s: 20, burst: 40 };
 
 /// Creates the handlers of connections.
 #[derive(Debug, Clone)]
-pub(crate) struct RelayService(pub(crate) Relay);
+pub struct RelayService(pub Relay);
 
 impl ProtocolHandler for RelayService {
     fn first_kind(&self) -> u8 {

@@ -3,11 +3,11 @@
 use bytes::{Bytes, BytesMut};
 use macula_core::identity::NodeId;
 use macula_core::wire::MessageKind;
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::overlay::Datagram;
 use serde::{Deserialize, Serialize};
 
 use super::server::{ForwardError, ReservationRefused};
-use crate::contact::Contact;
-use crate::transport::overlay::Datagram;
 
 /// First frame type of relaying.
 pub(super) const FIRST_KIND: u8 = 0x60;
@@ -99,10 +99,10 @@ mod tests {
     use bytes::Bytes;
     use macula_core::identity::Keypair;
     use macula_core::wire::{Limits, from_body, to_body};
+    use macula_infra_transport::overlay::Datagram;
     use proptest::prelude::*;
 
     use super::{Denied, ForwardError, HEAD_LEN, ReservationRefused, Uncarried, decode, encode};
-    use crate::transport::overlay::Datagram;
 
     proptest! {
         #[test]

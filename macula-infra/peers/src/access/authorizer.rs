@@ -7,18 +7,18 @@ use arc_swap::ArcSwap;
 use macula_core::audit::{ChangeRecorder as _, RequestOrigin, RequestedChange};
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::topic::Pattern;
+use macula_infra_transport::PeerHandle;
+use macula_infra_transport::audit::Audit;
+use macula_infra_transport::tls::Credentials;
 
 use super::principal::{Principal, ProtectedResource};
 use super::rules::{Action, DenyReason, RuleSet, names_part_of};
 use super::verdict::NodeCache;
-use crate::audit::Audit;
-use crate::transport::PeerHandle;
-use crate::transport::tls::Credentials;
 
 /// Denial of an action, with the reason as text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{} may not {action} {name:?}: {reason}", node.short())]
-pub(crate) struct Forbidden {
+pub struct Forbidden {
     node: NodeId,
     action: Action,
     name: String,
@@ -46,7 +46,8 @@ impl Debug for Authorizer {
 }
 
 impl Authorizer {
-    pub(crate) fn new(credentials: Credentials, realm: [u8; 32], rules: RuleSet) -> Self {
+    #[doc(hidden)]
+    pub fn new(credentials: Credentials, realm: [u8; 32], rules: RuleSet) -> Self {
         let part_patterns = ArcSwap::from_pointee(rules.part_patterns());
         let (rules, cache) = (ArcSwap::from_pointee(rules), NodeCache::default());
         Self(Arc::new(Shared { credentials, realm, rules, part_patterns, cache }))
@@ -118,17 +119,20 @@ impl Authorizer {
     }
 
     /// Returns the id of this node.
-    pub(crate) fn node(&self) -> NodeId {
+    #[doc(hidden)]
+    pub fn node(&self) -> NodeId {
         self.0.credentials.node()
     }
 
     /// Returns the key of this node, which signs its messages.
-    pub(crate) fn keypair(&self) -> &Keypair {
+    #[doc(hidden)]
+    pub fn keypair(&self) -> &Keypair {
         self.0.credentials.keypair()
     }
 
     /// Returns true if a peer uses the names of this node's realm.
-    pub(crate) fn is_of_this_realm(&self, peer: &PeerHandle) -> bool {
+    #[doc(hidden)]
+    pub fn is_of_this_realm(&self, peer: &PeerHandle) -> bool {
         peer.uses_realm == self.0.realm
     }
 
@@ -137,7 +141,8 @@ impl Authorizer {
     /// # Errors
     ///
     /// [`Forbidden`], which is audited.
-    pub(crate) fn authorize(
+    #[doc(hidden)]
+    pub fn authorize(
         &self,
         principal: Principal<'_>,
         action: Action,
@@ -159,7 +164,8 @@ impl Authorizer {
     }
 
     /// Adds a denial to the audit that other code has decided.
-    pub(crate) fn audit_denial(
+    #[doc(hidden)]
+    pub fn audit_denial(
         &self,
         node: NodeId,
         action: impl Into<&'static str>,
@@ -174,7 +180,8 @@ impl Authorizer {
     /// # Errors
     ///
     /// As [`authorize`](Self::authorize).
-    pub(crate) fn authorize_self(
+    #[doc(hidden)]
+    pub fn authorize_self(
         &self,
         action: Action,
         name: ProtectedResource<'_>,

@@ -3,14 +3,14 @@
 use macula_core::identity::NodeId;
 use macula_core::topic::Segment;
 
-use crate::transport::PeerHandle;
+use macula_infra_transport::PeerHandle;
 
 /// First segment of the names of Macula's own services.
 const INTERNAL: &str = "macula";
 
 /// Node that requests an action.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Principal<'a> {
+pub struct Principal<'a> {
     pub(crate) node: NodeId,
     /// Roles in the node's certificate.
     pub(crate) roles: &'a [String],
@@ -21,7 +21,7 @@ pub(crate) struct Principal<'a> {
 }
 
 impl<'a> Principal<'a> {
-    pub(crate) fn peer(peer: &'a PeerHandle) -> Self {
+    pub fn peer(peer: &'a PeerHandle) -> Self {
         let roles = if peer.trusted { peer.roles.as_slice() } else { &[] };
         let (node, realm, is_trusted) = (peer.node, peer.uses_realm, peer.trusted);
         Self { node, roles, realm, is_trusted }
@@ -30,7 +30,7 @@ impl<'a> Principal<'a> {
 
 /// Resource that an action applies to.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum ProtectedResource<'a> {
+pub enum ProtectedResource<'a> {
     /// A procedure, a topic or a pattern.
     Dotted(&'a str),
     /// The path of an actor.

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use macula_core::network::{CallerRights, ReservedOperation};
+use macula_infra_transport::PeerHandle;
 
 use super::authorizer::Authorizer;
 use super::principal::{Principal, ProtectedResource};
 use super::rules::Action;
-use crate::transport::PeerHandle;
 
 /// Maximum length of a name in the audit, in bytes. Keys can be longer.
 const AUDITED_NAME_LEN_MAX: usize = 255;
 
 /// Rights of a peer, or of this node itself, on one service.
 #[derive(Debug)]
-pub(crate) struct ServiceRights {
+pub struct ServiceRights {
     access: Authorizer,
     /// Path of the service.
     service: Arc<str>,
@@ -24,11 +24,7 @@ pub(crate) struct ServiceRights {
 
 impl ServiceRights {
     /// Creates the rights of a peer, or of this node if `peer` is `None`.
-    pub(crate) const fn new(
-        access: Authorizer,
-        service: Arc<str>,
-        peer: Option<Arc<PeerHandle>>,
-    ) -> Self {
+    pub const fn new(access: Authorizer, service: Arc<str>, peer: Option<Arc<PeerHandle>>) -> Self {
         Self { access, service, peer }
     }
 
@@ -98,12 +94,14 @@ mod tests {
 
     use macula_core::identity::{Authority, Keypair, Validity};
     use macula_core::network::{Caller, OPERATOR, ReservedOperation};
+    use macula_infra_transport::tls::{
+        Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust,
+    };
 
     use super::ServiceRights;
     use crate::access::{
         Action, Authorizer, PermissionRule, Principal, ProtectedResource, RuleEffect, RuleSet,
     };
-    use crate::transport::tls::{Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust};
 
     const NOW: Duration = Duration::from_secs(1_800_000_000);
     const CHANGE: &str = "macula.raft.change";

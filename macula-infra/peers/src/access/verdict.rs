@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
+use macula_infra_transport::PeerHandle;
 use parking_lot::Mutex;
 
 use super::authorizer::Authorizer;
 use super::principal::ProtectedResource;
 use super::rules::{Action, PermissionRule, RuleEffect, RuleSet};
-use crate::transport::PeerHandle;
 
 /// Maximum number of nodes whose roles are remembered. Roles of further nodes replace others.
 const NODES_MAX: usize = 65_536;
@@ -30,7 +30,7 @@ const REPORTED_MAX: usize = 256;
 
 /// Decision about an action of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     /// The rules allow the action, or do not mention it.
     Allowed,
     /// A rule denies the action, for this reason.
@@ -49,7 +49,8 @@ pub(super) struct NodeCache {
 
 impl Authorizer {
     /// Remembers the roles of a connected peer.
-    pub(crate) fn remember(&self, peer: &PeerHandle) {
+    #[doc(hidden)]
+    pub fn remember(&self, peer: &PeerHandle) {
         // A peer that failed verification and was only reported has no roles.
         let roles = if peer.trusted { peer.roles.as_slice() } else { &[] };
         let mut known = self.0.cache.roles.lock();
@@ -60,19 +61,16 @@ impl Authorizer {
     }
 
     /// Forgets the roles of unknown nodes, and returns the number of the remaining nodes.
-    pub(crate) fn retain_roles(&self, is_known: &dyn Fn(NodeId) -> bool) -> usize {
+    #[doc(hidden)]
+    pub fn retain_roles(&self, is_known: &dyn Fn(NodeId) -> bool) -> usize {
         let mut roles = self.0.cache.roles.lock();
         roles.retain(|node, _| is_known(*node));
         roles.len()
     }
 
     /// Decides on an action of any node of this realm. Denials are not audited.
-    pub(crate) fn verdict(
-        &self,
-        node: NodeId,
-        action: Action,
-        name: ProtectedResource<'_>,
-    ) -> Verdict {
+    #[doc(hidden)]
+    pub fn verdict(&self, node: NodeId, action: Action, name: ProtectedResource<'_>) -> Verdict {
         let rules = self.rules();
         if rules.rules.is_empty() {
             return Verdict::Allowed;
@@ -86,13 +84,8 @@ impl Authorizer {
     }
 
     /// Adds a denial to the audit, unless there was an entry about the same node lately.
-    pub(crate) fn report(
-        &self,
-        node: NodeId,
-        action: Action,
-        name: ProtectedResource<'_>,
-        reason: &str,
-    ) {
+    #[doc(hidden)]
+    pub fn report(&self, node: NodeId, action: Action, name: ProtectedResource<'_>, reason: &str) {
         let (now, mut reported) = (TokioClock.now(), self.0.cache.reported.lock());
         reported.retain(|_, at| now.saturating_duration_since(*at) < REPORT_INTERVAL);
         if reported.len() < REPORTED_MAX && !reported.contains_key(&node) {

@@ -4,20 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::supervision::{ChildSpec, Restart, Shutdown, Worker};
+use macula_infra_transport::{CloseCode, Closed};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::connection::{ConnectionReceivers, PeerConnection, ReadLoopEnded};
 use super::reader::read;
-use crate::transport::{CloseCode, Closed};
 
 /// Callback with the reason why a link ended.
 type DisconnectCallback = Box<dyn FnOnce(&Arc<PeerConnection>, Closed) + Send + Sync>;
 
 /// Returns the child of `peers` that reads a link. It is never restarted: a lost connection is
 /// dialled again.
-pub(crate) fn child(
+pub fn child(
     link: &Arc<PeerConnection>,
     receivers: ConnectionReceivers,
     endpoint_gone: CancellationToken,

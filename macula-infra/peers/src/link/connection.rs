@@ -9,18 +9,18 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::supervision::Handle;
 use macula_core::wire::{HeaderFlags, Limits, MessageKind};
+use macula_infra_transport::lane::{BodyStreams, FrameReader, FrameWriter, Lane};
+use macula_infra_transport::memory::PeerMemory;
+use macula_infra_transport::{
+    CloseCode, Closed, Connection, ConnectionLimits, Goodbye, IncomingStreams, PeerHandle,
+    TWIN_HINT, Twin, kind,
+};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{Notify, watch};
 
 use super::in_flight::InFlightCounter;
 use super::session::{ConnectionHandler, ConnectionHandlers, ProtocolHandlers};
-use crate::memory::PeerMemory;
-use crate::transport::lane::{BodyStreams, FrameReader, FrameWriter, Lane};
-use crate::transport::{
-    CloseCode, Closed, Connection, ConnectionLimits, Goodbye, IncomingStreams, PeerHandle,
-    TWIN_HINT, Twin, kind,
-};
 
 /// Number of a connection, unique in its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -60,7 +60,7 @@ pub(crate) struct ReadLoopEnded;
 
 /// Receiving ends of a connection.
 #[derive(Debug)]
-pub(crate) struct ConnectionReceivers {
+pub struct ConnectionReceivers {
     pub(super) streams: IncomingStreams,
     pub(super) control: FrameReader,
 }
@@ -102,7 +102,7 @@ impl Drop for ConnectionGuard {
 }
 
 impl PeerConnection {
-    pub(crate) fn new(
+    pub fn new(
         id: ConnId,
         connection: Connection,
         limits: ConnectionLimits,
@@ -194,7 +194,7 @@ impl PeerConnection {
 
     /// Returns the memory budget for data of the peer.
     #[must_use]
-    pub(crate) const fn memory(&self) -> &PeerMemory {
+    pub const fn memory(&self) -> &PeerMemory {
         &self.memory
     }
 
@@ -217,7 +217,7 @@ impl PeerConnection {
 
     /// Acquires the link for an operation that the peer began, which is allowed while it drains.
     #[must_use]
-    pub(crate) fn acquire_for_peer(self: &Arc<Self>) -> ConnectionGuard {
+    pub fn acquire_for_peer(self: &Arc<Self>) -> ConnectionGuard {
         self.in_flight.acquire();
         self.mark_used();
         ConnectionGuard(Arc::clone(self))
@@ -305,7 +305,7 @@ impl PeerConnection {
     }
 
     /// Closes the connection at once. Operations in flight end with an error.
-    pub(crate) fn close(&self, code: CloseCode) {
+    pub fn close(&self, code: CloseCode) {
         self.close_as(Closed::Here(code), code);
     }
 
@@ -331,7 +331,7 @@ impl PeerConnection {
         self.in_flight.drain();
         self.draining.send_replace(true);
         self.handlers.close(self, &closed);
-        ::metrics::counter!(crate::transport::metrics::CLOSED, "reason" => closed.kind())
+        ::metrics::counter!(macula_infra_transport::metrics::CLOSED, "reason" => closed.kind())
             .increment(1);
         closed
     }

@@ -4,13 +4,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use macula_core::wire::{Frame, MessageKind, from_body};
+use macula_infra_transport::lane::{BulkReader, FrameReader, Lane, ReadError, TypedStream};
+use macula_infra_transport::{
+    CloseCode, Closed, EmptyBody, Goodbye, TWIN_HINT, Twin, Unsupported, UntypedStream, kind,
+};
 use tokio::task::JoinSet;
 
 use super::connection::{ConnectionReceivers, PeerConnection};
-use crate::transport::lane::{BulkReader, FrameReader, Lane, ReadError, TypedStream};
-use crate::transport::{
-    CloseCode, Closed, EmptyBody, Goodbye, TWIN_HINT, Twin, Unsupported, UntypedStream, kind,
-};
 
 /// Maximum number of streams of one connection that are read at once. At least as many as a peer
 /// may open: an unread stream uses up the flow-control window of the connection.

@@ -7,11 +7,11 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::BoxFuture;
 use macula_core::identity::NodeId;
 use macula_core::wire::{Frame, MessageKind};
+use macula_infra_transport::lane::{BodyReader, Lane};
+use macula_infra_transport::memory::MemoryBudget;
+use macula_infra_transport::{Closed, UNSUPPORTED, Unsupported};
 
 use super::connection::PeerConnection;
-use crate::memory::MemoryBudget;
-use crate::transport::lane::{BodyReader, Lane};
-use crate::transport::{Closed, UNSUPPORTED, Unsupported};
 
 /// Maximum number of services: one for each value of the upper four bits of a frame type.
 const SERVICES_MAX: usize = 16;
@@ -99,7 +99,7 @@ impl ProtocolHandlers {
 
     /// Sets the memory budget.
     #[must_use]
-    pub(crate) fn with_memory(self, memory: MemoryBudget) -> Self {
+    pub fn with_memory(self, memory: MemoryBudget) -> Self {
         Self { memory, ..self }
     }
 }
@@ -169,6 +169,6 @@ impl ConnectionHandlers {
 }
 
 /// Replies that a frame's type is not supported.
-pub(crate) fn unsupported(link: &Arc<PeerConnection>, frame: &Frame) {
+pub fn unsupported(link: &Arc<PeerConnection>, frame: &Frame) {
     link.send_control(UNSUPPORTED, frame.id, &Unsupported { kind: frame.kind.0 });
 }

@@ -10,14 +10,14 @@ use macula_core::identity::NodeId;
 use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{Start, Worker};
+use macula_infra_transport::tls::PeerVerifyError;
+use macula_infra_transport::{CloseCode, DialError};
 use tokio_util::sync::CancellationToken;
 
 use super::client::{FailedDial, Pool};
 use super::config::Config;
 use super::metrics::remembered;
 use super::proto::{AttemptId, CloseReason, ConnId, DialFailure, Input, Output, Policy};
-use crate::transport::tls::PeerVerifyError;
-use crate::transport::{CloseCode, DialError};
 
 /// Maximum number of queued inputs to the policy. Further requests are refused.
 const INBOX_LEN_MAX: usize = 65_536;
@@ -30,7 +30,7 @@ pub(crate) type PoolActor = MachineActor<Policy, PoolEffects, TokioClock>;
 /// # Errors
 ///
 /// Never: its id is valid.
-pub(crate) fn worker(
+pub fn worker(
     pool: Pool,
     config: Config,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
@@ -46,7 +46,7 @@ pub(crate) fn worker(
 }
 
 /// Effects of the policy.
-pub(crate) struct PoolEffects {
+pub struct PoolEffects {
     pool: Pool,
     dials: BTreeMap<AttemptId, CancellationToken>,
     /// Number of peers when the policy was last observed.
@@ -216,11 +216,7 @@ const fn failure(error: &DialError) -> DialFailure {
         }
         DialError::Busy { .. } => DialFailure::Busy,
         DialError::TimedOut { .. } => DialFailure::TimedOut,
-        DialError::Unreachable { .. }
-        | DialError::Protocol { .. }
-        | DialError::NoSocket { .. }
-        | DialError::GivenUp
-        | DialError::Down => DialFailure::Unreachable,
+        _ => DialFailure::Unreachable,
     }
 }
 

@@ -17,8 +17,8 @@ use macula_core::identity::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::contact::{AddressScope, is_public};
-use crate::transport::overlay::{Overlay, is_overlay};
+use macula_infra_transport::contact::{AddressScope, is_public};
+use macula_infra_transport::overlay::{Overlay, is_overlay};
 
 /// Maximum number of addresses of a peer. The oldest announced ones are dropped first.
 const ADDRESSES_MAX: usize = 8;
@@ -227,7 +227,7 @@ impl AddressBook {
     }
 
     /// Records the addresses of this node.
-    pub(crate) fn set_own(&self, addresses: &[SocketAddr]) {
+    pub fn set_own(&self, addresses: &[SocketAddr]) {
         let mut entries = self.0.lock();
         addresses.iter().for_each(|address| entries.use_scope_of(*address));
     }
@@ -260,7 +260,7 @@ impl AddressBook {
 
     /// Adds addresses of a peer that third nodes have reported. Those that the peer announces itself
     /// take precedence.
-    pub(crate) fn add_hint(&self, peer: NodeId, addresses: &[SocketAddr]) {
+    pub fn add_hint(&self, peer: NodeId, addresses: &[SocketAddr]) {
         self.0.lock().report(peer, addresses, Origin::Reported);
     }
 
@@ -270,7 +270,7 @@ impl AddressBook {
     }
 
     /// Records all addresses that a member has verified so far. `None` for a release that verifies none.
-    pub(crate) fn set_verified(&self, peer: NodeId, addresses: Option<&[SocketAddr]>) {
+    pub fn set_verified(&self, peer: NodeId, addresses: Option<&[SocketAddr]>) {
         let mut entries = self.0.lock();
         let verified = addresses.unwrap_or_default();
         if addresses.is_none() {
@@ -300,7 +300,7 @@ impl AddressBook {
     }
 
     /// Records whether hole punching with a peer is possible.
-    pub(crate) fn set_can_punch(&self, peer: NodeId, can_punch: bool) {
+    pub fn set_can_punch(&self, peer: NodeId, can_punch: bool) {
         if let Some(entry) = self.0.lock().peers.get_mut(&peer) {
             entry.can_punch = can_punch;
         }
@@ -308,7 +308,7 @@ impl AddressBook {
 
     /// Adds addresses of a seed, or of a peer from before the restart of this node. They are dialled
     /// whatever their scope.
-    pub(crate) fn add_seed(&self, peer: NodeId, addresses: &[SocketAddr]) {
+    pub fn add_seed(&self, peer: NodeId, addresses: &[SocketAddr]) {
         let mut entries = self.0.lock();
         if let Some(entry) = entries.entry(peer, Origin::Known) {
             let usable = addresses.iter().filter(|address| address.port() != 0);
@@ -376,10 +376,11 @@ impl AddressBook {
 
 #[cfg(test)]
 mod tests {
-    use super::{ADDRESSES_MAX, AddressBook, RECORD_TIMEOUT, REPORTED_MAX};
-    use crate::transport::overlay::Overlay;
-    use futures_util::FutureExt as _;
     use macula_core::identity::{Keypair, NodeId};
+    use macula_infra_transport::overlay::Overlay;
+
+    use super::{ADDRESSES_MAX, AddressBook, RECORD_TIMEOUT, REPORTED_MAX};
+    use futures_util::FutureExt as _;
     use std::net::SocketAddr;
 
     fn at(text: &str) -> SocketAddr {

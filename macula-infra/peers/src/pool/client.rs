@@ -10,6 +10,7 @@ use dashmap::DashMap;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::supervision::SupervisorHandle;
+use macula_infra_transport::{CloseCode, Closed, Connection, DialError, EndpointSlot};
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
@@ -20,7 +21,6 @@ use super::metrics::remembered;
 use super::proto::{ADOPTED, AcquireError, AcquireId, AttemptId, Input, ProtectReason, Stats};
 use super::registry::ConnectionRegistry;
 use crate::link::{ConnectionGuard, ConnectionLimits, PeerConnection, ProtocolHandlers};
-use crate::transport::{CloseCode, Closed, Connection, DialError, EndpointSlot};
 
 /// Maximum number of requests to the policy for one connection. A caller repeats its request if the
 /// granted connection is already draining, or if the policy was restarted.
@@ -70,17 +70,18 @@ impl Debug for Pool {
 
 /// Dependencies of a pool.
 #[derive(Debug)]
-pub(crate) struct ConnectionPoolParts {
-    pub(crate) node: NodeId,
-    pub(crate) limits: ConnectionLimits,
-    pub(crate) services: ProtocolHandlers,
-    pub(crate) book: AddressBook,
-    pub(crate) endpoint: EndpointSlot,
-    pub(crate) peers: SupervisorHandle,
+pub struct ConnectionPoolParts {
+    pub node: NodeId,
+    pub limits: ConnectionLimits,
+    pub services: ProtocolHandlers,
+    pub book: AddressBook,
+    pub endpoint: EndpointSlot,
+    pub peers: SupervisorHandle,
 }
 
 impl Pool {
-    pub(crate) fn new(parts: ConnectionPoolParts) -> Self {
+    #[doc(hidden)]
+    pub fn new(parts: ConnectionPoolParts) -> Self {
         let ConnectionPoolParts { node, limits, services, book, endpoint, peers } = parts;
         Self(Arc::new(Shared {
             node,
@@ -105,7 +106,8 @@ impl Pool {
         self.0.node
     }
 
-    pub(crate) fn limits(&self) -> &ConnectionLimits {
+    #[doc(hidden)]
+    pub fn limits(&self) -> &ConnectionLimits {
         &self.0.limits
     }
 
@@ -128,12 +130,14 @@ impl Pool {
     }
 
     /// Returns the connection that new operations use, of each connected peer.
-    pub(crate) fn used_links(&self) -> Vec<Arc<PeerConnection>> {
+    #[doc(hidden)]
+    pub fn used_links(&self) -> Vec<Arc<PeerConnection>> {
         self.0.used.iter().map(|link| Arc::clone(link.value())).collect()
     }
 
     /// Closes the connections to a dead incarnation of a peer, and to all earlier ones, at once.
-    pub(crate) fn close_incarnation(&self, peer: NodeId, incarnation: u64) {
+    #[doc(hidden)]
+    pub fn close_incarnation(&self, peer: NodeId, incarnation: u64) {
         let is_lost = |link: &&Arc<PeerConnection>| {
             link.node() == peer && link.peer().incarnation <= incarnation
         };
@@ -164,13 +168,15 @@ impl Pool {
     }
 
     /// Sets the nodes that the membership has declared dead.
-    pub(crate) fn set_dead(&self, nodes: BTreeSet<NodeId>) {
+    #[doc(hidden)]
+    pub fn set_dead(&self, nodes: BTreeSet<NodeId>) {
         self.0.dead.set(nodes);
     }
 
     /// Makes the pool and all services forget the nodes that are not connected, and that the membership
     /// does not remember.
-    pub(crate) fn retain_nodes(&self, is_remembered: impl Fn(NodeId) -> bool) {
+    #[doc(hidden)]
+    pub fn retain_nodes(&self, is_remembered: impl Fn(NodeId) -> bool) {
         let connected: BTreeSet<NodeId> = self.links().iter().map(|link| link.node()).collect();
         let is_known = |node| connected.contains(&node) || is_remembered(node);
         self.0.dial_errors.retain(|node, _| is_known(*node));
@@ -180,7 +186,8 @@ impl Pool {
     }
 
     /// Returns true if the membership has declared a node dead, and there is no connection to it.
-    pub(crate) fn is_gone(&self, node: NodeId) -> bool {
+    #[doc(hidden)]
+    pub fn is_gone(&self, node: NodeId) -> bool {
         self.0.dead.contains(node) && !self.0.used.contains_key(&node)
     }
 
@@ -198,13 +205,15 @@ impl Pool {
     }
 
     /// Returns the round-trip time of the connection to a peer, if there is one.
-    pub(crate) fn round_trip(&self, peer: NodeId) -> Option<std::time::Duration> {
+    #[doc(hidden)]
+    pub fn round_trip(&self, peer: NodeId) -> Option<std::time::Duration> {
         let used = self.0.used.get(&peer).map(|entry| Arc::clone(entry.value()));
         used?.peer().round_trip()
     }
 
     /// Acquires the connection to a peer, if there is one.
-    pub(crate) fn try_acquire(&self, peer: NodeId) -> Option<ConnectionGuard> {
+    #[doc(hidden)]
+    pub fn try_acquire(&self, peer: NodeId) -> Option<ConnectionGuard> {
         let used = self.0.used.get(&peer).map(|entry| Arc::clone(entry.value()));
         used.and_then(|link| link.acquire())
     }
@@ -248,7 +257,8 @@ impl Pool {
     }
 
     /// Returns the trusted node that responded in place of a peer at its last dial.
-    pub(crate) fn successor_of(&self, peer: NodeId) -> Option<NodeId> {
+    #[doc(hidden)]
+    pub fn successor_of(&self, peer: NodeId) -> Option<NodeId> {
         self.0.dial_errors.get(&peer)?.other
     }
 
@@ -281,7 +291,8 @@ impl Pool {
     /// # Errors
     ///
     /// [`DialError`]: this dial made no connection.
-    pub(crate) async fn dial_address(&self, address: SocketAddr) -> Result<NodeId, DialError> {
+    #[doc(hidden)]
+    pub async fn dial_address(&self, address: SocketAddr) -> Result<NodeId, DialError> {
         let (endpoint, endpoint_gone) = self.endpoint().ok_or(DialError::Down)?;
         let connection = endpoint
             .dial_with(self.tcp_fallback(), &CancellationToken::new(), address, None)
@@ -292,7 +303,8 @@ impl Pool {
     }
 
     /// Adds a connection that no dial of the policy has made.
-    pub(crate) fn adopt(&self, connection: Connection, endpoint_gone: CancellationToken) {
+    #[doc(hidden)]
+    pub fn adopt(&self, connection: Connection, endpoint_gone: CancellationToken) {
         self.add(connection, endpoint_gone, ADOPTED);
     }
 
@@ -343,7 +355,8 @@ impl Pool {
     }
 
     /// Adds addresses of a peer that third nodes have reported.
-    pub(crate) fn add_hint(&self, peer: NodeId, addresses: &[SocketAddr]) {
+    #[doc(hidden)]
+    pub fn add_hint(&self, peer: NodeId, addresses: &[SocketAddr]) {
         let before = self.0.book.addresses(peer);
         self.0.book.add_hint(peer, addresses);
         let after = self.0.book.addresses(peer);
@@ -353,7 +366,8 @@ impl Pool {
     }
 
     /// Adds the addresses that a member of the mesh has signed.
-    pub(crate) fn add_member(&self, peer: NodeId, addresses: &[SocketAddr]) {
+    #[doc(hidden)]
+    pub fn add_member(&self, peer: NodeId, addresses: &[SocketAddr]) {
         self.0.book.add_member(peer, addresses);
         self.0.registry.set_addresses(peer, self.0.book.addresses(peer));
     }

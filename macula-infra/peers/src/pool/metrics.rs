@@ -24,12 +24,12 @@ macula_core::metrics! {
 }
 
 /// Records the size of a table that has an entry for each node.
-pub(crate) fn remembered(table: &'static str, nodes: usize) {
+pub fn remembered(table: &'static str, nodes: usize) {
     ::metrics::gauge!(REMEMBERED, "table" => table).set(macula_core::metrics::gauge_value(nodes));
 }
 
 /// Records the statistics of the pool.
-pub(crate) fn record(stats: &Stats) {
+pub fn record(stats: &Stats) {
     let gauges = [
         (CONNECTIONS, stats.live),
         (DIALLING, stats.dialling),

@@ -5,20 +5,21 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::contact::is_public;
+use macula_infra_transport::{Carrier, Connection, DialError, Endpoint, TcpFallback};
 use tokio_util::sync::CancellationToken;
 
 use super::client::Pool;
 use super::proto::Input;
-use crate::contact::is_public;
 use crate::link::PeerConnection;
-use crate::transport::{Carrier, Connection, DialError, Endpoint, TcpFallback};
 
 /// Time after which the services learn that a dial has had no response.
 const LATE_DIAL_DELAY: Duration = Duration::from_secs(1);
 
 impl Pool {
     /// Returns the endpoint, and a token that is cancelled when it has ended. `None` while it restarts.
-    pub(crate) fn endpoint(&self) -> Option<(Endpoint, CancellationToken)> {
+    #[doc(hidden)]
+    pub fn endpoint(&self) -> Option<(Endpoint, CancellationToken)> {
         self.0.endpoint.get()
     }
 
@@ -66,7 +67,8 @@ impl Pool {
     }
 
     /// Dials the peer of a connection again. The connection stays in use until the new one replaces it.
-    pub(crate) fn redial(&self, peer: NodeId, address: SocketAddr) {
+    #[doc(hidden)]
+    pub fn redial(&self, peer: NodeId, address: SocketAddr) {
         let (Some((endpoint, endpoint_gone)), pool) = (self.endpoint(), self.clone()) else {
             return;
         };
@@ -81,7 +83,8 @@ impl Pool {
     }
 
     /// Drains a connection whose path has failed, and connects to its peer in any way.
-    pub(crate) fn abandon(&self, link: &PeerConnection) {
+    #[doc(hidden)]
+    pub fn abandon(&self, link: &PeerConnection) {
         tracing::debug!(peer = link.node().short(), "left a path that carries no data");
         link.drain("stalled");
         self.0.registry.send(Input::Draining { conn: link.id });
@@ -90,7 +93,8 @@ impl Pool {
     }
 
     /// Reports that the network of this node has changed.
-    pub(crate) fn network_changed(&self) {
+    #[doc(hidden)]
+    pub fn network_changed(&self) {
         self.0.registry.send(Input::NetworkChanged);
     }
 }

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use macula_core::driver::InputQueue;
 use macula_core::identity::NodeId;
+use macula_infra_transport::{Carrier, Side};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use super::error::ConnectError;
 use super::proto::{ADOPTED, AcquireError, AcquireId, AttemptId, ConnId, Input, ProtectReason};
 use crate::link::PeerConnection;
-use crate::transport::{Carrier, Side};
 
 /// Maximum number of callers that wait for a connection.
 const WAITING_MAX: usize = 65_536;

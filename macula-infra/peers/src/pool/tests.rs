@@ -3,29 +3,22 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
 use macula_core::driver::InputQueue;
 use macula_core::identity::{Authority, Keypair, NodeId, Validity};
 use macula_core::random::SeededRng;
-use macula_core::supervision::Supervisor;
-use macula_core::wire::{Frame, Limits};
+use macula_infra_transport::tls::{Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust};
+use macula_infra_transport::{Config, Connection, Endpoint, LocalNode, Sockets};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::client::FailedDial;
 use super::proto::{AcquireError, AcquireId, Input, ProtectReason};
-use super::{AddressBook, ConnectError, ConnectionPoolParts, Pool};
-use crate::dht::simulated::node_id;
-use crate::link::{
-    ConnectionHandler, ConnectionLimits, PeerConnection, ProtocolHandler, ProtocolHandlers,
-};
-use crate::transport::lane::{BodyReader, Lane};
-use crate::transport::tls::{Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust};
-use crate::transport::{Closed, Config, Connection, Endpoint, EndpointSlot, LocalNode, Sockets};
+use super::{ConnectError, Pool};
+use crate::harness::Counts;
 
 const NOW: Duration = Duration::from_secs(1_800_000_000);
 
@@ -55,59 +48,10 @@ async fn endpoint(credentials: Credentials) -> (Endpoint, mpsc::Receiver<Connect
     Endpoint::start(config, sockets, me).await.unwrap()
 }
 
-/// Service that counts the ends of connections.
-#[derive(Clone, Default)]
-pub(crate) struct Counts(Arc<AtomicU32>);
-
-impl ProtocolHandler for Counts {
-    fn first_kind(&self) -> u8 {
-        0x20
-    }
-
-    fn open(&self, _link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler> {
-        Arc::new(self.clone())
-    }
-}
-
-impl ConnectionHandler for Counts {
-    fn frame(&self, _: &Arc<PeerConnection>, _: Lane, _: Frame) {}
-
-    fn bulk(
-        self: Arc<Self>,
-        _: Arc<PeerConnection>,
-        _: Frame,
-        _: BodyReader,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(std::future::ready(()))
-    }
-
-    fn unsupported(&self, _: &Arc<PeerConnection>, _: macula_core::wire::MessageKind, _: u64) {}
-
-    fn closed(&self, _: &Arc<PeerConnection>, _: &Closed) {
-        self.0.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn as_any(&self) -> &(dyn std::any::Any + Send + Sync) {
-        self
-    }
-}
-
-/// Returns a pool without a running policy or supervisor of connections.
-pub(crate) fn pool(node: NodeId, counts: &Counts) -> Pool {
-    let (_never_started, peers) = Supervisor::dynamic("peers", 1).unwrap().split();
-    Pool::new(ConnectionPoolParts {
-        node,
-        limits: ConnectionLimits {
-            limits: Limits::default(),
-            body_len_max: 1 << 20,
-            lane_len_max: 1 << 20,
-            writes_apart: false,
-        },
-        services: ProtocolHandlers::default().with(Arc::new(counts.clone())),
-        book: AddressBook::default(),
-        endpoint: EndpointSlot::default(),
-        peers,
-    })
+fn random_node(entropy: &mut SeededRng) -> NodeId {
+    let mut seed = [0; 32];
+    seed[..8].copy_from_slice(&entropy.next_u64().to_be_bytes());
+    Keypair::from_seed(seed).node_id()
 }
 
 fn node(seed: u8) -> NodeId {
@@ -125,12 +69,12 @@ async fn connection_ends_when_supervisor_is_down() {
     pool.0.registry.attach(&inbox);
     pool.adopt(arrivals.recv().await.unwrap(), CancellationToken::new());
     let over = async {
-        while counts.0.load(Ordering::Relaxed) == 0 || !pool.links().is_empty() {
+        while counts.closed.load(Ordering::Relaxed) == 0 || !pool.links().is_empty() {
             tokio::task::yield_now().await;
         }
     };
     tokio::time::timeout(WITHIN, over).await.unwrap();
-    assert_eq!(counts.0.load(Ordering::Relaxed), 1);
+    assert_eq!(counts.closed.load(Ordering::Relaxed), 1);
     // The policy was notified of the start and of the end.
     assert_eq!(inbox.len(), 2);
 }
@@ -189,7 +133,7 @@ async fn pool_stores_no_dial_error_of_further_peer_at_limit() {
         pool.successor_of(peer)
     };
     let (first, second) = (node(2), node(3));
-    let peers: Vec<NodeId> = (0..4_096).map(|_| node_id(&mut entropy)).collect();
+    let peers: Vec<NodeId> = (0..4_096).map(|_| random_node(&mut entropy)).collect();
     assert!(peers.iter().all(|peer| fail(*peer, first) == Some(first)));
     assert_eq!(fail(node(4), first), None);
     assert_eq!(fail(peers[0], second), Some(second), "a stored error was not replaced");

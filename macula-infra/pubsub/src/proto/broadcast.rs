@@ -21,9 +21,8 @@ mod sender;
 mod signature;
 mod state;
 
-pub(crate) use message::{
-    CONTACTS_MAX, LIST_LEN_MAX, PlumtreeMessage, TreeDecline, TreeId, TreeInvite,
-};
+pub use message::TreeInvite;
+pub(crate) use message::{CONTACTS_MAX, LIST_LEN_MAX, PlumtreeMessage, TreeDecline, TreeId};
 pub(crate) use state::{
     BroadcastKey, BroadcastOutput, Broadcasts, ReceivedTreeMessage, TopicDeliveryMode,
 };

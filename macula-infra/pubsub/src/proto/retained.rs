@@ -57,7 +57,7 @@ impl Version {
 /// Message between replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum ReplicaMessage {
+pub enum ReplicaMessage {
     /// Announcement of a replica, with its clock. Another replica responds with its versions.
     #[serde(rename = "keeper")]
     Announce { at: Timestamp },
@@ -82,7 +82,7 @@ pub(crate) enum ReplicaMessage {
 
 /// Retained value that is sent to another replica.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct RetainedValue {
+pub struct RetainedValue {
     pub(crate) topic: Topic,
     pub(crate) at: Timestamp,
     /// The publisher's node.

@@ -511,7 +511,7 @@ mod tests {
     use super::super::message::SessionMessage;
     use super::super::receiver::ReceiverSession;
     use super::*;
-    use crate::pubsub::message::Replay;
+    use crate::message::Replay;
 
     #[test]
     fn replay_is_served_after_more_replays_than_session_remembers() {

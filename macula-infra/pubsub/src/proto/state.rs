@@ -101,7 +101,7 @@ struct PubSubDeferred {
 
 /// State machine of a node's pub/sub.
 #[derive(Debug)]
-pub(crate) struct PubSubState {
+pub struct PubSubState {
     identity: PubSubIdentity,
     /// Incarnation as which this node publishes.
     incarnation: PublisherIncarnation,

@@ -5,20 +5,18 @@ use std::sync::Arc;
 use macula_core::driver::InputQueue;
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
+use macula_infra_discovery::dht::simulated::node_id;
+use macula_infra_peers::actor_inbox::ActorSender;
 
 use super::{Config, REPLAYED_MAX, SubId, SubscribeOptions, SubscriberState, Ticket};
-use crate::actor_inbox::ActorSender;
-use crate::dht::simulated::node_id;
-use crate::pubsub::proto::api::Output;
-use crate::pubsub::proto::ids::{FlowId, PublisherIncarnation};
-use crate::pubsub::proto::subscribers::{MessageOrigin, Subscribers};
-use crate::remote::tests::single;
+use crate::proto::api::Output;
+use crate::proto::ids::{FlowId, PublisherIncarnation};
+use crate::proto::subscribers::{MessageOrigin, Subscribers};
 
 /// The actor ignores freed capacity of a subscription that it does not know yet.
 #[tokio::test(start_paused = true)]
 async fn subscriber_frees_no_capacity_while_it_registers_with_new_actor() {
-    let node = single().await;
-    let pubsub = node.infra.mesh.pubsub();
+    let (node, pubsub) = crate::tests::start().await;
     let subscription = pubsub.receive("news").subscribe().unwrap();
     let state = pubsub.0.subscribers.lock().values().next().cloned().unwrap();
     let (actor, inbox) = (ActorSender::default(), InputQueue::new(1));

@@ -166,7 +166,7 @@ async fn debug_output_names_node_pattern_and_attempts() {
     let (node, pubsub) = start().await;
     assert_eq!(
         format!("{pubsub:?}"),
-        format!("PubSub(PubSub {{ node: {:?}, .. }})", node.infra.mesh.node())
+        format!("PubSub(PubSub {{ node: {:?}, .. }})", node.pool.node())
     );
     let subscription = pubsub.receive("feed").await.unwrap();
     let state = format!("SubscriberState {{ pattern: {:?}, .. }}", subscription.pattern());

@@ -13,19 +13,19 @@ use proptest::prelude::*;
 use super::{
     BATCH, FlowEntryKind, KINDS, LEN_MAX, PubSubDecodeError, WireBatch, WireEntry, WireExtra,
 };
-use crate::pubsub::message::{GROUP_LEN_MAX, GapReason, Priority, Qos};
-use crate::pubsub::proto::broadcast::{
+use crate::message::{GROUP_LEN_MAX, GapReason, Priority, Qos};
+use crate::proto::broadcast::{
     GossipDigest, HyParViewMessage, PlumtreeMessage, TreeDecline, TreeId, TreeInvite,
     UndeliveredCounts,
 };
-use crate::pubsub::proto::ids::{FlowId, PublisherIncarnation, SubId};
-use crate::pubsub::proto::message::{
+use crate::proto::ids::{FlowId, PublisherIncarnation, SubId};
+use crate::proto::message::{
     BATCH_ENTRIES_MAX, DeliveryFailure, DeliveryTarget, FlowBatch, FlowEntry, FlowReceipt,
     FlowReceipts, FlowReport, InterestEntry, InterestKey, InterestState, InterestUpdate,
     MissingMessages, PREFIXES_MAX, ReplayRequest, RoutedMessage, SessionMessage, Window,
 };
-use crate::pubsub::proto::retained::{ReplicaMessage, RetainedValue, Version};
-use crate::pubsub::proto::stored::FollowingPayloads;
+use crate::proto::retained::{ReplicaMessage, RetainedValue, Version};
+use crate::proto::stored::FollowingPayloads;
 
 const INCARNATION: PublisherIncarnation =
     PublisherIncarnation { node: 1_700_000_000_000, actor: 2 };

@@ -2,14 +2,15 @@
 
 use macula_core::supervision::{Supervisor, TreeOptions};
 use macula_core::wire::MessageKind;
+use macula_infra_discovery::membership::event::{DepartureKind, Event};
+use macula_infra_transport::EmptyBody;
+use macula_infra_transport::harness::{
+    BarePeer, authority, credentials, frame_of, framed, node_id,
+};
+use macula_infra_transport::lane::Lane;
 
 use super::on_members;
-use crate::membership::event::{DepartureKind, Event};
-use crate::stack::tests::{authority, credentials};
 use crate::stack::{Config, spec};
-use crate::transport::EmptyBody;
-use crate::transport::lane::Lane;
-use crate::transport::tests::{BarePeer, frame_of, framed, node_id};
 
 const RESERVE: MessageKind = MessageKind(0x60);
 const CARRY: MessageKind = MessageKind(0x63);

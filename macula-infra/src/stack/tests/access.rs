@@ -10,19 +10,19 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use macula_core::identity::{Authority, Keypair, Validity};
 use macula_core::topic::Pattern;
+use macula_infra_calls::remote::{CallError, CallRefusal, ServeError, Unavailability};
+use macula_infra_calls::rpc::{Options, StreamReceiver, StreamSender};
+use macula_infra_discovery::dht::key::{KademliaId, RealmId};
+use macula_infra_discovery::dht::proto::node::{Command, DhtQueryResult, Quorum};
+use macula_infra_discovery::dht::validation::space;
+use macula_infra_peers::access::{Action, PermissionRule, RuleEffect, RuleSet};
+use macula_infra_pubsub::proto::api::Input;
+use macula_infra_pubsub::{Event, PublishOutcome, SubscribeOptions};
 
 use super::discovery::{POLL_INTERVAL, WITHIN, finds, has_members, joining};
 use super::names::stop;
 use super::rpc::{announced, topic};
 use super::{Ask, NOW, Node, authority, believing, credentials, credentials_with, node_of};
-use crate::access::{Action, PermissionRule, RuleEffect, RuleSet};
-use crate::dht::key::{KademliaId, RealmId};
-use crate::dht::proto::node::{Command, DhtQueryResult, Quorum};
-use crate::dht::validation::space;
-use crate::pubsub::proto::api::Input;
-use crate::pubsub::{Event, PublishOutcome, SubscribeOptions};
-use crate::remote::{CallError, CallRefusal, ServeError, Unavailability};
-use crate::rpc::{Options, StreamReceiver, StreamSender};
 use crate::stack::{Config, Discovery};
 
 async fn doubled(node: &Node, name: &str) -> Result<u64, CallError> {
@@ -311,7 +311,8 @@ impl Realms {
         let got = dht.ask(WITHIN, fresh).await;
         assert!(matches!(&got, Ok(DhtQueryResult::Value(got)) if got.record.is_none()), "{got:?}");
         let find = || Command::Find { key: key(space::NAME, b"rpc/game.double"), max: 20 };
-        let shown = |found: &Result<DhtQueryResult, crate::dht::Error>| match found {
+        let shown = |found: &Result<DhtQueryResult, macula_infra_discovery::dht::Error>| match found
+        {
             Ok(DhtQueryResult::Providers(found)) => {
                 found.providers.iter().any(|found| found.provider().node() == one)
             }

@@ -12,6 +12,19 @@ use macula_core::network::RequestClient as _;
 use macula_core::path::ChildId;
 use macula_core::supervision::{Supervisor, TreeOptions};
 use macula_core::topic::Pattern;
+use macula_infra_calls::remote::{CallError, Context, Headers, Unavailability};
+use macula_infra_calls::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
+use macula_infra_discovery::dht::proto::node::Quorum;
+use macula_infra_discovery::dht::proto::records::RecordCondition;
+use macula_infra_discovery::dht::record::Record;
+use macula_infra_discovery::dht::validation::space;
+use macula_infra_peers::pool::ProtectReason;
+use macula_infra_pubsub::{
+    Event, PublishOptions, PublishOutcome, SubscribeOptions, SubscriberUncertainty,
+};
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::overlay::Overlay;
+use macula_infra_transport::tls::{Enforcement, RealmAuthorities, Trust};
 use tokio::sync::mpsc;
 
 use super::discovery::{WITHIN, has_members};
@@ -19,20 +32,7 @@ use super::names::{stop, three};
 use super::ports::Echo;
 use super::rpc::topic;
 use super::{Ask, Config, NOW, authority, credentials, node, relay, spec};
-use crate::contact::Contact;
-use crate::dht::proto::node::Quorum;
-use crate::dht::proto::records::RecordCondition;
-use crate::dht::record::Record;
-use crate::dht::validation::space;
-use crate::pool::ProtectReason;
-use crate::pubsub::{
-    Event, PublishOptions, PublishOutcome, SubscribeOptions, SubscriberUncertainty,
-};
-use crate::remote::tests::{Job, hands, until};
-use crate::remote::{CallError, Context, Headers, Unavailability};
-use crate::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
-use crate::transport::overlay::Overlay;
-use crate::transport::tls::{Enforcement, RealmAuthorities, Trust};
+use crate::stack::tests::remote::{Job, hands, until};
 
 #[test]
 fn compat_contact_omits_relayed_address() {

@@ -4,11 +4,11 @@ use std::convert::Infallible;
 use std::fmt::Debug;
 
 use bytes::Bytes;
+use macula_infra_calls::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
+use macula_infra_peers::access::RuleSet;
 
 use super::rpc::topic;
 use super::{Ask, authority, node};
-use crate::access::RuleSet;
-use crate::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
 
 #[track_caller]
 fn assert_shows(value: &dyn Debug, text: &str) {

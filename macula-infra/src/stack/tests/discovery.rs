@@ -9,15 +9,15 @@ use bytes::Bytes;
 use macula_core::identity::{Keypair, Validity, self_signed};
 use macula_core::network::{AnnouncedProvider, NameStore, NameStoreError};
 use macula_core::path::ChildId;
+use macula_infra_discovery::bootstrap::{self, Seed};
+use macula_infra_discovery::dht::proto::lookup::DhtStopReason;
+use macula_infra_discovery::dht::proto::node::{self as dht, Quorum};
+use macula_infra_discovery::dht::validation::space;
+use macula_infra_discovery::membership::Event;
+use macula_infra_transport::tls::{Credentials, Enforcement, KeyAndChain, Trust};
 
 use super::super::{Config, Discovery};
 use super::{Node, authority, credentials, node_of, node_with, transport};
-use crate::bootstrap::{self, Seed};
-use crate::dht::proto::lookup::DhtStopReason;
-use crate::dht::proto::node::{self as dht, Quorum};
-use crate::dht::validation::space;
-use crate::membership::Event;
-use crate::transport::tls::{Credentials, Enforcement, KeyAndChain, Trust};
 
 /// Interval at which a test looks for a state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use macula_core::wire::MessageKind;
+use macula_infra_peers::harness::{Counts, link_to};
+use macula_infra_peers::link::{PeerConnection, ProtocolHandlers};
+use macula_infra_transport::harness::{BarePeer, authority, framed, message_of, node_id};
+use macula_infra_transport::lane::{BULK, Lane};
+use macula_infra_transport::{CloseCode, Closed, Config, EmptyBody, Unsupported, kind};
 
-use super::{PeerConnection, ProtocolHandlers};
-use crate::pool::tests::Counts;
-use crate::stack::tests::{Node, authority, node_with};
-use crate::transport::lane::{BULK, Lane};
-use crate::transport::tests::{BarePeer, framed, message_of, node_id};
-use crate::transport::{CloseCode, Closed, Config, EmptyBody, Unsupported, kind};
+use crate::stack::tests::{Node, node_with};
 
 pub(crate) async fn lone_node() -> Node {
     node_with(&authority(), 1, Config::default()).await
@@ -18,10 +18,7 @@ pub(crate) async fn lone_node() -> Node {
 
 /// Connects a peer to the node, and returns both ends.
 pub(crate) async fn linked(node: &Node, seed: u8) -> (BarePeer, Arc<PeerConnection>) {
-    let mut peer = BarePeer::dial(seed, 1, node.infra.mesh.listening()[0]).await;
-    peer.ping().await;
-    let acquired = node.infra.mesh.calling.pool.link(node_id(seed)).await.unwrap();
-    (peer, Arc::clone(acquired.link()))
+    link_to(&node.infra.mesh.calling.pool, node.infra.mesh.listening()[0], seed).await
 }
 
 #[tokio::test]

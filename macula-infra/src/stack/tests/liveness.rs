@@ -5,12 +5,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use macula_core::path::ChildId;
 use macula_core::supervision::{Supervisor, TreeOptions};
+use macula_infra_discovery::membership::Event;
+use macula_infra_peers::pool;
 
 use super::discovery::{POLL_INTERVAL, WITHIN, has_members, joined, joining};
 use super::{Config, authority, credentials, spec};
-use crate::membership::Event;
 use crate::mesh::Mesh;
-use crate::pool;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn member_that_responds_to_no_probe_stays_until_its_packets_end() {

@@ -5,6 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::identity::NodeId;
+use macula_infra_calls::remote::{CallError, CallRefusal, Context};
+use macula_infra_calls::rpc::{CallOptions, StreamReceiver, StreamSender};
+use macula_infra_peers::link::PeerConnection;
 use serde_bytes::ByteBuf;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -13,9 +16,6 @@ use super::Node;
 use super::discovery::WITHIN;
 use super::names::{stop, three};
 use super::rpc::announced;
-use crate::link::PeerConnection;
-use crate::remote::{CallError, CallRefusal, Context};
-use crate::rpc::{CallOptions, StreamReceiver, StreamSender};
 
 const MIB: usize = 1 << 20;
 

@@ -7,11 +7,12 @@ mod services;
 use std::sync::Arc;
 use std::time::Duration;
 
+use macula_infra_calls::names::Balance;
+use macula_infra_calls::remote::{CallError, DownReason, ServiceRegistration, Unavailability};
+use macula_infra_peers::link::PeerConnection;
+
 use super::discovery::{WITHIN, finds, has_members, joined};
 use super::{Ask, Node};
-use crate::link::PeerConnection;
-use crate::names::Balance;
-use crate::remote::{CallError, DownReason, ServiceRegistration, Unavailability};
 
 /// Three nodes that know one another.
 pub(super) async fn three() -> [Node; 3] {

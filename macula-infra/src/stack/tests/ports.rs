@@ -9,13 +9,13 @@ use macula_core::network::{
     BoxedFuture, Caller, OPERATOR, RequestClient, RequestClientError, RequestHandler,
     RequestRefusal, ReservedOperation,
 };
+use macula_infra_calls::names::LocateError;
+use macula_infra_calls::remote::{CallError, ServeError};
+use macula_infra_peers::access::{Action, PermissionRule, RuleEffect, RuleSet};
 
 use super::discovery::WITHIN;
 use super::names::{stop, three};
 use super::{Node, authority, credentials, credentials_with, node_of};
-use crate::access::{Action, PermissionRule, RuleEffect, RuleSet};
-use crate::names::LocateError;
-use crate::remote::{CallError, ServeError};
 use crate::stack::Config;
 
 /// Port that returns the caller and the request, refuses, panics, or never answers.

@@ -5,13 +5,13 @@ mod handling;
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::topic::{Pattern, Topic};
-
-use super::Node;
-use super::discovery::{POLL_INTERVAL, WITHIN, finds, has_members, joined};
-use crate::pubsub::{
+use macula_infra_pubsub::{
     DropReason, Event, Message, PAYLOAD_LEN_MAX, PubSub, PublishError, PublishOptions,
     PublishOutcome, SubscribeError, SubscribeOptions, Subscription,
 };
+
+use super::Node;
+use super::discovery::{POLL_INTERVAL, WITHIN, finds, has_members, joined};
 
 /// Some nodes that know one another.
 async fn mesh<const COUNT: usize>() -> [Node; COUNT] {

@@ -4,6 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use macula_core::identity::{Authority, Keypair, NodeId, Validity};
+use macula_infra_calls::remote::CallError;
+use macula_infra_calls::rpc::{CallOptions, StreamReceiver, StreamSender};
+use macula_infra_discovery::bootstrap::{self, Seed};
+use macula_infra_discovery::dht::validation::space;
+use macula_infra_discovery::membership::event::{DepartureKind, Event};
+use macula_infra_nat::relay::{self, ForwardingStats};
+use macula_infra_transport::overlay::is_overlay;
+use macula_infra_transport::tls::Credentials;
 use tokio::runtime::{Builder, Runtime};
 
 use super::super::services::on_members;
@@ -11,14 +19,6 @@ use super::super::{Config, Discovery, transport};
 use super::discovery::{WITHIN, has_members};
 use super::rpc::announced;
 use super::{NOW, Node, authority, believing, credentials, node_of};
-use crate::bootstrap::{self, Seed};
-use crate::dht::validation::space;
-use crate::membership::event::{DepartureKind, Event};
-use crate::relay::{self, ForwardingStats};
-use crate::remote::CallError;
-use crate::rpc::{CallOptions, StreamReceiver, StreamSender};
-use crate::transport::overlay::is_overlay;
-use crate::transport::tls::Credentials;
 
 pub(super) fn seeds(through: Option<&Node>) -> Vec<Seed> {
     let address = through.and_then(|other| other.infra.mesh.listening().first().copied());

@@ -5,20 +5,22 @@ mod invalid_frames;
 mod monitors;
 pub(crate) mod peers;
 mod replies;
+mod streams;
 
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use macula_core::supervision::{Handle, Mailbox, Worker};
+use macula_infra_calls::remote::{CallError, ReplyTo, Unavailability};
+use macula_infra_transport as transport;
+use macula_infra_transport::harness::{authority, credentials};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use super::{CallError, ReplyTo, Unavailability};
-use crate::stack::tests::{Node, authority, credentials, node_with, pair};
-use crate::transport;
+use crate::stack::tests::{Node, node_with, pair};
 
 /// Longer than any test takes: where it passes, something hangs.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
@@ -208,9 +210,12 @@ async fn requests_are_counted_as_accepted_or_by_refusal_reason() {
         drop(itself.handle::<u64, u64>("nothing").call(&1).now_or_never());
     });
     let mut counted = counted.0.into_inner();
-    counted.retain(|counted| counted.starts_with(super::metrics::QUESTIONS));
+    counted.retain(|counted| counted.starts_with(macula_infra_calls::remote::metrics::QUESTIONS));
     let outcomes = ["taken", "unsupported", "unavailable"];
-    assert_eq!(counted, outcomes.map(|of| format!("{} {of}", super::metrics::QUESTIONS)));
+    assert_eq!(
+        counted,
+        outcomes.map(|of| format!("{} {of}", macula_infra_calls::remote::metrics::QUESTIONS))
+    );
     node.root.stop().await;
 }
 

@@ -14,6 +14,10 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, Either, select};
 use macula_core::supervision::{ExitReason, TreeEventKind};
 use macula_core::topic::Topic;
+use macula_infra_calls::remote::{
+    CallError, CallRefusal, Context, Headers, ReplyTo, ServeError, TRACEPARENT, Unavailability,
+};
+use macula_infra_calls::rpc::{Advertisement, Balance, CallOptions, Options};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, mpsc};
@@ -21,10 +25,6 @@ use tokio::sync::{Notify, mpsc};
 use super::discovery::WITHIN;
 use super::names::{stop, stop_in_sight_of, three};
 use super::{Ask, Node, authority, node};
-use crate::remote::{
-    CallError, CallRefusal, Context, Headers, ReplyTo, ServeError, TRACEPARENT, Unavailability,
-};
-use crate::rpc::{Advertisement, Balance, CallOptions, Options};
 
 pub(super) fn topic(name: &str) -> Topic {
     name.parse().unwrap()

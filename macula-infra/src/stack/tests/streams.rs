@@ -3,6 +3,8 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use macula_infra_calls::remote::{CallError, CallRefusal, Interruption, Unavailability};
+use macula_infra_calls::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
 use serde_bytes::ByteBuf;
 use tokio::sync::mpsc;
 
@@ -10,8 +12,6 @@ use super::discovery::WITHIN;
 use super::names::{stop, three};
 use super::rpc::{Dropped, announced};
 use super::{Node, authority, node};
-use crate::remote::{CallError, CallRefusal, Interruption, Unavailability};
-use crate::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
 
 fn long() -> CallOptions {
     CallOptions { within: WITHIN, ..CallOptions::default() }

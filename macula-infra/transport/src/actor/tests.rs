@@ -10,9 +10,9 @@ use macula_core::supervision::{Handle, RunningTree, Supervisor, TreeOptions};
 use parking_lot::Mutex;
 
 use super::{EndpointFailed, EndpointParts, EndpointSlot, worker};
-use crate::transport::connection_ids::IdKey;
-use crate::transport::tls::{Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust};
-use crate::transport::{Config, Endpoint, LocalNode, Side, Sockets};
+use crate::connection_ids::IdKey;
+use crate::tls::{Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust};
+use crate::{Config, Endpoint, LocalNode, Side, Sockets};
 
 const NOW: Duration = Duration::from_secs(1_800_000_000);
 

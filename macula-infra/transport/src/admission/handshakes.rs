@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::transport::overlay::is_overlay;
+use crate::overlay::is_overlay;
 
 /// Addresses that count as one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -121,9 +121,10 @@ fn keys(attempt: Option<HandshakeAttempt>) -> impl Iterator<Item = (Network, boo
 mod tests {
     use std::net::IpAddr;
 
-    use super::{HandshakeAttempt, HandshakeTable};
-    use crate::transport::overlay::Overlay;
     use macula_core::identity::Keypair;
+
+    use super::{HandshakeAttempt, HandshakeTable};
+    use crate::overlay::Overlay;
 
     fn validated(address: IpAddr) -> HandshakeAttempt {
         HandshakeAttempt { address, is_validated: true }

@@ -14,8 +14,8 @@ use super::{
     ADDRESSES_MAX, CLEANUP_INTERVAL, ConnectionCounters, HandshakeAttempt, HandshakeGuard,
     InitialPacketDecision,
 };
-use crate::stack::tests::{authority, credentials};
-use crate::transport::{AdmissionLimits, Config, Endpoint, IncomingConnection, LocalNode, Sockets};
+use crate::harness::{authority, credentials};
+use crate::{AdmissionLimits, Config, Endpoint, IncomingConnection, LocalNode, Sockets};
 
 const VICTIM: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
 

@@ -9,11 +9,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::Shared;
 use super::binding::{Binding, BoundNetwork};
-use crate::transport::admission::{ConnectionCounters, ConnectionPermit, HelloGuard};
-use crate::transport::close::CloseCode;
-use crate::transport::handshake;
-use crate::transport::path::ConnectionPath;
-use crate::transport::sockets::canonical;
+use crate::admission::{ConnectionCounters, ConnectionPermit, HelloGuard};
+use crate::close::CloseCode;
+use crate::handshake;
+use crate::path::ConnectionPath;
+use crate::sockets::canonical;
 
 /// Accepts the connections of one listener.
 pub(super) struct Acceptor {

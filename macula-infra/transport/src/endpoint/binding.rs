@@ -10,15 +10,15 @@ use tokio::task::JoinSet;
 
 use super::accept::Acceptor;
 use super::{Shared, quic};
-use crate::transport::close::Side;
-use crate::transport::datagrams::DatagramSocket;
-use crate::transport::event_loop::EventLoop;
-use crate::transport::io::DatagramIo;
-use crate::transport::overlay::Overlay;
-use crate::transport::path::{Carrier, ConnectionPath, SocketId};
-use crate::transport::shared_socket::SharedSocket;
-use crate::transport::sockets::SocketRole;
-use crate::transport::tunnel::Tunnels;
+use crate::close::Side;
+use crate::datagrams::DatagramSocket;
+use crate::event_loop::EventLoop;
+use crate::io::DatagramIo;
+use crate::overlay::Overlay;
+use crate::path::{Carrier, ConnectionPath, SocketId};
+use crate::shared_socket::SharedSocket;
+use crate::sockets::SocketRole;
+use crate::tunnel::Tunnels;
 
 /// Maximum size of a packet on the overlay or in a tunnel, in bytes. Streams carry it, so the limit of no path applies.
 const STREAM_MTU: u16 = 8_192;

@@ -12,14 +12,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::accept::close_with_tunnel;
 use super::binding::{Binding, BoundNetwork};
-use crate::transport::close::{CloseCode, Closed};
-use crate::transport::connection::Connection;
-use crate::transport::error::DialError;
-use crate::transport::events::{DialCloseSender, refused_by_dialler};
-use crate::transport::handshake::{self, HelloError};
-use crate::transport::path::ConnectionPath;
-use crate::transport::tls::DialName;
-use crate::transport::wire::TWIN_HINT;
+use crate::close::{CloseCode, Closed};
+use crate::connection::Connection;
+use crate::error::DialError;
+use crate::events::{DialCloseSender, refused_by_dialler};
+use crate::handshake::{self, HelloError};
+use crate::path::ConnectionPath;
+use crate::tls::DialName;
+use crate::wire::TWIN_HINT;
 
 /// QUIC error code with which a peer refuses any connection (RFC 9000, section 20.1).
 const CONNECTION_REFUSED: u64 = 0x2;

@@ -10,34 +10,34 @@ use tokio_util::sync::CancellationToken;
 use super::Endpoint;
 use super::binding::Binding;
 use super::dial::OutgoingDial;
-use crate::transport::connection::Connection;
-use crate::transport::datagrams::DatagramAddresses;
-use crate::transport::error::DialError;
-use crate::transport::path::{ConnectionPath, SocketId};
-use crate::transport::sockets::{self, SocketRole};
+use crate::connection::Connection;
+use crate::datagrams::DatagramAddresses;
+use crate::error::DialError;
+use crate::path::{ConnectionPath, SocketId};
+use crate::sockets::{self, SocketRole};
 
 /// Time for the last packets of a connection, before its own socket is closed.
 pub(super) const LINGER: Duration = Duration::from_secs(1);
 
 /// The UDP sockets of an endpoint, for hole punching.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ProbeSockets<'a>(pub(super) &'a Endpoint);
+pub struct ProbeSockets<'a>(pub(super) &'a Endpoint);
 
 impl ProbeSockets<'_> {
     /// Returns the socket from which an address is dialled.
-    pub(crate) fn socket_for(self, to: SocketAddr) -> Option<SocketId> {
+    pub fn socket_for(self, to: SocketAddr) -> Option<SocketId> {
         self.0.0.udp_for(to).map(|binding| binding.id)
     }
 
     /// Returns the port of a socket that does not listen, and that an address can reach.
-    pub(crate) fn second_port(self, to: SocketAddr) -> Option<u16> {
+    pub fn second_port(self, to: SocketAddr) -> Option<u16> {
         let mut bindings = self.0.0.udp.iter();
         let second = bindings.find(|binding| !binding.role.listens && binding.role.reaches(to));
         second.map(|binding| binding.role.address.port())
     }
 
     /// Sends a probe, from the address `local` if that is given. With `hops`, it passes fewer routers than that.
-    pub(crate) fn send(
+    pub fn send(
         self,
         socket: SocketId,
         local: Option<IpAddr>,
@@ -55,7 +55,7 @@ impl ProbeSockets<'_> {
     }
 
     /// Lets an address dial a socket for a while, even if the node does not listen there.
-    pub(crate) fn invite(self, socket: SocketId, address: SocketAddr) {
+    pub fn invite(self, socket: SocketId, address: SocketAddr) {
         let Some(binding) = self.binding(socket) else { return };
         binding.udp_socket().iter().for_each(|socket| socket.invite(address));
         if let Err(error) = binding.accept() {
@@ -64,7 +64,7 @@ impl ProbeSockets<'_> {
     }
 
     /// Opens a further socket that reaches an address. `None` if the system refuses.
-    pub(crate) fn open(self, to: SocketAddr) -> Option<SocketId> {
+    pub fn open(self, to: SocketAddr) -> Option<SocketId> {
         let (socket, address) = sockets::temporary(to).ok()?;
         let role = SocketRole { is_temporary: true, ..SocketRole::new(address, false) };
         let binding = Binding::udp(&self.0.0.shared, socket, role).ok()?;
@@ -74,14 +74,14 @@ impl ProbeSockets<'_> {
     }
 
     /// Closes a socket of [`open`](Self::open), unless a connection uses it.
-    pub(crate) fn close(self, socket: SocketId) {
+    pub fn close(self, socket: SocketId) {
         let closed = self.0.0.temporary.lock().remove(&socket);
         drop(closed);
     }
 
     /// Dials a node over a path that probes have opened. A socket of [`open`](Self::open) is closed with the
     /// connection.
-    pub(crate) fn dial(
+    pub fn dial(
         self,
         socket: SocketId,
         to: SocketAddr,

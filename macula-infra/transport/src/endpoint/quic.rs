@@ -8,16 +8,14 @@ use s2n_quic::{Client, Server};
 use s2n_quic_core::transport::parameters::ValidationError;
 
 use super::binding::Binding;
-use crate::transport::admission::{
-    ConnectionCounters, ConnectionLimiter, ListenerAdmission, Tokens,
-};
-use crate::transport::close::Side;
-use crate::transport::config::Config;
-use crate::transport::congestion::EndpointCongestion;
-use crate::transport::connection_ids::{ResetTokens, TaggedIds};
-use crate::transport::event_loop::EventLoop;
-use crate::transport::events::EventSubscriber;
-use crate::transport::tls::{client_config, server_config};
+use crate::admission::{ConnectionCounters, ConnectionLimiter, ListenerAdmission, Tokens};
+use crate::close::Side;
+use crate::config::Config;
+use crate::congestion::EndpointCongestion;
+use crate::connection_ids::{ResetTokens, TaggedIds};
+use crate::event_loop::EventLoop;
+use crate::events::EventSubscriber;
+use crate::tls::{client_config, server_config};
 
 /// Number of packets that one stream sends in a row when several have data. Large enough to send
 /// long bodies in long parts, and small enough not to delay a lane.
@@ -26,7 +24,7 @@ const STREAM_BATCH: u8 = 16;
 /// Error of the QUIC or TLS library.
 pub(super) type QuicStartError = Box<dyn std::error::Error + Send + Sync>;
 
-pub(in crate::transport) fn quic_limits(config: &Config) -> Result<QuicLimits, ValidationError> {
+pub(crate) fn quic_limits(config: &Config) -> Result<QuicLimits, ValidationError> {
     QuicLimits::new()
         .with_max_idle_timeout(config.idle_timeout)?
         .with_max_keep_alive_period(config.keep_alive)?
@@ -67,8 +65,8 @@ macro_rules! start {
 
 /// Returns the RNG of an endpoint: seeded in a simulation, and else the library's own.
 #[cfg(feature = "turmoil")]
-fn random(binding: &Binding, side: Side) -> crate::transport::simulated::QuicRandom {
-    use crate::transport::simulated::QuicRandom;
+fn random(binding: &Binding, side: Side) -> crate::simulated::QuicRandom {
+    use crate::simulated::QuicRandom;
     let shared = &binding.shared;
     if !shared.sockets.is_simulated() {
         return QuicRandom::default();

@@ -7,12 +7,12 @@ use macula_core::wire::Limits;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::transport::admission::ConnectionCounters;
-use crate::transport::config::Config;
-use crate::transport::connection::Connection;
-use crate::transport::connection_ids::IdKey;
-use crate::transport::handshake::LocalNode;
-use crate::transport::sockets::Sockets;
+use crate::admission::ConnectionCounters;
+use crate::config::Config;
+use crate::connection::Connection;
+use crate::connection_ids::IdKey;
+use crate::handshake::LocalNode;
+use crate::sockets::Sockets;
 
 /// State that all tasks of an endpoint share.
 pub(super) struct Shared {

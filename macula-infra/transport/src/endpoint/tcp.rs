@@ -1,4 +1,4 @@
-//! Connections through [tunnels](crate::transport::tunnel): listening for them, and dialling them if UDP fails.
+//! Connections through [tunnels](crate::tunnel): listening for them, and dialling them if UDP fails.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,15 +17,15 @@ use super::binding::Binding;
 use super::dial::OutgoingDial;
 use super::probes::LINGER;
 use super::{Endpoint, Shared, quic};
-use crate::transport::admission::ConnectionCounters;
-use crate::transport::config::AdmissionLimits;
-use crate::transport::connection::Connection;
-use crate::transport::error::DialError;
-use crate::transport::overlay::is_overlay;
-use crate::transport::path::ConnectionPath;
-use crate::transport::sockets::canonical;
-use crate::transport::tls::DialName;
-use crate::transport::tunnel::{self, TunnelConfig, Tunnels};
+use crate::admission::ConnectionCounters;
+use crate::config::AdmissionLimits;
+use crate::connection::Connection;
+use crate::error::DialError;
+use crate::overlay::is_overlay;
+use crate::path::ConnectionPath;
+use crate::sockets::canonical;
+use crate::tls::DialName;
+use crate::tunnel::{self, TunnelConfig, Tunnels};
 
 /// Delay of each further port.
 const PORT_DELAY: Duration = Duration::from_millis(250);
@@ -47,7 +47,7 @@ const LISTEN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Ports that a dial tries over TCP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TcpFallback {
+pub enum TcpFallback {
     None,
     /// The port of the address: UDP works to other nodes.
     SamePort,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tokio::net::UdpSocket;
 
 use super::INCOMING_MAX;
-use crate::transport::tests::{completes, endpoint, local_node, node_id};
-use crate::transport::{Closed, DialError, EndpointParts, EndpointSlot};
+use crate::harness::{completes, endpoint, local_node, node_id};
+use crate::{Closed, DialError, EndpointParts, EndpointSlot};
 
 #[tokio::test]
 async fn endpoint_is_busy_while_accept_queue_is_full() {

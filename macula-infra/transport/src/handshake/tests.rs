@@ -13,10 +13,8 @@ use tokio::sync::mpsc::Receiver;
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::transport::tls::{
-    ALPN, DialName, Enforcement, KeyAndChain, Trust, client_config, server_config,
-};
-use crate::transport::{Config, DialError, Endpoint, Sockets};
+use crate::tls::{ALPN, DialName, Enforcement, KeyAndChain, Trust, client_config, server_config};
+use crate::{Config, DialError, Endpoint, Sockets};
 
 const NOW: Duration = Duration::from_secs(1_800_000_000);
 

@@ -6,10 +6,10 @@ use parking_lot::Mutex;
 use s2n_quic_core::io::tx::{Queue as _, Tx as _};
 
 use super::*;
-use crate::transport::Side;
-use crate::transport::connection_ids::IdKey;
-use crate::transport::datagrams::OnDatagram;
-use crate::transport::shared_socket::SharedSocket;
+use crate::Side;
+use crate::connection_ids::IdKey;
+use crate::datagrams::OnDatagram;
+use crate::shared_socket::SharedSocket;
 
 /// Socket that records each send, is full for the first two, and cannot receive.
 #[derive(Clone, Default)]

@@ -13,11 +13,11 @@ use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::reader::{ReadError, receive, receive_some};
+use crate::close::{CloseCode, Closed};
 use crate::memory::{MemoryPermit, MemoryPurpose, PeerMemory};
-use crate::transport::close::{CloseCode, Closed};
-use crate::transport::peer::PeerHandle;
-use crate::transport::send_windows::SendWindow;
-use crate::transport::wire::BULK;
+use crate::peer::PeerHandle;
+use crate::send_windows::SendWindow;
+use crate::wire::BULK;
 
 /// Maximum number of long bodies that a side sends at once on a connection.
 pub const BULKS_MAX: usize = 8;
@@ -43,7 +43,6 @@ const ABORTED: u32 = 1;
 
 /// Reason why a long body was not sent.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum BulkError {
     /// The connection ended.
     #[error(transparent)]
@@ -70,7 +69,7 @@ pub struct BodyStreams {
 }
 
 impl BodyStreams {
-    pub(crate) fn new(peer: Arc<PeerHandle>) -> Self {
+    pub fn new(peer: Arc<PeerHandle>) -> Self {
         Self { peer, permits: Arc::new(Semaphore::new(BULKS_MAX)) }
     }
 
@@ -233,7 +232,7 @@ impl BodyReader {
     /// announced length; [`ReadError::Overloaded`] if there is not enough memory within `wait`;
     /// [`ReadError::Truncated`] if the body is shorter; [`ReadError::Silent`] if no data arrives for
     /// ten seconds. The peer is told to stop sending.
-    pub(crate) async fn read(
+    pub async fn read(
         self,
         (len, len_max): (u64, usize),
         memory: &PeerMemory,

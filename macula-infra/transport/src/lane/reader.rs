@@ -8,7 +8,7 @@ use bytes::Bytes;
 use macula_core::wire::{Frame, FrameDecoder, HeaderFlags, Limits, MalformedFrame, MessageKind};
 use s2n_quic::stream::ReceiveStream;
 
-use crate::transport::close::Closed;
+use crate::close::Closed;
 
 /// Maximum number of chunks that are received at once.
 const CHUNKS_MAX: usize = 32;
@@ -115,7 +115,7 @@ impl FrameReader {
 
     /// Returns a frame that was received together with the last one, if both have the same kind, flags
     /// and id.
-    pub(crate) fn next_like(&mut self, last: (MessageKind, HeaderFlags, u64)) -> Option<Frame> {
+    pub fn next_like(&mut self, last: (MessageKind, HeaderFlags, u64)) -> Option<Frame> {
         self.decoder.next_frame_like(last)
     }
 

@@ -19,10 +19,10 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::reader::ReadError;
-use crate::transport::close::Closed;
-use crate::transport::config::ConnectionLimits;
-use crate::transport::peer::PeerHandle;
-use crate::transport::wire::Lane;
+use crate::close::Closed;
+use crate::config::ConnectionLimits;
+use crate::peer::PeerHandle;
+use crate::wire::Lane;
 
 /// Maximum time since the last write for which a lane counts as under load.
 const LOAD_WINDOW: Duration = Duration::from_micros(25);
@@ -35,7 +35,6 @@ const BUFFER_LEN: usize = 4 * 1024;
 
 /// Reason why a lane did not accept a frame. Nothing was sent.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-#[non_exhaustive]
 pub enum SendFrameError {
     /// The queue has reached its maximum length.
     #[error("the lane is full ({len} bytes queued, maximum {max})")]
@@ -94,7 +93,7 @@ impl Debug for FrameWriter {
 
 impl FrameWriter {
     /// Returns the writer of a lane. Without a stream, the lane is opened at its first frame.
-    pub(crate) fn new(
+    pub fn new(
         peer: Arc<PeerHandle>,
         lane: Lane,
         limits: ConnectionLimits,
@@ -107,7 +106,7 @@ impl FrameWriter {
     }
 
     /// Returns the runtime for tasks on which other senders of the lane depend.
-    pub(crate) fn runtime(&self) -> &Handle {
+    pub fn runtime(&self) -> &Handle {
         &self.0.runtime
     }
 

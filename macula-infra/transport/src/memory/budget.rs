@@ -9,7 +9,7 @@ const PARTS: usize = 8;
 
 /// Purpose that memory is used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum MemoryPurpose {
+pub enum MemoryPurpose {
     /// Call with a long body.
     Body,
     /// Another open call, or unread items of a stream.
@@ -48,7 +48,7 @@ impl MemoryPurpose {
 
 /// Reason why data of a node gets no memory.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum OverBudget {
+pub enum OverBudget {
     /// The node uses all that it may.
     #[error(
         "the unfinished calls of the calling node take all the memory that the provider allows one node. Wait for responses before you send more, or raise `transport.node_memory_mib_max` at the provider"

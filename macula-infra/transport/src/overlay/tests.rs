@@ -8,12 +8,9 @@ use macula_core::identity::{Keypair, NodeId};
 use tokio::sync::mpsc;
 
 use super::{DIAL, Datagram, LISTEN, NODES_MAX, Overlay, is_overlay};
-use crate::stack::tests::{authority, credentials};
-use crate::transport::datagrams::{DatagramAddresses, DatagramSocket as _};
-use crate::transport::tests::{frame_of, framed, local_node};
-use crate::transport::{
-    Config, Congestion, Endpoint, IncomingConnection, LocalNode, Side, Sockets, kind,
-};
+use crate::datagrams::{DatagramAddresses, DatagramSocket as _};
+use crate::harness::{authority, credentials, frame_of, framed, local_node};
+use crate::{Config, Congestion, Endpoint, IncomingConnection, LocalNode, Side, Sockets, kind};
 
 fn node(number: u8) -> NodeId {
     Keypair::from_seed([number; 32]).node_id()

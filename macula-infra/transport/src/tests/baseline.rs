@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use macula_core::identity::{Authority, Keypair, Validity};
 
-use super::completes;
-use crate::stack::tests::{authority, credentials};
-use crate::transport::raw::QuicBaseline;
+use crate::harness::completes;
+use crate::harness::{authority, credentials};
+use crate::raw::QuicBaseline;
 
 #[tokio::test]
 async fn baseline_measures_echoes_of_several_packets() {

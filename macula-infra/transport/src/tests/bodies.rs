@@ -8,12 +8,10 @@ use macula_core::wire::{HeaderFlags, Limits, MessageKind};
 use s2n_quic::stream::SendStream;
 use tokio::task::JoinHandle;
 
-use super::{BarePeer, completes, endpoint, endpoint_with, framed};
+use crate::harness::{BarePeer, completes, endpoint, endpoint_with, framed};
+use crate::lane::{BULK, BodyStreams, BulkError, FrameReader, ReadError, TypedStream};
 use crate::memory::{MemoryBudget, MemoryPurpose};
-use crate::transport::lane::{BULK, BodyStreams, BulkError, FrameReader, ReadError, TypedStream};
-use crate::transport::{
-    CloseCode, Config, EmptyBody, Endpoint, IncomingStreams, PeerHandle, UntypedStream,
-};
+use crate::{CloseCode, Config, EmptyBody, Endpoint, IncomingStreams, PeerHandle, UntypedStream};
 
 const WINDOW: u32 = 65_536;
 

@@ -4,7 +4,7 @@ use s2n_quic::connection::Error as QuicError;
 use s2n_quic::provider::event::Location;
 use s2n_quic_core::transport::Error as TransportError;
 
-use crate::transport::{CloseCode, Closed};
+use crate::{CloseCode, Closed};
 
 #[test]
 fn close_reason_names_side_and_code() {

@@ -8,10 +8,10 @@ use futures_util::FutureExt as _;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UdpSocket;
 
-use super::completes;
-use crate::transport::datagrams::{DatagramAddresses, DatagramSocket as _, Segments};
-use crate::transport::tunnel::Tunnels;
-use crate::transport::{Config, Sockets};
+use crate::datagrams::{DatagramAddresses, DatagramSocket as _, Segments};
+use crate::harness::completes;
+use crate::tunnel::Tunnels;
+use crate::{Config, Sockets};
 
 fn loopback(port: u16) -> SocketAddr {
     ([127, 0, 0, 1], port).into()

@@ -24,10 +24,11 @@ use super::refusal::PeerVerifyError;
 use super::trust::{Enforcement, Trust};
 use super::verify::{VerifiedPeer, verify_own, verify_peer};
 use crate::audit::{Audit, DenialRecord};
-use crate::transport::close::Side;
-use crate::transport::metrics;
+use crate::close::Side;
+use crate::metrics;
 
-pub(crate) use trust_status::{CertificateChain, TrustStatus};
+pub use trust_status::CertificateChain;
+pub use trust_status::TrustStatus;
 
 /// Maximum number of refused dials whose reason is stored until the dialler reads it.
 const REFUSED_DIALS_MAX: usize = 4_096;
@@ -300,12 +301,12 @@ impl Credentials {
     }
 
     /// Returns the roles that the realm has assigned to this node.
-    pub(crate) fn own_roles(&self) -> Arc<[String]> {
+    pub fn own_roles(&self) -> Arc<[String]> {
         Arc::clone(&self.0.state.load().roles)
     }
 
     /// Returns the audit of refused peers and denied actions.
-    pub(crate) fn audit(&self) -> &Audit {
+    pub fn audit(&self) -> &Audit {
         &self.0.audit
     }
 
@@ -331,23 +332,23 @@ impl Credentials {
     }
 
     /// Returns the node's key, for signatures and derived secrets.
-    pub(crate) fn keypair(&self) -> &Keypair {
+    pub fn keypair(&self) -> &Keypair {
         &self.0.key
     }
 
     /// Returns true if the [authority](Certificate::reserves_operations) of the realm reserves operations
     /// for operators. Without a realm nothing is reserved, because no node has roles.
-    pub(crate) fn reserves_operations(&self) -> bool {
+    pub fn reserves_operations(&self) -> bool {
         self.0.state.load().reserves_operations
     }
 
     /// Returns true if a refusal ends the connection.
-    pub(crate) fn enforces(&self) -> bool {
+    pub fn enforces(&self) -> bool {
         self.0.state.load().enforcement == Enforcement::Enforce
     }
 
     /// Returns what this node presents to an acceptor that may require a join token.
-    pub(in crate::transport) fn join_credential(&self, connection: &JoinContext) -> JoinCredential {
+    pub(crate) fn join_credential(&self, connection: &JoinContext) -> JoinCredential {
         match &self.0.state.load().trust {
             Trust::NodeId { allow, token: Some(token) } => token.credential(allow, connection),
             _ => JoinCredential::default(),
@@ -391,7 +392,7 @@ impl Credentials {
     }
 
     /// Records in the audit which action was refused, to which node, and why.
-    pub(crate) fn audit_denial(
+    pub fn audit_denial(
         &self,
         node: Option<NodeId>,
         action: &'static str,

@@ -32,25 +32,25 @@ pub struct InvalidJoinToken {
 }
 
 /// Value that only the two ends of a TLS connection know, and that no other connection has.
-pub(in crate::transport) type ChannelBinding = [u8; 32];
+pub(crate) type ChannelBinding = [u8; 32];
 
 /// Connection for which a join token is proved.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::transport) struct JoinContext {
+pub(crate) struct JoinContext {
     /// Channel binding. `None` if the acceptor does not verify proofs.
-    pub(in crate::transport) binding: Option<ChannelBinding>,
-    pub(in crate::transport) dialler: NodeId,
-    pub(in crate::transport) acceptor: NodeId,
+    pub(crate) binding: Option<ChannelBinding>,
+    pub(crate) dialler: NodeId,
+    pub(crate) acceptor: NodeId,
 }
 
 /// Part of a dialler's hello that admits it to an acceptor which does not know it.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(in crate::transport) struct JoinCredential {
-    pub(in crate::transport) proof: Option<[u8; 32]>,
+pub(crate) struct JoinCredential {
+    pub(crate) proof: Option<[u8; 32]>,
     /// Token itself.
-    pub(in crate::transport) token: Option<Zeroizing<String>>,
+    pub(crate) token: Option<Zeroizing<String>>,
     /// True if the acceptor may need the token itself, and does not get it.
-    pub(in crate::transport) is_withheld: bool,
+    pub(crate) is_withheld: bool,
 }
 
 impl JoinToken {
@@ -93,7 +93,7 @@ impl JoinToken {
     }
 
     /// Returns true if a dialler has proved for this connection that it has the token.
-    pub(in crate::transport) fn verify(&self, proof: &[u8; 32], connection: &JoinContext) -> bool {
+    pub(crate) fn verify(&self, proof: &[u8; 32], connection: &JoinContext) -> bool {
         // The time of a comparison of hashes reveals nothing.
         self.proof(connection).is_some_and(|expected| digest(&expected) == digest(proof))
     }

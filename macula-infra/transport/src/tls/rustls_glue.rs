@@ -23,7 +23,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use super::credentials::Credentials;
 use super::name::DialName;
 use super::refusal::PeerVerifyError;
-use crate::transport::close::Side;
+use crate::close::Side;
 
 /// Protocol name that all nodes know (ALPN, RFC 7301). Nodes of release 546fc10 know no other.
 pub const ALPN: &[u8] = b"macula/1";

@@ -11,8 +11,7 @@ use super::{
     Credentials, Enforcement, IncompleteCredentials, JoinToken, KeyAndChain, PeerVerifyError,
     RealmAuthorities, TcpAcceptor, Trust,
 };
-use crate::stack::tests::{authority, credentials};
-use crate::transport::tests::node_id;
+use crate::harness::{authority, credentials, node_id};
 
 const NOW: Duration = Duration::from_secs(1_800_000_000);
 

@@ -10,7 +10,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use super::refusal::PeerVerifyError;
 use super::revocation::{Revocations, algorithms};
 use super::trust::{RealmAuthorities, Trust};
-use crate::transport::close::Side;
+use crate::close::Side;
 
 /// Maximum number of certificates in a chain.
 const CHAIN_LEN_MAX: usize = 4;
@@ -245,7 +245,7 @@ mod tests {
     use rustls_pki_types::UnixTime;
 
     use super::{PeerVerifyError, refusal};
-    use crate::stack::tests::authority;
+    use crate::harness::authority;
 
     #[test]
     fn refusal_has_times_of_chain_certificate_outside_its_validity() {

@@ -6,12 +6,12 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use macula_platform_storage::checksummed::{open_bytes, seal_bytes};
+use macula_platform_storage::media::{DatabaseFile, FileStorage, Pause, StoreError};
 use parking_lot::Mutex;
 use redb::{ReadTransaction, ReadableTable as _, TableDefinition, TableError, WriteTransaction};
 
-use crate::crdt::replication::{BucketWriteBatch, Checkpoint, SavedBucket};
-use crate::raft::checksummed::{open_bytes, seal_bytes};
-use crate::raft::media::{DatabaseFile, FileStorage, Pause, StoreError};
+use crate::replication::{BucketWriteBatch, Checkpoint, SavedBucket};
 
 /// The name of the file.
 const FILE: &str = "crdt.redb";
@@ -331,12 +331,12 @@ fn remove_states(write: &WriteTransaction, bucket: &str) -> Result<(), redb::Err
 mod tests {
     use std::sync::Arc;
 
+    use macula_platform_storage::harness::faulty::Faulty;
     use tokio::sync::oneshot;
 
     use super::BucketFile;
-    use crate::crdt::replication::BucketWriteBatch;
-    use crate::crdt::tests::until;
-    use crate::raft::tests::faulty::Faulty;
+    use crate::replication::BucketWriteBatch;
+    use crate::tests::until;
 
     /// Writes a batch with one record, and returns the receiver of its result.
     fn submit(

@@ -11,8 +11,8 @@ use futures_util::future::join_all;
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 
 use super::{BucketStore, OpenBucket};
-use crate::crdt::error::Error;
-use crate::crdt::replication::{ConsistencyLevel, Event, Replica, UpdateFailure};
+use crate::error::Error;
+use crate::replication::{ConsistencyLevel, Event, Replica, UpdateFailure};
 
 /// Time for which a handover waits for all reachable members. After it, one is enough.
 const ALL_MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ const RESERVED_PART: usize = 8;
 
 impl BucketStore {
     /// Waits until other nodes have the data of all buckets. Returns the buckets for which that has failed.
-    pub(in crate::crdt) async fn hand_over(&self, timeout: Duration) -> Vec<Arc<str>> {
+    pub(crate) async fn hand_over(&self, timeout: Duration) -> Vec<Arc<str>> {
         let until = deadline_after(TokioClock.now(), timeout);
         let buckets = self.open_buckets();
         let reached =
@@ -35,7 +35,7 @@ impl BucketStore {
     }
 
     /// Refuses further writes, hands all buckets over, and leaves them. Returns as `hand_over` does.
-    pub(in crate::crdt) async fn leave_all(&self, timeout: Duration) -> Vec<Arc<str>> {
+    pub(crate) async fn leave_all(&self, timeout: Duration) -> Vec<Arc<str>> {
         let until = deadline_after(TokioClock.now(), timeout);
         // Members that leave at the same time may return too, and then count again.
         let mut members = self.members_to_remember();
@@ -61,12 +61,12 @@ impl BucketStore {
     }
 
     /// Returns true once the node has begun to leave its buckets.
-    pub(in crate::crdt) fn is_stopping(&self) -> bool {
+    pub(crate) fn is_stopping(&self) -> bool {
         self.0.is_stopping.load(Ordering::Acquire)
     }
 
     /// Opens a bucket that another node wants to hand over. Returns true if the bucket is held now.
-    pub(in crate::crdt) async fn accept_invitation(&self, name: Arc<str>) -> bool {
+    pub(crate) async fn accept_invitation(&self, name: Arc<str>) -> bool {
         let buckets_max = self.0.settings.buckets_max;
         let is_full = self.0.buckets.read().len() >= buckets_max - buckets_max / RESERVED_PART;
         if self.is_stopping() || (is_full && self.get(&name).is_none()) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use macula_core::identity::file::write_public;
 use macula_core::wire::{decode, encode};
 
-use crate::crdt::replication::RememberedMembers;
+use crate::replication::RememberedMembers;
 
 /// Other members, by bucket.
 pub(crate) type MembersByBucket = BTreeMap<Arc<str>, RememberedMembers>;

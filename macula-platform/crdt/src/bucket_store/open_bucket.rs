@@ -13,12 +13,12 @@ use tokio::sync::{broadcast, oneshot};
 
 use super::disk::BucketFile;
 use super::outputs::ReplicaOutputs;
-use crate::crdt::bucket::{Bucket, KeyDelta};
-use crate::crdt::elements::{
+use crate::bucket::{Bucket, KeyDelta};
+use crate::elements::{
     ElementIndex, ElementIndexes, INDEXED_WEIGHT_MIN, Normalize, SharedElementIndex,
 };
-use crate::crdt::error::Error;
-use crate::crdt::replication::{
+use crate::error::Error;
+use crate::replication::{
     BucketWriteBatch, Event, Input, Output, Replica, UpdateFailure, UpdateOutcome,
 };
 

@@ -13,7 +13,7 @@ use macula_core::identity::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
-use crate::crdt::replication::{MemberEviction, Skew};
+use crate::replication::{MemberEviction, Skew};
 
 /// Minimum interval between log entries about the clock of a node, and maximum number of nodes in
 /// that time.

@@ -2,15 +2,15 @@
 
 use futures_util::FutureExt as _;
 use macula_core::identity::Keypair;
+use macula_platform_storage::harness::faulty::Faulty;
+use macula_platform_storage::harness::{Files, assert_fails, node};
+use macula_platform_storage::media::{DatabaseFile, Memory};
 use redb::TableDefinition;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::crdt::Crdts;
-use crate::crdt::tests::until;
-use crate::raft::media::{DatabaseFile, Memory};
-use crate::raft::tests::faulty::Faulty;
-use crate::raft::tests::harness::{Files, assert_fails, node};
+use crate::Crdts;
+use crate::tests::until;
 
 #[tokio::test]
 async fn bucket_store_serves_other_buckets_while_one_loads_from_disk() {

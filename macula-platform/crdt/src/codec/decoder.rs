@@ -8,10 +8,10 @@ use macula_core::replica::ReplicaId;
 use super::cursor::ByteCursor;
 use super::error::InvalidEncoding;
 use super::format::{Tag, VERSION};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
-use crate::crdt::kind::{KIND_LEN_CAP, Kind};
-use crate::crdt::limits::DEPTH_CAP;
+use crate::context::DotSet;
+use crate::dot::Dot;
+use crate::kind::{KIND_LEN_CAP, Kind};
+use crate::limits::DEPTH_CAP;
 
 /// Reads what an [`Encoder`](super::Encoder) has written, in the same order.
 #[derive(Debug)]

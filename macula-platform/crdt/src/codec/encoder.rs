@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use macula_core::replica::ReplicaId;
 
 use super::format::{StateDigest, Tag, VERSION, count, hash, put_number};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
-use crate::crdt::kind::Kind;
+use crate::context::DotSet;
+use crate::dot::Dot;
+use crate::kind::Kind;
 
 /// Encoded length of a node's number in bytes.
 const NODE_LEN: usize = 8;

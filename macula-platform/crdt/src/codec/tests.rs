@@ -6,20 +6,20 @@ use macula_core::replica::ReplicaId;
 use proptest::prelude::*;
 
 use super::{ByteCursor, Decoder, Encoder, InvalidEncoding, VERSION, put_number, put_ordered};
-use crate::crdt::Crdt;
-use crate::crdt::bucket::{KeyDelta, take_state};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
-use crate::crdt::kind::Kind;
-use crate::crdt::limits::{DEPTH_CAP, ELEMENT_LEN_CAP, Limits, UpdateRefused};
-use crate::crdt::stamps::WriteClock;
-use crate::crdt::state::{Kinds, State};
-use crate::crdt::traits::{Delta, StatePath};
-use crate::crdt::types::{
+use crate::Crdt;
+use crate::bucket::{KeyDelta, take_state};
+use crate::context::DotSet;
+use crate::dot::Dot;
+use crate::kind::Kind;
+use crate::limits::{DEPTH_CAP, ELEMENT_LEN_CAP, Limits, UpdateRefused};
+use crate::stamps::WriteClock;
+use crate::state::{Kinds, State};
+use crate::traits::{Delta, StatePath};
+use crate::types::{
     DwFlag, EwFlag, GCounter, GSet, LwwElementSet, LwwRegister, MvRegister, OrMap, OrSet, Pair,
     PnCounter,
 };
-use crate::crdt::write::MutationContext;
+use crate::write::MutationContext;
 
 /// Makes a state by updates of two replicas that do not see each other.
 struct Made<C> {

@@ -8,10 +8,10 @@ use proptest::prelude::*;
 
 use super::model::{Act, EventSet, EventView, Viewed};
 use super::{Causal, ModeledCrdt};
-use crate::crdt::limits::Limits;
-use crate::crdt::stamps::WriteClock;
-use crate::crdt::traits::Delta;
-use crate::crdt::write::MutationContext;
+use crate::limits::Limits;
+use crate::stamps::WriteClock;
+use crate::traits::Delta;
+use crate::write::MutationContext;
 
 const REPLICAS: usize = 3;
 

@@ -5,7 +5,7 @@ use proptest::test_runner::TestRunner;
 
 use super::history::{CrdtLawDefect, History};
 use super::{ModeledCrdt, lawful};
-use crate::crdt::types::{EwFlag, LwwElementSet, LwwRegister, OrMap, OrSet};
+use crate::types::{EwFlag, LwwElementSet, LwwRegister, OrMap, OrSet};
 
 /// Maximum number of histories in which a bug is searched.
 const TRIES_MAX: usize = 20_000;

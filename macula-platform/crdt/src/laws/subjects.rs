@@ -8,13 +8,13 @@ use proptest::prelude::*;
 
 use super::model::{Act, EventView, Viewed};
 use super::{ModeledCrdt, obeys};
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::traits::Delta;
-use crate::crdt::types::{
+use crate::limits::UpdateRefused;
+use crate::traits::Delta;
+use crate::types::{
     DwFlag, EwFlag, GCounter, GSet, LwwElementSet, LwwRegister, MvRegister, OrMap, OrSet, Pair,
     PnCounter,
 };
-use crate::crdt::write::MutationContext;
+use crate::write::MutationContext;
 
 /// A few short values.
 fn value() -> impl Strategy<Value = u8> {

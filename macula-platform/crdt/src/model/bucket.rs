@@ -30,8 +30,8 @@ use super::stamps::WriteClock;
 use super::state::{Kinds, State};
 use super::traits::{Crdt, Delta, StateChunk, StatePath, Tidy};
 use super::write::MutationContext;
-use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding};
-use crate::crdt::limits::{InvalidLimit, KEY_LEN_CAP, Limits, UpdateRefused};
+use crate::codec::{Decoder, Encoder, InvalidEncoding};
+use crate::limits::{InvalidLimit, KEY_LEN_CAP, Limits, UpdateRefused};
 use entry::{Slots, Summary};
 
 pub use entry::CrdtEntry;
@@ -134,8 +134,8 @@ pub fn take_state(
 /// A replica's states of a group of keys, and its causal context.
 ///
 /// ```
-/// use macula_platform::crdt::bucket::Bucket;
-/// use macula_platform::crdt::types::LwwRegister;
+/// use macula_platform_crdt::bucket::Bucket;
+/// use macula_platform_crdt::types::LwwRegister;
 /// # use macula_core::replica::ReplicaId;
 /// # use std::time::Duration;
 /// # let now = Duration::from_secs(1_700_000_000);
@@ -145,7 +145,7 @@ pub fn take_state(
 /// assert_eq!(bucket.read::<LwwRegister>("topic")?.and_then(|topic| topic.get()), Some(&(*b"cheese").into()));
 ///
 /// // An update of another type is refused, and changes nothing.
-/// use macula_platform::crdt::types::OrSet;
+/// use macula_platform_crdt::types::OrSet;
 /// let refused = bucket.update("topic", now, |set: &OrSet, write| set.add(*b"ada", write));
 /// assert_eq!(
 ///     refused.unwrap_err().to_string(),

@@ -2,15 +2,15 @@
 
 use super::context::DotSet;
 use super::traits::{Crdt, Delta};
-use crate::crdt::limits::UpdateRefused;
+use crate::limits::UpdateRefused;
 
 /// Builder that combines several changes of one state into one delta. If one change is refused,
 /// none applies.
 ///
 /// ```
-/// use macula_platform::crdt::DeltaBuilder;
-/// use macula_platform::crdt::bucket::Bucket;
-/// use macula_platform::crdt::types::OrSet;
+/// use macula_platform_crdt::DeltaBuilder;
+/// use macula_platform_crdt::bucket::Bucket;
+/// use macula_platform_crdt::types::OrSet;
 /// # use macula_core::replica::ReplicaId;
 /// # use std::time::Duration;
 /// # let now = Duration::from_secs(1_700_000_000);

@@ -14,7 +14,7 @@ use super::dot::Dot;
 use super::kind::Kind;
 use super::traits::{Crdt, Delta, StateChunk, Tidy};
 use super::write::MutationContext;
-use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding, StateDigest};
+use crate::codec::{Decoder, Encoder, InvalidEncoding, StateDigest};
 
 pub use kinds::Kinds;
 pub(crate) use node::UntypedState;

@@ -10,8 +10,8 @@ use super::context::DotSet;
 use super::dot::Dot;
 use super::traits::{Delta, StateChunk};
 use super::write::MutationContext;
-use crate::crdt::codec::{ByteCursor, Decoder, Encoder, InvalidEncoding, Tag};
-use crate::crdt::limits::{UpdateRefused, VALUE_LEN_CAP};
+use crate::codec::{ByteCursor, Decoder, Encoder, InvalidEncoding, Tag};
+use crate::limits::{UpdateRefused, VALUE_LEN_CAP};
 
 /// Maximum length of a payload beyond its value, in bytes.
 const PAYLOAD_EXTRA_LEN_MAX: usize = 64;

@@ -10,7 +10,7 @@ use super::context::DotSet;
 use super::dot::Dot;
 use super::kind::Kind;
 use super::write::MutationContext;
-use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding};
+use crate::codec::{Decoder, Encoder, InvalidEncoding};
 
 /// State-based replicated type that tracks causality by dots: each part of a state stems from
 /// updates, whose dots are *live* in it.
@@ -27,7 +27,7 @@ use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding};
 /// encoded, and equal states have equal bytes.
 ///
 /// Types obey these laws if they are composed of [`DotFun`](super::store::DotFun),
-/// [`OrMap`](crate::crdt::types::OrMap) and [`Pair`](crate::crdt::types::Pair), for which
+/// [`OrMap`](crate::types::OrMap) and [`Pair`](crate::types::Pair), for which
 /// [`crdt_type!`](crate::crdt_type) exists. A type that keeps only some survivors of a join, for
 /// example the one with the greatest timestamp, breaks them. A dropped one may be all that is left
 /// once a replica that had not seen it removes the others.
@@ -56,7 +56,7 @@ pub trait Crdt: Debug + Clone + Default + PartialEq + Send + Sync + 'static {
     /// is at least the encoded length, apart from what [an encoder](Encoder) writes only once.
     fn weight(&self) -> usize;
 
-    /// Writes the state as one node, see [`codec`](crate::crdt::codec).
+    /// Writes the state as one node, see [`codec`](crate::codec).
     fn encode(&self, out: &mut Encoder);
 
     /// Reads a node.

@@ -7,7 +7,7 @@ use macula_core::replica::ReplicaId;
 
 use super::dot::Dot;
 use super::stamps::WriteClock;
-use crate::crdt::limits::{Limits, UpdateRefused};
+use crate::limits::{Limits, UpdateRefused};
 
 /// Context of one update: new dots of one replica, a clock and the limits.
 ///

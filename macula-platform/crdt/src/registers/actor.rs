@@ -12,10 +12,10 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::error::Error;
 use super::register::{BUCKET, Register, RegisterSubscription, key_of, name_of};
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::replication::Stats;
-use crate::crdt::types::LwwRegister;
-use crate::crdt::{self, Crdts, ReplicatedKey, UpdateFailure};
+use crate::limits::UpdateRefused;
+use crate::replication::Stats;
+use crate::types::LwwRegister;
+use crate::{Crdts, ReplicatedKey, UpdateFailure};
 
 /// The id of the actor among its siblings.
 const ID: &str = "registers";
@@ -145,7 +145,7 @@ impl RegisterServer {
             // for it.
             Ok(Err(_)) | Err(_) => {
                 let busy = UpdateFailure::Busy { waits_max: PENDING_MAX };
-                drop(port.send(Err(crdt::Error::from(busy).into())));
+                drop(port.send(Err(crate::Error::from(busy).into())));
             }
         }
     }
@@ -168,5 +168,5 @@ async fn write(crdts: Crdts, name: Arc<str>, value: Arc<[u8]>) -> Result<Replica
         Ok(delta)
     });
     written.await?;
-    stamp.try_recv().ok().flatten().ok_or(Error::Types(crdt::Error::NoAnswer))
+    stamp.try_recv().ok().flatten().ok_or(Error::Types(crate::Error::NoAnswer))
 }

@@ -12,8 +12,8 @@ use serde::de::DeserializeOwned;
 use super::actor::{self, Message};
 use super::error::Error;
 use super::register::{Register, RegisterSubscription};
-use crate::crdt::Crdts;
-use crate::crdt::replication::Stats;
+use crate::Crdts;
+use crate::replication::Stats;
 
 /// Creates the child with the id `registers`, and a client for it.
 ///
@@ -35,7 +35,7 @@ pub fn worker(crdts: Crdts) -> Result<(ChildSpec, Registers), InvalidId> {
 /// may have been carried out.
 ///
 /// ```
-/// # use macula_platform::registers::Registers;
+/// # use macula_platform_crdt::registers::Registers;
 /// # async fn example(registers: Registers) -> Result<(), Box<dyn std::error::Error>> {
 /// registers.put("rooms/7/topic", &"weather").await?;
 /// assert_eq!(registers.get::<String>("rooms/7/topic").await?.as_deref(), Some("weather"));
@@ -64,7 +64,7 @@ impl Registers {
     ///
     /// [`Error::Refused`] if a limit is exceeded, [`Error::Call`] if there is no response,
     /// [`Error::Types`] if the bucket cannot be served. If too many requests wait for the disk, the
-    /// error is [`Failed::Busy`](crate::crdt::UpdateFailure::Busy), and the write is still applied.
+    /// error is [`Failed::Busy`](crate::UpdateFailure::Busy), and the write is still applied.
     pub async fn write(
         &self,
         key: impl Into<Arc<str>>,

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use macula_core::supervision::ActorCallError;
 
 use super::register::BUCKET;
-use crate::crdt;
-use crate::crdt::UpdateFailure;
-use crate::crdt::limits::UpdateRefused;
+use crate::UpdateFailure;
+use crate::limits::UpdateRefused;
 
 /// Error of a register operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,20 +37,20 @@ pub enum Error {
     },
     /// The replicated types do not serve the registers.
     #[error("the registers are not available: {0}")]
-    Types(crdt::Error),
+    Types(crate::Error),
 }
 
-impl From<crdt::Error> for Error {
-    fn from(error: crdt::Error) -> Self {
+impl From<crate::Error> for Error {
+    fn from(error: crate::Error) -> Self {
         match error {
-            crdt::Error::Failed(UpdateFailure::Refused(UpdateRefused::KeyTooLong {
+            crate::Error::Failed(UpdateFailure::Refused(UpdateRefused::KeyTooLong {
                 len,
                 len_max,
             })) => {
                 let own = |len: usize| len.saturating_sub(BUCKET.len() + 1);
                 Self::Refused(UpdateRefused::KeyTooLong { len: own(len), len_max: own(len_max) })
             }
-            crdt::Error::Failed(UpdateFailure::Refused(refused)) => Self::Refused(refused),
+            crate::Error::Failed(UpdateFailure::Refused(refused)) => Self::Refused(refused),
             other => Self::Types(other),
         }
     }

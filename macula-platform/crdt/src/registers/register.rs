@@ -5,9 +5,9 @@ use std::sync::Arc;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::hlc::ReplicaTimestamp;
 
-use crate::crdt::bucket::KeyDelta;
-use crate::crdt::types::LwwRegister;
-use crate::crdt::{ChangeEvent, Crdts, Error, KeySubscription};
+use crate::bucket::KeyDelta;
+use crate::types::LwwRegister;
+use crate::{ChangeEvent, Crdts, Error, KeySubscription};
 
 /// Name of the bucket of the registers.
 pub const BUCKET: &str = "registers";

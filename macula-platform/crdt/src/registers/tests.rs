@@ -8,9 +8,9 @@ use macula_core::supervision::{
 use serde::{Deserialize, Serialize};
 
 use super::{ChangeOrigin, Error, RegisterChange, Registers, worker};
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::tests::{Mesh, Node, settings, until};
-use crate::crdt::{ConsistencyLevel, Error as Types, ReplicationConfig};
+use crate::limits::UpdateRefused;
+use crate::tests::{Mesh, Node, settings, until};
+use crate::{ConsistencyLevel, Error as Types, ReplicationConfig};
 
 const SECOND: std::time::Duration = std::time::Duration::from_secs(1);
 
@@ -370,6 +370,6 @@ async fn register_request_is_refused_when_too_many_wait() {
     let alone = Shared::start(&mut mesh, 1, settings).await;
     let reads = (0..1_025).map(|_| Box::pin(alone.registers.read("a")));
     let (first, ..) = futures_util::future::select_all(reads).await;
-    let busy = Types::Failed(crate::crdt::UpdateFailure::Busy { waits_max: 1_024 });
+    let busy = Types::Failed(crate::UpdateFailure::Busy { waits_max: 1_024 });
     assert_eq!(first, Err(busy.into()));
 }

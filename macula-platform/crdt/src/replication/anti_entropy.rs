@@ -39,9 +39,9 @@ use std::time::Instant;
 
 use super::message::KeyStates;
 use super::replica::Replica;
-use crate::crdt::context::DotSet;
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::state::State;
+use crate::context::DotSet;
+use crate::limits::UpdateRefused;
+use crate::state::State;
 use session::SyncResponder;
 
 impl Replica {

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::consistency::{CausalToken, ConsistencyLevel, UpdateFailure, UpdateOutcome};
-use crate::crdt::bucket::{Bucket, KeyDelta};
-use crate::crdt::codec::InvalidEncoding;
-use crate::crdt::config::{BucketConfigError, Config};
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::state::Kinds;
-use crate::crdt::traits::{Crdt, Delta};
-use crate::crdt::write::MutationContext;
+use crate::bucket::{Bucket, KeyDelta};
+use crate::codec::InvalidEncoding;
+use crate::config::{BucketConfigError, Config};
+use crate::limits::UpdateRefused;
+use crate::state::Kinds;
+use crate::traits::{Crdt, Delta};
+use crate::write::MutationContext;
 
 /// Mutation of one key, which the replica applies.
 pub struct KeyMutation(pub(super) Box<MutationFn>);

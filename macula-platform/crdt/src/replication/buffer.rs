@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use macula_core::replica::ReplicaId;
 
-use crate::crdt::bucket::KeyDelta;
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
+use crate::bucket::KeyDelta;
+use crate::context::DotSet;
+use crate::dot::Dot;
 
 /// Maximum size in bytes of a change into which others are merged.
 const JOINED_LEN_MAX: usize = 4 << 10;
@@ -184,11 +184,12 @@ impl Buffer {
 
 #[cfg(test)]
 mod tests {
-    use super::{Buffer, SeqSet};
-    use crate::crdt::bucket::Bucket;
-    use crate::crdt::limits::Limits;
-    use crate::crdt::types::GCounter;
     use macula_core::replica::ReplicaId;
+
+    use super::{Buffer, SeqSet};
+    use crate::bucket::Bucket;
+    use crate::limits::Limits;
+    use crate::types::GCounter;
     use std::sync::Arc;
     use std::time::Duration;
 

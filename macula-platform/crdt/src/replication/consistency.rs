@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::gc::epoch::GcGeneration;
-use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding};
-use crate::crdt::context::DotSet;
-use crate::crdt::limits::UpdateRefused;
+use crate::codec::{Decoder, Encoder, InvalidEncoding};
+use crate::context::DotSet;
+use crate::limits::UpdateRefused;
 
 /// Consistency level: how many members a write must reach, or a read must query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -19,8 +19,8 @@ use super::buffer::SeqSet;
 use super::message::Message;
 use super::peer::CrdtPeerState;
 use super::replica::{Replica, Timer};
-use crate::crdt::bucket::KeyDelta;
-use crate::crdt::config::Config;
+use crate::bucket::KeyDelta;
+use crate::config::Config;
 
 /// Maximum number of messages with changes that wait for the end of an anti-entropy session.
 const DEFERRED_MAX: usize = 256;

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::crdt::codec::hash;
+use crate::codec::hash;
 
 const WHOLE: u8 = 0;
 const PART: u8 = 1;

@@ -30,9 +30,9 @@ use macula_core::replica::ReplicaId;
 
 use super::message::Message;
 use super::replica::{Replica, Timer};
-use crate::crdt::codec::count;
-use crate::crdt::config::Config;
-use crate::crdt::traits::Tidy;
+use crate::codec::count;
+use crate::config::Config;
+use crate::traits::Tidy;
 use epoch::GcRound;
 use stability::{Stability, SurveyReport, SurveyRound};
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::api::Output;
 use super::consistency::{ConsistencyLevel, HandOverProgress, QuorumGoal};
 use super::replica::Replica;
-use crate::crdt::config::Config;
+use crate::config::Config;
 
 /// Number of other members that a bucket keeps, if it had as many members.
 const COPIES: usize = 2;

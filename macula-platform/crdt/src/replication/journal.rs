@@ -13,10 +13,10 @@ use std::sync::Arc;
 use super::api::{BucketWriteBatch, Checkpoint, SavedBucket};
 use super::gc::epoch::{GcGeneration, GcRound, GroupAncestry};
 use super::members::BucketMemberTable;
-use crate::crdt::bucket::{Bucket, KeyDelta, put_state, take_state};
-use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding};
-use crate::crdt::context::DotSet;
-use crate::crdt::state::Kinds;
+use crate::bucket::{Bucket, KeyDelta, put_state, take_state};
+use crate::codec::{Decoder, Encoder, InvalidEncoding};
+use crate::context::DotSet;
+use crate::state::Kinds;
 
 /// Minimum length of the log in bytes for a checkpoint.
 const LOG_LEN_MAX: usize = 4 << 20;

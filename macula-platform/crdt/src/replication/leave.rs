@@ -16,7 +16,7 @@ use super::consistency::{CausalToken, ConsistencyLevel, UpdateFailure, UpdateOut
 use super::members::known_of_member;
 use super::message::Message;
 use super::replica::{LeaveStep, Leaving, Replica, Timer};
-use crate::crdt::config::Config;
+use crate::config::Config;
 
 impl Replica {
     pub(super) fn leave(

@@ -9,7 +9,7 @@ use std::time::Instant;
 use super::consistency::LoadState;
 use super::peer::HELLOS_MAX;
 use super::replica::Replica;
-use crate::crdt::config::Config;
+use crate::config::Config;
 
 /// Time for which a replica waits for all reachable nodes, in steps of anti-entropy.
 const LOAD_WAIT_STEPS: u32 = 2;

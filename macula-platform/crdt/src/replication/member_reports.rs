@@ -20,7 +20,7 @@ use std::time::Instant;
 use super::members::{BucketMemberEntry, BucketMemberStatus, BucketMemberTable};
 use super::message::Message;
 use super::replica::Replica;
-use crate::crdt::config::Config;
+use crate::config::Config;
 use reports::share;
 
 /// Maximum increase of an entry's version by the report of another member. Versions grow by one,

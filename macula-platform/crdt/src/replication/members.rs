@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use macula_core::replica::ReplicaId;
 
-use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding, hash};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
+use crate::codec::{Decoder, Encoder, InvalidEncoding, hash};
+use crate::context::DotSet;
+use crate::dot::Dot;
 
 /// Counter of a marker dot: all updates of a node's earlier incarnations are known. No update has
 /// this counter.
@@ -279,11 +279,12 @@ impl BucketMemberTable {
 
 #[cfg(test)]
 mod tests {
-    use super::{BucketMemberEntry, BucketMemberStatus, BucketMemberTable};
-    use crate::crdt::codec::{Decoder, Encoder};
-    use crate::crdt::context::DotSet;
-    use crate::crdt::dot::Dot;
     use macula_core::replica::ReplicaId;
+
+    use super::{BucketMemberEntry, BucketMemberStatus, BucketMemberTable};
+    use crate::codec::{Decoder, Encoder};
+    use crate::context::DotSet;
+    use crate::dot::Dot;
     use proptest::prelude::*;
 
     fn status() -> impl Strategy<Value = BucketMemberStatus> {

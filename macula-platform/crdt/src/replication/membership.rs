@@ -14,8 +14,8 @@ use super::members::{BucketMemberEntry, BucketMemberStatus, BucketMemberTable};
 use super::message::{CrdtHeader, Message};
 use super::peer::{CrdtPeerState, HELLOS_MAX};
 use super::replica::{Replica, Timer};
-use crate::crdt::codec::{Encoder, hash};
-use crate::crdt::config::Config;
+use crate::codec::{Encoder, hash};
+use crate::config::Config;
 
 /// Maximum delay of the anti-entropy session with a member that has just connected.
 const SYNC_SOON_MS: u64 = 30;

@@ -1,6 +1,6 @@
 //! Messages between replicas, and their encoding.
 //!
-//! A message is encoded by the [codec](crate::crdt::codec): its type, the epoch and the start
+//! A message is encoded by the [codec](crate::codec): its type, the epoch and the start
 //! number of its sender, and its content.
 
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use super::anti_entropy::riblt::Symbol;
 use super::buffer::SeqSet;
 use super::gc::epoch::{GcGeneration, GcRound, GroupAncestry};
 use super::members::BucketMemberTable;
-use crate::crdt::bucket::{Bucket, CrdtEntry, KeyDelta, put_state, take_state};
-use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding, StateDigest, count};
-use crate::crdt::context::DotSet;
-use crate::crdt::limits::KEY_LEN_CAP;
-use crate::crdt::state::{Kinds, State};
+use crate::bucket::{Bucket, CrdtEntry, KeyDelta, put_state, take_state};
+use crate::codec::{Decoder, Encoder, InvalidEncoding, StateDigest, count};
+use crate::context::DotSet;
+use crate::limits::KEY_LEN_CAP;
+use crate::state::{Kinds, State};
 
 /// Maximum number of digests sent for one key.
 const DIGESTS_MAX: usize = 16;

@@ -13,10 +13,10 @@ use super::consistency::{
 use super::gc::epoch::GcGeneration;
 use super::message::{KeyStates, Message};
 use super::replica::{Replica, Timer};
-use crate::crdt::bucket::CrdtEntry;
-use crate::crdt::codec::StateDigest;
-use crate::crdt::config::Config;
-use crate::crdt::context::DotSet;
+use crate::bucket::CrdtEntry;
+use crate::codec::StateDigest;
+use crate::config::Config;
+use crate::context::DotSet;
 
 impl Replica {
     /// Completes an operation at once if its goal is reached, and lets it wait otherwise.

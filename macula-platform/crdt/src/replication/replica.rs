@@ -26,13 +26,13 @@ use super::journal::{Journal, ReplicaMetadata, restore};
 use super::member_reports::reports::MemberReports;
 use super::message::{CrdtHeader, KeyStates, Message};
 use super::peer::CrdtPeerState;
-use crate::crdt::bucket::{Bucket, KeyDelta};
-use crate::crdt::config::{BucketConfigError, Config};
-use crate::crdt::context::DotSet;
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::stamps::WriteClock;
-use crate::crdt::state::State;
-use crate::crdt::traits::Delta;
+use crate::bucket::{Bucket, KeyDelta};
+use crate::config::{BucketConfigError, Config};
+use crate::context::DotSet;
+use crate::limits::UpdateRefused;
+use crate::stamps::WriteClock;
+use crate::state::State;
+use crate::traits::Delta;
 
 /// Maximum number of outputs that wait for the disk. Further messages count as lost.
 const BLOCKED_MAX: usize = 16_384;

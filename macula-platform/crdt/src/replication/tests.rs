@@ -28,7 +28,7 @@ mod storms;
 mod surveys;
 pub(crate) mod world;
 
-use crate::crdt::replication::ReplicationDefect;
+use crate::replication::ReplicationDefect;
 use world::World;
 
 /// Runs a simulation for many seeds, and panics with the seed that fails.

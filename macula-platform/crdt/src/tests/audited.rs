@@ -4,21 +4,10 @@ use std::sync::Arc;
 
 use macula_core::audit::{ChangeRecorder, RequestOrigin, RequestedChange};
 use macula_core::identity::NodeId;
-use parking_lot::Mutex;
+use macula_platform_storage::harness::{ReportedChanges, node};
 
 use super::{Mesh, until};
-use crate::crdt::tree::number_of;
-use crate::raft::tests::harness::node;
-
-/// Audit that keeps all changes.
-#[derive(Debug, Default)]
-pub(crate) struct ReportedChanges(pub(crate) Mutex<Vec<RequestedChange>>);
-
-impl ChangeRecorder for ReportedChanges {
-    fn record(&self, change: RequestedChange) {
-        self.0.lock().push(change);
-    }
-}
+use crate::tree::number_of;
 
 #[tokio::test(start_paused = true)]
 async fn eviction_is_reported_on_each_member_with_its_reporter() {

@@ -1,9 +1,10 @@
 //! Buckets over restarts, with their files and handles.
 
+use macula_platform_storage::harness::counted::Counted;
+
 use super::super::config::ReplicationConfig;
 use super::super::limits::UpdateRefused;
 use super::super::{ConsistencyLevel, Error, KeySubscriptionUpdate, UpdateFailure};
-use crate::consensus::tests::counted::Counted;
 use std::time::Duration;
 
 use super::{Mesh, SOON, end, settings, until};

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_platform_storage::harness::node;
 
 use super::{Mesh, SOON, settings, until};
-use crate::crdt::bucket_store::number_of;
-use crate::crdt::stamps::WriteClock;
-use crate::crdt::types::GSet;
-use crate::crdt::write::MutationContext;
-use crate::crdt::{ConsistencyLevel, ReplicationConfig, UpdateFailure};
-use crate::raft::tests::harness::node;
+use crate::bucket_store::number_of;
+use crate::stamps::WriteClock;
+use crate::types::GSet;
+use crate::write::MutationContext;
+use crate::{ConsistencyLevel, ReplicationConfig, UpdateFailure};
 
 #[tokio::test(start_paused = true)]
 async fn removal_of_key_reaches_level_and_subscription_stream() {

@@ -8,16 +8,16 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::supervision::{Supervisor, TreeOptions};
+use macula_platform_storage::media::Memory;
 use tokio::sync::watch;
 
 use super::{From, Node, SOON, Wires, settings, until};
-use crate::crdt::bucket_store::{BucketStore, ReplicaOrigin, number_of};
-use crate::crdt::config::ReplicationConfig;
-use crate::crdt::replication::{RememberedMembers, Replica};
-use crate::crdt::tree::ReplicationTransport;
-use crate::crdt::types::PnCounter;
-use crate::crdt::{ConsistencyLevel, Crdts, Error, ReplicatedKey, UpdateFailure, actor, service};
-use crate::raft::media::Memory;
+use crate::bucket_store::{BucketStore, ReplicaOrigin, number_of};
+use crate::config::ReplicationConfig;
+use crate::replication::{RememberedMembers, Replica};
+use crate::tree::ReplicationTransport;
+use crate::types::PnCounter;
+use crate::{ConsistencyLevel, Crdts, Error, ReplicatedKey, UpdateFailure, actor, service};
 
 const COLLECT: Duration = Duration::from_millis(500);
 const WITHIN: Duration = Duration::from_secs(10);

@@ -6,8 +6,8 @@ use macula_core::wire::encode;
 use serde::{Deserialize, Serialize};
 
 use super::{Mesh, settings, until};
-use crate::crdt::types::{LwwRegister, OrSet, PnCounter};
-use crate::crdt::{ConsistencyLevel, Error};
+use crate::types::{LwwRegister, OrSet, PnCounter};
+use crate::{ConsistencyLevel, Error};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Item {

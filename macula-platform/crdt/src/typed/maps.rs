@@ -9,14 +9,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::join_all;
-use crate::crdt::client::ReplicatedKey;
-use crate::crdt::context::DotSet;
-use crate::crdt::error::Error;
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::replication::UpdateOutcome;
-use crate::crdt::traits::{Crdt, Delta};
-use crate::crdt::types::{LwwRegister, OrMap};
-use crate::crdt::write::MutationContext;
+use crate::client::ReplicatedKey;
+use crate::context::DotSet;
+use crate::error::Error;
+use crate::limits::UpdateRefused;
+use crate::replication::UpdateOutcome;
+use crate::traits::{Crdt, Delta};
+use crate::types::{LwwRegister, OrMap};
+use crate::write::MutationContext;
 
 /// Returns the join of the values under all variants of a key, or `None` if there are none.
 fn joined<'a, V: Crdt>(map: &'a OrMap<V>, variants: &[Arc<[u8]>]) -> Option<Cow<'a, V>> {

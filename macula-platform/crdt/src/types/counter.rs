@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use macula_core::replica::ReplicaId;
 
-use crate::crdt::codec::{ByteCursor, InvalidEncoding, put_ordered};
-use crate::crdt::dot::Dot;
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::store::{DotFun, Payload};
-use crate::crdt::traits::{Delta, Tidy};
-use crate::crdt::write::MutationContext;
+use crate::codec::{ByteCursor, InvalidEncoding, put_ordered};
+use crate::dot::Dot;
+use crate::limits::UpdateRefused;
+use crate::store::{DotFun, Payload};
+use crate::traits::{Delta, Tidy};
+use crate::write::MutationContext;
 
 /// Total of a replica, under the dot of its last operation.
 trait ReplicaTotal: Payload + Copy + Default {

@@ -1,9 +1,9 @@
 //! The disable-wins flag.
 
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::store::DotFun;
-use crate::crdt::traits::{Crdt, Delta};
-use crate::crdt::write::MutationContext;
+use crate::limits::UpdateRefused;
+use crate::store::DotFun;
+use crate::traits::{Crdt, Delta};
+use crate::write::MutationContext;
 
 /// Disable-wins flag: if it is enabled and disabled concurrently, it is disabled. A flag that was
 /// never written is enabled.

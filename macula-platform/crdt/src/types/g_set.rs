@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::traits::Delta;
-use crate::crdt::write::MutationContext;
+use crate::limits::UpdateRefused;
+use crate::traits::Delta;
+use crate::write::MutationContext;
 
 use super::OrSet;
 

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use macula_core::hlc::Timestamp;
 
-use crate::crdt::codec::{ByteCursor, InvalidEncoding};
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::store::{DotFun, Payload};
-use crate::crdt::traits::{Delta, Tidy};
-use crate::crdt::write::MutationContext;
+use crate::codec::{ByteCursor, InvalidEncoding};
+use crate::limits::UpdateRefused;
+use crate::store::{DotFun, Payload};
+use crate::traits::{Delta, Tidy};
+use crate::write::MutationContext;
 
 use super::{OrMap, Stamped};
 

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use macula_core::hlc::{ReplicaTimestamp, Timestamp};
 
-use crate::crdt::codec::{ByteCursor, InvalidEncoding, put_number};
-use crate::crdt::dot::Dot;
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::store::{DotFun, Payload};
-use crate::crdt::traits::{Crdt, Delta, Tidy};
-use crate::crdt::write::MutationContext;
+use crate::codec::{ByteCursor, InvalidEncoding, put_number};
+use crate::dot::Dot;
+use crate::limits::UpdateRefused;
+use crate::store::{DotFun, Payload};
+use crate::traits::{Crdt, Delta, Tidy};
+use crate::write::MutationContext;
 
 /// A value with the time of its write.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

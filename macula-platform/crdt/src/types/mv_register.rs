@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::store::DotFun;
-use crate::crdt::traits::{Crdt, Delta};
-use crate::crdt::write::MutationContext;
+use crate::limits::UpdateRefused;
+use crate::store::DotFun;
+use crate::traits::{Crdt, Delta};
+use crate::write::MutationContext;
 
 /// Multi-value register. The values of concurrent writes all stay, until a write that has seen them
 /// replaces them.

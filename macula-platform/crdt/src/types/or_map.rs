@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use macula_core::hlc::Timestamp;
 
-use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding, Tag};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
-use crate::crdt::kind::Kind;
-use crate::crdt::limits::{ELEMENT_LEN_CAP, UpdateRefused};
-use crate::crdt::traits::{Crdt, Delta, StateChunk, Tidy};
-use crate::crdt::write::MutationContext;
+use crate::codec::{Decoder, Encoder, InvalidEncoding, Tag};
+use crate::context::DotSet;
+use crate::dot::Dot;
+use crate::kind::Kind;
+use crate::limits::{ELEMENT_LEN_CAP, UpdateRefused};
+use crate::traits::{Crdt, Delta, StateChunk, Tidy};
+use crate::write::MutationContext;
 
 /// Approximate size of an entry in bytes, without its key and its value: its pointers and its share
 /// of the map's nodes.

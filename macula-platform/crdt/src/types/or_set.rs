@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::traits::Delta;
-use crate::crdt::write::MutationContext;
+use crate::limits::UpdateRefused;
+use crate::traits::Delta;
+use crate::write::MutationContext;
 
 use super::{EwFlag, OrMap};
 
@@ -14,8 +14,8 @@ use super::{EwFlag, OrMap};
 /// As in Bieniusa et al., *An optimized conflict-free replicated set* (INRIA RR-8083, 2012).
 ///
 /// ```
-/// use macula_platform::crdt::bucket::Bucket;
-/// use macula_platform::crdt::types::OrSet;
+/// use macula_platform_crdt::bucket::Bucket;
+/// use macula_platform_crdt::types::OrSet;
 /// # use macula_core::replica::ReplicaId;
 /// # use std::time::Duration;
 /// # let now = Duration::from_secs(1_700_000_000);

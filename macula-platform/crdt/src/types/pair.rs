@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use macula_core::hlc::Timestamp;
 
-use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding, Tag};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
-use crate::crdt::kind::Kind;
-use crate::crdt::limits::UpdateRefused;
-use crate::crdt::traits::{Crdt, Delta, StateChunk, StatePath, Tidy};
-use crate::crdt::write::MutationContext;
+use crate::codec::{Decoder, Encoder, InvalidEncoding, Tag};
+use crate::context::DotSet;
+use crate::dot::Dot;
+use crate::kind::Kind;
+use crate::limits::UpdateRefused;
+use crate::traits::{Crdt, Delta, StateChunk, StatePath, Tidy};
+use crate::write::MutationContext;
 
 /// The keys under which the two are encoded, as entries of a map.
 const KEYS: [&[u8]; 2] = [&[0], &[1]];

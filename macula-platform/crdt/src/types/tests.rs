@@ -9,14 +9,14 @@ use std::time::Duration;
 use macula_core::replica::ReplicaId;
 
 use super::{GCounter, LwwElementSet, LwwRegister, MvRegister, OrMap, OrSet, PnCounter};
-use crate::crdt::bucket::{Bucket, KeyDelta};
-use crate::crdt::codec::{Decoder, Encoder};
-use crate::crdt::context::DotSet;
-use crate::crdt::limits::{Limits, UpdateRefused};
-use crate::crdt::state::Kinds;
-use crate::crdt::traits::{Delta, Tidy};
-use crate::crdt::write::MutationContext;
-use crate::crdt::{Crdt, DeltaBuilder};
+use crate::bucket::{Bucket, KeyDelta};
+use crate::codec::{Decoder, Encoder};
+use crate::context::DotSet;
+use crate::limits::{Limits, UpdateRefused};
+use crate::state::Kinds;
+use crate::traits::{Delta, Tidy};
+use crate::write::MutationContext;
+use crate::{Crdt, DeltaBuilder};
 
 const NOW: Duration = Duration::from_secs(1_700_000_000);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -146,8 +146,7 @@ fn removed_elements_are_compacted_only_when_all_have_seen_the_removal() {
     }
     let marks = |bucket: &Bucket| bucket.read::<LwwElementSet>("key").unwrap().unwrap().marks_len();
     assert_eq!(marks(&one), 3);
-    let early =
-        (1..4).map(|counter| crate::crdt::dot::Dot { replica: replica(1), counter }).collect();
+    let early = (1..4).map(|counter| crate::dot::Dot { replica: replica(1), counter }).collect();
     for delta in tidied(&mut one, &early, &[]) {
         two.join(&delta, NOW).unwrap();
     }

@@ -1,16 +1,17 @@
 //! Plan for the shards of a kind. All hosts compute the same plan from the same table, and each does its own part.
 
-use crate::entity::limits::SHARDS;
-use crate::entity::table::KindTable;
-use crate::kv::command::LeaseId;
+use macula_platform_store::kv::command::LeaseId;
+
+use crate::limits::SHARDS;
+use crate::table::KindTable;
 
 /// Part of one host in the plan.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(in crate::entity) struct BalancePlan {
+pub(crate) struct BalancePlan {
     /// Free shards that the host takes.
-    pub(in crate::entity) claim: Vec<u8>,
+    pub(crate) claim: Vec<u8>,
     /// Number of shards that it gives up.
-    pub(in crate::entity) release: usize,
+    pub(crate) release: usize,
 }
 
 #[derive(Debug)]
@@ -21,12 +22,12 @@ struct HostLoad {
     receives: bool,
 }
 
-pub(in crate::entity) fn free_shards(table: &KindTable) -> impl Iterator<Item = u8> {
+pub(crate) fn free_shards(table: &KindTable) -> impl Iterator<Item = u8> {
     (0..SHARDS).filter(|shard| !table.claims.contains_key(shard))
 }
 
 /// Returns the part of the host with a lease. During a deploy, only hosts of the version that joined last receive shards.
-pub(in crate::entity) fn plan(
+pub(crate) fn plan(
     table: &KindTable,
     own: LeaseId,
     is_deploying: bool,

@@ -20,21 +20,19 @@ use macula_core::fair_shares::FairShares;
 use macula_core::machine::Machine;
 
 use super::placement::ShardOrder;
-use crate::entity::address::{EntityAddress, ShardId};
-use crate::entity::config::{Config, KindOptions};
-use crate::entity::error::EntityStoreError;
-use crate::entity::limits::COMMIT_ROWS_MAX;
-use crate::entity::store::rows;
-use crate::entity::wire::Response;
+use crate::address::{EntityAddress, ShardId};
+use crate::config::{Config, KindOptions};
+use crate::error::EntityStoreError;
+use crate::limits::COMMIT_ROWS_MAX;
+use crate::store::rows;
+use crate::wire::Response;
 use activation::Activation;
 use commits::CommitQueue;
 use wakeups::WakeQueue;
 
 #[cfg(test)]
-pub(in crate::entity) use messages::RangePurpose;
-pub(in crate::entity) use messages::{
-    ActivationId, ActorEvent, CallResponder, Input, KindReport, Output,
-};
+pub(crate) use messages::RangePurpose;
+pub(crate) use messages::{ActivationId, ActorEvent, CallResponder, Input, KindReport, Output};
 
 /// Time that running requests have to finish when their shard moves.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -83,7 +81,7 @@ struct HostedKind {
 }
 
 #[derive(Debug)]
-pub(in crate::entity) struct ShardHost {
+pub(crate) struct ShardHost {
     config: Config,
     kinds: BTreeMap<Arc<str>, HostedKind>,
     shards: BTreeMap<ShardId, OwnedShard>,
@@ -108,11 +106,11 @@ pub(in crate::entity) struct ShardHost {
     timers: TimerQueue<Timer>,
     outputs: VecDeque<Output>,
     #[cfg(test)]
-    pub(in crate::entity) bug: Option<crate::entity::bug::EntityDefect>,
+    pub(crate) bug: Option<crate::bug::EntityDefect>,
 }
 
 impl ShardHost {
-    pub(in crate::entity) fn new(config: Config, clock: (Instant, Duration)) -> Self {
+    pub(crate) fn new(config: Config, clock: (Instant, Duration)) -> Self {
         Self {
             config,
             kinds: BTreeMap::new(),

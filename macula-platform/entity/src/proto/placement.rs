@@ -12,15 +12,15 @@ use macula_core::deadlines::TimerQueue;
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine;
 use macula_core::wire;
+use macula_platform_store::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
+use macula_platform_store::kv::limits::ENTITY_STORE;
 
 use super::balance::{self, BalancePlan};
-use crate::entity::address::ShardId;
-use crate::entity::config::Config;
-use crate::entity::table::{
+use crate::address::ShardId;
+use crate::config::Config;
+use crate::table::{
     COPY_KEY, HostOffer, KindTable, PlacementTable, StoreMarker, host_key, shard_key,
 };
-use crate::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
-use crate::kv::limits::ENTITY_STORE;
 
 /// Number of renewals of the lease within its time to live.
 const RENEWALS: u32 = 5;
@@ -41,7 +41,7 @@ const CLAIM_DELAY: Duration = Duration::from_secs(1);
 const CLAIMS_MAX: usize = 64;
 
 #[derive(Debug)]
-pub(in crate::entity) enum Input {
+pub(crate) enum Input {
     Table(Arc<PlacementTable>),
     /// The node hosts this kind, or no longer does.
     Kind {
@@ -68,7 +68,7 @@ pub(in crate::entity) enum Input {
 }
 
 #[derive(Debug)]
-pub(in crate::entity) enum LeaseRenewal {
+pub(crate) enum LeaseRenewal {
     Until(Instant),
     Failed,
     /// The lease no longer exists.
@@ -76,7 +76,7 @@ pub(in crate::entity) enum LeaseRenewal {
 }
 
 #[derive(Debug)]
-pub(in crate::entity) enum Output {
+pub(crate) enum Output {
     Grant(Duration),
     Renew(LeaseId),
     Revoke(LeaseId),
@@ -91,7 +91,7 @@ pub(in crate::entity) enum Output {
 
 /// Order to the host.
 #[derive(Debug)]
-pub(in crate::entity) enum ShardOrder {
+pub(crate) enum ShardOrder {
     Open(ShardId),
     /// Finishes running requests, and reports the end.
     Close(ShardId),
@@ -139,7 +139,7 @@ enum HostPhase {
 }
 
 #[derive(Debug)]
-pub(in crate::entity) struct ShardPlacement {
+pub(crate) struct ShardPlacement {
     node: NodeId,
     version: String,
     config: Config,
@@ -157,11 +157,11 @@ pub(in crate::entity) struct ShardPlacement {
     orders: VecDeque<ShardOrder>,
     outputs: VecDeque<Output>,
     #[cfg(test)]
-    pub(in crate::entity) bug: Option<crate::entity::bug::EntityDefect>,
+    pub(crate) bug: Option<crate::bug::EntityDefect>,
 }
 
 impl ShardPlacement {
-    pub(in crate::entity) fn new(node: NodeId, version: String, config: Config) -> Self {
+    pub(crate) fn new(node: NodeId, version: String, config: Config) -> Self {
         Self {
             node,
             version,
@@ -503,8 +503,7 @@ impl Machine for ShardPlacement {
         while let Some(timer) = self.timers.due(now) {
             is_due = true;
             match timer {
-                Timer::Lapse
-                    if planted!(self.bug, crate::entity::bug::EntityDefect::IgnoresLease) => {}
+                Timer::Lapse if planted!(self.bug, crate::bug::EntityDefect::IgnoresLease) => {}
                 Timer::Lapse => self.drop_lease(),
                 Timer::Retry => self.outputs.push_back(Output::RefreshTable),
                 Timer::Grant | Timer::Renew | Timer::CheckStore | Timer::Plan => {}

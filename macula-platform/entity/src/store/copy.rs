@@ -9,18 +9,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::{self, Stream};
+use macula_platform_store::kv::Kv;
+use macula_platform_store::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
+use macula_platform_store::kv::limits::ENTITY_STORE;
 use tokio::time::sleep;
 
 use super::selection::{EntityStores, put_marker};
 use super::{EntityStore, StoreCommit, rows};
-use crate::entity::address::ShardId;
-use crate::entity::directory;
-use crate::entity::error::Error;
-use crate::entity::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX, SHARDS};
-use crate::entity::table::{COPY_KEY, PlacementTable};
-use crate::kv::Kv;
-use crate::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
-use crate::kv::limits::ENTITY_STORE;
+use crate::address::ShardId;
+use crate::directory;
+use crate::error::Error;
+use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX, SHARDS};
+use crate::table::{COPY_KEY, PlacementTable};
 
 const LEASE_TTL: Duration = Duration::from_secs(5);
 
@@ -47,7 +47,7 @@ pub struct CopyReport {
 
 type Row = (String, Bytes);
 
-pub(in crate::entity) async fn copy(
+pub(crate) async fn copy(
     kv: &Kv,
     stores: &EntityStores,
     to: &str,

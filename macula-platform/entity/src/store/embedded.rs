@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_platform_store::kv::command::{Compare, KvRejection, Txn, TxnCondition, TxnOp};
+use macula_platform_store::kv::limits::{
+    ENTITIES, ENTITY_DELETION, ENTITY_FENCES, OPS_MAX, RESTORING,
+};
+use macula_platform_store::kv::{self, Consistency, Kv};
 
 use super::{EntityStore, RowPage, StoreCommit, StoreFuture};
-use crate::entity::error::EntityStoreError;
-use crate::kv::command::{Compare, KvRejection, Txn, TxnCondition, TxnOp};
-use crate::kv::limits::{ENTITIES, ENTITY_DELETION, ENTITY_FENCES, OPS_MAX, RESTORING};
-use crate::kv::{self, Consistency, Kv};
+use crate::error::EntityStoreError;
 
 /// Time limit of an operation.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,62 +6,62 @@
 //! | `due/KIND/SHARD/TIME/ID` | none: the entity has work at that time |
 //! | `inbox/KIND/SHARD/ID<tab>STAMP-SENDER` | a message to the entity |
 
-use crate::entity::address::{EntityAddress, ShardId};
+use crate::address::{EntityAddress, ShardId};
 
 /// Prefixes of all rows.
-pub(in crate::entity) const TABLES: [&str; 3] = ["due/", "inbox/", "state/"];
+pub(crate) const TABLES: [&str; 3] = ["due/", "inbox/", "state/"];
 
-pub(in crate::entity) fn fence(shard: &ShardId) -> String {
+pub(crate) fn fence(shard: &ShardId) -> String {
     format!("{}/{:03}", shard.kind, shard.number)
 }
 
-pub(in crate::entity) fn states(kind: &str) -> String {
+pub(crate) fn states(kind: &str) -> String {
     format!("state/{kind}/")
 }
 
-pub(in crate::entity) fn state(address: &EntityAddress) -> String {
+pub(crate) fn state(address: &EntityAddress) -> String {
     ["state/", address.kind(), "/", address.id()].concat()
 }
 
-pub(in crate::entity) fn dues(shard: &ShardId) -> String {
+pub(crate) fn dues(shard: &ShardId) -> String {
     format!("due/{}/", fence(shard))
 }
 
-pub(in crate::entity) fn due(address: &EntityAddress, due_ms: u64) -> String {
+pub(crate) fn due(address: &EntityAddress, due_ms: u64) -> String {
     format!("{}{due_ms:016x}/{}", dues(address.shard()), address.id())
 }
 
-pub(in crate::entity) fn parse_due(key: &str) -> Option<(EntityAddress, u64)> {
+pub(crate) fn parse_due(key: &str) -> Option<(EntityAddress, u64)> {
     let mut parts = key.strip_prefix("due/")?.splitn(4, '/');
     let (kind, _shard, due, id) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
     Some((EntityAddress::new(kind, id).ok()?, u64::from_str_radix(due, 16).ok()?))
 }
 
-pub(in crate::entity) fn kind_inboxes(kind: &str) -> String {
+pub(crate) fn kind_inboxes(kind: &str) -> String {
     format!("inbox/{kind}/")
 }
 
-pub(in crate::entity) fn shard_inboxes(shard: &ShardId) -> String {
+pub(crate) fn shard_inboxes(shard: &ShardId) -> String {
     format!("inbox/{}/", fence(shard))
 }
 
-pub(in crate::entity) fn inbox(address: &EntityAddress) -> String {
+pub(crate) fn inbox(address: &EntityAddress) -> String {
     format!("{}{}\t", shard_inboxes(address.shard()), address.id())
 }
 
-pub(in crate::entity) fn message(to: &EntityAddress, stamp: u64, from: &EntityAddress) -> String {
+pub(crate) fn message(to: &EntityAddress, stamp: u64, from: &EntityAddress) -> String {
     format!("{}{stamp:016x}-{from}", inbox(to))
 }
 
 /// Returns the receiver of the message with this key.
-pub(in crate::entity) fn parse_message(key: &str) -> Option<EntityAddress> {
+pub(crate) fn parse_message(key: &str) -> Option<EntityAddress> {
     let mut parts = key.strip_prefix("inbox/")?.split_once('\t')?.0.splitn(3, '/');
     let (kind, _shard, id) = (parts.next()?, parts.next()?, parts.next()?);
     EntityAddress::new(kind, id).ok()
 }
 
 /// Returns a key that is greater than all keys with a prefix, and less than all later ones.
-pub(in crate::entity) fn end_of(prefix: &str) -> String {
+pub(crate) fn end_of(prefix: &str) -> String {
     let mut end = prefix.to_owned();
     while let Some(last) = end.pop() {
         if let Some(next) = (last..=char::MAX).nth(1) {
@@ -73,11 +73,11 @@ pub(in crate::entity) fn end_of(prefix: &str) -> String {
 }
 
 /// Returns the first possible key after this one. No key has the character U+0000, which some stores refuse.
-pub(in crate::entity) fn after(key: &str) -> String {
+pub(crate) fn after(key: &str) -> String {
     format!("{key}\u{1}")
 }
 
 /// Returns the stamp of the message with this key.
-pub(in crate::entity) fn parse_stamp(key: &str) -> Option<u64> {
+pub(crate) fn parse_stamp(key: &str) -> Option<u64> {
     u64::from_str_radix(key.split_once('\t')?.1.split_once('-')?.0, 16).ok()
 }

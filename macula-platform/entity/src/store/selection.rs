@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use macula_core::wire;
+use macula_platform_store::kv::Kv;
+use macula_platform_store::kv::command::{Compare, Txn, TxnCondition, TxnOp};
+use macula_platform_store::kv::limits::{ENTITY_STORE, RESTORING};
 
 use super::EntityStore;
 use super::embedded::EmbeddedStore;
-use crate::entity::error::Error;
-use crate::entity::table::StoreMarker;
-use crate::kv::Kv;
-use crate::kv::command::{Compare, Txn, TxnCondition, TxnOp};
-use crate::kv::limits::{ENTITY_STORE, RESTORING};
+use crate::error::Error;
+use crate::table::StoreMarker;
 
 /// Name of the [`EmbeddedStore`].
 const EMBEDDED: &str = "embedded";
@@ -35,7 +35,7 @@ impl EntityStores {
     }
 
     /// Returns a store, and its marker.
-    pub(in crate::entity) async fn open_named(
+    pub(crate) async fn open_named(
         &self,
         name: &str,
     ) -> Result<(Arc<dyn EntityStore>, StoreMarker), Error> {
@@ -49,7 +49,7 @@ impl EntityStores {
     }
 
     /// Returns the store of a marker, after checking that it has the same data.
-    pub(in crate::entity) async fn open_marked(
+    pub(crate) async fn open_marked(
         &self,
         marker: &StoreMarker,
     ) -> Result<Arc<dyn EntityStore>, Error> {
@@ -65,7 +65,7 @@ impl EntityStores {
     }
 
     /// Chooses the store of a cluster, unless another node has done so.
-    pub(in crate::entity) async fn choose(&self, kv: &Kv) -> Result<(), Error> {
+    pub(crate) async fn choose(&self, kv: &Kv) -> Result<(), Error> {
         let (_, marker) = self.open_named(self.0.last().map_or(EMBEDDED, |(name, _)| name)).await?;
         let absent = |key: &'static str| TxnCondition { key: key.into(), holds: Compare::Absent };
         let conditions = vec![absent(ENTITY_STORE), absent(RESTORING)];

@@ -10,7 +10,7 @@ use macula_core::wire;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::entity::{
+use crate::{
     EntityAddress, EntityBehavior, EntityInstance, EntityJob, EntityMessage, EntityRequest,
     EntityRuntime, Error, JobActions, JobOutcome,
 };

@@ -3,9 +3,9 @@
 use macula_core::wire;
 use proptest::prelude::*;
 
-use crate::entity::record::{EntityRecord, ReminderEntry};
-use crate::entity::store::rows;
-use crate::entity::{EntityAddress, EntityMessage, Error};
+use crate::record::{EntityRecord, ReminderEntry};
+use crate::store::rows;
+use crate::{EntityAddress, EntityMessage, Error};
 
 fn address(id: &str) -> EntityAddress {
     EntityAddress::new("match", id).unwrap()

@@ -1,10 +1,10 @@
 //! Plans of hosts that share a table.
 
+use macula_platform_storage::harness::node;
 use proptest::prelude::*;
 
-use crate::entity::proto::balance::plan;
-use crate::entity::table::{HostEntry, HostOffer, KindTable, ShardClaim};
-use crate::raft::tests::harness::node;
+use crate::proto::balance::plan;
+use crate::table::{HostEntry, HostOffer, KindTable, ShardClaim};
 
 proptest! {
     /// In any order of the hosts' steps, the shards end up even, few are free at a time, and none moves twice.

@@ -12,19 +12,20 @@ use macula_core::random::SeededRng;
 use macula_core::stopping::DrainSignal;
 use macula_core::supervision::{Backoff, RunningTree, Supervisor, TreeOptions};
 use macula_core::wire;
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::{From, Lane, until};
+use macula_platform_storage::harness::node;
+use macula_platform_store::kv::harness::{Skewed, World};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::account::{Account, Accounts, HandlerProbe, KIND, address};
-use crate::entity::bug::EntityDefect;
-use crate::entity::wire::Request;
-use crate::entity::{
+use crate::bug::EntityDefect;
+use crate::wire::Request;
+use crate::{
     Config, EmbeddedStore, EntityPublisher, EntityRuntime, EntityRuntimeParts, EntityStore,
     EntityStoreError, EntityStores, KindOptions, RowPage, StoreCommit, StoreFuture,
 };
-use crate::kv::tests::world::{Skewed, World};
-use crate::raft;
-use crate::raft::tests::harness::{From, Lane, node, until};
 
 /// Faults that the stores and the ports of all nodes draw.
 #[derive(Debug)]

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
+use macula_platform_storage::harness::node;
 use tokio::time::sleep;
 
 use super::account::{AccountOp, address, call, request, send};
 use super::cluster::{AccountCluster, ClusterSetup};
-use crate::entity::limits::{MESSAGES_MAX, REQUEST_LEN_MAX};
-use crate::entity::record::EntityRecord;
-use crate::entity::store::rows;
-use crate::entity::wire::{Request, Response};
-use crate::entity::{Config, EntityMessage, EntityRequest, Error, JobActions, KindOptions};
-use crate::raft::tests::harness::node;
+use crate::limits::{MESSAGES_MAX, REQUEST_LEN_MAX};
+use crate::record::EntityRecord;
+use crate::store::rows;
+use crate::wire::{Request, Response};
+use crate::{Config, EntityMessage, EntityRequest, Error, JobActions, KindOptions};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -329,7 +329,7 @@ fn actions_refuse_zero_period_and_too_many_messages() {
 
 #[test]
 fn missing_right_to_the_store_is_not_reported_as_outage() {
-    let error = Error::from(crate::kv::Error::Forbidden("no rule".to_owned()));
+    let error = Error::from(macula_platform_store::kv::Error::Forbidden("no rule".to_owned()));
     assert_eq!(error, Error::Forbidden("no rule".to_owned()));
 }
 

@@ -9,8 +9,8 @@ use tokio::time::sleep;
 
 use super::account::{AccountOp, LogEnd, call};
 use super::cluster::{AccountCluster, ClusterSetup};
-use crate::entity::limits::{HOST_INPUTS_MAX, RECORD_LEN_MAX, REMINDERS_MAX};
-use crate::entity::{Config, Error, KindOptions};
+use crate::limits::{HOST_INPUTS_MAX, RECORD_LEN_MAX, REMINDERS_MAX};
+use crate::{Config, Error, KindOptions};
 
 const SECOND: Duration = Duration::from_secs(1);
 

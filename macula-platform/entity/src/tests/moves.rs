@@ -7,21 +7,21 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::machine::Machine as _;
 use macula_core::path::{ChildId, Path};
+use macula_platform_storage::harness::node;
+use macula_platform_store::kv::command::KeyValue;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::account::{AccountOp, address, call};
 use super::cluster::AccountCluster;
-use crate::entity::address::ShardId;
-use crate::entity::proto::host::{self, CallResponder, ShardHost};
-use crate::entity::proto::placement::{self, ShardPlacement};
-use crate::entity::proto::{EntityNode, Input, Output};
-use crate::entity::table::{PlacementTable, ShardClaim, StoreMarker, shard_key};
-use crate::entity::wire::{CallAttempt, EntityCallId, Response};
-use crate::entity::{Config, EntityRuntime, Error, HOST_ID};
-use crate::kv::command::KeyValue;
-use crate::raft::tests::harness::node;
+use crate::address::ShardId;
+use crate::proto::host::{self, CallResponder, ShardHost};
+use crate::proto::placement::{self, ShardPlacement};
+use crate::proto::{EntityNode, Input, Output};
+use crate::table::{PlacementTable, ShardClaim, StoreMarker, shard_key};
+use crate::wire::{CallAttempt, EntityCallId, Response};
+use crate::{Config, EntityRuntime, Error, HOST_ID};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use macula_platform_raft::harness::until;
+use macula_platform_store::kv::limits::{ENTITIES, PLACEMENT};
 use tokio::time::sleep;
 
 use super::account::{AccountOp, call};
 use super::cluster::{AccountCluster, ClusterSetup};
 use super::moves::SteadyLoad;
-use crate::entity::table::{COPY_KEY, StoreMarker};
-use crate::entity::{Error, directory};
-use crate::kv::limits::{ENTITIES, PLACEMENT};
-use crate::raft::tests::harness::until;
+use crate::table::{COPY_KEY, StoreMarker};
+use crate::{Error, directory};
 
 const SECOND: Duration = Duration::from_secs(1);
 

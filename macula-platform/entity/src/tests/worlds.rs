@@ -9,16 +9,16 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::{ChildId, Path};
 use macula_core::random::SeededRng;
+use macula_platform_storage::harness::node;
+use macula_platform_storage::media::CopyDetector;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::account::{Account, AccountOp, KIND, LogEnd, call, request, send};
 use super::cluster::{AccountCluster, CALLER, ClusterSetup};
-use crate::entity::bug::EntityDefect;
-use crate::entity::{Config, EntityRequest, EntityRuntime, Error, HOST_ID, KindOptions};
-use crate::raft::media::CopyDetector;
-use crate::raft::tests::harness::node;
+use crate::bug::EntityDefect;
+use crate::{Config, EntityRequest, EntityRuntime, Error, HOST_ID, KindOptions};
 
 const SEEDS: u64 = 12;
 const ACCOUNTS: u64 = 6;

@@ -12,13 +12,13 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::election_timer::{ElectionTimer, Input, Output, RoleAndConfig};
-use crate::raft::log::LogStore;
-use crate::raft::metrics;
-use crate::raft::network::RaftPeerClientFactory;
-use crate::raft::restored::RestoredVoter;
-use crate::raft::timer::Timer;
-use crate::raft::types::{MemberId, Types};
-use crate::raft::wire::{RaftRequestBody, RaftResponse};
+use crate::log::LogStore;
+use crate::metrics;
+use crate::network::RaftPeerClientFactory;
+use crate::restored::RestoredVoter;
+use crate::timer::Timer;
+use crate::types::{MemberId, Types};
+use crate::wire::{RaftRequestBody, RaftResponse};
 
 /// Election timer that any task can notify and query.
 pub(crate) struct ElectionDriver {
@@ -194,13 +194,13 @@ mod tests {
 
     use super::super::election_timer::{Config, ElectionTimer, Input, Output, RoleAndConfig};
     use super::ElectionDriver;
-    use crate::raft::timer::Ticking;
-    use crate::raft::types::MemberId;
+    use crate::timer::Ticking;
+    use crate::types::MemberId;
 
     /// Creates the driver of a single voter that is about to start an election.
     fn about_to_stand() -> Arc<ElectionDriver> {
         let (timer, own) = (Arc::new(Ticking), MemberId::from(1));
-        let now = crate::raft::timer::now();
+        let now = crate::timer::now();
         let elector = ElectionTimer::new(Config::default(), own, SeededRng::from_seed(1), now);
         let driver = ElectionDriver::new(elector, timer);
         let voters = [own].into();

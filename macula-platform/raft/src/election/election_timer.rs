@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use macula_core::machine::Machine;
 use macula_core::random::SeededRng;
 
-use crate::raft::types::{LogId, MemberId};
+use crate::types::{LogId, MemberId};
 
 /// Timeouts and intervals of elections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -303,10 +303,11 @@ impl Machine for ElectionTimer {
 
 #[cfg(test)]
 mod tests {
-    use super::{Config, ElectionTimer, Input, Output, RoleAndConfig};
-    use crate::raft::types::MemberId;
     use macula_core::machine::Machine as _;
     use macula_core::random::SeededRng;
+
+    use super::{Config, ElectionTimer, Input, Output, RoleAndConfig};
+    use crate::types::MemberId;
     use std::collections::BTreeSet;
     use std::time::{Duration, Instant};
 
@@ -452,7 +453,7 @@ mod tests {
     #[test]
     fn pre_vote_is_denied_during_leader_contact_or_for_shorter_log() {
         let mut one = One::new(1, 3);
-        let last = Some(crate::raft::tests::log_id(1, 5));
+        let last = Some(crate::tests::log_id(1, 5));
         assert!(!one.elector.would_grant_pre_vote(one.now, last, last));
         let later = one.now + Config::default().lease;
         assert!(one.elector.would_grant_pre_vote(later, last, last));

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use crate::raft::types::{MemberId, Vote};
+use crate::types::{MemberId, Vote};
 
 /// Maximum drift between two clocks, as a divisor: a tenth. A leader shortens its lease by that much.
 pub const DRIFT: u32 = 10;

@@ -10,8 +10,8 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::leader_lease::LeaderLease;
-use crate::raft::error::ProposeError;
-use crate::raft::types::Types;
+use crate::error::ProposeError;
+use crate::types::Types;
 
 /// Timeout of a round. A longer round indicates a leader that no longer leads.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);

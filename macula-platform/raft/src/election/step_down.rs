@@ -8,8 +8,8 @@ use std::time::Instant;
 use openraft::raft::VoteRequest;
 use openraft::{CommittedLeaderId, Raft, ServerState};
 
-use crate::raft::network::RaftPeerClientFactory;
-use crate::raft::types::{LogId, MemberId, StoredMembership, Types, Vote};
+use crate::network::RaftPeerClientFactory;
+use crate::types::{LogId, MemberId, StoredMembership, Types, Vote};
 
 /// Number of leases for which a leader waits for a quorum, or for its own disk.
 const TIMEOUT_LEASES: u32 = 3;

@@ -5,13 +5,13 @@ use std::time::Duration;
 use macula_core::features::Feature;
 
 use super::election_timer;
-use crate::raft::config::{APPEND_ENTRIES, OPENRAFT_LEASE};
-use crate::raft::error::ProposeError;
-use crate::raft::machine::ReplicatedState;
-use crate::raft::member::ConsensusNode;
-use crate::raft::timer;
-use crate::raft::types::{LogId, MemberId, Vote};
-use crate::raft::wire::{RaftRequestBody, RaftResponse};
+use crate::config::{APPEND_ENTRIES, OPENRAFT_LEASE};
+use crate::error::ProposeError;
+use crate::machine::ReplicatedState;
+use crate::member::ConsensusNode;
+use crate::timer;
+use crate::types::{LogId, MemberId, Vote};
+use crate::wire::{RaftRequestBody, RaftResponse};
 
 /// Timeout of a member's response that it starts an election, and delay before the request is
 /// repeated.

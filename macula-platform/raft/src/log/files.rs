@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use macula_platform_storage::checksummed::Damage;
+use macula_platform_storage::media::{FileStorage, SimulatedLatency, StoreError};
 use parking_lot::{RwLock, RwLockUpgradableReadGuard};
 
 use super::record::{LogMetadata, LogRecord};
 use super::segment::{self, FILE, LogSegment, encode, io, space};
-use crate::raft::checksummed::Damage;
-use crate::raft::media::{FileStorage, SimulatedLatency, StoreError};
-use crate::raft::pace::entries_len;
-use crate::raft::types::RaftEntry;
+use crate::pace::entries_len;
+use crate::types::RaftEntry;
 
 /// Length of a file in bytes: that of the first, and the maximum, which a long batch may exceed. Each file is
 /// twice as long as the one before.

@@ -7,17 +7,17 @@
 //! any file of this name, that release would found an empty cluster.
 
 use macula_core::wire::decode;
+use macula_platform_storage::checksummed::{self, Damage};
+use macula_platform_storage::media::{DatabaseFile, Facts, FileStorage, StoreError};
 use redb::{ReadTransaction, ReadableTable as _, TableDefinition};
 
 use super::files::{LogFiles, damaged};
 use super::record::{LogMetadata, LogRecord};
 use super::segment::io;
-use crate::raft::checksummed::{self, Damage};
-use crate::raft::media::{DatabaseFile, Facts, FileStorage, StoreError};
-use crate::raft::types::RaftEntry;
+use crate::types::RaftEntry;
 
 /// Name of the file.
-pub(in crate::raft) const FILE: &str = "log.redb";
+pub(crate) const FILE: &str = "log.redb";
 
 /// Name of the file that exists while a log is imported.
 const MARK: &str = "raft-import";
@@ -29,16 +29,15 @@ const STUB: &[u8] =
 const STUB_LEN: usize = 8 << 10;
 
 /// Entries by index.
-pub(in crate::raft) const ENTRIES: TableDefinition<'_, u64, &[u8]> =
-    TableDefinition::new("entries");
+pub(crate) const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 
 /// Names of single values: the member, its cluster, its vote, and up to which entries the log is purged and
 /// committed.
-pub(in crate::raft) const MEMBER: &str = "member";
-pub(in crate::raft) const GROUP: &str = "group";
-pub(in crate::raft) const VOTE: &str = "vote";
-pub(in crate::raft) const PURGED: &str = "purged";
-pub(in crate::raft) const COMMITTED: &str = "committed";
+pub(crate) const MEMBER: &str = "member";
+pub(crate) const GROUP: &str = "group";
+pub(crate) const VOTE: &str = "vote";
+pub(crate) const PURGED: &str = "purged";
+pub(crate) const COMMITTED: &str = "committed";
 
 /// Size of the entries that are copied together, in bytes, unless the first alone is longer.
 const PART_LEN: usize = 1 << 20;

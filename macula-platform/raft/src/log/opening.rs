@@ -1,15 +1,15 @@
 //! Opens the files of a log, and checks that it is complete.
 
 use macula_core::identity::NodeId;
+use macula_platform_storage::checksummed::Damage;
+use macula_platform_storage::media::{FileStorage, StoreError};
 
 use super::files::{LogFiles, damaged};
 use super::import;
 use super::record::{LogMetadata, LogRecord};
 use super::segment::{self, io};
 use super::tail::Tail;
-use crate::raft::checksummed::Damage;
-use crate::raft::media::{FileStorage, StoreError};
-use crate::raft::types::{MemberId, Vote};
+use crate::types::{MemberId, Vote};
 
 /// Returns the names of a log's files, also of one that an earlier release has written. There are none before
 /// the log is created.
@@ -17,7 +17,7 @@ use crate::raft::types::{MemberId, Vote};
 /// # Errors
 ///
 /// If the storage cannot be read.
-pub(in crate::raft) fn names(storage: &dyn FileStorage) -> std::io::Result<Vec<String>> {
+pub(crate) fn names(storage: &dyn FileStorage) -> std::io::Result<Vec<String>> {
     let mut names = storage.names()?;
     names.retain(|name| {
         segment::number(name).is_some() || (name == import::FILE && !import::is_stub(storage))

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::raft::pace::entries_len;
-use crate::raft::types::{LogId, MemberId, RaftEntry, Vote};
+use crate::pace::entries_len;
+use crate::types::{LogId, MemberId, RaftEntry, Vote};
 
 /// Change of a log. Repeating the latest ones does no harm.
 ///

@@ -9,14 +9,14 @@ use std::fmt::{Debug, Display};
 use std::ops::Bound;
 
 use macula_core::wire::decode_next;
+use macula_platform_storage::checksummed::{self, Damage, SUM_LEN};
+use macula_platform_storage::media::{FileStorage, StoreError};
 use redb::{BackendError, StorageBackend};
 
 use super::record::LogRecord;
-use crate::raft::checksummed::{self, Damage, SUM_LEN};
-use crate::raft::media::{FileStorage, StoreError};
 
 /// Name of the log in errors.
-pub(in crate::raft) const FILE: &str = "Raft log";
+pub(crate) const FILE: &str = "Raft log";
 
 const SECTOR_LEN: usize = 512;
 
@@ -279,12 +279,12 @@ mod tests {
     use std::fs::File;
     use std::ops::Bound::Unbounded;
 
+    use macula_platform_storage::harness::Files;
+    use macula_platform_storage::media::Folder;
     use redb::StorageBackend as _;
     use redb::backends::FileBackend;
 
     use super::{LogBatch, LogSegment, name};
-    use crate::raft::media::Folder;
-    use crate::raft::tests::harness::Files;
 
     #[test]
     fn dropped_segment_is_unlocked_while_child_process_shares_its_file() {

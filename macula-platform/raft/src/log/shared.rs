@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use macula_platform_storage::media::StoreError;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -11,8 +12,7 @@ use super::files::LogFiles;
 use super::record::LogRecord;
 use super::segment::FILE;
 use super::tail::Tail;
-use crate::raft::media::StoreError;
-use crate::raft::types::{LogId, MemberId, Vote};
+use crate::types::{LogId, MemberId, Vote};
 
 /// Maximum size of entries that wait for the disk, in bytes, which the last append may exceed.
 /// Further ones wait, and openraft with them.
@@ -42,8 +42,8 @@ pub(crate) struct SharedLog {
     disk_full: watch::Sender<Option<Arc<str>>>,
     /// True once the writer no longer waits for free space.
     has_given_up: AtomicBool,
-    #[cfg(test)]
-    bug: std::sync::OnceLock<crate::raft::bug::RaftDefect>,
+    #[cfg(any(test, feature = "harness"))]
+    bug: std::sync::OnceLock<crate::bug::RaftDefect>,
 }
 
 impl SharedLog {
@@ -57,7 +57,7 @@ impl SharedLog {
             flushed: watch::Sender::new(flushed),
             disk_full: watch::Sender::default(),
             has_given_up: AtomicBool::new(false),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "harness"))]
             bug: std::sync::OnceLock::new(),
         }
     }
@@ -155,7 +155,7 @@ impl SharedLog {
     pub(crate) async fn acknowledged(&self, index: Option<u64>) -> Result<(), StoreError> {
         let Some(index) = index else { return Ok(()) };
         if index < self.tail.lock().flushed
-            || planted!(self.bug(), crate::raft::bug::RaftDefect::AcknowledgesEarly)
+            || planted!(self.bug(), crate::bug::RaftDefect::AcknowledgesEarly)
         {
             return Ok(());
         }
@@ -256,14 +256,14 @@ impl SharedLog {
     }
 
     /// Plants a bug, unless there is one.
-    #[cfg(test)]
-    pub(crate) fn plant(&self, bug: crate::raft::bug::RaftDefect) {
-        let _: &crate::raft::bug::RaftDefect = self.bug.get_or_init(|| bug);
+    #[cfg(any(test, feature = "harness"))]
+    pub(crate) fn plant(&self, bug: crate::bug::RaftDefect) {
+        let _: &crate::bug::RaftDefect = self.bug.get_or_init(|| bug);
     }
 
     /// Returns the planted bug.
-    #[cfg(test)]
-    pub(crate) fn bug(&self) -> Option<crate::raft::bug::RaftDefect> {
+    #[cfg(any(test, feature = "harness"))]
+    pub(crate) fn bug(&self) -> Option<crate::bug::RaftDefect> {
         self.bug.get().copied()
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 
 use super::record::{LogMetadata, LogRecord};
-use crate::raft::pace::entries_len;
-use crate::raft::types::{LogId, MemberId, RaftEntry, Vote};
+use crate::pace::entries_len;
+use crate::types::{LogId, MemberId, RaftEntry, Vote};
 
 /// Size of the in-memory copy of entries that are on disk, in bytes. Followers are served from it.
 const CACHE_LEN: usize = 8 << 20;

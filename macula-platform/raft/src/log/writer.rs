@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use macula_platform_storage::media::{Pause, StoreError};
 use tokio::sync::{mpsc, oneshot};
 
 use super::record::LogRecord;
 use super::segment::FILE;
 use super::shared::SharedLog;
-use crate::raft::media::{Pause, StoreError};
-use crate::raft::{metrics, timer};
+use crate::{metrics, timer};
 
 /// Maximum number of writes that wait for the disk. Further ones wait for capacity.
 pub(super) const WRITES_MAX: usize = 4_096;
@@ -46,7 +46,8 @@ pub(super) async fn run(log: Arc<SharedLog>, mut writes: mpsc::Receiver<PendingL
         }
         if !has_failed {
             let began = timer::now();
-            ::metrics::histogram!(metrics::COMMIT_WRITES).record(metrics::real(batch.len() as u64));
+            ::metrics::histogram!(metrics::COMMIT_WRITES)
+                .record(macula_core::metrics::real(batch.len() as u64));
             let committed;
             (batch, committed) = commit(&log, batch, &writes).await;
             ::metrics::histogram!(metrics::COMMIT).record(timer::now() - began);

@@ -1,15 +1,15 @@
 //! Files of a member, before it takes part in its cluster.
 
 use macula_core::identity::NodeId;
+use macula_platform_storage::checksummed::Damage;
+use macula_platform_storage::media::{FileStorage, StoreError};
 
-use crate::raft::bootstrap::RaftCounters;
-use crate::raft::checksummed::Damage;
-use crate::raft::generations::Generations;
-use crate::raft::log::{self, LogStore};
-use crate::raft::machine::{ReplicatedState, StateMachineStore};
-use crate::raft::media::{FileStorage, StoreError};
-use crate::raft::restored::RestoredVoter;
-use crate::raft::snapshots::Snapshots;
+use crate::bootstrap::RaftCounters;
+use crate::generations::Generations;
+use crate::log::{self, LogStore};
+use crate::machine::{ReplicatedState, StateMachineStore};
+use crate::restored::RestoredVoter;
+use crate::snapshots::Snapshots;
 
 /// Open files of a member.
 pub(super) struct MemberFiles<R> {

@@ -9,9 +9,9 @@ use openraft::{ChangeMembers, EmptyNode, RaftMetrics};
 use serde::{Deserialize, Serialize};
 
 use super::ConsensusNode;
-use crate::raft::error::ProposeError;
-use crate::raft::machine::ReplicatedState;
-use crate::raft::types::{MemberId, StoredMembership};
+use crate::error::ProposeError;
+use crate::machine::ReplicatedState;
+use crate::types::{MemberId, StoredMembership};
 
 /// Time in which a new member that is nearly up to date has to learn who votes.
 const LEARNER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +38,7 @@ impl ClusterMembers {
     }
 
     /// Returns the nodes of the voters.
-    pub(crate) fn voter_nodes(&self) -> impl Iterator<Item = NodeId> {
+    pub fn voter_nodes(&self) -> impl Iterator<Item = NodeId> {
         self.voters.iter().filter_map(|voter| voter.node().ok())
     }
 }
@@ -85,7 +85,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     }
 
     /// Returns true if this member is a voter both before and after a pending change.
-    pub(crate) fn is_full_voter(&self) -> bool {
+    pub fn is_full_voter(&self) -> bool {
         let stored = self.membership();
         let groups = stored.membership().get_joint_config();
         !groups.is_empty() && groups.iter().all(|voters| voters.contains(&self.id()))

@@ -8,18 +8,18 @@ use openraft::raft::ClientWriteResult;
 use tokio::sync::oneshot;
 
 use super::ConsensusNode;
-use crate::raft::error::ProposeError;
-use crate::raft::machine::ReplicatedState;
-use crate::raft::metrics;
-use crate::raft::types::{Command, Types};
+use crate::error::ProposeError;
+use crate::machine::ReplicatedState;
+use crate::metrics;
+use crate::types::{Command, Types};
 
 /// Command that openraft has received, or the reason why it has not.
 #[derive(Debug)]
-pub(crate) struct Proposal(Result<oneshot::Receiver<ClientWriteResult<Types>>, ProposeError>);
+pub struct Proposal(Result<oneshot::Receiver<ClientWriteResult<Types>>, ProposeError>);
 
 impl Proposal {
     /// Waits until the command is applied. Returns its index, and its result.
-    pub(crate) async fn applied(self) -> Result<(u64, Bytes), ProposeError> {
+    pub async fn applied(self) -> Result<(u64, Bytes), ProposeError> {
         let written = async {
             let written =
                 self.0?.await.map_err(|_closed| ProposeError::failed("Raft has stopped"))?;
@@ -52,7 +52,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     }
 
     /// Passes a command to openraft, and does not wait for it. So many commands share a write and a request.
-    pub(crate) async fn submit(&self, command: Bytes) -> Proposal {
+    pub async fn submit(&self, command: Bytes) -> Proposal {
         if let Err(error) = self.check_leadership().and_then(|()| self.check_disk()) {
             return Proposal(Err(error));
         }

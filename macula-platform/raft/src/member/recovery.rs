@@ -6,10 +6,10 @@ use std::time::Duration;
 use openraft::{CommittedLeaderId, Membership, Snapshot};
 
 use super::ConsensusNode;
-use crate::raft::bootstrap::Beginning;
-use crate::raft::error::ProposeError;
-use crate::raft::machine::{ReplicatedState, write_state};
-use crate::raft::types::{LogId, MemberId, SnapshotMeta, StoredMembership, Vote};
+use crate::bootstrap::Beginning;
+use crate::error::ProposeError;
+use crate::machine::{ReplicatedState, write_state};
+use crate::types::{LogId, MemberId, SnapshotMeta, StoredMembership, Vote};
 
 impl<R: ReplicatedState> ConsensusNode<R> {
     /// Returns true if the member has been in a cluster, or is about to return to one.

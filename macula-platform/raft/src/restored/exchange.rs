@@ -1,4 +1,4 @@
-//! Exchange of [generations](crate::raft::generations) with the other voters.
+//! Exchange of [generations](crate::generations) with the other voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -9,11 +9,11 @@ use openraft::Raft;
 use tokio::sync::watch;
 
 use super::RestoredVoter;
-use crate::raft::generations::PEERS_MAX;
-use crate::raft::network::RaftPeerClientFactory;
-use crate::raft::timer;
-use crate::raft::types::{LogId, MemberId, Types, Vote};
-use crate::raft::wire::{RaftRequestBody, RaftResponse};
+use crate::generations::PEERS_MAX;
+use crate::network::RaftPeerClientFactory;
+use crate::timer;
+use crate::types::{LogId, MemberId, Types, Vote};
+use crate::wire::{RaftRequestBody, RaftResponse};
 
 /// Interval at which the generation is raised while the log changes, and timeout of a request.
 const RAISE_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ struct PeerExchange {
 }
 
 /// Reports the start of a member and the changes of its log to the other voters, for as long as it is polled.
-pub(in crate::raft) async fn run(
+pub(crate) async fn run(
     voter: RestoredVoter,
     raft: Raft<Types>,
     network: RaftPeerClientFactory,

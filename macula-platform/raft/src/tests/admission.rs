@@ -6,13 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::network::{BoxedFuture, RequestHandler};
+use macula_platform_storage::harness::node;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
 
 use super::Sum;
-use super::harness::{Group, Lane, SETTLED, node};
-use crate::raft::types::{MemberId, SnapshotMeta, Vote};
-use crate::raft::wire::{self, RaftRequest, RaftRequestBody, SnapshotChunk};
-use crate::raft::{Config, ConsensusNode, timer};
+use crate::harness::{Group, Lane, SETTLED};
+use crate::types::{MemberId, SnapshotMeta, Vote};
+use crate::wire::{self, RaftRequest, RaftRequestBody, SnapshotChunk};
+use crate::{Config, ConsensusNode, timer};
 
 /// Returns a request of each kind, with `named` as the leader or candidate in a term later than
 /// any.

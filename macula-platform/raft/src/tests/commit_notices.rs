@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_platform_storage::harness::node;
 
 use super::Sum;
-use super::harness::{Group, LATENCY, Lane, node};
-use crate::raft::{Config, timer};
+use crate::harness::{Group, LATENCY, Lane};
+use crate::{Config, timer};
 
 /// Returns a cluster of three voters whose links have this latency, and its leader.
 async fn cluster(latency: Duration) -> (Group<Sum>, u8) {

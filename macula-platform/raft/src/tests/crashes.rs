@@ -1,15 +1,15 @@
 //! The power is cut before each write and each sync of a store, one after the other; and each sync fails.
 
+use macula_platform_storage::harness::faulty::Faulty;
+use macula_platform_storage::media::StoreError;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _, RaftStateMachine as _};
 use openraft::{RaftSnapshotBuilder as _, Snapshot};
 
-use super::faulty::Faulty;
 use super::{Sum, all, entry, log_id, open, vote};
-use crate::raft::log::LogStore;
-use crate::raft::machine::StateMachineStore;
-use crate::raft::media::StoreError;
-use crate::raft::snapshots::Snapshots;
-use crate::raft::types::{LogId, RaftEntry, Types, Vote};
+use crate::log::LogStore;
+use crate::machine::StateMachineStore;
+use crate::snapshots::Snapshots;
+use crate::types::{LogId, RaftEntry, Types, Vote};
 
 /// Data that was acknowledged before the power failure.
 #[derive(Debug, Default)]

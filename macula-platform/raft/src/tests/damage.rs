@@ -3,17 +3,18 @@
 use std::ops::Bound;
 use std::time::Duration;
 
+use macula_platform_storage::harness::faulty::Faulty;
+use macula_platform_storage::harness::{assert_fails, node};
+use macula_platform_storage::media::{FileStorage as _, Memory};
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _, RaftStateMachine as _};
 use openraft::{RaftLogReader as _, RaftSnapshotBuilder as _};
 
-use super::faulty::Faulty;
-use super::harness::{Group, assert_fails, node};
 use super::{LOG, Sum, entry, log_id, open, vote};
-use crate::raft::machine::{StateMachineStore, write_state};
-use crate::raft::media::{FileStorage as _, Memory};
-use crate::raft::snapshots::Snapshots;
-use crate::raft::types::{Command, RaftEntry, SnapshotMeta};
-use crate::raft::{Config, log};
+use crate::harness::Group;
+use crate::machine::{StateMachineStore, write_state};
+use crate::snapshots::Snapshots;
+use crate::types::{Command, RaftEntry, SnapshotMeta};
+use crate::{Config, log};
 
 fn meta(index: u64) -> SnapshotMeta {
     SnapshotMeta { last_log_id: Some(log_id(1, index)), ..SnapshotMeta::default() }

@@ -4,15 +4,16 @@ use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_platform_storage::harness::node;
 use openraft::network::RPCOption;
 use openraft::raft::AppendEntriesRequest;
 use openraft::{CommittedLeaderId, EntryPayload, RaftNetwork as _, Snapshot};
 
 use super::Sum;
-use super::harness::{Group, Lane, RaftDefect, SETTLED, node};
-use crate::raft::Config;
-use crate::raft::types::{Command, LogId, RaftEntry, SnapshotMeta, Types, Vote};
-use crate::raft::wire::{self, RaftRequest, RaftRequestBody, SnapshotChunk};
+use crate::Config;
+use crate::harness::{Group, Lane, RaftDefect, SETTLED};
+use crate::types::{Command, LogId, RaftEntry, SnapshotMeta, Types, Vote};
+use crate::wire::{self, RaftRequest, RaftRequestBody, SnapshotChunk};
 
 /// A group whose first leader follows another one since: the first leader, another member, and the vote of the
 /// first leader.

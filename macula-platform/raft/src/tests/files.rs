@@ -9,10 +9,12 @@ use redb::{
     BackendError, Database, Durability, ReadableDatabase as _, StorageBackend, TableDefinition,
 };
 
-use super::faulty::Faulty;
-use super::harness::{Files, assert_fails};
-use crate::raft::checksummed::Damage;
-use crate::raft::media::{DatabaseFile, FileStorage, Folder, Memory, StoreError, archive};
+use macula_platform_storage::checksummed::Damage;
+use macula_platform_storage::harness::faulty::Faulty;
+use macula_platform_storage::harness::{Files, assert_fails};
+use macula_platform_storage::media::{
+    DatabaseFile, FileStorage, Folder, Memory, StoreError, archive,
+};
 
 const TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("table");
 const NAME: &str = "some.redb";

@@ -1,15 +1,15 @@
 //! A bit on disk is not what was written.
 
+use macula_platform_storage::checksummed;
+use macula_platform_storage::harness::faulty::Faulty;
+use macula_platform_storage::media::{FileStorage as _, archive};
 use openraft::RaftSnapshotBuilder as _;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _, RaftStateMachine as _};
 
-use super::faulty::Faulty;
 use super::{LOG, Sum, all, entry, log_id, open, vote};
-use crate::raft::checksummed;
-use crate::raft::machine::StateMachineStore;
-use crate::raft::media::{FileStorage as _, archive};
-use crate::raft::snapshots::Snapshots;
-use crate::raft::types::{RaftEntry, Vote};
+use crate::machine::StateMachineStore;
+use crate::snapshots::Snapshots;
+use crate::types::{RaftEntry, Vote};
 
 /// Distance between damaged bytes. In the header every byte is damaged.
 const STEP: usize = 97;

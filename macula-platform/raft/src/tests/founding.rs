@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 use macula_core::counters::Counters;
+use macula_platform_storage::harness::node;
 
 use super::Sum;
-use super::harness::{Group, node};
-use crate::raft::Config;
-use crate::raft::bootstrap::{Beginning, RaftCounters};
-use crate::raft::types::MemberId;
+use crate::Config;
+use crate::bootstrap::{Beginning, RaftCounters};
+use crate::harness::Group;
+use crate::types::MemberId;
 
 async fn propose(group: &Group<Sum>, number: u8, len: usize) -> u64 {
     group.members[&number].propose(Bytes::from(vec![7; len])).await.unwrap().0

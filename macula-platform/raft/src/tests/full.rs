@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_platform_storage::harness::faulty::Faulty;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 
-use super::faulty::Faulty;
-use super::harness::{Group, SETTLED, until_timeout};
 use super::{Sum, all, entry, open, vote};
-use crate::raft::{Config, ConsensusNode, ProposeError};
+use crate::harness::{Group, SETTLED, until_timeout};
+use crate::{Config, ConsensusNode, ProposeError};
 
 /// Timeout that is longer than the longest delay between attempts on a full disk.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,10 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::task::JoinHandle;
 
-use super::harness::{Group, SETTLED, until_timeout};
 use super::{LOG, Sum};
-use crate::raft::election_timer;
-use crate::raft::{Config, ConsensusNode};
+use crate::harness::{Group, SETTLED, until_timeout};
+use crate::{Config, ConsensusNode, election_timer};
 
 /// Long enough for whatever does not wait for a disk, and longer than a lease.
 const WHILE: Duration = Duration::from_millis(800);

@@ -6,13 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_platform_storage::harness::node;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 
 use super::Sum;
-use super::harness::{Group, SETTLED, node};
-use crate::raft::Config;
-use crate::raft::types::{MemberId, Vote};
-use crate::raft::wire::{self, RaftRequest, RaftRequestBody, RaftResponse};
+use crate::Config;
+use crate::harness::{Group, SETTLED};
+use crate::types::{MemberId, Vote};
+use crate::wire::{self, RaftRequest, RaftRequestBody, RaftResponse};
 
 impl Group<Sum> {
     pub(super) async fn propose(&self, len: usize) -> u64 {

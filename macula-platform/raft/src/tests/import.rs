@@ -1,16 +1,16 @@
 //! The log of an earlier release is taken over whole, whatever interrupts that.
 
+use macula_platform_storage::checksummed;
+use macula_platform_storage::harness::assert_fails;
+use macula_platform_storage::harness::faulty::Faulty;
+use macula_platform_storage::media::{DatabaseFile, Facts, FileStorage as _};
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
 
-use super::faulty::Faulty;
-use super::harness::assert_fails;
 use super::{all, entry, log_id, node, open, vote};
-use crate::raft::checksummed;
-use crate::raft::log::import::{COMMITTED, ENTRIES, FILE, GROUP, MEMBER, PURGED, VOTE};
-use crate::raft::log::names;
-use crate::raft::media::{DatabaseFile, Facts, FileStorage as _};
-use crate::raft::types::{Command, MemberId, RaftEntry};
+use crate::log::import::{COMMITTED, ENTRIES, FILE, GROUP, MEMBER, PURGED, VOTE};
+use crate::log::names;
+use crate::types::{Command, MemberId, RaftEntry};
 
 /// Indexes of the entries.
 const ENTRY_INDEXES: std::ops::Range<u64> = 4..200;

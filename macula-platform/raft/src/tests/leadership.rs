@@ -7,14 +7,15 @@ use futures_util::future::join_all;
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 use macula_core::settings::ms;
+use macula_platform_storage::harness::node;
 use tokio::time::{sleep, sleep_until};
 
-use super::harness::{Group, node};
 use super::{Sum, vote};
-use crate::raft::election::election_timer::{ElectionTimer, Input, RoleAndConfig};
-use crate::raft::election::leader_lease::LeaderLease;
-use crate::raft::types::MemberId;
-use crate::raft::{Config, timer};
+use crate::election::election_timer::{ElectionTimer, Input, RoleAndConfig};
+use crate::election::leader_lease::LeaderLease;
+use crate::harness::Group;
+use crate::types::MemberId;
+use crate::{Config, timer};
 
 fn voters(count: u64) -> BTreeSet<MemberId> {
     (1..=count).map(MemberId::from).collect()

@@ -1,14 +1,14 @@
 //! Tests of reads from a log that is longer than its cache.
 
 use bytes::Bytes;
+use macula_platform_storage::harness::faulty::Faulty;
+use macula_platform_storage::media::{FileStorage as _, Memory};
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 use openraft::{EntryPayload, RaftLogReader as _};
 
-use super::faulty::Faulty;
 use super::{all, log_id, open, vote};
-use crate::raft::log::{LogStore, names};
-use crate::raft::media::{FileStorage as _, Memory};
-use crate::raft::types::{Command, RaftEntry};
+use crate::log::{LogStore, names};
+use crate::types::{Command, RaftEntry};
 
 /// More than the cache holds.
 const ENTRIES: u64 = 100;

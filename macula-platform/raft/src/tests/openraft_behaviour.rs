@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use macula_platform_storage::harness::node;
+use macula_platform_storage::media::Memory;
 use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
@@ -22,16 +24,15 @@ use openraft::{
 };
 use parking_lot::Mutex;
 
-use super::harness::{Group, SETTLED, node};
 use super::{Sum, open};
-use crate::raft::Config;
-use crate::raft::config::{OPENRAFT_LEASE, openraft_config};
-use crate::raft::log::LogStore;
-use crate::raft::machine::StateMachineStore;
-use crate::raft::media::Memory;
-use crate::raft::network::RaftPeerError;
-use crate::raft::snapshots::Snapshots;
-use crate::raft::types::{Command, LogId, MemberId, RaftEntry, StorageError, Types, Vote};
+use crate::Config;
+use crate::config::{OPENRAFT_LEASE, openraft_config};
+use crate::harness::{Group, SETTLED};
+use crate::log::LogStore;
+use crate::machine::StateMachineStore;
+use crate::network::RaftPeerError;
+use crate::snapshots::Snapshots;
+use crate::types::{Command, LogId, MemberId, RaftEntry, StorageError, Types, Vote};
 
 /// Operation of openraft on a log.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use macula_platform_storage::harness::faulty::Faulty;
+use macula_platform_storage::media::StoreError;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 
-use super::faulty::Faulty;
 use super::{all, entry, log_id, open};
-use crate::raft::media::StoreError;
-use crate::raft::snapshots::Snapshots;
-use crate::raft::types::SnapshotMeta;
+use crate::snapshots::Snapshots;
+use crate::types::SnapshotMeta;
 
 #[tokio::test]
 async fn log_purges_entries_only_after_their_snapshot_is_on_disk() {

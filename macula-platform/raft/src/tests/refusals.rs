@@ -6,20 +6,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, RequestHandler};
+use macula_platform_storage::harness::{assert_fails, node};
+use macula_platform_storage::media::Memory;
 use openraft::network::RPCOption;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::{AsyncRuntime as _, RaftNetwork as _, Snapshot};
 
 use super::Sum;
-use super::harness::{Group, Lane, SETTLED, assert_fails, node};
-use crate::raft::actor::RaftSlot;
-use crate::raft::generations::GenerationPair;
-use crate::raft::machine::write_state;
-use crate::raft::media::Memory;
-use crate::raft::snapshots::{SnapshotReader, Snapshots};
-use crate::raft::types::{Command, MemberId, RaftRuntime, SnapshotMeta};
-use crate::raft::wire::{self, RaftRequest, RaftRequestBody, RaftResponse};
-use crate::raft::{Config, ProposeError, timer};
+use crate::actor::RaftSlot;
+use crate::generations::GenerationPair;
+use crate::harness::{Group, Lane, SETTLED};
+use crate::machine::write_state;
+use crate::snapshots::{SnapshotReader, Snapshots};
+use crate::types::{Command, MemberId, RaftRuntime, SnapshotMeta};
+use crate::wire::{self, RaftRequest, RaftRequestBody, RaftResponse};
+use crate::{Config, ProposeError, timer};
 
 /// Peer that responds to each request as to a pre-vote.
 #[derive(Debug)]

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use macula_platform_storage::harness::node;
+use macula_platform_storage::media::CopyDetector as _;
+
 use super::Sum;
-use super::harness::{Group, RaftDefect, SETTLED, node, until_timeout};
-use crate::raft::Config;
-use crate::raft::media::CopyDetector as _;
+use crate::Config;
+use crate::harness::{Group, RaftDefect, SETTLED, until_timeout};
 
 /// Proposes entries, and waits until a member has applied them.
 async fn fill(group: &Group<Sum>, member: u8, count: u64) -> u64 {

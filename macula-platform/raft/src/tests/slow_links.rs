@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use macula_platform_storage::harness::node;
 
 use super::Sum;
-use super::harness::{Group, node};
-use crate::raft::Config;
-use crate::raft::timer;
+use crate::harness::Group;
+use crate::{Config, timer};
 
 /// 10 Mbit/s.
 const RATE: u64 = 1_250_000;

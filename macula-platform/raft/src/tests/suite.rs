@@ -1,14 +1,14 @@
 //! openraft's own tests of a store.
 
+use macula_platform_storage::media::Memory;
 use openraft::storage::RaftStateMachine as _;
 use openraft::testing::{StoreBuilder, Suite};
 
 use super::{Sum, open};
-use crate::raft::log::LogStore;
-use crate::raft::machine::StateMachineStore;
-use crate::raft::media::Memory;
-use crate::raft::snapshots::Snapshots;
-use crate::raft::types::{StorageError, Types};
+use crate::log::LogStore;
+use crate::machine::StateMachineStore;
+use crate::snapshots::Snapshots;
+use crate::types::{StorageError, Types};
 
 struct Builder;
 

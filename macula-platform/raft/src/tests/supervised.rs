@@ -5,14 +5,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use macula_core::counters::Counters;
 use macula_core::supervision::{Handle, RunningTree, Supervisor, TreeOptions};
+use macula_platform_storage::harness::Files;
+use macula_platform_storage::media::{Folder, StoreError};
 
-use super::harness::{Files, From, Lane, Wires};
 use super::{LOG, Sum, node, open};
-use crate::raft::actor::{RaftMsg, RaftNodeStatus, RaftSlot, worker};
-use crate::raft::bootstrap::RaftCounters;
-use crate::raft::media::{Folder, StoreError};
-use crate::raft::timer::Ticking;
-use crate::raft::{Config, ConsensusNode, ConsensusNodeParts};
+use crate::actor::{RaftMsg, RaftNodeStatus, RaftSlot, worker};
+use crate::bootstrap::RaftCounters;
+use crate::harness::{From, Lane, Wires};
+use crate::timer::Ticking;
+use crate::{Config, ConsensusNode, ConsensusNodeParts};
 
 /// A bound for the worst machine.
 const WITHIN: std::time::Duration = std::time::Duration::from_secs(60);

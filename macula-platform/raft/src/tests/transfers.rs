@@ -8,13 +8,14 @@ use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, RequestHandler};
 use macula_core::settings::ms;
+use macula_platform_storage::harness::{assert_fails, node};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::Sum;
-use super::harness::{Group, Lane, SETTLED, assert_fails, node};
-use crate::raft::wire::{self, RaftRequest, RaftRequestBody, RaftResponse};
-use crate::raft::{Config, ProposeError, timer};
+use crate::harness::{Group, Lane, SETTLED};
+use crate::wire::{self, RaftRequest, RaftRequestBody, RaftResponse};
+use crate::{Config, ProposeError, timer};
 
 /// Successor that accepts each request for an election, and starts none.
 #[derive(Debug)]

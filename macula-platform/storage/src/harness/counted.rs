@@ -13,7 +13,7 @@ type All = Arc<Mutex<BTreeMap<String, f64>>>;
 
 /// All that was counted, by name and labels; of a histogram, how often something was recorded.
 #[derive(Default)]
-pub(crate) struct Counted(All);
+pub struct Counted(All);
 
 struct One(String, All);
 
@@ -61,7 +61,7 @@ impl Counted {
         Arc::new(One(format!("{}{labels}", key.name()), Arc::clone(&self.0)))
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<f64> {
+    pub fn get(&self, name: &str) -> Option<f64> {
         self.0.lock().get(name).copied()
     }
 }

@@ -18,7 +18,7 @@ use macula_core::random::SeededRng;
 use parking_lot::{Condvar, Mutex};
 use redb::StorageBackend;
 
-use crate::raft::media::{CopyDetector, FileStorage, SimulatedLatency};
+use crate::media::{CopyDetector, FileStorage, SimulatedLatency};
 
 /// The smallest part of a write that is there or not, in bytes.
 const SECTOR: usize = 512;
@@ -35,7 +35,7 @@ const LONG_CHANCE: f64 = 0.05;
 
 /// A disk. Clones are the same.
 #[derive(Debug, Clone)]
-pub(crate) struct Faulty(Arc<Mutex<SimulatedDisk>>, Arc<Stall>);
+pub struct Faulty(Arc<Mutex<SimulatedDisk>>, Arc<Stall>);
 
 /// Switch that blocks all syncs.
 #[derive(Debug, Default)]
@@ -158,7 +158,7 @@ impl UnsyncedChange {
 impl Faulty {
     /// A disk without files.
     #[must_use]
-    pub(crate) fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Self {
         let disk = Arc::new(Mutex::new(SimulatedDisk {
             files: BTreeMap::new(),
             random: SeededRng::from_seed(seed),
@@ -179,71 +179,71 @@ impl Faulty {
     }
 
     /// Blocks all syncs, or resumes them.
-    pub(crate) fn stall(&self, is_stalled: bool) {
+    pub fn stall(&self, is_stalled: bool) {
         *self.1.0.lock() = is_stalled;
         self.1.1.notify_all();
     }
 
     /// Fills the disk, or frees space again.
-    pub(crate) fn fill(&self, is_full: bool) {
+    pub fn fill(&self, is_full: bool) {
         self.0.lock().is_full = is_full;
     }
 
     /// Returns the length of all files.
-    pub(crate) fn files_len(&self) -> usize {
+    pub fn files_len(&self) -> usize {
         self.0.lock().files.values().map(|file| file.seen.len()).sum()
     }
 
     /// Returns the number of syncs so far.
-    pub(crate) fn syncs(&self) -> u64 {
+    pub fn syncs(&self) -> u64 {
         self.0.lock().syncs
     }
 
     /// Cuts the power before the next write or sync but `after`.
-    pub(crate) fn cut_after(&self, after: u64) {
+    pub fn cut_after(&self, after: u64) {
         self.0.lock().left = Some(after);
     }
 
     /// Returns true if the power is cut.
     #[must_use]
-    pub(crate) fn is_off(&self) -> bool {
+    pub fn is_off(&self) -> bool {
         self.0.lock().is_off
     }
 
     /// Makes syncs report success without any effect.
-    pub(crate) fn skip_syncs(&self) {
+    pub fn skip_syncs(&self) {
         self.0.lock().skips_syncs = true;
     }
 
     /// Makes one sync fail, after `after` further ones that do not. Data written before it is lost
     /// with the power, though programs see it until then; lengths of files are not lost.
-    pub(crate) fn fail_sync_after(&self, after: u64) {
+    pub fn fail_sync_after(&self, after: u64) {
         self.0.lock().fails_after = Some(after);
     }
 
     /// Makes one removal of a file fail, after `after` further ones that do not.
-    pub(crate) fn fail_removal_after(&self, after: u64) {
+    pub fn fail_removal_after(&self, after: u64) {
         self.0.lock().keeps_after = Some(after);
     }
 
     /// Returns true if a sync has failed.
     #[must_use]
-    pub(crate) fn has_failed(&self) -> bool {
+    pub fn has_failed(&self) -> bool {
         self.0.lock().has_failed
     }
 
     /// Has all that is brought to disk take a while in virtual time, now and then a long one.
-    pub(crate) fn slow_down(&self) {
+    pub fn slow_down(&self) {
         self.0.lock().is_slow = true;
     }
 
     /// Closes all open files. The power stays on.
-    pub(crate) fn close_all(&self) {
+    pub fn close_all(&self) {
         self.0.lock().boot += 1;
     }
 
     /// Cuts the power, if it is not cut, and puts it on again.
-    pub(crate) fn reboot(&self) {
+    pub fn reboot(&self) {
         let mut disk = self.0.lock();
         let SimulatedDisk { files, random, .. } = &mut *disk;
         for file in files.values_mut() {
@@ -271,26 +271,26 @@ impl Faulty {
 
     /// The bytes of a file, as programs see them.
     #[must_use]
-    pub(crate) fn bytes(&self, name: &str) -> Vec<u8> {
+    pub fn bytes(&self, name: &str) -> Vec<u8> {
         self.0.lock().files.get(name).map(|file| file.seen.clone()).unwrap_or_default()
     }
 
     /// Returns a copy of all files, as programs see them at this moment.
     #[must_use]
-    pub(crate) fn backup(&self) -> BTreeMap<String, Vec<u8>> {
+    pub fn backup(&self) -> BTreeMap<String, Vec<u8>> {
         let disk = self.0.lock();
         disk.files.iter().map(|(name, file)| (name.clone(), file.seen.clone())).collect()
     }
 
     /// Replaces all files by those of a backup.
-    pub(crate) fn restore(&self, backup: &BTreeMap<String, Vec<u8>>) {
+    pub fn restore(&self, backup: &BTreeMap<String, Vec<u8>>) {
         self.0.lock().files.clear();
         backup.iter().for_each(|(name, bytes)| self.put(name, bytes));
         self.0.lock().is_copy = true;
     }
 
     /// Replaces the content of a file, even if it is open.
-    pub(crate) fn put(&self, name: &str, bytes: &[u8]) {
+    pub fn put(&self, name: &str, bytes: &[u8]) {
         let mut disk = self.0.lock();
         let file = disk.files.entry(name.to_owned()).or_default();
         (file.seen, file.kept, file.since) = (bytes.to_vec(), bytes.to_vec(), Vec::new());

@@ -94,7 +94,7 @@ fn rename_to_free(from: &Path, to: &Path) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::{FileStorage as _, Folder};
-    use crate::raft::tests::harness::Files;
+    use crate::harness::Files;
 
     #[test]
     fn folder_rename_never_replaces_a_file() {

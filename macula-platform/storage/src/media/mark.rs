@@ -1,7 +1,7 @@
 //! Mark of a folder, which new copies of the folder do not have.
 //!
 //! The mark needs no other voter, but misses files that were overwritten or reset, and needs creation
-//! times. [Generations](crate::raft::generations) detect the other copies.
+//! times. [Generations](macula_platform_raft::generations) detect the other copies.
 
 use std::fmt::Debug;
 use std::fs::OpenOptions;
@@ -84,7 +84,7 @@ impl CopyDetector for FolderMark {
 #[cfg(test)]
 mod tests {
     use super::{CopyDetector as _, FILE, FolderMark};
-    use crate::raft::tests::harness::Files;
+    use crate::harness::Files;
 
     #[test]
     fn folder_mark_detects_copied_folder_until_it_is_accepted() {

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::mirrored::{self, Mirrored};
 use super::{FileStorage, SimulatedLatency};
-use crate::raft::checksummed::{self, Damage};
+use crate::checksummed::{self, Damage};
 
 /// Memory for pages of one file, in bytes.
 const PAGE_CACHE: usize = 16 << 20;
@@ -81,7 +81,7 @@ impl StoreError {
     }
 
     /// Sets the file that the error is about.
-    pub(crate) fn in_file(mut self, name: &'static str) -> Self {
+    pub fn in_file(mut self, name: &'static str) -> Self {
         let (Self::Damaged { file, .. }
         | Self::Corrupted { file, .. }
         | Self::Io { file, .. }
@@ -130,7 +130,7 @@ impl From<Damage> for StoreError {
 
 /// An open file.
 #[derive(Debug)]
-pub(crate) struct DatabaseFile {
+pub struct DatabaseFile {
     pub(crate) name: &'static str,
     opened: RwLock<OpenDatabase>,
     /// Storage from which the file is opened again after a failed write.
@@ -153,7 +153,7 @@ impl DatabaseFile {
     /// # Errors
     ///
     /// [`StoreError`] if it is damaged anywhere, or cannot be read.
-    pub(crate) fn open(storage: &dyn FileStorage, name: &'static str) -> Result<Self, StoreError> {
+    pub fn open(storage: &dyn FileStorage, name: &'static str) -> Result<Self, StoreError> {
         let opened = create(storage, name).and_then(|()| database(storage, name, name));
         let opened = opened.map_err(|error| error.in_file(name))?;
         Ok(Self::new(storage, name, opened))
@@ -166,14 +166,14 @@ impl DatabaseFile {
 
     /// Closes the file so that it can be opened again, though this value still exists. Nothing is
     /// read or written from then on. Waits until pending writes are on disk.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         let mut opened = self.opened.write();
         opened.is_closed = true;
         drop(opened.database.take());
     }
 
     /// Waits as long as the next commit takes in virtual time.
-    pub(crate) async fn lag(&self) {
+    pub async fn lag(&self) {
         if let Some(lag) = &self.lag {
             lag.wait().await;
         }
@@ -185,7 +185,7 @@ impl DatabaseFile {
     /// # Errors
     ///
     /// [`StoreError::Full`] if it has none.
-    pub(crate) fn probe(&self, len: usize) -> Result<(), StoreError> {
+    pub fn probe(&self, len: usize) -> Result<(), StoreError> {
         self.storage.probe(len).map_err(|error| self.failed(error))
     }
 
@@ -235,7 +235,7 @@ impl DatabaseFile {
     /// # Errors
     ///
     /// [`StoreError`]. After [`StoreError::Full`] the file can be written again.
-    pub(crate) fn write<T>(
+    pub fn write<T>(
         &self,
         operation: impl FnOnce(&WriteTransaction) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -260,7 +260,7 @@ impl DatabaseFile {
     /// # Errors
     ///
     /// [`StoreError`]. No data is lost.
-    pub(crate) fn shrink(&self) -> Result<(), StoreError> {
+    pub fn shrink(&self) -> Result<(), StoreError> {
         let mut opened = self.opened.write();
         let generation = opened.generation;
         let done = opened.database.as_mut().map_or(Ok(false), Database::compact);
@@ -275,7 +275,7 @@ impl DatabaseFile {
     /// # Errors
     ///
     /// [`StoreError`].
-    pub(crate) fn read<T>(
+    pub fn read<T>(
         &self,
         operation: impl Fn(&ReadTransaction) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -290,11 +290,11 @@ impl DatabaseFile {
         }
     }
 
-    pub(crate) fn failed(&self, error: impl Into<redb::Error>) -> StoreError {
+    pub fn failed(&self, error: impl Into<redb::Error>) -> StoreError {
         StoreError::from(error).in_file(self.name)
     }
 
-    pub(crate) fn damaged(&self, damage: Damage) -> StoreError {
+    pub fn damaged(&self, damage: Damage) -> StoreError {
         StoreError::Damaged { file: self.name, damage }
     }
 }
@@ -336,30 +336,27 @@ fn database(
 }
 
 /// Table of single values, by name.
-pub(crate) const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
+pub const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
 
 /// Single values of a file, by name.
-pub(crate) struct Facts(ReadOnlyTable<&'static str, &'static [u8]>);
+pub struct Facts(ReadOnlyTable<&'static str, &'static [u8]>);
 
 impl Facts {
     /// Opens the table. Returns `None` if nothing was ever written.
-    pub(crate) fn open(read: &ReadTransaction) -> Result<Option<Self>, StoreError> {
+    pub fn open(read: &ReadTransaction) -> Result<Option<Self>, StoreError> {
         match read.open_table(FACTS) {
             Err(TableError::TableDoesNotExist(_)) => Ok(None),
             facts => Ok(Some(Self(facts?))),
         }
     }
 
-    pub(crate) fn get<T: DeserializeOwned>(
-        &self,
-        name: &'static str,
-    ) -> Result<Option<T>, StoreError> {
+    pub fn get<T: DeserializeOwned>(&self, name: &'static str) -> Result<Option<T>, StoreError> {
         let row = self.0.get(name)?;
         let value = row.map(|row| checksummed::open(name, name.as_bytes(), row.value()));
         Ok(value.transpose()?)
     }
 
-    pub(crate) fn put(
+    pub fn put(
         write: &WriteTransaction,
         name: &'static str,
         value: &impl Serialize,

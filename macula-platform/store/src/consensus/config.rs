@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use macula_core::identity::NodeId;
 use macula_core::settings::{InvalidValue, Settings as _, ms};
+use macula_platform_raft::{self as raft, election_timer};
 use serde::{Deserialize, Serialize};
 
 use crate::kv;
-use crate::raft::{self, election_timer};
 
 /// Role of a node in the cluster of its realm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use macula_core::identity::NodeId;
 use macula_core::network::RequestClient;
+use macula_platform_raft::{ConsensusNode, timer};
 
 use crate::kv::command::{Compare, Revision, Txn, TxnCondition, TxnOp};
 use crate::kv::limits::{DEPARTED, DEPARTED_MAX, departed_key};
@@ -21,7 +22,6 @@ use crate::kv::server::permissions::JOIN_CLUSTER;
 use crate::kv::state::{State, after_prefix};
 use crate::kv::wire::report::{NoReport, report_of};
 use crate::kv::{Error, Kv};
-use crate::raft::{ConsensusNode, timer};
 
 /// Number of voters that remain if no number is expected. Fewer tolerate no failure.
 const VOTERS_MIN: usize = 3;

@@ -16,6 +16,10 @@ use macula_core::identity::NodeId;
 use macula_core::network::{NameStore, RequestClient};
 use macula_core::path::InvalidId;
 use macula_core::supervision::{Handle, Worker};
+use macula_core::supervision::{TaskWorker, background};
+use macula_platform_raft::ConsensusNode;
+use macula_platform_raft::actor::{DiscardReason, RaftMsg, RaftSlot};
+use macula_platform_raft::types::MemberId;
 use parking_lot::Mutex;
 
 use super::departure::Departures;
@@ -24,10 +28,6 @@ use crate::kv::client::known_voters::voters_known_to;
 use crate::kv::state::State;
 use crate::kv::wire::report::{NoReport, report_of};
 use crate::kv::{self, Kv, StoreServer};
-use crate::raft::ConsensusNode;
-use crate::raft::actor::{DiscardReason, RaftMsg, RaftSlot};
-use crate::raft::types::MemberId;
-use crate::supervised_task::{self, SupervisedTask};
 use decision::{ClusterSurvey, JoinStep, has_node};
 
 /// Name under which nodes announce that they wait for the expected voters.
@@ -130,8 +130,8 @@ impl JoinTask {
     /// # Errors
     ///
     /// Never: the id is valid.
-    pub(super) fn worker(self) -> Result<Worker<SupervisedTask>, InvalidId> {
-        supervised_task::worker("join", "the task that joins the cluster has ended", move || {
+    pub(super) fn worker(self) -> Result<Worker<TaskWorker>, InvalidId> {
+        background::worker("join", "the task that joins the cluster has ended", move || {
             let task = self.clone();
             async move {
                 if let Some(member) = task.slot.member() {

@@ -1,10 +1,11 @@
 //! Conditions in which a voter does not do its work.
 
+use macula_platform_raft::ConsensusNode;
+use macula_platform_raft::actor::RaftNodeStatus;
+
 use super::VoterHandles;
 use super::joining::JoinProgress;
 use crate::kv::state::State;
-use crate::raft::ConsensusNode;
-use crate::raft::actor::RaftNodeStatus;
 
 /// Reason why a voter does not count for the majority of its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use macula_platform_raft::actor::{RaftMsg, RaftNodeStatus, Rebuild};
+use macula_platform_raft::types::MemberId;
+use macula_platform_raft::{ConsensusNode, ProposeError};
+
 use super::{Consensus, VoterHandles};
 use crate::kv::state::State;
 use crate::kv::{self, Consistency};
-use crate::raft::actor::{RaftMsg, RaftNodeStatus, Rebuild};
-use crate::raft::types::MemberId;
-use crate::raft::{ConsensusNode, ProposeError};
 
 /// Time limit for the member's restart with an empty log.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);

@@ -2,7 +2,6 @@
 
 mod audited;
 mod changes;
-pub(crate) mod counted;
 mod departure;
 mod failures;
 mod formation;
@@ -17,6 +16,9 @@ use macula_core::counters::Counters;
 use macula_core::identity::NodeId;
 use macula_core::network::RequestClient;
 use macula_core::supervision::{RunningTree, Start, Supervisor, TreeOptions, Worker};
+use macula_platform_raft::harness::{From, Lane, Wires, until};
+use macula_platform_raft::tests::LOG;
+use macula_platform_storage::harness::{Files, node};
 use tokio::sync::watch;
 
 use super::{
@@ -25,9 +27,7 @@ use super::{
 };
 use crate::election::tests::campaigns::{EventLog, EventRecorder, RecorderMsg};
 use crate::election::{Event, LossReason, Options};
-use crate::kv::tests::world::Board;
-use crate::raft::tests::LOG;
-use crate::raft::tests::harness::{Files, From, Lane, Wires, node, until};
+use crate::kv::harness::Board;
 
 /// A realm of nodes that reach one another.
 #[derive(Default)]
@@ -377,7 +377,7 @@ async fn damaged_voter_is_rebuilt_only_when_other_voters_have_quorum() {
 
 #[tokio::test(start_paused = true)]
 async fn voter_reports_metrics() {
-    let counted = counted::Counted::default();
+    let counted = macula_platform_storage::harness::counted::Counted::default();
     let _recorder = metrics::set_default_local_recorder(&counted);
     let realm = Realm::default();
     let alone = realm.start(1, &Config::default(), false).await;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use macula_core::path::InvalidId;
 use macula_core::supervision::Worker;
+use macula_core::supervision::{TaskWorker, background};
 
 use super::client::Elections;
-use crate::supervised_task::{self, SupervisedTask};
 
 /// Time limit of an orderly stop for the release of all leaderships, and for the cluster's
 /// confirmation.
@@ -19,9 +19,9 @@ const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 ///
 /// Never: the id is valid.
-pub fn worker(elections: Elections) -> Result<Worker<SupervisedTask>, InvalidId> {
+pub fn worker(elections: Elections) -> Result<Worker<TaskWorker>, InvalidId> {
     let reason = "the task of the candidacies has ended";
-    supervised_task::stoppable("election", reason, RESIGN_TIMEOUT, move |stop| {
+    background::stoppable("election", reason, RESIGN_TIMEOUT, move |stop| {
         let elections = elections.clone();
         Ok(async move { elections.run_candidacies(stop).await })
     })

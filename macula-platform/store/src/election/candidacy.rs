@@ -29,8 +29,8 @@ pub enum Event {
 /// Candidacy in an election. Resigns when dropped.
 ///
 /// ```no_run
-/// # use macula_platform::election::{Event, Options};
-/// # async fn example(elections: macula_platform::election::Elections) -> Result<(), macula_platform::election::Error> {
+/// # use macula_platform_store::election::{Event, Options};
+/// # async fn example(elections: macula_platform_store::election::Elections) -> Result<(), macula_platform_store::election::Error> {
 /// let mut candidacy = elections.campaign("matchmaker", Options::default())?;
 /// if let Some(Event::Elected(leadership)) = candidacy.next().await {
 ///     println!("this node leads in {}", leadership.name());

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
+use macula_core::supervision::background::stopped;
+use macula_platform_raft::timer::Timer;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -23,8 +25,6 @@ use super::proto::Config;
 use crate::kv::command::{Compare, Txn, TxnCondition, TxnOp};
 use crate::kv::state::after_prefix;
 use crate::kv::{Consistency, Kv};
-use crate::raft::timer::Timer;
-use crate::supervised_task::stopped;
 
 /// Maximum number of elections on a page.
 const PAGE_MAX: usize = 1_000;
@@ -48,8 +48,8 @@ pub struct CandidateParts {
 /// elected while it does not run.
 ///
 /// ```no_run
-/// # use macula_platform::election::{Event, Options};
-/// # async fn example(elections: macula_platform::election::Elections) -> Result<(), macula_platform::election::Error> {
+/// # use macula_platform_store::election::{Event, Options};
+/// # async fn example(elections: macula_platform_store::election::Elections) -> Result<(), macula_platform_store::election::Error> {
 /// let mut candidacy = elections.campaign("matchmaker", Options::default())?;
 /// while let Some(event) = candidacy.next().await {
 ///     match event {
@@ -74,7 +74,7 @@ pub(super) struct Inner {
     #[cfg(test)]
     pub(super) bug: Option<super::bug::ElectionDefect>,
     #[cfg(test)]
-    pub(super) gate: crate::raft::tests::pause::Gate,
+    pub(super) gate: crate::election::tests::pause::Gate,
 }
 
 impl Elections {
@@ -93,7 +93,7 @@ impl Elections {
             #[cfg(test)]
             bug: None,
             #[cfg(test)]
-            gate: crate::raft::tests::pause::Gate::default(),
+            gate: crate::election::tests::pause::Gate::default(),
         }))
     }
 

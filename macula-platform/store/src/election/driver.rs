@@ -9,6 +9,8 @@ use futures_util::stream::FuturesUnordered;
 use macula_core::machine::Machine as _;
 use macula_core::network::BoxedFuture;
 use macula_core::random::SeededRng;
+use macula_core::supervision::background::stopped;
+use macula_platform_raft::timer::Timer;
 use tokio::sync::{oneshot, watch};
 use tracing::{Instrument as _, Span};
 
@@ -19,8 +21,6 @@ use super::observation::{KeySnapshot, KeyWatcher};
 use super::proto::{ClaimOutcome, Config, ElectionCandidate, Input, LeaseKeepAliveOutcome, Output};
 use crate::kv::command::{Compare, KvRejection, LeaseId, Txn, TxnCondition, TxnOp};
 use crate::kv::{Error, Kv};
-use crate::raft::timer::Timer;
-use crate::supervised_task::stopped;
 
 /// Dependencies that all candidacies of a node share.
 #[derive(Debug, Clone)]

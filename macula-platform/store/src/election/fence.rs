@@ -18,8 +18,8 @@ pub use super::error::{GuardError, Stale};
 /// its data: see [`Fenced`]. Or it begins with the [highest](Self::since) token that is known.
 ///
 /// ```
-/// use macula_platform::election::FencingToken;
-/// use macula_platform::election::fence::Fence;
+/// use macula_platform_store::election::FencingToken;
+/// use macula_platform_store::election::fence::Fence;
 ///
 /// let fence = Fence::default();
 /// assert!(fence.check(FencingToken(7)).is_ok());
@@ -134,8 +134,8 @@ impl<T> Map<T> {
     /// and live maps that the returned map creates.
     ///
     /// ```no_run
-    /// # use macula_platform::election::Leadership;
-    /// # use macula_platform::kv::{Error, Kv};
+    /// # use macula_platform_store::election::Leadership;
+    /// # use macula_platform_store::kv::{Error, Kv};
     /// # async fn example(kv: Kv, leadership: Leadership) -> Result<(), Error> {
     /// let prices = kv.map::<u32>("market/prices/").guarded(&leadership);
     /// prices.insert("apples", &3).await?;

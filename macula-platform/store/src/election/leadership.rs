@@ -4,12 +4,12 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use macula_platform_raft::timer::Timer;
+use macula_platform_raft::types::MemberId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};
 
 use crate::kv::command::Revision;
-use crate::raft::timer::Timer;
-use crate::raft::types::MemberId;
 
 /// Fencing token: the revision at which the cluster agreed on a leader. Each token of an election
 /// is greater than all earlier ones.
@@ -114,7 +114,7 @@ pub struct LeaderDeposed {
 ///
 /// ```no_run
 /// # async fn play_round() {}
-/// # async fn example(kv: macula_platform::kv::Kv, leadership: macula_platform::election::Leadership) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn example(kv: macula_platform_store::kv::Kv, leadership: macula_platform_store::election::Leadership) -> Result<(), Box<dyn std::error::Error>> {
 /// // Written only if no later leader has been elected.
 /// kv.guarded(leadership.name(), leadership.token()).put("matchmaker/round", "7").await?;
 ///
@@ -302,8 +302,9 @@ impl ElectedLeaderState {
 
 #[cfg(test)]
 mod tests {
+    use macula_platform_raft::timer::{Ticking, now};
+
     use super::{ElectedLeaderState, FencingToken, Leadership, LossReason};
-    use crate::raft::timer::{Ticking, now};
     use std::sync::Arc;
     use std::time::Duration;
 

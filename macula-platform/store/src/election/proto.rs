@@ -18,10 +18,10 @@ use std::time::{Duration, Instant};
 use macula_core::deadlines::TimerQueue;
 use macula_core::machine::Machine;
 use macula_core::random::SeededRng;
+use macula_platform_raft::DRIFT;
 
 use super::leadership::{FencingToken, LossReason, Replaced};
 use crate::kv::command::{LeaseId, Revision};
-use crate::raft::DRIFT;
 
 /// Number of keep-alives per TTL.
 const KEEP_ALIVES: u32 = 6;

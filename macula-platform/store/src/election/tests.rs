@@ -3,5 +3,6 @@
 pub(crate) mod campaigns;
 mod clients;
 mod machine;
+pub(crate) mod pause;
 pub(crate) mod world;
 mod worlds;

@@ -6,7 +6,8 @@ mod batches;
 mod clusters;
 mod deletion;
 pub(super) mod discovery;
-pub(super) mod error;
+#[doc(hidden)]
+pub mod error;
 mod forwarder;
 pub(super) mod key;
 pub(crate) mod known_voters;
@@ -29,6 +30,8 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::clock::deadline_after;
 use macula_core::identity::NodeId;
 use macula_core::stopping::DrainSignal;
+use macula_platform_raft::timer;
+use macula_platform_raft::types::MemberId;
 use parking_lot::Mutex;
 
 use super::command::{
@@ -39,8 +42,6 @@ use super::config::{Config, InvalidStoreConfig};
 use super::state::{KeyPage, after_prefix};
 use super::validate;
 use super::wire::{self, Apply, Consistency, KvRequest, KvResponse};
-use crate::raft::timer;
-use crate::raft::types::MemberId;
 use discovery::{KvRequestTarget, StoreClientParts};
 use error::{Error, expected};
 use router::{Answered, VoterRouter};
@@ -60,8 +61,8 @@ const REPORT_MARGIN: Duration = Duration::from_millis(500);
 /// dropped future may or may not be applied.
 ///
 /// ```no_run
-/// # use macula_platform::kv::command::Compare;
-/// # async fn example(kv: macula_platform::kv::Kv) -> Result<(), macula_platform::kv::Error> {
+/// # use macula_platform_store::kv::command::Compare;
+/// # async fn example(kv: macula_platform_store::kv::Kv) -> Result<(), macula_platform_store::kv::Error> {
 /// kv.put("rooms/blue", "open").await?;
 /// let room = kv.get("rooms/blue").await?;
 /// assert!(room.is_some_and(|room| room.value == "open"));
@@ -449,7 +450,7 @@ impl Kv {
 /// Pages of the keys with a prefix.
 ///
 /// ```no_run
-/// # async fn example(kv: macula_platform::kv::Kv) -> Result<(), macula_platform::kv::Error> {
+/// # async fn example(kv: macula_platform_store::kv::Kv) -> Result<(), macula_platform_store::kv::Error> {
 /// let mut rooms = kv.prefix("rooms/");
 /// while let Some(page) = rooms.next().await? {
 ///     for (key, item) in page.items {

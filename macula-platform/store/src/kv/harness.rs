@@ -9,6 +9,11 @@ use macula_core::identity::NodeId;
 use macula_core::network::{
     AnnouncedProvider, BoxedFuture, Caller, NameStore, NameStoreEntry, NameStoreError,
 };
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::{From, Group, Lane};
+use macula_platform_raft::timer::Timer;
+use macula_platform_raft::{ConsensusStartError, actor};
+use macula_platform_storage::harness::node;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -16,16 +21,10 @@ use crate::kv::actor::{announce, find_other_clusters};
 use crate::kv::state::State;
 use crate::kv::wire::{KvRequest, KvResponse};
 use crate::kv::{Config, Kv, StoreClientParts, StoreServer};
-use crate::raft;
-use crate::raft::ConsensusStartError;
-use crate::raft::actor;
-use crate::raft::tests::harness::Lane;
-use crate::raft::tests::harness::{From, Group, node};
-use crate::raft::timer::Timer;
 
 /// A clock that runs at another rate than all others'.
 #[derive(Debug)]
-pub(crate) struct Skewed(Mutex<Rate>);
+pub struct Skewed(Mutex<Rate>);
 
 /// Rate of a clock since its last correction.
 #[derive(Debug, Clone, Copy)]
@@ -38,14 +37,14 @@ struct Rate {
 }
 
 impl Skewed {
-    pub(crate) fn new(rate: u32) -> Arc<Self> {
+    pub fn new(rate: u32) -> Arc<Self> {
         let now = raft::timer::now();
         Arc::new(Self(Mutex::new(Rate { since: now, shown: now, thousandths: rate })))
     }
 
     /// Has it run at another rate from now on, as a clock does whose time is corrected. A clock that promises are
     /// counted by never jumps: the wall clock does, and no voter counts by it.
-    pub(crate) fn correct(&self, rate: u32) {
+    pub fn correct(&self, rate: u32) {
         let shown = self.now();
         *self.0.lock() = Rate { since: raft::timer::now(), shown, thousandths: rate };
     }
@@ -70,19 +69,19 @@ type Providers = BTreeMap<NodeId, Bytes>;
 
 /// A directory that all have.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Board(Arc<Mutex<BTreeMap<String, Providers>>>, Arc<Mutex<Duration>>);
+pub struct Board(Arc<Mutex<BTreeMap<String, Providers>>>, Arc<Mutex<Duration>>);
 
 impl Board {
-    pub(crate) fn at(&self, node: NodeId) -> Arc<dyn NameStore> {
+    pub fn at(&self, node: NodeId) -> Arc<dyn NameStore> {
         Arc::new(At(self.clone(), node))
     }
 
     /// Has each search for more than one voter take so long, as with a node that hangs.
-    pub(crate) fn hang(&self, took: Duration) {
+    pub fn hang(&self, took: Duration) {
         *self.1.lock() = took;
     }
 
-    pub(crate) fn nodes(&self) -> BTreeSet<NodeId> {
+    pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.providers(crate::kv::NAME).into_keys().collect()
     }
 
@@ -141,29 +140,29 @@ impl NameStore for At {
 }
 
 /// A group with its services.
-pub(crate) struct World {
-    pub(crate) group: Group<State>,
-    pub(crate) board: Board,
-    pub(crate) config: Config,
+pub struct World {
+    pub group: Group<State>,
+    pub board: Board,
+    pub config: Config,
     places: BTreeMap<u8, actor::RaftSlot<State>>,
-    pub(crate) services: BTreeMap<u8, StoreServer>,
+    pub services: BTreeMap<u8, StoreServer>,
     beside: BTreeMap<u8, JoinSet<()>>,
     clients: u8,
 }
 
 impl World {
-    pub(crate) fn empty(config: raft::Config) -> Self {
+    pub fn empty(config: raft::Config) -> Self {
         let (board, places, services, beside) = Default::default();
         let (group, config) = (Group::new(config), Config::default());
         Self { group, board, config, places, services, beside, clients: 100 }
     }
 
     /// Creates a cluster with `count` voters.
-    pub(crate) async fn of(count: u8, config: raft::Config) -> Self {
+    pub async fn of(count: u8, config: raft::Config) -> Self {
         Self::empty(config).grown(count).await
     }
 
-    pub(crate) async fn grown(mut self, count: u8) -> Self {
+    pub async fn grown(mut self, count: u8) -> Self {
         self.start(1).await.unwrap();
         self.found(1).await;
         let client = self.client();
@@ -175,20 +174,20 @@ impl World {
     }
 
     /// A member founds a group.
-    pub(crate) async fn found(&self, number: u8) {
+    pub async fn found(&self, number: u8) {
         self.group.members[&number].found().await.unwrap();
         self.group.leader().await;
     }
 
     /// A voter loses its files and founds a group of its own.
-    pub(crate) async fn lose(&mut self, number: u8) {
+    pub async fn lose(&mut self, number: u8) {
         self.kill(number).await;
         self.group.disks.remove(&number);
         self.start(number).await.unwrap();
         self.found(number).await;
     }
 
-    pub(crate) async fn start(&mut self, number: u8) -> Result<(), ConsensusStartError> {
+    pub async fn start(&mut self, number: u8) -> Result<(), ConsensusStartError> {
         self.group.try_start(number).await?;
         let member = Arc::clone(&self.group.members[&number]);
         let place = self.places.entry(number).or_default().clone();
@@ -209,12 +208,12 @@ impl World {
     }
 
     /// The power of a member goes.
-    pub(crate) async fn kill(&mut self, number: u8) {
+    pub async fn kill(&mut self, number: u8) {
         self.kill_all(&[number]).await;
     }
 
     /// The power of members goes at one moment.
-    pub(crate) async fn kill_all(&mut self, numbers: &[u8]) {
+    pub async fn kill_all(&mut self, numbers: &[u8]) {
         for number in numbers {
             self.beside.remove(number);
             self.places[number].put(None);
@@ -222,7 +221,7 @@ impl World {
         self.group.kill_all(numbers).await;
     }
 
-    pub(crate) async fn start_all(&mut self, count: u8) -> Result<(), ConsensusStartError> {
+    pub async fn start_all(&mut self, count: u8) -> Result<(), ConsensusStartError> {
         for number in 1..=count {
             if !self.group.members.contains_key(&number) {
                 self.start(number).await?;
@@ -232,19 +231,19 @@ impl World {
     }
 
     /// A client on a node that does not vote.
-    pub(crate) fn client(&mut self) -> Kv {
+    pub fn client(&mut self) -> Kv {
         self.clients += 1;
         self.client_at(self.clients, false)
     }
 
     /// A client that uses only clusters of this founder.
-    pub(crate) fn client_of(&mut self, founder: NodeId) -> Kv {
+    pub fn client_of(&mut self, founder: NodeId) -> Kv {
         self.clients += 1;
         Kv::with_founder(self.config, self.parts(self.clients, false), Some(founder)).unwrap()
     }
 
     /// A client on some node, with the node's own service or without.
-    pub(crate) fn client_at(&self, number: u8, is_local: bool) -> Kv {
+    pub fn client_at(&self, number: u8, is_local: bool) -> Kv {
         Kv::new(self.config, self.parts(number, is_local)).unwrap()
     }
 
@@ -260,25 +259,25 @@ impl World {
         }
     }
 
-    pub(crate) fn cut(&self, number: u8) {
+    pub fn cut(&self, number: u8) {
         self.group.wires.isolated.lock().insert(node(number));
     }
 
     /// Disconnects a member from the other members, but not from clients.
-    pub(crate) fn part(&self, number: u8) {
+    pub fn part(&self, number: u8) {
         self.group.wires.parted.lock().insert(node(number));
     }
 
-    pub(crate) fn mend(&self) {
+    pub fn mend(&self) {
         self.group.wires.mend();
     }
 
-    pub(crate) async fn leader(&self) -> u8 {
+    pub async fn leader(&self) -> u8 {
         self.group.leader().await
     }
 }
 
 /// Sends a request of a node directly to a service.
-pub(in crate::kv) async fn answered(service: &StoreServer, from: u8, ask: KvRequest) -> KvResponse {
+pub async fn answered(service: &StoreServer, from: u8, ask: KvRequest) -> KvResponse {
     service.respond(&Caller::unrestricted(node(from)), ask).await
 }

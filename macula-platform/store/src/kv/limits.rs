@@ -31,7 +31,7 @@ pub const DEPARTED_MAX: usize = 16;
 /// Key that exists from the beginning of a [restore](super::Kv::restore) until its end.
 pub const RESTORING: &str = "macula/restoring";
 
-/// Prefix of the keys that say which nodes own the shards of [entities](crate::entity).
+/// Prefix of the keys that say which nodes own the shards of [entities](macula_platform_entity).
 pub const PLACEMENT: &str = "macula/placement/";
 
 /// Key that names the store of the entities.
@@ -41,7 +41,7 @@ pub const ENTITY_STORE: &str = "macula/placement/store";
 pub const ENTITIES: &str = "macula/entities/";
 
 /// Key that never exists. A condition on it marks a transaction that deletes entities, and may use their reserve.
-pub(crate) const ENTITY_DELETION: &str = "macula/entities/deletion";
+pub const ENTITY_DELETION: &str = "macula/entities/deletion";
 
 /// Prefix of the keys whose revisions are the epochs of shards.
 pub const ENTITY_FENCES: &str = "macula/entities/fence/";

@@ -27,6 +27,9 @@ use macula_core::audit::ChangeRecorder;
 use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, Caller, RequestClient, RequestHandler, RequestRefusal};
 use macula_core::rate_limit::TokenRate;
+use macula_platform_raft::actor::{RaftNodeStatus, RaftSlot};
+use macula_platform_raft::types::MemberId;
+use macula_platform_raft::{ConsensusNode, timer};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -40,9 +43,6 @@ use super::wire::{
 };
 use crate::kv::StoreSize;
 use crate::kv::wire::report::RETIRED;
-use crate::raft::actor::{RaftNodeStatus, RaftSlot};
-use crate::raft::types::MemberId;
-use crate::raft::{ConsensusNode, timer};
 use audit::{ChangeReporter, ResignationReader};
 use leases::LeaseManager;
 use rates::NodeRateLimiter;
@@ -530,13 +530,14 @@ impl RequestHandler for ClusterAdminServer {
 mod tests {
     use std::time::Duration;
 
+    use macula_platform_storage::harness::node;
+
     use crate::kv::Error;
-    use crate::kv::tests::world::World;
-    use crate::raft::tests::harness::node;
+    use crate::kv::harness::World;
 
     #[tokio::test(start_paused = true)]
     async fn response_without_capacity_leaves_read_not_done_and_write_unknown() {
-        let world = World::of(1, crate::raft::Config::default()).await;
+        let world = World::of(1, macula_platform_raft::Config::default()).await;
         let kv = world.client_at(9, false).timeout(Duration::from_millis(200));
         kv.put("a", vec![0; 64 << 10]).await.unwrap();
         let reserve = || world.services[&1].reserve(node(9), 16 << 10).ok();

@@ -25,4 +25,3 @@ mod states;
 mod storm;
 mod ttls;
 mod watches;
-pub(crate) mod world;

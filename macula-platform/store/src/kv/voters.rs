@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::{AnnouncedProvider, RequestClient};
+use macula_platform_raft::types::MemberId;
 
 use super::wire::{self, ClusterMemberStatus, KvRequest, KvResponse};
-use crate::raft::types::MemberId;
 
 /// The name under which voters announce themselves.
 pub const NAME: &str = "macula/consensus";
@@ -115,10 +115,11 @@ pub(super) fn no_majority(responding: usize, all: usize) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{NoVoter, announcement, select_cluster};
-    use crate::raft::tests::harness::node;
-    use crate::raft::types::MemberId;
     use macula_core::network::AnnouncedProvider;
+    use macula_platform_raft::types::MemberId;
+    use macula_platform_storage::harness::node;
+
+    use super::{NoVoter, announcement, select_cluster};
 
     #[test]
     fn voter_selection_uses_one_cluster_and_reports_ambiguity() {

@@ -8,13 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::{InvalidNodeId, NodeId};
 use macula_core::network::{RequestClient, RequestClientError};
+use macula_platform_raft::types::MemberId;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Command, KeyValue, KvRejection, KvSessionRequest, LeaseId, Revision, TxnOp};
 use super::state::{Events, KeyPage};
-use crate::raft::types::MemberId;
-pub(super) use crate::raft::wire::{read, write};
-use crate::raft::{ProposeError, round_trips, transfer_time};
+pub(super) use macula_platform_raft::wire::{read, write};
+use macula_platform_raft::{ProposeError, round_trips, transfer_time};
 pub(super) use raw_node_id::RawNodeId;
 
 /// Maximum number of reads or writes in a batch.
@@ -56,7 +56,7 @@ pub enum Consistency {
     #[default]
     Linearizable,
     /// As linearizable, but without a confirmation while the leader's lease is valid. Requires that
-    /// clocks differ by at most a tenth during a lease ([`DRIFT`](crate::raft::DRIFT)).
+    /// clocks differ by at most a tenth during a lease ([`DRIFT`](macula_platform_raft::DRIFT)).
     Lease,
     /// The read sees a consistent state of any voter, which may be old.
     Stale,
@@ -311,7 +311,7 @@ pub struct ClusterMemberStatus {
     /// Current term.
     pub term: u64,
     /// Members of the cluster, as far as this one knows.
-    pub members: crate::raft::ClusterMembers,
+    pub members: macula_platform_raft::ClusterMembers,
     /// Term of the last log entry; `None` if the log is empty, or if a voter of release 546fc10
     /// answers.
     #[serde(default)]
@@ -434,6 +434,7 @@ impl From<ProposeError> for KvErrorResponse {
             ProposeError::NotLeader { leader } => Self::NotLeader(leader.map(Into::into)),
             ProposeError::Membership(reason) => Self::NoChange(reason),
             ProposeError::Failed(reason) => Self::Unavailable(reason),
+            other => Self::Unavailable(other.to_string()),
         }
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::path::ChildId;
+use macula_core::supervision::background::{self, stopped};
 use macula_core::supervision::{
     AdminError, ChildSpec, ExitReason, StartedChild, Strategy, Supervisor, SupervisorHandle,
 };
@@ -12,7 +13,6 @@ use tokio::sync::watch;
 
 use super::{ElectedChildError, Singleton};
 use crate::election::{Candidacy, Event, Leadership};
-use crate::supervised_task::{self, stopped};
 
 /// Id of the supervisor for one leadership.
 pub(super) const INSTANCE: &str = "reign";
@@ -39,7 +39,7 @@ pub(super) fn spec(spec: SingletonSpec) -> Result<ChildSpec, ElectedChildError> 
     let (instances, instances_handle) = Supervisor::dynamic("reigns", 1)?.split();
     let controller = SingletonController { spec: Arc::new(spec), instances: instances_handle };
     let reason = "the candidacy has ended";
-    let worker = supervised_task::stoppable("keeper", reason, RESIGN_TIMEOUT, move |stop| {
+    let worker = background::stoppable("keeper", reason, RESIGN_TIMEOUT, move |stop| {
         let Singleton { elections, election, options, .. } = &controller.spec.singleton;
         let candidacy = elections.campaign(election, *options);
         let candidacy = candidacy.map_err(|error| ExitReason::from_error(&error))?;

@@ -8,11 +8,11 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use macula_core::supervision::Restart;
+use macula_platform_raft::harness::until;
+use macula_platform_raft::timer;
 
 use crate::election::tests::world::{NAME, TTL, options};
 use crate::election::{Error, Options};
-use crate::raft::tests::harness::until;
-use crate::raft::timer;
 
 use super::{ElectedChildError, Singleton};
 use child::{Habit, Stage};

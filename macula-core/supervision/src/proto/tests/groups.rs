@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::stepper::{DELAYED, SECOND, Stepper, TEMPORARY, TICK, WORKER, flags, spec};
 use crate::clock::{Clock as _, TokioClock};
+use crate::error::AdminError;
 use crate::path::ChildId;
-use crate::supervision::error::AdminError;
-use crate::supervision::policy::Strategy::{self, OneForAll, OneForOne, RestForOne};
-use crate::supervision::proto::{FailureRow, Input, Request, Spec};
+use crate::policy::Strategy::{self, OneForAll, OneForOne, RestForOne};
+use crate::proto::{FailureRow, Input, Request, Spec};
 
 /// Returns a restarted supervisor whose child `b` has failed twice, and waits for one more second.
 fn restarted(strategy: Strategy) -> Stepper {

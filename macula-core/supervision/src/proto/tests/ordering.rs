@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use crate::clock::{Clock as _, TokioClock};
 use crate::machine::Machine as _;
 use crate::path::ChildId;
-use crate::random::SeededRng;
-use crate::supervision::proto::{
+use crate::proto::{
     AdminReply, AdminRequestId, ChildKey, HELD_MAX, Input, KILL_GRACE, Output, Request, Spec,
     SupervisorMachine,
 };
-use crate::supervision::{
+use crate::random::SeededRng;
+use crate::{
     AdminError, AutoShutdown, ChildPolicy, ExitReason, Restart, Shutdown, Strategy, SupervisorFlags,
 };
 

@@ -1,15 +1,15 @@
 //! Replies to admin requests, and the children that stay listed.
 
 use super::stepper::{DELAYED, SECOND, Stepper, TEMPORARY, TICK, TRANSIENT, WORKER, flags, spec};
+use crate::error::AdminError;
 use crate::path::ChildId;
-use crate::random::SeededRng;
-use crate::supervision::error::AdminError;
-use crate::supervision::policy::Strategy::OneForOne;
-use crate::supervision::policy::{AutoShutdown, ChildPolicy, IllegalPolicy, SupervisorFlags};
-use crate::supervision::proto::{
+use crate::policy::Strategy::OneForOne;
+use crate::policy::{AutoShutdown, ChildPolicy, IllegalPolicy, SupervisorFlags};
+use crate::proto::{
     AdminReply, ChildCounts, ChildInfo, ChildKey, FailureRow, Input, Request, Spec,
     SupervisorMachine,
 };
+use crate::random::SeededRng;
 
 #[test]
 fn supervisor_refuses_list_with_duplicate_or_missing_id() {

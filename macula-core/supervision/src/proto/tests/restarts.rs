@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::supervision::exit::ExitReason;
-use crate::supervision::policy::{Backoff, ChildPolicy, Strategy, SupervisorFlags};
-use crate::supervision::proto::{ChildKey, FailureRow, LifecycleChange, Output};
+use crate::exit::ExitReason;
+use crate::policy::{Backoff, ChildPolicy, Strategy, SupervisorFlags};
+use crate::proto::{ChildKey, FailureRow, LifecycleChange, Output};
 
 use super::script::Make;
 use super::world::World;

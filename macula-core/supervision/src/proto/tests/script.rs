@@ -6,7 +6,7 @@ use proptest::arbitrary::Arbitrary;
 use proptest::prelude::{BoxedStrategy, any, prop};
 use proptest::strategy::Strategy as Generate;
 
-use crate::supervision::policy::{Backoff, ChildPolicy, Restart, Shutdown, Strategy};
+use crate::policy::{Backoff, ChildPolicy, Restart, Shutdown, Strategy};
 
 /// A supervisor to be.
 #[derive(Debug, Clone)]

@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant};
 
 use crate::clock::{Clock as _, TokioClock};
+use crate::error::AdminError;
+use crate::exit::ExitReason;
 use crate::machine::Machine as _;
 use crate::path::ChildId;
-use crate::random::SeededRng;
-use crate::supervision::error::AdminError;
-use crate::supervision::exit::ExitReason;
-use crate::supervision::policy::{Backoff, ChildPolicy, Restart, Strategy, SupervisorFlags};
-use crate::supervision::proto::{
+use crate::policy::{Backoff, ChildPolicy, Restart, Strategy, SupervisorFlags};
+use crate::proto::{
     AdminReply, AdminRequestId, ChildInfo, ChildKey, FailureRow, Input, LifecycleChange, Output,
     ReportContext, Request, Spec, SupervisorMachine,
 };
+use crate::random::SeededRng;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 pub(super) const TICK: Duration = Duration::from_millis(1);

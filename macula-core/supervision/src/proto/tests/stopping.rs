@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::stepper::{DELAYED, SECOND, Stepper, TRANSIENT, WORKER, flags};
-use crate::supervision::exit::ExitReason;
-use crate::supervision::policy::Strategy::OneForOne;
-use crate::supervision::policy::{AutoShutdown, ChildPolicy, Shutdown, SupervisorFlags};
-use crate::supervision::proto::{
+use crate::exit::ExitReason;
+use crate::policy::Strategy::OneForOne;
+use crate::policy::{AutoShutdown, ChildPolicy, Shutdown, SupervisorFlags};
+use crate::proto::{
     ChildInfo, ChildState, Input, KILL_GRACE, LifecycleChange, ReportContext, Request,
     STOP_WAVE_MAX,
 };

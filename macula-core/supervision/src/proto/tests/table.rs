@@ -4,15 +4,15 @@ use std::fmt::Write;
 use std::time::{Duration, Instant};
 
 use crate::clock::{Clock, TokioClock};
+use crate::exit::ExitReason;
 use crate::machine::Machine;
 use crate::path::ChildId;
-use crate::random::SeededRng;
-use crate::supervision::exit::ExitReason;
-use crate::supervision::policy::{Backoff, ChildPolicy, SupervisorFlags};
-use crate::supervision::proto::child::State;
-use crate::supervision::proto::{
+use crate::policy::{Backoff, ChildPolicy, SupervisorFlags};
+use crate::proto::child::State;
+use crate::proto::{
     AdminReply, AdminRequestId, ChildKey, Input, Output, Request, Spec, SupervisorMachine, Target,
 };
+use crate::random::SeededRng;
 
 const SECOND: Duration = Duration::from_secs(1);
 

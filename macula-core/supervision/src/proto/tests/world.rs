@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 use super::restarts::Restarts;
 use super::script::{Make, Op};
 use crate::clock::{Clock, TokioClock};
+use crate::exit::ExitReason;
 use crate::machine::Machine;
 use crate::path::ChildId;
-use crate::random::SeededRng;
-use crate::supervision::exit::ExitReason;
-use crate::supervision::policy::{ChildPolicy, Restart, Strategy, SupervisorFlags};
-use crate::supervision::proto::child::{StartCause, State};
-use crate::supervision::proto::{
+use crate::policy::{ChildPolicy, Restart, Strategy, SupervisorFlags};
+use crate::proto::child::{StartCause, State};
+use crate::proto::{
     AdminReply, AdminRequestId, ChildKey, FailureRow, Input, LifecycleChange, Output, Phase,
     Request, Spec, SupervisorMachine, Target,
 };
+use crate::random::SeededRng;
 
 #[derive(Debug, Clone, Copy)]
 struct Alive {
@@ -459,7 +459,7 @@ impl World {
     fn timers_matter(&self) -> bool {
         self.plan.wave.is_some()
             || self.plan.children.values().any(|child| {
-                use crate::supervision::proto::timer::ChildDeadline;
+                use crate::proto::timer::ChildDeadline;
                 child.timer.is_some_and(|(_, due)| due != ChildDeadline::Probe)
             })
     }

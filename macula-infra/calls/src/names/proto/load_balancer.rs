@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
+use macula_infra_discovery::retry_throttle::RetryThrottle;
 
 use super::balance::{Balance, Choice, pick};
 use super::breaker::{Breaker, CircuitDecision};
 use super::latency::{Latencies, Latency};
-use crate::retry_throttle::RetryThrottle;
 
 /// Maximum number of procedures whose state is kept.
 const PROCEDURES_MAX: usize = 4_096;

@@ -11,18 +11,18 @@ use futures_util::future::BoxFuture;
 use macula_core::wire::{
     EncodeError, HeaderFlags, Limits, MessageKind, from_body, to_body, write_body,
 };
+use macula_infra_peers::link::{ConnectionGuard, PeerConnection};
+use macula_infra_transport::CloseCode;
+use macula_infra_transport::lane::{Lane, SendFrameError};
+use macula_infra_transport::memory::{MemoryPermit, MemoryPurpose, OverBudget};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::wire::{BACK, CREDIT, Credit, END, FINISH, ITEM, RESET, StreamEnd};
-use crate::link::{ConnectionGuard, PeerConnection};
-use crate::memory::{MemoryPermit, MemoryPurpose, OverBudget};
 use crate::remote::{CALL_LEN, CallError, Interruption};
 use crate::rpc::proto::flow::{CreditGrant, StreamReadResult, StreamSendError, StreamSide, WINDOW};
-use crate::transport::CloseCode;
-use crate::transport::lane::{Lane, SendFrameError};
 
 /// The longest control message of a stream, in bytes.
 const CONTROL_LEN_MAX: usize = 16 * 1024;

@@ -11,26 +11,26 @@ use macula_core::clock::{Clock as _, TokioClock, WAIT_MAX};
 use macula_core::identity::NodeId;
 use macula_core::supervision::Tasks;
 use macula_core::wire::{Frame, MessageKind, from_body, to_body};
+use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
+use macula_infra_transport::Closed;
+use macula_infra_transport::lane::{BodyReader, Lane};
 use parking_lot::Mutex;
 
 use super::endpoint::{StreamEndpoint, StreamTimeouts, StreamTransport};
 use super::wire::{BACK, END, FIRST_KIND, ITEM, OPEN, StreamEnd, StreamOpenRequest};
-use crate::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
 use crate::remote::{
     CallError, CallHandler, CallRefusal, CallResponseSink, Encodes, Headers, InboundCall,
     InboundCallParts, InboundRequest, ServiceRegistry,
 };
 use crate::rpc::handler::{HandlerFn, ProcedureTask, ProcedureTaskPool};
 use crate::rpc::options::Options;
-use crate::transport::Closed;
-use crate::transport::lane::{BodyReader, Lane};
 
 /// Maximum number of open streams that one peer has opened. Further ones are refused.
 const STREAMS_MAX: usize = 1_024;
 
 /// Service for streams.
 #[derive(Debug, Clone)]
-pub(crate) struct StreamService(pub(crate) ServiceRegistry);
+pub struct StreamService(pub ServiceRegistry);
 
 impl ProtocolHandler for StreamService {
     fn first_kind(&self) -> u8 {

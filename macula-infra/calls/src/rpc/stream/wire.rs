@@ -12,56 +12,56 @@ use crate::remote::{CallFailure, Headers};
 use crate::rpc::proto::flow::CreditGrant;
 
 /// The first of the kinds of frames that belong to streams.
-pub(super) const FIRST_KIND: u8 = 0x40;
+pub const FIRST_KIND: u8 = 0x40;
 
 /// Request for a stream: the body is a [`StreamOpenRequest`].
-pub(super) const OPEN: MessageKind = MessageKind(0x40);
+pub const OPEN: MessageKind = MessageKind(0x40);
 /// Item of the stream: the body is the item itself.
-pub(super) const ITEM: MessageKind = MessageKind(0x41);
+pub const ITEM: MessageKind = MessageKind(0x41);
 /// Further credit: the body is a [`Credit`]. The first one accepts the stream. An empty one reports progress.
-pub(super) const CREDIT: MessageKind = MessageKind(0x42);
+pub const CREDIT: MessageKind = MessageKind(0x42);
 /// The opener has finished sending.
-pub(super) const FINISH: MessageKind = MessageKind(0x43);
+pub const FINISH: MessageKind = MessageKind(0x43);
 /// End of the stream, from the side that serves it: the body is a [`StreamEnd`].
-pub(super) const END: MessageKind = MessageKind(0x44);
+pub const END: MessageKind = MessageKind(0x44);
 /// The opener has cancelled the stream.
-pub(super) const RESET: MessageKind = MessageKind(0x45);
+pub const RESET: MessageKind = MessageKind(0x45);
 
 /// A frame from the side that serves the stream.
-pub(super) const BACK: HeaderFlags = HeaderFlags(1);
+pub const BACK: HeaderFlags = HeaderFlags(1);
 
 /// Request for a stream to a procedure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct StreamOpenRequest<'a> {
+pub struct StreamOpenRequest<'a> {
     /// Name under which the procedure is served.
-    pub(super) to: &'a str,
+    pub to: &'a str,
     /// Timeout of the caller for the whole stream, in milliseconds.
-    pub(super) within_ms: u64,
+    pub within_ms: u64,
     /// Time without progress after which the caller ends the stream, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) idle_ms: Option<u64>,
+    pub idle_ms: Option<u64>,
     /// Number of handlers that wait for this stream, each for the next one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) depth: Option<u8>,
+    pub depth: Option<u8>,
     /// Initial credit of the other side.
-    pub(super) credit: Credit,
+    pub credit: Credit,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) headers: Option<Cow<'a, Headers>>,
+    pub headers: Option<Cow<'a, Headers>>,
 }
 
 /// Further items and bytes that may be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Credit {
-    pub(super) items: u32,
-    pub(super) bytes: u32,
+pub struct Credit {
+    pub items: u32,
+    pub bytes: u32,
 }
 
 /// End of a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct StreamEnd {
+pub struct StreamEnd {
     /// Error of a failed stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) failure: Option<CallFailure>,
+    pub failure: Option<CallFailure>,
 }
 
 impl From<CreditGrant> for Credit {

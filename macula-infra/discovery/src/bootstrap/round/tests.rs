@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::random::SeededRng;
+use macula_infra_peers::harness::{Counts, PoolNode, pool};
+use macula_infra_peers::pool::{ConnectError, Pool};
+use macula_infra_transport::harness::{authority, credentials};
 use parking_lot::Mutex;
 use simple_dns::TYPE;
 use tokio::task::JoinSet;
@@ -14,18 +17,13 @@ use super::super::dns::tests::{ipv4, name_server, srv};
 use super::super::{Config, Seed};
 use super::{BootstrapParts, DiscoveryRound, NODES_MAX, SeedState, dial, dial_in_order};
 use crate::membership::{self, Membership};
-use crate::pool::tests::{Counts, pool};
-use crate::pool::{ConnectError, Pool};
-use crate::remote::tests::single;
-use crate::stack::tests::{Node, authority, credentials, node_with, pair};
-use crate::transport;
 
 /// Creates the parts of a node that never gets a member, since its membership has no actor.
-fn parts(node: &Node, config: Config) -> BootstrapParts {
+fn parts(node: &PoolNode, config: Config) -> BootstrapParts {
     let credentials = credentials(&authority(), 1);
     let membership = Membership::new(credentials, Vec::new(), &membership::Config::default());
-    let pool = node.infra.mesh.calling.pool.clone();
-    BootstrapParts { config, pool, membership, own: node.infra.mesh.listening() }
+    let pool = node.pool.clone();
+    BootstrapParts { config, pool, membership, own: node.listening() }
 }
 
 fn node_id(seed: u8) -> NodeId {
@@ -43,8 +41,8 @@ fn stopped_pool() -> Pool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bootstrap_backs_off_when_connected_seed_does_not_become_member() {
-    let (one, two) = pair().await;
-    let address = two.infra.mesh.listening()[0];
+    let (one, two) = (PoolNode::start(1).await, PoolNode::start(2).await);
+    let address = two.listening()[0];
     let config = Config { seeds: vec![Seed::Address(address)], ..Config::default() };
     let parts = parts(&one, config);
     let (known, mut failures) = (Mutex::<SeedState>::default(), 0);
@@ -52,7 +50,7 @@ async fn bootstrap_backs_off_when_connected_seed_does_not_become_member() {
     for _ in 0..8 {
         known.lock().nodes.clear();
         failures = parts.round(failures, &known, SeededRng::from_seed(1)).await;
-        assert_eq!(known.lock().nodes.get(&address), Some(&two.infra.mesh.node()));
+        assert_eq!(known.lock().nodes.get(&address), Some(&two.pool.node()));
         waits.push(parts.wait(failures, 0.0));
     }
     assert_eq!(waits, [1, 2, 4, 8, 16, 30, 30, 30].map(Duration::from_secs));
@@ -62,9 +60,9 @@ async fn bootstrap_backs_off_when_connected_seed_does_not_become_member() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bootstrap_dials_service_hosts_by_priority() {
-    let (one, two) = pair().await;
-    let three = node_with(&authority(), 3, transport::Config::default()).await;
-    let port = |node: &Node| node.infra.mesh.listening()[0].port();
+    let (one, two) = (PoolNode::start(1).await, PoolNode::start(2).await);
+    let three = PoolNode::start(3).await;
+    let port = |node: &PoolNode| node.listening()[0].port();
     // The first host is silent, and the last one is not needed.
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let first = silent.local_addr().unwrap().port();
@@ -82,7 +80,7 @@ async fn bootstrap_dials_service_hosts_by_priority() {
     let known = Mutex::<SeedState>::default();
     parts.round(0, &known, SeededRng::from_seed(1)).await;
     let met: Vec<NodeId> = known.lock().nodes.values().copied().collect();
-    assert_eq!(met, [two.infra.mesh.node()]);
+    assert_eq!(met, [two.pool.node()]);
     for node in [one, two, three] {
         node.root.stop().await;
     }
@@ -90,8 +88,8 @@ async fn bootstrap_dials_service_hosts_by_priority() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bootstrap_dials_seed_during_lookup_of_another_seed() {
-    let (one, two) = pair().await;
-    let address = two.infra.mesh.listening()[0];
+    let (one, two) = (PoolNode::start(1).await, PoolNode::start(2).await);
+    let address = two.listening()[0];
     let nameserver = Some(name_server(|_, _| Vec::new(), u32::MAX).await);
     let seeds = vec!["silent.example.org:1".parse().unwrap(), Seed::Address(address)];
     let parts = parts(&one, Config { seeds, nameserver, ..Config::default() });
@@ -127,7 +125,7 @@ async fn seed_dial_with_node_id_reports_error_of_pool() {
 
 #[tokio::test(start_paused = true)]
 async fn bootstrap_forgets_nodes_of_seed_addresses_at_limit() {
-    let (one, other) = (single().await, node_id(2));
+    let (one, other) = (PoolNode::start(1).await, node_id(2));
     let last = u16::try_from(NODES_MAX).unwrap();
     let nodes = (1..last).map(|port| (loopback(port), other)).collect();
     let known = Mutex::new(SeedState { nodes, ..SeedState::default() });

@@ -30,7 +30,7 @@ impl Dht {
     ///
     /// ```no_run
     /// # use std::time::Duration;
-    /// # async fn example(dht: macula_infra::dht::Dht) -> Result<(), macula_infra::dht::Error> {
+    /// # async fn example(dht: macula_infra_discovery::dht::Dht) -> Result<(), macula_infra_discovery::dht::Error> {
     /// let report = dht.entry("any", "report.pdf");
     /// report.ttl(Duration::from_secs(600)).provide("pages 1 to 7").await?;
     /// let found = report.providers(10).await?;
@@ -193,7 +193,8 @@ impl DhtEntry<'_> {
     }
 
     /// Publishes a provider whose owner has a permit of the quota, or needs none.
-    pub(crate) async fn provide_without_quota(self, metadata: Bytes) -> Result<PutRecordOk, Error> {
+    #[doc(hidden)]
+    pub async fn provide_without_quota(self, metadata: Bytes) -> Result<PutRecordOk, Error> {
         let Self { dht, space, name, quorum, .. } = self;
         let ttl = self.checked_ttl(dht.0.rules.limits.provider_ttl_max)?;
         let key = dht.checked_key(space, name)?;
@@ -290,15 +291,15 @@ mod tests {
 
     use bytes::Bytes;
     use macula_core::driver::InputQueue;
+    use macula_infra_peers::pool::AddressBook;
+    use macula_infra_transport::contact::Contact;
+    use macula_infra_transport::harness::{authority, credentials};
     use tokio::sync::watch;
 
     use super::{Dht, DhtQueryError, Error, MembersUnknown, Quorum, RecordCondition};
-    use crate::contact::Contact;
     use crate::dht::key::RealmId;
     use crate::dht::proto::table::RoutingSnapshot;
     use crate::dht::validation::{RecordPolicy, space};
-    use crate::pool::AddressBook;
-    use crate::stack::tests::{authority, credentials};
 
     const MINUTE: Duration = Duration::from_secs(60);
 

@@ -23,8 +23,12 @@
 //! order sends its entries to the closest other nodes, and withdraws its own providers.
 
 mod api;
-mod config;
+#[doc(hidden)]
+pub mod config;
 mod handoff;
+#[cfg(any(test, feature = "harness"))]
+#[doc(hidden)]
+pub mod harness;
 mod leaving;
 mod machine;
 mod members;
@@ -36,7 +40,7 @@ mod storing;
 mod transfers;
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -46,6 +50,7 @@ use macula_core::deadlines::TimerQueue;
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
 use macula_core::settings::DAY;
+use macula_infra_transport::contact::Contact;
 
 use super::cache::Cache;
 use super::density::Estimator;
@@ -57,7 +62,6 @@ use super::records::Records;
 use super::requests::{DhtOperationId, RequestId, RequestTracker};
 use super::table::{self, KBuckets};
 use super::time::ClockReading;
-use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::validation::{self, RecordPolicy};
 use crate::dht::wire::{DhtRejectReason, KademliaRpc};
@@ -165,8 +169,8 @@ pub struct Kademlia {
     out: VecDeque<Output>,
     stats: Stats,
     /// False responses of a malicious test node.
-    #[cfg(test)]
-    lies: tests::Lies,
+    #[cfg(any(test, feature = "harness"))]
+    lies: harness::Lies,
 }
 
 /// A provider that is being signed.
@@ -222,8 +226,8 @@ impl Kademlia {
             out: VecDeque::new(),
             stats: Stats::default(),
             config,
-            #[cfg(test)]
-            lies: tests::Lies::default(),
+            #[cfg(any(test, feature = "harness"))]
+            lies: harness::Lies::default(),
         }
     }
 

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::contact::{ADDRESSES_MAX, Contact};
 
-use crate::contact::{ADDRESSES_MAX, Contact};
 use crate::dht::key::KademliaId;
 
 /// Contact with its key, which is hashed only once. A clone costs one reference count.

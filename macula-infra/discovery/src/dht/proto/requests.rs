@@ -32,8 +32,8 @@ mod sending;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::contact::Contact;
 
-use crate::contact::Contact;
 use crate::dht::wire::{KademliaRpc, OpResult};
 
 pub use config::Config;

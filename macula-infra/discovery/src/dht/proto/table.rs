@@ -25,13 +25,13 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
 use macula_core::settings::{DAY, HOUR, InvalidValue, MINUTE, Settings as _, check_range, secs};
+use macula_infra_transport::contact::Contact;
 use serde::{Deserialize, Serialize};
 
 use super::bucket::{KBucketState, RoutingEntry};
 use super::diversity::{Limits, NetworkPrefix};
 use super::peer::KeyedContact;
 use super::time::jittered;
-use crate::contact::Contact;
 use crate::dht::key::{BITS, Distance, KademliaId};
 
 /// Maximum number of queued outputs. Further ones are dropped until they are due again.

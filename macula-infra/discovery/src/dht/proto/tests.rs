@@ -12,9 +12,9 @@ use std::time::Instant;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
+use macula_infra_transport::contact::Contact;
 
 use super::peer::KeyedContact;
-use crate::contact::Contact;
 
 fn begin() -> Instant {
     TokioClock.now()

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use macula_core::identity::Envelope;
 use macula_core::wire::{Limits, from_body, to_body};
+use macula_infra_transport::contact::Contact;
 use serde::{Deserialize, Serialize};
 
 use super::{ContentRejected, DhtProviderRecord, SignableContent as _, SignedProviderEnvelope};
-use crate::contact::Contact;
 use crate::dht::key::RealmId;
 use crate::dht::record::tests::{NOW, keypair, rules};
 use crate::dht::validation::{Oversized, Part, SignError, space};

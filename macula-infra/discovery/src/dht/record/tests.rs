@@ -8,11 +8,11 @@ use data_encoding::HEXLOWER;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::{Envelope, Keypair, NodeId};
 use macula_core::wire::to_body;
+use macula_infra_peers::access::Verdict;
 
 use super::{
     ContentRejected, Record, SIGNED_LEN_MAX, SignError, SignableContent as _, SignedRecordEnvelope,
 };
-use crate::access::Verdict;
 use crate::dht::key::{KademliaId, RealmId};
 use crate::dht::proto::time::ClockReading;
 use crate::dht::validation::{

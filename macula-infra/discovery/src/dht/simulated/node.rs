@@ -222,7 +222,9 @@ impl DhtSimPeer {
         let pending = self.pending.len() * size_of::<(u64, DhtSimRequest)>();
         // The contact: key, id and the list of addresses, which all tables share.
         let addresses = size_of_val(self.own.contact().addresses.as_slice());
-        let own = size_of::<KademliaId>() + size_of::<crate::contact::Contact>() + addresses;
+        let own = size_of::<KademliaId>()
+            + size_of::<macula_infra_transport::contact::Contact>()
+            + addresses;
         size_of::<Self>() - size_of::<KBuckets>() + self.table.memory() + lookups + pending + own
     }
 

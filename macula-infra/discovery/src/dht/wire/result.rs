@@ -2,13 +2,13 @@
 
 use std::borrow::Cow;
 
+use macula_infra_transport::contact::{ADDRESSES_MAX, Contact};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::op::KEYWORD_CHARS_MAX;
 use super::refusal::{DhtRejectReason, WireRefusal};
 use super::{CONTACTS_MAX, PROVIDERS_MAX, encoded_len};
-use crate::contact::{ADDRESSES_MAX, Contact};
 use crate::dht::proto::providers::ProvideOutcome;
 use crate::dht::proto::records::PutOutcome;
 use crate::dht::{provider, record, signed};

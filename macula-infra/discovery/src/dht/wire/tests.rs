@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use macula_core::wire::to_body;
+use macula_infra_transport::contact::Contact;
 use proptest::prelude::*;
 use serde::Serialize;
 
@@ -13,7 +14,6 @@ use super::{
     BODY_LEN_MAX, CONTACTS_MAX, DhtDecodeError, DhtRejectReason, DhtReply, KademliaRpc, OPS_MAX,
     OpKind, OpResult, Request,
 };
-use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::proto::records::RecordCondition;
 use crate::dht::provider::tests::provider;

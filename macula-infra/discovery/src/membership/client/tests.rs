@@ -8,6 +8,9 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::InputQueue;
 use macula_core::features::FeatureSet;
 use macula_core::identity::{Keypair, NodeId};
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::harness::{authority, credentials};
+use macula_infra_transport::tls::{CertificateChain, Credentials, TrustStatus};
 
 use super::super::proof::{CertifiedSigner, Receiver, Sender};
 use super::super::proto::{GossipBody, Message};
@@ -16,9 +19,6 @@ use super::super::update::{
 };
 use super::super::wire::{MESSAGE_LEN_MAX, NodeRecordSigner, Seal, decode_for, encode};
 use super::{BodyLimits, Config, GossipRejection, Membership, RejectedMessages};
-use crate::contact::Contact;
-use crate::stack::tests::{authority, credentials};
-use crate::transport::tls::{CertificateChain, Credentials, TrustStatus};
 
 fn key(seed: u8) -> Keypair {
     Keypair::from_seed([seed; 32])

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::contact::Contact;
 use serde::{Deserialize, Serialize};
 
 use super::super::config::Config;
 use super::super::event::Event;
 use super::super::update::{MemberRole, RecordVersion, Update};
-use crate::contact::Contact;
 
 /// Maximum number of updates that are piggybacked on one message.
 pub const UPDATES_MAX: usize = 32;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::contact::Contact;
 
 use super::super::update::Update;
 use super::api::{ASK_NODES_MAX, GossipBody, Message, Output, UPDATES_MAX};
 use super::swim::{Stage, Swim, Timer};
-use crate::contact::Contact;
 
 /// Minimum interval between pushes. Updates in between are sent together.
 const PUSH_INTERVAL: Duration = Duration::from_millis(50);

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
+use macula_infra_transport::contact::Contact;
 
 use super::super::config::Config;
 use super::super::update::{
@@ -15,7 +16,6 @@ use super::super::update::{
 use super::api::{GossipBody, Output, SEEDS_MAX};
 use super::probe_list::below;
 use super::swim::{Stage, Swim, Timer};
-use crate::contact::Contact;
 
 /// Number of seeds that are contacted at once.
 const JOIN_FANOUT: usize = 3;

@@ -8,6 +8,7 @@ use macula_core::deadlines::TimerQueue;
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine;
 use macula_core::random::SeededRng;
+use macula_infra_transport::contact::Contact;
 
 use super::super::config::Config;
 use super::super::event::{DepartureKind, Event};
@@ -21,7 +22,6 @@ use super::heartbeats::Heartbeat;
 use super::probe_list::ProbeList;
 use super::table::{Departed, MemberEntry, ViewChecksums};
 use super::unverified::Unverified;
-use crate::contact::Contact;
 use crate::round_trip::RttEstimator;
 
 /// Initial identity of a state machine's node.

@@ -29,6 +29,7 @@ use macula_core::identity::{Keypair, NodeId};
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 use macula_core::sim::{self, Address, Faults, NodeStart, NodeTime, OutputEffect, Sim};
+use macula_infra_transport::contact::Contact;
 
 use super::super::config::Config;
 use super::super::event::Event;
@@ -37,7 +38,6 @@ use super::super::wire::Seal;
 use super::super::wire::tests::{estimate, unsigned, without_certificates};
 use super::table::MemberEntry;
 use super::{Input, LocalNodeInfo, MembershipDefect, MembershipViolation, Message, Output, Swim};
-use crate::contact::Contact;
 
 fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)

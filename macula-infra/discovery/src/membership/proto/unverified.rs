@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::tls::TrustStatus;
 
 use super::super::update::SignedNodeRecord;
 use super::api::GossipBody;
 use super::swim::{Stage, Swim};
-use crate::contact::Contact;
-use crate::transport::tls::TrustStatus;
 
 /// Part of the list that one member can take.
 const REPORTER_SHARE: usize = 8;

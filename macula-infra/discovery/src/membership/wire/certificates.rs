@@ -3,6 +3,7 @@
 //! The list is the last field of a message. Nodes of earlier releases ignore it, and forward records
 //! without certificates.
 
+use macula_infra_transport::tls::CertificateChain;
 use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
 
@@ -10,7 +11,6 @@ use macula_core::identity::NodeId;
 
 use super::super::proto::{GossipBody, Message, TELL_UPDATES_MAX, UPDATES_MAX};
 use super::super::update::Update;
-use crate::transport::tls::CertificateChain;
 
 /// Maximum number of certificate chains in a message: one for each record.
 pub(super) const CHAINS_MAX: usize = UPDATES_MAX + TELL_UPDATES_MAX;

@@ -11,6 +11,8 @@ use data_encoding::HEXLOWER;
 use macula_core::features::FeatureSet;
 use macula_core::identity::{BadSignature, Envelope, Keypair, NodeId};
 use macula_core::wire::Limits;
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::tls::{CertificateChain, TrustStatus};
 use proptest::prelude::*;
 
 use super::super::proto::{
@@ -25,8 +27,6 @@ use super::{
     InvalidMessage, InvalidPresence, KnownNodes, MESSAGE_LEN_MAX, NodeRecordSigner, Seal, decode,
     decode_for, encode, open, seal,
 };
-use crate::contact::Contact;
-use crate::transport::tls::{CertificateChain, TrustStatus};
 
 const LEN_MAX: usize = 65_536;
 

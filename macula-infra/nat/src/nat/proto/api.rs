@@ -4,11 +4,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use macula_core::identity::NodeId;
+use macula_infra_peers::link::ConnId;
+use macula_infra_transport::{Side, SocketId};
 
 use super::super::status::{Reachability, RelayReason};
 use super::super::wire::{Probe, Report, Signal, Token};
-use crate::link::ConnId;
-use crate::transport::{Side, SocketId};
 
 /// Connection that takes new operations, to a node on another machine or through a relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

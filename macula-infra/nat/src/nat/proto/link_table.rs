@@ -5,12 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use macula_core::identity::NodeId;
+use macula_infra_peers::link::ConnId;
+use macula_infra_transport::Side;
+use macula_infra_transport::contact::is_public;
 
 use super::super::wire::Token;
 use super::api::{Link, Route};
-use crate::contact::is_public;
-use crate::link::ConnId;
-use crate::transport::Side;
 
 /// Connection, with what the peer has reported on it.
 #[derive(Debug)]

@@ -3,12 +3,13 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use macula_infra_peers::link::ConnId;
+use macula_infra_transport::Side;
+
 use super::super::wire::{Report, Token};
 use super::api::{Link, Output, Route};
 use super::link_table::{LinkState, LinkTable};
 use super::traversal::{Timer, Traversal};
-use crate::link::ConnId;
-use crate::transport::Side;
 
 /// Number of changes of this node's address after which a connection is replaced.
 const MOVES_MAX: u32 = 2;

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 use macula_core::rate_limit::TokenBucket;
+use macula_infra_peers::link::ConnId;
+use macula_infra_transport::contact::is_public;
+use macula_infra_transport::{Side, SocketId};
 
 use super::super::status::{NatKind, Reachability};
 use super::super::wire::Token;
 use super::api::Link;
-use crate::contact::is_public;
-use crate::link::ConnId;
-use crate::transport::{Side, SocketId};
 
 /// Maximum number of reported addresses that the node offers or announces.
 const OBSERVED_MAX: usize = 3;

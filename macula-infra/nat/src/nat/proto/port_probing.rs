@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::SocketId;
 
 use super::super::wire::{Report, Token};
 use super::api::{Output, UdpPath};
 use super::port_state::{PortProbeRun, PortRole};
 use super::traversal::{Timer, Traversal};
-use crate::transport::SocketId;
 
 /// Number of sockets that the side behind the symmetric NAT opens.
 const SOCKETS: usize = 256;

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use macula_core::rate_limit::{TokenBucket, TokenRate};
+use macula_infra_transport::SocketId;
 
 use super::super::config::Config;
 use super::super::status::NatKind;
 use super::super::wire::{Candidates, Token};
-use crate::transport::SocketId;
 
 /// Minimum number of probes in the budget with which the node agrees to an attempt.
 const BUDGET_MIN: u32 = 1_000;

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::{NodeId, keyed_digest};
+use macula_infra_transport::contact::{AddressScope, is_public};
+use macula_infra_transport::overlay::is_overlay;
 
 use super::super::status::NatKind;
 use super::super::wire::{Candidates, Probe, ProbeKind, Token};
@@ -11,8 +13,6 @@ use super::api::{Output, UdpPath};
 use super::attempt::{AttemptStage, PunchAttempt, ROUNDS};
 use super::port_state::PortRole;
 use super::traversal::{Timer, Traversal};
-use crate::contact::{AddressScope, is_public};
-use crate::transport::overlay::is_overlay;
 
 /// Maximum number of addresses that a node offers, and that it pings of an offer.
 const CANDIDATES_MAX: usize = 10;

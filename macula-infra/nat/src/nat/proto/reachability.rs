@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
+use macula_infra_peers::link::ConnId;
+use macula_infra_transport::Side;
+use macula_infra_transport::contact::AddressScope;
+use macula_infra_transport::overlay::is_overlay;
 
 use super::super::status::{NatKind, Reachability};
 use super::super::wire::{Probe, ProbeKind, Report, Token};
 use super::api::{Link, Output, Route, UdpPath};
 use super::own_addresses::{CheckStage, ObservedAddress, OwnAddresses, ReachabilityCheck};
 use super::traversal::{Timer, Traversal};
-use crate::contact::AddressScope;
-use crate::link::ConnId;
-use crate::transport::Side;
-use crate::transport::overlay::is_overlay;
 
 /// Maximum number of connections whose reports count.
 const OBSERVERS_MAX: usize = 8;

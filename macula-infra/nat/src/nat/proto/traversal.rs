@@ -8,6 +8,7 @@ use macula_core::deadlines::TimerQueue;
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine;
 use macula_core::random::SeededRng;
+use macula_infra_peers::link::ConnId;
 use zeroize::Zeroizing;
 
 use super::super::config::Config;
@@ -17,7 +18,6 @@ use super::link_table::LinkTable;
 use super::own_addresses::OwnAddresses;
 use super::pair_state::{Penalty, RelayedPair};
 use super::port_state::PortProbing;
-use crate::link::ConnId;
 
 /// Identity and configured addresses of a state machine's node.
 #[derive(Debug, Clone)]

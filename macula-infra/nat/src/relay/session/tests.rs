@@ -1,31 +1,31 @@
 //! Requests to a relay, and its responses, over real connections.
 
 use macula_core::driver::InputQueue;
+use macula_infra_peers::harness::linked;
+use macula_infra_transport::harness::{BarePeer, message_of};
+use macula_infra_transport::{UNSUPPORTED, Unsupported};
 
 use super::*;
-use crate::link::tests::{linked, lone_node};
 use crate::relay::server::{Config, GRACE, ReservationTable};
 use crate::relay::wire::Reserve;
-use crate::stack::tests::one_link;
-use crate::transport::tests::{BarePeer, completes, message_of};
-use crate::transport::{UNSUPPORTED, Unsupported};
+use crate::tests::lone_node;
 
 #[tokio::test]
 async fn reservation_is_denied_by_node_that_is_no_relay() {
-    let node = lone_node().await;
+    let (node, relay) = lone_node().await;
     let (mut peer, _link) = linked(&node, 2).await;
     peer.send(RESERVE, &Reserve {}).await;
     let Denied { reason } = message_of(&mut peer.lane(Lane::Relay).await, DENIED).await;
     assert_eq!(reason, ReservationRefused::Off);
-    assert_eq!(format!("{:?}", node.infra.mesh.relay()), "Relay { relays: 0, .. }");
+    assert_eq!(format!("{relay:?}"), "Relay { relays: 0, .. }");
     node.root.stop().await;
 }
 
 #[tokio::test]
 async fn reservation_manager_learns_only_of_unsupported_reservation() {
-    let (node, inbox) = (lone_node().await, InputQueue::new(8));
+    let ((node, relay), inbox) = (lone_node().await, InputQueue::new(8));
     let (mut peer, _link) = linked(&node, 2).await;
-    let _attached = node.infra.mesh.relay().0.actor.attach(&inbox);
+    let _attached = relay.0.actor.attach(&inbox);
     for (kind, inputs) in [(REACHED, 0), (RESERVE, 1)] {
         peer.send(UNSUPPORTED, &Unsupported { kind: kind.0 }).await;
         peer.ping().await;
@@ -36,8 +36,8 @@ async fn reservation_manager_learns_only_of_unsupported_reservation() {
 
 #[tokio::test]
 async fn reservation_is_granted_only_to_trusted_peer() {
-    let node = lone_node().await;
-    let ((_peer, link), relay) = (linked(&node, 2).await, node.infra.mesh.relay());
+    let (node, relay) = lone_node().await;
+    let (_peer, link) = linked(&node, 2).await;
     *relay.0.reservations.lock() =
         ReservationTable::new(Config { serve: true, ..Config::default() });
     let trusted: &RelayConnection = link.session(FIRST_KIND).unwrap();
@@ -54,14 +54,14 @@ async fn reservation_is_granted_only_to_trusted_peer() {
 
 #[tokio::test]
 async fn reservation_of_restarted_node_does_not_lapse_with_earlier_incarnation() {
-    let node = lone_node().await;
-    let ((_peer, earlier), relay) = (linked(&node, 2).await, node.infra.mesh.relay());
+    let (node, relay) = lone_node().await;
+    let (_peer, earlier) = linked(&node, 2).await;
     *relay.0.reservations.lock() =
         ReservationTable::new(Config { serve: true, ..Config::default() });
-    let mut restarted = BarePeer::dial(2, 2, node.infra.mesh.listening()[0]).await;
+    let mut restarted = BarePeer::dial(2, 2, node.listening()[0]).await;
     restarted.send(RESERVE, &Reserve {}).await;
     restarted.ping().await;
-    completes(one_link(&node)).await;
+    node.one_link().await;
 
     earlier.session::<RelayConnection>(FIRST_KIND).unwrap().closed(&earlier, &Closed::Silent);
     relay.gone(earlier.node());

@@ -1,16 +1,16 @@
 //! Reasons that a peer receives when the pool ends its connection.
 
 use macula_core::clock::Clock as _;
+use macula_infra_transport::harness::message_of;
+use macula_infra_transport::{Closed, Goodbye, kind};
 
 use super::*;
-use crate::link::tests::{linked, lone_node};
-use crate::transport::tests::message_of;
-use crate::transport::{Closed, Goodbye, kind};
+use crate::harness::{PoolNode, linked};
 
 #[tokio::test]
 async fn peer_learns_reason_of_drain_and_close() {
-    let (node, inbox, now) = (lone_node().await, InputQueue::new(8), TokioClock.now());
-    let pool = node.infra.mesh.calling.pool.clone();
+    let (node, inbox, now) = (PoolNode::start(1).await, InputQueue::new(8), TokioClock.now());
+    let pool = node.pool.clone();
     let mut effects = PoolEffects { pool, dials: BTreeMap::new(), peers: 0 };
     let reasons = [
         (CloseReason::Idle, "idle", CloseCode::Done),

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::overlay::is_overlay;
 
 use super::api::{ADOPTED, AcquireError, AttemptId, CloseReason, DialFailure, Output};
 use super::peer::{Conn, Dial};
 use super::policy::{CapacityWaiter, Policy, Timer};
 use crate::link::ConnId;
-use crate::transport::overlay::is_overlay;
 
 /// Maximum number of addresses that a dial tries.
 const ADDRESSES_MAX: usize = 8;

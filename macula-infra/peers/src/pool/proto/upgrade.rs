@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
+use macula_infra_transport::overlay::is_overlay;
 
 use super::api::{CloseReason, Output};
 use super::peer::{Conn, jittered};
 use super::policy::{Policy, Timer};
 use crate::link::ConnId;
-use crate::transport::overlay::is_overlay;
 
 /// First delay before a peer with a relayed connection is dialled directly. The delay doubles after
 /// each failure.

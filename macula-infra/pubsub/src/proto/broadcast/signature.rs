@@ -182,7 +182,7 @@ mod tests {
     use macula_core::identity::{Keypair, digest};
 
     use super::{BATCH_MAX, Leaf, ROOTS_MAX, SignatureVerifier, sign};
-    use crate::pubsub::proto::broadcast::TreeId;
+    use crate::proto::broadcast::TreeId;
 
     fn key(number: u8) -> Keypair {
         Keypair::from_seed([number; 32])

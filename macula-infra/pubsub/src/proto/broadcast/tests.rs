@@ -18,7 +18,7 @@ use super::super::ids::{FlowId, SubId};
 use super::super::message::InterestKey;
 use super::super::subscribers::{SubscriberCapacity, Subscribers, SubscriptionSpec};
 use super::message::{PlumtreeMessage, TreeId};
-use crate::pubsub::message::{Event, GapReason, Priority, Qos, Replay};
+use crate::message::{Event, GapReason, Priority, Qos, Replay};
 
 pub(super) const SUB: SubId = SubId(1);
 

@@ -396,10 +396,8 @@ impl PubSubState {
             }
         }
         let skips = unserved > 0 || !slow.is_empty();
-        let never_waits = planted!(
-            self.identity.config.bug,
-            crate::pubsub::proto::bug::PubSubDefect::SkipsTheLast
-        );
+        let never_waits =
+            planted!(self.identity.config.bug, crate::proto::bug::PubSubDefect::SkipsTheLast);
         let may_skip = stored.qos == Qos::AtMostOnce
             && (is_broadcast
                 || self.is_any_idle(targets, flow, recipients)
@@ -430,10 +428,7 @@ impl PubSubState {
         let skipped = unserved + u64::try_from(slow.len()).unwrap_or(u64::MAX);
         let dropped = skipped * run.deliveries();
         self.report(id).accepted += dropped;
-        if !planted!(
-            self.identity.config.bug,
-            crate::pubsub::proto::bug::PubSubDefect::ForgetsTheSlow
-        ) {
+        if !planted!(self.identity.config.bug, crate::proto::bug::PubSubDefect::ForgetsTheSlow) {
             let slow = DeliveryOutcome::Dropped(DropReason::SlowSubscriber);
             self.report(id).ended(slow, dropped);
         }

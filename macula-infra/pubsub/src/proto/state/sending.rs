@@ -179,10 +179,8 @@ impl PubSubState {
 
     fn on_welcome(&mut self, now: Instant, node: NodeId, welcome: ReceivedWelcome<'_>) {
         let ReceivedWelcome { incarnation, window, version, received } = welcome;
-        let never_resends = planted!(
-            self.identity.config.bug,
-            crate::pubsub::proto::bug::PubSubDefect::NeverSendsAgain
-        );
+        let never_resends =
+            planted!(self.identity.config.bug, crate::proto::bug::PubSubDefect::NeverSendsAgain);
         let received = if never_resends { &[u64::MAX; FLOWS] } else { received };
         let Some(sender) = self.senders.get_mut(&node) else { return };
         let was_lost = sender.state == SessionState::Handshaking;
@@ -217,12 +215,10 @@ impl PubSubState {
         let session = SessionId(self.entropy.next_u64());
         let resends = planted!(
             self.identity.config.bug,
-            crate::pubsub::proto::bug::PubSubDefect::ResendsWhatMayBeThere
+            crate::proto::bug::PubSubDefect::ResendsWhatMayBeThere
         );
-        let forgets_gaps = planted!(
-            self.identity.config.bug,
-            crate::pubsub::proto::bug::PubSubDefect::ForgetsGaps
-        );
+        let forgets_gaps =
+            planted!(self.identity.config.bug, crate::proto::bug::PubSubDefect::ForgetsGaps);
         let Some(sender) = self.senders.get_mut(&node) else { return };
         let is_same_node =
             incarnation.zip(sender.subscriber).is_none_or(|(now, before)| now.node == before.node);

@@ -62,10 +62,8 @@ impl PubSubState {
     }
 
     pub(super) fn unsubscribe(&mut self, now: Instant, id: SubId) {
-        let acknowledges = planted!(
-            self.identity.config.bug,
-            crate::pubsub::proto::bug::PubSubDefect::AcknowledgesUnread
-        );
+        let acknowledges =
+            planted!(self.identity.config.bug, crate::proto::bug::PubSubDefect::AcknowledgesUnread);
         self.subscribers.give_back(id, (!acknowledges).then_some(DeliveryFailure::Returned));
         self.deferred.patterns.extend(self.subscribers.remove(id));
         self.flush_soon(now);

@@ -115,7 +115,7 @@ mod tests {
     use super::super::super::message::{DeliveryTarget, InterestKey};
     use super::super::SubscriptionSpec;
     use super::*;
-    use crate::pubsub::message::{Event, Priority, Qos, Replay};
+    use crate::message::{Event, Priority, Qos, Replay};
 
     const ID: SubId = SubId(1);
 

@@ -9,7 +9,7 @@ use super::super::subscribers::SubscriptionSpec;
 use super::scripted::{Scripted, WORKERS, flow_report, interest, peer};
 use super::subscription_table::spec;
 use super::world::ms;
-use crate::pubsub::message::{DropReason, Priority, PublishOptions, Qos};
+use crate::message::{DropReason, Priority, PublishOptions, Qos};
 
 fn with_members(count: u32) -> Scripted {
     let mut node = Scripted::new();

@@ -12,8 +12,8 @@ use super::super::broadcast::{Leaf, PlumtreeMessage, sign};
 use super::super::ids::SubId;
 use super::super::message::SessionMessage;
 use super::world::{World, key, ms, node};
-use crate::pubsub::message::{DropReason, PublishOptions, Qos};
-use crate::pubsub::proto::Config;
+use crate::message::{DropReason, PublishOptions, Qos};
+use crate::proto::Config;
 
 pub(super) const PUBLISHER: Address = Address(0);
 

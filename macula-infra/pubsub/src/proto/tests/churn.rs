@@ -9,7 +9,7 @@ use macula_core::sim::{Address, Faults};
 use super::super::api::Input;
 use super::super::ids::SubId;
 use super::world::{World, ms, node};
-use crate::pubsub::message::{DropReason, PublishOptions};
+use crate::message::{DropReason, PublishOptions};
 
 const PUBLISHER: Address = Address(0);
 

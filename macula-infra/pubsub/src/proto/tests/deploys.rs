@@ -13,7 +13,7 @@ use super::super::ids::SubId;
 use super::super::message::DeliveryFailure;
 use super::directed::known;
 use super::world::{World, ms};
-use crate::pubsub::message::{DropReason, PublishOptions};
+use crate::message::{DropReason, PublishOptions};
 
 const PUBLISHER: Address = Address(0);
 

@@ -8,9 +8,7 @@ use super::super::api::{Input, Output};
 use super::super::ids::PublisherIncarnation;
 use super::super::message::SessionMessage;
 use super::world::{World, ms, node};
-use crate::pubsub::message::{
-    DropReason, Priority, PublishOptions, Qos, Replay, SubscriberUncertainty,
-};
+use crate::message::{DropReason, Priority, PublishOptions, Qos, Replay, SubscriberUncertainty};
 
 const ONE: Address = Address(0);
 const TWO: Address = Address(1);

@@ -7,7 +7,7 @@ use super::super::ids::TopicId;
 use super::super::message::{InterestEntry, InterestState, SessionMessage};
 use super::scripted::{FEED, FIRST, Scripted, ask, hello, interest, many_nodes, peer};
 use super::world::ms;
-use crate::pubsub::message::{PublishOptions, Replay, SubscriberUncertainty};
+use crate::message::{PublishOptions, Replay, SubscriberUncertainty};
 
 /// Returns a node that has just opened the feed, with this result of each lookup.
 fn searching(directory: Option<Vec<NodeId>>) -> Scripted {

@@ -6,7 +6,7 @@ use super::super::ids::TopicId;
 use super::super::message::SessionMessage;
 use super::scripted::{FEED, FIRST, Scripted, WORKERS, interest, missing, peer};
 use super::world::ms;
-use crate::pubsub::message::{DropReason, Event, GapReason, PublishOptions, Replay};
+use crate::message::{DropReason, Event, GapReason, PublishOptions, Replay};
 
 #[test]
 fn weight_is_split_evenly_among_messages() {

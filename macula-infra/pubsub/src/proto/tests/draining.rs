@@ -8,7 +8,7 @@ use super::scripted::{
     FIRST, Scripted, WORKERS, flow, flow_report, for_workers, interest, peer, routed,
 };
 use super::world::ms;
-use crate::pubsub::message::{PublishOptions, Replay};
+use crate::message::{PublishOptions, Replay};
 
 const DRAIN: Input = Input::Draining { is_draining: true };
 

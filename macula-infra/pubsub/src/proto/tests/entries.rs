@@ -12,7 +12,7 @@ use super::super::progress::TopicProgress;
 use super::super::stored::MessageRun;
 use super::scripted::{flow, interest, stored};
 use super::world::ms;
-use crate::pubsub::message::{GapReason, Priority, Qos};
+use crate::message::{GapReason, Priority, Qos};
 
 /// Returns `count` at-least-once messages of the topic `feed`.
 pub(super) fn run(sequence: u64, count: usize, payload_len: usize) -> MessageRun {

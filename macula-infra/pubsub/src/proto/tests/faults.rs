@@ -10,8 +10,8 @@ use macula_core::random::SeededRng;
 use macula_core::sim::{Address, Faults};
 
 use super::world::{World, ms, node};
-use crate::pubsub::message::{DropReason, Message, Priority, PublishOptions, Qos};
-use crate::pubsub::proto::PubSubDefect;
+use crate::message::{DropReason, Message, Priority, PublishOptions, Qos};
+use crate::proto::PubSubDefect;
 
 const PUBLISHERS: [Address; 2] = [Address(0), Address(1)];
 const SUBSCRIBERS: [Address; 3] = [Address(2), Address(3), Address(4)];

@@ -12,15 +12,17 @@ use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
 use macula_core::sim::{Address, Faults};
+use macula_infra_discovery::dht::proto::node::harness::{
+    Mesh, SERVERS_MAX, contact, key, keypair, realm,
+};
+use macula_infra_discovery::dht::proto::node::{Command, CommandId, DhtQueryResult, Quorum};
+use macula_infra_discovery::dht::provider::DhtProviderRecord;
+use macula_infra_discovery::dht::validation::space;
 
 use super::super::api::Output;
 use super::super::ids::TopicId;
 use super::super::sharding::{CROWDED_AT, PrefixShards, key as shard_key};
 use super::super::topics::TopicTable;
-use crate::dht::proto::node::tests::mesh::{Mesh, SERVERS_MAX, contact, key, keypair, realm};
-use crate::dht::proto::node::{Command, CommandId, DhtQueryResult, Quorum};
-use crate::dht::provider::DhtProviderRecord;
-use crate::dht::validation::space;
 
 const PREFIX: &str = "feed";
 

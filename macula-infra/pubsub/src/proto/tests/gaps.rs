@@ -8,7 +8,7 @@ use super::super::api::Input;
 use super::super::ids::SubId;
 use super::directed::known;
 use super::world::{World, ms, node};
-use crate::pubsub::message::{GapReason, PublishOptions, Replay};
+use crate::message::{GapReason, PublishOptions, Replay};
 
 const ONE: Address = Address(0);
 const TWO: Address = Address(1);

@@ -9,7 +9,7 @@ use super::super::ids::SubId;
 use super::super::message::GROUPS_MAX;
 use super::directed::known;
 use super::world::{World, ms, node};
-use crate::pubsub::message::{DropReason, PublishOptions};
+use crate::message::{DropReason, PublishOptions};
 
 const ONE: Address = Address(0);
 const TWO: Address = Address(1);

@@ -13,7 +13,7 @@ use super::super::receive_flow::SessionReceiveQueue;
 use super::directed::known;
 use super::scripted::stored;
 use super::world::{World, ms, node};
-use crate::pubsub::message::{DropReason, Priority, PublishOptions, Qos};
+use crate::message::{DropReason, Priority, PublishOptions, Qos};
 
 const ONE: Address = Address(0);
 const TWO: Address = Address(1);

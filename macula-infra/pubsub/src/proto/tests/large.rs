@@ -10,7 +10,7 @@ use super::super::message::SessionMessage;
 use super::broadcast::{Audience, NODES, PUBLISHER, audience, audience_with, numbers};
 use super::directed::known;
 use super::world::{World, ms, node};
-use crate::pubsub::message::{DropReason, GapReason, Priority, PublishOptions, Replay};
+use crate::message::{DropReason, GapReason, Priority, PublishOptions, Replay};
 
 /// Slow subscriber, or the one that differs from the others.
 const ONE: Address = Address(5);

@@ -6,7 +6,7 @@ use super::super::api::{Input, UnsentMessage};
 use super::super::ids::SubId;
 use super::directed::known;
 use super::world::{World, ms, node};
-use crate::pubsub::message::{PublishOptions, Replay};
+use crate::message::{PublishOptions, Replay};
 
 const PUBLISHER: Address = Address(0);
 const SUBSCRIBER: Address = Address(1);

@@ -9,7 +9,7 @@ use super::super::message::{
 use super::super::subscribers::SubscriberCapacity;
 use super::scripted::{FEED, FIRST, SECOND, Scripted, flow_report, interest, peer};
 use super::world::ms;
-use crate::pubsub::message::{DropReason, PublishOptions, Replay, SubscriberUncertainty};
+use crate::message::{DropReason, PublishOptions, Replay, SubscriberUncertainty};
 
 fn publisher(group: Option<&str>, credit: u32, messages: u32) -> Scripted {
     let mut node = Scripted::with_subscriber(group, credit);

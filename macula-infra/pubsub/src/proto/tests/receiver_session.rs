@@ -13,7 +13,7 @@ use super::super::receiver::ReceiverSession;
 use super::entries::plain;
 use super::scripted::{FIRST, flow, flow_report, interest};
 use super::sender_session::replay;
-use crate::pubsub::message::PAYLOAD_LEN_MAX;
+use crate::message::PAYLOAD_LEN_MAX;
 
 const WINDOW: Window = Window { messages: 10, bytes: 100 };
 

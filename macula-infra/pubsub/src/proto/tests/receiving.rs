@@ -9,7 +9,7 @@ use super::scripted::{
     FIRST, LAST, SECOND, Scripted, WORKERS, ask, flow, for_workers, hello, interest, peer, routed,
 };
 use super::world::{REALM, ms};
-use crate::pubsub::message::{Event, GapReason, Replay};
+use crate::message::{Event, GapReason, Replay};
 
 /// Returns a node whose subscription has got a batch of messages from the first peer.
 fn receiving(capacity: usize, messages: u64) -> Scripted {

@@ -7,7 +7,7 @@ use super::super::message::SessionMessage;
 use super::super::retained::ReplicaMessage;
 use super::scripted::{Scripted, interest, peer};
 use super::world::ms;
-use crate::pubsub::message::{PublishOptions, Replay};
+use crate::message::{PublishOptions, Replay};
 
 /// Returns the timestamp of a number of milliseconds after the start.
 fn at(after_ms: u64) -> Timestamp {

@@ -9,7 +9,7 @@ use super::super::ids::SubId;
 use super::super::message::SessionMessage;
 use super::super::retained::{ReplicaMessage, RetainedValue};
 use super::world::{World, ms, node};
-use crate::pubsub::message::{Priority, PublishOptions, Qos, Replay};
+use crate::message::{Priority, PublishOptions, Qos, Replay};
 
 const ONE: Address = Address(0);
 const TWO: Address = Address(1);

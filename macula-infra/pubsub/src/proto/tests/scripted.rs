@@ -27,7 +27,7 @@ use super::super::state::PubSubState;
 use super::super::stored::StoredMessage;
 use super::super::subscribers::{SubscriberCapacity, SubscriptionSpec};
 use super::world::{REALM, key, ms};
-use crate::pubsub::message::{
+use crate::message::{
     DeliveryReport, DropReason, Event, GapReason, Priority, PublishOptions, Qos, Replay,
 };
 
@@ -92,7 +92,7 @@ pub(super) fn ask(prefixes: &[&str]) -> SessionMessage {
     SessionMessage::InterestRequest { prefixes: prefixes.iter().copied().map(Arc::from).collect() }
 }
 
-pub(in crate::pubsub::proto) fn stored(topic: &str, sequence: u64, len: usize) -> StoredMessage {
+pub(in crate::proto) fn stored(topic: &str, sequence: u64, len: usize) -> StoredMessage {
     StoredMessage {
         topic_id: FEED,
         topic: topic.parse().unwrap(),

@@ -14,7 +14,7 @@ use super::super::receipt::UNSETTLED_MAX;
 use super::entries::{expired, run};
 use super::scripted::{flow, flow_report};
 use super::world::ms;
-use crate::pubsub::message::{DeliveryOutcome, GapReason};
+use crate::message::{DeliveryOutcome, GapReason};
 
 /// Length that an entry of the topic `feed` counts besides its payload.
 const OVERHEAD: usize = 68;

@@ -14,7 +14,7 @@ use super::super::sender::{SenderSession, SessionState};
 use super::scripted::{FIRST, flow, flow_report, interest};
 use super::send_queue::{BATCH_LEN, UNLIMITED, delivery, with_receipts};
 use super::world::ms;
-use crate::pubsub::message::Replay;
+use crate::message::Replay;
 
 fn session() -> SenderSession {
     SenderSession::new(SessionId(1), TokioClock.now(), Config::default())

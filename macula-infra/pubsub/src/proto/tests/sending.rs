@@ -11,7 +11,7 @@ use super::scripted::{
     FIRST, LAST, SECOND, Scripted, WORKERS, flow, flow_report, hello, interest, missing, peer,
 };
 use super::world::ms;
-use crate::pubsub::message::{DropReason, GapReason, Priority, PublishOptions};
+use crate::message::{DropReason, GapReason, Priority, PublishOptions};
 
 fn replay(sub: u64) -> SessionMessage {
     SessionMessage::Replay(ReplayRequest::new(SubId(sub), "feed".parse().unwrap(), LAST, 9))

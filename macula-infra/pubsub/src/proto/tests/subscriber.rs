@@ -9,7 +9,7 @@ use super::super::ids::{SubId, Ticket};
 use super::super::message::DeliveryFailure;
 use super::super::receipt::{ReaderReceipt, ReceiptQueue};
 use super::super::subscribers::{SubscriberCapacity, SubscriptionSpec};
-use crate::pubsub::message::{Event, Gap, GapReason, Message};
+use crate::message::{Event, Gap, GapReason, Message};
 
 pub(super) struct Sub {
     pub(super) spec: SubscriptionSpec,

@@ -8,7 +8,7 @@ use super::super::message::{BATCH_ENTRIES_MAX, DeliveryTarget, SessionMessage};
 use super::super::retained::{ReplicaMessage, RetainedValue};
 use super::scripted::{FIRST, LAST, SECOND, Scripted, interest, many_nodes, peer, routed};
 use super::world::ms;
-use crate::pubsub::message::{DropReason, Event, PAYLOAD_LEN_MAX, PublishOptions, Replay};
+use crate::message::{DropReason, Event, PAYLOAD_LEN_MAX, PublishOptions, Replay};
 
 const RETAINED: Replay = Replay { last: None, within: None, retained: true };
 

@@ -16,7 +16,7 @@ use super::super::subscribers::{
     HandOff, LocalRecipients, MessageOrigin, SubscriberCapacity, Subscribers, SubscriptionSpec,
 };
 use super::scripted::{FIRST, flow, interest, peer};
-use crate::pubsub::message::{Event, Qos, Replay};
+use crate::message::{Event, Qos, Replay};
 
 const ONE: SubId = SubId(1);
 const TWO: SubId = SubId(2);

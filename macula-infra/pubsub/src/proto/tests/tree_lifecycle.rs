@@ -13,7 +13,7 @@ use super::super::message::SessionMessage;
 use super::super::subscribers::SubscriberCapacity;
 use super::scripted::{FEED, FIRST, Scripted, flow, flow_report, interest, peer};
 use super::world::{key, ms};
-use crate::pubsub::message::{DeliveryOutcome, DropReason, PublishOptions, Replay};
+use crate::message::{DeliveryOutcome, DropReason, PublishOptions, Replay};
 
 /// Returns a publisher that has broadcast one message to two members.
 fn broadcasting(options: PublishOptions) -> (Scripted, TreeId) {

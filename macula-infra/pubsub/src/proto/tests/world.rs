@@ -25,7 +25,7 @@ use super::super::state::PubSubState;
 use super::super::subscribers::{SubscriberCapacity, SubscriptionSpec};
 use super::super::{Config, PubSubDefect};
 use super::subscriber::{Sub, capacity_of};
-use crate::pubsub::message::{
+use crate::message::{
     DeadLetter, DeliveryOutcome, DeliveryReport, DropReason, Message, PublishOptions, Qos, Replay,
     SubscriberUncertainty,
 };

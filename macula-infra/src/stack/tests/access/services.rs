@@ -5,17 +5,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::AnnouncedProvider;
+use macula_infra_discovery::dht::proto::node::{DhtStoreStatus, Quorum};
+use macula_infra_discovery::dht::validation::space;
+use macula_infra_discovery::dht::wire::DhtRejectReason;
+use macula_infra_nat::relay;
+use macula_infra_peers::access::{Action, ProtectedResource, RuleEffect, RuleSet};
+use macula_infra_peers::entitlement::may_provide;
+use macula_infra_transport as transport;
 
 use super::super::discovery::{WITHIN, finds, has_members, joining};
 use super::super::{Node, authority, credentials_with, node_of};
 use super::{refused, rule, ruled, stop};
-use crate::access::{Action, ProtectedResource, RuleEffect, RuleSet};
-use crate::dht::proto::node::{DhtStoreStatus, Quorum};
-use crate::dht::validation::space;
-use crate::dht::wire::DhtRejectReason;
-use crate::entitlement::may_provide;
 use crate::stack::Config;
-use crate::{relay, transport};
 
 const TTL: Duration = Duration::from_secs(60);
 

@@ -2,21 +2,21 @@
 
 use bytes::Bytes;
 use macula_core::topic::{Pattern, Topic};
+use macula_infra_peers::access::{Action, RuleEffect, RuleSet};
+use macula_infra_pubsub::proto::api::Input;
+use macula_infra_pubsub::proto::broadcast::TreeInvite;
+use macula_infra_pubsub::proto::ids::{PublisherIncarnation, SessionId};
+use macula_infra_pubsub::proto::message::SessionMessage;
+use macula_infra_pubsub::{
+    self as pubsub, DropReason, Event, PublishError, PublishOptions, PublishOutcome,
+    SubscribeError, SubscribeOptions,
+};
 
 use super::super::discovery::{POLL_INTERVAL, WITHIN, finds, has_members, joining};
 use super::super::names::stop;
 use super::super::rpc::topic;
 use super::super::{Node, authority, credentials_with, node_of};
 use super::{refused, rule, ruled};
-use crate::access::{Action, RuleEffect, RuleSet};
-use crate::pubsub::proto::api::Input;
-use crate::pubsub::proto::broadcast::TreeInvite;
-use crate::pubsub::proto::ids::{PublisherIncarnation, SessionId};
-use crate::pubsub::proto::message::SessionMessage;
-use crate::pubsub::{
-    self, DropReason, Event, PublishError, PublishOptions, PublishOutcome, SubscribeError,
-    SubscribeOptions,
-};
 use crate::stack::{Config, Discovery};
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::InputQueue;
+use macula_infra_calls::names::{Balance, LocateError};
+use macula_infra_calls::remote::CallError;
+use macula_infra_discovery::bootstrap::Seed;
 
 use super::super::discovery::WITHIN;
 use super::super::{Ask, Node, authority, credentials, node, node_of};
 use super::{stop, three};
-use crate::bootstrap::Seed;
-use crate::names::{Balance, LocateError};
-use crate::remote::CallError;
 use crate::stack::Config;
 
 /// Starts a node whose only seed does not respond.

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use macula_infra_calls::names::Balance;
+use macula_infra_discovery::membership::event::{DepartureKind, Event};
+
 use super::super::discovery::{WITHIN, finds, has_members, joined, joining};
 use super::super::{Ask, authority, credentials, node_of};
 use super::{serve, stop};
-use crate::membership::event::{DepartureKind, Event};
-use crate::names::Balance;
 use crate::stack::Config;
 use crate::stack::services::on_members;
 

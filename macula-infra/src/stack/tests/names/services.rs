@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use macula_core::supervision::Worker;
+use macula_infra_calls::names::Balance;
+use macula_infra_calls::names::service::ServiceRequest;
+use macula_infra_calls::remote::CallError;
 use serde::{Deserialize, Serialize};
 
 use super::super::discovery::WITHIN;
 use super::super::rpc::announced;
 use super::super::{Ask, Counter, Node, authority, node};
 use super::{stop, three};
-use crate::names::Balance;
-use crate::names::service::ServiceRequest;
-use crate::remote::CallError;
 
 #[derive(Serialize, Deserialize)]
 struct AddRequest(u64);

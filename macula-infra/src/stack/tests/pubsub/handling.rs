@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use macula_core::supervision::{ExitReason, Supervisor, TreeOptions, Worker};
+use macula_infra_pubsub::{
+    DropReason, HandlerSubscription, Priority, PublishOptions, Qos, SubscribeOptions, Subscription,
+};
 use parking_lot::Mutex;
 use ractor::RpcReplyPort;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use super::super::{Ask, Counter};
 use super::{Node, POLL_INTERVAL, WITHIN, all_ended, has_subscribers, mesh, of, stop, topic};
-use crate::pubsub::{
-    DropReason, HandlerSubscription, Priority, PublishOptions, Qos, SubscribeOptions, Subscription,
-};
 
 /// Numbers of the jobs that were handled.
 type Handled = Arc<Mutex<BTreeSet<u32>>>;

@@ -1,14 +1,15 @@
 //! Long bodies, and values of many elements.
 
+use macula_infra_calls::remote::{CallError, ReplyTo};
+use macula_infra_transport as transport;
+use macula_infra_transport::harness::authority;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::super::{CallError, ReplyTo};
 use super::{Job, LONG, MIB, hands, serve_lengths, serve_zeros, stop, zeros};
-use crate::stack::tests::{authority, node_with, one_link, pair};
-use crate::transport;
+use crate::stack::tests::{node_with, one_link, pair};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_long_bodies_do_not_block_small_calls() {

@@ -2,14 +2,16 @@
 
 use bytes::Bytes;
 use macula_core::wire::{HeaderFlags, Limits, MessageKind, to_body};
+use macula_infra_calls::remote::wire::{
+    BULK, BulkReply, CALL, CANCEL, CallRequest, FAILURE, REPLY,
+};
+use macula_infra_calls::remote::{CallError, CallRefusal, Interruption};
+use macula_infra_transport::memory::{MemoryPurpose, OverBudget};
+use macula_infra_transport::{CloseCode, Closed, EmptyBody, UNSUPPORTED};
 use serde_bytes::ByteBuf;
 
-use super::super::wire::{BULK, BulkReply, CALL, CANCEL, CallRequest, FAILURE, REPLY};
-use super::super::{CallError, CallRefusal, Interruption};
 use super::peers::{failure, next, with_peer};
 use super::{LONG, MIB, until, zeros};
-use crate::memory::{MemoryPurpose, OverBudget};
-use crate::transport::{CloseCode, Closed, EmptyBody, UNSUPPORTED};
 
 fn long_request(len: usize) -> CallRequest<'static> {
     let (body, bulk_len) = (serde_bytes::Bytes::new(&[]), u64::try_from(len).ok());

@@ -3,11 +3,11 @@
 use std::convert::Infallible;
 
 use macula_core::supervision::Worker;
-
-use super::super::wire::{
+use macula_infra_calls::remote::wire::{
     DOWN, MONITOR, MONITORING, MonitorConfirmation, MonitorNotification, MonitorRequest,
 };
-use super::super::{CallError, CallRefusal, DownReason, ReplyTo, Unavailability};
+use macula_infra_calls::remote::{CallError, CallRefusal, DownReason, ReplyTo, Unavailability};
+
 use super::peers::{failure, next, with_peer};
 use super::{Hands, Job, single, stop};
 use crate::stack::tests::{Ask, pair};

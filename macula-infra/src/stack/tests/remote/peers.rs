@@ -7,25 +7,28 @@ use std::time::Duration;
 
 use macula_core::identity::{Authority, NodeId};
 use macula_core::wire::{Frame, HeaderFlags, Limits, MessageKind, from_body, to_body};
+use macula_infra_calls::remote::wire::{
+    BULK, CALL, CallFailure, CallRequest, FAILURE, REPLY, code,
+};
+use macula_infra_calls::remote::{CallError, CallRefusal, Interruption, ReplyTo, Unavailability};
+use macula_infra_discovery::dht::key::RealmId;
+use macula_infra_peers::link::{ConnectionLimits, PeerConnection};
+use macula_infra_transport::harness::{authority, credentials};
+use macula_infra_transport::kind::{PING, PONG};
+use macula_infra_transport::lane::{
+    BULK as BULK_STREAM, BULKS_MAX, BodyStreams, FrameReader, FrameWriter, Lane, TypedStream,
+};
+use macula_infra_transport::{
+    self as transport, CloseCode, Closed, EmptyBody, Endpoint, IncomingStreams, LocalNode, Sockets,
+    UNSUPPORTED, Unsupported,
+};
 use serde::Serialize;
 use serde_bytes::ByteBuf;
 use tokio::task::JoinSet;
 
-use super::super::wire::{BULK, CALL, CallFailure, CallRequest, FAILURE, REPLY, code};
-use super::super::{CallError, CallRefusal, Interruption, ReplyTo, Unavailability};
 use super::{Job, LONG, MIB, hands, serve_zeros, until, zeros};
-use crate::dht::key::RealmId;
-use crate::link::{ConnectionLimits, PeerConnection};
 use crate::stack::Discovery;
-use crate::stack::tests::{Node, authority, credentials, node_with};
-use crate::transport::kind::{PING, PONG};
-use crate::transport::lane::{
-    BULK as BULK_STREAM, BULKS_MAX, BodyStreams, FrameReader, FrameWriter, Lane, TypedStream,
-};
-use crate::transport::{
-    self, CloseCode, Closed, EmptyBody, Endpoint, IncomingStreams, LocalNode, Sockets, UNSUPPORTED,
-    Unsupported,
-};
+use crate::stack::tests::{Node, node_with};
 
 /// A peer that speaks as it likes.
 pub(crate) struct Peer {

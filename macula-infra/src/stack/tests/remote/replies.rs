@@ -7,17 +7,18 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::{ChildId, InvalidId};
 use macula_core::topic::Topic;
 use macula_core::wire::EncodeError;
+use macula_infra_calls::remote::reply::encode_response;
+use macula_infra_calls::remote::{
+    CallError, CallRefusal, Context, Headers, Interruption, ReplyTo, ServeError, Unavailability,
+};
+use macula_infra_peers::pool::ConnectError;
+use macula_infra_transport::harness::{authority, credentials};
+use macula_infra_transport::lane::SendFrameError;
 use ractor::RpcReplyPort;
 use tokio::sync::{mpsc, oneshot};
 
-use super::super::reply::encode_response;
-use super::super::{
-    CallError, CallRefusal, Context, Headers, Interruption, ReplyTo, ServeError, Unavailability,
-};
 use super::{Job, LONG, Unencodable, hands, single, stop, zeros};
-use crate::pool::ConnectError;
-use crate::stack::tests::{Ask, authority, credentials, pair};
-use crate::transport::lane::SendFrameError;
+use crate::stack::tests::{Ask, pair};
 
 #[test]
 fn reply_to_local_port_follows_its_receiver() {

@@ -4,18 +4,18 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use macula_core::wire::{HeaderFlags, Limits, MessageKind, from_body};
-
-use super::wire::{
+use macula_infra_calls::remote::{CallError, CallRefusal, Interruption};
+use macula_infra_calls::rpc::stream::wire::{
     BACK, CREDIT, Credit, END, FINISH, ITEM, OPEN, RESET, StreamEnd, StreamOpenRequest,
 };
-use super::{StreamReceiver, StreamSender, WINDOW};
-use crate::memory::MemoryPurpose;
-use crate::remote::tests::peers::{Peer, next, with_peer};
-use crate::remote::tests::{LONG, MIB, Unencodable, single, until};
-use crate::remote::{CallError, CallRefusal, Interruption};
+use macula_infra_calls::rpc::stream::{StreamReceiver, StreamSender, WINDOW};
+use macula_infra_transport::lane::FrameReader;
+use macula_infra_transport::memory::MemoryPurpose;
+use macula_infra_transport::{CloseCode, Closed, UNSUPPORTED, Unsupported};
+
 use crate::stack::tests::Node;
-use crate::transport::lane::FrameReader;
-use crate::transport::{CloseCode, Closed, UNSUPPORTED, Unsupported};
+use crate::stack::tests::remote::peers::{Peer, next, with_peer};
+use crate::stack::tests::remote::{LONG, MIB, Unencodable, single, until};
 
 /// Provides `idle`, whose handler reads nothing and returns after a time.
 async fn serve_idle(node: &Node, time: Duration) {

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use macula_core::supervision::Worker;
+use macula_infra_calls::remote::{CallError, Context, Interruption, ReplyTo};
+use macula_infra_calls::rpc::{CallOptions, StreamReceiver, StreamSender};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -14,8 +16,6 @@ use super::super::discovery::{POLL_INTERVAL, WITHIN, joined, joining};
 use super::super::names::{stop, three};
 use super::super::{Ask, Node, authority, credentials, node_of};
 use super::{advertise_name, announced, call, topic};
-use crate::remote::{CallError, Context, Interruption, ReplyTo};
-use crate::rpc::{CallOptions, StreamReceiver, StreamSender};
 use crate::stack::Config;
 
 pub(super) async fn until(mut holds: impl FnMut() -> bool) {

@@ -7,16 +7,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::InputQueue;
+use macula_infra_calls::remote::{CallError, CallRefusal, ServeError};
+use macula_infra_calls::rpc::{Balance, CallOptions, Options, StreamReceiver, StreamSender};
+use macula_infra_discovery::dht::proto::node::Quorum;
+use macula_infra_discovery::dht::validation::space;
 use serde::{Deserialize, Serialize};
 
 use super::super::discovery::{WITHIN, joining};
 use super::super::names::{stop, three};
 use super::super::{Ask, Node, authority, credentials, node_of};
 use super::{advertise_name, announced, call, no_provider, topic};
-use crate::dht::proto::node::Quorum;
-use crate::dht::validation::space;
-use crate::remote::{CallError, CallRefusal, ServeError};
-use crate::rpc::{Balance, CallOptions, Options, StreamReceiver, StreamSender};
 use crate::stack::Config;
 
 /// Time within which callers know a new provider, with a margin for slow machines. A cached result lasts 30 s.

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use macula_infra_calls::remote::{CallError, CallRefusal, Context, Headers};
+use macula_infra_calls::rpc::{Balance, CallOptions, Options, StreamReceiver, StreamSender};
 use tokio::sync::Barrier;
 
 use super::super::discovery::WITHIN;
 use super::super::names::{stop, three};
 use super::super::{authority, node};
 use super::{announced, panics};
-use crate::remote::{CallError, CallRefusal, Context, Headers};
-use crate::rpc::{Balance, CallOptions, Options, StreamReceiver, StreamSender};
 
 const IDLE_MAX: Duration = Duration::from_secs(5);
 

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use macula_core::path::ChildId;
 use macula_core::supervision::TaskSupervisor;
+use macula_infra_calls::remote::{
+    CallError, CallRefusal, HEADERS_LEN_MAX, Headers, Unavailability,
+};
+use macula_infra_calls::rpc::{CallOptions, Rpc};
 use tokio::task::JoinHandle;
 
 use super::super::discovery::WITHIN;
 use super::super::names::stop;
 use super::super::{Node, authority, node, pair};
 use super::drain::until;
-use crate::remote::{CallError, CallRefusal, HEADERS_LEN_MAX, Headers, Unavailability};
-use crate::rpc::{CallOptions, Rpc};
 
 fn hang((): ()) -> std::future::Pending<Result<(), Infallible>> {
     std::future::pending()

@@ -5,10 +5,10 @@ use s2n_quic::Server;
 use s2n_quic::provider::tls::rustls as quic_tls;
 
 use super::super::HelloError;
-use crate::transport::lane::{Lane, ReadError};
-use crate::transport::tests::{completes, endpoint, framed, local_node};
-use crate::transport::tls::server_config;
-use crate::transport::{CloseCode, Closed, DialError, IncomingStreams, kind};
+use crate::harness::{completes, endpoint, framed, local_node};
+use crate::lane::{Lane, ReadError};
+use crate::tls::server_config;
+use crate::{CloseCode, Closed, DialError, IncomingStreams, kind};
 
 #[tokio::test]
 async fn dialler_closes_connection_with_malformed_welcome() {

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use macula_core::identity::{NodeId, SpkiPin};
 
 use super::Credentials;
-use crate::transport::close::Side;
-use crate::transport::tls::trust::Trust;
+use crate::close::Side;
+use crate::tls::trust::Trust;
 
 /// Certificates that a node presents, in DER: its own, and those of its issuers.
-pub(crate) type CertificateChain = Arc<[Vec<u8>]>;
+pub type CertificateChain = Arc<[Vec<u8>]>;
 
 /// Trust status of a reported node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TrustStatus {
+pub enum TrustStatus {
     /// A certificate or a configured list proves that the node is trusted.
     Proven,
     /// Only a connection shows whether the node is trusted.
@@ -24,12 +24,12 @@ pub(crate) enum TrustStatus {
 
 impl Credentials {
     /// Returns true if the certificate of a node proves to this one that the node is trusted.
-    pub(crate) fn trusts_certificates(&self) -> bool {
+    pub fn trusts_certificates(&self) -> bool {
         self.0.state.load().trust.realm().is_some()
     }
 
     /// Returns the certificates of this node, if other nodes are trusted by theirs.
-    pub(crate) fn own_chain(&self) -> Option<CertificateChain> {
+    pub fn own_chain(&self) -> Option<CertificateChain> {
         let state = self.0.state.load();
         state.trust.realm()?;
         Some(state.certified_key.cert.iter().map(|der| der.to_vec()).collect())
@@ -38,11 +38,7 @@ impl Credentials {
     /// Returns the trust status of a node whose certificates a third node may have sent.
     ///
     /// While refusals are only reported, all nodes are accepted, here too.
-    pub(crate) fn trust_status(
-        &self,
-        node: NodeId,
-        chain: Option<&CertificateChain>,
-    ) -> TrustStatus {
+    pub fn trust_status(&self, node: NodeId, chain: Option<&CertificateChain>) -> TrustStatus {
         if !self.enforces() {
             return TrustStatus::Proven;
         }
@@ -76,7 +72,7 @@ mod tests {
     use macula_core::identity::{Authority, Keypair, SpkiPin, Validity};
 
     use super::{CertificateChain, Credentials, TrustStatus};
-    use crate::transport::tls::{Enforcement, JoinToken, KeyAndChain, RealmAuthorities, Trust};
+    use crate::tls::{Enforcement, JoinToken, KeyAndChain, RealmAuthorities, Trust};
 
     const NOW: Duration = Duration::from_secs(1_800_000_000);
 

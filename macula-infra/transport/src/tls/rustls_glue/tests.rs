@@ -10,7 +10,7 @@ use rustls::{
 };
 
 use super::{DialName, client_config, server_config};
-use crate::stack::tests::{authority, credentials};
+use crate::harness::{authority, credentials};
 
 /// Passes all that one side has to send to the other.
 fn transfer(from: &mut Connection, to: &mut Connection) {

@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 
 use smallvec::SmallVec;
 
-use crate::crdt::codec::{StateDigest, hash};
-use crate::crdt::state::State;
+use crate::codec::{StateDigest, hash};
+use crate::state::State;
 
 /// State of a key, with its cached hash.
 #[derive(Debug, Clone)]

@@ -6,8 +6,8 @@ use macula_core::replica::ReplicaId;
 
 use super::entry::Slots;
 use super::{Bucket, dots_where, weight_of};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
+use crate::context::DotSet;
+use crate::dot::Dot;
 
 impl Bucket {
     /// Forgets departed replicas: removes their live updates up to a counter, and their dots from

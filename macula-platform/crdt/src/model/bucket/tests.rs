@@ -8,13 +8,13 @@ use macula_core::replica::ReplicaId;
 use proptest::prelude::*;
 
 use super::{Bucket, KeyDelta, weight_of};
-use crate::crdt::codec::{Decoder, Encoder, StateDigest};
-use crate::crdt::dot::Dot;
-use crate::crdt::limits::{Limits, UpdateRefused};
-use crate::crdt::state::{Kinds, State};
-use crate::crdt::traits::{StateChunk, StatePath};
-use crate::crdt::types::{EwFlag, LwwRegister, OrMap, OrSet};
-use crate::crdt::{Crdt, DeltaBuilder};
+use crate::codec::{Decoder, Encoder, StateDigest};
+use crate::dot::Dot;
+use crate::limits::{Limits, UpdateRefused};
+use crate::state::{Kinds, State};
+use crate::traits::{StateChunk, StatePath};
+use crate::types::{EwFlag, LwwRegister, OrMap, OrSet};
+use crate::{Crdt, DeltaBuilder};
 
 const NOW: Duration = Duration::from_secs(1_700_000_000);
 
@@ -327,7 +327,7 @@ fn large_change_is_split_into_equivalent_deltas() {
     const WEIGHT_MAX: usize = 2_000;
     let (mut here, mut there) = (bucket(1), bucket(2));
     let fill = |from: u16| {
-        move |map: &OrMap<OrSet>, write: &mut crate::crdt::write::MutationContext<'_>| {
+        move |map: &OrMap<OrSet>, write: &mut crate::write::MutationContext<'_>| {
             let mut changes = DeltaBuilder::of(map);
             for number in (from..from + 300).map(u16::to_be_bytes) {
                 let key = [number[1] % 3];

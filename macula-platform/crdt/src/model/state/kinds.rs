@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use super::State;
-use crate::crdt::codec::{Decoder, InvalidEncoding};
-use crate::crdt::kind::Kind;
-use crate::crdt::traits::Crdt;
-use crate::crdt::types::{
+use crate::codec::{Decoder, InvalidEncoding};
+use crate::kind::Kind;
+use crate::traits::Crdt;
+use crate::types::{
     DwFlag, EwFlag, GCounter, GSet, LwwElementSet, LwwRegister, MvRegister, OrMap, OrSet, PnCounter,
 };
 
-/// The kinds that a node can read: all of [`types`](crate::crdt::types), maps to them, and those of
+/// The kinds that a node can read: all of [`types`](crate::types), maps to them, and those of
 /// the user.
 ///
 /// ```
-/// use macula_platform::crdt::Crdt;
-/// use macula_platform::crdt::state::Kinds;
-/// use macula_platform::crdt::types::{OrMap, OrSet};
+/// use macula_platform_crdt::Crdt;
+/// use macula_platform_crdt::state::Kinds;
+/// use macula_platform_crdt::types::{OrMap, OrSet};
 ///
 /// type Rooms = OrMap<OrMap<OrSet>>;
 /// let kinds = Kinds::default().with::<Rooms>();

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding, Tag};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
-use crate::crdt::kind::Kind;
-use crate::crdt::store::DotFun;
-use crate::crdt::traits::{Crdt, StateChunk};
-use crate::crdt::types::OrMap;
+use crate::codec::{Decoder, Encoder, InvalidEncoding, Tag};
+use crate::context::DotSet;
+use crate::dot::Dot;
+use crate::kind::Kind;
+use crate::store::DotFun;
+use crate::traits::{Crdt, StateChunk};
+use crate::types::OrMap;
 
 /// A node of the encoding.
 #[derive(Debug, Clone, PartialEq, Default)]

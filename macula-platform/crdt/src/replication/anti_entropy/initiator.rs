@@ -7,12 +7,12 @@ use std::time::Instant;
 use super::key_hashes::KeyHashIndex;
 use super::riblt::SymbolDecoder;
 use super::session::{SyncInitiator, SyncStep, WantedKeys};
-use crate::crdt::codec::count;
-use crate::crdt::config::Config;
-use crate::crdt::context::DotSet;
-use crate::crdt::replication::message::{KeyStates, Message, SymbolRange};
-use crate::crdt::replication::peer::CrdtPeerState;
-use crate::crdt::replication::replica::{Replica, Timer};
+use crate::codec::count;
+use crate::config::Config;
+use crate::context::DotSet;
+use crate::replication::message::{KeyStates, Message, SymbolRange};
+use crate::replication::peer::CrdtPeerState;
+use crate::replication::replica::{Replica, Timer};
 
 /// Minimum and maximum number of symbols per request.
 const REQUEST_SYMBOLS_MIN: u64 = 32;
@@ -42,7 +42,7 @@ impl Replica {
 
     /// Starts a session with a member that needs it, or with any member if it is time.
     pub(crate) fn sync(&mut self, now: Instant) {
-        let is_off = planted!(self.bug, crate::crdt::replication::ReplicationDefect::NeverLooks)
+        let is_off = planted!(self.bug, crate::replication::ReplicationDefect::NeverLooks)
             && self.stats.compared > 0;
         if self.initiated.is_some() || is_off {
             return;
@@ -227,7 +227,7 @@ impl Replica {
         let session = self.initiated.as_mut().filter(|session| session.is_open());
         let Some(session) = session else { return };
         session.theirs = theirs;
-        if planted!(self.bug, crate::crdt::replication::ReplicationDefect::EarlyClaim) {
+        if planted!(self.bug, crate::replication::ReplicationDefect::EarlyClaim) {
             self.bucket.claim(&session.theirs);
         }
         if pages {

@@ -4,8 +4,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::riblt::Sketch;
-use crate::crdt::bucket::Bucket;
-use crate::crdt::codec::hash;
+use crate::bucket::Bucket;
+use crate::codec::hash;
 
 /// Hash of a key with all of its states, in two parts.
 #[derive(Debug, Clone)]

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use super::key_hashes::KeyHashIndex;
 use super::session::{SyncOffer, SyncResponder, SyncSessionId, WantedKeys};
-use crate::crdt::codec::count;
-use crate::crdt::config::Config;
-use crate::crdt::context::DotSet;
-use crate::crdt::replication::message::{KeyStates, Message, SymbolRange};
-use crate::crdt::replication::replica::{Replica, Timer};
+use crate::codec::count;
+use crate::config::Config;
+use crate::context::DotSet;
+use crate::replication::message::{KeyStates, Message, SymbolRange};
+use crate::replication::replica::{Replica, Timer};
 
 /// Divisor of the key count. A peer with fewer keys than the quotient requests all of them.
 const PAGING_DIVISOR: u64 = 4;

@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use super::key_hashes::KeyHashIndex;
 use super::riblt::{Sketch, SymbolDecoder};
-use crate::crdt::codec::count;
-use crate::crdt::context::DotSet;
-use crate::crdt::replication::message::Message;
+use crate::codec::count;
+use crate::context::DotSet;
+use crate::replication::message::Message;
 
 /// Minimum and maximum number of ids per request: twice as many as the last response answered.
 const IDS_MIN: usize = 32;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use macula_core::replica::ReplicaId;
 
-use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding, count, hash};
+use crate::codec::{Decoder, Encoder, InvalidEncoding, count, hash};
 
 /// Maximum number of groups from which a bucket was merged.
 const LINEAGES_MAX: usize = 16;

@@ -22,14 +22,14 @@ use std::time::Instant;
 use macula_core::replica::ReplicaId;
 
 use super::epoch::{GcGeneration, GcRound, GroupAncestry};
-use crate::crdt::bucket::Bucket;
-use crate::crdt::config::Config;
-use crate::crdt::context::DotSet;
-use crate::crdt::replication::buffer::Buffer;
-use crate::crdt::replication::consistency::LoadState;
-use crate::crdt::replication::members::{ALL_BEFORE, known_of_member};
-use crate::crdt::replication::message::Message;
-use crate::crdt::replication::replica::Replica;
+use crate::bucket::Bucket;
+use crate::config::Config;
+use crate::context::DotSet;
+use crate::replication::buffer::Buffer;
+use crate::replication::consistency::LoadState;
+use crate::replication::members::{ALL_BEFORE, known_of_member};
+use crate::replication::message::Message;
+use crate::replication::replica::Replica;
 
 /// Returns the data that a replica retains when it resynchronizes, given its updates that others
 /// know. Also returns the updates of others that it has removed since its files were restored.

@@ -6,10 +6,10 @@ use std::time::Instant;
 
 use macula_core::replica::ReplicaId;
 
-use crate::crdt::bucket::Bucket;
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
-use crate::crdt::replication::members::{ALL_BEFORE, BucketMemberTable};
+use crate::bucket::Bucket;
+use crate::context::DotSet;
+use crate::dot::Dot;
+use crate::replication::members::{ALL_BEFORE, BucketMemberTable};
 
 /// Survey of all members, with their responses.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::crdt::replication::members::BucketMemberEntry;
+use crate::replication::members::BucketMemberEntry;
 
 /// Part of the member table that may depend on the reports of one member.
 const SHARE: usize = 8;

@@ -6,8 +6,8 @@ use macula_core::sim::{Address, Faults};
 
 use super::campaign;
 use super::world::{Act, In, Setup, World, config};
-use crate::crdt::replication::{ConsistencyLevel, Skew};
-use crate::crdt::types::LwwRegister;
+use crate::replication::{ConsistencyLevel, Skew};
+use crate::types::LwwRegister;
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -46,7 +46,7 @@ fn jumping(seed: u64) -> Result<World, String> {
             return Err(format!("{value:?} is read"));
         }
     }
-    let counted = |of: fn(&crate::crdt::replication::Stats) -> u64| -> u64 {
+    let counted = |of: fn(&crate::replication::Stats) -> u64| -> u64 {
         world.hosts().map(|host| of(&host.replica.stats())).sum()
     };
     if counted(|stats| stats.skewed) == 0 || counted(|stats| stats.set_back) == 0 {

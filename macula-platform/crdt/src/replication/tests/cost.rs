@@ -5,11 +5,11 @@ use std::time::Duration;
 use macula_core::sim::{Address, Faults};
 
 use super::world::{Setup, World, config};
-use crate::crdt::codec::Encoder;
-use crate::crdt::config::Config;
-use crate::crdt::limits::Limits;
-use crate::crdt::replication::{ConsistencyLevel, KeyMutation};
-use crate::crdt::types::{GCounter, OrSet};
+use crate::codec::Encoder;
+use crate::config::Config;
+use crate::limits::Limits;
+use crate::replication::{ConsistencyLevel, KeyMutation};
+use crate::types::{GCounter, OrSet};
 
 const SECOND: Duration = Duration::from_secs(1);
 

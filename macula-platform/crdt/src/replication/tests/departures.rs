@@ -1,8 +1,8 @@
 //! The steps of a handover, and of leaving a bucket.
 
 use super::probe::{NODE, Probe, STEP_MS, WITHIN, WITHIN_MS, left, settings};
-use crate::crdt::replication::message::Message;
-use crate::crdt::replication::{ConsistencyLevel, Event, UpdateFailure};
+use crate::replication::message::Message;
+use crate::replication::{ConsistencyLevel, Event, UpdateFailure};
 
 fn leave(probe: &mut Probe, level: ConsistencyLevel) {
     probe.event(Event::Leave { ticket: 1, level, within: WITHIN });

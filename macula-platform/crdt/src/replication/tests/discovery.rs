@@ -1,10 +1,10 @@
 //! Hello messages, and the eviction of members that are gone.
 
 use super::probe::{NODE, Probe, STEP_MS, lineage, settings};
-use crate::crdt::config::Config;
-use crate::crdt::replication::message::Message;
-use crate::crdt::replication::replica::Timer;
-use crate::crdt::replication::{ConsistencyLevel, Event, MemberEviction};
+use crate::config::Config;
+use crate::replication::message::Message;
+use crate::replication::replica::Timer;
+use crate::replication::{ConsistencyLevel, Event, MemberEviction};
 
 /// Intervals between the first six hello messages to a silent node.
 const HELLO_INTERVALS_MS: [u64; 5] = [200, 400, 800, 1_600, 2_000];

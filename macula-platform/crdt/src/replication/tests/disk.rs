@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use macula_core::replica::ReplicaId;
 
-use crate::crdt::replication::journal::ReplicaMetadata;
-use crate::crdt::replication::{BucketWriteBatch, Replica, SavedBucket};
+use crate::replication::journal::ReplicaMetadata;
+use crate::replication::{BucketWriteBatch, Replica, SavedBucket};
 
 /// Simulated disk.
 #[derive(Debug, Clone, Default)]

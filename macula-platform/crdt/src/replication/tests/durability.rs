@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use super::probe::{Probe, START, WALL, settings, writer};
-use crate::crdt::replication::journal::{Journal, ReplicaMetadata, restore};
-use crate::crdt::replication::{ConsistencyLevel, Output, SavedBucket};
-use crate::crdt::types::LwwRegister;
+use crate::replication::journal::{Journal, ReplicaMetadata, restore};
+use crate::replication::{ConsistencyLevel, Output, SavedBucket};
+use crate::types::LwwRegister;
 
 #[test]
 fn restart_begins_later_incarnation_if_clock_stands_still() {

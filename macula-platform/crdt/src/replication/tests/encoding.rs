@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 
-use crate::crdt::replication::anti_entropy::riblt::{Sketch, Symbol, SymbolDecoder};
-use crate::crdt::replication::fragments::{Fragments, split};
-use crate::crdt::replication::gc::epoch::GcGeneration;
-use crate::crdt::replication::message::{CrdtHeader, Message, SymbolRange};
-use crate::crdt::state::Kinds;
+use crate::replication::anti_entropy::riblt::{Sketch, Symbol, SymbolDecoder};
+use crate::replication::fragments::{Fragments, split};
+use crate::replication::gc::epoch::GcGeneration;
+use crate::replication::message::{CrdtHeader, Message, SymbolRange};
+use crate::state::Kinds;
 
 #[test]
 fn symbols_match_test_vectors() {

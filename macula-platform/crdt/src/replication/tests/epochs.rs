@@ -1,11 +1,11 @@
 //! Messages from other epochs, and the data that a replica keeps when it resynchronizes.
 
 use super::probe::{COLLECT_MS, NODE, Probe, START, dots, increment, lineage, writer};
-use crate::crdt::context::DotSet;
-use crate::crdt::replication::ConsistencyLevel;
-use crate::crdt::replication::gc::epoch::{GcGeneration, GcRound};
-use crate::crdt::replication::members::known_of_member;
-use crate::crdt::replication::message::Message;
+use crate::context::DotSet;
+use crate::replication::ConsistencyLevel;
+use crate::replication::gc::epoch::{GcGeneration, GcRound};
+use crate::replication::members::known_of_member;
+use crate::replication::message::Message;
 
 fn collection(before: GcGeneration) -> GcRound {
     GcRound { before, by: 2, departed: Vec::new() }

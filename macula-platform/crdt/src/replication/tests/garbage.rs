@@ -5,9 +5,9 @@ use std::time::Duration;
 use macula_core::sim::Address;
 
 use super::world::{Setup, World, config};
-use crate::crdt::DeltaBuilder;
-use crate::crdt::replication::{ConsistencyLevel, Event, KeyMutation};
-use crate::crdt::types::{LwwElementSet, OrSet, PnCounter};
+use crate::DeltaBuilder;
+use crate::replication::{ConsistencyLevel, Event, KeyMutation};
+use crate::types::{LwwElementSet, OrSet, PnCounter};
 
 /// Number of elements at any time.
 const LIVE: u64 = 50;

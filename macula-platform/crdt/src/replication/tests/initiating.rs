@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use super::disk::Disk;
 use super::probe::{NODE, Probe, STEP_MS, WITHIN, dots, increment, settings, writer};
-use crate::crdt::config::Config;
-use crate::crdt::context::DotSet;
-use crate::crdt::replication::Event;
-use crate::crdt::replication::anti_entropy::riblt::{Sketch, Symbol};
-use crate::crdt::replication::message::{KeyStates, Message, SymbolRange};
-use crate::crdt::replication::replica::Timer;
+use crate::config::Config;
+use crate::context::DotSet;
+use crate::replication::Event;
+use crate::replication::anti_entropy::riblt::{Sketch, Symbol};
+use crate::replication::message::{KeyStates, Message, SymbolRange};
+use crate::replication::replica::Timer;
 
 /// Returns the numbers of completed and of aborted sessions since the members connected.
 fn sessions(probe: &Probe) -> (u64, u64) {

@@ -6,8 +6,8 @@ use macula_core::sim::{Address, Faults};
 
 use super::campaign;
 use super::world::{Setup, World, config, elements, number};
-use crate::crdt::replication::{ConsistencyLevel, Event, KeyMutation};
-use crate::crdt::types::OrSet;
+use crate::replication::{ConsistencyLevel, Event, KeyMutation};
+use crate::types::OrSet;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -6,9 +6,9 @@ use macula_core::sim::{Address, Faults};
 
 use super::returning::collected;
 use super::world::{Setup, World, config, elements};
-use crate::crdt::Session;
-use crate::crdt::replication::{CausalToken, ConsistencyLevel, Event, KeyMutation};
-use crate::crdt::types::OrSet;
+use crate::Session;
+use crate::replication::{CausalToken, ConsistencyLevel, Event, KeyMutation};
+use crate::types::OrSet;
 
 fn five() -> World {
     let setup = Setup { seed: 1, nodes: 5, config: config(), disk: |_| false, bug: None };

@@ -8,14 +8,14 @@ use macula_core::random::SeededRng;
 use macula_core::sim::Address;
 
 use super::world::{Setup, World, config, elements};
-use crate::crdt::context::DotSet;
-use crate::crdt::replication::anti_entropy::riblt::Symbol;
-use crate::crdt::replication::buffer::SeqSet;
-use crate::crdt::replication::gc::epoch::{GcGeneration, GcRound, GroupAncestry};
-use crate::crdt::replication::members::{BucketMemberEntry, BucketMemberStatus, BucketMemberTable};
-use crate::crdt::replication::message::{CrdtHeader, Message, SymbolRange};
-use crate::crdt::replication::{ConsistencyLevel, Event, KeyMutation, fragments};
-use crate::crdt::types::OrSet;
+use crate::context::DotSet;
+use crate::replication::anti_entropy::riblt::Symbol;
+use crate::replication::buffer::SeqSet;
+use crate::replication::gc::epoch::{GcGeneration, GcRound, GroupAncestry};
+use crate::replication::members::{BucketMemberEntry, BucketMemberStatus, BucketMemberTable};
+use crate::replication::message::{CrdtHeader, Message, SymbolRange};
+use crate::replication::{ConsistencyLevel, Event, KeyMutation, fragments};
+use crate::types::OrSet;
 
 const SECOND: Duration = Duration::from_secs(1);
 

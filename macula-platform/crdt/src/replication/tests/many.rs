@@ -8,8 +8,8 @@ use macula_core::sim::{Address, Faults};
 
 use super::campaign;
 use super::world::{Setup, World, config, number};
-use crate::crdt::config::Config;
-use crate::crdt::replication::ConsistencyLevel;
+use crate::config::Config;
+use crate::replication::ConsistencyLevel;
 
 /// Default number of replicas.
 const REPLICAS: u32 = 30;

@@ -6,9 +6,9 @@ use super::probe::{
     COLLECT_MS, NODE, Probe, START, STEP_MS, evicted, holds, increment, left, settings, table,
     writer,
 };
-use crate::crdt::config::Config;
-use crate::crdt::replication::message::Message;
-use crate::crdt::replication::{Event, MemberEviction, RememberedMembers};
+use crate::config::Config;
+use crate::replication::message::Message;
+use crate::replication::{Event, MemberEviction, RememberedMembers};
 
 fn remembered(members: &[u64], last_departure: u64) -> RememberedMembers {
     RememberedMembers { members: members.iter().copied().collect(), last_departure }

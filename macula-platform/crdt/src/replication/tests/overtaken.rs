@@ -5,7 +5,7 @@ use std::time::Duration;
 use macula_core::sim::Address;
 
 use super::world::{Setup, World, config, number};
-use crate::crdt::replication::{Event, Replica};
+use crate::replication::{Event, Replica};
 
 #[test]
 fn member_is_connected_again_when_its_hello_overtook_not_member_report() {

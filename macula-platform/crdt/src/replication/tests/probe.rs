@@ -10,23 +10,23 @@ use macula_core::machine::Machine as _;
 use macula_core::replica::ReplicaId;
 
 use super::disk::Disk;
-use crate::crdt::bucket::{Bucket, KeyDelta};
-use crate::crdt::config::Config;
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
-use crate::crdt::limits::Limits;
-use crate::crdt::replication::buffer::SeqSet;
-use crate::crdt::replication::fragments::{Fragments, split};
-use crate::crdt::replication::gc::epoch::{GcGeneration, GroupAncestry};
-use crate::crdt::replication::members::{
+use crate::bucket::{Bucket, KeyDelta};
+use crate::config::Config;
+use crate::context::DotSet;
+use crate::dot::Dot;
+use crate::limits::Limits;
+use crate::replication::buffer::SeqSet;
+use crate::replication::fragments::{Fragments, split};
+use crate::replication::gc::epoch::{GcGeneration, GroupAncestry};
+use crate::replication::members::{
     BucketMemberEntry, BucketMemberStatus, BucketMemberTable, known_of_member,
 };
-use crate::crdt::replication::message::{CrdtHeader, Message};
-use crate::crdt::replication::replica::Timer;
-use crate::crdt::replication::{
+use crate::replication::message::{CrdtHeader, Message};
+use crate::replication::replica::Timer;
+use crate::replication::{
     ConsistencyLevel, Event, Input, KeyMutation, Output, Replica, ReplicaParts, UpdateFailure,
 };
-use crate::crdt::types::GCounter;
+use crate::types::GCounter;
 
 /// Node and start number of the replica.
 pub(super) const NODE: u64 = 5;

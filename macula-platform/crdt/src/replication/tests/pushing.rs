@@ -6,13 +6,13 @@ use macula_core::machine::Machine as _;
 use macula_core::replica::ReplicaId;
 
 use super::probe::{NODE, Probe, START, WALL, dots, increment, numbers, settings, writer};
-use crate::crdt::bucket::KeyDelta;
-use crate::crdt::config::Config;
-use crate::crdt::limits::Limits;
-use crate::crdt::replication::KeyMutation;
-use crate::crdt::replication::buffer::{Buffer, len_of};
-use crate::crdt::replication::message::Message;
-use crate::crdt::types::LwwRegister;
+use crate::bucket::KeyDelta;
+use crate::config::Config;
+use crate::limits::Limits;
+use crate::replication::KeyMutation;
+use crate::replication::buffer::{Buffer, len_of};
+use crate::replication::message::Message;
+use crate::types::LwwRegister;
 
 fn change(key: &str) -> Arc<KeyDelta> {
     Arc::new(increment(&mut writer(NODE, START), key))

@@ -1,10 +1,10 @@
 //! Operations that wait for members: the first load, reads, and writes that change nothing.
 
 use super::probe::{NODE, Probe, STEP_MS, WITHIN, dots, increment, settings, writer};
-use crate::crdt::bucket::Bucket;
-use crate::crdt::config::Config;
-use crate::crdt::replication::message::{KeyStates, Message};
-use crate::crdt::replication::{ConsistencyLevel, Event, RememberedMembers, UpdateFailure};
+use crate::bucket::Bucket;
+use crate::config::Config;
+use crate::replication::message::{KeyStates, Message};
+use crate::replication::{ConsistencyLevel, Event, RememberedMembers, UpdateFailure};
 
 fn read(probe: &mut Probe) {
     probe.event(Event::Read {

@@ -7,12 +7,12 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::machine::Machine as _;
 
 use super::world::{FRAME, config};
-use crate::crdt::config::Config;
-use crate::crdt::context::DotSet;
-use crate::crdt::replication::gc::epoch::{GcGeneration, GroupAncestry};
-use crate::crdt::replication::members::{BucketMemberEntry, BucketMemberStatus, BucketMemberTable};
-use crate::crdt::replication::message::{CrdtHeader, Message};
-use crate::crdt::replication::{Event, Input, Output, Replica, ReplicaParts, fragments};
+use crate::config::Config;
+use crate::context::DotSet;
+use crate::replication::gc::epoch::{GcGeneration, GroupAncestry};
+use crate::replication::members::{BucketMemberEntry, BucketMemberStatus, BucketMemberTable};
+use crate::replication::message::{CrdtHeader, Message};
+use crate::replication::{Event, Input, Output, Replica, ReplicaParts, fragments};
 
 const HEADER: CrdtHeader = CrdtHeader { epoch: GcGeneration::numbered(0), start: 1, lineage: 0 };
 

@@ -1,10 +1,10 @@
 //! Anti-entropy sessions that other members start, and the changes that wait for their end.
 
 use super::probe::{NODE, Probe, START, STEP_MS, dots, increment, settings, writer};
-use crate::crdt::config::Config;
-use crate::crdt::limits::Limits;
-use crate::crdt::replication::message::{KeyStates, Message};
-use crate::crdt::replication::replica::Timer;
+use crate::config::Config;
+use crate::limits::Limits;
+use crate::replication::message::{KeyStates, Message};
+use crate::replication::replica::Timer;
 
 fn open(session: u64, keys: u64) -> Message {
     Message::Open { session, keys, summary: 0, is_forced: false }

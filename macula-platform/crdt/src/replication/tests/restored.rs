@@ -7,8 +7,8 @@ use macula_core::sim::{Address, Faults};
 
 use super::world::{Act, Setup, World, config, elements};
 use super::{campaign, catches};
-use crate::crdt::replication::{ConsistencyLevel, KeyMutation, ReplicationDefect};
-use crate::crdt::types::{OrSet, PnCounter};
+use crate::replication::{ConsistencyLevel, KeyMutation, ReplicationDefect};
+use crate::types::{OrSet, PnCounter};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -8,17 +8,15 @@ use macula_core::sim::{Address, Faults};
 
 use super::world::{FRAME, Setup, World, config, elements};
 use super::{campaign, catches};
-use crate::crdt::bucket::Bucket;
-use crate::crdt::config::Config;
-use crate::crdt::limits::Limits;
-use crate::crdt::replication::buffer::SeqSet;
-use crate::crdt::replication::gc::epoch::{GcGeneration, GroupAncestry};
-use crate::crdt::replication::message::{CrdtHeader, Message};
-use crate::crdt::replication::{
-    ConsistencyLevel, Event, KeyMutation, ReplicationDefect, fragments,
-};
-use crate::crdt::types::OrSet;
-use crate::crdt::write::MutationContext;
+use crate::bucket::Bucket;
+use crate::config::Config;
+use crate::limits::Limits;
+use crate::replication::buffer::SeqSet;
+use crate::replication::gc::epoch::{GcGeneration, GroupAncestry};
+use crate::replication::message::{CrdtHeader, Message};
+use crate::replication::{ConsistencyLevel, Event, KeyMutation, ReplicationDefect, fragments};
+use crate::types::OrSet;
+use crate::write::MutationContext;
 
 const SECOND: Duration = Duration::from_secs(1);
 

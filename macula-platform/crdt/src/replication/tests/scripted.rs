@@ -7,21 +7,21 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::machine::Machine as _;
 use macula_core::replica::ReplicaId;
 
-use crate::crdt::bucket::put_state;
-use crate::crdt::codec::{Decoder, Encoder, VERSION};
-use crate::crdt::config::Config;
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
-use crate::crdt::replication::buffer::SeqSet;
-use crate::crdt::replication::gc::epoch::{GcGeneration, GcRound, GroupAncestry};
-use crate::crdt::replication::members::BucketMemberTable;
-use crate::crdt::replication::message::{KeyStates, Message};
-use crate::crdt::replication::{
+use crate::bucket::put_state;
+use crate::codec::{Decoder, Encoder, VERSION};
+use crate::config::Config;
+use crate::context::DotSet;
+use crate::dot::Dot;
+use crate::replication::buffer::SeqSet;
+use crate::replication::gc::epoch::{GcGeneration, GcRound, GroupAncestry};
+use crate::replication::members::BucketMemberTable;
+use crate::replication::message::{KeyStates, Message};
+use crate::replication::{
     CausalToken, ConsistencyLevel, Event, Input, KeyMutation, Output, Replica, ReplicaParts,
     SavedBucket, UpdateFailure,
 };
-use crate::crdt::state::Kinds;
-use crate::crdt::types::{LwwRegister, PnCounter};
+use crate::state::Kinds;
+use crate::types::{LwwRegister, PnCounter};
 
 const WALL: Duration = Duration::from_secs(1_800_000_000);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -263,9 +263,8 @@ fn overweight_responder_refuses_offered_states() {
 fn anti_entropy_finds_difference_in_second_type_of_a_key() {
     let mut pair = ReplicaPair::new(Config::default());
     pair.peer.write(pair.now, WALL, "a", value(1)).unwrap();
-    let count = |sum: &PnCounter, write: &mut crate::crdt::write::MutationContext<'_>| {
-        sum.increment(1, write)
-    };
+    let count =
+        |sum: &PnCounter, write: &mut crate::write::MutationContext<'_>| sum.increment(1, write);
     // The change bypasses the buffer, so no delta is sent.
     pair.own.bucket.update("a", WALL, count).unwrap();
     pair.run();

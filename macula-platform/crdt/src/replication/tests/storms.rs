@@ -6,7 +6,7 @@ use macula_core::sim::{Address, Faults};
 
 use super::world::{Setup, World, config};
 use super::{campaign, catches};
-use crate::crdt::replication::{ConsistencyLevel, ReplicationDefect};
+use crate::replication::{ConsistencyLevel, ReplicationDefect};
 
 const NODES: u32 = 5;
 

@@ -5,11 +5,11 @@ use macula_core::replica::ReplicaId;
 use super::probe::{
     COLLECT_MS, NODE, Probe, STEP_MS, dots, evicted, increment, left, lineage, writer,
 };
-use crate::crdt::context::DotSet;
-use crate::crdt::replication::Event;
-use crate::crdt::replication::gc::epoch::{GcGeneration, GcRound};
-use crate::crdt::replication::message::Message;
-use crate::crdt::replication::replica::Timer;
+use crate::context::DotSet;
+use crate::replication::Event;
+use crate::replication::gc::epoch::{GcGeneration, GcRound};
+use crate::replication::message::Message;
+use crate::replication::replica::Timer;
 
 const DEPARTED: ReplicaId = ReplicaId { node: 9, incarnation: 1 };
 

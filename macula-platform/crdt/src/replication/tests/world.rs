@@ -12,16 +12,16 @@ use macula_core::random::SeededRng;
 use macula_core::sim::{Address, Faults, MachineAdapter, NodeStart, NodeTime, OutputEffect, Sim};
 
 use super::disk::Disk;
-use crate::crdt::codec::StateDigest;
-use crate::crdt::config::Config;
-use crate::crdt::context::DotSet;
-use crate::crdt::replication::gc::epoch::GcGeneration;
-use crate::crdt::replication::message::KeyStates;
-use crate::crdt::replication::{
+use crate::codec::StateDigest;
+use crate::config::Config;
+use crate::context::DotSet;
+use crate::replication::gc::epoch::GcGeneration;
+use crate::replication::message::KeyStates;
+use crate::replication::{
     BucketWriteBatch, ConsistencyLevel, Event, Input, KeyMutation, Output, Replica, ReplicaParts,
     ReplicationDefect, Skew,
 };
-use crate::crdt::types::{LwwElementSet, LwwRegister, OrSet, PnCounter};
+use crate::types::{LwwElementSet, LwwRegister, OrSet, PnCounter};
 
 /// The longest frame in these worlds.
 pub(crate) const FRAME: usize = 2048;
@@ -363,8 +363,7 @@ impl World {
     }
 
     pub(crate) fn set(&mut self, at: Address, key: &str, value: u64) -> Option<u64> {
-        let set = move |register: &LwwRegister,
-                        write: &mut crate::crdt::write::MutationContext<'_>| {
+        let set = move |register: &LwwRegister, write: &mut crate::write::MutationContext<'_>| {
             register.set(value.to_be_bytes(), write)
         };
         self.write(at, key, ConsistencyLevel::Local, KeyMutation::of(set))

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use super::{HOUR, NOW, bucket, replica, set, tidied};
-use crate::crdt::Crdt;
-use crate::crdt::codec::{Decoder, Encoder, InvalidEncoding, VERSION};
-use crate::crdt::context::DotSet;
-use crate::crdt::dot::Dot;
-use crate::crdt::elements::{ElementIndexes, ElementQuery, Normalize};
-use crate::crdt::kind::Kind;
-use crate::crdt::limits::{Limits, UpdateRefused};
-use crate::crdt::state::{Kinds, State, UntypedState};
-use crate::crdt::traits::StateChunk;
-use crate::crdt::types::{EwFlag, LwwRegister, MvRegister, OrMap, OrSet, Pair};
-use crate::crdt::write::MutationContext;
+use crate::Crdt;
+use crate::codec::{Decoder, Encoder, InvalidEncoding, VERSION};
+use crate::context::DotSet;
+use crate::dot::Dot;
+use crate::elements::{ElementIndexes, ElementQuery, Normalize};
+use crate::kind::Kind;
+use crate::limits::{Limits, UpdateRefused};
+use crate::state::{Kinds, State, UntypedState};
+use crate::traits::StateChunk;
+use crate::types::{EwFlag, LwwRegister, MvRegister, OrMap, OrSet, Pair};
+use crate::write::MutationContext;
 
 type Registers = Pair<LwwRegister, LwwRegister>;
 

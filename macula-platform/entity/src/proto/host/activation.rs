@@ -7,11 +7,11 @@ use bytes::Bytes;
 use macula_core::backoff::exponential_delay;
 
 use super::messages::CallResponder;
-use crate::entity::address::EntityAddress;
-use crate::entity::error::Error;
-use crate::entity::limits::{COMMIT_ROWS_MAX, MESSAGES_MAX, REQUEST_LEN_MAX};
-use crate::entity::record::EntityRecord;
-use crate::entity::wire::CallAttempt;
+use crate::address::EntityAddress;
+use crate::error::Error;
+use crate::limits::{COMMIT_ROWS_MAX, MESSAGES_MAX, REQUEST_LEN_MAX};
+use crate::record::EntityRecord;
+use crate::wire::CallAttempt;
 
 /// Shortest and longest delay after which a message or a reminder that has failed is handled again.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
@@ -198,5 +198,5 @@ impl Activation {
 }
 
 fn sent_ms(key: &str) -> u64 {
-    crate::entity::store::rows::parse_stamp(key).unwrap_or(0) / 1_000
+    crate::store::rows::parse_stamp(key).unwrap_or(0) / 1_000
 }

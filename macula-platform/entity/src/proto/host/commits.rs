@@ -8,12 +8,12 @@ use macula_core::wire;
 use super::activation::{Activation, EntityChanges};
 use super::messages::{ActivationId, Output};
 use super::{ShardEpoch, ShardHost};
-use crate::entity::address::{EntityAddress, ShardId};
-use crate::entity::error::EntityStoreError;
-use crate::entity::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX};
-use crate::entity::record::EntityRecord;
-use crate::entity::store::{StoreCommit, rows};
-use crate::entity::wire::Response;
+use crate::address::{EntityAddress, ShardId};
+use crate::error::EntityStoreError;
+use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX};
+use crate::record::EntityRecord;
+use crate::store::{StoreCommit, rows};
+use crate::wire::Response;
 
 /// Number of commits in flight from which another one waits until it is large.
 const SMALL_COMMITS_MAX: usize = 2;
@@ -121,7 +121,7 @@ impl ShardHost {
             if group.entities.is_empty() {
                 continue;
             }
-            if !planted!(self.bug, crate::entity::bug::EntityDefect::SkipsFence) {
+            if !planted!(self.bug, crate::bug::EntityDefect::SkipsFence) {
                 commit.fences = group
                     .epochs
                     .iter()
@@ -141,8 +141,7 @@ impl ShardHost {
         result: Result<(), EntityStoreError>,
     ) {
         let Some(mut group) = self.commits.in_flight.remove(&number) else { return };
-        let ignores =
-            planted!(self.bug, crate::entity::bug::EntityDefect::KeepsMemoryAfterFailedCommit);
+        let ignores = planted!(self.bug, crate::bug::EntityDefect::KeepsMemoryAfterFailedCommit);
         let size = group.entities.len();
         group.entities.retain(|id| self.current(id).is_some());
         match result {

@@ -9,11 +9,11 @@ use macula_core::wire;
 use super::activation::{Activation, ActorPhase, Background, HeldReply, JobSource, LoadPhase};
 use super::messages::{ActivationId, Output, RangePurpose};
 use super::{ShardHost, Timer};
-use crate::entity::address::EntityAddress;
-use crate::entity::error::Error;
-use crate::entity::job::EntityJob;
-use crate::entity::store::rows;
-use crate::entity::wire::{EntityMessage, Response};
+use crate::address::EntityAddress;
+use crate::error::Error;
+use crate::job::EntityJob;
+use crate::store::rows;
+use crate::wire::{EntityMessage, Response};
 
 impl ShardHost {
     /// Runs the next steps of an entity.
@@ -174,7 +174,7 @@ impl ShardHost {
             }
         } else {
             let Some(call) = activation.calls.pop_front() else { return false };
-            let forgets = planted!(self.bug, crate::entity::bug::EntityDefect::ForgetsReplies);
+            let forgets = planted!(self.bug, crate::bug::EntityDefect::ForgetsReplies);
             if let Some(outcome) =
                 activation.record.outcome_of(&call.attempt, wall_ms).filter(|_| !forgets)
             {

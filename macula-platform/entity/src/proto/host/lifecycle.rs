@@ -9,11 +9,11 @@ use macula_core::wire;
 use super::activation::{Activation, ActorPhase, JobSource, LoadPhase, WaitingCall};
 use super::messages::{ActivationId, CallResponder, Output};
 use super::{ShardHost, Timer};
-use crate::entity::address::EntityAddress;
-use crate::entity::error::{EntityStoreError, Error};
-use crate::entity::record::EntityRecord;
-use crate::entity::store::rows;
-use crate::entity::wire::{CallAttempt, EntityCallId, Response};
+use crate::address::EntityAddress;
+use crate::error::{EntityStoreError, Error};
+use crate::record::EntityRecord;
+use crate::store::rows;
+use crate::wire::{CallAttempt, EntityCallId, Response};
 
 /// Time after which an entity that ended with work left is woken again.
 const REWAKE_DELAY: Duration = Duration::from_secs(1);
@@ -174,8 +174,7 @@ impl ShardHost {
         self.release_wake(address, &mut activation);
         self.timers.clear(Timer::Entity(address.clone()));
         self.kinds.entry(address.shard().kind.clone()).and_modify(|kind| kind.active -= 1);
-        let forgets =
-            planted!(self.bug, crate::entity::bug::EntityDefect::ForgetsReminderAtEviction);
+        let forgets = planted!(self.bug, crate::bug::EntityDefect::ForgetsReminderAtEviction);
         let due = activation.indexed_due.map(|due| self.instant_of(now, due));
         let scan_at = match refusal {
             Some(Error::Undecodable(_)) => Some(now + UNDECODABLE_DELAY),

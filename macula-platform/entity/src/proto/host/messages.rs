@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use crate::entity::address::{EntityAddress, ShardId};
-use crate::entity::config::KindOptions;
-use crate::entity::error::{EntityStoreError, Error};
-use crate::entity::job::{EntityJob, JobOutcome};
-use crate::entity::proto::placement::ShardOrder;
-use crate::entity::store::{RowPage, StoreCommit};
-use crate::entity::wire::{CallAttempt, EntityCallId, Response};
+use crate::address::{EntityAddress, ShardId};
+use crate::config::KindOptions;
+use crate::error::{EntityStoreError, Error};
+use crate::job::{EntityJob, JobOutcome};
+use crate::proto::placement::ShardOrder;
+use crate::store::{RowPage, StoreCommit};
+use crate::wire::{CallAttempt, EntityCallId, Response};
 
 /// Callback for the response to a call. The state machine only passes it to its driver.
-pub(in crate::entity) struct CallResponder(pub(in crate::entity) Box<dyn FnOnce(Response) + Send>);
+pub(crate) struct CallResponder(pub(crate) Box<dyn FnOnce(Response) + Send>);
 
 impl fmt::Debug for CallResponder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -25,13 +25,13 @@ impl fmt::Debug for CallResponder {
 
 /// Identity of one activation of an entity.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::entity) struct ActivationId {
-    pub(in crate::entity) address: EntityAddress,
-    pub(in crate::entity) number: u64,
+pub(crate) struct ActivationId {
+    pub(crate) address: EntityAddress,
+    pub(crate) number: u64,
 }
 
 #[derive(Debug)]
-pub(in crate::entity) enum ActorEvent {
+pub(crate) enum ActorEvent {
     Started,
     /// The supervisor keeps refusing the actor for this reason.
     StartFailed(String),
@@ -45,7 +45,7 @@ pub(in crate::entity) enum ActorEvent {
 
 /// Reason for reading a range of rows.
 #[derive(Debug)]
-pub(in crate::entity) enum RangePurpose {
+pub(crate) enum RangePurpose {
     /// Messages of one entity.
     Inbox(ActivationId),
     /// Times at which the entities of a shard have work.
@@ -55,7 +55,7 @@ pub(in crate::entity) enum RangePurpose {
 }
 
 #[derive(Debug)]
-pub(in crate::entity) enum Input {
+pub(crate) enum Input {
     Kind(Arc<str>, KindOptions),
     /// Monotonic time, and the wall clock just before it.
     Clock(Instant, Duration),
@@ -76,7 +76,7 @@ pub(in crate::entity) enum Input {
 }
 
 #[derive(Debug)]
-pub(in crate::entity) enum Output {
+pub(crate) enum Output {
     Respond(CallResponder, Response),
     Acquire(Vec<String>),
     Load(ActivationId),
@@ -100,9 +100,9 @@ pub(in crate::entity) enum Output {
 
 /// State of a kind on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::entity) struct KindReport {
-    pub(in crate::entity) kind: Arc<str>,
-    pub(in crate::entity) active: usize,
-    pub(in crate::entity) shards: usize,
-    pub(in crate::entity) problems: Vec<(EntityAddress, String)>,
+pub(crate) struct KindReport {
+    pub(crate) kind: Arc<str>,
+    pub(crate) active: usize,
+    pub(crate) shards: usize,
+    pub(crate) problems: Vec<(EntityAddress, String)>,
 }

@@ -8,13 +8,13 @@ use macula_core::wire;
 use super::ShardHost;
 use super::activation::{Activation, ActorPhase, Background, HeldReply, JobSource, WaitingCall};
 use super::messages::{ActivationId, ActorEvent, Output};
-use crate::entity::address::EntityAddress;
-use crate::entity::error::Error;
-use crate::entity::job::JobOutcome;
-use crate::entity::limits::{RECORD_LEN_MAX, REMINDERS_MAX, millis};
-use crate::entity::record::{ReminderEntry, advance_reminder, reminder_len};
-use crate::entity::store::rows;
-use crate::entity::wire::Response;
+use crate::address::EntityAddress;
+use crate::error::Error;
+use crate::job::JobOutcome;
+use crate::limits::{RECORD_LEN_MAX, REMINDERS_MAX, millis};
+use crate::record::{ReminderEntry, advance_reminder, reminder_len};
+use crate::store::rows;
+use crate::wire::Response;
 
 impl ShardHost {
     pub(super) fn on_actor_event(&mut self, now: Instant, id: &ActivationId, event: ActorEvent) {
@@ -147,8 +147,8 @@ impl ShardHost {
         reply: HeldReply,
     ) {
         let is_early = match reply.has_written {
-            true => planted!(self.bug, crate::entity::bug::EntityDefect::RepliesBeforeCommit),
-            false => planted!(self.bug, crate::entity::bug::EntityDefect::ReadsUncommitted),
+            true => planted!(self.bug, crate::bug::EntityDefect::RepliesBeforeCommit),
+            false => planted!(self.bug, crate::bug::EntityDefect::ReadsUncommitted),
         };
         match activation.last_changes().filter(|_| !is_early) {
             Some(changes) => changes.replies.push(reply),
@@ -225,7 +225,7 @@ impl ShardHost {
     fn settle(&mut self, address: &EntityAddress, activation: &mut Activation, source: &JobSource) {
         if let JobSource::Background(work) = source {
             activation.failures.remove(work);
-            let keeps = planted!(self.bug, crate::entity::bug::EntityDefect::KeepsMessage);
+            let keeps = planted!(self.bug, crate::bug::EntityDefect::KeepsMessage);
             if let Some((key, _)) = activation
                 .inbox
                 .queue

@@ -12,9 +12,9 @@ use macula_core::fair_shares::FairShares;
 use super::activation::Activation;
 use super::messages::{ActivationId, Output, RangePurpose};
 use super::{ShardHost, Timer};
-use crate::entity::address::{EntityAddress, ShardId};
-use crate::entity::error::EntityStoreError;
-use crate::entity::store::{RowPage, rows};
+use crate::address::{EntityAddress, ShardId};
+use crate::error::EntityStoreError;
+use crate::store::{RowPage, rows};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -135,7 +135,7 @@ impl ShardHost {
         self.report(now, &kind);
         self.timers.set(Timer::Sweep(Arc::clone(&kind)), now + SWEEP_INTERVAL);
         let has_shards = self.shards.keys().any(|shard| shard.kind == kind);
-        let sweeps = has_shards && !planted!(self.bug, crate::entity::bug::EntityDefect::NoSweep);
+        let sweeps = has_shards && !planted!(self.bug, crate::bug::EntityDefect::NoSweep);
         if let Some(hosted) =
             self.kinds.get_mut(&kind).filter(|hosted| sweeps && !hosted.is_sweeping)
         {

@@ -4,9 +4,9 @@ use macula_core::settings::ms;
 use macula_core::wire;
 
 use super::driver::{HostDriver, START_MS, address, message, read, record, reminder, with, write};
-use crate::entity::proto::host::ActorEvent;
-use crate::entity::record::EntityRecord;
-use crate::entity::store::rows;
+use crate::proto::host::ActorEvent;
+use crate::record::EntityRecord;
+use crate::store::rows;
 
 #[test]
 fn inbox_is_read_again_once_handled_messages_are_deleted() {

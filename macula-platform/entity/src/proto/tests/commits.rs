@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::driver::{HostDriver, address, message, record, write};
-use crate::entity::limits::{COMMIT_LEN_MAX, REQUEST_LEN_MAX};
-use crate::entity::{EntityMessage, EntityStoreError, JobOutcome, StoreCommit};
+use crate::limits::{COMMIT_LEN_MAX, REQUEST_LEN_MAX};
+use crate::{EntityMessage, EntityStoreError, JobOutcome, StoreCommit};
 
 /// Returns an outcome with one row for the state, and one for each message.
 fn send(count: usize, body_len: usize) -> JobOutcome {

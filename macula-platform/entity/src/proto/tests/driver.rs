@@ -9,15 +9,15 @@ use macula_core::machine::Machine as _;
 use macula_core::settings::ms;
 use macula_core::wire;
 
-use crate::entity::address::ShardId;
-use crate::entity::proto::host::{
+use crate::address::ShardId;
+use crate::proto::host::{
     ActivationId, ActorEvent, CallResponder, Input, KindReport, Output, RangePurpose, ShardHost,
 };
-use crate::entity::proto::placement::ShardOrder;
-use crate::entity::record::{EntityRecord, ReminderEntry};
-use crate::entity::store::rows;
-use crate::entity::wire::{CallAttempt, EntityCallId, Response};
-use crate::entity::{
+use crate::proto::placement::ShardOrder;
+use crate::record::{EntityRecord, ReminderEntry};
+use crate::store::rows;
+use crate::wire::{CallAttempt, EntityCallId, Response};
+use crate::{
     Config, EntityAddress, EntityJob, EntityMessage, EntityStoreError, Error, JobActions,
     JobOutcome, KindOptions, RowPage, StoreCommit,
 };

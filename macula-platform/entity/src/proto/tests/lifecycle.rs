@@ -1,8 +1,8 @@
 //! Admission of calls, and eviction of entities.
 
 use super::driver::{HostDriver, START_MS, address, read, record, reminder, write};
-use crate::entity::proto::host::{ActorEvent, CallResponder, Input};
-use crate::entity::wire::{EntityCallId, Response};
+use crate::proto::host::{ActorEvent, CallResponder, Input};
+use crate::wire::{EntityCallId, Response};
 
 fn start_failure() -> ActorEvent {
     ActorEvent::StartFailed("no capacity".to_owned())

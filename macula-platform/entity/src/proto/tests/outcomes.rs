@@ -3,10 +3,10 @@
 use macula_core::settings::ms;
 
 use super::driver::{HostDriver, KIND, START_MS, address, message, read, record, with, write};
-use crate::entity::limits::{RECORD_LEN_MAX, REMINDERS_MAX};
-use crate::entity::proto::host::{ActorEvent, Input};
-use crate::entity::wire::Response;
-use crate::entity::{Error, JobOutcome, KindOptions};
+use crate::limits::{RECORD_LEN_MAX, REMINDERS_MAX};
+use crate::proto::host::{ActorEvent, Input};
+use crate::wire::Response;
+use crate::{Error, JobOutcome, KindOptions};
 
 /// Bytes that a record counts for each reminder, reply and session.
 const OVERHEAD_LEN: usize = 96;

@@ -7,17 +7,17 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::machine::Machine as _;
 use macula_core::settings::{ms, secs};
 use macula_core::wire;
+use macula_platform_storage::harness::node;
+use macula_platform_store::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
+use macula_platform_store::kv::limits::ENTITY_STORE;
 
 use super::driver::KIND;
 use super::plans::TableHost::{self, Leaving, Staying, Upgraded};
 use super::plans::table;
-use crate::entity::Config;
-use crate::entity::address::ShardId;
-use crate::entity::proto::placement::{Input, LeaseRenewal, Output, ShardOrder, ShardPlacement};
-use crate::entity::table::{COPY_KEY, HostOffer, PlacementTable, StoreMarker, host_key, shard_key};
-use crate::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
-use crate::kv::limits::ENTITY_STORE;
-use crate::raft::tests::harness::node;
+use crate::Config;
+use crate::address::ShardId;
+use crate::proto::placement::{Input, LeaseRenewal, Output, ShardOrder, ShardPlacement};
+use crate::table::{COPY_KEY, HostOffer, PlacementTable, StoreMarker, host_key, shard_key};
 
 const MARKER: Revision = 7;
 const EVEN: &[TableHost] = &[Staying(64), Staying(64)];

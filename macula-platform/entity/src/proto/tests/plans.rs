@@ -1,8 +1,9 @@
 //! Plans for given tables: the shards that each host claims and releases.
 
-use crate::entity::proto::balance::plan;
-use crate::entity::table::{HostEntry, HostOffer, KindTable, ShardClaim};
-use crate::raft::tests::harness::node;
+use macula_platform_storage::harness::node;
+
+use crate::proto::balance::plan;
+use crate::table::{HostEntry, HostOffer, KindTable, ShardClaim};
 
 use TableHost::{Leaving, Staying, Upgraded};
 

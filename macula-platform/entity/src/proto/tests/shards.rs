@@ -5,11 +5,11 @@ use macula_core::settings::ms;
 use super::driver::{
     HostDriver, KIND, START_MS, address, outage, read, record, reminder, shard, write,
 };
-use crate::entity::RowPage;
-use crate::entity::address::ShardId;
-use crate::entity::proto::host::{ActorEvent, Input, RangePurpose};
-use crate::entity::proto::placement::ShardOrder;
-use crate::entity::store::rows;
+use crate::RowPage;
+use crate::address::ShardId;
+use crate::proto::host::{ActorEvent, Input, RangePurpose};
+use crate::proto::placement::ShardOrder;
+use crate::store::rows;
 
 #[test]
 fn closing_shard_commits_running_call_and_redirects_others() {

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use super::driver::{HostDriver, KIND, START_MS, address, shard};
-use crate::entity::RowPage;
-use crate::entity::proto::host::{Input, RangePurpose};
-use crate::entity::store::rows;
+use crate::RowPage;
+use crate::proto::host::{Input, RangePurpose};
+use crate::store::rows;
 
 fn page(key: &str, has_more: bool) -> RowPage {
     RowPage { rows: vec![(key.to_owned(), Bytes::new())], has_more }

@@ -7,8 +7,8 @@ use std::ops::Bound;
 use redb::StorageBackend as _;
 
 use super::Mirrored;
-use crate::raft::media::{FileStorage as _, Folder};
-use crate::raft::tests::harness::Files;
+use crate::harness::Files;
+use crate::media::{FileStorage as _, Folder};
 
 #[test]
 fn mirrored_file_has_shared_and_exclusive_locks_of_its_file() {

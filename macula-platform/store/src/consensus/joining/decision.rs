@@ -9,10 +9,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use macula_core::identity::NodeId;
+use macula_platform_raft::types::MemberId;
 
 use super::super::plan::VoterPlan;
 use crate::kv::wire::report::VoterReport;
-use crate::raft::types::MemberId;
 
 /// Reports of this node and of those that may be in a cluster.
 #[derive(Debug)]
@@ -181,10 +181,11 @@ fn wait(reason: impl Into<String>) -> JoinStep {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
+    use macula_platform_raft::ClusterMembers;
+    use macula_platform_storage::harness::node;
+
     use super::{ClusterSurvey, JoinStep, MemberId, VoterPlan, VoterReport};
     use crate::kv::ClusterMemberStatus;
-    use crate::raft::ClusterMembers;
-    use crate::raft::tests::harness::node;
 
     /// Returns the report of a member of a cluster whose only voter is `leader`.
     fn report(member: MemberId, leader: MemberId, applied: u64, is_changing: bool) -> VoterReport {

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use macula_core::audit::{ChangeRecorder, RequestOrigin, RequestedChange};
+use macula_platform_storage::harness::{ReportedChanges, node};
 
 use super::{ClusterRole, Config, Realm};
-use crate::crdt::tests::audited::ReportedChanges;
 use crate::election::{Event, Options};
-use crate::raft::tests::harness::node;
 
 #[tokio::test(start_paused = true)]
 async fn cluster_changes_and_resignations_are_reported_with_requester_and_outcome() {

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use macula_platform_raft::harness::SETTLED;
+use macula_platform_storage::harness::node;
+
 use super::formation::{formed, problem, stop};
 use super::{Node, Realm, until};
 use crate::consensus::{Config, VoterProblem};
 use crate::kv::Error;
-use crate::raft::tests::harness::{SETTLED, node};
 
 fn assert_refused(result: Result<(), Error>, reason: &str) {
     let is_refused = matches!(&result, Err(Error::NoChange(why)) if why.contains(reason));

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use macula_platform_storage::harness::{Files, node};
+
 use super::formation::{formed, problem, stop};
 use super::{Node, Realm, until};
 use crate::consensus::departure::RETURN_TIMEOUT;
 use crate::consensus::{ClusterRole, Config, VoterProblem};
 use crate::kv::limits::{DEPARTED, DEPARTED_MAX, departed_key};
-use crate::raft::tests::harness::{Files, node};
 
 impl Realm {
     /// Stops a node as its orderly shutdown does.

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 
 use macula_core::network::{CallerRights, ReservedOperation};
+use macula_platform_raft::ProposeError;
+use macula_platform_raft::harness::{From, Lane, SETTLED};
+use macula_platform_storage::harness::{Files, assert_fails, node};
 
 use super::formation::problem;
 use super::{Realm, RecoverError, damage, until};
@@ -10,8 +13,6 @@ use crate::consensus::{ClusterRole, Config, VoterProblem};
 use crate::kv::client::known_voters::voters_known_to;
 use crate::kv::limits::departed_key;
 use crate::kv::wire::report::NoReport;
-use crate::raft::ProposeError;
-use crate::raft::tests::harness::{Files, From, Lane, SETTLED, assert_fails, node};
 
 /// Rights that allow all operations and no key.
 #[derive(Debug)]

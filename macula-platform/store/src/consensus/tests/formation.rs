@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use macula_core::counters::Counters;
 use macula_core::random::SeededRng;
+use macula_platform_raft::harness::SETTLED;
+use macula_platform_raft::types::MemberId;
+use macula_platform_storage::harness::{Files, node};
 
 use super::{Node, Realm, until};
 use crate::consensus::{ClusterRole, Config, VoterProblem, has_voter_files};
-use crate::raft::tests::harness::{Files, SETTLED, node};
-use crate::raft::types::MemberId;
 
 pub(super) fn problem(node: &Node) -> Option<VoterProblem> {
     node.consensus.voter.as_ref().unwrap().problem()

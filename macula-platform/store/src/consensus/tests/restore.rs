@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use macula_core::counters::Counters;
+use macula_platform_storage::harness::Files;
 
 use super::Realm;
 use crate::consensus::Config;
 use crate::kv::WatchError;
-use crate::raft::tests::harness::Files;
 
 /// Copies files as `cp` does: an existing file is overwritten, and keeps its creation time.
 fn copy(from: &Path, to: &Path) {

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use macula_core::supervision::{Handle, Mailbox, RunningTree, Supervisor, TreeOptions, Worker};
+use macula_platform_raft::harness::until;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::time::sleep;
 
 use super::world::{NAME, Nodes, TTL, options};
 use crate::election::{Event, FencingToken};
-use crate::raft::tests::harness::until;
 
 /// Events with the incarnation of their receiver: a token, or `None` for the end of a leadership.
 pub(crate) type EventLog = Arc<Mutex<Vec<(u64, Option<FencingToken>)>>>;

@@ -1,11 +1,12 @@
 //! Elections as candidates, observers and operators see them.
 
+use macula_platform_raft::harness::until;
+
 use super::world::{NAME, Nodes, TTL, options};
 use crate::election::fence::GuardError;
 use crate::election::observation::LeaderUpdate;
 use crate::election::{Error, Event, Leadership, LossReason, Options};
 use crate::kv::command::{Compare, Txn, TxnCondition, TxnOp};
-use crate::raft::tests::harness::until;
 
 async fn leadership(candidacy: &mut crate::election::Candidacy) -> Leadership {
     match candidacy.next().await {
@@ -35,9 +36,9 @@ async fn second_candidate_leads_after_leader_resigns() {
     tokio::time::sleep(TTL / 4).await;
     assert!(second.leads().is_none() && !resigned.is_finished());
     drop(held);
-    let began = crate::raft::timer::now();
+    let began = macula_platform_raft::timer::now();
     let next = leadership(&mut second).await;
-    assert!(crate::raft::timer::now() - began < TTL / 2);
+    assert!(macula_platform_raft::timer::now() - began < TTL / 2);
     resigned.await.unwrap();
     assert!(next.token() > seen.leader.unwrap().token);
     assert_eq!(observed.next().await.unwrap().leader, None);
@@ -236,7 +237,7 @@ async fn next_candidate_leads_immediately_after_orderly_stop_of_leader() {
     let held = leadership(&mut first).await;
     let mut second = other.campaign(NAME, options()).unwrap();
     tokio::time::sleep(TTL).await;
-    let began = crate::raft::timer::now();
+    let began = macula_platform_raft::timer::now();
     nodes.nodes[&11].stop.send_replace(true);
     // The holder is notified before another node can lead.
     assert!(matches!(first.next().await, Some(Event::Deposed { why: LossReason::Resigned, .. })));
@@ -244,7 +245,7 @@ async fn next_candidate_leads_immediately_after_orderly_stop_of_leader() {
     assert!(second.leads().is_none(), "a holder had not let go");
     drop(held);
     let next = leadership(&mut second).await;
-    let took = crate::raft::timer::now() - began;
+    let took = macula_platform_raft::timer::now() - began;
     assert!(took < TTL / 2, "nobody led for {took:?}");
     // The candidacy goes on when something looks after it again, and waits for its turn.
     let again = one.clone();

@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
+use macula_platform_raft::timer;
+use macula_platform_raft::types::MemberId;
 use proptest::prelude::*;
 
 use crate::election::LeaderDeposed;
@@ -13,8 +15,6 @@ use crate::election::proto::{
     ClaimOutcome, Config, ElectionCandidate, Holder, Input, LeaseKeepAliveOutcome, Output,
 };
 use crate::kv::command::LeaseId;
-use crate::raft::timer;
-use crate::raft::types::MemberId;
 
 const TTL: Duration = Duration::from_secs(10);
 

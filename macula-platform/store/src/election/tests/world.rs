@@ -8,20 +8,21 @@ use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, RequestClient, RequestClientError};
 use macula_core::random::SeededRng;
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::{From, Lane};
+use macula_platform_raft::timer::{self, Timer};
+use macula_platform_storage::harness::node;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::election::bug::ElectionDefect;
+use crate::election::tests::pause::Gate;
 use crate::election::{
     Candidacy, CandidateParts, Elections, Event, FencingToken, Leadership, Options,
 };
-use crate::kv::tests::world::{Skewed, World};
+use crate::kv::harness::{Skewed, World};
 use crate::kv::{self, Kv};
-use crate::raft;
-use crate::raft::tests::harness::{From, Lane, node};
-use crate::raft::tests::pause::Gate;
-use crate::raft::timer::{self, Timer};
 
 pub(crate) const NAME: &str = "game/match";
 

@@ -6,10 +6,11 @@
 
 use std::time::Duration;
 
+use macula_platform_raft::timer;
+
 use super::world::{CANDIDATES, FAILOVER, Nodes, TTL, Writes, in_virtual_time, number_of};
 use crate::election::bug::ElectionDefect;
 use crate::election::{Event, Options};
-use crate::raft::timer;
 
 /// Default number of killed leaders.
 const KILLS: u64 = 60;

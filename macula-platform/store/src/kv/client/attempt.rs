@@ -8,14 +8,14 @@ use macula_core::features::Feature;
 use macula_core::identity::NodeId;
 use macula_core::network::{RequestClient, RequestClientError};
 use macula_core::wire::body_len;
+use macula_platform_raft::transfer_time;
+use macula_platform_raft::types::MemberId;
 
 use super::batches::{BatchQueue, BatchTarget, CallResult};
 use super::discovery::{StoreClientParts, VoterDirectory};
 use super::error::Error;
 use crate::kv::voters::NO_MEMBER;
 use crate::kv::wire::{self, Consistency, KvErrorResponse, KvRequest, KvResponse, RawNodeId};
-use crate::raft::transfer_time;
-use crate::raft::types::MemberId;
 
 /// Delay before an overloaded voter is asked again.
 const BUSY_WAIT: Duration = Duration::from_millis(10);

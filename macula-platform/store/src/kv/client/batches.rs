@@ -10,12 +10,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::{RequestClient, RequestClientError};
+use macula_platform_raft::types::MemberId;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use crate::kv::wire::{self, BATCH_COUNT_MAX, Consistency, KvRequest, KvResponse};
-use crate::raft::types::MemberId;
 
 /// Number of requests in flight from which on a batch waits.
 const IN_FLIGHT_MAX: usize = 2;

@@ -16,11 +16,11 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use macula_core::identity::NodeId;
 use macula_core::network::AnnouncedProvider;
+use macula_platform_raft::types::MemberId;
 
 use super::discovery::{PROBE_TIMEOUT, STATUS_TIMEOUT, VoterDirectory};
 use crate::kv::voters::{NAME, VOTERS_MAX, announced_group};
 use crate::kv::wire::ClusterMemberStatus;
-use crate::raft::types::MemberId;
 
 /// Time that another voter has to confirm one that was found first.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(700);
@@ -274,11 +274,11 @@ mod tests {
 
     use macula_core::identity::NodeId;
     use macula_core::network::AnnouncedProvider;
+    use macula_platform_raft::types::MemberId;
+    use macula_platform_storage::harness::node;
 
     use super::{ClusterPoll, VoterPoll};
     use crate::kv::voters::announcement;
-    use crate::raft::tests::harness::node;
-    use crate::raft::types::MemberId;
 
     fn poll(voters: &[(u8, MemberId)]) -> ClusterPoll {
         let announced = voters.iter().map(|(number, cluster)| AnnouncedProvider {

@@ -16,8 +16,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use macula_core::features::{Feature, Rollout};
 use macula_core::identity::NodeId;
+use macula_core::metrics::real;
 use macula_core::network::{AnnouncedProvider, NameStore, RequestClient};
 use macula_core::random::SeededRng;
+use macula_platform_raft::types::MemberId;
 use parking_lot::Mutex;
 
 use super::error::Error;
@@ -26,8 +28,6 @@ use crate::kv::server::StoreServer;
 use crate::kv::validate::size;
 use crate::kv::voters::{self, NAME, NoVoter, VOTERS_MAX, announced_group, select_cluster};
 use crate::kv::wire::ClusterMemberStatus;
-use crate::raft::metrics::real;
-use crate::raft::types::MemberId;
 
 /// Timeout of a leader, after which other voters are asked for a new one. Also the timeout of each
 /// of them.

@@ -1,7 +1,8 @@
 //! Errors of the key-value client.
 
+use macula_platform_raft::types::MemberId;
+
 use crate::kv::command::{KvRejection, Revision};
-use crate::raft::types::MemberId;
 
 /// Takes a value out of a response of the expected kind: `expected!(response, KvResponse::Page(page) => page)`.
 macro_rules! expected {
@@ -191,8 +192,9 @@ pub enum WatchError {
 
 #[cfg(test)]
 mod tests {
+    use macula_platform_storage::harness::node;
+
     use super::{Error, MemberId};
-    use crate::raft::tests::harness::node;
 
     #[test]
     fn cluster_replacement_after_earlier_changes_may_be_done() {

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use macula_core::features::Feature;
 use macula_core::identity::NodeId;
+use macula_platform_raft::timer;
 use parking_lot::Mutex;
 
 use super::discovery::{PROBE_TIMEOUT, VoterDirectory};
 use crate::kv::voters::status_of;
 use crate::kv::wire::{self, KvRequest, KvResponse};
-use crate::raft::timer;
 
 /// Interval at which the leader is tried directly again, and timeout of that.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -32,7 +32,7 @@ impl Kv {
     ///
     /// ```no_run
     /// # use std::time::Duration;
-    /// # async fn example(kv: macula_platform::kv::Kv) -> Result<(), macula_platform::kv::Error> {
+    /// # async fn example(kv: macula_platform_store::kv::Kv) -> Result<(), macula_platform_store::kv::Error> {
     /// kv.put("rooms/blue", "open").await?;
     /// kv.put("sessions/ada", "blue").ttl(Duration::from_secs(30)).await?;
     /// # Ok(())

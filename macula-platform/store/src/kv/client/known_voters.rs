@@ -52,9 +52,9 @@ mod tests {
     use bytes::Bytes;
     use macula_core::identity::NodeId;
     use macula_core::network::{BoxedFuture, RequestClient, RequestClientError};
+    use macula_platform_storage::harness::node;
 
     use super::{NoReport, voters_known_to};
-    use crate::raft::tests::harness::node;
 
     /// Client whose calls all have the same response.
     #[derive(Debug)]

@@ -27,6 +27,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use macula_platform_raft::timer;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -35,7 +36,6 @@ use super::Kv;
 use super::error::Error;
 use super::value::encode_value;
 use crate::kv::command::{Compare, Revision, TxnOp};
-use crate::raft::timer;
 use client::MapClient;
 use entry::MapOrigin;
 use handling::{HandlerError, HandlingOptions};
@@ -52,7 +52,7 @@ pub use live::LiveMap;
 /// of their fields, so that fields with `#[serde(default)]` can be added later. Clones are cheap.
 ///
 /// ```no_run
-/// # use macula_platform::kv::{Error, Kv};
+/// # use macula_platform_store::kv::{Error, Kv};
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Clone, Serialize, Deserialize)]
@@ -225,7 +225,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// [save](Entry::save) a claim first.
     ///
     /// ```no_run
-    /// # use macula_platform::kv::{Error, Kv};
+    /// # use macula_platform_store::kv::{Error, Kv};
     /// # #[derive(Clone, serde::Serialize, serde::Deserialize)]
     /// # struct Download { url: String, size: Option<u64> }
     /// # async fn size_of(url: &str) -> Result<u64, std::io::Error> { Ok(url.len() as u64) }

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use macula_core::features::{Feature, Rollout};
 use macula_core::identity::NodeId;
+use macula_platform_raft::types::MemberId;
+use macula_platform_raft::{ClusterMembers, timer};
 
 use super::Kv;
 use super::discovery::{KvRequestTarget, VoterDirectory};
@@ -19,8 +21,6 @@ use crate::kv::wire::report::report_of;
 use crate::kv::wire::{
     self, ClusterChange, ClusterMemberStatus, KvErrorResponse, KvRequest, KvResponse, LostVoter,
 };
-use crate::raft::types::MemberId;
-use crate::raft::{ClusterMembers, timer};
 
 /// Maximum number of redirects to a leader. The last status is then returned.
 const HOPS_MAX: usize = 4;
@@ -44,7 +44,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// [`force`](Self::force) overrides that.
 ///
 /// ```no_run
-/// # async fn example(kv: macula_platform::kv::Kv) -> Result<(), macula_platform::kv::Error> {
+/// # async fn example(kv: macula_platform_store::kv::Kv) -> Result<(), macula_platform_store::kv::Error> {
 /// let status = kv.operator().status(None).await?;
 /// println!("{} voters, led by {:?}", status.members.voters.len(), status.leader);
 /// # Ok(())

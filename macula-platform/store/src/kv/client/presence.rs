@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use macula_core::identity::NodeId;
 use macula_core::path::InvalidId;
+use macula_core::supervision::background;
 use macula_core::supervision::{Backoff, ChildSpec};
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,6 @@ use super::Kv;
 use super::error::Error;
 use super::map::LiveMap;
 use crate::kv::limits::PRESENCE;
-use crate::supervised_task;
 use renewer::PresenceRenewer;
 
 /// Delay before the restart of a worker that has failed.
@@ -34,7 +34,7 @@ struct PresenceRecord {}
 /// may still run on the old one, and needs [`save`](crate::kv::Entry::save) or a [guarded](crate::kv::Map::guarded) map.
 ///
 /// ```no_run
-/// # use macula_platform::kv::{Error, Kv};
+/// # use macula_platform_store::kv::{Error, Kv};
 /// # async fn example(kv: Kv) -> Result<(), Error> {
 /// let mut workers = kv.presence("render/workers").await?;
 /// loop {
@@ -73,7 +73,7 @@ impl Kv {
     /// ```no_run
     /// # use std::time::Duration;
     /// # use macula_core::supervision::Supervisor;
-    /// # fn example(kv: macula_platform::kv::Kv) -> Result<(), macula_core::path::InvalidId> {
+    /// # fn example(kv: macula_platform_store::kv::Kv) -> Result<(), macula_core::path::InvalidId> {
     /// let presence = kv.presence_worker("render/workers", Duration::from_secs(2))?;
     /// let renderer = Supervisor::new("renderer")?.child(presence);
     /// # Ok(())
@@ -91,10 +91,9 @@ impl Kv {
         let renewer = PresenceRenewer::new(self, format!("{}{node}", prefix(name)), ttl);
         let renewer = Arc::new(renewer);
         let reason = "the task that keeps the node present has ended";
-        let worker =
-            supervised_task::stoppable(&id, reason, renewer::LEAVE_TIMEOUT, move |stop| {
-                Ok(Arc::clone(&renewer).run(stop))
-            })?;
+        let worker = background::stoppable(&id, reason, renewer::LEAVE_TIMEOUT, move |stop| {
+            Ok(Arc::clone(&renewer).run(stop))
+        })?;
         Ok(worker.backoff(BACKOFF).into())
     }
 }
@@ -130,7 +129,7 @@ impl Presence {
     /// ```no_run
     /// # use std::collections::HashMap;
     /// # use macula_core::identity::NodeId;
-    /// # use macula_platform::kv::Presence;
+    /// # use macula_platform_store::kv::Presence;
     /// # fn example(workers: &Presence, jobs: &HashMap<NodeId, usize>) {
     /// let next = workers.least(|node| jobs.get(node).copied().unwrap_or(0));
     /// # }

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
+use macula_platform_raft::timer;
+use macula_platform_raft::types::MemberId;
 
 use super::attempt::{AttemptSender, KvAttempt, KvAttemptResult};
 use super::discovery::{
@@ -18,8 +20,6 @@ use super::forwarder::Forwarder;
 use crate::kv::command::KvRejection;
 use crate::kv::voters::{NoVoter, most_advanced, no_majority};
 use crate::kv::wire::{KvRequest, KvResponse};
-use crate::raft::timer;
-use crate::raft::types::MemberId;
 
 /// Delay before a retry: the first one, and the longest.
 const RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(200));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use macula_platform_raft::types::MemberId;
 
 use super::Kv;
 use super::discovery::KvRequestTarget;
@@ -13,14 +14,13 @@ use super::error::{Error, WatchError};
 use crate::kv::command::{Event, KvRejection, Revision};
 use crate::kv::validate;
 use crate::kv::wire::{Consistency, KvRequest, KvResponse};
-use crate::raft::types::MemberId;
 
 /// Stream of events. Voters store no state of a watch: it requests the events after its last
 /// revision, from any voter. So a watch survives changes of the leader, and requests only what its
 /// user reads.
 ///
 /// ```no_run
-/// # async fn example(kv: macula_platform::kv::Kv) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn example(kv: macula_platform_store::kv::Kv) -> Result<(), Box<dyn std::error::Error>> {
 /// let mut watch = kv.watch("rooms/", None).await?;
 /// loop {
 ///     let change = watch.next().await?;
@@ -93,7 +93,8 @@ impl Kv {
     }
 
     /// As [`watch`](Self::watch), after a revision that was just read.
-    pub(crate) fn watch_from(&self, prefix: Bytes, read: Revision) -> Watch {
+    #[doc(hidden)]
+    pub fn watch_from(&self, prefix: Bytes, read: Revision) -> Watch {
         Watch {
             kv: self.clone(),
             prefix,
@@ -196,7 +197,8 @@ impl Watch {
     /// # Cancel safety
     ///
     /// If the future is dropped no event is lost.
-    pub(crate) async fn request(&mut self, waits: bool) -> Result<Vec<Event>, WatchError> {
+    #[doc(hidden)]
+    pub async fn request(&mut self, waits: bool) -> Result<Vec<Event>, WatchError> {
         if self.ready.is_empty() {
             if let Some(error) = &self.ended {
                 return Err(error.clone());

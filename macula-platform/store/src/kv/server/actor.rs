@@ -5,9 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::backoff::exponential_delay;
+use macula_core::metrics::real;
 use macula_core::network::{AnnouncedProvider, NameStore};
 use macula_core::path::InvalidId;
+use macula_core::supervision::TaskWorker;
 use macula_core::supervision::Worker;
+use macula_core::supervision::background::{self, stopped};
+use macula_platform_raft::ConsensusNode;
 
 use super::{KvMember, StoreServer, quorum};
 use crate::kv::metrics;
@@ -15,9 +19,6 @@ use crate::kv::state::State;
 use crate::kv::validate::size;
 use crate::kv::voters::{NAME, VOTERS_MAX, announced_group, announcement};
 use crate::kv::wire::ForeignVoter;
-use crate::raft::ConsensusNode;
-use crate::raft::metrics::real;
-use crate::supervised_task::{self, SupervisedTask, stopped};
 
 /// Delay before a failed announcement is retried: the first one, and the longest.
 const ANNOUNCE_RETRY_DELAYS: (Duration, Duration) =
@@ -45,9 +46,9 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 pub fn worker(
     service: StoreServer,
     directory: Arc<dyn NameStore>,
-) -> Result<Worker<SupervisedTask>, InvalidId> {
+) -> Result<Worker<TaskWorker>, InvalidId> {
     let reason = "the member or one of its tasks has ended";
-    supervised_task::stoppable("kv", reason, WITHDRAW_TIMEOUT, move |mut stop| {
+    background::stoppable("kv", reason, WITHDRAW_TIMEOUT, move |mut stop| {
         let (service, directory) = (service.clone(), Arc::clone(&directory));
         Ok(async move {
             tokio::select! {

@@ -111,12 +111,13 @@ fn outcome(response: &KvResponse) -> Option<Result<(), String>> {
 
 #[cfg(test)]
 mod tests {
+    use macula_platform_storage::harness::node;
+
     use super::{
         AuditedRequest, ClusterChange, KvCommandResult, KvErrorResponse, KvResponse, outcome,
     };
     use crate::kv::command::KvRejection;
     use crate::kv::wire;
-    use crate::raft::tests::harness::node;
 
     #[test]
     fn change_during_another_one_is_no_refusal() {

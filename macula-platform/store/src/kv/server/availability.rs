@@ -9,11 +9,11 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use macula_core::identity::NodeId;
 use macula_core::network::RequestClient;
+use macula_platform_raft::timer;
+use macula_platform_raft::types::MemberId;
 
 use crate::kv::wire::report::{VoterReport, report_of};
 use crate::kv::wire::{ClusterChange, RawNodeId};
-use crate::raft::timer;
-use crate::raft::types::MemberId;
 
 /// Timeout of a voter's report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,7 +6,7 @@
 //!
 //! **The holder's rule.** A holder has the lease for its TTL, from the time when it *sent* the
 //! acknowledged grant or keep-alive. The leader counts from the time of receipt, or later, and
-//! waits a [tenth](crate::raft::DRIFT) longer. It acknowledges a keep-alive only after a majority
+//! waits a [tenth](macula_platform_raft::DRIFT) longer. It acknowledges a keep-alive only after a majority
 //! of the voters has confirmed, since the request, that it leads. So no other leader can have begun
 //! to count before that. The holder's time always ends before the lease does, if the two clocks
 //! differ by at most a tenth over the TTL.
@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 
 use macula_core::deadlines::TimerQueue;
 use macula_core::machine::Machine;
+use macula_platform_raft::DRIFT;
 
 use crate::kv::command::{LeaseCheckpoint, LeaseId};
-use crate::raft::DRIFT;
 
 /// Maximum number of concurrent revocations.
 const REVOKING_MAX: usize = 64;
@@ -293,8 +293,9 @@ impl Machine for LeaseTimers {
 
 #[cfg(test)]
 mod tests {
-    use super::{Input, LeaseCheckpoint, LeaseTimers, Output, RETRY_DELAY, REVOKING_MAX};
     use macula_core::machine::Machine as _;
+
+    use super::{Input, LeaseCheckpoint, LeaseTimers, Output, RETRY_DELAY, REVOKING_MAX};
     use proptest::prelude::*;
     use std::time::{Duration, Instant};
 

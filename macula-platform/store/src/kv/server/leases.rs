@@ -15,6 +15,8 @@ use imbl::ordmap::DiffItem;
 use macula_core::fair_shares::{FairShares, SHARES};
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
+use macula_platform_raft::bootstrap::RaftCounters;
+use macula_platform_raft::{ConsensusNode, ProposeError};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -26,10 +28,7 @@ use crate::kv::limits::{CLAIMS, LEASES_MAX, PAGE_LEN_MAX, PAGE_MAX};
 use crate::kv::metrics;
 use crate::kv::state::{Lease, State};
 use crate::kv::validate::size;
-use crate::kv::wire::RawNodeId;
-use crate::kv::wire::{self, KvErrorResponse, KvResponse, LeaseQuery, ListedLease};
-use crate::raft::bootstrap::RaftCounters;
-use crate::raft::{ConsensusNode, ProposeError};
+use crate::kv::wire::{self, KvErrorResponse, KvResponse, LeaseQuery, ListedLease, RawNodeId};
 
 /// Timeout of a command. If it passes, the leader has probably lost its leadership.
 pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(5);

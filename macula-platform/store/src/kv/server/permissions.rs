@@ -5,12 +5,12 @@
 
 use macula_core::identity::NodeId;
 use macula_core::network::{Caller, OPERATOR, ReservedOperation, VOTER};
+use macula_platform_raft::ConsensusNode;
 
 use crate::kv::command::{Command, KvRejection, LeaseId, TxnOp};
 use crate::kv::limits::{CLAIMS, ENTITIES, PLACEMENT};
 use crate::kv::state::{LeaseOwner, State, after_prefix};
 use crate::kv::wire::{ClusterChange, KvErrorResponse, KvRequest, RawNodeId};
-use crate::raft::ConsensusNode;
 
 /// Name for changes of the cluster in access rules.
 const CHANGE_CLUSTER: &str = "macula.raft.change";

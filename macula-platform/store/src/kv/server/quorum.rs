@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use macula_platform_raft::ConsensusNode;
+use macula_platform_raft::types::MemberId;
 
 use super::StoreServer;
 use crate::kv::state::State;
 use crate::kv::voters::{no_majority, status_of};
-use crate::raft::ConsensusNode;
-use crate::raft::types::MemberId;
 
 /// Interval at which the voter's state is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -65,9 +65,10 @@ impl NodeRateLimiter {
 
 #[cfg(test)]
 mod tests {
-    use super::{NODES_MAX, NodeRateLimiter};
-    use crate::raft::timer;
     use macula_core::identity::Keypair;
+    use macula_platform_raft::timer;
+
+    use super::{NODES_MAX, NodeRateLimiter};
     use std::time::{Duration, Instant};
 
     #[test]

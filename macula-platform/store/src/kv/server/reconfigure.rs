@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use macula_core::identity::NodeId;
 use macula_core::network::{RequestClient, RequestClientError};
+use macula_platform_raft::types::MemberId;
+use macula_platform_raft::{ConsensusNode, timer};
 
 use super::availability::AvailabilityCheck;
 use crate::kv::state::State;
@@ -12,8 +14,6 @@ use crate::kv::voters::{NO_MEMBER, status_of};
 use crate::kv::wire::{
     self, ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId, VoterReport,
 };
-use crate::raft::types::MemberId;
-use crate::raft::{ConsensusNode, timer};
 
 /// Time limit of a membership change: a new member has to copy all data.
 pub(in crate::kv) const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);

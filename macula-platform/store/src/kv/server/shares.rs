@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use macula_core::fair_shares::FairShares;
 use macula_core::identity::NodeId;
+use macula_platform_raft::timer;
 use parking_lot::Mutex;
 
 use crate::kv::wire::KvErrorResponse;
-use crate::raft::timer;
 
 /// Time after a refusal for which nodes above their share get nothing new.
 const CONTENTION_PERIOD: Duration = Duration::from_secs(10);

@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use macula_core::identity::NodeId;
+use macula_platform_raft::ConsensusNode;
+use macula_platform_raft::types::MemberId;
 use tokio::sync::watch;
 
 use super::StoreServer;
 use crate::kv::state::State;
 use crate::kv::wire::{ClusterMemberStatus, LostVoter, VoterReport};
-use crate::raft::ConsensusNode;
-use crate::raft::types::MemberId;
 
 /// Plans of a voter's node, which its log does not show.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ impl StoreServer {
     }
 
     /// Sets whether the node prepares for its stop, and returns the previous value.
-    pub(crate) fn set_draining(&self, is_draining: bool) -> bool {
+    pub fn set_draining(&self, is_draining: bool) -> bool {
         self.0.intent.is_draining.swap(is_draining, Ordering::Relaxed)
     }
 

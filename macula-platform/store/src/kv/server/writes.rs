@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::features::Feature;
 use macula_core::network::Caller;
+use macula_platform_raft::{Proposal, ProposeError, timer, transfer_time};
 
 use super::leases::APPLY_TIMEOUT;
 use super::shares::CapacityInUse;
@@ -14,7 +15,6 @@ use crate::kv::command::{Command, KvRejection, KvSessionRequest};
 use crate::kv::state::log_entry::LoggedCommand;
 use crate::kv::validate;
 use crate::kv::wire::{self, Apply, KvErrorResponse, KvResponse};
-use crate::raft::{Proposal, ProposeError, timer, transfer_time};
 
 /// Time without acknowledgements of a majority after which a leader accepts no more commands.
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(2);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use imbl::OrdSet;
+use macula_platform_raft::wire;
 use serde::Serialize;
 
 use super::super::command::{
@@ -18,7 +19,6 @@ use super::super::validate::{self, event_len, item_len, size};
 use super::sessions::DuplicateCheck;
 use super::{Lease, State, StoredCheckpoint};
 use crate::kv::wire::RawNodeId;
-use crate::raft::wire;
 
 /// Space beyond the quota for elections, presence and departures, in bytes.
 const RESERVE_LEN: u64 = 4 << 20;

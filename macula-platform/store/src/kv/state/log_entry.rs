@@ -52,13 +52,13 @@ mod tests {
     use bytes::Bytes;
     use macula_core::identity::Keypair;
     use macula_core::wire::decode;
+    use macula_platform_raft::ReplicatedState as _;
     use serde::Deserialize;
 
     use super::LoggedCommand;
     use crate::kv::command::{Command, KvCommandResult, KvSessionRequest, LeaseId, NO_SESSION};
     use crate::kv::state::{LeaseOwner, State};
     use crate::kv::wire::write;
-    use crate::raft::ReplicatedState as _;
 
     fn grant() -> KvSessionRequest {
         let command = Command::Grant { ttl_ms: 1_000 };

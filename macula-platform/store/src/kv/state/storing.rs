@@ -3,6 +3,9 @@
 use bytes::Bytes;
 use imbl::{OrdSet, Vector};
 use macula_core::wire::{body_len, decode};
+use macula_platform_raft::ReplicatedState;
+use macula_platform_raft::bootstrap::Beginning;
+use macula_platform_raft::snapshots::CHUNK_LEN_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::super::command::{Event, KeyValue, KvCommandResult, KvRejection, LeaseId, Revision};
@@ -11,9 +14,6 @@ use super::applying::encode;
 use super::log_entry::LoggedCommand;
 use super::sessions::ReplicatedSession;
 use super::{Lease, State};
-use crate::raft::ReplicatedState;
-use crate::raft::bootstrap::Beginning;
-use crate::raft::snapshots::CHUNK_LEN_MAX;
 
 /// Size of the page that a chunk fills, in bytes, unless its elements are large.
 const PAGE_LEN_MIN: usize = 64 << 10;

@@ -3,6 +3,9 @@
 use bytes::Bytes;
 use imbl::Vector;
 use macula_core::wire::decode;
+use macula_platform_raft::ReplicatedState as _;
+use macula_platform_raft::bootstrap::Beginning;
+use macula_platform_storage::harness::node;
 
 use super::State;
 use super::applying::encode;
@@ -17,9 +20,6 @@ use crate::kv::limits::{
     EVENTS_LEN_MAX, EVENTS_MAX, LEASE_KEYS_MAX, OPS_MAX, PAGE_LEN_MAX, PRESENCE,
 };
 use crate::kv::validate::size;
-use crate::raft::ReplicatedState as _;
-use crate::raft::bootstrap::Beginning;
-use crate::raft::tests::harness::node;
 
 const MIB: usize = 1 << 20;
 const GRANT: Command = Command::Grant { ttl_ms: 1_000 };

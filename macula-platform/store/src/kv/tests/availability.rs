@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use macula_core::features::{Feature, FeatureSet};
+use macula_platform_raft::harness::Lane;
+use macula_platform_raft::{self as raft, timer};
+use macula_platform_storage::harness::node;
 
-use super::world::{World, answered};
+use crate::kv::harness::{World, answered};
 use crate::kv::state::LeaseOwner;
 use crate::kv::wire::{Forwarded, KvErrorResponse, KvRequest, KvResponse};
 use crate::kv::{Consistency, Kv};
-use crate::raft::tests::harness::{Lane, node};
-use crate::raft::{self, timer};
 
 /// Longest time without writes.
 const OUTAGE_MAX: Duration = Duration::from_secs(3);

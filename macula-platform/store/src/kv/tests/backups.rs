@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_platform_raft as raft;
 
-use super::world::World;
 use crate::kv::command::{Txn, TxnOp};
+use crate::kv::harness::World;
 use crate::kv::limits::{CLAIMS, OPS_MAX, PAGE_MAX, RESTORING, VALUE_LEN_MAX};
 use crate::kv::{Backup, Error, Kv};
-use crate::raft;
 
 const TTL: Duration = Duration::from_secs(60);
 

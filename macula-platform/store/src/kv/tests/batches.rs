@@ -6,14 +6,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use macula_core::features::{Feature, FeatureSet, Rollout};
+use macula_platform_raft::harness::Lane;
+use macula_platform_raft::{self as raft, timer};
+use macula_platform_storage::harness::node;
 
-use super::world::{World, answered};
 use crate::kv::Kv;
 use crate::kv::command::{Command, Compare, KvRejection, KvSessionRequest, NO_SESSION, Txn, TxnOp};
+use crate::kv::harness::{World, answered};
 use crate::kv::limits::VALUE_LEN_MAX;
 use crate::kv::wire::{self, BATCH_COUNT_MAX, Consistency, KvErrorResponse, KvRequest, KvResponse};
-use crate::raft::tests::harness::{Lane, node};
-use crate::raft::{self, timer};
 
 const COUNT: u64 = 60;
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use macula_platform_raft::harness::until;
 use parking_lot::Mutex;
 
 use super::scripted::{ScriptedReply, declined, denied};
@@ -9,7 +10,6 @@ use crate::election::tests::world::{NAME, Nodes, TTL, options};
 use crate::kv::command::{Command, KvRejection, LeaseId, TxnOp};
 use crate::kv::limits::CLAIMS;
 use crate::kv::wire::KvRequest;
-use crate::raft::tests::harness::until;
 
 /// Returns the lease with which a request puts a key.
 fn put_lease(ask: &KvRequest) -> Option<LeaseId> {

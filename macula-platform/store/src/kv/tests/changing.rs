@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::world::World;
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::until;
+use macula_platform_storage::harness::node;
+
+use crate::kv::harness::World;
 use crate::kv::{Error, Kv, VoterHealth};
-use crate::raft;
-use crate::raft::tests::harness::{node, until};
 
 fn base() -> raft::Config {
     raft::Config { snapshot_entries: 40, kept_entries: 5, ..raft::Config::default() }

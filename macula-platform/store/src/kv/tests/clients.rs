@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::network::RequestHandler as _;
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::{Lane, until};
+use macula_platform_storage::harness::node;
 
-use super::world::{Skewed, World, answered};
 use crate::kv::command::{Compare, KvRejection, Txn, TxnCondition, TxnOp};
+use crate::kv::harness::{Skewed, World, answered};
 use crate::kv::limits::{KEY_LEN_MAX, PAGE_MAX, VALUE_LEN_MAX};
 use crate::kv::wire::{KvErrorResponse, KvRequest, KvResponse};
 use crate::kv::{Config, Consistency, Error};
-use crate::raft;
-use crate::raft::tests::harness::node;
-use crate::raft::tests::harness::{Lane, until};
 
 fn base() -> raft::Config {
     raft::Config::default()

@@ -7,14 +7,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, Caller, RequestHandler, RequestRefusal};
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::{Lane, until};
+use macula_platform_raft::types::MemberId;
+use macula_platform_storage::harness::node;
 
-use super::world::World;
+use crate::kv::harness::World;
 use crate::kv::voters::{NAME, announcement};
 use crate::kv::wire::{self, ClusterMemberStatus, KvRequest, KvResponse};
 use crate::kv::{Consistency, Error, WatchError};
-use crate::raft;
-use crate::raft::tests::harness::{Lane, node, until};
-use crate::raft::types::MemberId;
 
 const LONG: Duration = Duration::from_secs(60);
 

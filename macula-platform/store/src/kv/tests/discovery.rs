@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
+use macula_platform_raft as raft;
+use macula_platform_raft::bootstrap::Beginning;
+use macula_platform_raft::harness::until;
+use macula_platform_raft::types::MemberId;
+use macula_platform_storage::harness::{assert_fails, node};
+
 use super::scripted::single;
-use super::world::World;
+use crate::kv::harness::World;
 use crate::kv::voters::announcement;
 use crate::kv::wire::{KvRequest, KvResponse};
 use crate::kv::{Error, NAME};
-use crate::raft;
-use crate::raft::bootstrap::Beginning;
-use crate::raft::tests::harness::{assert_fails, node, until};
-use crate::raft::types::MemberId;
 
 /// Replaces the announcement of voter 1 by announcements of these nodes.
 async fn announce_instead(world: &World, numbers: &[u8], group: Option<MemberId>) {

@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::random::SeededRng;
+use macula_platform_raft::harness::{self, SETTLED};
+use macula_platform_raft::{Config, ConsensusStartError};
+use macula_platform_storage::harness::faulty::Faulty;
 use parking_lot::Mutex;
 
 use super::linear::{Call, Op, is_linearizable};
 use super::storm::{Faults, Storm, drawn_rate};
-use super::world::{Skewed, World};
 use crate::kv::command::Compare;
+use crate::kv::harness::{Skewed, World};
 use crate::kv::{Consistency, Error, Kv};
-use crate::raft::tests::faulty::Faulty;
-use crate::raft::tests::harness::{self, SETTLED};
-use crate::raft::{Config, ConsensusStartError};
 
 /// Default number of seeds.
 const SEEDS: u64 = 10;

@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use macula_core::machine::Machine as _;
 use macula_core::settings::{ms, secs};
+use macula_platform_raft::timer;
 
 use crate::kv::command::LeaseCheckpoint;
 use crate::kv::lease_timers::{Input, LeaseTimers, Output};
-use crate::raft::timer;
 
 /// Returns the timers of a new leader with lease 1, whose TTL is 10 s.
 fn leading() -> (LeaseTimers, Instant) {

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::until;
+use macula_platform_storage::harness::node;
 use parking_lot::Mutex;
 
-use super::world::{Skewed, World, answered};
 use crate::kv::command::KvRejection;
+use crate::kv::harness::{Skewed, World, answered};
 use crate::kv::{Error, Kv, LeaseGrant, Watch};
-use crate::raft;
-use crate::raft::tests::harness::{node, until};
 
 const TTL: Duration = Duration::from_secs(2);
 

@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use macula_core::random::SeededRng;
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::until;
 use parking_lot::Mutex;
 
 use super::scripted::{declined, single};
-use super::world::World;
 use crate::kv::command::{Txn, TxnOp};
+use crate::kv::harness::World;
 use crate::kv::limits::PAGE_MAX;
 use crate::kv::wire::{KvErrorResponse, KvRequest};
 use crate::kv::{Kv, LiveMap, Map, encode_value};
-use crate::raft;
-use crate::raft::tests::harness::until;
 
 /// Maximum time for a live map to be up to date again.
 const LONG: Duration = Duration::from_secs(120);

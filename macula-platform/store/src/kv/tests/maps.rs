@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use macula_platform_raft as raft;
 use serde::{Deserialize, Serialize};
 
-use super::world::World;
+use crate::kv::harness::World;
 use crate::kv::{Error, Map};
-use crate::raft;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Room {

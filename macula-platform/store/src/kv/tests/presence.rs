@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::supervision::{RunningTree, Supervisor, TreeOptions};
+use macula_platform_raft::harness::until;
+use macula_platform_raft::{self as raft, timer};
+use macula_platform_storage::harness::node;
 use parking_lot::Mutex;
 
 use super::scripted::{denied, single};
-use super::world::World;
 use crate::kv::Presence;
+use crate::kv::harness::World;
 use crate::kv::wire::KvRequest;
-use crate::raft::tests::harness::{node, until};
-use crate::raft::{self, timer};
 
 const TTL: Duration = Duration::from_secs(3);
 

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use macula_platform_raft::harness::until;
+use macula_platform_storage::harness::assert_fails;
+
 use super::scripted::{ScriptedReply, declined, denied, single};
-use super::world::World;
 use crate::kv::command::KvRejection;
+use crate::kv::harness::World;
 use crate::kv::state::{Events, KeyPage};
 use crate::kv::wire::{KvRequest, KvResponse};
 use crate::kv::{Error, Kv, WatchError, encode_value};
-use crate::raft::tests::harness::{assert_fails, until};
 
 const SHORT: Duration = Duration::from_millis(200);
 

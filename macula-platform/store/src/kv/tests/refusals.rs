@@ -4,16 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::network::RequestHandler as _;
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::{From, Lane, SETTLED};
+use macula_platform_storage::harness::{assert_fails, node};
 
 use super::scripted::{declined, denied, is_get, is_txn, single, unknown_request};
-use super::world::{World, answered};
 use crate::kv::Consistency;
 use crate::kv::command::{Command, KvRejection, KvSessionRequest, LeaseCheckpoint};
+use crate::kv::harness::{World, answered};
 use crate::kv::limits::departed_key;
 use crate::kv::wire::report::{NoReport, RETIRED, VoterReport, report_of};
 use crate::kv::wire::{self, ClusterChange, KvErrorResponse, KvRequest, KvResponse};
-use crate::raft;
-use crate::raft::tests::harness::{From, Lane, SETTLED, assert_fails, node};
 
 fn no_change(why: &str) -> KvResponse {
     KvResponse::Declined(KvErrorResponse::NoChange(why.to_owned()))

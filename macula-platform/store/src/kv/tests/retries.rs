@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use macula_platform_raft::harness::Lane;
+use macula_platform_raft::timer;
+use macula_platform_storage::harness::{assert_fails, node};
 
 use super::scripted::{applied, declined, denied, is_get, is_txn, single, unknown_request};
 use crate::kv::command::{KvCommandResult, KvRejection};
@@ -11,8 +14,6 @@ use crate::kv::limits::{RESTORING, VALUE_LEN_MAX};
 use crate::kv::voters::NO_MEMBER;
 use crate::kv::wire::{KvErrorResponse, KvRequest, KvResponse};
 use crate::kv::{Error, Kv};
-use crate::raft::tests::harness::{Lane, assert_fails, node};
-use crate::raft::timer;
 
 const TTL: Duration = Duration::from_secs(60);
 const SHORT: Duration = Duration::from_millis(100);

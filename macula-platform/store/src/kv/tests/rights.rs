@@ -6,20 +6,21 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use imbl::{OrdMap, OrdSet};
 use macula_core::network::{CallerRights, OPERATOR, ReservedOperation, VOTER};
+use macula_platform_raft as raft;
+use macula_platform_raft::ReplicatedState as _;
+use macula_platform_raft::bootstrap::Beginning;
+use macula_platform_raft::harness::until;
+use macula_platform_storage::harness::node;
 use parking_lot::Mutex;
 
-use super::world::{World, answered};
 use crate::kv::command::{
     Command, Compare, KvRejection, KvSessionRequest, Txn, TxnCondition, TxnOp,
 };
+use crate::kv::harness::{World, answered};
 use crate::kv::limits::{LEASES_MAX, SESSIONS_MAX};
 use crate::kv::state::{Lease, LeaseOwner, State};
 use crate::kv::wire::{KvErrorResponse, KvRequest, KvResponse};
 use crate::kv::{Consistency, Error, Kv};
-use crate::raft;
-use crate::raft::ReplicatedState as _;
-use crate::raft::bootstrap::Beginning;
-use crate::raft::tests::harness::{node, until};
 
 const TTL: Duration = Duration::from_secs(30);
 

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, RequestHandler};
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::Lane;
+use macula_platform_storage::harness::node;
 use parking_lot::Mutex;
 
-use super::world::World;
 use crate::kv::command::{Command, KvCommandResult};
+use crate::kv::harness::World;
 use crate::kv::wire::{self, KvErrorResponse, KvRequest, KvResponse};
 use crate::kv::{Kv, StoreServer};
-use crate::raft;
-use crate::raft::tests::harness::{Lane, node};
 
 /// Response or refusal. With `None`, the real voter handles the request.
 pub(super) type ScriptedReply = Option<Result<KvResponse, String>>;

@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::until;
+use macula_platform_raft::snapshots::Snapshots;
+use macula_platform_raft::types::SnapshotMeta;
+use macula_platform_storage::harness::faulty::Faulty;
+use macula_platform_storage::harness::node;
 
-use super::world::World;
-use crate::kv::StoreSize;
 use crate::kv::command::KvRejection;
+use crate::kv::harness::World;
 use crate::kv::limits::PRESENCE;
-use crate::kv::{Error, Kv};
-use crate::raft;
-use crate::raft::snapshots::Snapshots;
-use crate::raft::tests::faulty::Faulty;
-use crate::raft::tests::harness::{node, until};
-use crate::raft::types::SnapshotMeta;
+use crate::kv::{Error, Kv, StoreSize};
 
 const MB: usize = 1_000_000;
 

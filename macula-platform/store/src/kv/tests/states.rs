@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use macula_core::wire::decode;
+use macula_platform_raft::ReplicatedState as _;
+use macula_platform_raft::bootstrap::Beginning;
 use proptest::prelude::*;
 
 use crate::kv::command::{
@@ -12,8 +14,6 @@ use crate::kv::command::{
 };
 use crate::kv::limits::{ANSWERS_MAX, EVENTS_LEN_MAX, LEASE_KEYS_MAX, SESSIONS_MAX, VALUE_LEN_MAX};
 use crate::kv::state::{Events, State, after_prefix};
-use crate::raft::ReplicatedState as _;
-use crate::raft::bootstrap::Beginning;
 
 fn key(number: u8) -> Bytes {
     Bytes::from(format!("key/{number}"))

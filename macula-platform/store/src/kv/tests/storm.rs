@@ -7,14 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::random::SeededRng;
+use macula_platform_raft::{ConsensusNode, ConsensusStartError, harness};
+use macula_platform_storage::harness::node;
+use macula_platform_storage::media::CopyDetector;
 use tokio::task::JoinSet;
 
 use super::histories::{Bug, CLIENT_NODES, STORM};
-use super::world::{Skewed, World};
+use crate::kv::harness::{Skewed, World};
 use crate::kv::state::State;
-use crate::raft::media::CopyDetector;
-use crate::raft::tests::harness::{self, node};
-use crate::raft::{ConsensusNode, ConsensusStartError};
 
 /// Recovery time after a power loss of all members, before the next fault.
 const DARK: Duration = Duration::from_secs(2);

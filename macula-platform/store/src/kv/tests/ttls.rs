@@ -5,15 +5,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use imbl::{OrdMap, OrdSet};
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::until;
+use macula_platform_storage::harness::node;
 
-use super::world::World;
 use crate::election::tests::world::{NAME, Nodes, options};
 use crate::kv::command::KvRejection;
+use crate::kv::harness::World;
 use crate::kv::limits::{LEASES_MAX, PAGE_MAX};
 use crate::kv::state::Lease;
 use crate::kv::{Error, Kv};
-use crate::raft;
-use crate::raft::tests::harness::{node, until};
 
 const TTL: Duration = Duration::from_secs(600);
 

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::Lane;
+use macula_platform_storage::harness::node;
+
 use super::scripted::single;
-use super::world::World;
 use crate::kv::command::{Txn, TxnOp};
+use crate::kv::harness::World;
 use crate::kv::{WatchError, WatchUpdate};
-use crate::raft;
-use crate::raft::tests::harness::{Lane, node};
 
 /// The next events, as numbers.
 async fn numbers(watch: &mut crate::kv::Watch, count: usize) -> Vec<u64> {

@@ -3,7 +3,7 @@
 use macula_core::identity::{InvalidNodeId, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::raft::types::MemberId;
+use macula_platform_raft::types::MemberId;
 
 /// Unchecked id of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

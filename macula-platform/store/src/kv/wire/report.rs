@@ -50,8 +50,12 @@ pub(crate) async fn report_of(
 ) -> Result<VoterReport, NoReport> {
     let send = async |request| {
         let encoded = write(&request).map_err(RequestClientError::Refused)?;
-        Ok(read(&call.call(node, encoded, timeout + crate::raft::round_trips(call, node)).await?)
-            .ok())
+        Ok(read(
+            &call
+                .call(node, encoded, timeout + macula_platform_raft::round_trips(call, node))
+                .await?,
+        )
+        .ok())
     };
     let response = match send(KvRequest::Report).await {
         Err(RequestClientError::Refused(_unknown_request)) => send(KvRequest::Status).await,

@@ -7,16 +7,16 @@ use std::time::Duration;
 use macula_core::supervision::{
     ChildSpec, Restart, RunningTree, Strategy, Supervisor, TreeOptions, Worker,
 };
+use macula_platform_raft::timer;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::task::JoinSet;
 
 use crate::election::actor::worker;
 use crate::election::bug::ElectionDefect;
+use crate::election::tests::pause::Gate;
 use crate::election::tests::world::{NAME, Nodes, TTL, options};
 use crate::election::{Elections, FencingToken, Leadership};
-use crate::raft::tests::pause::Gate;
-use crate::raft::timer;
 use crate::singleton::Singleton;
 
 /// Behaviour of a child.

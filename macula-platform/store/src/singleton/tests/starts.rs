@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use macula_core::supervision::{ChildSpec, ExitReason, Supervisor, TreeOptions};
+use macula_platform_raft::harness::until;
 use parking_lot::Mutex;
 
 use crate::election::FencingToken;
 use crate::election::tests::world::{NAME, Nodes, TTL};
-use crate::raft::tests::harness::until;
 use crate::singleton::Singleton;
 
 type Tokens = Arc<Mutex<Vec<FencingToken>>>;

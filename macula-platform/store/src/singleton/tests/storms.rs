@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use macula_core::supervision::Restart;
+use macula_platform_raft::timer;
 
 use super::child::{Habit, Stage};
 use crate::election::bug::ElectionDefect;
 use crate::election::tests::world::{CANDIDATES, FAILOVER, TTL, in_virtual_time, number_of};
-use crate::raft::timer;
 
 /// Default number of storms.
 const STORMS: u64 = 3;

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::contact::Contact;
 
-use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::proto::limits::DhtPenaltyReason;
 use crate::dht::proto::records::RecordCondition;

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::sim::{Address, Faults, NodeStart, NodeTime as At, OutputEffect, Sim};
+use macula_infra_transport::contact::Contact;
+use parking_lot::Mutex;
 
-use super::super::{
+use super::{
     Command, CommandId, Config, DhtMode, DhtQueryError, DhtQueryResult, Input, Kademlia, Output,
     Quorum, RecordRole,
 };
-use super::liars::Lies;
-use crate::contact::Contact;
 use crate::dht::key::{KademliaId, RealmId};
 use crate::dht::proto::limits::DhtPenaltyReason;
 use crate::dht::proto::records::RecordCondition;
@@ -23,16 +23,36 @@ use crate::dht::proto::time::ClockReading;
 use crate::dht::provider::{self, DhtProviderRecord};
 use crate::dht::record::{Record, SignedRecordEnvelope};
 use crate::dht::validation::{RecordPolicy, space};
-use crate::dht::wire::{DhtRejectReason, DhtReply, OpResult, Request};
+use crate::dht::wire::{DhtRejectReason, DhtReply, KademliaRpc, OpResult, Request};
 
 /// Maximum number of nodes in a mesh.
-pub(crate) const NODES_MAX: u32 = 2_600;
+pub const NODES_MAX: u32 = 2_600;
 
 /// Maximum number of nodes that can be dialled and store records. The rest only send requests.
-pub(crate) const SERVERS_MAX: u32 = 64;
+pub const SERVERS_MAX: u32 = 64;
 
 /// Timeout of a command.
-pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// False results of a test node, by key. Clones share their state.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Lies(Arc<Mutex<BTreeMap<KademliaId, OpResult>>>);
+
+impl Lies {
+    fn set(&self, key: KademliaId, answer: OpResult) {
+        self.0.lock().insert(key, answer);
+    }
+
+    /// Returns the false result for an operation, if there is one.
+    pub(super) fn instead_of(&self, op: &KademliaRpc) -> Option<OpResult> {
+        match op {
+            KademliaRpc::FindValue { key } | KademliaRpc::FindProviders { key, .. } => {
+                self.0.lock().get(key).cloned()
+            }
+            _ => None,
+        }
+    }
+}
 
 /// Keys are derived on first use, because most tests need only a few.
 static KEYS: LazyLock<Vec<OnceLock<Keypair>>> =
@@ -46,7 +66,7 @@ fn by_node(numbers: std::ops::Range<u32>) -> BTreeMap<NodeId, Address> {
     numbers.map(Address).map(|address| (keypair(address).node_id(), address)).collect()
 }
 
-pub(crate) fn keypair(Address(number): Address) -> &'static Keypair {
+pub fn keypair(Address(number): Address) -> &'static Keypair {
     KEYS[usize::try_from(number).unwrap()].get_or_init(|| {
         Keypair::from_seed(match u8::try_from(number) {
             Ok(number) => [number; 32],
@@ -55,11 +75,11 @@ pub(crate) fn keypair(Address(number): Address) -> &'static Keypair {
     })
 }
 
-pub(crate) fn address_of(node: NodeId) -> Address {
+pub fn address_of(node: NodeId) -> Address {
     SERVERS.get(&node).copied().unwrap_or_else(|| CLIENTS[&node])
 }
 
-pub(crate) fn contact(address: Address) -> Contact {
+pub fn contact(address: Address) -> Contact {
     let Address(number) = address;
     let ip = (10 << 24 | number << 8 | 1).to_be_bytes();
     Contact::new(keypair(address).node_id(), [SocketAddr::from((ip, 4_433))])
@@ -69,13 +89,13 @@ fn is_server(Address(number): Address) -> bool {
     number < SERVERS_MAX
 }
 
-pub(crate) fn realm() -> RealmId {
+pub fn realm() -> RealmId {
     RealmId::named("home")
 }
 
 /// Message on the simulated network: request id, direction and body.
 #[derive(Debug, Clone, Hash)]
-pub(crate) struct Message {
+pub struct Message {
     id: u64,
     is_reply: bool,
     body: Bytes,
@@ -83,7 +103,7 @@ pub(crate) struct Message {
 
 /// Event that a test observes.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Heard {
+pub enum Heard {
     Done(CommandId, Result<DhtQueryResult, DhtQueryError>),
     Sign(KademliaId, DhtProviderRecord),
     Refused(NodeId, RecordRole, DhtRejectReason),
@@ -96,7 +116,7 @@ impl std::hash::Hash for Heard {
     }
 }
 
-pub(crate) struct Wiring;
+pub struct Wiring;
 
 impl macula_core::sim::MachineAdapter for Wiring {
     type Machine = Kademlia;
@@ -139,23 +159,23 @@ impl macula_core::sim::MachineAdapter for Wiring {
 }
 
 /// A mesh of nodes, all of which know the first.
-pub(crate) struct Mesh {
-    pub(crate) sim: Sim<Wiring>,
+pub struct Mesh {
+    pub sim: Sim<Wiring>,
     next: u64,
-    pub(crate) done: BTreeMap<CommandId, Vec<Result<DhtQueryResult, DhtQueryError>>>,
+    pub done: BTreeMap<CommandId, Vec<Result<DhtQueryResult, DhtQueryError>>>,
     /// Reported offences: reporter, offender and kind.
-    pub(crate) blamed: Vec<(Address, NodeId, DhtPenaltyReason)>,
+    pub blamed: Vec<(Address, NodeId, DhtPenaltyReason)>,
     /// Refusals: node, peer, role of the node, reason.
-    pub(crate) refused: Vec<(Address, NodeId, RecordRole, DhtRejectReason)>,
+    pub refused: Vec<(Address, NodeId, RecordRole, DhtRejectReason)>,
     lies: BTreeMap<Address, Lies>,
 }
 
 impl Mesh {
-    pub(crate) fn new(seed: u64, nodes: u32, faults: Faults) -> Self {
+    pub fn new(seed: u64, nodes: u32, faults: Faults) -> Self {
         Self::with(seed, nodes, faults, |_| Config::default())
     }
 
-    pub(crate) fn with(
+    pub fn with(
         seed: u64,
         nodes: u32,
         faults: Faults,
@@ -198,18 +218,18 @@ impl Mesh {
     }
 
     /// Connects two nodes.
-    pub(crate) fn meet(&mut self, one: Address, other: Address) {
+    pub fn meet(&mut self, one: Address, other: Address) {
         self.sim.input(one, |_| Input::Connected(contact(other)));
         self.sim.input(other, |_| Input::Connected(contact(one)));
     }
 
     /// Makes a node return a false result for a key.
-    pub(crate) fn set_lie(&self, liar: Address, key: KademliaId, answer: OpResult) {
+    pub fn set_lie(&self, liar: Address, key: KademliaId, answer: OpResult) {
         self.lies[&liar].set(key, answer);
     }
 
     /// Notifies all other nodes that a node has restarted.
-    pub(crate) fn begun(&mut self, one: Address) {
+    pub fn begun(&mut self, one: Address) {
         for other in self.sim.addresses().into_iter().filter(|other| *other != one) {
             self.sim.input(other, |_| Input::Restarted(contact(one)));
         }
@@ -217,7 +237,7 @@ impl Mesh {
 
     /// Advances the simulated time, and signs providers on request. In a long span, signatures
     /// take up to 100 ms.
-    pub(crate) fn run(&mut self, span: Duration) {
+    pub fn run(&mut self, span: Duration) {
         let end = self.sim.now() + span;
         let pause = (span / 1_000).clamp(Duration::from_millis(10), Duration::from_millis(100));
         while self.sim.now() < end {
@@ -242,7 +262,7 @@ impl Mesh {
     }
 
     /// Gives a command, and does not wait.
-    pub(crate) fn command(&mut self, at: Address, command: Command) -> CommandId {
+    pub fn command(&mut self, at: Address, command: Command) -> CommandId {
         self.next += 1;
         let id = CommandId(self.next);
         let input =
@@ -252,11 +272,7 @@ impl Mesh {
     }
 
     /// Gives a command, and waits for its answer, which comes once.
-    pub(crate) fn ask(
-        &mut self,
-        at: Address,
-        command: Command,
-    ) -> Result<DhtQueryResult, DhtQueryError> {
+    pub fn ask(&mut self, at: Address, command: Command) -> Result<DhtQueryResult, DhtQueryError> {
         let id = self.command(at, command);
         let end = self.sim.now() + COMMAND_TIMEOUT + Duration::from_secs(1);
         while !self.done.contains_key(&id) && self.sim.now() < end {
@@ -267,12 +283,12 @@ impl Mesh {
         answers.pop().unwrap()
     }
 
-    pub(crate) fn put(
+    pub fn put(
         &mut self,
         at: Address,
         record: SignedRecordEnvelope,
         condition: RecordCondition,
-    ) -> super::super::PutRecordOk {
+    ) -> super::PutRecordOk {
         let command = Command::Put { record, condition, quorum: Quorum::Majority };
         match self.ask(at, command) {
             Ok(DhtQueryResult::Stored(stored)) => stored,
@@ -280,18 +296,14 @@ impl Mesh {
         }
     }
 
-    pub(crate) fn get(&mut self, at: Address, key: KademliaId) -> super::super::GetRecordOk {
+    pub fn get(&mut self, at: Address, key: KademliaId) -> super::GetRecordOk {
         match self.ask(at, Command::Get { key, fresh: true }) {
             Ok(DhtQueryResult::Value(got)) => got,
             other => panic!("{other:?}"),
         }
     }
 
-    pub(crate) fn find(
-        &mut self,
-        at: Address,
-        key: KademliaId,
-    ) -> Vec<provider::VerifiedProviderEntry> {
+    pub fn find(&mut self, at: Address, key: KademliaId) -> Vec<provider::VerifiedProviderEntry> {
         match self.ask(at, Command::Find { key, max: 10 }) {
             Ok(DhtQueryResult::Providers(providing)) => providing.providers,
             other => panic!("{other:?}"),
@@ -299,12 +311,12 @@ impl Mesh {
     }
 
     /// Returns the simulated wall-clock time.
-    pub(crate) fn since_epoch(&self) -> Duration {
+    pub fn since_epoch(&self) -> Duration {
         Duration::from_secs(1_700_000_000) + self.sim.now()
     }
 
     /// A record of a node.
-    pub(crate) fn record(
+    pub fn record(
         &self,
         by: Address,
         name: &str,
@@ -314,7 +326,7 @@ impl Mesh {
         self.unsigned(by, name, sequence, value).sign(keypair(by)).unwrap()
     }
 
-    pub(crate) fn unsigned(&self, by: Address, name: &str, sequence: u64, value: &str) -> Record {
+    pub fn unsigned(&self, by: Address, name: &str, sequence: u64, value: &str) -> Record {
         Record {
             realm: realm(),
             space: space::ANY.to_owned(),
@@ -327,19 +339,19 @@ impl Mesh {
     }
 
     /// Returns the nodes that store a record.
-    pub(crate) fn replicas(&self, key: KademliaId) -> Vec<Address> {
+    pub fn replicas(&self, key: KademliaId) -> Vec<Address> {
         let now = self.now();
         let keeps = |node: &Kademlia| node.records.get(now, &key).is_some();
         self.sim.machines().filter(|(_, node)| keeps(node)).map(|(address, _)| address).collect()
     }
 
     /// Returns the number of providers of a key that a node stores.
-    pub(crate) fn provided(&self, at: Address, key: KademliaId) -> usize {
+    pub fn provided(&self, at: Address, key: KademliaId) -> usize {
         let node = self.sim.machines().find(|(address, _)| *address == at);
         node.map_or(0, |(_, node)| node.providers.count(self.now(), &key))
     }
 
-    pub(crate) fn now(&self) -> Instant {
+    pub fn now(&self) -> Instant {
         let (_, node) = self.sim.machines().next().unwrap();
         // All incarnations start with the same clock.
         let since = self.since_epoch().saturating_sub(node.clocks.since_epoch);
@@ -347,6 +359,6 @@ impl Mesh {
     }
 }
 
-pub(crate) fn key(name: &str) -> KademliaId {
+pub fn key(name: &str) -> KademliaId {
     KademliaId::of_name(realm(), space::ANY, name.as_bytes())
 }

@@ -3,12 +3,12 @@
 use std::time::Instant;
 
 use macula_core::machine::Machine;
+use macula_infra_transport::contact::Contact;
 
 use super::serving::DhtRequester;
 use super::{
     BOOTSTRAP_TIME_MAX, DhtOperationContext, Input, Kademlia, MAINTENANCE_TIMEOUT, Output, Purpose,
 };
-use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::proto::limits::DhtPenaltyReason;
 use crate::dht::proto::requests::{self, DhtOperationId, DhtOperationOutcome};

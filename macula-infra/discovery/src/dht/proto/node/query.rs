@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::contact::Contact;
 
 use super::api::{CommandId, DhtStoreStatus, PutRecordOk, Quorum};
 use super::quorum::{FoundProviders, QuorumTally};
-use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::proto::lookup::Lookup;
 use crate::dht::proto::published::RepublishKey;

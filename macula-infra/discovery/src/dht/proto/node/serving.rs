@@ -3,9 +3,9 @@
 use std::time::Instant;
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::contact::Contact;
 
 use super::{DhtMode, Kademlia, OUTPUTS_MAX, Output, RecordRole};
-use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::proto::limits::{DhtAdmission, DhtPenaltyReason};
 use crate::dht::proto::peer::KeyedContact;
@@ -52,7 +52,7 @@ impl Kademlia {
     /// Executes an operation. A peer of another realm finds nodes here, but no records of this
     /// realm.
     fn serve(&mut self, now: Instant, requester: DhtRequester<'_>, op: KademliaRpc) -> OpResult {
-        #[cfg(test)]
+        #[cfg(any(test, feature = "harness"))]
         if let Some(lie) = self.lies.instead_of(&op) {
             return lie;
         }

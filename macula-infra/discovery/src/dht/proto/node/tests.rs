@@ -5,7 +5,6 @@ mod failures;
 mod handover;
 mod liars;
 mod membership;
-pub(crate) mod mesh;
 mod reading;
 mod scripted;
 mod serving;
@@ -14,23 +13,21 @@ mod storing;
 mod tally;
 mod upkeep;
 
-pub(super) use liars::Lies;
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::sim::{Address, Faults};
+use macula_infra_transport::contact::Contact;
 
+use super::harness::{Mesh, SERVERS_MAX, contact, key, keypair, realm};
 use super::{Command, Config, DhtQueryError, DhtQueryResult, DhtStoreStatus, Input, Quorum};
-use crate::contact::Contact;
 use crate::dht::key::RealmId;
 use crate::dht::proto::records::RecordCondition;
 use crate::dht::provider::DhtProviderRecord;
 use crate::dht::record;
 use crate::dht::validation::space;
 use crate::dht::wire::DhtRejectReason;
-use mesh::{Mesh, SERVERS_MAX, contact, key, keypair, realm};
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use macula_core::deadlines::TimerQueue;
 use macula_core::identity::NodeId;
 use macula_core::rate_limit::TokenRate;
+use macula_infra_transport::contact::Contact;
 
 use super::config::Config;
 use super::peer::{DhtRequestQueue, Rto};
@@ -13,7 +14,6 @@ use super::{
     DhtOperationId, DhtOperationOutcome, DhtOutboundFailure, DhtRequestLimit, Misbehaviour, Output,
     RequestId, Stats,
 };
-use crate::contact::Contact;
 use crate::dht::wire::{DhtRejectReason, KademliaRpc, OpResult};
 use crate::retry_throttle::RetryThrottle;
 

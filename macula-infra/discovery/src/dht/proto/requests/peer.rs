@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use macula_core::backoff::exponential_delay;
 use macula_core::rate_limit::TokenBucket;
+use macula_infra_transport::contact::Contact;
 
 use super::{Config, DhtOperationId};
-use crate::contact::Contact;
 use crate::round_trip::RttEstimator;
 
 /// Maximum number of consecutive missing responses that double the timeout.

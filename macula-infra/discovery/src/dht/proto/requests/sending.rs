@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 use macula_core::rate_limit::TokenBucket;
+use macula_infra_transport::contact::Contact;
 
 use super::machine::{Request, RequestTracker, Timer};
 use super::peer::DhtRequestQueue;
 use super::{DhtOperationId, Output, RequestId};
-use crate::contact::Contact;
 
 /// Time without operations after which a peer and its round-trip time are forgotten.
 const IDLE_MAX: Duration = Duration::from_secs(3_600);

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
+use macula_infra_transport::contact::Contact;
 
 use super::{
     Config, DhtOperationId, DhtOperationOutcome, DhtOutboundFailure, DhtRequestLimit, Misbehaviour,
     Output, RequestId, RequestTracker,
 };
-use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::proto::bug::DhtDefect;
 use crate::dht::record::tests::keypair;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
+use macula_infra_transport::contact::Contact;
 use proptest::prelude::*;
 
 use super::super::density::Density;
@@ -16,7 +17,6 @@ use super::super::lookup::{
 };
 use super::super::peer::KeyedContact;
 use super::{begin, node, peer, peers};
-use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::proto::bug::DhtDefect;
 use crate::dht::simulated::Oracle;

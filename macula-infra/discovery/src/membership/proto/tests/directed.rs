@@ -457,7 +457,7 @@ fn seed_is_not_pinged_at_address_of_another_member() {
     let pings = |addresses_of: u32| {
         let (mut swim, mut now) =
             swim(1, Config { probe_interval: secs(600), ..Config::default() });
-        let seed = crate::contact::Contact::new(
+        let seed = macula_infra_transport::contact::Contact::new(
             node(Address(9)),
             contact(Address(addresses_of)).addresses,
         );

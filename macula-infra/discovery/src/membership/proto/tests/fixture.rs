@@ -8,6 +8,7 @@ use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 use macula_core::sim::Address;
+use macula_infra_transport::tls::TrustStatus;
 
 use super::super::GossipBody;
 use super::super::swim::Timer;
@@ -15,7 +16,6 @@ use super::directed::{message_from, sent, swim, tell, wake};
 use super::{Config, Input, Output, Swim, contact, machine, node, place, presence, seen, unsigned};
 use crate::membership::DepartureKind;
 use crate::membership::update::{NodeRecord, Proof, SignedNodeRecord, Update};
-use crate::transport::tls::TrustStatus;
 
 /// Node under test, in incarnation 5. The members are in incarnation 1.
 pub(super) struct LocalNode {

@@ -3,12 +3,12 @@
 use std::ops::Range;
 
 use macula_core::sim::Address;
+use macula_infra_transport::tls::TrustStatus;
 
 use super::super::swim::Timer;
 use super::fixture::{LocalNode, alive, id, receivers, unproven, update};
 use super::{Config, Contact, Input, NodeRecord, ms, presence, secs, unsigned};
 use crate::membership::update::Proof;
-use crate::transport::tls::TrustStatus;
 
 const NONE: [u32; 0] = [];
 

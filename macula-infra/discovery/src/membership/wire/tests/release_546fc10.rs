@@ -17,7 +17,7 @@ use super::{certified, encode, key, messages, presence};
 
 /// Frames of release 546fc10, one for each kind of message.
 const RECORDED: &str = include_str!(
-    "../snapshots/macula_infra__membership__wire__tests__membership_message_encodings_are_stable.snap"
+    "../snapshots/macula_infra_discovery__membership__wire__tests__membership_message_encodings_are_stable.snap"
 );
 
 #[derive(Debug, PartialEq, Deserialize)]

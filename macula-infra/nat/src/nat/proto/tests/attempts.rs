@@ -1,13 +1,13 @@
 //! Begin, end and repetition of the attempts with a relayed peer.
 
 use macula_core::settings::{HOUR, MINUTE, ms, secs};
+use macula_infra_peers::link::ConnId;
+use macula_infra_transport::Side::{Acceptor, Dialler};
 
 use super::super::{Input, Output, Route};
 use super::node::{DrivenNode, UDP, address, id, is_end, is_offer, link};
-use crate::link::ConnId;
 use crate::nat::wire::{Signal, Token};
 use crate::nat::{Config, NatKind, RelayReason};
-use crate::transport::Side::{Acceptor, Dialler};
 
 fn reason(reason: RelayReason) -> Output {
     Output::Reason { peer: id(2), reason: Some(reason) }

@@ -1,14 +1,14 @@
 //! One state machine with inputs written by hand.
 
 use macula_core::settings::{HOUR, ms, secs};
+use macula_infra_peers::link::ConnId;
+use macula_infra_transport::{Side, SocketId};
 
 use super::super::port_state::PortRole;
 use super::super::{Input, Output, Route, UdpPath};
 use super::node::{DrivenNode, UDP, address, candidates, id};
-use crate::link::ConnId;
 use crate::nat::wire::{Probe, ProbeKind, Report};
 use crate::nat::{NatKind, RelayReason};
-use crate::transport::{Side, SocketId};
 
 #[test]
 fn traversal_makes_no_offer_to_older_peer_until_it_reconnects() {

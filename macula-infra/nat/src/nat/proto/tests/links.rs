@@ -1,13 +1,13 @@
 //! Connections whose paths stall, move, or use TCP.
 
 use macula_core::settings::{HOUR, ms, secs};
+use macula_infra_peers::link::ConnId;
+use macula_infra_transport::Side::{Acceptor, Dialler};
 
 use super::super::{Input, Link, Output, Route};
 use super::node::{DrivenNode, UDP, address, id, is_offer, link, local};
-use crate::link::ConnId;
 use crate::nat::NatKind;
 use crate::nat::wire::{Report, Signal, Token};
-use crate::transport::Side::{Acceptor, Dialler};
 
 const CONN: ConnId = ConnId(2);
 const LEAVE: Option<Output> = Some(Output::Leave(CONN));

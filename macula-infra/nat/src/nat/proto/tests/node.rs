@@ -8,13 +8,13 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
+use macula_infra_peers::link::ConnId;
+use macula_infra_transport::harness::node_id;
+use macula_infra_transport::{Side, SocketId};
 
 use super::super::{Input, Link, LocalIdentity, Output, Route, Traversal, UdpPath};
-use crate::link::ConnId;
 use crate::nat::wire::{Candidates, Probe, ProbeKind, Report, Signal, Token};
 use crate::nat::{Config, NatKind, Reachability};
-use crate::transport::tests::node_id;
-use crate::transport::{Side, SocketId};
 
 pub(super) const UDP: Route = Route::Udp { socket: SocketId(0), port: Some(7_400) };
 

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use macula_core::settings::{ms, secs};
+use macula_infra_peers::link::ConnId;
+use macula_infra_transport::SocketId;
 
 use super::super::port_state::PortRole;
 use super::super::{Input, Output};
 use super::node::{DrivenNode, address, candidates, is_end, is_probe};
-use crate::link::ConnId;
 use crate::nat::NatKind::{self, Cone, Symmetric, Unclassified};
 use crate::nat::wire::{Candidates, Report, Signal, Token};
 use crate::nat::{Config, RelayReason};
-use crate::transport::SocketId;
 
 /// Begins an attempt with peer 2, which offers only its address for probing. The relay confirms it.
 fn begin(node: &mut DrivenNode, theirs: NatKind) -> Token {

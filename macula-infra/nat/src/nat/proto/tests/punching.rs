@@ -3,14 +3,14 @@
 use std::net::SocketAddr;
 
 use macula_core::settings::{ms, secs};
+use macula_infra_peers::link::ConnId;
+use macula_infra_transport::Side;
+use macula_infra_transport::overlay::Overlay;
 
 use super::super::{Input, Output, Route, UdpPath};
 use super::node::{DrivenNode, UDP, address, id, is_end, is_probe, local};
-use crate::link::ConnId;
 use crate::nat::NatKind;
 use crate::nat::wire::{Candidates, Probe, ProbeKind, Report, Signal, Token};
-use crate::transport::Side;
-use crate::transport::overlay::Overlay;
 
 fn hops_of(output: &Output) -> Option<u8> {
     let Output::Probe { hops, .. } = output else { panic!("no probe: {output:?}") };

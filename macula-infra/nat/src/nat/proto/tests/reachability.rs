@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 
 use macula_core::settings::{ms, secs};
+use macula_infra_peers::link::ConnId;
+use macula_infra_transport::Side::{Acceptor, Dialler};
+use macula_infra_transport::SocketId;
+use macula_infra_transport::overlay::Overlay;
 
 use super::super::{Input, Link, Output, Route, UdpPath};
 use super::node::{DrivenNode, UDP, address, check_in, id, is_probe, link, local};
-use crate::link::ConnId;
 use crate::nat::wire::{Probe, ProbeKind, Report};
 use crate::nat::{Config, NatKind};
-use crate::transport::Side::{Acceptor, Dialler};
-use crate::transport::SocketId;
-use crate::transport::overlay::Overlay;
 
 /// Route over a second socket, at which the node does not listen.
 const OUTGOING: Route = Route::Udp { socket: SocketId(1), port: None };

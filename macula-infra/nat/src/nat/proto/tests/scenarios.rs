@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use macula_core::settings::{HOUR, MINUTE, secs};
+use macula_infra_transport::SocketId;
 
 use super::super::{Input, TraversalDefect, UdpPath};
 use super::network::{Kind, MAPPING_TTL};
 use super::world::{RELAY, World};
 use crate::nat::wire::{Probe, ProbeKind, Signal};
 use crate::nat::{Config, NatKind, RelayReason};
-use crate::transport::SocketId;
 
 /// Number of seeds of each scenario.
 const SEEDS: u64 = 12;

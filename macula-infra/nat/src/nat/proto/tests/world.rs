@@ -8,16 +8,16 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
+use macula_infra_peers::link::ConnId;
+use macula_infra_transport::overlay::Overlay;
+use macula_infra_transport::{Side, SocketId};
 
 use super::super::{
     Input, Link, LocalIdentity, Output, Route, Traversal, TraversalDefect, UdpPath,
 };
 use super::network::{Kind, Router};
-use crate::link::ConnId;
 use crate::nat::wire::{Probe, Signal};
 use crate::nat::{Config, Reachability, RelayReason};
-use crate::transport::overlay::Overlay;
-use crate::transport::{Side, SocketId};
 
 /// Index of the relay. The two nodes have 0 and 1.
 pub(super) const RELAY: usize = 2;

@@ -1,10 +1,11 @@
 //! Addresses that become known while a peer is dialled.
 
+use macula_infra_transport::overlay::Overlay;
+
 use super::super::{AttemptId, DialFailure, Input, Output, ProtectReason};
 use super::directed::{dial, want};
 use super::{address, begin, ms, nodes, policy, tell, wake};
 use crate::pool::config::Config;
-use crate::transport::overlay::Overlay;
 
 #[test]
 fn running_dial_takes_further_addresses() {

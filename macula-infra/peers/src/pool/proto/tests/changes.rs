@@ -1,12 +1,12 @@
 //! Changes of the configuration and of the network, the stop, and repeated inputs.
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::overlay::Overlay;
 
 use super::super::{ADOPTED, AttemptId, CloseReason, ConnId, Input, Output};
 use super::directed::{dial, want};
 use super::{begin, ms, nodes, policy, tell, wake};
 use crate::pool::config::Config;
-use crate::transport::overlay::Overlay;
 
 fn accepted(conn: u64, peer: NodeId) -> Input {
     Input::Accepted { peer, conn: ConnId(conn), incarnation: 1, relayed: false }

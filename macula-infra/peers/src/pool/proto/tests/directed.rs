@@ -2,6 +2,11 @@
 
 use std::time::Instant;
 
+use macula_core::identity::NodeId;
+use macula_core::machine::Machine as _;
+use macula_core::random::SeededRng;
+use macula_infra_transport::overlay::Overlay;
+
 use super::super::dialling::DIAL_MAX;
 use super::super::{
     AcquireError, AcquireId, AttemptId, CloseReason, ConnId, DialFailure, Input, Output, Policy,
@@ -9,10 +14,6 @@ use super::super::{
 };
 use super::{address, begin, ms, nodes, policy, tell, wake};
 use crate::pool::config::Config;
-use crate::transport::overlay::Overlay;
-use macula_core::identity::NodeId;
-use macula_core::machine::Machine as _;
-use macula_core::random::SeededRng;
 
 pub(super) fn want(request: u64, peer: NodeId, addresses: &[u16]) -> Input {
     let addresses = addresses.iter().map(|port| address(*port)).collect();

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
+use macula_infra_transport::overlay::Overlay;
 use proptest::prelude::*;
 
 use super::super::{
@@ -14,7 +15,6 @@ use super::super::{
 };
 use super::{PoolDefect, address, begin, nodes};
 use crate::pool::config::Config;
-use crate::transport::overlay::Overlay;
 
 #[derive(Debug, Clone)]
 enum Op {

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
+use macula_infra_transport::overlay::{Overlay, is_overlay};
 
 use super::super::{AcquireId, AttemptId, ConnId, DialFailure, Input, Output, Policy};
 use super::{PoolDefect, address, begin, ms, nodes};
 use crate::pool::config::Config;
-use crate::transport::overlay::{Overlay, is_overlay};
 
 /// Time for the simulation to settle before it is checked.
 const SETTLING: Duration = Duration::from_secs(60);

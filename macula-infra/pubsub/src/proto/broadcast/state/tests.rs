@@ -15,7 +15,7 @@ use super::super::super::subscribers::Subscribers;
 use super::super::message::{PlumtreeMessage, TreeId, TreeInvite};
 use super::super::tests::{key, ms, node, number_of, subscription, topic};
 use super::{BroadcastOutput, Broadcasts, ReceivedTreeMessage, TREES_LEN_MAX};
-use crate::pubsub::message::DeliveryReport;
+use crate::message::DeliveryReport;
 
 /// Output of the broadcasts, with nodes as numbers.
 #[derive(Debug, PartialEq, Eq)]

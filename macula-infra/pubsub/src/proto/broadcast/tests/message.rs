@@ -2,7 +2,7 @@
 
 use super::super::message::{GossipDigest, HyParViewMessage, PlumtreeMessage, UndeliveredCounts};
 use super::{node, tree_id};
-use crate::pubsub::message::{DeliveryOutcome, DropReason, Qos};
+use crate::message::{DeliveryOutcome, DropReason, Qos};
 
 fn heartbeat(trees: &[Qos]) -> PlumtreeMessage {
     let digest =

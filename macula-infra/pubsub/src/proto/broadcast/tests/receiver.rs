@@ -13,8 +13,8 @@ use super::super::plumtree::{Input, Plumtree, STORED_LEN_MAX};
 use super::super::receiver::BroadcastReceiver;
 use super::ReadEvent::{Gap, Message};
 use super::{content, ms, node, read, subscription, topic, tree_id, unsigned};
-use crate::pubsub::message::GapReason::{Expired, OutOfReach};
-use crate::pubsub::message::{DeliveryOutcome, Qos};
+use crate::message::GapReason::{Expired, OutOfReach};
+use crate::message::{DeliveryOutcome, Qos};
 
 fn member() -> (BroadcastReceiver, Instant) {
     let (id, now) = (tree_id(Qos::AtLeastOnce), TokioClock.now());

@@ -8,7 +8,7 @@ use macula_core::random::SeededRng;
 use super::super::plumtree::Plumtree;
 use super::super::sender::{BroadcastSender, WINDOW_LEN};
 use super::{node, number_of, topic, tree_id};
-use crate::pubsub::message::Qos;
+use crate::message::Qos;
 
 fn sender(qos: Qos, members: usize) -> BroadcastSender {
     let tree = Plumtree::new(node(0), tree_id(qos).origin(), SeededRng::from_seed(1));

@@ -5,13 +5,13 @@ use bytes::Bytes;
 use super::super::entries::{expired, plain};
 use super::super::scripted::peer;
 use super::{FIRST_TICKET, ONE, SubscriptionTable, TWO, capacity, spec, with_free};
-use crate::pubsub::message::{Event, Priority, Qos};
-use crate::pubsub::proto::api::{Output, ReceivedJob};
-use crate::pubsub::proto::event_run::EventRun;
-use crate::pubsub::proto::ids::{FlowId, Ticket};
-use crate::pubsub::proto::message::{DeliveryFailure, DeliveryTarget, RoutedMessage};
-use crate::pubsub::proto::receipt::ReaderReceipt;
-use crate::pubsub::proto::subscribers::{HandOff, SubscriberCapacity, SubscriptionSpec};
+use crate::message::{Event, Priority, Qos};
+use crate::proto::api::{Output, ReceivedJob};
+use crate::proto::event_run::EventRun;
+use crate::proto::ids::{FlowId, Ticket};
+use crate::proto::message::{DeliveryFailure, DeliveryTarget, RoutedMessage};
+use crate::proto::receipt::ReaderReceipt;
+use crate::proto::subscribers::{HandOff, SubscriberCapacity, SubscriptionSpec};
 
 fn job(sequence: u64) -> RoutedMessage {
     let target = DeliveryTarget { groups: vec!["g".into()], ..DeliveryTarget::default() };

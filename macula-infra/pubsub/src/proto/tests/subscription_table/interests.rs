@@ -8,10 +8,10 @@ use super::super::entries::plain;
 use super::super::scripted::interest;
 use super::super::world::ms;
 use super::{ONE, SubscriptionTable, TWO, capacity, publishers, spec, with_free};
-use crate::pubsub::proto::ids::SubId;
-use crate::pubsub::proto::message::InterestEntry;
-use crate::pubsub::proto::message::InterestState::{Gone, Open, Paused};
-use crate::pubsub::proto::subscribers::SubscriptionSpec;
+use crate::proto::ids::SubId;
+use crate::proto::message::InterestEntry;
+use crate::proto::message::InterestState::{Gone, Open, Paused};
+use crate::proto::subscribers::SubscriptionSpec;
 
 #[test]
 fn interest_lasts_from_first_to_last_subscription() {

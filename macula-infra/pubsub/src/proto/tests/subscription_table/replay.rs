@@ -5,12 +5,12 @@ use macula_core::hlc::Timestamp;
 use super::super::entries::plain;
 use super::super::scripted::{FIRST, SECOND, peer};
 use super::{ONE, SubscriptionTable, publishers, spec};
-use crate::pubsub::message::Replay;
-use crate::pubsub::proto::api::Output;
-use crate::pubsub::proto::ids::FlowId;
-use crate::pubsub::proto::message::{DeliveryTarget, RoutedMessage};
-use crate::pubsub::proto::retained::Version;
-use crate::pubsub::proto::subscribers::{MessageOrigin, REPLAYED_MAX, SubscriptionSpec};
+use crate::message::Replay;
+use crate::proto::api::Output;
+use crate::proto::ids::FlowId;
+use crate::proto::message::{DeliveryTarget, RoutedMessage};
+use crate::proto::retained::Version;
+use crate::proto::subscribers::{MessageOrigin, REPLAYED_MAX, SubscriptionSpec};
 
 const LAST: Replay = Replay { last: Some(9), within: None, retained: false };
 const RETAINED: Replay = Replay { last: None, within: None, retained: true };

@@ -31,7 +31,7 @@ const VERSION: &[u8] = b"1\n";
 /// Keys and values of a store at one revision, as the bytes of a file whose checksum is right. Clones share the bytes.
 ///
 /// ```no_run
-/// # use macula_platform::kv::{Backup, Kv};
+/// # use macula_platform_store::kv::{Backup, Kv};
 /// # async fn example(kv: Kv, other: Kv) -> Result<(), Box<dyn std::error::Error>> {
 /// std::fs::write("store.backup", kv.backup().await?.as_bytes())?;
 ///

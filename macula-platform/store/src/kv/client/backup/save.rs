@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_platform_raft::timer;
 
 use super::file::{Backup, KeyGroup, is_data};
 use crate::kv::client::Kv;
@@ -19,7 +20,6 @@ use crate::kv::command::{Event, KeyValue, LeaseId, Revision};
 use crate::kv::limits::{LEASE_TTL_MS, PAGE_LEN_MAX, PAGE_MAX, RESTORING};
 use crate::kv::validate::size;
 use crate::kv::wire::{Consistency, LeaseQuery};
-use crate::raft::timer;
 
 /// Delay before a voter is asked again that is behind the last page.
 const CATCH_UP_DELAY: Duration = Duration::from_millis(10);
@@ -147,9 +147,10 @@ fn group_by_lease(keys: KeysAtRevision, ttls: &BTreeMap<LeaseId, u64>) -> Vec<Ke
 
 #[cfg(test)]
 mod tests {
+    use macula_platform_raft::types::MemberId;
+    use macula_platform_storage::harness::node;
+
     use super::{Error, WatchError, read_error};
-    use crate::raft::tests::harness::node;
-    use crate::raft::types::MemberId;
 
     #[test]
     fn backup_error_names_both_clusters_after_replacement() {

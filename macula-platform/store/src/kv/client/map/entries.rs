@@ -22,7 +22,7 @@ use crate::kv::command::KeyValue;
 /// different revisions.
 ///
 /// ```no_run
-/// # use macula_platform::kv::{Error, Kv};
+/// # use macula_platform_store::kv::{Error, Kv};
 /// # async fn example(kv: Kv) -> Result<(), Error> {
 /// let mut limits = kv.map::<u32>("config/limits/").entries();
 /// while let Some(limit) = limits.next().await? {

@@ -19,7 +19,7 @@ use crate::kv::command::{Compare, Revision, TxnOp};
 /// no other client has changed the entry since it was read.
 ///
 /// ```no_run
-/// # use macula_platform::kv::{Error, Kv};
+/// # use macula_platform_store::kv::{Error, Kv};
 /// # #[derive(Clone, serde::Serialize, serde::Deserialize)]
 /// # struct Player { points: u32 }
 /// # async fn example(kv: Kv) -> Result<(), Error> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::backoff::exponential_delay;
+use macula_platform_raft::timer;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -13,7 +14,6 @@ use super::view::{MapView, ReadEntry, SharedView};
 use crate::kv::client::error::{Error, WatchError};
 use crate::kv::client::watch::Watch;
 use crate::kv::command::{Event, KeyValue, Revision};
-use crate::raft::timer;
 
 /// Delay after a failed request: the first one, and the longest.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));

@@ -26,7 +26,7 @@ use crate::kv::client::error::Error;
 /// through this map shows its change at once.
 ///
 /// ```no_run
-/// # use macula_platform::kv::{Error, Kv};
+/// # use macula_platform_store::kv::{Error, Kv};
 /// # #[derive(Clone, serde::Serialize, serde::Deserialize)]
 /// # struct Job { is_done: bool }
 /// # async fn example(kv: Kv) -> Result<(), Error> {
@@ -149,7 +149,7 @@ impl<T> LiveMap<T> {
     /// Waits until a condition holds.
     ///
     /// ```no_run
-    /// # async fn example(kv: macula_platform::kv::Kv) -> Result<(), macula_platform::kv::Error> {
+    /// # async fn example(kv: macula_platform_store::kv::Kv) -> Result<(), macula_platform_store::kv::Error> {
     /// let mut ready = kv.map::<bool>("rollout/ready/").live().await?;
     /// ready.wait_for(|ready| ready.iter().filter(|node| **node).count() >= 3).await?;
     /// # Ok(())

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::backoff::exponential_delay;
+use macula_core::supervision::background::stopped;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -14,7 +15,6 @@ use crate::kv::client::error::Error;
 use crate::kv::client::value::encode_value;
 use crate::kv::command::{KvRejection, LeaseId};
 use crate::kv::wire::Consistency;
-use crate::supervised_task::stopped;
 
 /// Number of renewals in the TTL of a lease.
 const RENEWALS: u32 = 3;

@@ -2,14 +2,14 @@
 
 use macula_core::machine::Machine as _;
 use macula_core::settings::{HOUR, ms, secs};
+use macula_infra_transport::contact::Contact;
 
+use super::super::harness::{contact, key, keypair};
 use super::super::{
     Command, DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus, Input, OUTPUTS_MAX, Output,
     QUERIES_MAX, Quorum,
 };
-use super::mesh::{contact, key, keypair};
 use super::scripted::{KEPT, OWN, PEER, ScriptedNode, provide, record, signed};
-use crate::contact::Contact;
 use crate::dht::key::KademliaId;
 use crate::dht::proto::limits::DhtPenaltyReason;
 use crate::dht::proto::records::RecordCondition;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use macula_core::sim::{Address, Faults};
+use macula_infra_transport::contact::Contact;
 
+use super::super::harness::{Mesh, SERVERS_MAX, address_of, contact, key, keypair};
 use super::super::{Command, Config, DhtQueryError, DhtQueryResult, Input, ProviderList, Quorum};
-use super::mesh::{Mesh, SERVERS_MAX, address_of, contact, key, keypair};
 use super::{MINUTE, provider};
-use crate::contact::Contact;
 use crate::dht::proto::records::RecordCondition;
 use crate::dht::provider::DhtProviderRecord;
 use crate::dht::wire::KademliaRpc;

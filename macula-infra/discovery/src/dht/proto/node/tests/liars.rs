@@ -1,8 +1,8 @@
 //! Tests with malicious nodes: storing and reading nodes refuse invalid data, each kind with its
 //! own error.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,16 +11,16 @@ use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 use macula_core::sim::{Address, Faults};
 use macula_core::wire::{Limits, from_body, to_body};
+use macula_infra_transport::contact::Contact;
 
+use super::super::harness::{COMMAND_TIMEOUT, Mesh, contact, key, keypair, realm};
 use super::super::query::DhtQueryKind;
 use super::super::quorum::QuorumTally;
 use super::super::{
     Command, CommandId, Config, DhtMode, DhtQueryResult, DhtStoreStatus, Input, Kademlia, Output,
     Quorum, RecordRole,
 };
-use super::mesh::{COMMAND_TIMEOUT, Mesh, contact, key, keypair, realm};
-use crate::contact::Contact;
-use crate::dht::key::{KademliaId, RealmId};
+use crate::dht::key::RealmId;
 use crate::dht::proto::limits::DhtPenaltyReason;
 use crate::dht::proto::records::RecordCondition;
 use crate::dht::proto::requests::DhtOperationOutcome;
@@ -28,26 +28,6 @@ use crate::dht::proto::time::ClockReading;
 use crate::dht::record::{ContentRejected, Record, SignedRecordEnvelope};
 use crate::dht::validation::RecordPolicy;
 use crate::dht::wire::{DhtRejectReason, KademliaRpc, OpResult};
-
-/// False results of a test node, by key. Clones share their state.
-#[derive(Debug, Clone, Default)]
-pub(in super::super) struct Lies(Arc<Mutex<BTreeMap<KademliaId, OpResult>>>);
-
-impl Lies {
-    pub(super) fn set(&self, key: KademliaId, answer: OpResult) {
-        self.0.lock().unwrap().insert(key, answer);
-    }
-
-    /// Returns the false result for an operation, if there is one.
-    pub(in super::super) fn instead_of(&self, op: &KademliaRpc) -> Option<OpResult> {
-        match op {
-            KademliaRpc::FindValue { key } | KademliaRpc::FindProviders { key, .. } => {
-                self.0.lock().unwrap().get(key).cloned()
-            }
-            _ => None,
-        }
-    }
-}
 
 const AUTHOR: Address = Address(1);
 const LIARS: [Address; 2] = [Address(4), Address(7)];

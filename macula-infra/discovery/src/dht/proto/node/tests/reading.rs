@@ -4,11 +4,11 @@ use macula_core::machine::Machine as _;
 use macula_core::settings::{ms, secs};
 use macula_core::sim::Address;
 
+use super::super::harness::{address_of, contact, key};
 use super::super::queries::OVERLOADED;
 use super::super::{
     Command, CommandId, DhtQueryError, DhtQueryResult, GetRecordOk, Input, RecordRole,
 };
-use super::mesh::{address_of, contact, key};
 use super::scripted::{
     BUSY, EPOCH, NO_NODES, OTHER, PEER, ScriptedNode, issue, put, signed, store_provider, version,
 };

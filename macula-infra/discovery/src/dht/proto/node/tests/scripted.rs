@@ -8,14 +8,14 @@ use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 use macula_core::settings::{DAY, HOUR};
 use macula_core::sim::Address;
+use macula_infra_transport::contact::Contact;
 
+use super::super::harness::{COMMAND_TIMEOUT, address_of, contact, keypair, realm};
 use super::super::{
     Command, CommandId, Config, DhtMode, DhtQueryError, DhtQueryResult, Input, Kademlia, Output,
     Quorum, RecordRole,
 };
-use super::mesh::{COMMAND_TIMEOUT, address_of, contact, keypair, realm};
 use super::provider;
-use crate::contact::Contact;
 use crate::dht::proto::density::Estimator;
 use crate::dht::proto::limits::DhtPenaltyReason;
 use crate::dht::proto::records::RecordCondition;

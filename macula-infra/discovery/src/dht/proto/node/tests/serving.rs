@@ -3,8 +3,8 @@
 use macula_core::settings::{ms, secs};
 use macula_core::sim::Address;
 
+use super::super::harness::{contact, key};
 use super::super::{DhtMode, Input, RecordRole};
-use super::mesh::{contact, key};
 use super::scripted::{
     EPOCH, KEPT, NO_NODES, OTHER, OWN, PEER, ScriptedNode, issue, provide, signed, store_provider,
 };

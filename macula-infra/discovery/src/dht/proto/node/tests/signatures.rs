@@ -7,8 +7,8 @@ use std::sync::Arc;
 use macula_core::identity::Envelope;
 use macula_core::wire::{Limits, from_body, to_body};
 
+use super::super::harness::{contact, key, keypair};
 use super::super::{Command, DhtQueryResult, GetRecordOk};
-use super::mesh::{contact, key, keypair};
 use super::scripted::{EPOCH, OWN, PEER, ScriptedNode, record};
 use super::{MINUTE, provider};
 use crate::dht::proto::cache::SearchOutcome;

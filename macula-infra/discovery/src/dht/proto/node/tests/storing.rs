@@ -4,12 +4,12 @@ use macula_core::machine::Machine as _;
 use macula_core::settings::{ms, secs};
 use macula_core::sim::Address;
 
+use super::super::harness::{COMMAND_TIMEOUT, address_of, contact, key};
 use super::super::queries::OVERLOADED;
 use super::super::{
     Command, CommandId, DhtDefect, DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus, Input,
     PutRecordOk,
 };
-use super::mesh::{COMMAND_TIMEOUT, address_of, contact, key};
 use super::scripted::{BUSY, EPOCH, KEPT, OTHER, OWN, PEER, ScriptedNode, provide, put, signed};
 use crate::dht::key::KademliaId;
 use crate::dht::validation::millis;

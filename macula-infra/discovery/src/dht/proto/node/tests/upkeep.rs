@@ -5,8 +5,8 @@ use std::time::Duration;
 use macula_core::settings::HOUR;
 use macula_core::sim::{Address, Faults};
 
+use super::super::harness::{Mesh, contact, key};
 use super::super::{Command, Input, Quorum};
-use super::mesh::{Mesh, contact, key};
 use super::{MINUTE, provider};
 
 const NODES: u32 = 30;

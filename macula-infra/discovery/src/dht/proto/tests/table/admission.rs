@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 use macula_core::settings::ms;
+use macula_infra_transport::contact::Contact;
 
 use super::*;
-use crate::contact::Contact;
 use crate::dht::proto::bucket::{KBucketState, RoutingEntry};
 
 fn moved(peer: &KeyedContact, ip: &str) -> KeyedContact {

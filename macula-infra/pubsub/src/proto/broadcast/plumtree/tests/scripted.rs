@@ -14,7 +14,7 @@ use super::super::super::message::{
 use super::super::super::tests::{ms, node, number_of, tree_id, unsigned};
 use super::super::{ACK_AT, AHEAD_MAX, Input, Output, Plumtree, STORED_LEN_MAX};
 use super::publish;
-use crate::pubsub::message::Qos;
+use crate::message::Qos;
 
 struct ScriptedTree {
     tree: Plumtree,

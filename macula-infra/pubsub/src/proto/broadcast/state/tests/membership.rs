@@ -12,7 +12,7 @@ use super::super::super::tests::{SUB, content, key, node, read, tree_id, unsigne
 use super::super::ReceivedTreeMessage;
 use super::TreeEffect::{self, Ended, Misbehaved, Sent, Started};
 use super::{TreeHost, invitation, leave};
-use crate::pubsub::message::{GapReason, Qos};
+use crate::message::{GapReason, Qos};
 
 fn invite(host: &mut TreeHost, from: usize, invite: TreeInvite) -> Vec<TreeEffect> {
     host.broadcasts.on_invite(host.now, node(from), invite, &mut host.subscribers);

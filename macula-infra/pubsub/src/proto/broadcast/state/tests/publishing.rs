@@ -17,8 +17,8 @@ use super::super::BroadcastKey;
 use super::super::TopicDeliveryMode::{self, Broadcast, Direct, Waiting};
 use super::TreeEffect::{self, Redirected, Reported, Sent, Started};
 use super::{TreeHost, invitation, leave};
-use crate::pubsub::message::Qos::{self, AtLeastOnce, AtMostOnce};
-use crate::pubsub::message::{DeliveryReport, DropReason};
+use crate::message::Qos::{self, AtLeastOnce, AtMostOnce};
+use crate::message::{DeliveryReport, DropReason};
 
 const TOPIC: TopicId = TopicId(1);
 

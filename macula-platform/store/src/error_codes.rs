@@ -5,10 +5,9 @@ use macula_core::error_code::ErrorCode::{
     Undecodable, Unknown, Unsupported,
 };
 
-use crate::crdt::limits;
 use crate::election::fence;
 use crate::kv::command;
-use crate::{consensus, crdt, election, entity, kv, registers, singleton};
+use crate::{consensus, election, kv, singleton};
 
 macula_core::error_codes! {
     command::KvRejection {
@@ -29,39 +28,6 @@ macula_core::error_codes! {
         Self::NoVoter { .. } | Self::Majority { .. } => Conflict,
         Self::Away { .. } => Unavailable,
         Self::Failed { .. } => Failed,
-    }
-    crdt::Error + may_have_run {
-        Self::Failed(failure) => failure.code(),
-        Self::NoBucket { .. } | Self::BucketTooLong { .. } | Self::Encode { .. } => Invalid,
-        Self::Forbidden { .. } => Forbidden,
-        Self::BucketsMax { .. } => Full,
-        Self::Closed { .. } => Unavailable,
-        Self::DiskFull { .. } | Self::NoAnswer { .. } => Unknown,
-        Self::Decode { .. } => Undecodable,
-    }
-    crdt::UpdateFailure + may_have_run {
-        Self::Refused(refusal) => refusal.code(),
-        // A write is stored on this node.
-        Self::NotReached { .. } | Self::MembersUnknown { .. } | Self::Busy { .. } => Failed,
-        Self::NotCovered | Self::Leaving | Self::NotLoaded => Unavailable,
-        Self::Used => Conflict,
-    }
-    entity::Error + may_have_run {
-        Self::Invalid(_) => Invalid,
-        Self::Forbidden(_) => Forbidden,
-        Self::Unsupported(_) => Unsupported,
-        Self::Undecodable(_) => Undecodable,
-        Self::Failed(_) => Failed,
-        Self::Cycle(_) | Self::Conflict(_) => Conflict,
-        Self::Full(_) => Full,
-        Self::Overloaded(_) => Overloaded,
-        Self::Unavailable(_) => Unavailable,
-        Self::Unknown(_) => Unknown,
-    }
-    entity::EntityStoreError + may_have_run {
-        Self::Fenced => Conflict,
-        Self::Full(_) => Full,
-        Self::Failed(_) => Unknown,
     }
     election::Error + may_have_run {
         Self::Name { .. } | Self::Ttl(_) | Self::Shutdown { .. } => Invalid,
@@ -93,20 +59,6 @@ macula_core::error_codes! {
         Self::Gap { .. } | Self::ClusterReplaced { .. } | Self::Ahead { .. } => Gap,
         Self::NoAnswer(_) => Unavailable,
         Self::Refused(rejection) => rejection.code(),
-    }
-    limits::InvalidLimit { _ => Invalid }
-    limits::UpdateRefused {
-        Self::KeyEmpty | Self::KeyTooLong { .. } | Self::ElementTooLong { .. } | Self::ValueTooLong { .. } => Invalid,
-        Self::OtherKind { .. } => Conflict,
-        Self::UnknownKind(_) => Unsupported,
-        _ => Full,
-    }
-    registers::Error + may_have_run {
-        Self::Refused(refusal) => refusal.code(),
-        Self::Call(error) => error.code(),
-        Self::Encode { .. } => Invalid,
-        Self::Decode { .. } => Undecodable,
-        Self::Types(error) => error.code(),
     }
     singleton::ElectedChildError {
         Self::Id(_) => Invalid,

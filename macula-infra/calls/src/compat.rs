@@ -1,0 +1,177 @@
+//! Methods of release 0.1.0 that others have replaced.
+//!
+//! A parameter `&Topic` cannot become `&str`: callers infer the type of `&text.parse()?` from it.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use macula_core::supervision::Handle;
+use macula_core::topic::Topic;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::names::{LocateError, NamedHandle};
+use crate::remote::{CallError, Context, RemoteHandle, ReplyTo, ServeError};
+use crate::rpc::{
+    Advertisement, Broadcast, CallOptions, Options, ProcedureProvider, RequestBuilder, Rpc,
+    StreamReceiver, StreamSender,
+};
+
+impl Advertisement {
+    #[doc(hidden)]
+    #[deprecated(note = "drop the advertisement")]
+    pub fn unadvertise(self) {}
+}
+
+impl<Q: Serialize, R: DeserializeOwned> RemoteHandle<Q, R> {
+    #[doc(hidden)]
+    #[deprecated(note = "use `timeout(..).call(..)`")]
+    pub async fn call_within(&self, within: Duration, request: &Q) -> Result<R, CallError> {
+        self.timeout(within).call(request).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `timeout(..).call(..)`")]
+    pub async fn call_timeout(&self, within: Duration, request: &Q) -> Result<R, CallError> {
+        self.timeout(within).call(request).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `timeout(..).try_call(..)`")]
+    pub async fn try_call_within(&self, within: Duration, request: &Q) -> Result<R, CallError> {
+        self.timeout(within).try_call(request).await
+    }
+}
+
+impl<Q: Serialize, R: DeserializeOwned> NamedHandle<Q, R> {
+    #[doc(hidden)]
+    #[deprecated(note = "use `timeout(..).call(..)`")]
+    pub async fn call_within(&self, within: Duration, request: &Q) -> Result<R, CallError> {
+        self.timeout(within).call(request).await
+    }
+}
+
+impl<R> RequestBuilder<'_, R> {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `timeout`")]
+    pub const fn within(self, timeout: Duration) -> Self {
+        self.timeout(timeout)
+    }
+}
+
+impl Rpc {
+    #[doc(hidden)]
+    #[deprecated(note = "use `list_providers`")]
+    pub async fn providers(&self, topic: &Topic) -> Result<Vec<ProcedureProvider>, LocateError> {
+        self.list_providers(topic).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `list_known_providers`")]
+    pub async fn known_providers(
+        &self,
+        topic: &Topic,
+    ) -> (Vec<ProcedureProvider>, Option<LocateError>) {
+        self.list_known_providers(topic).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `serve`")]
+    pub fn advertise<Q, R, E, F>(
+        &self,
+        topic: &Topic,
+        options: &Options,
+        handler: impl Fn(Q, Context) -> F + Send + Sync + 'static,
+    ) -> Result<Advertisement, ServeError>
+    where
+        Q: DeserializeOwned + Send + 'static,
+        R: Serialize + Send + 'static,
+        E: Display + Send + 'static,
+        F: Future<Output = Result<R, E>> + Send + 'static,
+    {
+        self.serve_with_context(topic, handler).options(options.clone()).scoped()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `serve_actor`")]
+    pub fn advertise_actor<M, Q, R>(
+        &self,
+        topic: &Topic,
+        options: &Options,
+        handle: &Handle<M>,
+        message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
+    ) -> Result<Advertisement, ServeError>
+    where
+        M: Send + 'static,
+        Q: DeserializeOwned + Send + 'static,
+        R: Serialize + Send + 'static,
+    {
+        self.serve_actor(topic, handle, message).options(options.clone()).scoped()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `serve_stream`")]
+    pub fn advertise_stream<Q, R, E, F>(
+        &self,
+        topic: &Topic,
+        options: &Options,
+        function: impl Fn(StreamReceiver<Q>, StreamSender<R>, Context) -> F + Send + Sync + 'static,
+    ) -> Result<Advertisement, ServeError>
+    where
+        Q: 'static,
+        R: 'static,
+        E: Display + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+    {
+        self.serve_stream_with_context(topic, function).options(options.clone()).scoped()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `request`")]
+    pub async fn call<Q, R>(&self, topic: &Topic, request: &Q) -> Result<R, CallError>
+    where
+        Q: Serialize + Sync,
+        R: DeserializeOwned,
+    {
+        self.exchange(topic, &self.encode(request)?, &CallOptions::default()).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `request`, with its options")]
+    pub async fn call_with<Q, R>(
+        &self,
+        topic: &Topic,
+        request: &Q,
+        options: &CallOptions,
+    ) -> Result<R, CallError>
+    where
+        Q: Serialize + Sync,
+        R: DeserializeOwned,
+    {
+        self.exchange(topic, &self.encode(request)?, options).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `request(..).broadcast()`")]
+    pub async fn broadcast<Q, R>(
+        &self,
+        topic: &Topic,
+        request: &Q,
+        options: &CallOptions,
+    ) -> Result<Broadcast<R>, CallError>
+    where
+        Q: Serialize + Sync,
+    {
+        self.start_broadcast(topic, &self.encode(request)?, options).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `stream`")]
+    pub async fn open<Q, R>(
+        &self,
+        topic: &Topic,
+        options: &CallOptions,
+    ) -> Result<(StreamSender<Q>, StreamReceiver<R>), CallError> {
+        self.open_stream(topic, options).await
+    }
+}

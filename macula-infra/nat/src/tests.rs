@@ -1,0 +1,26 @@
+//! A node whose connections have the sessions of relays and of NAT traversal.
+
+use std::sync::Arc;
+
+use macula_infra_discovery::harness::dht_of;
+use macula_infra_discovery::membership::{self, Membership};
+use macula_infra_peers::harness::{PoolNode, PoolNodeParts};
+use macula_infra_peers::link::ProtocolHandlers;
+use macula_infra_transport::overlay::Overlay;
+
+use crate::nat::{Nat, NatService};
+use crate::relay::{Config, Relay, RelayService};
+
+pub(crate) async fn lone_node() -> (PoolNode, Relay) {
+    let parts = PoolNodeParts::new(1);
+    let overlay = Overlay::new(parts.credentials.node());
+    let relay = Relay::new(overlay, dht_of(&parts), parts.access.clone(), Config::default(), true);
+    let members =
+        Membership::new(parts.credentials.clone(), Vec::new(), &membership::Config::default());
+    let services = ProtocolHandlers::default()
+        .with(Arc::new(RelayService(relay.clone())))
+        .with(Arc::new(NatService(Nat::new(relay.clone(), members, false))));
+    let node = parts.start(services).await;
+    relay.connect(node.pool.clone());
+    (node, relay)
+}

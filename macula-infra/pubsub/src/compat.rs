@@ -1,0 +1,100 @@
+//! Methods of release 0.1.0 that others have replaced.
+//!
+//! A parameter `&Topic` cannot become `&str`: callers infer the type of `&text.parse()?` from it.
+
+use bytes::Bytes;
+use macula_core::supervision::Handle;
+use macula_core::topic::{Pattern, Topic};
+
+use crate::{
+    ActorSubscription, DeliveryReport, DropReason, Event, PubSub, PublishError, PublishOptions,
+    PublishOutcome, SubscribeError, SubscribeOptions, SubscriberUncertainty, Subscription,
+};
+
+impl DropReason {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `name`")]
+    #[must_use]
+    pub const fn word(self) -> &'static str {
+        self.name()
+    }
+}
+
+impl PubSub {
+    #[doc(hidden)]
+    #[deprecated(note = "use `flush_topic`")]
+    pub async fn settled(&self, topic: &Topic) -> DeliveryReport {
+        self.flush_topic(topic).await.unwrap_or_default()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `flush_topic`")]
+    pub async fn flush(&self, topic: &Topic) -> DeliveryReport {
+        self.flush_topic(topic).await.unwrap_or_default()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `subscriber_count`")]
+    pub async fn subscribers(&self, topic: &Topic) -> Result<usize, PublishError> {
+        self.subscriber_count(topic).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `delivery_report_of`")]
+    #[must_use]
+    pub fn delivery_report(&self, topic: &Topic) -> DeliveryReport {
+        self.delivery_report_of(topic).unwrap_or_default()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `uncertainty`")]
+    #[must_use]
+    pub fn doubt(&self, topic: &Topic) -> Option<SubscriberUncertainty> {
+        self.uncertainty(topic)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `send_bytes(..).outcome()`")]
+    pub async fn publish(
+        &self,
+        topic: &Topic,
+        payload: impl Into<Bytes>,
+        options: PublishOptions,
+    ) -> Result<PublishOutcome, PublishError> {
+        self.send_bytes(topic, payload).options(options).outcome().await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `send_bytes(..).try_send()`")]
+    pub fn try_publish(
+        &self,
+        topic: &Topic,
+        payload: impl Into<Bytes>,
+        options: PublishOptions,
+    ) -> Result<PublishOutcome, PublishError> {
+        self.send_bytes(topic, payload).options(options).try_send()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `receive`, with `acknowledge_on_arrival` for the same guarantee")]
+    pub fn subscribe(
+        &self,
+        pattern: &Pattern,
+        options: &SubscribeOptions,
+    ) -> Result<Subscription, SubscribeError> {
+        self.receive(pattern.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `receive(..).to_actor(..)`")]
+    pub fn subscribe_actor<M: Send + 'static>(
+        &self,
+        pattern: &Pattern,
+        options: &SubscribeOptions,
+        handle: &Handle<M>,
+        message: impl Fn(Event) -> M + Send + Sync + 'static,
+    ) -> Result<ActorSubscription, SubscribeError> {
+        let builder = self.receive(pattern.as_str()).options(options.clone());
+        Ok(ActorSubscription(builder.to_actor(handle, message).into_inner()?.task.abort_handle()))
+    }
+}

@@ -1,0 +1,50 @@
+//! Methods of release 0.1.0 that others have replaced.
+
+use std::sync::Arc;
+
+use crate::actor::{RaftNodeStatus, RaftSlot};
+use crate::bootstrap::RaftCounters;
+use crate::types::MemberId;
+use crate::{ConsensusNode, ProposeError, ReplicatedState};
+
+impl<R: ReplicatedState> ConsensusNode<R> {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `is_healthy`")]
+    #[must_use]
+    pub fn is_in_touch(&self) -> bool {
+        self.is_healthy()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `read_index`")]
+    pub async fn read_point(&self) -> Result<(), ProposeError> {
+        self.read_index().await
+    }
+}
+
+impl<R> RaftSlot<R> {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `status`")]
+    #[must_use]
+    pub fn standing(&self) -> Arc<RaftNodeStatus<R>> {
+        self.status()
+    }
+}
+
+impl MemberId {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `incarnation`")]
+    #[must_use]
+    pub const fn life(&self) -> u64 {
+        self.incarnation()
+    }
+}
+
+impl RaftCounters {
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `next_incarnation`")]
+    #[must_use]
+    pub fn life(&self) -> u64 {
+        self.next_incarnation()
+    }
+}

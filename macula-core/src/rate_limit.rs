@@ -1,9 +1,13 @@
-//! Rate limit by a token bucket.
+//! Rate limits by token buckets: a single one, or one for each peer.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Resolution of a bucket: millionths of a token.
 const MICRO: u64 = 1_000_000;
+
+/// Time after which a peer may try again that a full table has refused.
+const FULL_TABLE_RETRY: Duration = Duration::from_secs(1);
 
 /// Fill rate and capacity of a token bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,6 +16,14 @@ pub struct TokenRate {
     pub per_s: u32,
     /// Capacity of the bucket, in tokens.
     pub burst: u32,
+}
+
+impl TokenRate {
+    /// Returns the rate whose burst is the tokens of one second; at least one.
+    #[must_use]
+    pub fn per_second(tokens: u32) -> Self {
+        Self { per_s: tokens.max(1), burst: tokens.max(1) }
+    }
 }
 
 /// Token bucket: limits a rate, and allows bursts.
@@ -59,11 +71,163 @@ impl TokenBucket {
     }
 }
 
+/// Treatment of a new peer while the table of a [`PeerRateLimiter`] is full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FullTablePolicy {
+    /// Sweeps the table. If it stays full, the new peer replaces another one.
+    Evict,
+    /// Sweeps the table. If it stays full, the new peer is refused.
+    Refuse,
+    /// Refuses the new peer until the next periodic sweep, so that forged keys cause no sweeps.
+    RefuseUntilSweep,
+}
+
+/// Rate limiter with a token bucket for each peer, in a table of limited size.
+///
+/// A sweep removes the full buckets. That changes no decision, since a new peer gets a full one.
+#[derive(Debug)]
+pub struct PeerRateLimiter<K> {
+    rate: TokenRate,
+    peers_max: usize,
+    policy: FullTablePolicy,
+    sweep_interval: Duration,
+    swept_at: Option<Instant>,
+    buckets: BTreeMap<K, TokenBucket>,
+}
+
+impl<K: Ord> PeerRateLimiter<K> {
+    /// Creates a limiter with this rate for each peer, and without periodic sweeps.
+    #[must_use]
+    pub const fn new(rate: TokenRate, peers_max: usize, policy: FullTablePolicy) -> Self {
+        let buckets = BTreeMap::new();
+        Self { rate, peers_max, policy, sweep_interval: Duration::MAX, swept_at: None, buckets }
+    }
+
+    /// Sets the interval of periodic sweeps, which [`Self::take`] runs.
+    #[must_use]
+    pub const fn with_sweep_interval(mut self, interval: Duration) -> Self {
+        self.sweep_interval = interval;
+        self
+    }
+
+    /// Returns the rate of each peer.
+    #[must_use]
+    pub const fn rate(&self) -> TokenRate {
+        self.rate
+    }
+
+    /// Returns the number of peers in the table.
+    #[must_use]
+    pub fn peer_count(&self) -> usize {
+        self.buckets.len()
+    }
+
+    /// Takes tokens out of the bucket of a peer, as [`TokenBucket::take`] does.
+    ///
+    /// # Errors
+    ///
+    /// The time until the peer has enough tokens, or one second if the full table refuses the peer.
+    pub fn take(&mut self, now: Instant, peer: K, cost: u32) -> Result<(), Duration> {
+        let rate = self.rate;
+        let needs_room = self.buckets.len() >= self.peers_max && !self.buckets.contains_key(&peer);
+        let unswept_for = now.saturating_duration_since(*self.swept_at.get_or_insert(now));
+        if unswept_for >= self.sweep_interval
+            || (needs_room && self.policy != FullTablePolicy::RefuseUntilSweep)
+        {
+            self.swept_at = Some(now);
+            self.buckets.retain(|_, bucket| !bucket.is_full(now, rate));
+        }
+        if needs_room && self.buckets.len() >= self.peers_max {
+            if self.policy != FullTablePolicy::Evict {
+                return Err(FULL_TABLE_RETRY);
+            }
+            self.buckets.pop_first();
+        }
+        self.buckets
+            .entry(peer)
+            .or_insert_with(|| TokenBucket::full(now, rate))
+            .take(now, rate, cost)
+    }
+
+    /// Returns true if a peer has a token, as each unknown peer does. Takes none.
+    #[must_use]
+    pub fn has_token(&self, now: Instant, peer: &K) -> bool {
+        let bucket = self.buckets.get(peer).copied();
+        bucket.is_none_or(|mut bucket| bucket.take(now, self.rate, 1).is_ok())
+    }
+
+    /// Removes the bucket of a peer.
+    pub fn remove(&mut self, peer: &K) {
+        self.buckets.remove(peer);
+    }
+
+    /// Removes the buckets of the peers for which `keeps` returns false.
+    pub fn retain(&mut self, keeps: impl Fn(&K) -> bool) {
+        self.buckets.retain(|peer, _| keeps(peer));
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{TokenBucket, TokenRate};
+    use super::{FULL_TABLE_RETRY, FullTablePolicy, PeerRateLimiter, TokenBucket, TokenRate};
     use crate::clock::{Clock as _, TokioClock};
-    use std::time::Duration;
+    use std::time::{Duration, Instant};
+
+    /// Time in which a bucket of [`full_table`] gains a token.
+    const REFILL: Duration = Duration::from_millis(100);
+    const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+    /// Returns a limiter whose table is full: peer 1 has no token, and peer 2 lacks one.
+    fn full_table(policy: FullTablePolicy) -> (PeerRateLimiter<u8>, Instant) {
+        let (now, rate) = (TokioClock.now(), TokenRate { per_s: 10, burst: 5 });
+        let mut limiter = PeerRateLimiter::new(rate, 2, policy).with_sweep_interval(SWEEP_INTERVAL);
+        assert_eq!([limiter.take(now, 1, 5), limiter.take(now, 2, 1)], [Ok(()); 2]);
+        (limiter, now)
+    }
+
+    #[test]
+    fn limiter_limits_each_peer_separately() {
+        let (mut limiter, now) = full_table(FullTablePolicy::Refuse);
+        assert_eq!([1, 2, 3].map(|peer| limiter.has_token(now, &peer)), [false, true, true]);
+        assert_eq!(limiter.take(now, 1, 1), Err(REFILL));
+        assert_eq!(limiter.take(now, 2, 4), Ok(()));
+        assert_eq!(limiter.take(now + REFILL, 1, 1), Ok(()));
+    }
+
+    #[test]
+    fn limiter_forgets_removed_peers() {
+        let (mut limiter, now) = full_table(FullTablePolicy::Refuse);
+        limiter.retain(|peer| *peer == 1);
+        assert_eq!((limiter.peer_count(), limiter.has_token(now, &1)), (1, false));
+        limiter.remove(&1);
+        assert_eq!(limiter.peer_count(), 0);
+    }
+
+    #[test]
+    fn full_table_refuses_new_peer_until_a_bucket_is_full() {
+        let (mut limiter, now) = full_table(FullTablePolicy::Refuse);
+        assert_eq!(limiter.take(now, 3, 1), Err(FULL_TABLE_RETRY));
+        assert_eq!(limiter.take(now + REFILL, 3, 1), Ok(()));
+        assert_eq!(limiter.take(now + REFILL, 1, 2), Err(REFILL));
+    }
+
+    #[test]
+    fn full_table_refuses_new_peer_until_periodic_sweep() {
+        let (mut limiter, now) = full_table(FullTablePolicy::RefuseUntilSweep);
+        assert_eq!(limiter.take(now + SWEEP_INTERVAL - REFILL, 3, 1), Err(FULL_TABLE_RETRY));
+        assert_eq!(limiter.take(now + SWEEP_INTERVAL, 3, 1), Ok(()));
+        assert_eq!(limiter.peer_count(), 1);
+    }
+
+    #[test]
+    fn full_table_evicts_limited_peer_only_without_a_full_bucket() {
+        for (later, is_evicted) in [(Duration::ZERO, true), (REFILL, false)] {
+            let (mut limiter, now) = full_table(FullTablePolicy::Evict);
+            assert_eq!(limiter.take(now + later, 3, 1), Ok(()));
+            assert_eq!(limiter.peer_count(), 2);
+            assert_eq!(limiter.take(now + later, 1, 5).is_ok(), is_evicted);
+        }
+    }
 
     #[test]
     fn token_bucket_refills_up_to_burst() {

@@ -14,7 +14,6 @@
 
 mod handshakes;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -23,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::rate_limit::{TokenBucket, TokenRate};
+use macula_core::rate_limit::{FullTablePolicy, PeerRateLimiter, TokenRate};
 use parking_lot::Mutex;
 use s2n_quic::provider::address_token::{self, Context, Format, Provider};
 use s2n_quic::provider::endpoint_limits::{ConnectionAttempt, Limiter, Outcome};
@@ -66,17 +65,9 @@ struct ConnectionCountersInner {
     /// Authenticated clients that have not completed the hello.
     hellos: Mutex<HandshakeTable>,
     /// Attempts from addresses that may be forged.
-    unvalidated: Mutex<AttemptRates>,
+    unvalidated: Mutex<PeerRateLimiter<Network>>,
     /// Attempts from validated addresses.
-    validated: Mutex<AttemptRates>,
-}
-
-/// Rate limits of attempts, one for each network.
-#[derive(Debug)]
-struct AttemptRates {
-    rate: TokenRate,
-    buckets: BTreeMap<Network, TokenBucket>,
-    cleaned_at: Instant,
+    validated: Mutex<PeerRateLimiter<Network>>,
 }
 
 /// Guard that counts one connection until it is dropped.
@@ -127,37 +118,14 @@ enum InitialPacketDecision {
     Close,
 }
 
-impl AttemptRates {
-    fn new(attempts_per_s: u32) -> Self {
-        let max = attempts_per_s.max(1);
-        let rate = TokenRate { per_s: max, burst: max };
-        Self { rate, buckets: BTreeMap::new(), cleaned_at: TokioClock.now() }
-    }
-
-    /// Counts an attempt. Returns false above the rate limit, or if there are too many addresses.
-    fn count(&mut self, now: Instant, address: IpAddr) -> bool {
-        let (rate, network) = (self.rate, Network::of(address));
-        if now.saturating_duration_since(self.cleaned_at) >= CLEANUP_INTERVAL {
-            self.buckets.retain(|_, bucket| !bucket.is_full(now, rate));
-            self.cleaned_at = now;
-        }
-        if self.buckets.len() >= ADDRESSES_MAX && !self.buckets.contains_key(&network) {
-            return false;
-        }
-        let bucket = self.buckets.entry(network).or_insert_with(|| TokenBucket::full(now, rate));
-        bucket.take(now, rate, 1).is_ok()
-    }
-
-    /// Returns true if another attempt is within the rate limit.
-    fn allows(&self, now: Instant, address: IpAddr) -> bool {
-        let bucket = self.buckets.get(&Network::of(address)).copied();
-        bucket.is_none_or(|mut bucket| bucket.take(now, self.rate, 1).is_ok())
-    }
-}
-
 impl ConnectionCounters {
     pub(super) fn new(limits: AdmissionLimits) -> Self {
-        let rates = || Mutex::new(AttemptRates::new(limits.attempts_per_address_per_s));
+        let rate = TokenRate::per_second(limits.attempts_per_address_per_s);
+        let rates = || {
+            let rates =
+                PeerRateLimiter::new(rate, ADDRESSES_MAX, FullTablePolicy::RefuseUntilSweep);
+            Mutex::new(rates.with_sweep_interval(CLEANUP_INTERVAL))
+        };
         let table = |parts| Mutex::new(HandshakeTable::new(limits.handshakes_max, parts));
         Self(Arc::new(ConnectionCountersInner {
             connections: AtomicUsize::new(0),
@@ -222,7 +190,7 @@ impl ConnectionCounters {
         if self.is_full(address) {
             return InitialPacketDecision::Close;
         }
-        let is_within_rate = self.0.unvalidated.lock().count(now, address);
+        let is_within_rate = self.0.unvalidated.lock().take(now, Network::of(address), 1).is_ok();
         let handshakes = self.0.handshakes.lock();
         if is_within_rate
             && handshakes.count() < self.0.limits.handshakes_retry
@@ -236,13 +204,13 @@ impl ConnectionCounters {
 
     /// Returns true if a client with a token may begin a handshake.
     fn admits_validated(&self, now: Instant, address: IpAddr) -> bool {
-        self.0.validated.lock().allows(now, address) && !self.is_full(address)
+        self.0.validated.lock().has_token(now, &Network::of(address)) && !self.is_full(address)
     }
 
     /// Counts an attempt with a validated address.
     fn count_validated(&self, now: Instant, address: IpAddr) {
         // Beyond the maximum number of addresses, only the total limits apply.
-        self.0.validated.lock().count(now, address);
+        self.0.validated.lock().take(now, Network::of(address), 1).ok();
     }
 }
 

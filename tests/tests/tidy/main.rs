@@ -15,7 +15,7 @@ use macula_tests::sources::{Source, none, sources, top};
 const CODE_LINES_MAX: usize = 500;
 
 /// Modules without IO, clock, `async` and randomness of their own.
-const PURE_MODULES: [&str; 44] = [
+const PURE_MODULES: [&str; 43] = [
     "macula-core/src/backoff.rs",
     "macula-core/src/fair_shares.rs",
     "macula-core/src/hlc.rs",
@@ -55,7 +55,6 @@ const PURE_MODULES: [&str; 44] = [
     "macula-platform/src/entity/record.rs",
     "macula-platform/src/entity/table.rs",
     "macula-platform/src/kv/server/lease_timers.rs",
-    "macula-platform/src/kv/server/rates.rs",
     "macula-platform/src/kv/state",
     "macula-platform/src/kv/validate.rs",
     "macula-platform/src/raft/election/election_timer.rs",

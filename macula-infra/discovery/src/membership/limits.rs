@@ -3,14 +3,13 @@
 //! The cost of a message follows from its length, and is known before the message is decoded. So a
 //! flood costs this node no signature verification.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use macula_core::identity::NodeId;
+use macula_core::rate_limit::{FullTablePolicy, PeerRateLimiter, TokenRate};
 
 use super::config::Config;
 use super::wire::{InvalidMessage, InvalidPresence};
-use macula_core::rate_limit::{TokenBucket, TokenRate};
 
 /// Maximum number of peers with a stored rate limiter.
 const PEERS_MAX: usize = 16_384;
@@ -40,18 +39,18 @@ pub struct RejectedMessages {
     pub malformed: u64,
 }
 
-/// Rate limiters of peers. Full buckets are not stored.
+/// Rate limits of peers, and the numbers of rejected messages.
 #[derive(Debug)]
 pub(super) struct Limits {
-    rate: TokenRate,
-    peers: BTreeMap<NodeId, TokenBucket>,
+    peers: PeerRateLimiter<NodeId>,
     rejected: RejectedMessages,
 }
 
 impl Limits {
     pub(super) fn new(config: &Config) -> Self {
         let rate = TokenRate { per_s: config.peer_rate_per_s, burst: config.peer_burst };
-        Self { rate, peers: BTreeMap::new(), rejected: RejectedMessages::default() }
+        let peers = PeerRateLimiter::new(rate, PEERS_MAX, FullTablePolicy::Evict);
+        Self { peers, rejected: RejectedMessages::default() }
     }
 
     /// Charges a peer for a message of `len` bytes.
@@ -65,31 +64,14 @@ impl Limits {
         peer: NodeId,
         len: usize,
     ) -> Result<(), GossipRejection> {
-        if !self.peers.contains_key(&peer) {
-            self.evict(now);
-        }
-        let rate = self.rate;
-        let bucket = self.peers.entry(peer).or_insert_with(|| TokenBucket::full(now, rate));
         let cost = u32::try_from(1 + len / UNIT_LEN).unwrap_or(u32::MAX);
-        bucket.take(now, rate, cost).map_err(|_later| GossipRejection::Flood)
-    }
-
-    /// Removes the full buckets if there are too many, which changes nothing. Without a full one,
-    /// the bucket of one peer is removed.
-    fn evict(&mut self, now: Instant) {
-        if self.peers.len() >= PEERS_MAX {
-            let rate = self.rate;
-            self.peers.retain(|_, bucket| !bucket.is_full(now, rate));
-        }
-        if self.peers.len() >= PEERS_MAX {
-            self.peers.pop_first();
-        }
+        self.peers.take(now, peer, cost).map_err(|_later| GossipRejection::Flood)
     }
 
     /// Removes the buckets of unknown nodes, and returns the number of the remaining ones.
     pub(super) fn retain(&mut self, is_known: &dyn Fn(NodeId) -> bool) -> usize {
-        self.peers.retain(|node, _| is_known(*node));
-        self.peers.len()
+        self.peers.retain(|node| is_known(*node));
+        self.peers.peer_count()
     }
 
     /// Counts a rejection, and returns its metric label.
@@ -152,11 +134,11 @@ mod tests {
         }
         // No bucket is full yet, so a further peer replaces another one.
         limits.admit(now, node(u32::MAX), 0).unwrap();
-        assert_eq!(limits.peers.len(), PEERS_MAX);
+        assert_eq!(limits.peers.peer_count(), PEERS_MAX);
         while limits.admit(late, flooder, 0).is_ok() {}
         for number in 0..9 {
             limits.admit(late, node(1_000_000 + number), 0).unwrap();
-            assert!(limits.peers.len() <= PEERS_MAX);
+            assert!(limits.peers.peer_count() <= PEERS_MAX);
         }
         assert_eq!(limits.admit(late, flooder, 0), Err(GossipRejection::Flood));
     }

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use super::{
     ADDRESSES_MAX, CLEANUP_INTERVAL, ConnectionCounters, HandshakeAttempt, HandshakeGuard,
-    InitialPacketDecision,
+    InitialPacketDecision, Network,
 };
 use crate::harness::{authority, credentials};
 use crate::{AdmissionLimits, Config, Endpoint, IncomingConnection, LocalNode, Sockets};
@@ -69,9 +69,9 @@ fn flood_from_many_addresses_uses_bounded_memory() {
         counters.count_validated(now, address);
     }
     for rates in [&counters.0.unvalidated, &counters.0.validated] {
-        assert_eq!(rates.lock().buckets.len(), ADDRESSES_MAX);
-        assert!(rates.lock().count(now + CLEANUP_INTERVAL, VICTIM));
-        assert_eq!(rates.lock().buckets.len(), 1);
+        assert_eq!(rates.lock().peer_count(), ADDRESSES_MAX);
+        assert_eq!(rates.lock().take(now + CLEANUP_INTERVAL, Network::of(VICTIM), 1), Ok(()));
+        assert_eq!(rates.lock().peer_count(), 1);
     }
 }
 

@@ -10,7 +10,6 @@ pub mod lease_timers;
 mod leases;
 pub(crate) mod permissions;
 mod quorum;
-mod rates;
 pub(super) mod reconfigure;
 mod shares;
 mod status;
@@ -26,7 +25,7 @@ use bytes::Bytes;
 use macula_core::audit::ChangeRecorder;
 use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, Caller, RequestClient, RequestHandler, RequestRefusal};
-use macula_core::rate_limit::TokenRate;
+use macula_core::rate_limit::{FullTablePolicy, PeerRateLimiter, TokenRate};
 use macula_platform_raft::actor::{RaftNodeStatus, RaftSlot};
 use macula_platform_raft::types::MemberId;
 use macula_platform_raft::{ConsensusNode, timer};
@@ -45,7 +44,6 @@ use crate::kv::StoreSize;
 use crate::kv::wire::report::RETIRED;
 use audit::{ChangeReporter, ResignationReader};
 use leases::LeaseManager;
-use rates::NodeRateLimiter;
 use reconfigure::{ClusterChanger, SNAPSHOT_TIMEOUT};
 use shares::{CapacityInUse, SharedCapacity};
 use status::VoterIntent;
@@ -58,6 +56,12 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time for which a watch waits.
 const WATCH_MAX: Duration = Duration::from_secs(60);
+
+/// Maximum number of nodes with recent requests.
+const NODES_MAX: usize = 10_000;
+
+/// Interval at which the rate limits of nodes without recent requests are removed.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Rate limit of new sessions of one node: an eighth of all sessions at once. So a node that opens
 /// sessions without end evicts no session that is in use.
@@ -77,8 +81,8 @@ pub(super) struct Inner {
     requests: SharedCapacity,
     watches: SharedCapacity,
     in_flight_kib: SharedCapacity,
-    rates: Mutex<NodeRateLimiter>,
-    session_rates: Mutex<NodeRateLimiter>,
+    rates: Mutex<PeerRateLimiter<NodeId>>,
+    session_rates: Mutex<PeerRateLimiter<NodeId>>,
     pub(super) leases: LeaseManager,
     changer: ClusterChanger,
     reporter: ChangeReporter,
@@ -120,8 +124,8 @@ impl StoreServer {
             requests: SharedCapacity::new("requests", config.requests_max),
             watches: SharedCapacity::new("watches", config.watches_max),
             in_flight_kib: SharedCapacity::new("bytes in flight", config.in_flight_kib_max),
-            rates: Mutex::new(NodeRateLimiter::new(config.asks_per_s_max)),
-            session_rates: Mutex::new(NodeRateLimiter::with_rate(SESSION_RATE)),
+            rates: rate_limiter(TokenRate::per_second(config.asks_per_s_max)),
+            session_rates: rate_limiter(SESSION_RATE),
             reporter: ChangeReporter::default(),
             foreign_voters: Mutex::default(),
             mesh_members: OnceLock::new(),
@@ -227,10 +231,10 @@ impl StoreServer {
         let (from, count) = (caller.node(), batches::count(&request)?);
         if from != self.0.node {
             let mut rates = self.0.rates.lock();
-            if rates.exceeds_burst(count) {
-                return Ok(KvResponse::Deferred);
-            }
-            rates.admit(timer::now(), from, count).map_err(rate_limited)?;
+            // More requests than the burst are never admitted at once.
+            let count = u32::try_from(count).ok().filter(|count| *count <= rates.rate().burst);
+            let Some(count) = count else { return Ok(KvResponse::Deferred) };
+            rates.take(timer::now(), from, count).map_err(rate_limited)?;
         }
         permissions::check_keys(caller, &request)?;
         let member = match &*self.0.group.status() {
@@ -331,6 +335,11 @@ impl StoreServer {
     fn reserve(&self, node: NodeId, len: usize) -> Result<CapacityInUse<'_>, KvErrorResponse> {
         self.0.in_flight_kib.take(node, len / 1024 + 1)
     }
+}
+
+fn rate_limiter(rate: TokenRate) -> Mutex<PeerRateLimiter<NodeId>> {
+    let limiter = PeerRateLimiter::new(rate, NODES_MAX, FullTablePolicy::Refuse);
+    Mutex::new(limiter.with_sweep_interval(SWEEP_INTERVAL))
 }
 
 fn rate_limited(retry_after: Duration) -> KvErrorResponse {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
-use macula_core::rate_limit::{TokenBucket, TokenRate};
+use macula_core::rate_limit::{FullTablePolicy, PeerRateLimiter, TokenRate};
 use macula_core::settings::{DAY, HOUR, InvalidValue, Settings as _, check_range, ms, secs};
 
 use super::requests::Misbehaviour;
@@ -155,7 +155,6 @@ pub enum DhtAdmission {
 
 #[derive(Debug)]
 struct DhtPeerQuota {
-    bucket: TokenBucket,
     penalty_points: u32,
     decayed_at: Instant,
     ignored_until: Option<Instant>,
@@ -167,6 +166,8 @@ struct DhtPeerQuota {
 #[derive(Debug)]
 pub struct Limits {
     config: Config,
+    /// Token buckets of some of `peers`. A bucket is removed with its peer, so this table is never full.
+    rates: PeerRateLimiter<NodeId>,
     peers: BTreeMap<NodeId, DhtPeerQuota>,
     /// Peers in order of their last activity, least recent first.
     order: BTreeSet<(Instant, NodeId)>,
@@ -176,17 +177,18 @@ impl Limits {
     /// Creates limits without known peers.
     #[must_use]
     pub const fn new(config: Config) -> Self {
-        Self { config, peers: BTreeMap::new(), order: BTreeSet::new() }
+        let rates = PeerRateLimiter::new(config.rate(), config.peers_max, FullTablePolicy::Evict);
+        Self { config, rates, peers: BTreeMap::new(), order: BTreeSet::new() }
     }
 
     /// Decides on an operation of a peer, which pays its cost.
     pub fn admit(&mut self, now: Instant, id: NodeId, cost: u32) -> DhtAdmission {
-        let left = self.ignored(now, id);
-        if let Some(left) = left {
+        if let Some(left) = self.ignored(now, id) {
             return DhtAdmission::Ignored { left };
         }
-        let rate = self.config.rate();
-        match self.quota_mut(now, id).bucket.take(now, rate, cost) {
+        // The operation counts as activity of the peer.
+        self.quota_mut(now, id);
+        match self.rates.take(now, id, cost) {
             Ok(()) => DhtAdmission::Admitted,
             Err(retry_in) => {
                 self.penalize(now, id, DhtPenaltyReason::Flood);
@@ -245,7 +247,6 @@ impl Limits {
 
     /// Returns the state of a peer, updated to `now`.
     fn quota_mut(&mut self, now: Instant, id: NodeId) -> &mut DhtPeerQuota {
-        let (rate, pardon_every) = (self.config.rate(), self.config.pardon_every);
         match self.peers.get(&id) {
             Some(peer) => {
                 self.order.remove(&(peer.seen_at, id));
@@ -255,7 +256,6 @@ impl Limits {
         self.order.insert((now, id));
         let decayed_points = self.peers.get(&id).map_or(0, |peer| self.decayed_points(now, peer));
         let peer = self.peers.entry(id).or_insert_with(|| DhtPeerQuota {
-            bucket: TokenBucket::full(now, rate),
             penalty_points: 0,
             decayed_at: now,
             ignored_until: None,
@@ -263,10 +263,16 @@ impl Limits {
             seen_at: now,
         });
         peer.penalty_points = peer.penalty_points.saturating_sub(decayed_points);
-        peer.decayed_at += pardon_every.saturating_mul(decayed_points);
+        peer.decayed_at += self.config.pardon_every.saturating_mul(decayed_points);
         peer.ignored_until = peer.ignored_until.filter(|until| *until > now);
         peer.seen_at = now;
         peer
+    }
+
+    fn remove(&mut self, (seen_at, id): (Instant, NodeId)) {
+        self.order.remove(&(seen_at, id));
+        self.peers.remove(&id);
+        self.rates.remove(&id);
     }
 
     /// Removes idle peers. A peer that was ever ignored is remembered for twice `ignored_max`.
@@ -278,8 +284,7 @@ impl Limits {
         };
         let over = self.order.iter().take_while(|(seen_at, _)| idle(seen_at) >= IDLE_MAX);
         for entry in over.filter(is_over).copied().collect::<Vec<_>>() {
-            self.order.remove(&entry);
-            self.peers.remove(&entry.1);
+            self.remove(entry);
         }
     }
 
@@ -292,8 +297,7 @@ impl Limits {
         let harmless = |id: &NodeId| self.ignored(now, *id).is_none();
         let longest = self.order.iter().find(|(_, id)| harmless(id)).or_else(|| self.order.first());
         if let Some(entry) = longest.copied() {
-            self.order.remove(&entry);
-            self.peers.remove(&entry.1);
+            self.remove(entry);
         }
     }
 }

@@ -90,7 +90,7 @@ impl StoreServer {
         let (node, is_for_key) = (caller.node(), apply.is_for_key);
         let request = KvSessionRequest::from(apply);
         if request.command == Command::Open && node != self.0.node {
-            self.0.session_rates.lock().admit(timer::now(), node, 1).map_err(rate_limited)?;
+            self.0.session_rates.lock().take(timer::now(), node, 1).map_err(rate_limited)?;
         }
         permissions::check_command(member, caller, &request.command).await?;
         // A retry needs no further entry. Otherwise a command would never get its response while a commit takes

@@ -3,7 +3,7 @@
 //! [`remote`] calls the actors of a known node, and [`names`] finds the nodes that serve a name. [`rpc`] calls procedures
 //! by name, with single responses or with streams.
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::BothLetGo)`.
+/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::NoSingleFlight)`.
 ///
 /// Builds without the simulator contain neither the bugs nor their types.
 macro_rules! planted {

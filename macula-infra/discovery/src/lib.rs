@@ -2,7 +2,7 @@
 //!
 //! [`bootstrap`] finds the mesh, and [`membership`] tracks its live nodes. [`dht`] finds nodes, records and providers.
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::BothLetGo)`.
+/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::NoSingleFlight)`.
 ///
 /// Builds without the simulator contain neither the bugs nor their types.
 macro_rules! planted {

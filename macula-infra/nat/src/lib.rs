@@ -2,7 +2,7 @@
 //!
 //! [`relay`] forwards datagrams to nodes that cannot be dialled, and [`nat`] replaces relayed connections with direct ones.
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::BothLetGo)`.
+/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::NoSingleFlight)`.
 ///
 /// Builds without the simulator contain neither the bugs nor their types.
 macro_rules! planted {

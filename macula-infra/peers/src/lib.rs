@@ -3,7 +3,7 @@
 //! [`link`] runs one connection, and passes its frames to the services. [`pool`] keeps one connection to each peer.
 //! [`access`] decides which requests a peer may make.
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::BothLetGo)`.
+/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::NoSingleFlight)`.
 ///
 /// Builds without the simulator contain neither the bugs nor their types.
 macro_rules! planted {

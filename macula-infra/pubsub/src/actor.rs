@@ -113,12 +113,9 @@ pub fn worker(
         let machine = PubSubState::new(identity, Arc::clone(&shared.archive), entropy);
         let connections = shared.connections.lock();
         let subscribers = shared.subscribers.lock();
-        let forgets_pending =
-            planted!(shared.config.bug, crate::proto::bug::PubSubDefect::ForgetsWhatItHad);
         let mut tasks = JoinSet::new();
         tasks.spawn(follow_drain(shared.host.drain.clone(), inbox.clone()));
-        let (attached, lost) =
-            shared.publishers.restart(forgets_pending, || shared.actor.attach(&inbox));
+        let (attached, lost) = shared.publishers.restart(|| shared.actor.attach(&inbox));
         // Readers notify the actor only of the first receipt in the queue.
         inbox.push_unbounded(Input::Receipts { queue: shared.receipts.clone() });
         for subscriber in subscribers.values() {

@@ -92,7 +92,7 @@
 //! calls a function for each of its messages.
 //! Received messages take memory of their node's budget until the actor has processed them.
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::BothLetGo)`.
+/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::NoSingleFlight)`.
 ///
 /// Builds without the simulator contain neither the bugs nor their types.
 macro_rules! planted {

@@ -391,12 +391,8 @@ impl TopicPublishers {
     }
 
     /// Closes all topics, then starts an incarnation of the actor with `begin`. Pending messages
-    /// count as dropped, unless `forgets_pending` is set. Also returns the topics that had some.
-    pub(super) fn restart<T>(
-        &self,
-        forgets_pending: bool,
-        begin: impl FnOnce() -> T,
-    ) -> (T, Vec<Topic>) {
+    /// count as dropped. Also returns the topics that had some.
+    pub(super) fn restart<T>(&self, begin: impl FnOnce() -> T) -> (T, Vec<Topic>) {
         let _opening = self.opening.lock();
         let mut lost = Vec::new();
         let topics: Vec<Topic> = self.by_name.iter().map(|entry| entry.key().clone()).collect();
@@ -409,9 +405,7 @@ impl TopicPublishers {
             drop(stats);
             publisher.capacity.close();
             lost.extend((report.pending() > 0).then(|| topic.clone()));
-            if !forgets_pending {
-                report.ended(DeliveryOutcome::Dropped(DropReason::Restarted), report.pending());
-            }
+            report.ended(DeliveryOutcome::Dropped(DropReason::Restarted), report.pending());
             self.remember(topic, &report);
         }
         // All topics are closed, so no publisher adds messages for them.

@@ -21,6 +21,8 @@ use super::proto::event_run::EventRun;
 use super::proto::ids::{SubId, Ticket};
 use super::proto::message::InterestKey;
 use super::proto::subscribers::{REPLAYED_MAX, Replayed, SubscriberCapacity, SubscriptionSpec};
+#[cfg(any(test, feature = "turmoil"))]
+use crate::proto::bug::PubSubDefect;
 
 /// Number of queued events from which short payloads are copied. Otherwise each could keep the
 /// memory of its whole batch allocated.
@@ -125,10 +127,7 @@ impl SubscriberState {
             capacity,
             spec: Mutex::new(spec),
             queue: Mutex::new(queue),
-            delivers_duplicates: planted!(
-                config.bug,
-                crate::proto::bug::PubSubDefect::ResendsWhatMayBeThere
-            ),
+            delivers_duplicates: planted!(config.bug, PubSubDefect::ResendsWhatMayBeThere),
             changed: Notify::new(),
         }
     }

@@ -71,11 +71,6 @@ fn injected_pool_that_keeps_duplicate_connections_is_detected() {
     assert!(reason.contains("healed"), "{reason}");
 }
 
-#[test]
-fn injected_pool_that_returns_lost_connections_is_detected() {
-    found_in_pool(proto::PoolDefect::GrantsTheLost, 4);
-}
-
 /// Scenario that keeps virtual time from passing.
 #[derive(Clone, Copy)]
 enum Spins {

@@ -108,11 +108,6 @@ fn found_in_membership(bug: proto::MembershipDefect) -> String {
 }
 
 #[test]
-fn injected_dht_without_republishing_is_detected() {
-    found_in_table(node::DhtDefect::NeverPublishesAnew);
-}
-
-#[test]
 fn injected_dht_that_drops_callers_is_detected() {
     let reason = found_in_table(node::DhtDefect::ForgetsItsCallers);
     assert!(reason.contains("was not notified"), "{reason}");

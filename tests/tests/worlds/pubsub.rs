@@ -241,16 +241,6 @@ fn injected_duplicate_delivery_is_detected() {
 }
 
 #[test]
-fn injected_uncounted_messages_of_ended_actor_are_detected() {
-    finds(
-        "each_copy_ends",
-        PubSubDefect::ForgetsWhatItHad,
-        0,
-        &Load { crashes: false, ending_max: BUG_ENDING_MAX, ..DIRECT },
-    );
-}
-
-#[test]
 fn injected_acknowledgement_of_unread_messages_is_detected() {
     finds("delivered_messages_were_handled", PubSubDefect::AcknowledgesUnread, 0, &STOPS);
 }

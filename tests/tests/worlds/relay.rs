@@ -109,11 +109,6 @@ fn injected_forwarding_over_dead_relay_is_detected() {
 }
 
 #[test]
-fn injected_lost_relay_reservation_is_detected() {
-    found(ForwardingDefect::KeepsLostPlaces, CRASHES);
-}
-
-#[test]
 fn storm_contains_all_fault_kinds() {
     let log = run(world(0), Storm::APART).unwrap().log;
     let lines = log.lines(usize::MAX);

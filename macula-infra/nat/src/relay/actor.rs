@@ -50,8 +50,6 @@ pub fn worker(
         let attached = relay.0.actor.attach(&inbox);
         let manager =
             ReservationManager::new(TokioClock.now(), relay.reservations_wanted(), entropy());
-        #[cfg(any(test, feature = "turmoil"))]
-        let manager = manager.with(relay.0.config.bug);
         let mut effects = RelayEffects {
             relay: relay.clone(),
             tasks: JoinSet::new(),

@@ -5,6 +5,4 @@
 pub enum ForwardingDefect {
     /// A node continues to send through a lost relay.
     StaysWithTheDead,
-    /// A node does not notice that it has lost its reservation at a relay.
-    KeepsLostPlaces,
 }

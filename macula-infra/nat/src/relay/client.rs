@@ -14,9 +14,6 @@ use macula_core::identity::NodeId;
 use macula_core::machine::Machine;
 use macula_core::random::SeededRng;
 
-#[cfg(any(test, feature = "turmoil"))]
-use super::bug::ForwardingDefect;
-
 /// Timeout of a relay's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -134,8 +131,6 @@ pub struct ReservationManager {
     searched_at: Option<Instant>,
     timers: TimerQueue<Timer>,
     out: VecDeque<Output>,
-    #[cfg(any(test, feature = "turmoil"))]
-    bug: Option<ForwardingDefect>,
 }
 
 impl ReservationManager {
@@ -152,20 +147,11 @@ impl ReservationManager {
             searched_at: None,
             timers: TimerQueue::new(),
             out: VecDeque::new(),
-            #[cfg(any(test, feature = "turmoil"))]
-            bug: None,
         };
         if wanted > 0 {
             manager.timers.set(Timer::Search, now);
         }
         manager
-    }
-
-    /// Plants a bug.
-    #[cfg(any(test, feature = "turmoil"))]
-    #[must_use]
-    pub fn with(self, bug: Option<ForwardingDefect>) -> Self {
-        Self { bug, ..self }
     }
 
     /// Returns the relays at which there is a reservation.
@@ -296,10 +282,6 @@ impl Machine for ReservationManager {
     type Output = Output;
 
     fn handle(&mut self, now: Instant, input: Input) {
-        let is_end = matches!(input, Input::Closed { .. } | Input::Lost { .. });
-        if is_end && planted!(self.bug, ForwardingDefect::KeepsLostPlaces) {
-            return;
-        }
         match input {
             Input::Found(relays) => self.on_found(relays),
             Input::Offered(relay) => self.add(relay),

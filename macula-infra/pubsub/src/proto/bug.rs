@@ -9,14 +9,8 @@ pub enum PubSubDefect {
     NeverSendsAgain,
     /// A message that a slow subscriber does not get is not counted as dropped.
     ForgetsTheSlow,
-    /// A message skips subscribers without capacity as soon as another one has some.
-    SkipsTheLast,
     /// A subscription is not notified of messages that were lost in a restart of its node's actor.
     ForgetsGaps,
-    /// Messages that an actor held are not counted when it ends.
-    ForgetsWhatItHad,
     /// A message counts as handled if its subscription ends before the subscriber has read it.
     AcknowledgesUnread,
-    /// A subscription is not notified of messages that it missed while its node counted as crashed.
-    ForgetsAbsence,
 }

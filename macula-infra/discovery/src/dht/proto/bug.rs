@@ -3,8 +3,6 @@
 /// Planted bug that tests must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DhtDefect {
-    /// No record or provider is republished.
-    NeverPublishesAnew,
     /// Callers are not notified when an incarnation of the actor ends.
     ForgetsItsCallers,
     /// Each incarnation of the actor reuses the request ids of the last one.
@@ -20,14 +18,10 @@ pub enum DhtDefect {
     MixesUpResults,
     /// An operation that has ended remains pending.
     EndsTwice,
-    /// A request that timed out stays in the window.
-    KeepsWindowShut,
     /// Unsent operations have no deadline.
     ForgetsQueued,
     /// A record replaces a newer one.
     TakesOlder,
-    /// Records never expire.
-    NeverExpires,
     /// Removed records still count against the limits.
     LeaksCapacity,
 }

@@ -426,9 +426,6 @@ impl Records {
     }
 
     fn expire(&mut self, now: Instant, key: KademliaId) {
-        if planted!(self.config.bug, super::bug::DhtDefect::NeverExpires) {
-            return;
-        }
         let Some(stored) = self.remove(key) else { return };
         self.remember(now, key, &stored, stored.replayable_until);
     }

@@ -3,12 +3,8 @@
 /// Deliberate bug that tests must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MembershipDefect {
-    /// Departed members and seeds are never pinged to detect their return.
-    NeverProbesTheDead,
     /// A refutation is signed with the version that was suspected.
     RefutesWithTheSameVersion,
-    /// A suspect has the maximum time, however many members suspect it.
-    ConfirmationsDoNotShorten,
     /// A node does not change its incarnation although others know a later one.
     KeepsIncarnation,
     /// All reported nodes count as members, as in releases before certificates.

@@ -278,9 +278,6 @@ impl Swim {
     pub(super) fn reconnect(&mut self, now: Instant) {
         self.set_jittered(Timer::Reconnect, now, self.config.reconnect_interval);
         self.forget_departed(now);
-        if planted!(self.config.bug, super::bug::MembershipDefect::NeverProbesTheDead) {
-            return;
-        }
         let is_down =
             |node| self.departed.get(node).is_some_and(|gone| gone.accusation().is_some());
         let seeds = self.seeds.iter().filter(|seed| !self.members.contains_key(&seed.node));

@@ -75,9 +75,7 @@ impl Swim {
         // Neither this node nor the suspect can confirm the suspicion.
         let others = self.members.len().saturating_sub(1);
         let confirmations = self.config.confirmations.min(others);
-        let is_fixed =
-            planted!(self.config.bug, super::bug::MembershipDefect::ConfirmationsDoNotShorten);
-        RefutationTimeouts { min: if is_fixed { max } else { min }, max, confirmations }
+        RefutationTimeouts { min, max, confirmations }
     }
 
     /// Removes a member that has left or failed.

@@ -5,16 +5,10 @@
 pub enum TraversalDefect {
     /// The first pings reach the NAT of the peer.
     NoHopLimit,
-    /// The source of a ping is not tried.
-    IgnoresPingSource,
     /// Any pong counts, whatever its nonce.
     TrustsAnyPong,
     /// Ports are probed without the confirmation of the relay.
     ProbesUnconfirmed,
     /// The sockets of a failed attempt stay open.
     LeaksSockets,
-    /// A stalled path stays in use.
-    KeepsStalledPath,
-    /// A failed attempt is not repeated.
-    NeverRetries,
 }

@@ -114,7 +114,6 @@ impl Traversal {
         let has_later = self.links.of(link.peer).any(|(other, _)| other > conn);
         let is_translated = self.own.current.nat.translates();
         let leaves = match link.route {
-            _ if planted!(self.bug, super::TraversalDefect::KeepsStalledPath) => false,
             Route::Relayed => false,
             Route::Punched => {
                 if !has_changed {

@@ -250,9 +250,7 @@ impl Traversal {
             (pair.failures, pair.postponed) = (pair.failures.saturating_add(1), 0);
             exponential_delay(RETRY_INITIAL, RETRY_MAX, pair.failures)
         };
-        let retries =
-            self.me.node < peer && !planted!(self.bug, super::TraversalDefect::NeverRetries);
-        if retries && self.timers.get(Timer::Attempt(peer)).is_none() {
+        if self.me.node < peer && self.timers.get(Timer::Attempt(peer)).is_none() {
             let jitter = 0.8 + 0.4 * self.entropy.gen_f64();
             self.schedule(now + wait.mul_f64(jitter), peer);
         }

@@ -195,10 +195,9 @@ impl Traversal {
 
     /// Handles a ping. The acceptor responds. The dialler pings its source, which a symmetric NAT may have chosen.
     pub(super) fn on_ping(&mut self, path: UdpPath, ping: Probe) {
-        let learns = !planted!(self.bug, super::TraversalDefect::IgnoresPingSource);
         let Some((_, attempt)) = self.attempt_of(ping.token) else { return };
         if attempt.dials {
-            if learns && attempt.learned.len() < LEARNED_MAX && !attempt.learned.contains(&path) {
+            if attempt.learned.len() < LEARNED_MAX && !attempt.learned.contains(&path) {
                 attempt.learned.push(path);
                 self.ping(ping.token, path, None);
             }

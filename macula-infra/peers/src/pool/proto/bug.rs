@@ -7,10 +7,6 @@ pub enum PoolDefect {
     NoSingleFlight,
     /// Eviction interrupts operations in flight.
     EvictsTheBusy,
-    /// Both sides close the connection that they dialled.
-    BothLetGo,
     /// Neither side closes the connection that it dialled.
     KeepsBothConnections,
-    /// A lost connection is granted to callers.
-    GrantsTheLost,
 }

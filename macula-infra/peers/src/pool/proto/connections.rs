@@ -173,9 +173,8 @@ impl Policy {
 
     /// Returns true if this node has to drain its own connection of a duplicate pair.
     fn drains_own(&self, peer: NodeId) -> bool {
-        let is_greater = self.local > peer
-            && !planted!(self.config.bug, super::bug::PoolDefect::KeepsBothConnections);
-        is_greater || planted!(self.config.bug, super::bug::PoolDefect::BothLetGo)
+        self.local > peer
+            && !planted!(self.config.bug, super::bug::PoolDefect::KeepsBothConnections)
     }
 
     /// Selects the connection for new operations: a direct one if possible. Of several, the one that
@@ -251,9 +250,6 @@ impl Policy {
     pub(super) fn on_closed(&mut self, now: Instant, id: ConnId, is_clean: bool) {
         let Some(conn) = self.conns.remove(&id) else { return };
         self.clear_timers(id);
-        if !is_clean && planted!(self.config.bug, super::bug::PoolDefect::GrantsTheLost) {
-            return;
-        }
         let was_lost = conn.is_up() && !is_clean;
         let was_lasting = now.saturating_duration_since(conn.since) >= self.config.backoff_reset;
         self.stats.lost += u64::from(was_lost);

@@ -89,10 +89,8 @@ impl Policy {
         if !self.is_direct(peer) {
             return;
         }
-        let drains_all = planted!(self.config.bug, super::bug::PoolDefect::BothLetGo);
-        let relayed = self
-            .conns_of(peer)
-            .filter(|(_, conn)| conn.is_up() && conn.relayed && (conn.dialled || drains_all));
+        let relayed =
+            self.conns_of(peer).filter(|(_, conn)| conn.is_up() && conn.relayed && conn.dialled);
         let relayed: Vec<ConnId> = relayed.map(|(id, _)| id).collect();
         for id in relayed {
             self.stats.upgraded += 1;

@@ -145,9 +145,7 @@ impl PubSubState {
         let progress = &mut topic.progress;
         let mark = absent.and_then(|absent| absent.marks.remove(&id));
         let missed = progress.missed(now, mark, age_ms.map(Duration::from_millis));
-        let forgets =
-            planted!(self.identity.config.bug, crate::proto::bug::PubSubDefect::ForgetsAbsence);
-        if let Some((from, count)) = missed.filter(|_| !forgets)
+        if let Some((from, count)) = missed
             && let Some(flow) = sender.flow(progress.flow.unwrap_or_else(default_flow))
         {
             let (topic, to) = (topic.name.clone(), progress.sequence.max(from));

@@ -20,6 +20,8 @@ use super::super::stored::{MessageRun, StoredMessage};
 use super::super::subscribers::{HandOff, MessageOrigin};
 use super::super::topics::Recipients;
 use super::{PubSubState, Timer};
+#[cfg(any(test, feature = "turmoil"))]
+use crate::proto::bug::PubSubDefect;
 
 /// Interval of the search for expired messages that wait.
 const EXPIRE_INTERVAL: Duration = Duration::from_millis(100);
@@ -396,12 +398,8 @@ impl PubSubState {
             }
         }
         let skips = unserved > 0 || !slow.is_empty();
-        let never_waits =
-            planted!(self.identity.config.bug, crate::proto::bug::PubSubDefect::SkipsTheLast);
         let may_skip = stored.qos == Qos::AtMostOnce
-            && (is_broadcast
-                || self.is_any_idle(targets, flow, recipients)
-                || (never_waits && !targets.is_empty()));
+            && (is_broadcast || self.is_any_idle(targets, flow, recipients));
         if skips && !may_skip {
             return false;
         }
@@ -428,7 +426,7 @@ impl PubSubState {
         let skipped = unserved + u64::try_from(slow.len()).unwrap_or(u64::MAX);
         let dropped = skipped * run.deliveries();
         self.report(id).accepted += dropped;
-        if !planted!(self.identity.config.bug, crate::proto::bug::PubSubDefect::ForgetsTheSlow) {
+        if !planted!(self.identity.config.bug, PubSubDefect::ForgetsTheSlow) {
             let slow = DeliveryOutcome::Dropped(DropReason::SlowSubscriber);
             self.report(id).ended(slow, dropped);
         }

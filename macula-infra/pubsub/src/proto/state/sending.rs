@@ -17,6 +17,8 @@ use super::super::sender::{SenderSession, SessionState};
 use super::super::topics::Interested;
 use super::assigning::{VACANT_AFTER_DROP, VACANT_AFTER_NODE};
 use super::{PubSubState, SESSIONS_MAX, Timer};
+#[cfg(any(test, feature = "turmoil"))]
+use crate::proto::bug::PubSubDefect;
 
 /// Timeout of a response, after which the request is repeated.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -179,8 +181,7 @@ impl PubSubState {
 
     fn on_welcome(&mut self, now: Instant, node: NodeId, welcome: ReceivedWelcome<'_>) {
         let ReceivedWelcome { incarnation, window, version, received } = welcome;
-        let never_resends =
-            planted!(self.identity.config.bug, crate::proto::bug::PubSubDefect::NeverSendsAgain);
+        let never_resends = planted!(self.identity.config.bug, PubSubDefect::NeverSendsAgain);
         let received = if never_resends { &[u64::MAX; FLOWS] } else { received };
         let Some(sender) = self.senders.get_mut(&node) else { return };
         let was_lost = sender.state == SessionState::Handshaking;
@@ -213,12 +214,8 @@ impl PubSubState {
         incarnation: Option<PublisherIncarnation>,
     ) {
         let session = SessionId(self.entropy.next_u64());
-        let resends = planted!(
-            self.identity.config.bug,
-            crate::proto::bug::PubSubDefect::ResendsWhatMayBeThere
-        );
-        let forgets_gaps =
-            planted!(self.identity.config.bug, crate::proto::bug::PubSubDefect::ForgetsGaps);
+        let resends = planted!(self.identity.config.bug, PubSubDefect::ResendsWhatMayBeThere);
+        let forgets_gaps = planted!(self.identity.config.bug, PubSubDefect::ForgetsGaps);
         let Some(sender) = self.senders.get_mut(&node) else { return };
         let is_same_node =
             incarnation.zip(sender.subscriber).is_none_or(|(now, before)| now.node == before.node);

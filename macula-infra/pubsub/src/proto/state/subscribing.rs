@@ -12,6 +12,8 @@ use super::super::subscribers::{HandOff, Settlement, SubscriptionSpec};
 use super::super::topics::Recipients;
 use super::PubSubState;
 use super::assigning::VACANT_AFTER_DROP;
+#[cfg(any(test, feature = "turmoil"))]
+use crate::proto::bug::PubSubDefect;
 
 impl PubSubState {
     pub(super) fn subscribe(&mut self, now: Instant, id: SubId, spec: SubscriptionSpec) {
@@ -62,8 +64,7 @@ impl PubSubState {
     }
 
     pub(super) fn unsubscribe(&mut self, now: Instant, id: SubId) {
-        let acknowledges =
-            planted!(self.identity.config.bug, crate::proto::bug::PubSubDefect::AcknowledgesUnread);
+        let acknowledges = planted!(self.identity.config.bug, PubSubDefect::AcknowledgesUnread);
         self.subscribers.give_back(id, (!acknowledges).then_some(DeliveryFailure::Returned));
         self.deferred.patterns.extend(self.subscribers.remove(id));
         self.flush_soon(now);

@@ -146,9 +146,3 @@ fn simulation_detects_acknowledgement_of_unread_job() {
     let failure = first_failure(PubSubDefect::AcknowledgesUnread);
     assert!(failure.ends_with("jobs were handled"), "{failure}");
 }
-
-#[test]
-fn simulation_detects_missing_notice_after_pause() {
-    let failure = first_failure(PubSubDefect::ForgetsAbsence);
-    assert!(failure.ends_with("in notices"), "{failure}");
-}

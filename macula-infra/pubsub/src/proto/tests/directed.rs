@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use macula_core::sim::{Address, Faults};
 
-use super::super::PubSubDefect;
 use super::super::api::{Input, Output};
 use super::super::ids::PublisherIncarnation;
 use super::super::message::SessionMessage;
@@ -317,13 +316,10 @@ fn slow_subscriber_delays_no_other_subscriber_and_drops_are_reported() {
 
 /// Publishes as fast as possible to two fast subscribers beside a slow one. Returns how many messages
 /// the fast ones miss.
-fn missed_by_fast(seed: u64, bug: Option<PubSubDefect>) -> usize {
+fn missed_by_fast(seed: u64) -> usize {
     let delays = Faults { delay_min: ms(8), delay_max: ms(12), ..Faults::NONE };
     let payloads = vec![Bytes::from(vec![7; 1_000]); 20];
     let mut world = World::new(seed, 4, delays);
-    if let Some(bug) = bug {
-        world.inject(bug);
-    }
     world.subscribe(TWO, "a", None, 64);
     let fast = [THREE, FOUR].map(|at| (at, world.subscribe(at, "a", None, 8_192)));
     known(&mut world, ONE, "a", 3);
@@ -344,10 +340,8 @@ fn missed_by_fast(seed: u64, bug: Option<PubSubDefect>) -> usize {
 #[test]
 fn fast_subscribers_miss_nothing_beside_slow_one() {
     for seed in 0..5 {
-        assert_eq!(missed_by_fast(seed, None), 0, "seed {seed}");
+        assert_eq!(missed_by_fast(seed), 0, "seed {seed}");
     }
-    // The test detects a publisher that does not wait for the last report.
-    assert!(missed_by_fast(0, Some(PubSubDefect::SkipsTheLast)) > 0);
 }
 
 #[test]

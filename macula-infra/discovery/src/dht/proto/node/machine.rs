@@ -9,7 +9,6 @@ use super::serving::DhtRequester;
 use super::{
     BOOTSTRAP_TIME_MAX, DhtOperationContext, Input, Kademlia, MAINTENANCE_TIMEOUT, Output, Purpose,
 };
-use crate::dht::key::KademliaId;
 use crate::dht::proto::limits::DhtPenaltyReason;
 use crate::dht::proto::requests::{self, DhtOperationId, DhtOperationOutcome};
 use crate::dht::proto::{lookup, published, records, table};
@@ -37,7 +36,6 @@ impl Kademlia {
             } else if let Some(output) = self.published.poll_output() {
                 match output {
                     published::Output::Store { record, .. } => self.store_again(now, &record),
-                    published::Output::Issue { key, .. } if self.skips_issue(&key) => {}
                     published::Output::Issue { key, provider } => {
                         self.emit(Output::Sign { key, provider });
                     }
@@ -46,12 +44,6 @@ impl Kademlia {
                 return self.end_departure();
             }
         }
-    }
-
-    /// Returns true if a planted bug skips an issue that no command waits for.
-    fn skips_issue(&self, key: &KademliaId) -> bool {
-        planted!(self.config.bug, crate::dht::proto::bug::DhtDefect::NeverPublishesAnew)
-            && !self.issues.contains_key(key)
     }
 
     fn on_request_output(&mut self, now: Instant, output: requests::Output) {

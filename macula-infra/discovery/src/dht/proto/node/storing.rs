@@ -221,9 +221,6 @@ impl Kademlia {
     pub(super) fn store_again(&mut self, now: Instant, signed: &SignedRecordEnvelope) {
         let since_epoch = self.read_clocks(now).since_epoch;
         let Ok(record) = signed.verify(since_epoch, None, &self.rules) else { return };
-        if planted!(self.config.bug, crate::dht::proto::bug::DhtDefect::NeverPublishesAnew) {
-            return;
-        }
         let (record, condition) = (Box::new(record), RecordCondition::Any);
         let item = DhtStoreItem::Record { record, condition };
         self.start_store(

@@ -155,13 +155,12 @@ impl RequestTracker {
 
     /// Takes a request out of the window, but remembers it. Returns its operations.
     pub(super) fn give_up(&mut self, now: Instant, id: RequestId) -> Vec<DhtOperationId> {
-        let shut = planted!(self.config.bug, super::super::bug::DhtDefect::KeepsWindowShut);
         let Some(request) = self.requests.get_mut(&id) else { return Vec::new() };
         let was_open = std::mem::replace(&mut request.open, false);
         let (peer, op_ids) = (request.peer, request.op_ids.clone());
         self.timers.clear(Timer::Request(id));
         if let Some(peer) = self.peers.get_mut(&peer) {
-            peer.in_flight = peer.in_flight.saturating_sub(usize::from(was_open && !shut));
+            peer.in_flight = peer.in_flight.saturating_sub(usize::from(was_open));
         }
         if was_open {
             self.remember_late(now, id, &op_ids);

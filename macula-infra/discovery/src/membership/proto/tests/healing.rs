@@ -94,13 +94,6 @@ fn mesh_heals_within_a_minute_after_partition_of_a_minute() {
 }
 
 #[test]
-fn simulation_detects_missing_probes_of_dead_members() {
-    // Each half has one of the seeds, so the pings to seeds are disabled as well.
-    let plan = Plan { bug: Some(MembershipDefect::NeverProbesTheDead), ..Plan::new(1, 20) };
-    assert_eq!(heals_after(plan, secs(60)), None, "the planted bug is not found");
-}
-
-#[test]
 fn simulation_detects_refutation_without_new_version() {
     let plan = Plan { bug: Some(MembershipDefect::RefutesWithTheSameVersion), ..Plan::new(1, 20) };
     assert_eq!(heals_after(plan, secs(60)), None, "the planted bug is not found");

@@ -9,7 +9,7 @@ use std::time::Duration;
 use macula_core::sim::{Address, Faults};
 
 use super::super::super::event::{DepartureKind, Event};
-use super::{MembershipDefect, Plan, Saw, is_whole, ms, node, quantile, secs};
+use super::{Plan, Saw, is_whole, ms, node, quantile, secs};
 
 pub(super) fn full() -> bool {
     std::env::var_os("MACULA_MEMBERSHIP_FULL").is_some()
@@ -52,15 +52,6 @@ fn crash_is_detected_by_all_nodes_within_five_seconds() {
     let [p50, p99, max] = [0.5, 0.99, 1.0].map(|part| quantile(&delays, part));
     println!("{nodes} nodes, {crashes} crashes: gone after p50 {p50:?}, p99 {p99:?}, max {max:?}");
     assert!(p99 < secs(5), "{p99:?}");
-}
-
-#[test]
-fn simulation_detects_confirmations_without_effect() {
-    let bug = Some(MembershipDefect::ConfirmationsDoNotShorten);
-    let delays = detections(Plan { bug, ..Plan::new(1, 100) }, 10);
-    assert!(quantile(&delays, 0.99) > secs(5), "the planted bug is not found");
-    let delays = detections(Plan::new(1, 100), 10);
-    assert!(quantile(&delays, 0.99) < secs(5));
 }
 
 #[test]

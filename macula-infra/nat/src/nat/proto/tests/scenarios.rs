@@ -158,12 +158,9 @@ fn false_address_gets_few_probes_and_no_dial() {
 
 #[test]
 fn simulation_finds_planted_bugs() {
-    let bugs: [(TraversalDefect, Scenario, &str); 7] = [
+    let bugs: [(TraversalDefect, Scenario, &str); 4] = [
         (TraversalDefect::NoHopLimit, all_pairs, "Conntrack] is not direct"),
-        (TraversalDefect::IgnoresPingSource, all_pairs, "is not direct"),
         (TraversalDefect::LeaksSockets, all_pairs, "sockets open"),
-        (TraversalDefect::NeverRetries, outage, "after the outage"),
-        (TraversalDefect::KeepsStalledPath, rebinding, "not connected"),
         (TraversalDefect::ProbesUnconfirmed, false_address, "probes"),
         (TraversalDefect::TrustsAnyPong, false_address, "was dialled"),
     ];

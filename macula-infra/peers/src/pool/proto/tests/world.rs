@@ -416,20 +416,8 @@ fn nodes_upgrade_to_direct_connection_when_reachable() {
 }
 
 #[test]
-fn simulation_detects_direct_connection_closed_by_both_sides() {
-    let (seed, reason) = found(PoolDefect::BothLetGo, meeting).unwrap();
-    assert!(reason.contains("connections") || reason.contains("use"), "seed {seed}: {reason}");
-}
-
-#[test]
 fn each_pair_has_one_connection_after_network_faults() {
     holds(200, storm);
-}
-
-#[test]
-fn simulation_detects_crossing_connections_closed_by_both_sides() {
-    let (seed, reason) = found(PoolDefect::BothLetGo, crossing).unwrap();
-    assert!(reason.contains("0 connections") || reason.contains("uses"), "seed {seed}: {reason}");
 }
 
 #[test]

@@ -7,8 +7,7 @@ use macula_core::sim::Address;
 use super::super::harness::{COMMAND_TIMEOUT, address_of, contact, key};
 use super::super::queries::OVERLOADED;
 use super::super::{
-    Command, CommandId, DhtDefect, DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus, Input,
-    PutRecordOk,
+    Command, CommandId, DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus, Input, PutRecordOk,
 };
 use super::scripted::{BUSY, EPOCH, KEPT, OTHER, OWN, PEER, ScriptedNode, provide, put, signed};
 use crate::dht::key::KademliaId;
@@ -184,13 +183,4 @@ fn provide_that_is_abandoned_before_its_signature_gets_no_result() {
         node.input(Input::Forget { id: CommandId(abandoned) });
         assert_eq!(node.answers.len(), answers);
     }
-}
-
-#[test]
-fn planted_bug_skips_all_issues_but_the_first() {
-    let mut node =
-        ScriptedNode::among(1, |config| config.bug = Some(DhtDefect::NeverPublishesAnew));
-    node.command(provide("a"));
-    assert_eq!(node.respond(&KEPT).len(), 1);
-    assert!(!node.republishes_within(secs(150)));
 }

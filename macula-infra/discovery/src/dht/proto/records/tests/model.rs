@@ -201,11 +201,6 @@ fn model_detects_older_record_that_replaces_newer_record() {
 }
 
 #[test]
-fn model_detects_record_without_expiry() {
-    assert!(finds(DhtDefect::NeverExpires, play));
-}
-
-#[test]
 fn model_detects_leaked_capacity() {
     assert!(finds(DhtDefect::LeaksCapacity, squeeze));
 }

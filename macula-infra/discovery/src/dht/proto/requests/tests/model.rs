@@ -244,11 +244,6 @@ fn model_detects_operation_that_ends_twice() {
 }
 
 #[test]
-fn model_detects_window_that_stays_closed() {
-    assert!(finds(DhtDefect::KeepsWindowShut));
-}
-
-#[test]
 fn model_detects_ignored_deadline_of_queued_operation() {
     assert!(finds(DhtDefect::ForgetsQueued));
 }

@@ -180,13 +180,7 @@ impl ConnectionHandler for Counts {
         })
     }
 
-    fn unsupported(&self, _: &Arc<PeerConnection>, _: MessageKind, _: u64) {}
-
     fn closed(&self, _: &Arc<PeerConnection>, _: &Closed) {
         self.closed.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn as_any(&self) -> &(dyn std::any::Any + Send + Sync) {
-        self
     }
 }

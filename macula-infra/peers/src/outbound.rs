@@ -13,14 +13,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::identity::NodeId;
-use macula_core::wire::{HEADER_LEN, HeaderFlags, MessageKind};
+use macula_core::wire::{Frame, HEADER_LEN, HeaderFlags, MessageKind, from_body};
 use macula_infra_transport::contact::Contact;
-use macula_infra_transport::lane::Lane;
+use macula_infra_transport::lane::{BodyReader, Lane};
+use macula_infra_transport::memory::{MemoryPermit, MemoryPurpose};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-use crate::link::ConnectionGuard;
+use crate::link::{ConnectionGuard, PeerConnection};
 use crate::pacing::DialPacer;
 use crate::pool::Pool;
 
@@ -38,6 +39,9 @@ const LONG_MAX: usize = 256;
 
 /// Maximum time that frames wait for a connection, and that the transfer of a long body takes.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Timeout for receiving a long body.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A frame for a peer.
 pub struct OutgoingFrame {
@@ -61,9 +65,22 @@ impl Debug for OutgoingFrame {
 
 /// Header of a body that is too long for a frame, sent ahead of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BulkHeader {
+pub(crate) struct BulkHeader {
     /// Length of the body, in bytes.
-    pub len: u64,
+    pub(crate) len: u64,
+}
+
+/// Reads the long body of an [`OutgoingFrame`] of a peer. Returns `None` if the body is malformed,
+/// too long or late, or if there is no memory for it.
+pub async fn read_long_body(
+    link: &PeerConnection,
+    header: &Frame,
+    body: BodyReader,
+    len_max: usize,
+) -> Option<(Bytes, MemoryPermit)> {
+    let BulkHeader { len } = from_body(&header.body, link.limits()).ok()?;
+    let read = body.read((len, len_max), link.memory(), (MemoryPurpose::Message, READ_TIMEOUT));
+    tokio::time::timeout(READ_TIMEOUT, read).await.ok()?.ok()
 }
 
 impl OutgoingFrame {

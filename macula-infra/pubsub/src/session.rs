@@ -1,17 +1,15 @@
 //! Frames of pub/sub over one connection.
 
-use std::any::Any;
 use std::mem::size_of;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use macula_core::topic::Topic;
-use macula_core::wire::{Frame, Limits, MessageKind, from_body};
+use macula_core::wire::{Frame, Limits};
 use macula_infra_calls::trace;
 use macula_infra_peers::access::{Action, Principal, ProtectedResource};
 use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
-use macula_infra_peers::outbound::BulkHeader;
+use macula_infra_peers::outbound::read_long_body;
 use macula_infra_transport::Closed;
 use macula_infra_transport::lane::{BodyReader, Lane};
 use macula_infra_transport::memory::{MemoryPermit, MemoryPurpose};
@@ -24,9 +22,6 @@ use super::proto::retained::ReplicaMessage;
 use super::proto::state::OTHER_REALM;
 use super::shared::Shared;
 use super::{metrics, wire};
-
-/// Timeout for receiving a long message.
-const BULK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum ratio of a message's size in memory to its encoded size. Batches are counted separately.
 const SIZE_RATIO_MAX: usize = 4;
@@ -268,25 +263,17 @@ impl ConnectionHandler for PubSubLinkHandler {
             if !self.is_participant {
                 return self.receive(&link, &header, &[], link.limits(), None);
             }
-            let Ok(BulkHeader { len }) = from_body(&header.body, link.limits()) else { return };
-            let (len, memory) = ((len, wire::LEN_MAX), (MemoryPurpose::Message, BULK_TIMEOUT));
-            let read = tokio::time::timeout(BULK_TIMEOUT, body.read(len, link.memory(), memory));
-            if let Ok(Ok((body, permit))) = read.await {
+            if let Some((body, permit)) = read_long_body(&link, &header, body, wire::LEN_MAX).await
+            {
                 self.receive(&link, &header, &body, &Limits::for_body(wire::LEN_MAX), Some(permit));
             }
         })
     }
 
-    fn unsupported(&self, _link: &Arc<PeerConnection>, _kind: MessageKind, _id: u64) {}
-
     fn closed(&self, link: &Arc<PeerConnection>, _closed: &Closed) {
         if self.is_participant {
             self.shared.disconnected(link.node());
         }
-    }
-
-    fn as_any(&self) -> &(dyn Any + Send + Sync) {
-        self
     }
 }
 

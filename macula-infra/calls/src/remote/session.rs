@@ -1,6 +1,5 @@
 //! Calls and monitors of one connection, in both directions.
 
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -307,9 +306,5 @@ impl ConnectionHandler for Calls {
         self.inbound.close();
         let monitors = std::mem::take(&mut *self.monitors.lock());
         monitors.into_values().for_each(|(task, _)| task.abort());
-    }
-
-    fn as_any(&self) -> &(dyn Any + Send + Sync) {
-        self
     }
 }

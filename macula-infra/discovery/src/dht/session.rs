@@ -1,22 +1,20 @@
 //! Session of the DHT on one connection.
 
-use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
-use macula_core::wire::{Frame, MessageKind, from_body};
+use macula_core::wire::{Frame, MessageKind};
 use macula_infra_peers::access::Authorizer;
 use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
-use macula_infra_peers::outbound::BulkHeader;
+use macula_infra_peers::outbound::read_long_body;
 use macula_infra_peers::pool::AddressBook;
 use macula_infra_peers::pool::metrics::remembered;
 use macula_infra_transport::Closed;
 use macula_infra_transport::contact::Contact;
 use macula_infra_transport::lane::{BodyReader, Lane};
-use macula_infra_transport::memory::MemoryPurpose;
 use macula_infra_transport::overlay::is_overlay;
 use parking_lot::Mutex;
 
@@ -36,9 +34,6 @@ pub(super) const REPLY: MessageKind = MessageKind(FIRST_KIND + 1);
 
 /// Interval at which the wall clock of each peer is compared with this node's.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Timeout for receiving a long body.
-const BULK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the input for a request that was not sent.
 pub(super) const fn undelivered(id: RequestId) -> Input {
@@ -165,10 +160,7 @@ impl ConnectionHandler for DhtConnection {
             if !matches!(about.kind, REQUEST | REPLY) || !link.peer().trusted {
                 return;
             }
-            let Ok(BulkHeader { len }) = from_body(&about.body, link.limits()) else { return };
-            let (len, memory) = ((len, BODY_LEN_MAX), (MemoryPurpose::Message, BULK_TIMEOUT));
-            let read = tokio::time::timeout(BULK_TIMEOUT, body.read(len, link.memory(), memory));
-            if let Ok(Ok((body, _permit))) = read.await {
+            if let Some((body, _permit)) = read_long_body(&link, &about, body, BODY_LEN_MAX).await {
                 self.received(&link, about.kind, about.id, &body);
             }
         })
@@ -182,9 +174,5 @@ impl ConnectionHandler for DhtConnection {
 
     fn closed(&self, link: &Arc<PeerConnection>, _closed: &Closed) {
         self.dht.closed(link.node());
-    }
-
-    fn as_any(&self) -> &(dyn Any + Send + Sync) {
-        self
     }
 }

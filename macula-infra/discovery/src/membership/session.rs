@@ -1,15 +1,13 @@
 //! Frames of one connection that belong to the membership.
 
-use std::any::Any;
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
-use macula_core::wire::{Frame, MessageKind};
+use macula_core::wire::Frame;
 use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
 use macula_infra_transport::Closed;
-use macula_infra_transport::lane::{BodyReader, Lane};
+use macula_infra_transport::lane::Lane;
 
 use super::client::Membership;
 use super::limits::GossipRejection;
@@ -64,25 +62,10 @@ impl ConnectionHandler for MembershipConnection {
         }
     }
 
-    fn bulk(
-        self: Arc<Self>,
-        _link: Arc<PeerConnection>,
-        _about: Frame,
-        _body: BodyReader,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(std::future::ready(()))
-    }
-
-    fn unsupported(&self, _link: &Arc<PeerConnection>, _kind: MessageKind, _id: u64) {}
-
     fn closed(&self, link: &Arc<PeerConnection>, closed: &Closed) {
         // A probe would dial the node again, so that no idle connection would ever end.
         if !closed.is_orderly() {
             self.membership.0.actor.send(Input::Disconnected { node: link.node() });
         }
-    }
-
-    fn as_any(&self) -> &(dyn Any + Send + Sync) {
-        self
     }
 }

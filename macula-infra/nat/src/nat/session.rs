@@ -1,19 +1,17 @@
 //! Frames of one connection that belong to NAT traversal, and the changes of its path.
 
-use std::any::Any;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
 use macula_core::wire::{Frame, HeaderFlags, MessageKind, from_body, to_body};
 use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
 use macula_infra_peers::pool::metrics::remembered;
-use macula_infra_transport::lane::{BodyReader, Lane};
+use macula_infra_transport::lane::Lane;
 use macula_infra_transport::{Carrier, Closed, PathEvent};
 use parking_lot::Mutex;
 
@@ -187,15 +185,6 @@ impl ConnectionHandler for NatConnection {
         }
     }
 
-    fn bulk(
-        self: Arc<Self>,
-        _: Arc<PeerConnection>,
-        _: Frame,
-        _: BodyReader,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(std::future::ready(()))
-    }
-
     fn unsupported(&self, link: &Arc<PeerConnection>, kind: MessageKind, _id: u64) {
         if kind == SIGNAL {
             self.nat.0.actor.send(Input::Unsupported(link.node()));
@@ -204,10 +193,6 @@ impl ConnectionHandler for NatConnection {
 
     fn closed(&self, link: &Arc<PeerConnection>, _closed: &Closed) {
         self.nat.0.relays.lock().remove(&link.id);
-    }
-
-    fn as_any(&self) -> &(dyn Any + Send + Sync) {
-        self
     }
 }
 

@@ -1,12 +1,10 @@
 //! Frames of one connection that belong to relaying: requests to a relay, and datagrams.
 
-use std::any::Any;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
@@ -14,7 +12,7 @@ use macula_core::wire::{Frame, HeaderFlags, MessageKind, from_body};
 use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
 use macula_infra_peers::pool::metrics::remembered;
 use macula_infra_transport::Closed;
-use macula_infra_transport::lane::{BodyReader, Lane};
+use macula_infra_transport::lane::Lane;
 use macula_infra_transport::overlay::is_overlay;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -209,15 +207,6 @@ impl ConnectionHandler for RelayConnection {
         }
     }
 
-    fn bulk(
-        self: Arc<Self>,
-        _: Arc<PeerConnection>,
-        _: Frame,
-        _: BodyReader,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(std::future::ready(()))
-    }
-
     fn unsupported(&self, link: &Arc<PeerConnection>, kind: MessageKind, _id: u64) {
         if kind == RESERVE {
             self.relay.0.actor.send(Input::Denied { relay: link.node() });
@@ -239,10 +228,6 @@ impl ConnectionHandler for RelayConnection {
         if routes.uses(node) && !is_replaced {
             routes.lost(now, node);
         }
-    }
-
-    fn as_any(&self) -> &(dyn Any + Send + Sync) {
-        self
     }
 }
 

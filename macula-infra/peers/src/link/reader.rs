@@ -123,7 +123,7 @@ impl ConnectionReader {
                     link.handlers.unsupported(link, MessageKind(kind), frame.id);
                 }
             }
-            _ => link.handlers.frame(link, Lane::Control, frame),
+            _ => link.handlers.frames(link, Lane::Control, frame, &mut std::iter::empty()),
         }
         Ok(())
     }

@@ -52,23 +52,22 @@ pub trait ConnectionHandler: Any + Send + Sync {
         more.for_each(|frame| self.frame(link, lane, frame));
     }
 
-    /// Handles a long body, which `about` describes.
+    /// Handles a long body, which `about` describes. By default, the body is discarded.
     fn bulk(
         self: Arc<Self>,
-        link: Arc<PeerConnection>,
-        about: Frame,
-        body: BodyReader,
-    ) -> BoxFuture<'static, ()>;
+        _link: Arc<PeerConnection>,
+        _about: Frame,
+        _body: BodyReader,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
 
     /// Handles the notice that the peer does not support a frame of this service, which was sent with
     /// this correlation id.
-    fn unsupported(&self, link: &Arc<PeerConnection>, kind: MessageKind, id: u64);
+    fn unsupported(&self, _link: &Arc<PeerConnection>, _kind: MessageKind, _id: u64) {}
 
     /// Handles the end of the connection. Called once.
     fn closed(&self, link: &Arc<PeerConnection>, closed: &Closed);
-
-    /// Returns the session as `Any`, for downcasts.
-    fn as_any(&self) -> &(dyn Any + Send + Sync);
 }
 
 /// The services of a node, and their budget for the memory that data of peers takes.
@@ -122,7 +121,8 @@ impl ConnectionHandlers {
     }
 
     pub(super) fn get<S: ConnectionHandler>(&self, first_kind: u8) -> Option<&S> {
-        self.of(first_kind)?.as_any().downcast_ref()
+        let handler: &dyn Any = &**self.of(first_kind)?;
+        handler.downcast_ref()
     }
 
     pub(super) fn close(&self, link: &Arc<PeerConnection>, closed: &Closed) {
@@ -135,14 +135,6 @@ impl ConnectionHandlers {
     pub(super) fn unsupported(&self, link: &Arc<PeerConnection>, kind: MessageKind, id: u64) {
         if let Some(handler) = self.of(kind.0) {
             handler.unsupported(link, kind, id);
-        }
-    }
-
-    /// Passes a frame to the service that owns its type, or replies that the type is unsupported.
-    pub(super) fn frame(&self, link: &Arc<PeerConnection>, lane: Lane, frame: Frame) {
-        match self.of(frame.kind.0) {
-            Some(handler) => handler.frame(link, lane, frame),
-            None => unsupported(link, &frame),
         }
     }
 

@@ -287,8 +287,4 @@ impl ConnectionHandler for ConnectionStreams {
         let accepted = std::mem::take(&mut *self.accepted.lock());
         opened.chain(accepted.into_values()).for_each(|endpoint| endpoint.lost(link));
     }
-
-    fn as_any(&self) -> &(dyn Any + Send + Sync) {
-        self
-    }
 }

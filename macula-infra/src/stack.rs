@@ -139,48 +139,32 @@ pub struct Config {
     pub telemetry: Vec<ChildSpec>,
 }
 
-/// Settings for finding other nodes, and for being found.
-#[derive(Debug, Clone)]
-pub struct Discovery {
-    /// The realm, whose name goes into all keys.
-    pub realm: String,
-    /// Name of the node, which other nodes get.
-    pub name: Option<Arc<str>>,
-    /// Role of the node in the mesh.
-    pub role: MemberRole,
-    /// Addresses at which others can dial the node, if it does not listen on these.
-    pub advertise: Vec<SocketAddr>,
-    /// Configuration of the bootstrap, which finds the mesh.
-    pub bootstrap: bootstrap::Config,
-    /// The membership's configuration.
-    pub membership: membership::config::Config,
-    /// The DHT's configuration.
-    pub dht: dht::proto::node::Config,
-    /// Configuration for using relays, and for being one.
-    pub relay: relay::Config,
-    /// The settings of pub/sub.
-    pub pubsub: pubsub::Config,
-    /// Limits of the records that the DHT accepts. All nodes of the mesh need the same.
-    pub limits: dht::validation::Limits,
-    /// Routing table of an earlier incarnation.
-    pub saved: dht::proto::table::RoutingSnapshot,
-}
-
-impl Default for Discovery {
-    fn default() -> Self {
-        Self {
-            realm: "default".to_owned(),
-            name: None,
-            role: MemberRole::Server,
-            advertise: Vec::new(),
-            bootstrap: bootstrap::Config::default(),
-            membership: membership::config::Config::default(),
-            dht: dht::proto::node::Config::default(),
-            relay: relay::Config::default(),
-            pubsub: pubsub::Config::default(),
-            limits: dht::validation::Limits::default(),
-            saved: dht::proto::table::RoutingSnapshot::default(),
-        }
+macula_core::settings! {
+    /// Settings for finding other nodes, and for being found.
+    #[derive(Debug, Clone)]
+    pub struct Discovery {
+        /// The realm, whose name goes into all keys.
+        pub realm: String = "default".to_owned();
+        /// Name of the node, which other nodes get.
+        pub name: Option<Arc<str>> = None;
+        /// Role of the node in the mesh.
+        pub role: MemberRole = MemberRole::Server;
+        /// Addresses at which others can dial the node, if it does not listen on these.
+        pub advertise: Vec<SocketAddr> = Vec::new();
+        /// Configuration of the bootstrap, which finds the mesh.
+        pub bootstrap: bootstrap::Config = bootstrap::Config::default();
+        /// The membership's configuration.
+        pub membership: membership::config::Config = membership::config::Config::default();
+        /// The DHT's configuration.
+        pub dht: dht::proto::node::Config = dht::proto::node::Config::default();
+        /// Configuration for using relays, and for being one.
+        pub relay: relay::Config = relay::Config::default();
+        /// The settings of pub/sub.
+        pub pubsub: pubsub::Config = pubsub::Config::default();
+        /// Limits of the records that the DHT accepts. All nodes of the mesh need the same.
+        pub limits: dht::validation::Limits = dht::validation::Limits::default();
+        /// Routing table of an earlier incarnation.
+        pub saved: dht::proto::table::RoutingSnapshot = dht::proto::table::RoutingSnapshot::default();
     }
 }
 

@@ -9,7 +9,7 @@ use super::record::{SignedRecordEnvelope, VerifiedRecordEntry};
 use crate::registration::{ProviderPermit, ProviderQuota};
 
 /// Publications of this node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Publications {
     /// Maximum number of records, and of providers.
     pub(super) count_max: usize,
@@ -29,13 +29,8 @@ struct RememberedPut {
 }
 
 impl Publications {
-    pub(super) const fn new(count_max: usize) -> Self {
-        Self {
-            count_max,
-            providers: BTreeMap::new(),
-            permits: BTreeMap::new(),
-            records: BTreeMap::new(),
-        }
+    pub(super) fn new(count_max: usize) -> Self {
+        Self { count_max, ..Self::default() }
     }
 
     /// Adds a record, unless a newer one is known.

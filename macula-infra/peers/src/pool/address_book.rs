@@ -33,9 +33,10 @@ const PEERS_MAX: usize = 100_000;
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Way in which a peer became known. If the book is full, the lower ones are removed first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 enum Origin {
     /// Third nodes have reported the peer.
+    #[default]
     Reported,
     /// The peer is a member of the mesh, or was connected.
     Known,
@@ -43,7 +44,7 @@ enum Origin {
     Configured,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 struct PeerAddresses {
     origin: Origin,
     /// Position in the order in which peers became known.
@@ -102,7 +103,7 @@ impl PeerAddresses {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct AddressEntries {
     peers: BTreeMap<NodeId, PeerAddresses>,
     /// The peers that can be removed, the first to remove first.
@@ -148,13 +149,9 @@ impl AddressEntries {
                 origin,
                 number,
                 is_used: true,
-                configured: Vec::new(),
-                announced: VecDeque::new(),
-                reported: Vec::new(),
-                verified: Vec::new(),
                 can_punch: true,
                 awaits_record: true,
-                record_deadline: None,
+                ..PeerAddresses::default()
             };
             self.peers.insert(peer, entry);
         }
@@ -204,15 +201,7 @@ impl Default for AddressBook {
 
 impl AddressBook {
     fn with_peers_max(peers_max: usize) -> Self {
-        Self(Arc::new(Mutex::new(AddressEntries {
-            peers: BTreeMap::new(),
-            removable: BTreeSet::new(),
-            peers_max,
-            next_number: 0,
-            has_loopback: false,
-            has_link_local: false,
-            records: watch::Sender::default(),
-        })))
+        Self(Arc::new(Mutex::new(AddressEntries { peers_max, ..AddressEntries::default() })))
     }
 
     /// Adds permanent addresses of a peer.

@@ -46,7 +46,7 @@ impl TopicHistory {
 }
 
 /// Stored messages.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Archive {
     limits: ArchiveLimits,
     topics: BTreeMap<Topic, TopicHistory>,
@@ -60,15 +60,8 @@ pub(crate) struct Archive {
 }
 
 impl Archive {
-    pub(crate) const fn new(limits: ArchiveLimits) -> Self {
-        Self {
-            limits,
-            topics: BTreeMap::new(),
-            oldest: BTreeMap::new(),
-            len: 0,
-            deleted: BTreeMap::new(),
-            deletions: BTreeMap::new(),
-        }
+    pub(crate) fn new(limits: ArchiveLimits) -> Self {
+        Self { limits, ..Self::default() }
     }
 
     /// Returns true if a late subscriber of a topic can get a message.

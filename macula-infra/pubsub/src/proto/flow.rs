@@ -171,7 +171,7 @@ fn position(count: usize) -> u64 {
 }
 
 /// The sending end of a flow.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct SessionSendQueue {
     id: FlowId,
     waiting: VecDeque<SessionQueueItem>,
@@ -198,25 +198,8 @@ pub(crate) struct SessionSendQueue {
 }
 
 impl SessionSendQueue {
-    pub(crate) const fn new(id: FlowId) -> Self {
-        Self {
-            id,
-            waiting: VecDeque::new(),
-            waiting_count: 0,
-            waiting_len: 0,
-            in_flight: VecDeque::new(),
-            in_flight_count: 0,
-            in_flight_len: 0,
-            done: 0,
-            cursor: 0,
-            sent: 0,
-            received: 0,
-            long: None,
-            missing: BTreeMap::new(),
-            unsettled: BTreeMap::new(),
-            unsettled_count: 0,
-            unsettled_len: 0,
-        }
+    pub(crate) fn new(id: FlowId) -> Self {
+        Self { id, ..Self::default() }
     }
 
     /// Returns the number of queued entries, and their length in bytes.

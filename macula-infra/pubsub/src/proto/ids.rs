@@ -34,7 +34,7 @@ impl Ticket {
 }
 
 /// Id of a session, which the publisher's end chooses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct SessionId(pub(crate) u64);
 
 impl SessionId {
@@ -55,7 +55,9 @@ pub struct PublisherIncarnation {
 }
 
 /// Id of a flow of a session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default,
+)]
 #[serde(into = "u8", try_from = "u8")]
 pub struct FlowId(u8);
 

@@ -11,7 +11,7 @@ use super::message::{
 use super::receipt::{ReceiptLog, UNSETTLED_MAX};
 
 /// The receiving end of a flow.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct SessionReceiveQueue {
     id: FlowId,
     received: u64,
@@ -48,20 +48,8 @@ pub(crate) enum BatchResult {
 
 impl SessionReceiveQueue {
     pub(crate) fn new(id: FlowId, wants_receipts: bool) -> Self {
-        Self {
-            id,
-            received: 0,
-            done: 0,
-            buffer: VecDeque::new(),
-            buffer_count: 0,
-            buffer_len: 0,
-            failures: BTreeMap::new(),
-            resend_from: None,
-            unreported: 0,
-            is_changed: false,
-            sends_receipts: wants_receipts && id.qos() == Qos::AtLeastOnce,
-            receipts: ReceiptLog::default(),
-        }
+        let sends_receipts = wants_receipts && id.qos() == Qos::AtLeastOnce;
+        Self { id, sends_receipts, ..Self::default() }
     }
 
     pub(crate) const fn received(&self) -> u64 {

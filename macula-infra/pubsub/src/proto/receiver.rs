@@ -28,7 +28,7 @@ const QUEUE_LEN_MAX: usize = 4_096;
 const ENTRY_LEN: usize = 64;
 
 /// Subscriber's end of a session.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ReceiverSession {
     pub(crate) session: SessionId,
     /// Incarnation of the publisher's end.
@@ -60,20 +60,8 @@ impl ReceiverSession {
         incarnation: PublisherIncarnation,
         wants_receipts: bool,
     ) -> Self {
-        Self {
-            session,
-            incarnation,
-            flows: FlowId::each(|id| SessionReceiveQueue::new(id, wants_receipts)),
-            requested: BTreeSet::new(),
-            requests_all: false,
-            is_active: true,
-            version: 0,
-            changes: BTreeMap::new(),
-            queue: VecDeque::new(),
-            unanswered: BTreeSet::new(),
-            replaying: BTreeSet::new(),
-            has_unsent: false,
-        }
+        let flows = FlowId::each(|id| SessionReceiveQueue::new(id, wants_receipts));
+        Self { session, incarnation, flows, is_active: true, ..Self::default() }
     }
 
     pub(crate) fn flow(&mut self, flow: FlowId) -> Option<&mut SessionReceiveQueue> {

@@ -16,9 +16,8 @@ use macula_core::network::{
 };
 use macula_core::path::{InvalidId, Path};
 use macula_infra_calls::remote::{
-    CallContext, CallError, CallHandler, CallRefusal, Context, Headers, InboundRequest,
-    OutboundCall, Remote, ServeError, ServiceRegistration, Unavailability, decode, encode, port,
-    respond,
+    CallContext, CallError, CallHandler, CallRefusal, Context, InboundRequest, OutboundCall,
+    Remote, ServeError, ServiceRegistration, Unavailability, decode, encode, port, respond,
 };
 use macula_infra_peers::access::{Authorizer, ServiceRights};
 
@@ -80,14 +79,8 @@ impl RequestClient for RemotePortClient {
         Box::pin(async move {
             let len_max = self.calling.body_len_max();
             let body = encode(&request, len_max).map_err(port_error)?;
-            let call = OutboundCall {
-                remote: Remote { calling: self.calling.clone(), node },
-                name: Arc::clone(&self.name),
-                headers: Headers::default(),
-                timeout,
-                waits_for_capacity: true,
-                waits: false,
-            };
+            let remote = Remote { calling: self.calling.clone(), node };
+            let call = OutboundCall::new(remote, Arc::clone(&self.name), timeout);
             let response = call.send(body).await.map_err(port_error)?;
             decode(&response, len_max).map_err(port_error)
         })

@@ -294,15 +294,11 @@ impl Resolver {
     ) -> Result<Bytes, CallError> {
         let call = async {
             self.connected(node, left, request.name, request.deadline).await?;
-            let call = OutboundCall {
-                remote: self.remote(node),
-                name: Arc::clone(request.name),
-                headers: request.headers.clone(),
-                timeout: request.deadline.saturating_duration_since(TokioClock.now()),
-                waits_for_capacity: true,
-                waits: false,
-            };
-            call.send(request.body.clone()).await
+            let timeout = request.deadline.saturating_duration_since(TokioClock.now());
+            let call = OutboundCall::new(self.remote(node), Arc::clone(request.name), timeout);
+            OutboundCall { headers: request.headers.clone(), ..call }
+                .send(request.body.clone())
+                .await
         };
         call.await.inspect_err(|error| self.invalidate_on(request.name, node, error))
     }

@@ -119,16 +119,9 @@ impl SharedSocket {
                     }
                     // The endpoint that does not know the token would respond with a reset, and so would the peer.
                     DatagramClass::Unknown => {
-                        self.pass(
-                            Side::Dialler,
-                            DatagramAddresses::of(UNSPECIFIED_ADDRESS),
-                            payload,
-                        );
-                        self.pass(
-                            Side::Acceptor,
-                            DatagramAddresses::of(UNSPECIFIED_ADDRESS),
-                            payload,
-                        );
+                        let envelope = DatagramAddresses::of(UNSPECIFIED_ADDRESS);
+                        self.pass(Side::Dialler, envelope, payload);
+                        self.pass(Side::Acceptor, envelope, payload);
                     }
                 }
             };

@@ -9,7 +9,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::error::CallError;
-use super::headers::Headers;
 use super::monitor::Monitor;
 use super::node::Remote;
 use super::outbound::{OutboundCall, decode, encode};
@@ -118,14 +117,8 @@ impl<Q: Serialize, R: DeserializeOwned> RemoteHandle<Q, R> {
     async fn send_request(&self, waits_for_capacity: bool, request: &Q) -> Result<R, CallError> {
         let len_max = self.remote.calling.body_len_max();
         let body = encode(request, len_max)?;
-        let call = OutboundCall {
-            remote: self.remote.clone(),
-            name: Arc::clone(&self.name),
-            headers: Headers::default(),
-            timeout: self.timeout,
-            waits_for_capacity,
-            waits: self.waits,
-        };
+        let call = OutboundCall::new(self.remote.clone(), Arc::clone(&self.name), self.timeout);
+        let call = OutboundCall { waits_for_capacity, waits: self.waits, ..call };
         decode(&call.send(body).await?, len_max)
     }
 

@@ -90,6 +90,13 @@ pub(crate) async fn send_frame<T: Serialize>(
 }
 
 impl OutboundCall {
+    /// Creates a call without headers, which waits for capacity but not for an unreachable node.
+    #[must_use]
+    pub fn new(remote: Remote, name: Arc<str>, timeout: Duration) -> Self {
+        let headers = Headers::default();
+        Self { remote, name, headers, timeout, waits_for_capacity: true, waits: false }
+    }
+
     /// Sends the request and waits for the response.
     pub fn send(self, body: Bytes) -> BoxFuture<'static, Result<Bytes, CallError>> {
         // Boxed, so that programs do not compile it again.

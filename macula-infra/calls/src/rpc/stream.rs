@@ -329,7 +329,7 @@ async fn request(
         within_ms: millis(deadline.saturating_duration_since(TokioClock.now())),
         idle_ms: Some(millis(target.timeout)),
         depth: (depth > 0).then_some(depth),
-        credit: WINDOW.into(),
+        credit: WINDOW,
         headers: (!target.headers.is_empty()).then_some(Cow::Borrowed(&target.headers)),
     };
     send_frame(&link, (OPEN, HeaderFlags::default(), id), &request).await?;

@@ -19,7 +19,7 @@ pub const BITS: usize = 256;
 /// Identifier of a realm: the hash of its name. Every key includes it, so that the names of one
 /// realm are unknown in another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct RealmId(#[serde(with = "bytes")] [u8; 32]);
+pub struct RealmId(#[serde(with = "serde_bytes")] [u8; 32]);
 
 impl RealmId {
     /// Returns the identifier of the realm with this name.
@@ -43,7 +43,7 @@ impl Debug for RealmId {
 
 /// Position of a node or record in the key space.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct KademliaId(#[serde(with = "bytes")] [u8; 32]);
+pub struct KademliaId(#[serde(with = "serde_bytes")] [u8; 32]);
 
 /// XOR distance of two keys, as one number in two halves.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -148,20 +148,6 @@ impl Debug for Distance {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self([high, low]) = self;
         write!(f, "{high:032x}{low:032x}")
-    }
-}
-
-/// Serialization of 32 bytes as one byte string, and not as 32 numbers.
-mod bytes {
-    use serde::{Deserialize as _, Deserializer, Serializer};
-    use serde_bytes::ByteArray;
-
-    pub(super) fn serialize<S: Serializer>(bytes: &[u8; 32], to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_bytes(bytes)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<[u8; 32], D::Error> {
-        Ok(ByteArray::<32>::deserialize(from)?.into_array())
     }
 }
 

@@ -15,7 +15,7 @@ use super::proof::Sender;
 use super::proto::Input;
 use super::wire::MESSAGE;
 
-/// Creates the handlers of connections.
+/// Handler of the membership frames of all connections.
 #[derive(Debug, Clone)]
 pub struct MembershipService(pub Membership);
 
@@ -26,8 +26,7 @@ impl ProtocolHandler for MembershipService {
 
     fn open(&self, link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler> {
         self.0.0.actor.send(Input::Connected { node: link.node() });
-        let is_trusted = link.peer().trusted;
-        Arc::new(MembershipConnection { membership: self.0.clone(), is_trusted })
+        Arc::new(Self(self.0.clone()))
     }
 
     fn retain_nodes(&self, is_known: &dyn Fn(NodeId) -> bool) {
@@ -35,25 +34,18 @@ impl ProtocolHandler for MembershipService {
     }
 }
 
-/// Handler of the membership frames of one connection.
-#[derive(Debug)]
-struct MembershipConnection {
-    membership: Membership,
-    /// False for an untrusted peer that was only reported. Its messages are ignored.
-    is_trusted: bool,
-}
-
-impl ConnectionHandler for MembershipConnection {
+impl ConnectionHandler for MembershipService {
     fn frame(&self, link: &Arc<PeerConnection>, _lane: Lane, frame: Frame) {
         if frame.kind != MESSAGE {
             return unsupported(link, &frame);
         }
-        if !self.is_trusted {
+        // An untrusted peer that was only reported has a connection too.
+        if !link.peer().trusted {
             return;
         }
         let peer = link.node();
         let sender = Sender { node: peer, chain: link.peer().chain() };
-        match self.membership.receive(TokioClock.now(), sender, &frame.body) {
+        match self.0.receive(TokioClock.now(), sender, &frame.body) {
             Ok(()) => {}
             Err(error @ GossipRejection::Flood) => tracing::debug!(peer = peer.short(), %error),
             Err(GossipRejection::Invalid(error)) => {
@@ -65,7 +57,7 @@ impl ConnectionHandler for MembershipConnection {
     fn closed(&self, link: &Arc<PeerConnection>, closed: &Closed) {
         // A probe would dial the node again, so that no idle connection would ever end.
         if !closed.is_orderly() {
-            self.membership.0.actor.send(Input::Disconnected { node: link.node() });
+            self.0.0.actor.send(Input::Disconnected { node: link.node() });
         }
     }
 }

@@ -137,15 +137,6 @@ impl PermissionRule {
         self.actions.is_empty() || self.actions.contains(&Action::Call)
     }
 
-    fn matches(
-        &self,
-        principal: Principal<'_>,
-        action: Action,
-        name: ProtectedResource<'_>,
-    ) -> bool {
-        self.matches_request(action, name) && self.matches_node(principal.node, principal.roles)
-    }
-
     /// Returns true if the rule applies to an action and a name.
     pub(super) fn matches_request(&self, action: Action, name: ProtectedResource<'_>) -> bool {
         let matches_name = |pattern: &Pattern| match self.effect {
@@ -190,8 +181,7 @@ impl RuleSet {
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Result<(), DenyReason> {
-        self.first_decision(|rule| rule.matches(principal, action, name))
-            .unwrap_or_else(|| self.default_decision())
+        self.decide_by_rule(principal, action, name).unwrap_or_else(|| self.default_decision())
     }
 
     /// Decides for roles alone. Rules that name only nodes do not apply.
@@ -220,7 +210,10 @@ impl RuleSet {
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Option<Result<(), DenyReason>> {
-        self.first_decision(|rule| rule.matches(principal, action, name))
+        let Principal { node, roles, .. } = principal;
+        self.first_decision(|rule| {
+            rule.matches_request(action, name) && rule.matches_node(node, roles)
+        })
     }
 
     fn first_decision(

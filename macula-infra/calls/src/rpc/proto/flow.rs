@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of items sent ahead of the reader. Short items need many to keep a connection
 /// busy while a grant is under way.
@@ -28,9 +29,9 @@ pub(crate) const BYTES_AHEAD_MAX: u32 = 256 * 1024;
 /// Number of grants that return the whole credit. With only two, the sender and the reader often wait for each other.
 const GRANTS: u32 = 4;
 
-/// Credit that one side grants the other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct CreditGrant {
+/// Credit that one side grants the other: further items and bytes that may be sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct CreditGrant {
     pub(crate) items: u32,
     pub(crate) bytes: u32,
 }

@@ -20,7 +20,7 @@ use serde::Serialize;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::wire::{BACK, CREDIT, Credit, END, FINISH, ITEM, RESET, StreamEnd};
+use super::wire::{BACK, CREDIT, END, FINISH, ITEM, RESET, StreamEnd};
 use crate::remote::{CALL_LEN, CallError, Interruption};
 use crate::rpc::proto::flow::{CreditGrant, StreamReadResult, StreamSendError, StreamSide, WINDOW};
 
@@ -249,8 +249,8 @@ impl StreamEndpoint {
         let is_legal = match kind {
             CREDIT => {
                 self.record_progress();
-                let credit = from_body::<Credit>(body, &limits);
-                credit.map(|credit| self.side.lock().granted(credit.into())).is_ok()
+                let credit = from_body::<CreditGrant>(body, &limits);
+                credit.map(|credit| self.side.lock().granted(credit)).is_ok()
             }
             FINISH => {
                 self.side.lock().finished();
@@ -297,7 +297,7 @@ impl StreamEndpoint {
 
     /// Accepts the stream: the other endpoint may send.
     pub(super) fn accept(self: &Arc<Self>) {
-        self.send_frame(CREDIT, &Credit::from(WINDOW));
+        self.send_frame(CREDIT, &WINDOW);
     }
 
     fn record_progress(&self) {
@@ -315,7 +315,7 @@ impl StreamEndpoint {
         Box::pin(async move {
             loop {
                 if self.check_progress().await {
-                    self.send_frame(CREDIT, &Credit::from(CreditGrant::default()));
+                    self.send_frame(CREDIT, &CreditGrant::default());
                 }
             }
         })
@@ -434,7 +434,7 @@ impl StreamEndpoint {
         let Some((item, granted)) = next.await? else { return Ok(None) };
         self.record_progress();
         if granted != CreditGrant::default() {
-            self.send_frame(CREDIT, &Credit::from(granted));
+            self.send_frame(CREDIT, &granted);
         }
         Ok(Some(item))
     }

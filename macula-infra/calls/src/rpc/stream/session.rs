@@ -205,7 +205,7 @@ impl ConnectionStreams {
         let transport = StreamTransport::Link(link.acquire_for_peer());
         let idle = request.idle_ms.map_or(timeout, Duration::from_millis).min(timeout);
         let timeouts = StreamTimeouts { deadline: TokioClock.now() + timeout, idle };
-        let credit = Some(request.credit.into());
+        let credit = Some(request.credit);
         let endpoint = StreamEndpoint::new(frame.id, credit, transport, timeouts);
         endpoint
             .resize_memory(0)

@@ -18,7 +18,7 @@ pub const FIRST_KIND: u8 = 0x40;
 pub const OPEN: MessageKind = MessageKind(0x40);
 /// Item of the stream: the body is the item itself.
 pub const ITEM: MessageKind = MessageKind(0x41);
-/// Further credit: the body is a [`Credit`]. The first one accepts the stream. An empty one reports progress.
+/// Further credit: the body is a [`CreditGrant`]. The first one accepts the stream. An empty one reports progress.
 pub const CREDIT: MessageKind = MessageKind(0x42);
 /// The opener has finished sending.
 pub const FINISH: MessageKind = MessageKind(0x43);
@@ -44,16 +44,9 @@ pub struct StreamOpenRequest<'a> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub depth: Option<u8>,
     /// Initial credit of the other side.
-    pub credit: Credit,
+    pub credit: CreditGrant,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub headers: Option<Cow<'a, Headers>>,
-}
-
-/// Further items and bytes that may be sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Credit {
-    pub items: u32,
-    pub bytes: u32,
 }
 
 /// End of a stream.
@@ -64,23 +57,11 @@ pub struct StreamEnd {
     pub failure: Option<CallFailure>,
 }
 
-impl From<CreditGrant> for Credit {
-    fn from(CreditGrant { items, bytes }: CreditGrant) -> Self {
-        Self { items, bytes }
-    }
-}
-
-impl From<Credit> for CreditGrant {
-    fn from(Credit { items, bytes }: Credit) -> Self {
-        Self { items, bytes }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::borrow::Cow;
 
-    use super::{Credit, StreamEnd, StreamOpenRequest};
+    use super::{CreditGrant, StreamEnd, StreamOpenRequest};
     use crate::remote::{CallError, Headers};
     use crate::rpc::proto::flow::WINDOW;
     use data_encoding::HEXLOWER;
@@ -100,14 +81,14 @@ mod tests {
             within_ms: 5000,
             idle_ms: None,
             depth: None,
-            credit: WINDOW.into(),
+            credit: WINDOW,
             headers: None,
         };
         let failure = CallError::Failed("no such player".to_owned()).to_wire();
         let all = [
             golden(&open),
             golden(&StreamOpenRequest { headers: Some(Cow::Owned(headers)), ..open }),
-            golden(&Credit { items: 32, bytes: 70_000 }),
+            golden(&CreditGrant { items: 32, bytes: 70_000 }),
             golden(&StreamEnd { failure: None }),
             golden(&StreamEnd { failure: Some(failure) }),
         ];
@@ -119,7 +100,7 @@ mod tests {
         fn decoding_random_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let limits = Limits::default();
             drop(from_body::<StreamOpenRequest<'_>>(&bytes, &limits));
-            drop(from_body::<Credit>(&bytes, &limits));
+            drop(from_body::<CreditGrant>(&bytes, &limits));
             drop(from_body::<StreamEnd>(&bytes, &limits));
         }
     }

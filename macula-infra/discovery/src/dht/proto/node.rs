@@ -42,7 +42,7 @@ mod transfers;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -66,7 +66,6 @@ use crate::dht::key::KademliaId;
 use crate::dht::validation::{self, RecordPolicy};
 use crate::dht::wire::{DhtRejectReason, KademliaRpc};
 use leaving::Departure;
-use members::KnownMembers;
 use query::{DhtQuery, DhtQueryId};
 use transfers::{TransferItem, Transfers};
 
@@ -143,7 +142,7 @@ pub struct Kademlia {
     providers: Providers,
     published: Republisher,
     limits: Limits,
-    members: KnownMembers,
+    members: BTreeSet<NodeId>,
     cache: Cache<KademliaId, GetRecordOk, CommandId>,
     estimator: Estimator,
     /// Queries in progress, boxed because the map moves its values.
@@ -209,7 +208,7 @@ impl Kademlia {
             },
             rules,
             limits: Limits::new(config.limits),
-            members: KnownMembers::default(),
+            members: BTreeSet::new(),
             cache: Cache::new(config.cache),
             estimator: Estimator::default(),
             queries: BTreeMap::new(),

@@ -316,24 +316,9 @@ impl Providers {
         let Some(stored) = self.providers.remove(&id) else { return };
         self.usage.remove(&stored.rank, stored.relayed_by);
         self.timers.clear(id);
-        if let Entry::Occupied(mut nodes) = self.by_key.entry(id.0) {
-            nodes.get_mut().remove(&(stored.rank.is_vouched, id.1));
-            if nodes.get().is_empty() {
-                nodes.remove();
-            }
-        }
-        if let Entry::Occupied(mut keys) = self.by_node.entry(id.1) {
-            keys.get_mut().remove(&id.0);
-            if keys.get().is_empty() {
-                keys.remove();
-            }
-        }
-        if let Entry::Occupied(mut withdrawals) = self.withdrawals.entry(id.1) {
-            withdrawals.get_mut().remove(&(stored.rank.expires_at, id.0));
-            if withdrawals.get().is_empty() {
-                withdrawals.remove();
-            }
-        }
+        remove_from_index(&mut self.by_key, id.0, &(stored.rank.is_vouched, id.1));
+        remove_from_index(&mut self.by_node, id.1, &id.0);
+        remove_from_index(&mut self.withdrawals, id.1, &(stored.rank.expires_at, id.0));
     }
 
     /// Returns up to `max` providers of a key: a random choice if there are more, with members of the
@@ -429,6 +414,16 @@ fn shuffle_first<T>(items: &mut [T], count: usize, entropy: &mut SeededRng) {
         let left = u64::try_from(items.len() - at).unwrap_or(u64::MAX);
         let chosen = usize::try_from(entropy.gen_range(left)).unwrap_or(0);
         items.swap(at, at + chosen);
+    }
+}
+
+/// Removes a value from the set under a key, and the set if it is empty then.
+fn remove_from_index<K: Ord, V: Ord>(index: &mut BTreeMap<K, BTreeSet<V>>, key: K, value: &V) {
+    if let Entry::Occupied(mut values) = index.entry(key) {
+        values.get_mut().remove(value);
+        if values.get().is_empty() {
+            values.remove();
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use macula_core::wire::{HeaderFlags, Limits, MessageKind, from_body};
 use macula_infra_calls::remote::{CallError, CallRefusal, Interruption};
 use macula_infra_calls::rpc::stream::wire::{
-    BACK, CREDIT, Credit, END, FINISH, ITEM, OPEN, RESET, StreamEnd, StreamOpenRequest,
+    BACK, CREDIT, END, FINISH, ITEM, OPEN, RESET, StreamEnd, StreamOpenRequest,
 };
 use macula_infra_calls::rpc::stream::{StreamReceiver, StreamSender, WINDOW};
 use macula_infra_transport::lane::FrameReader;
@@ -27,7 +27,7 @@ async fn serve_idle(node: &Node, time: Duration) {
 }
 
 fn request() -> StreamOpenRequest<'static> {
-    let (to, credit) = ("!idle", WINDOW.into());
+    let (to, credit) = ("!idle", WINDOW);
     StreamOpenRequest { to, within_ms: 60_000, idle_ms: None, depth: None, credit, headers: None }
 }
 
@@ -45,7 +45,7 @@ async fn open(node: &Node, peer: &mut Peer) -> (StreamSender<u8>, StreamReceiver
     let (halves, frames) = tokio::join!(opening, async {
         let mut frames = peer.answers().await;
         assert_eq!(next(&mut frames, OPEN).await.id, 1);
-        peer.rpc.send((CREDIT, BACK, 1), &Credit::from(WINDOW)).unwrap();
+        peer.rpc.send((CREDIT, BACK, 1), &WINDOW).unwrap();
         frames
     });
     let (sender, receiver) = halves.unwrap();

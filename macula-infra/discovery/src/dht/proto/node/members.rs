@@ -1,6 +1,5 @@
 //! Members of the mesh, whose entries have precedence over those of unknown authors.
 
-use std::collections::BTreeSet;
 use std::time::Instant;
 
 use macula_core::identity::NodeId;
@@ -13,25 +12,14 @@ use crate::dht::proto::usage::EntryOrigin;
 /// Maximum number of remembered members. The entries of others have no precedence.
 const MEMBERS_MAX: usize = 262_144;
 
-/// Members of the mesh, as far as this node knows.
-#[derive(Debug, Default)]
-pub(super) struct KnownMembers(BTreeSet<NodeId>);
-
-impl KnownMembers {
-    /// Adds or removes a node. Returns true if that changes anything.
-    fn set(&mut self, node: NodeId, is_member: bool) -> bool {
-        if is_member {
-            self.0.len() < MEMBERS_MAX && self.0.insert(node)
-        } else {
-            self.0.remove(&node)
-        }
-    }
-}
-
 impl Kademlia {
     /// Handles a node that has joined or left the mesh.
     pub(super) fn set_member(&mut self, now: Instant, node: NodeId, is_member: bool) {
-        if !self.members.set(node, is_member) {
+        let has_changed = match is_member {
+            true => self.members.len() < MEMBERS_MAX && self.members.insert(node),
+            false => self.members.remove(&node),
+        };
+        if !has_changed {
             return;
         }
         self.records.set_member(node, is_member);
@@ -49,7 +37,7 @@ impl Kademlia {
     /// Returns true if a refresh of a key may find a node that the routing table lacks. The membership reports each new
     /// node, so that is only so if the table is incomplete, and the members have changed since the last refresh.
     pub(super) fn needs_refresh(&self, now: Instant, key: KademliaId) -> bool {
-        let (KnownMembers(members), table) = (&self.members, self.table.stats());
+        let (members, table) = (&self.members, self.table.stats());
         let table::Config { refresh_after, refresh_own_after, .. } = self.config.table;
         let interval = if key == self.own.key() { refresh_own_after } else { refresh_after };
         let has_changed = self.members_changed_at.is_some_and(|at| now < at + interval * 5 / 4);
@@ -63,13 +51,12 @@ impl Kademlia {
     /// A search returns such providers before others. The routing table keeps such a node although it
     /// has failed.
     pub(super) fn is_preferred(&self, node: NodeId) -> bool {
-        let KnownMembers(members) = &self.members;
-        members.is_empty() || members.contains(&node) || node == self.own.node()
+        self.members.is_empty() || self.members.contains(&node) || node == self.own.node()
     }
 
     /// Returns the origin of an entry that `sender` hands over.
     pub(super) fn origin(&self, author: NodeId, sender: NodeId) -> EntryOrigin {
-        let is_member = author == self.own.node() || self.members.0.contains(&author);
+        let is_member = author == self.own.node() || self.members.contains(&author);
         EntryOrigin { relayed_by: (sender != author).then_some(sender), is_member }
     }
 }

@@ -12,7 +12,7 @@ use macula_core::topic::{InvalidTopic, Pattern, Topic};
 use macula_infra_calls::remote::{Context, TRACEPARENT};
 use macula_infra_calls::trace;
 use macula_infra_discovery::registration::RegisteredNames;
-use macula_infra_peers::access::{Action, Authorizer, ProtectedResource};
+use macula_infra_peers::access::{Action, Authorizer, Forbidden, ProtectedResource};
 use tracing::{Instrument as _, Span};
 
 use super::error::{PublishError, SubscribeError};
@@ -107,7 +107,7 @@ impl PubSub {
             PublishRequest { payload, options, trace: None, group: Some(Arc::clone(&group)) };
         let published = match self.authorize(Action::Publish, topic.as_str()) {
             Ok(()) => self.queue(&topic, request).await,
-            Err(reason) => Err(PublishError::Forbidden(reason)),
+            Err(reason) => Err(PublishError::Forbidden(reason.to_string())),
         };
         if !matches!(published, Ok(PublishOutcome::Accepted { .. })) {
             tracing::warn!(%topic, %group, ?published, "dropped a job whose publisher has stopped");
@@ -219,14 +219,14 @@ impl PubSub {
         if len > PAYLOAD_LEN_MAX {
             return Err(PublishError::TooLarge { len });
         }
-        self.authorize(Action::Publish, topic.as_str()).map_err(PublishError::Forbidden)?;
+        self.authorize(Action::Publish, topic.as_str())
+            .map_err(|reason| PublishError::Forbidden(reason.to_string()))?;
         self.0.payloads.record(gauge_value(len));
         Ok(payload)
     }
 
-    fn authorize(&self, action: Action, name: &str) -> Result<(), String> {
-        let allowed = self.0.access.authorize_self(action, ProtectedResource::Dotted(name));
-        allowed.map_err(|error| error.to_string())
+    fn authorize(&self, action: Action, name: &str) -> Result<(), Forbidden> {
+        self.0.access.authorize_self(action, ProtectedResource::Dotted(name))
     }
 
     /// Opens a topic. Returns `None` while the actor restarts or is overloaded.
@@ -451,7 +451,8 @@ impl PubSub {
         };
         queue("messages", *queue_len, QUEUE_LEN_MAX)?;
         queue("bytes", *queue_bytes, QUEUE_BYTES_MAX)?;
-        self.authorize(Action::Subscribe, pattern.as_str()).map_err(SubscribeError::Forbidden)
+        self.authorize(Action::Subscribe, pattern.as_str())
+            .map_err(|reason| SubscribeError::Forbidden(reason.to_string()))
     }
 
     /// Returns the number of subscriptions of this node.

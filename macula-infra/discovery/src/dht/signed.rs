@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::{Envelope, Keypair, NodeId, digest};
 use macula_core::wire::{self, BodyError, EncodeError, from_body};
+use macula_infra_peers::access::Verdict;
 use macula_infra_transport::contact::ADDRESSES_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -249,7 +250,9 @@ impl<T: SignableContent> Signed<T> {
         let kept_until = content.kept_until(since_epoch, &rules.limits)?;
         let entry = ValidatorInput { name, author: content.author(), content: content.content() };
         rules.validators.validate(space, &entry).map_err(ContentRejected::Invalid)?;
-        rules.validators.check_author(space, &entry).map_err(ContentRejected::Forbidden)?;
+        if let Verdict::Denied(reason) = rules.validators.verdict(entry.author, space, name) {
+            return Err(ContentRejected::Forbidden(reason));
+        }
         let (digest, len) = (digest(body), body.len() + SIGNATURE_OVERHEAD_LEN);
         Ok(Verified { content, key: belongs, kept_until, digest, len, signed: self.clone() })
     }
@@ -267,11 +270,16 @@ impl<T: SignableContent> Signed<T> {
         rules: &RecordPolicy,
     ) -> Result<Verified<T>, ContentRejected> {
         let verified = self.verify(since_epoch, None, rules)?;
-        let (author, content) = (self.author(), verified.get().content());
         let (_, space, name) = verified.get().place();
-        let entry = ValidatorInput { name, author, content };
-        rules.validators.check_sender(space, &entry, sender).map_err(ContentRejected::Forbidden)?;
-        Ok(verified)
+        let verdict = |node| rules.validators.verdict(node, space, name);
+        // The sender stands in for an author with unknown roles. Otherwise a node could invent
+        // authors to write under any name.
+        let reason = match (verdict(self.author()) == Verdict::Unknown).then(|| verdict(sender)) {
+            None | Some(Verdict::Allowed) => return Ok(verified),
+            Some(Verdict::Denied(reason)) => reason,
+            Some(Verdict::Unknown) => "the roles of the author are unknown".to_owned(),
+        };
+        Err(ContentRejected::Forbidden(reason))
     }
 }
 

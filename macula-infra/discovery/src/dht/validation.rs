@@ -202,45 +202,8 @@ impl Validators {
         }
     }
 
-    /// Checks the access rules for the author of an entry, as far as its roles are known.
-    ///
-    /// # Errors
-    ///
-    /// The reason of the denial.
-    pub(super) fn check_author(
-        &self,
-        space: &str,
-        entry: &ValidatorInput<'_>,
-    ) -> Result<(), String> {
-        match self.verdict(entry.author, space, entry.name) {
-            Verdict::Denied(reason) => Err(reason),
-            Verdict::Allowed | Verdict::Unknown => Ok(()),
-        }
-    }
-
-    /// Checks the access rules for the node that hands over an entry, if the roles of the author are
-    /// unknown but matter. Otherwise a node could invent authors to write under any name.
-    ///
-    /// # Errors
-    ///
-    /// The reason of the denial.
-    pub(super) fn check_sender(
-        &self,
-        space: &str,
-        entry: &ValidatorInput<'_>,
-        sender: NodeId,
-    ) -> Result<(), String> {
-        if !matches!(self.verdict(entry.author, space, entry.name), Verdict::Unknown) {
-            return Ok(());
-        }
-        match self.verdict(sender, space, entry.name) {
-            Verdict::Allowed => Ok(()),
-            Verdict::Denied(reason) => Err(reason),
-            Verdict::Unknown => Err("the roles of the author are unknown".to_owned()),
-        }
-    }
-
-    fn verdict(&self, node: NodeId, space: &str, name: &[u8]) -> Verdict {
+    /// Returns the verdict of the access rules on a node that stores under a name.
+    pub(super) fn verdict(&self, node: NodeId, space: &str, name: &[u8]) -> Verdict {
         let access = self.access.as_ref();
         access.map_or(Verdict::Allowed, |access| access.verdict(node, space, name))
     }

@@ -5,6 +5,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -125,19 +126,25 @@ impl<Q: Serialize, R: DeserializeOwned> NamedHandle<Q, R> {
             CallPolicy { balance: self.balance.clone(), attempts_max: usize::MAX, hedges: false };
         let len_max = self.names.calling().body_len_max();
         let body = encode(request, len_max)?;
-        loop {
-            let response = NamedCall { names: &self.names, target: &target, policy: &policy }
-                .request(&body)
-                .await;
-            let is_over = TokioClock.now() + RETRY_DELAY >= target.deadline;
-            match response {
-                Err(CallError::Unavailable(reason))
-                    if self.waits && may_end(&reason) && !is_over =>
-                {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                response => return decode(&response?, len_max),
+        let call = NamedCall { names: &self.names, target: &target, policy: &policy };
+        decode(&request_until_ready(call, &body, self.waits).await?, len_max)
+    }
+}
+
+/// Sends an encoded request. If `waits` is set, repeats the request while its actor may still get ready.
+async fn request_until_ready(
+    call: NamedCall<'_>,
+    body: &Bytes,
+    waits: bool,
+) -> Result<Bytes, CallError> {
+    loop {
+        let response = NamedCall { ..call }.request(body).await;
+        let is_over = TokioClock.now() + RETRY_DELAY >= call.target.deadline;
+        match response {
+            Err(CallError::Unavailable(reason)) if waits && may_end(&reason) && !is_over => {
+                tokio::time::sleep(RETRY_DELAY).await;
             }
+            response => return response,
         }
     }
 }

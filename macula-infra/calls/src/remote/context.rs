@@ -77,10 +77,16 @@ impl Context {
     ///
     /// As safe as the future.
     pub async fn scope<F: Future>(self, future: F) -> F::Output {
+        let span = self.span();
+        CURRENT.scope(self, future).instrument(span).await
+    }
+
+    /// Returns the span of the handler, which continues the trace of the caller.
+    fn span(&self) -> tracing::Span {
         let parent = self.headers.get(TRACEPARENT);
         let span = tracing::debug_span!("handle", trace = parent.and_then(trace::id));
         trace::continues(&span, parent);
-        CURRENT.scope(self, future).instrument(span).await
+        span
     }
 
     /// Returns the calling node.

@@ -196,6 +196,36 @@ impl InboundCall {
         CallError::TimedOut { within: self.parts.timeout }
     }
 
+    /// Sends the response, unless the call is over or has one.
+    fn reply(&self, reply: &dyn Encodes) -> Result<(), CallError> {
+        if self.is_over() {
+            self.fail(&self.timed_out());
+            return Err(self.timed_out());
+        }
+        if !self.begin_response() {
+            return Err(CallError::Interrupted(Interruption::Dropped));
+        }
+        tracing::debug!(trace = self.parts.headers.trace(), "answered");
+        let mut encoding = EncodePanicGuard(Some(self));
+        let sent = self.parts.sink.reply(self.parts.id, reply);
+        encoding.0 = None;
+        if let Err(error) = &sent {
+            self.parts.sink.fail(self.parts.id, error);
+        }
+        sent
+    }
+
+    /// Fails the call unless it has a response, because its [`ReplyTo`] was dropped.
+    fn abandon(&self) {
+        self.fail(&if std::thread::panicking() {
+            CallError::RemotePanic
+        } else if self.is_over() {
+            self.timed_out()
+        } else {
+            CallError::Interrupted(Interruption::Dropped)
+        });
+    }
+
     /// Refuses the request, which no handler has accepted.
     pub fn refuse(&self, error: &CallError) {
         if self.begin_response() {
@@ -350,23 +380,7 @@ impl<R: Serialize + Send + 'static> ReplyTo<R> {
         let dropped = CallError::Interrupted(Interruption::Dropped);
         match std::mem::replace(&mut self.0, ResponseTarget::Done) {
             ResponseTarget::Local(port) => port.send(reply).map_err(|_gone| dropped),
-            ResponseTarget::Remote(call) => {
-                if call.is_over() {
-                    call.fail(&call.timed_out());
-                    return Err(call.timed_out());
-                }
-                if !call.begin_response() {
-                    return Err(dropped);
-                }
-                tracing::debug!(trace = call.parts.headers.trace(), "answered");
-                let mut encoding = EncodePanicGuard(Some(&call));
-                let sent = call.parts.sink.reply(call.parts.id, &reply);
-                encoding.0 = None;
-                if let Err(error) = &sent {
-                    call.parts.sink.fail(call.parts.id, error);
-                }
-                sent
-            }
+            ResponseTarget::Remote(call) => call.reply(&reply),
             ResponseTarget::Done => Err(dropped),
         }
     }
@@ -375,13 +389,7 @@ impl<R: Serialize + Send + 'static> ReplyTo<R> {
 impl<R> Drop for ReplyTo<R> {
     fn drop(&mut self) {
         if let Some(call) = self.call() {
-            call.fail(&if std::thread::panicking() {
-                CallError::RemotePanic
-            } else if call.is_over() {
-                call.timed_out()
-            } else {
-                CallError::Interrupted(Interruption::Dropped)
-            });
+            call.abandon();
         }
     }
 }

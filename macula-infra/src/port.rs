@@ -133,22 +133,22 @@ struct RemotePortHandler {
 
 impl CallHandler for RemotePortHandler {
     fn on_request(&self, request: InboundRequest) {
-        let ticket = Arc::clone(&request.ticket);
+        let call = Arc::clone(&request.call);
         let body: Bytes = match request.decode() {
             Ok(body) => body,
-            Err(error) => return ticket.refuse(&error),
+            Err(error) => return call.refuse(&error),
         };
-        let (serve, peer) = (Arc::clone(&self.serve), ticket.peer().cloned());
+        let (serve, peer) = (Arc::clone(&self.serve), call.peer().cloned());
         let rights = ServiceRights::new(self.access.clone(), Arc::clone(&self.path), peer);
-        let caller = Caller::new(ticket.context().caller(), Arc::new(rights));
+        let caller = Caller::new(call.context().caller(), Arc::new(rights));
         // Without a runtime, the node is stopping. A task that ends early has reported the reason.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         drop(runtime.spawn(async move {
-            respond(&ticket, |_context| async {
+            respond(&call, |_context| async {
                 let served = serve.serve_caller(caller, body).await;
                 if let Err(RequestRefusal::Forbidden(reason)) = &served {
                     // The first response counts.
-                    ticket.fail(&CallError::Refused(CallRefusal::Forbidden(reason.clone())));
+                    call.fail(&CallError::Refused(CallRefusal::Forbidden(reason.clone())));
                 }
                 served
             })

@@ -114,7 +114,7 @@ fn not_served(name: &str) -> CallError {
 
 /// Encoded inbound request.
 pub struct InboundRequest {
-    pub ticket: Arc<InboundCall>,
+    pub call: Arc<InboundCall>,
     body: Bytes,
     limits: Limits,
 }
@@ -122,11 +122,11 @@ pub struct InboundRequest {
 impl InboundRequest {
     /// Returns the call, and drops the encoded body.
     pub(crate) fn into_call(self) -> Arc<InboundCall> {
-        self.ticket
+        self.call
     }
 
     pub(super) const fn new(call: Arc<InboundCall>, body: Bytes, len_max: usize) -> Self {
-        Self { ticket: call, body, limits: Limits::for_body(len_max) }
+        Self { call, body, limits: Limits::for_body(len_max) }
     }
 
     /// Decodes the request.
@@ -146,10 +146,10 @@ impl InboundRequest {
         message: impl FnOnce(Q, ReplyTo<R>) -> M,
     ) -> Result<M, CallError> {
         let body = decode(&self)?;
-        if self.ticket.is_over() {
-            return Err(self.ticket.timed_out());
+        if self.call.is_over() {
+            return Err(self.call.timed_out());
         }
-        Ok(message(body, ReplyTo::remote(self.ticket)))
+        Ok(message(body, ReplyTo::remote(self.call)))
     }
 }
 
@@ -206,7 +206,7 @@ struct ActorCallHandler<M> {
 
 impl<M: Send + 'static> CallHandler for ActorCallHandler<M> {
     fn on_request(&self, request: InboundRequest) {
-        let call = Arc::clone(&request.ticket);
+        let call = Arc::clone(&request.call);
         // User code runs here while the connection is read, and other requests wait for that.
         let result = catch_unwind(AssertUnwindSafe(|| {
             let message = match (self.to_message)(request) {
@@ -600,9 +600,9 @@ impl ServiceRegistry {
 
     /// Passes a request to the handler of a name.
     pub(super) fn dispatch(&self, name: &str, request: InboundRequest) {
-        match self.admit(name, &request.ticket) {
+        match self.admit(name, &request.call) {
             Ok(handler) => handler.on_request(request),
-            Err(error) => request.ticket.refuse(&error),
+            Err(error) => request.call.refuse(&error),
         }
     }
 

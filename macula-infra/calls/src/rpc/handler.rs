@@ -29,7 +29,7 @@ pub(super) trait ProcedureTask: Send + 'static {
 
 impl ProcedureTask for InboundRequest {
     fn call(&self) -> &Arc<InboundCall> {
-        &self.ticket
+        &self.call
     }
 }
 

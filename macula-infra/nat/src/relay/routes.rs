@@ -169,7 +169,7 @@ impl RouteTable {
 
     /// Records a datagram from a node through a relay. Responses take the same path, unless the record
     /// of the node names other relays.
-    pub fn heard(&mut self, now: Instant, node: NodeId, over: NodeId) {
+    pub fn on_received(&mut self, now: Instant, node: NodeId, over: NodeId) {
         let known = self.routes(now, node);
         (known.used, known.silent_since) = (now, None);
         let position = known.relays.iter().position(|relay| relay.node == over);

@@ -152,7 +152,7 @@ impl RelayConnection {
         if !has_reservation && !routes.leads(relay, datagram.node) {
             return count_refused("stranger");
         }
-        routes.heard(TokioClock.now(), datagram.node, relay);
+        routes.on_received(TokioClock.now(), datagram.node, relay);
         drop(routes);
         shared.overlay.deliver(datagram);
     }

@@ -101,10 +101,10 @@ async fn membership_restart_reports_departed_member_and_no_duplicate_joins() {
     let (stays, goes) = (two.infra.mesh.node(), three.infra.mesh.node());
     let mut events = one.infra.mesh.membership().events();
     let actor = &one.infra.membership;
-    let life = actor.incarnation();
+    let incarnation = actor.incarnation();
     actor.actor_ref().unwrap().kill();
     three.root.stop().await;
-    actor.wait_restarted(life).await;
+    actor.wait_restarted(incarnation).await;
     let mut told = Vec::new();
     let gone = async {
         while !told.iter().any(|event| matches!(event, Event::Gone { .. })) {

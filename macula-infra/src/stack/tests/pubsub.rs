@@ -277,9 +277,9 @@ async fn subscriptions_survive_actor_restarts() {
     has_subscribers(&one, &a, 1).await;
     for (round, node) in [&two, &one, &two, &one].into_iter().enumerate() {
         let actor = &node.infra.pubsub;
-        let life = actor.incarnation();
+        let incarnation = actor.incarnation();
         actor.actor_ref().unwrap().kill();
-        actor.wait_restarted(life).await;
+        actor.wait_restarted(incarnation).await;
         has_subscribers(&one, &a, 1).await;
         let text = format!("round {round}");
         let options = PublishOptions::at_least_once();

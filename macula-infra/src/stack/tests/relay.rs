@@ -123,7 +123,9 @@ async fn reservation_at_restarted_relay_outlasts_departure_of_earlier_incarnatio
     let (relays, [here, there]) = apart().await;
     let [restarted, departed] = relays.each_ref().map(|relay| relay.node.infra.mesh.node());
     let listener = on_members(&here.infra.mesh);
-    let report = |node, life| listener(&Event::Gone { node, life, how: DepartureKind::Left }, None);
+    let report = |node, incarnation| {
+        listener(&Event::Gone { node, life: incarnation, how: DepartureKind::Left }, None);
+    };
     // Both relays run as incarnation 1. The actor handles the reports in order.
     report(restarted, 0);
     let handled = async {

@@ -64,8 +64,8 @@ impl AttemptResult {
     /// Returns the outcome for the load balancer, and true if the provider may have handled a request that failed.
     const fn outcome(self) -> (CallOutcome, bool) {
         match self {
-            Self::Answered => (CallOutcome::Well, false),
-            Self::Failed { is_fault: true, may_have_run } => (CallOutcome::Badly, may_have_run),
+            Self::Answered => (CallOutcome::Succeeded, false),
+            Self::Failed { is_fault: true, may_have_run } => (CallOutcome::Failed, may_have_run),
             Self::Failed { is_fault: false, may_have_run } => (CallOutcome::Declined, may_have_run),
             Self::Crashed => (CallOutcome::Crashed, true),
             Self::Skipped { .. } => (CallOutcome::Skipped, false),

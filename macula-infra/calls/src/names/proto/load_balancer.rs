@@ -87,9 +87,9 @@ const DECLINED_LATENCY: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CallOutcome {
     /// The provider has responded.
-    Well,
+    Succeeded,
     /// The provider has failed and is at fault.
-    Badly,
+    Failed,
     /// The handler has panicked, or has dropped the request. The request may be at fault, so a provider that does so
     /// again and again is avoided only while another one is available.
     Crashed,
@@ -270,14 +270,14 @@ impl LoadBalancer {
         }
         let took = now.saturating_duration_since(pick.started_at);
         let is_fault = match outcome {
-            CallOutcome::Well => {
+            CallOutcome::Succeeded => {
                 if std::mem::replace(&mut provider.has_responded, true) {
                     provider.latency.sample(now, took);
                 }
                 entry.latencies.sample(took);
                 return provider.breaker.succeeded(pick.is_probe);
             }
-            CallOutcome::Badly | CallOutcome::Lost => true,
+            CallOutcome::Failed | CallOutcome::Lost => true,
             // An earlier timeout says nothing about the provider.
             CallOutcome::Late => took >= entry.latencies.p95().unwrap_or(LATE_AFTER_MIN),
             CallOutcome::Declined => {
@@ -389,7 +389,7 @@ impl ProviderHealth {
     /// Updates the circuit for crashes. A single response closes it.
     fn record_crash(&mut self, now: Instant, pick: &Pick, outcome: CallOutcome) {
         match outcome {
-            CallOutcome::Well => self.crashes = Breaker::default(),
+            CallOutcome::Succeeded => self.crashes = Breaker::default(),
             CallOutcome::Crashed => self.crashes.failed(now, pick.is_crash_probe),
             _ => self.crashes.passed(pick.is_crash_probe),
         }
@@ -426,7 +426,10 @@ impl ProviderHealth {
 impl CallOutcome {
     /// Returns true if the provider has sent anything in return.
     const fn is_response(self) -> bool {
-        matches!(self, Self::Well | Self::Badly | Self::Crashed | Self::Skipped | Self::Declined)
+        matches!(
+            self,
+            Self::Succeeded | Self::Failed | Self::Crashed | Self::Skipped | Self::Declined
+        )
     }
 }
 

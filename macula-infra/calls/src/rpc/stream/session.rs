@@ -105,7 +105,7 @@ pub(super) type ProcedureStreamHandler = ProcedureTaskPool<InboundStreamRequest>
 impl CallHandler for ProcedureStreamHandler {
     fn on_request(&self, request: InboundRequest) {
         let reason = "the procedure accepts streams, not requests";
-        request.ticket.refuse(&CallError::Unsupported(reason.to_owned()));
+        request.call.refuse(&CallError::Unsupported(reason.to_owned()));
     }
 }
 

@@ -105,7 +105,7 @@ pub struct Providers {
     entropy: SeededRng,
     providers: BTreeMap<ProviderId, StoredProvider>,
     usage: SharedUsage<ProviderId>,
-    /// Nodes by key. Those that are not vouched for come first.
+    /// Nodes by key. Those without a known author come first.
     by_key: BTreeMap<KademliaId, BTreeSet<(bool, NodeId)>>,
     by_node: BTreeMap<NodeId, BTreeSet<KademliaId>>,
     /// Withdrawals by node, the earliest expiry first.
@@ -197,8 +197,8 @@ impl Providers {
             }
         }
         let common_prefix = self.own.common_prefix(&id.0);
-        let is_vouched = origin.is_vouched() && !withdraws;
-        let rank = EvictionRank { is_vouched, common_prefix, expires_at, id };
+        let has_known_author = origin.has_known_author() && !withdraws;
+        let rank = EvictionRank { has_known_author, common_prefix, expires_at, id };
         let evicted = match self.plan_eviction(rank, provider.stored_len(), origin.relayed_by) {
             Ok(evicted) => evicted,
             Err(bound) => {
@@ -241,7 +241,7 @@ impl Providers {
             relayed_by,
         };
         self.usage.add(rank, provider.stored_len(), relayed_by);
-        self.by_key.entry(id.0).or_default().insert((rank.is_vouched, id.1));
+        self.by_key.entry(id.0).or_default().insert((rank.has_known_author, id.1));
         self.by_node.entry(id.1).or_default().insert(id.0);
         if stored.withdrawn {
             self.withdrawals.entry(id.1).or_default().insert((rank.expires_at, id.0));
@@ -258,7 +258,7 @@ impl Providers {
         relayed_by: Option<NodeId>,
     ) -> Result<Vec<EvictionRank<ProviderId>>, Bound> {
         let Config { key_count_max, node_count_max, .. } = self.config;
-        let EvictionRank { id, is_vouched, .. } = rank;
+        let EvictionRank { id, has_known_author, .. } = rank;
         let replaced = self.providers.get(&id).map(|stored| stored.rank);
         let mut evicted = Vec::new();
         if replaced.is_none() {
@@ -269,11 +269,11 @@ impl Providers {
             }
             let of_key = self.by_key.get(&id.0).filter(|nodes| nodes.len() >= key_count_max);
             if let Some(nodes) = of_key {
-                let unvouched = nodes.iter().take_while(|(other, _)| !other);
-                let mut unvouched =
-                    unvouched.filter_map(|(_, node)| self.providers.get(&(id.0, *node)));
-                let first = unvouched.clone().next().filter(|_| is_vouched);
-                let stored = unvouched.find(|stored| stored.withdrawn).or(first);
+                let unknown = nodes.iter().take_while(|(other, _)| !other);
+                let mut unknown =
+                    unknown.filter_map(|(_, node)| self.providers.get(&(id.0, *node)));
+                let first = unknown.clone().next().filter(|_| has_known_author);
+                let stored = unknown.find(|stored| stored.withdrawn).or(first);
                 evicted.push(stored.ok_or(Bound::Key)?.rank);
             }
         }
@@ -299,16 +299,21 @@ impl Providers {
     }
 
     /// Changes the sender of a provider, and its position in the eviction order.
-    fn update_origin(&mut self, id: ProviderId, relayed_by: Option<NodeId>, is_vouched: bool) {
+    fn update_origin(
+        &mut self,
+        id: ProviderId,
+        relayed_by: Option<NodeId>,
+        has_known_author: bool,
+    ) {
         let Some(stored) = self.providers.get_mut(&id) else { return };
         let (rank, sender) = (stored.rank, stored.relayed_by);
-        let is_vouched = is_vouched && !stored.withdrawn;
-        (stored.rank.is_vouched, stored.relayed_by) = (is_vouched, relayed_by);
+        let has_known_author = has_known_author && !stored.withdrawn;
+        (stored.rank.has_known_author, stored.relayed_by) = (has_known_author, relayed_by);
         let len = self.usage.remove(&rank, sender);
         self.usage.add(stored.rank, len, relayed_by);
         if let Some(nodes) = self.by_key.get_mut(&id.0) {
-            nodes.remove(&(rank.is_vouched, id.1));
-            nodes.insert((is_vouched, id.1));
+            nodes.remove(&(rank.has_known_author, id.1));
+            nodes.insert((has_known_author, id.1));
         }
     }
 
@@ -316,7 +321,7 @@ impl Providers {
         let Some(stored) = self.providers.remove(&id) else { return };
         self.usage.remove(&stored.rank, stored.relayed_by);
         self.timers.clear(id);
-        remove_from_index(&mut self.by_key, id.0, &(stored.rank.is_vouched, id.1));
+        remove_from_index(&mut self.by_key, id.0, &(stored.rank.has_known_author, id.1));
         remove_from_index(&mut self.by_node, id.1, &id.0);
         remove_from_index(&mut self.withdrawals, id.1, &(stored.rank.expires_at, id.0));
     }
@@ -331,7 +336,7 @@ impl Providers {
     ) -> Vec<SignedProviderEnvelope> {
         let mut entropy = self.entropy.split();
         let (mut members, mut others): (Vec<_>, Vec<_>) =
-            self.providers_of(now, key).partition(|stored| stored.rank.is_vouched);
+            self.providers_of(now, key).partition(|stored| stored.rank.has_known_author);
         shuffle_first(&mut members, max, &mut entropy);
         shuffle_first(&mut others, max, &mut entropy);
         members.into_iter().chain(others).take(max).map(|stored| stored.signed.clone()).collect()

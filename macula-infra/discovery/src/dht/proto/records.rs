@@ -326,9 +326,9 @@ impl Records {
         origin: EntryOrigin,
     ) -> PutOutcome {
         let (key, author, len) = (record.key(), record.record().author, record.stored_len());
-        let (is_vouched, relayed_by) = (origin.is_vouched(), origin.relayed_by);
+        let (has_known_author, relayed_by) = (origin.has_known_author(), origin.relayed_by);
         let common_prefix = self.own.common_prefix(&key);
-        let rank = EvictionRank { is_vouched, common_prefix, expires_at, id: key };
+        let rank = EvictionRank { has_known_author, common_prefix, expires_at, id: key };
         let evicted = match self.plan_eviction(rank, len, author, relayed_by) {
             Ok(evicted) => evicted,
             Err(bound) => {
@@ -396,10 +396,15 @@ impl Records {
     }
 
     /// Changes the sender of a record, and its position in the eviction order.
-    fn update_origin(&mut self, key: KademliaId, relayed_by: Option<NodeId>, is_vouched: bool) {
+    fn update_origin(
+        &mut self,
+        key: KademliaId,
+        relayed_by: Option<NodeId>,
+        has_known_author: bool,
+    ) {
         let Some(stored) = self.records.get_mut(&key) else { return };
         let (rank, sender) = (stored.rank, stored.relayed_by);
-        (stored.rank.is_vouched, stored.relayed_by) = (is_vouched, relayed_by);
+        (stored.rank.has_known_author, stored.relayed_by) = (has_known_author, relayed_by);
         let len = self.all.remove(&rank, sender);
         self.all.add(stored.rank, len, relayed_by);
         if let Some(usage) = self.authors.get_mut(&stored.author) {

@@ -2,10 +2,10 @@
 //! that each sender takes.
 //!
 //! Any member of the mesh can invent authors, so limits for each author alone protect no store. An
-//! entry is *vouched for* if its author has handed it over itself, over an authenticated
+//! entry has a *known author* if the author has handed it over itself, over an authenticated
 //! connection, or is a member of the mesh. When a store is full, its entries are evicted in this order:
 //!
-//! 1. entries that are not vouched for;
+//! 1. entries without a known author;
 //! 2. entries of a sender that has handed over more than an eighth of the store for other authors;
 //! 3. entries whose keys are far from this node's key.
 //!
@@ -41,7 +41,7 @@ impl EntryOrigin {
     pub(super) const DIRECT: Self = Self { relayed_by: None, is_member: true };
 
     /// Returns true if the author certainly exists.
-    pub(super) const fn is_vouched(self) -> bool {
+    pub(super) const fn has_known_author(self) -> bool {
         self.is_member || self.relayed_by.is_none()
     }
 }
@@ -49,8 +49,8 @@ impl EntryOrigin {
 /// Position in the eviction order, lowest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EvictionRank<I> {
-    /// True if the entry is vouched for.
-    pub(super) is_vouched: bool,
+    /// True if the entry has a known author.
+    pub(super) has_known_author: bool,
     /// Number of bits that the key shares with this node's key.
     pub(super) common_prefix: usize,
     pub(super) expires_at: Instant,
@@ -210,21 +210,21 @@ impl<I: Copy + Ord> SharedUsage<I> {
         replaced: Option<EvictionRank<I>>,
         evicted: &mut Vec<EvictionRank<I>>,
     ) -> Option<()> {
-        let unvouched = self.all.below(rank).take_while(|(lower, _)| {
-            // An entry that is not vouched for itself has no precedence over others.
-            rank.is_vouched && !lower.is_vouched
+        let unknown = self.all.below(rank).take_while(|(lower, _)| {
+            // An entry without a known author has no precedence over others.
+            rank.has_known_author && !lower.has_known_author
         });
         let own = relayed_by.and_then(|sender| self.senders.get(&sender));
         let own = own.filter(|own| self.exceeds_part(own.len() + 1, own.bytes + len));
         if let Some(own) = own {
-            let candidates = unvouched.chain(own.below(rank));
+            let candidates = unknown.chain(own.below(rank));
             return self.all.displace(self.capacity, len, replaced, candidates, evicted);
         }
         let greedy = self.greedy.iter().filter_map(|sender| self.senders.get(sender));
         let greediest = greedy.max_by_key(|usage| (usage.len(), usage.bytes));
         let excess = greediest.into_iter().flat_map(|usage| &usage.entries);
-        let excess = excess.filter(|(other, _)| other.is_vouched <= rank.is_vouched);
-        let candidates = unvouched.chain(excess).chain(self.all.below(rank));
+        let excess = excess.filter(|(other, _)| other.has_known_author <= rank.has_known_author);
+        let candidates = unknown.chain(excess).chain(self.all.below(rank));
         self.all.displace(self.capacity, len, replaced, candidates, evicted)
     }
 }

@@ -50,8 +50,8 @@ fn membership_drops_messages_of_flooding_peer_only() {
     let _attached = membership.0.actor.attach(&inbox);
     let (now, flooder, other) = (TokioClock.now(), key(1).node_id(), key(2).node_id());
     for nonce in 0..500 {
-        let heard = receive(&membership, now, flooder, &ping(nonce, Vec::new()));
-        assert_eq!(heard.is_ok(), nonce < 100, "{nonce}: {heard:?}");
+        let received = receive(&membership, now, flooder, &ping(nonce, Vec::new()));
+        assert_eq!(received.is_ok(), nonce < 100, "{nonce}: {received:?}");
         if nonce % 100 == 99 {
             receive(&membership, now, other, &ping(1_000 + nonce, Vec::new())).unwrap();
         }

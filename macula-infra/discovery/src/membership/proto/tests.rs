@@ -82,13 +82,13 @@ fn contact(address: Address) -> Contact {
     Contact::new(node(address), [SocketAddr::from((ip.to_be_bytes(), 4_433))])
 }
 
-fn presence(address: Address, life: u64, version: u64) -> NodeRecord {
-    let stamp = RecordVersion { life, version };
+fn presence(address: Address, incarnation: u64, version: u64) -> NodeRecord {
+    let stamp = RecordVersion { life: incarnation, version };
     NodeRecord { contact: contact(address), stamp, role: MemberRole::Server, leaving: false }
 }
 
-fn seen(address: Address, life: u64, version: u64) -> Arc<SignedNodeRecord> {
-    Arc::new(unsigned(presence(address, life, version)))
+fn seen(address: Address, incarnation: u64, version: u64) -> Arc<SignedNodeRecord> {
+    Arc::new(unsigned(presence(address, incarnation, version)))
 }
 
 /// Signs nothing.
@@ -101,8 +101,8 @@ impl Seal for Unsigned {
     }
 }
 
-fn machine(address: Address, life: u64, config: Config, entropy: SeededRng) -> Swim {
-    let stamp = RecordVersion { life, version: 0 };
+fn machine(address: Address, incarnation: u64, config: Config, entropy: SeededRng) -> Swim {
+    let stamp = RecordVersion { life: incarnation, version: 0 };
     let identity = LocalNodeInfo { contact: contact(address), stamp, role: MemberRole::Server };
     Swim::new(identity, Box::new(Unsigned), config, entropy)
 }
@@ -186,7 +186,7 @@ impl Plan {
             config,
             bug: None,
             acquainted: true,
-            numbered: |life| life,
+            numbered: |incarnation| incarnation,
             births: Rc::default(),
         }
     }
@@ -199,11 +199,11 @@ impl Plan {
             Vec::new()
         };
         let make = move |birth: NodeStart<Swim>| {
-            let NodeStart { address, life, moment, entropy, .. } = birth;
+            let NodeStart { address, life: incarnation, moment, entropy, .. } = birth;
             self.births.borrow_mut().push((address, moment.now));
             let config = Config { bug: self.bug, ..self.config.clone() };
-            let mut swim = machine(address, (self.numbered)(life), config, entropy);
-            if life == 1 {
+            let mut swim = machine(address, (self.numbered)(incarnation), config, entropy);
+            if incarnation == 1 {
                 acquaint(&mut swim, &known);
             }
             let seeds = vec![contact(Address(0)), contact(Address(1))];

@@ -382,7 +382,8 @@ fn message_with_too_long_list_is_rejected() {
 }
 
 fn stamp() -> impl Strategy<Value = RecordVersion> {
-    any::<(u64, u64)>().prop_map(|(life, version)| RecordVersion { life, version })
+    any::<(u64, u64)>()
+        .prop_map(|(incarnation, version)| RecordVersion { life: incarnation, version })
 }
 
 fn any_update() -> impl Strategy<Value = Update> {

@@ -37,7 +37,7 @@ fn route_uses_relay_of_last_received_datagram() {
     paths.resolved(now, peer, &[one, two]);
     let way = paths.way(now, peer, &BTreeSet::from([two]));
     assert_eq!((way.over.as_slice(), way.asks, way.waits), (&[one][..], false, false));
-    paths.heard(now, peer, two);
+    paths.on_received(now, peer, two);
     assert_eq!(over(&mut paths, now, peer), [two]);
     assert!(paths.leads(one, peer) && paths.leads(two, peer) && !paths.leads(node(3), peer));
     assert!(paths.uses(two) && !paths.uses(one) && paths.over(peer) == Some(two));
@@ -60,11 +60,11 @@ fn route_tries_all_relays_and_looks_up_record_after_silence() {
     // A new record does not show that datagrams arrive.
     paths.resolved(now, peer, &[one, two]);
     assert_eq!(paths.way(now, peer, &places).over, [one, two, place]);
-    paths.heard(now, peer, two);
+    paths.on_received(now, peer, two);
     let way = paths.way(now, peer, &places);
     assert_eq!((way.over.as_slice(), way.asks), (&[two][..], false));
     // Silence does not count while no datagrams are sent.
-    paths.heard(now, peer, two);
+    paths.on_received(now, peer, two);
     now += Duration::from_secs(60);
     assert_eq!(paths.way(now, peer, &places).over, [two]);
     let many: Vec<NodeId> = (1..20).map(node).collect();
@@ -80,17 +80,17 @@ fn relay_not_named_by_peer_cannot_take_over_route() {
     let places = BTreeSet::from([liar]);
     // The first datagram comes through the liar. The record is read all the same, and again if that
     // failed.
-    paths.heard(now, peer, liar);
+    paths.on_received(now, peer, liar);
     let way = paths.way(now, peer, &places);
     assert_eq!((way.over.as_slice(), way.asks, way.waits), (&[liar][..], true, false));
     assert!(!paths.way(now, peer, &places).asks);
     now += RECHECK_INTERVAL;
-    paths.heard(now, peer, liar);
+    paths.on_received(now, peer, liar);
     assert!(paths.way(now, peer, &places).asks);
     paths.resolved(now, peer, &[one, two]);
     for _ in 0..100 {
         now += 500 * MS;
-        paths.heard(now, peer, liar);
+        paths.on_received(now, peer, liar);
         let way = paths.way(now, peer, &places);
         assert_eq!((way.over.as_slice(), way.asks), (&[one][..], false));
     }
@@ -99,10 +99,10 @@ fn relay_not_named_by_peer_cannot_take_over_route() {
     paths.refused(now, peer, two);
     assert_eq!(paths.way(now, peer, &places).over, [liar]);
     paths.refused(now, peer, liar);
-    paths.heard(now, peer, liar);
-    paths.heard(now, peer, two);
+    paths.on_received(now, peer, liar);
+    paths.on_received(now, peer, two);
     assert_eq!(paths.way(now, peer, &places).over, [two]);
-    paths.heard(now, peer, liar);
+    paths.on_received(now, peer, liar);
     assert_eq!(paths.way(now, peer, &places).over, [two]);
 }
 
@@ -145,17 +145,17 @@ fn route_table_limits_nodes_and_relays() {
     let (mut paths, mut now) = (RouteTable::default(), TokioClock.now());
     for number in 0..u16::try_from(NODES_MAX).unwrap() + 10 {
         now += MS;
-        paths.heard(now, node(number), node(1));
+        paths.on_received(now, node(number), node(1));
     }
     assert_eq!(paths.nodes.len(), NODES_MAX);
     assert!(!paths.nodes.contains_key(&node(0)));
     for number in 0..100 {
-        paths.heard(now, node(1), node(number));
+        paths.on_received(now, node(1), node(number));
         paths.refused(now, node(1), node(number + 100));
     }
     assert_eq!(paths.nodes[&node(1)].relays.len(), RELAYS_MAX);
     // A further node removes all idle ones. Only the two nodes that were used last are not idle.
-    paths.heard(now + IDLE_MAX - MS, node(u16::MAX), node(1));
+    paths.on_received(now + IDLE_MAX - MS, node(u16::MAX), node(1));
     let kept = [1, u16::try_from(NODES_MAX).unwrap() + 9, u16::MAX].map(node);
     assert_eq!(paths.nodes.into_keys().collect::<BTreeSet<_>>(), BTreeSet::from(kept));
 }
@@ -175,7 +175,7 @@ fn route_finds_working_relay_within_silence_limit() {
             while !over(&mut paths, now, peer).contains(&good) {
                 now += 50 * MS;
             }
-            paths.heard(now, peer, good);
+            paths.on_received(now, peer, good);
             let took = now - begun;
             assert!(took <= SILENCE_MAX, "seed {seed}: {took:?}");
             now += Duration::from_millis(entropy.gen_range(10_000));

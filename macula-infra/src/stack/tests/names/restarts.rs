@@ -30,9 +30,12 @@ async fn restarted_provider_stays_known_when_earlier_incarnation_is_reported_gon
         assert_eq!(providers.len(), 2);
     };
     known(1).await;
-    let report = |life| {
+    let report = |incarnation| {
         mesh.calling.pool.set_dead(BTreeSet::from([node]));
-        on_members(mesh)(&Event::Gone { node, life, how: DepartureKind::Crashed }, None);
+        on_members(mesh)(
+            &Event::Gone { node, life: incarnation, how: DepartureKind::Crashed },
+            None,
+        );
     };
     report(1);
     known(2).await;

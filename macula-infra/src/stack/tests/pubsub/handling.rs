@@ -81,9 +81,9 @@ async fn rejected_job_comes_again_and_survives_restart_of_actor() {
     assert_eq!(next_job(&mut jobs).await, 7);
     jobs.reject();
     assert_eq!(next_job(&mut jobs).await, 7);
-    let life = two.infra.pubsub.incarnation();
+    let incarnation = two.infra.pubsub.incarnation();
     two.infra.pubsub.actor_ref().unwrap().kill();
-    two.infra.pubsub.wait_restarted(life).await;
+    two.infra.pubsub.wait_restarted(incarnation).await;
     until("the job is sent again", || !jobs.is_empty()).await;
     assert_eq!(of(&one).delivery_report_of("jobs").unwrap().delivered, 0);
     assert_eq!(jobs.try_next(), None, "the duplicate of a handled job is delivered");

@@ -36,7 +36,7 @@ fn spread(
             balancer.choose(now, &procedure, balance, candidates, AttemptReason::First).unwrap();
         *asked.entry(pick.node).or_default() += 1;
         now += latency(pick.node);
-        balancer.ended(now, &procedure, &pick, CallOutcome::Well);
+        balancer.ended(now, &procedure, &pick, CallOutcome::Succeeded);
     }
     asked
 }
@@ -126,7 +126,7 @@ fn open(balancer: &mut LoadBalancer, now: Instant, one: CandidateProvider) {
     for _ in 0..5 {
         let pick =
             balancer.choose(now, &procedure, &Balance::RoundRobin, &[one], AttemptReason::First);
-        balancer.ended(now, &procedure, &pick.unwrap(), CallOutcome::Badly);
+        balancer.ended(now, &procedure, &pick.unwrap(), CallOutcome::Failed);
     }
 }
 
@@ -139,7 +139,7 @@ fn open_circuit_is_skipped_and_probed_with_one_call() {
     for _ in 0..20 {
         let pick = balancer.choose(now, &procedure, &balance, &all, AttemptReason::First).unwrap();
         assert_eq!(pick.node, all[1].node);
-        balancer.ended(now, &procedure, &pick, CallOutcome::Well);
+        balancer.ended(now, &procedure, &pick, CallOutcome::Succeeded);
     }
     open(&mut balancer, now, all[1]);
     let none = balancer.choose(now, &procedure, &balance, &all, AttemptReason::First).unwrap_err();
@@ -155,9 +155,9 @@ fn open_circuit_is_skipped_and_probed_with_one_call() {
     let none =
         balancer.choose(later, &procedure, &balance, &all, AttemptReason::First).unwrap_err();
     assert_eq!(none, SelectError::Open(None));
-    balancer.ended(later, &procedure, &probes[0], CallOutcome::Well);
+    balancer.ended(later, &procedure, &probes[0], CallOutcome::Succeeded);
     let second = balancer.choose(later, &procedure, &balance, &all, AttemptReason::First).unwrap();
-    balancer.ended(later, &procedure, &second, CallOutcome::Well);
+    balancer.ended(later, &procedure, &second, CallOutcome::Succeeded);
     let circuit = balancer.breaker(&procedure, probes[0].node);
     assert_eq!(circuit, Some(Breaker::Closed { failures: 0 }));
 }
@@ -510,7 +510,7 @@ fn balancer_forgets_unused_procedures_and_departed_providers() {
         for name in [procedure(), minute.to_string().into()] {
             let pick =
                 balancer.choose(now, &name, &Balance::RoundRobin, &one, AttemptReason::First);
-            balancer.ended(now, &name, &pick.unwrap(), CallOutcome::Well);
+            balancer.ended(now, &name, &pick.unwrap(), CallOutcome::Succeeded);
         }
         let (procedures, providers) = balancer.table_lens();
         assert!(procedures <= 11 && providers <= 20, "{procedures} and {providers}");

@@ -51,7 +51,7 @@ fn provider(number: u8) -> CandidateProvider {
 #[test]
 fn first_provider_is_called_despite_open_circuit() {
     let mut caller = NearestCaller::new();
-    caller.call(5, &[1], 1, CallOutcome::Badly);
+    caller.call(5, &[1], 1, CallOutcome::Failed);
     let NearestCaller { mut balancer, now } = caller;
     let both = [1, 2].map(provider);
     let pick = balancer.choose(now, &procedure(), &Balance::First, &both, AttemptReason::First);
@@ -63,15 +63,15 @@ fn crashing_provider_is_last_resort_until_it_responds() {
     let mut caller = NearestCaller::new();
     caller.call(5, &[1, 2], 1, CallOutcome::Crashed);
     caller.call(1, &[1, 2], 2, CallOutcome::Unknown);
-    caller.call(1, &[1], 1, CallOutcome::Well);
-    caller.call(1, &[1, 2], 1, CallOutcome::Well);
+    caller.call(1, &[1], 1, CallOutcome::Succeeded);
+    caller.call(1, &[1, 2], 1, CallOutcome::Succeeded);
 }
 
 #[test]
 fn failed_provider_gets_one_probe_although_another_is_nearer() {
-    for outcome in [CallOutcome::Badly, CallOutcome::Crashed] {
+    for outcome in [CallOutcome::Failed, CallOutcome::Crashed] {
         let mut caller = NearestCaller::new();
-        caller.call(2, &[1], 1, CallOutcome::Well);
+        caller.call(2, &[1], 1, CallOutcome::Succeeded);
         caller.call(5, &[1], 1, outcome);
         for (wait, expected) in [(999, 0), (1, 1), (0, 0)] {
             caller.now += ms(wait);
@@ -83,8 +83,8 @@ fn failed_provider_gets_one_probe_although_another_is_nearer() {
 #[test]
 fn provider_silence_restarts_with_response_and_ends_with_last_timely_call() {
     for (other_calls, wait, outcome, silent_at) in [
-        (0, 1_000, CallOutcome::Well, None),
-        (1, 400, CallOutcome::Well, Some(1_400)),
+        (0, 1_000, CallOutcome::Succeeded, None),
+        (1, 400, CallOutcome::Succeeded, Some(1_400)),
         (1, 400, CallOutcome::Declined, Some(1_400)),
         (1, 400, CallOutcome::Unknown, Some(1_000)),
         (0, 999, CallOutcome::Unknown, None),
@@ -102,7 +102,7 @@ fn provider_silence_restarts_with_response_and_ends_with_last_timely_call() {
 
 #[test]
 fn overtaken_provider_is_not_at_fault_if_it_responds_to_other_calls() {
-    for (other_outcome, failures) in [(CallOutcome::Well, 0), (CallOutcome::Overtaken, 1)] {
+    for (other_outcome, failures) in [(CallOutcome::Succeeded, 0), (CallOutcome::Overtaken, 1)] {
         let mut caller = NearestCaller::new();
         let slow = caller.begin(&[1]);
         caller.now += secs(1);
@@ -129,13 +129,13 @@ fn moved_calls_need_budget_only_at_silent_provider() {
 fn provider_state_is_swept_every_five_minutes_unless_recent_or_busy() {
     let mut caller = NearestCaller::new();
     caller.begin(&[1]);
-    caller.call(1, &[2], 2, CallOutcome::Well);
+    caller.call(1, &[2], 2, CallOutcome::Succeeded);
     caller.now += secs(1);
-    caller.call(1, &[3], 3, CallOutcome::Well);
+    caller.call(1, &[3], 3, CallOutcome::Succeeded);
     for (wait, expected) in [(298, vec![1, 2, 3]), (1, vec![1, 3]), (299, vec![1, 3]), (1, vec![1])]
     {
         caller.now += secs(wait);
-        caller.call(1, &[4], 4, CallOutcome::Well);
+        caller.call(1, &[4], 4, CallOutcome::Succeeded);
         let is_kept = |number: &u8| caller.balancer.breaker(&procedure(), node(*number)).is_some();
         assert_eq!((1..=3).filter(is_kept).collect::<Vec<_>>(), expected);
     }

@@ -3,14 +3,14 @@
 use super::super::usage::{EvictionRank, SharedUsage, StoreCapacity};
 use super::{begin, node};
 
-/// Entry that is vouched for: closeness, which is also its id, size, and true if it is relayed.
+/// Entry with a known author: closeness, which is also its id, size, and true if it is relayed.
 type SizedEntry = (usize, usize, bool);
 
 /// Returns the entries that a new one displaces. The same sender relays all relayed entries.
 fn displaced(stored: &[SizedEntry], (id, len, is_relayed): SizedEntry) -> Option<Vec<usize>> {
     let mut usage = SharedUsage::new(StoreCapacity { count_max: 800, bytes_max: 800 });
     let (expires_at, sender) = (begin(), node(1));
-    let rank = |id| EvictionRank { is_vouched: true, common_prefix: id, expires_at, id };
+    let rank = |id| EvictionRank { has_known_author: true, common_prefix: id, expires_at, id };
     for (id, len, is_relayed) in stored {
         usage.add(rank(*id), *len, is_relayed.then_some(sender));
     }

@@ -252,11 +252,11 @@ fn later_incarnation_replaces_earlier_incarnation() {
 #[test]
 fn node_raises_incarnation_above_later_one_known_to_mesh() {
     let (mut swim, now) = swim(9, Config::default());
-    let hear = |swim: &mut Swim, at, life| {
+    let hear = |swim: &mut Swim, at, incarnation| {
         tell(
             swim,
             at,
-            message_from(1, vec![Update::Presence(seen(ME, life, 3))], GossipBody::Gossip),
+            message_from(1, vec![Update::Presence(seen(ME, incarnation, 3))], GossipBody::Gossip),
         )
     };
     let outputs = hear(&mut swim, now, 600);
@@ -330,10 +330,10 @@ fn memory_stays_constant_under_churn() {
     for number in 10..6_000 {
         // Some come again, for making keys is what takes long.
         let address = 10 + number % 2_000;
-        let life = u64::from(number / 2_000) + 1;
-        let presence = Update::Presence(seen(Address(address), life, 0));
+        let incarnation = u64::from(number / 2_000) + 1;
+        let presence = Update::Presence(seen(Address(address), incarnation, 0));
         let (node, by) = (node(Address(address)), node(Address(1)));
-        let stamp = RecordVersion { life, version: 0 };
+        let stamp = RecordVersion { life: incarnation, version: 0 };
         let claim = Update::Claim(Accusation { node, stamp, verdict: AccusedStatus::Down, by });
         tell(&mut swim, now, message_from(1, vec![presence, claim], GossipBody::Gossip));
         now += ms(10);
@@ -376,7 +376,7 @@ fn restarted_machine_reports_only_members_that_departed_meanwhile() {
     assert_eq!(swim.members().count(), 5);
     let mut reported =
         events(&tell(&mut swim, now, Input::Join { seeds: vec![contact(Address(1))] }));
-    let presence = |number, life| Update::Presence(seen(Address(number), life, 0));
+    let presence = |number, incarnation| Update::Presence(seen(Address(number), incarnation, 0));
     let updates = vec![
         presence(1, 1),
         // The message reports a restarted member, a new one, and a down one.
@@ -404,9 +404,9 @@ fn restarted_machine_reports_only_members_that_departed_meanwhile() {
         let about = reported.iter().filter(move |event| event.node() == node(Address(number)));
         about.filter(|event| !matches!(event, Event::Suspected { .. } | Event::Cleared { .. }))
     };
-    let crashed = |number, life| Event::Gone {
+    let crashed = |number, incarnation| Event::Gone {
         node: node(Address(number)),
-        life,
+        life: incarnation,
         how: DepartureKind::Crashed,
     };
     assert_eq!(of(1).count(), 0, "{reported:?}");

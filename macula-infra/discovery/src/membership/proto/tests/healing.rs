@@ -58,8 +58,11 @@ fn heals_after(plan: Plan, apart: Duration) -> Option<Duration> {
 
 /// Restarts a node whose clock was set back since its last start, and returns when all nodes are
 /// members again.
-fn joins_again_with_lesser_life(seed: u64, bug: Option<MembershipDefect>) -> Option<Duration> {
-    let numbered = |life| 1_000_000_000 / life;
+fn joins_again_with_lower_incarnation(
+    seed: u64,
+    bug: Option<MembershipDefect>,
+) -> Option<Duration> {
+    let numbered = |incarnation| 1_000_000_000 / incarnation;
     let plan = Plan { acquainted: false, numbered, bug, ..Plan::new(seed, 10) };
     let mut sim = plan.begin();
     sim.run_until_holds(secs(30), is_whole).unwrap().expect("the nodes do not join");
@@ -71,9 +74,10 @@ fn joins_again_with_lesser_life(seed: u64, bug: Option<MembershipDefect>) -> Opt
 #[test]
 fn node_rejoins_within_seconds_after_restart_with_lower_incarnation() {
     for seed in 0..20 {
-        let took = joins_again_with_lesser_life(seed, None);
+        let took = joins_again_with_lower_incarnation(seed, None);
         assert!(took.is_some_and(|took| took < secs(5)), "seed {seed}: {took:?}");
-        let planted = joins_again_with_lesser_life(seed, Some(MembershipDefect::KeepsIncarnation));
+        let planted =
+            joins_again_with_lower_incarnation(seed, Some(MembershipDefect::KeepsIncarnation));
         assert_eq!(planted, None, "seed {seed}: the planted bug is not found");
     }
 }

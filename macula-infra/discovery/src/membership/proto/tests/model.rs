@@ -26,7 +26,8 @@ fn address() -> impl Strategy<Value = Address> {
 
 fn stamp() -> impl Strategy<Value = RecordVersion> {
     let version = prop_oneof![9 => 0..4_u64, 1 => Just(u64::MAX)];
-    (1..4_u64, version).prop_map(|(life, version)| RecordVersion { life, version })
+    (1..4_u64, version)
+        .prop_map(|(incarnation, version)| RecordVersion { life: incarnation, version })
 }
 
 fn update() -> impl Strategy<Value = Update> {

@@ -29,8 +29,8 @@ impl Ledger {
         let event = match what {
             Saw::Event(event) => *event,
             Saw::Departed => return,
-            Saw::Exceeded(life) | Saw::Superseded(life) => {
-                panic!("{address:?} hears of its later life {life}")
+            Saw::Exceeded(incarnation) | Saw::Superseded(incarnation) => {
+                panic!("{address:?} hears of its later incarnation {incarnation}")
             }
             Saw::Misbehaved(peer, reason) => panic!("{address:?} accuses {peer:?} of {reason:?}"),
         };
@@ -40,19 +40,21 @@ impl Ledger {
         let held = told.get(&event.node()).copied();
         let fits = match event {
             Event::Joined { .. } => held.is_none(),
-            Event::Returned { life, .. } => held.is_some_and(|(there, was)| !there && life >= was),
-            Event::Gone { life, .. }
-            | Event::Suspected { life, .. }
-            | Event::Cleared { life, .. }
-            | Event::Updated { life, .. } => held == Some((true, life)),
+            Event::Returned { life: incarnation, .. } => {
+                held.is_some_and(|(there, was)| !there && incarnation >= was)
+            }
+            Event::Gone { life: incarnation, .. }
+            | Event::Suspected { life: incarnation, .. }
+            | Event::Cleared { life: incarnation, .. }
+            | Event::Updated { life: incarnation, .. } => held == Some((true, incarnation)),
         };
         assert!(fits, "{address:?} is told {event:?} after {held:?}");
         match event {
-            Event::Joined { life, .. } | Event::Returned { life, .. } => {
-                told.insert(event.node(), (true, life));
+            Event::Joined { life: incarnation, .. } | Event::Returned { life: incarnation, .. } => {
+                told.insert(event.node(), (true, incarnation));
             }
-            Event::Gone { life, .. } => {
-                told.insert(event.node(), (false, life));
+            Event::Gone { life: incarnation, .. } => {
+                told.insert(event.node(), (false, incarnation));
             }
             Event::Suspected { .. } | Event::Cleared { .. } | Event::Updated { .. } => {}
         }
@@ -67,7 +69,8 @@ impl Ledger {
             let empty = Told::new();
             let told = self.told.get(&address).unwrap_or(&empty);
             let told = told.iter().filter(|(_, (there, _))| *there);
-            let told: Vec<(NodeId, u64)> = told.map(|(node, (_, life))| (*node, *life)).collect();
+            let told: Vec<(NodeId, u64)> =
+                told.map(|(node, (_, incarnation))| (*node, *incarnation)).collect();
             let held = swim.members.iter();
             let held: Vec<(NodeId, u64)> =
                 held.map(|(node, member)| (*node, member.state.seen.stamp().life)).collect();

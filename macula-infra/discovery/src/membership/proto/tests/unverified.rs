@@ -62,9 +62,9 @@ fn begin<const OLD: u32>(
     let members = (0..nodes).map(Address).filter(|address| !newcomers.contains(address));
     let known: Vec<_> = members.map(|address| seen(address, 1, 0)).collect();
     let make = move |start: NodeStart<Swim>| {
-        let NodeStart { address, life, moment, entropy, .. } = start;
+        let NodeStart { address, life: incarnation, moment, entropy, .. } = start;
         let bug = (address.0 < OLD).then_some(MembershipDefect::CountsUnverifiedNodes);
-        let mut swim = machine(address, life, Config { bug, ..config.clone() }, entropy);
+        let mut swim = machine(address, incarnation, Config { bug, ..config.clone() }, entropy);
         if !newcomers.contains(&address) {
             acquaint(&mut swim, &known);
             swim.handle(moment.now, join(Vec::new()));

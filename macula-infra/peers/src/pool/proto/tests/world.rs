@@ -28,7 +28,7 @@ struct Wire {
 #[derive(Debug, Clone)]
 enum Event {
     Tell(usize, u64, Input),
-    Dialled { from: usize, life: u64, attempt: AttemptId, to: usize, relayed: bool },
+    Dialled { from: usize, incarnation: u64, attempt: AttemptId, to: usize, relayed: bool },
     Wake(usize),
     Want(usize, usize),
     Lose(usize),
@@ -40,7 +40,7 @@ struct World {
     dice: SeededRng,
     ids: Vec<NodeId>,
     policies: Vec<Policy>,
-    lives: Vec<u64>,
+    incarnations: Vec<u64>,
     wires: Vec<Wire>,
     queue: BTreeMap<(Instant, u64), Event>,
     numbers: u64,
@@ -60,7 +60,7 @@ impl World {
             now: begin(),
             dice: SeededRng::from_seed(seed),
             policies: Vec::new(),
-            lives: vec![1; ids.len()],
+            incarnations: vec![1; ids.len()],
             wires: Vec::new(),
             queue: BTreeMap::new(),
             numbers: 0,
@@ -97,8 +97,8 @@ impl World {
     }
 
     fn tell(&mut self, node: usize, wait: Duration, input: Input) {
-        let life = self.lives[node];
-        self.later(wait, Event::Tell(node, life, input));
+        let incarnation = self.incarnations[node];
+        self.later(wait, Event::Tell(node, incarnation, input));
     }
 
     fn run_until(&mut self, end: Instant) {
@@ -115,13 +115,13 @@ impl World {
 
     fn happen(&mut self, event: Event) {
         match event {
-            Event::Tell(node, life, input) if self.lives[node] == life => {
+            Event::Tell(node, incarnation, input) if self.incarnations[node] == incarnation => {
                 self.policies[node].handle(self.now, input);
                 self.obey(node);
             }
             Event::Tell(..) => {}
-            Event::Dialled { from, life, attempt, to, relayed } => {
-                self.dialled((from, life), attempt, to, relayed);
+            Event::Dialled { from, incarnation, attempt, to, relayed } => {
+                self.dialled((from, incarnation), attempt, to, relayed);
             }
             Event::Wake(node) => {
                 self.policies[node].handle_timeout(self.now);
@@ -154,7 +154,7 @@ impl World {
     }
 
     fn crash(&mut self, node: usize) {
-        self.lives[node] += 1;
+        self.incarnations[node] += 1;
         self.policies[node] = self.policy(node);
         for wire in 0..self.wires.len() {
             for end in 0..2 {
@@ -169,12 +169,12 @@ impl World {
 
     fn dialled(
         &mut self,
-        (from, life): (usize, u64),
+        (from, incarnation): (usize, u64),
         attempt: AttemptId,
         to: usize,
         relayed: bool,
     ) {
-        if self.lives[from] != life {
+        if self.incarnations[from] != incarnation {
             return;
         }
         if (self.apart && !relayed) || (self.faulty && self.dice.gen_bool(0.2)) {
@@ -184,10 +184,10 @@ impl World {
         let (conn, theirs) = (ConnId(self.next()), ConnId(self.next()));
         let known = [Some(conn), Some(theirs)];
         self.wires.push(Wire { ends: [from, to], relayed, known, leaving: [false; 2] });
-        let (peer, incarnation) = (self.ids[from], self.lives[from]);
+        let (peer, incarnation) = (self.ids[from], self.incarnations[from]);
         let accepted = Input::Accepted { peer, conn: theirs, incarnation, relayed };
         self.tell(to, Duration::ZERO, accepted);
-        let (peer, incarnation) = (self.ids[to], self.lives[to]);
+        let (peer, incarnation) = (self.ids[to], self.incarnations[to]);
         let back = self.latency();
         self.tell(from, back, Input::Dialed { attempt, conn, peer, incarnation, relayed });
     }
@@ -218,11 +218,11 @@ impl World {
         while let Some(output) = self.policies[node].poll_output() {
             match output {
                 Output::Dial { attempt, address, peer } => {
-                    let life = self.lives[node];
+                    let incarnation = self.incarnations[node];
                     let to = self.ids.iter().position(|id| *id == peer).unwrap();
                     let relayed = is_overlay(address);
                     let there = self.latency() * if relayed { 2 } else { 1 };
-                    let dialled = Event::Dialled { from: node, life, attempt, to, relayed };
+                    let dialled = Event::Dialled { from: node, incarnation, attempt, to, relayed };
                     self.later(there, dialled);
                 }
                 Output::Resolve { peer } => {

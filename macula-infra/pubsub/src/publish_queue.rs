@@ -214,7 +214,7 @@ mod tests {
         let mut taken = Vec::new();
         assert!(queue.take(|some| taken.extend(some)), "there is more");
         assert_eq!(taken.len(), TAKEN_MAX);
-        assert!(queue.is_taken(1_024) && !queue.is_taken(1_025));
+        assert!(queue.is_taken(TAKEN_MAX as u64) && !queue.is_taken(TAKEN_MAX as u64 + 1));
         assert!(!queue.take(|some| taken.extend(some)));
         let topics: Vec<u64> = taken.iter().map(|queued| queued.topic.0).collect();
         assert_eq!(topics, all);

@@ -99,7 +99,7 @@ impl Limits {
 
 #[cfg(test)]
 mod tests {
-    use super::{GossipRejection, Limits, PEERS_MAX};
+    use super::{GossipRejection, Limits, PEERS_MAX, UNIT_LEN};
     use crate::membership::Config;
     use macula_core::clock::{Clock as _, TokioClock};
     use macula_core::identity::{Keypair, NodeId};
@@ -120,8 +120,8 @@ mod tests {
         assert_eq!(limits.admit(now, node(2), 40), Ok(()));
         // The peer may send again, at its rate. Long messages cost more.
         let later = now + Duration::from_secs(1);
-        assert_eq!(limits.admit(later, node(1), 2_303), Ok(()));
-        assert_eq!(limits.admit(later, node(1), 256), Err(GossipRejection::Flood));
+        assert_eq!(limits.admit(later, node(1), 9 * UNIT_LEN - 1), Ok(()));
+        assert_eq!(limits.admit(later, node(1), UNIT_LEN), Err(GossipRejection::Flood));
     }
 
     #[test]

@@ -267,11 +267,11 @@ mod tests {
             assert!(seen.is_new(&message(1, 1, sequence)));
         }
         assert_eq!(seen.count, NUMBERS_MIN);
-        assert!(!seen.is_new(&message(1, 1, 10_000 - 4_096)));
+        assert!(!seen.is_new(&message(1, 1, 10_000 - NUMBERS_MIN as u64)));
         let one = message(1, 1, 0);
         for number in 0..40 {
             let publisher = message(number + 2, 1, 0).publisher;
-            for sequence in 0..4_096 {
+            for sequence in 0..NUMBERS_MIN as u64 {
                 assert!(seen.is_new(&Message { publisher, sequence, ..one.clone() }));
             }
         }

@@ -37,6 +37,8 @@ use super::sharding::PrefixShards;
 use super::subscribers::Subscribers;
 use super::topics::TopicTable;
 
+#[cfg(test)]
+pub(crate) use assigning::MOVES_MAX;
 pub(crate) use assigning::{RETRY_INITIAL, RETRY_MAX};
 use gaps::{AbsentSubscriber, KnownPublisher};
 

@@ -259,8 +259,8 @@ impl<E: Clone> StreamSide<E> {
 #[cfg(test)]
 mod tests {
     use super::{
-        BYTES_AHEAD_MAX, CreditGrant, ITEMS_AHEAD_MAX, Overrun, StreamReadResult, StreamSendError,
-        StreamSide, WINDOW,
+        BYTES_AHEAD_MAX, COPY_AT, COPY_LEN_MAX, CreditGrant, ITEMS_AHEAD_MAX, Overrun,
+        StreamReadResult, StreamSendError, StreamSide, WINDOW,
     };
     use bytes::Bytes;
     use proptest::prelude::*;
@@ -368,10 +368,12 @@ mod tests {
 
     #[test]
     fn stream_releases_receive_buffer_of_short_item_behind_long_backlog() {
-        for (backlog, len, is_released) in
-            [(255, 4_096, false), (256, 4_096, true), (256, 4_097, false)]
-        {
-            let ((mut side, _), buffer) = (pair(), item(8_192));
+        for (backlog, len, is_released) in [
+            (COPY_AT - 1, COPY_LEN_MAX, false),
+            (COPY_AT, COPY_LEN_MAX, true),
+            (COPY_AT, COPY_LEN_MAX + 1, false),
+        ] {
+            let ((mut side, _), buffer) = (pair(), item(2 * COPY_LEN_MAX));
             (0..backlog).for_each(|_| side.arrived(item(1)).unwrap());
             side.arrived(buffer.slice(..len)).unwrap();
             assert_eq!(buffer.is_unique(), is_released, "{len} bytes behind {backlog} items");

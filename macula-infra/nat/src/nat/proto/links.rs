@@ -18,7 +18,7 @@ const MOVES_MAX: u32 = 2;
 const REDIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time after which a further stall of a connection is a new one.
-const STALL_WINDOW: Duration = Duration::from_secs(15);
+pub(super) const STALL_WINDOW: Duration = Duration::from_secs(15);
 
 /// Minimum and maximum interval at which UDP is tried beside a connection over TCP. TCP may have won only because the
 /// peer was slow for a moment.

@@ -12,17 +12,17 @@ use super::port_state::{PortProbeRun, PortRole};
 use super::traversal::{Timer, Traversal};
 
 /// Number of sockets that the side behind the symmetric NAT opens.
-const SOCKETS: usize = 256;
+pub(super) const SOCKETS: usize = 256;
 
 /// Maximum number of ports that the other side pings in one attempt.
-const PROBES_MAX: u32 = 2_000;
+pub(super) const PROBES_MAX: u32 = 2_000;
 
 /// Number of ports that are pinged together, and the interval of that.
 const PROBES_AT_ONCE: u32 = 4;
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Lowest port that is pinged. NATs do not choose the system ports below it.
-const PORT_MIN: u16 = 1_024;
+pub(super) const PORT_MIN: u16 = 1_024;
 
 /// Number of the ports from there on.
 const PORTS: u32 = 64_512;

@@ -24,7 +24,7 @@ const PER_IP_MAX: usize = 2;
 const LEARNED_MAX: usize = 4;
 
 /// Maximum number of pongs in one attempt.
-const PONGS_MAX: u32 = 600;
+pub(super) const PONGS_MAX: u32 = 600;
 
 /// Interval of the pings on learned paths, after the rounds.
 const LEARNED_INTERVAL: Duration = Duration::from_millis(400);

@@ -7,7 +7,10 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::random::SeededRng;
 
-use super::{Config, ForwardError, GRACE, RelayTenant, ReservationRefused, ReservationTable, pair};
+use super::{
+    Config, ForwardError, GRACE, KIB_PER_S_MAX, RelayTenant, ReservationRefused, ReservationTable,
+    pair,
+};
 
 fn node(number: u8) -> NodeId {
     Keypair::from_seed([number; 32]).node_id()
@@ -229,8 +232,8 @@ fn reservation_table_matches_model() {
         reservations_max: 3,
         circuits_max: 6,
         circuits_per_node_max: 3,
-        kib_per_s: 4_194_303,
-        realm_kib_per_s: 4_194_303,
+        kib_per_s: KIB_PER_S_MAX,
+        realm_kib_per_s: KIB_PER_S_MAX,
         ..serving()
     };
     for seed in 0..60 {

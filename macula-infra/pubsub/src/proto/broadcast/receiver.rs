@@ -20,13 +20,13 @@ use super::plumtree::{self, Plumtree, STORED_LEN_MAX};
 use super::signature::SignatureVerifier;
 
 /// Maximum number of messages that wait for capacity at a member. A correct publisher sends fewer.
-const WAITING_MAX: usize = 2_048;
+pub(super) const WAITING_MAX: usize = 2_048;
 
 /// Maximum length of these messages, in bytes. A correct publisher sends less.
 const WAITING_LEN_MAX: usize = STORED_LEN_MAX;
 
 /// Overhead of a waiting message, in bytes.
-const MESSAGE_LEN: usize = 64;
+pub(super) const MESSAGE_LEN: usize = 64;
 
 /// Message or gap that waits for delivery at a member.
 #[derive(Debug)]

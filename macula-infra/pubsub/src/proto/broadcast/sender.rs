@@ -17,7 +17,7 @@ use super::plumtree::{self, Plumtree, STORED_LEN_MAX};
 use super::signature::{Leaf, sign};
 
 /// Maximum number of messages that a member has not acknowledged. The tree stores more.
-const WINDOW: u64 = 512;
+pub(super) const WINDOW: u64 = 512;
 
 /// Maximum length of the messages that a member has not acknowledged: 2 MiB. The last one may
 /// exceed it. Within this limit the tree stores all of them.

@@ -22,7 +22,7 @@ use super::{PubSubState, Timer};
 
 /// Maximum number of members that may be lost or stop with a job. The limit ends a job that
 /// crashes its members.
-const MOVES_MAX: u32 = 16;
+pub(crate) const MOVES_MAX: u32 = 16;
 
 /// Maximum number of remembered nodes that have not handled a job.
 const AVOIDED_MAX: usize = 16;

@@ -5,6 +5,7 @@ use super::super::ids::{FlowId, SubId};
 use super::super::message::{
     DeliveryFailure, FlowEntry, FlowReport, GROUPS_MAX, InterestEntry, InterestState,
 };
+use super::super::state::MOVES_MAX;
 use super::super::subscribers::SubscriptionSpec;
 use super::scripted::{Scripted, WORKERS, flow_report, interest, peer};
 use super::subscription_table::spec;
@@ -109,16 +110,16 @@ fn interrupted_job_backs_off_from_second_interruption() {
 }
 
 #[test]
-fn job_becomes_dead_letter_after_seventeen_lost_members() {
+fn job_becomes_dead_letter_after_too_many_lost_members() {
     let mut node = with_members(1);
     node.publish(1, PublishOptions::at_least_once());
-    for _ in 0..17 {
+    for _ in 0..=MOVES_MAX {
         assert_eq!(node.others, []);
         node.input(Input::Gone { node: peer(1) });
         node.add_subscriber(peer(1), WORKERS, 9);
     }
     assert!(matches!(node.others[..], [Output::DeadLetter(_)]));
-    node.assert_dropped(DropReason::NodeLost, 17);
+    node.assert_dropped(DropReason::NodeLost, u64::from(MOVES_MAX) + 1);
 }
 
 #[test]

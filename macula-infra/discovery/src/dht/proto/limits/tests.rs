@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 
-use super::{Config, DhtAdmission, DhtPenaltyReason, Limits};
+use super::{Config, DhtAdmission, DhtPenaltyReason, IDLE_MAX, Limits};
 use crate::dht::proto::requests::Misbehaviour;
 use crate::dht::record::tests::keypair;
 use crate::dht::signed::ContentRejected;
@@ -122,16 +122,15 @@ fn ignored_peer_stays_ignored_for_the_same_time_after_further_offences() {
 
 #[test]
 fn idle_peer_is_forgotten_after_an_hour_or_after_two_days_if_it_was_ignored() {
-    for (offence, kept_s) in [(DhtPenaltyReason::Stale, 3_600), (DhtPenaltyReason::Forged, 172_800)]
+    let ignored_kept = config().ignored_max * 2;
+    for (offence, kept) in
+        [(DhtPenaltyReason::Stale, IDLE_MAX), (DhtPenaltyReason::Forged, ignored_kept)]
     {
-        for (idle_s, known) in [(kept_s - 1, 2), (kept_s, 1)] {
+        for (idle, known) in [(kept - SECOND, 2), (kept, 1)] {
             let (mut limits, now) = (Limits::new(Config { demerits_max: 2, ..config() }), begin());
             limits.penalize(now, node(1), offence);
-            assert_eq!(
-                limits.admit(now + Duration::from_secs(idle_s), node(2), 1),
-                DhtAdmission::Admitted
-            );
-            assert_eq!(limits.len(), known, "{offence:?}, {idle_s} s");
+            assert_eq!(limits.admit(now + idle, node(2), 1), DhtAdmission::Admitted);
+            assert_eq!(limits.len(), known, "{offence:?}, {idle:?}");
         }
     }
 }

@@ -4,6 +4,7 @@ use macula_core::settings::{HOUR, ms, secs};
 use macula_infra_peers::link::ConnId;
 use macula_infra_transport::Side::{Acceptor, Dialler};
 
+use super::super::links::STALL_WINDOW;
 use super::super::{Input, Link, Output, Route};
 use super::node::{DrivenNode, UDP, address, id, is_offer, link, local};
 use crate::nat::NatKind;
@@ -101,8 +102,9 @@ fn stalled_path_is_left_only_if_another_may_work() {
 }
 
 #[test]
-fn stall_counts_as_new_after_15_seconds() {
-    for (delay_ms, expected) in [(14_999, LEAVE), (15_000, REDIAL)] {
+fn stall_counts_as_new_after_its_window() {
+    let window_ms = u64::try_from(STALL_WINDOW.as_millis()).unwrap();
+    for (delay_ms, expected) in [(window_ms - 1, LEAVE), (window_ms, REDIAL)] {
         let mut node = DrivenNode::initiator().behind(NatKind::Cone);
         node.open(2, Dialler, UDP);
         stall_after(&mut node, 0);

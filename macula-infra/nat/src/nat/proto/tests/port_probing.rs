@@ -6,6 +6,7 @@ use macula_core::settings::{ms, secs};
 use macula_infra_peers::link::ConnId;
 use macula_infra_transport::SocketId;
 
+use super::super::port_probing::{PORT_MIN, PROBES_MAX, SOCKETS};
 use super::super::port_state::PortRole;
 use super::super::{Input, Output};
 use super::node::{DrivenNode, address, candidates, is_end, is_probe};
@@ -41,8 +42,8 @@ fn prober_pings_2000_distinct_ports_spread_over_whole_range() {
         assert_eq!((at, path.remote.ip()), (400 + number / 4 * 20, address(2, 1).ip()));
         assert!(ports.insert(path.remote.port()), "{path:?} was pinged twice");
     }
-    assert_eq!((ports.len(), ports.range(..1_024).count()), (2_000, 0));
-    for first in (1_024..=u16::MAX).step_by(1_024) {
+    assert_eq!((ports.len(), ports.range(..PORT_MIN).count()), (PROBES_MAX as usize, 0));
+    for first in (PORT_MIN..=u16::MAX).step_by(1_024) {
         assert!(ports.range(first..=first + 1_023).count() > 20, "few ports from {first}");
     }
     assert_eq!(node.wait_for(is_end), (900, Output::Ended(Err(RelayReason::NoResponse))));
@@ -52,7 +53,7 @@ fn prober_pings_2000_distinct_ports_spread_over_whole_range() {
 fn opener_pings_twice_from_its_sockets_and_closes_them_with_attempt() {
     let mut node = DrivenNode::initiator().behind(Symmetric);
     let token = begin(&mut node, Cone);
-    let open = Output::OpenSockets { token, count: 256, to: address(2, 1) };
+    let open = Output::OpenSockets { token, count: SOCKETS, to: address(2, 1) };
     assert_eq!(node.wait_for(|_| true), (300, open));
     let sockets = [SocketId(5), SocketId(6)];
     let pings = |outputs: Vec<Output>| {

@@ -7,6 +7,7 @@ use macula_infra_peers::link::ConnId;
 use macula_infra_transport::Side;
 use macula_infra_transport::overlay::Overlay;
 
+use super::super::punching::PONGS_MAX;
 use super::super::{Input, Output, Route, UdpPath};
 use super::node::{DrivenNode, UDP, address, id, is_end, is_probe, local};
 use crate::nat::NatKind;
@@ -110,11 +111,11 @@ fn dialler_pings_first_four_sources_of_pings() {
 }
 
 #[test]
-fn acceptor_responds_to_600_pings_of_one_attempt() {
+fn acceptor_responds_to_limited_pings_of_one_attempt() {
     let (mut node, probe) = pinging(NatKind::None);
     let (path, pong) = (UdpPath::to(address(2, 1)), Probe { kind: ProbeKind::Pong, ..probe });
     let response = [Output::Invite(path), Output::Probe { path, probe: pong, hops: None }];
-    for _ in 0..600 {
+    for _ in 0..PONGS_MAX {
         assert_eq!(node.tell(Input::Probe { path, probe }), response);
     }
     assert_eq!(node.tell(Input::Probe { path, probe }), []);

@@ -10,7 +10,7 @@ use super::super::super::api::Output;
 use super::super::super::ids::Ticket;
 use super::super::message::PlumtreeMessage;
 use super::super::plumtree::{Input, Plumtree, STORED_LEN_MAX};
-use super::super::receiver::BroadcastReceiver;
+use super::super::receiver::{BroadcastReceiver, MESSAGE_LEN, WAITING_MAX};
 use super::ReadEvent::{Gap, Message};
 use super::{content, ms, node, read, subscription, topic, tree_id, unsigned};
 use crate::message::GapReason::{Expired, OutOfReach};
@@ -76,11 +76,15 @@ fn receiver_delivers_waiting_message_only_before_its_expiry() {
 #[test]
 fn receiver_reports_publisher_beyond_limit_of_waiting_messages() {
     let (mut member, now) = member();
-    for sequence in 1..=2_060 {
+    for sequence in 1..=WAITING_MAX as u64 + 12 {
         let message = unsigned(sequence, None, content(sequence, 0));
-        assert_eq!(accepts(&mut member, now, message), sequence <= 2_048, "{sequence}");
+        assert_eq!(
+            accepts(&mut member, now, message),
+            sequence <= WAITING_MAX as u64,
+            "{sequence}"
+        );
     }
-    assert_eq!(member.waiting_len, 2_049 * 64, "the excess is one gap");
+    assert_eq!(member.waiting_len, (WAITING_MAX + 1) * MESSAGE_LEN, "the excess is one gap");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use macula_core::random::SeededRng;
 
 use super::super::plumtree::Plumtree;
-use super::super::sender::{BroadcastSender, WINDOW_LEN};
+use super::super::sender::{BroadcastSender, WINDOW, WINDOW_LEN};
 use super::{node, number_of, topic, tree_id};
 use crate::message::Qos;
 
@@ -25,7 +25,7 @@ fn acknowledge(sender: &mut BroadcastSender, member: usize, upto: u64) {
 fn sender_window_follows_slowest_member_only_at_least_once() {
     for qos in [Qos::AtLeastOnce, Qos::AtMostOnce] {
         let mut sender = sender(qos, 2);
-        for _ in 0..512 {
+        for _ in 0..WINDOW {
             assert!(sender.has_capacity());
             sender.publish(Bytes::from_static(b"x"), None);
         }

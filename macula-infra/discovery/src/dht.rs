@@ -9,6 +9,7 @@ mod client;
 mod directory;
 mod error;
 pub mod key;
+mod legacy;
 #[doc(hidden)]
 pub mod metrics;
 mod peers;

@@ -69,6 +69,7 @@ mod client;
 pub mod config;
 mod departures;
 pub mod event;
+mod legacy;
 mod limits;
 #[doc(hidden)]
 pub mod metrics;

@@ -27,6 +27,7 @@ mod flow;
 #[doc(hidden)]
 pub mod ids;
 mod jobs;
+mod legacy;
 #[doc(hidden)]
 pub mod message;
 pub(crate) mod progress;

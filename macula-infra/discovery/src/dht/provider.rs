@@ -3,10 +3,6 @@
 //! A node reissues its entry before it expires, and withdraws it when it stops. The newest issue of
 //! a node counts, so its clock is its sequence number. A withdrawal is an issue that has expired
 //! from the beginning. It is stored for as long as the withdrawn issue could be replayed.
-//!
-//! Nodes of release 0.1.0 store such an issue for over an hour, and count it against the quota of
-//! its node. So a withdrawal is signed as an issue that expires within seconds, with a mark that these
-//! nodes ignore.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -19,6 +15,7 @@ use macula_infra_transport::contact::{ADDRESSES_MAX, Contact};
 use serde::{Deserialize, Serialize};
 
 use super::key::{KademliaId, RealmId};
+use super::legacy::UNMARKED_TTL;
 use super::signed::{self, SIGNED_LEN_MAX, SignableContent};
 use super::validation::{Content, Limits, SignError, millis};
 
@@ -32,10 +29,6 @@ pub type VerifiedProviderEntry = signed::Verified<DhtProviderRecord>;
 
 /// Maximum size of an address in MessagePack, in bytes.
 const ADDRESS_LEN_MAX: usize = 64;
-
-/// Time for which a node that ignores the mark of a withdrawal still lists the provider. A node whose
-/// clock is further ahead refuses the withdrawal, and lists the provider until its last issue expires.
-const UNMARKED_TTL: Duration = Duration::from_secs(5);
 
 /// Node that serves a name.
 #[derive(Debug, Clone, PartialEq, Eq)]

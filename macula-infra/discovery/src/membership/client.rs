@@ -172,7 +172,7 @@ impl Membership {
     /// Returns true for a member of release 0.1.0.
     #[doc(hidden)]
     pub fn runs_first_release(&self, node: NodeId) -> bool {
-        self.version_of(node).as_deref() == Some(super::wire::FIRST_RELEASE)
+        self.version_of(node).as_deref() == Some(super::legacy::FIRST_RELEASE)
     }
 
     /// Returns the features that a member or this node announces. `None` for a node that is no member.

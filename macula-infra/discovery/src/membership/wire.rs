@@ -17,6 +17,7 @@ use macula_infra_transport::contact::{ADDRESSES_MAX, Contact};
 use serde::{Deserialize, Serialize};
 
 use self::certificates::{CHAINS_MAX, NodeCertificate};
+use super::legacy::FIRST_RELEASE;
 use super::proto::{
     ASK_NODES_MAX, GossipBody, Message, PAGE_ENTRIES_MAX, TELL_UPDATES_MAX, UPDATES_MAX,
 };
@@ -41,9 +42,6 @@ const NAME_LEN_MAX: usize = 128;
 
 /// Version of Macula that this node runs.
 pub(super) const RELEASE: &str = env!("CARGO_PKG_VERSION");
-
-/// Version of the releases whose node records have none.
-pub(super) const FIRST_RELEASE: &str = "0.1.0";
 
 /// Maximum length of a version of Macula, in bytes.
 const RELEASE_LEN_MAX: usize = 32;

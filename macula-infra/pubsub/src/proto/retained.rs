@@ -47,13 +47,6 @@ pub(crate) struct Version {
     pub(crate) by: NodeId,
 }
 
-impl Version {
-    /// Returns the version of a value from a node of release 546fc10. Any other version is later.
-    pub(crate) fn unknown(by: NodeId) -> Self {
-        Self { at: Timestamp::default(), by }
-    }
-}
-
 /// Message between replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use macula_core::topic::Topic;
 
+use super::super::legacy::version_of;
 use super::super::message::RoutedMessage;
 use super::super::retained::Version;
 use super::spec::MessageOrigin;
@@ -34,7 +35,7 @@ struct CollectedValue {
 impl Latest {
     /// Adds the value of a node.
     pub(super) fn collect(&mut self, origin: MessageOrigin, message: RoutedMessage) {
-        let version = version_of(origin, &message);
+        let version = version_of(origin.publisher, &message);
         let delivered = self.delivered.get(&message.topic);
         let waiting = self.waiting.get(&message.topic);
         // A value that is withheld from the other node arrives empty, and ranks below the value
@@ -58,7 +59,7 @@ impl Latest {
     ) -> Option<(MessageOrigin, RoutedMessage)> {
         let mut waiting = self.waiting.remove(&message.topic);
         if message.version.is_some() {
-            let version = version_of(origin, message);
+            let version = version_of(origin.publisher, message);
             self.set_delivered(message.topic.clone(), version);
             waiting = waiting.filter(|value| value.version > version);
         }
@@ -91,10 +92,6 @@ impl Latest {
         let delivered = self.delivered.entry(topic).or_insert(version);
         *delivered = version.max(*delivered);
     }
-}
-
-fn version_of(origin: MessageOrigin, message: &RoutedMessage) -> Version {
-    message.version.as_deref().copied().unwrap_or_else(|| Version::unknown(origin.publisher))
 }
 
 #[cfg(test)]

@@ -5,15 +5,14 @@
 //! if the request is invalid, or `{"error": ".."}` with a further line `{"code": ".."}`.
 
 mod actor;
-mod any_value;
 mod client;
 mod compat;
 mod context;
 mod dispatch;
 mod download;
-mod exact_value;
 mod failure;
 pub(crate) mod http;
+mod json_value;
 mod limits;
 mod naming;
 #[doc(hidden)]
@@ -31,15 +30,14 @@ mod token_leases;
 pub mod txn;
 
 pub(crate) use actor::worker;
-#[doc(hidden)]
-pub use any_value::AnyValue;
 #[expect(
     clippy::module_name_repetitions,
     reason = "`Request` is the name of its earlier form"
 )]
 pub use client::{AdminRequest, Error};
 pub(crate) use context::{AdminEndpointAddress, NodeContext};
-pub use exact_value::ExactValue;
+#[doc(hidden)]
+pub use json_value::{AnyValue, ExactValue};
 pub(crate) use limits::{AdminLimits, CONNECTIONS_MIN};
 #[doc(hidden)]
 pub use op::CrdtUpdate;

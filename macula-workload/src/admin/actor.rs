@@ -19,8 +19,8 @@ use tokio::task::JoinSet;
 
 use super::context::NodeContext;
 use super::dispatch::{AdminCall, ParsedRequest, deny};
-use super::exact_value::ExactValue;
 use super::failure::{RequestFailure, SocketResponse, shortened};
+use super::json_value::ExactValue;
 use super::operation::OperationEntry;
 use super::scope::Grant;
 use super::stream::{EventStream, LAST_EVENT_ID, NOTICES, Resumption};

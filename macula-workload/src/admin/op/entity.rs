@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{count, number, timeout};
-use crate::admin::any_value::AnyValue;
 use crate::admin::dispatch::AdminCall;
 use crate::admin::failure::RequestFailure;
+use crate::admin::json_value::AnyValue;
 use crate::admin::operation::Handler;
 use crate::admin::scope::DataResource;
 

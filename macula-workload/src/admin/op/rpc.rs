@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{number, timeout, variant_name};
-use crate::admin::any_value::AnyValue;
 use crate::admin::dispatch::AdminCall;
 use crate::admin::failure::{RequestFailure, shortened};
+use crate::admin::json_value::AnyValue;
 use crate::admin::operation::Handler;
 use crate::admin::scope::DataResource;
 

@@ -10,7 +10,7 @@ use macula_platform::crdt::types::{
 use macula_platform::crdt::{Crdt, Crdts, Error, UpdateFailure};
 use serde_json::{Map, Value, json};
 
-use crate::admin::exact_value::ExactValue;
+use crate::admin::json_value::ExactValue;
 
 /// Conversion of a CRDT to JSON.
 trait ToJson: Crdt {

@@ -14,8 +14,8 @@ use serde_json::Value;
 use super::buckets::{ReplicationLevel, bucket_of, fetch, kinds_of, with_bucket};
 use super::{bucket_resource, local};
 use crate::admin::dispatch::AdminCall;
-use crate::admin::exact_value::ExactValue;
 use crate::admin::failure::RequestFailure;
+use crate::admin::json_value::ExactValue;
 use crate::admin::operation::Handler;
 use crate::admin::scope::DataResource;
 

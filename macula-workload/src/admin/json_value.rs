@@ -1,4 +1,4 @@
-//! Values of programs as JSON from which the same value can be made again.
+//! Values of programs, whose types the commands do not know, as JSON.
 //!
 //! A value that JSON does not have is an object with one field, whose name begins with `$`.
 
@@ -7,10 +7,20 @@ use std::fmt::{Formatter, Result as FmtResult};
 use bytes::Bytes;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use macula_core::identity::NodeId;
-use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde::ser::{Error as _, Serializer};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Number, Value, json};
+
+/// Value of any type that a program sends or stores, as JSON.
+///
+/// A [`Value`] cannot be decoded from a message with bytes, such as a [`NodeId`]. This type can: node ids become their
+/// text, 128-bit numbers that fit into 64 bits become numbers, and other bytes become hexadecimal digits.
+///
+/// In the other direction, the object `{"$bytes": "00ff"}` becomes bytes, and so on for the other forms
+/// of `docs/changing-types.md`. A node id is written as its text.
+#[derive(Debug, Clone, PartialEq)]
+pub struct AnyValue(pub Value);
 
 /// Value of any type that a program sends or stores, as JSON that loses nothing.
 #[doc(hidden)]
@@ -69,15 +79,16 @@ fn parse_int128(text: &str) -> Option<u128> {
     text.parse().or_else(|_signed| text.parse().map(i128::cast_unsigned)).ok()
 }
 
-/// Returns a float as JSON, which has only finite numbers.
-pub(super) fn float(number: f64) -> Value {
-    Number::from_f64(number).map_or_else(|| json!({ "$float": number.to_string() }), Value::from)
-}
-
 /// Returns the name of the form that an object has, its content, and the description of valid content.
 fn form_of(fields: &Map<String, Value>) -> Option<(&'static str, &Value, &'static str)> {
     let mut forms = FORMS.into_iter().filter(|_| fields.len() == 1);
     forms.find_map(|(name, needs)| Some((name, fields.get(name)?, needs)))
+}
+
+impl Serialize for AnyValue {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        JsonArgument(&self.0).serialize(serializer)
+    }
 }
 
 impl Serialize for ExactValue {
@@ -87,7 +98,7 @@ impl Serialize for ExactValue {
 }
 
 /// JSON that is encoded for a program.
-pub(super) struct JsonArgument<'a>(pub(super) &'a Value);
+struct JsonArgument<'a>(&'a Value);
 
 impl Serialize for JsonArgument<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -137,15 +148,36 @@ fn pair(value: &Value) -> Option<(&Value, &Value)> {
     Some((first, second))
 }
 
-impl<'de> Deserialize<'de> for ExactValue {
+impl<'de> Deserialize<'de> for AnyValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(ExactVisitor).map(Self)
+        deserializer.deserialize_any(JsonNotation::Readable).map(Self)
     }
 }
 
-struct ExactVisitor;
+impl<'de> Deserialize<'de> for ExactValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(JsonNotation::Exact).map(Self)
+    }
+}
 
-impl<'de> Visitor<'de> for ExactVisitor {
+/// Notation of the values that JSON does not have.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum JsonNotation {
+    /// Texts and numbers, from which the value cannot be made again.
+    Readable,
+    /// The [`FORMS`].
+    Exact,
+}
+
+impl<'de> DeserializeSeed<'de> for JsonNotation {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for JsonNotation {
     type Value = Value;
 
     fn expecting(&self, f: &mut Formatter<'_>) -> FmtResult {
@@ -154,6 +186,14 @@ impl<'de> Visitor<'de> for ExactVisitor {
 
     fn visit_unit<E: Error>(self) -> Result<Value, E> {
         Ok(Value::Null)
+    }
+
+    fn visit_none<E: Error>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, inner: D) -> Result<Value, D::Error> {
+        inner.deserialize_any(self)
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<Value, E> {
@@ -169,7 +209,8 @@ impl<'de> Visitor<'de> for ExactVisitor {
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<Value, E> {
-        Ok(float(value))
+        // JSON has only finite numbers.
+        Ok(if value.is_finite() { value.into() } else { json!({ "$float": value.to_string() }) })
     }
 
     fn visit_str<E: Error>(self, value: &str) -> Result<Value, E> {
@@ -178,43 +219,56 @@ impl<'de> Visitor<'de> for ExactVisitor {
 
     /// Bytes have no type. So each form is only a guess that is easier to read, and stands for the same bytes.
     fn visit_bytes<E: Error>(self, value: &[u8]) -> Result<Value, E> {
+        // MessagePack has no 128-bit numbers, so they are sent as 16 bytes, as UUIDs are.
         let number = value.try_into().ok().map(i128::from_be_bytes);
-        if let Some(number) = number.filter(|number| number.unsigned_abs() >> 96 == 0) {
-            return Ok(json!({ "$int128": number.to_string() }));
-        }
-        Ok(match value.try_into().ok().and_then(|bytes| NodeId::from_bytes(bytes).ok()) {
-            Some(node) => json!({ "$node": node.to_string() }),
-            None => json!({ "$bytes": HEXLOWER.encode(value) }),
+        let node = value.try_into().ok().and_then(|bytes| NodeId::from_bytes(bytes).ok());
+        let text = || node.map_or_else(|| HEXLOWER.encode(value), |node| node.to_string());
+        Ok(match (self, number) {
+            (Self::Readable, _) => {
+                number.and_then(Number::from_i128).map_or_else(|| text().into(), Value::from)
+            }
+            (Self::Exact, Some(number)) if number.unsigned_abs() >> 96 == 0 => {
+                json!({ "$int128": number.to_string() })
+            }
+            (Self::Exact, _) if node.is_some() => json!({ "$node": text() }),
+            (Self::Exact, _) => json!({ "$bytes": text() }),
         })
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, extension: D) -> Result<Value, D::Error> {
+        if self == Self::Readable {
+            return Err(Error::invalid_type(Unexpected::NewtypeStruct, &self));
+        }
         let (kind, bytes) = <(i8, Bytes)>::deserialize(extension)?;
         Ok(json!({ "$ext": [kind, HEXLOWER.encode(&bytes)] }))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut all: A) -> Result<Value, A::Error> {
-        let mut items = Vec::new();
-        while let Some(ExactValue(item)) = all.next_element()? {
-            items.push(item);
-        }
-        Ok(items.into())
+        std::iter::from_fn(|| all.next_element_seed(self).transpose()).collect()
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut all: A) -> Result<Value, A::Error> {
-        let mut entries = Vec::new();
-        while let Some((ExactValue(key), ExactValue(value))) = all.next_entry()? {
-            entries.push((key, value));
-        }
-        let names = entries.iter().filter_map(|(key, _)| Some((key.as_str()?.into(), Value::Null)));
-        let mut fields: Map<String, Value> = names.collect();
-        if fields.len() < entries.len() || form_of(&fields).is_some() {
+        let entries = std::iter::from_fn(|| all.next_entry_seed(self, self).transpose());
+        let object = self.object(entries.collect::<Result<_, _>>()?);
+        object.ok_or_else(|| Error::custom("two keys are the same in JSON"))
+    }
+}
+
+impl JsonNotation {
+    /// Returns the JSON of a map, or `None` if the notation cannot tell two of its keys apart.
+    fn object(self, entries: Vec<(Value, Value)>) -> Option<Value> {
+        // A key of JSON is text.
+        let name = |key: &Value| key.as_str().map_or_else(|| key.to_string(), str::to_owned);
+        let mut fields: Map<_, _> =
+            entries.iter().map(|(key, _)| (name(key), Value::Null)).collect();
+        let is_unique = fields.len() == entries.len();
+        let is_plain = entries.iter().all(|(key, _)| key.is_string()) && form_of(&fields).is_none();
+        if self == Self::Exact && !(is_unique && is_plain) {
             let pairs = entries.into_iter().map(|(key, value)| Value::Array(vec![key, value]));
-            return Ok(json!({ "$map": pairs.collect::<Value>() }));
+            return Some(json!({ "$map": pairs.collect::<Value>() }));
         }
-        let named = |(key, value): (Value, _)| Some((key.as_str()?.to_owned(), value));
-        fields.extend(entries.into_iter().filter_map(named));
-        Ok(fields.into())
+        fields.extend(entries.into_iter().map(|(key, value)| (name(&key), value)));
+        is_unique.then(|| fields.into())
     }
 }
 
@@ -226,9 +280,10 @@ mod tests {
     use bytes::Bytes;
     use macula_core::identity::Keypair;
     use macula_core::wire::{decode, encode};
-    use serde_json::json;
+    use serde::de::Visitor as _;
+    use serde_json::{Value, json};
 
-    use super::ExactValue;
+    use super::{ExactValue, JsonNotation};
 
     fn put_back(stored: &[u8]) -> Bytes {
         let text = decode::<ExactValue>(stored).unwrap().0.to_string();
@@ -246,6 +301,12 @@ mod tests {
         assert_eq!(put_back(&stored), stored);
         let extension = [0xd5, 0xff, 1, 2];
         assert_eq!(put_back(&extension), extension[..]);
+    }
+
+    #[test]
+    fn optional_value_is_null_or_its_content() {
+        assert_eq!(JsonNotation::Readable.visit_none::<serde_json::Error>().unwrap(), Value::Null);
+        assert_eq!(JsonNotation::Readable.visit_some(Value::from(7)).unwrap(), 7);
     }
 
     #[test]

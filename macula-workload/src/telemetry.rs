@@ -8,8 +8,8 @@
 //! recorder of its own keeps that one.
 
 pub(crate) mod admin;
+mod buckets;
 mod events;
-mod histograms;
 #[cfg(feature = "log")]
 mod log;
 mod log_level;
@@ -17,7 +17,7 @@ mod members;
 mod process;
 mod recorder;
 mod runtime;
-mod series;
+mod store;
 mod supervision;
 
 pub(crate) use events::{EventLog, SequencedEvent};

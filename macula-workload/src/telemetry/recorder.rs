@@ -1,28 +1,24 @@
 //! The recorder of this process, and its metrics in the text format of Prometheus.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::metrics::{Metric, MetricKind};
+use macula_core::metrics::Metric;
 use macula_core::supervision::TreeNode;
 use macula_infra::mesh::Mesh;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
 
-use super::histograms::BucketedHistograms;
-use super::series::{SERIES, is_transient};
+use super::store::STORE;
 use super::{admin, process, runtime, supervision};
 
 /// Interval at which values of histograms without buckets are moved into their summaries.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The metrics of this process.
-static INSTALLED: OnceLock<PrometheusHandle> = OnceLock::new();
-
-/// The histograms with buckets of this process. The exporter has all other metrics but [`SERIES`].
-static HISTOGRAMS: LazyLock<BucketedHistograms> = LazyLock::new(BucketedHistograms::new);
+/// Summaries of the histograms of a program whose unit has no buckets. Set once the recorder is installed.
+static SUMMARIES: OnceLock<PrometheusHandle> = OnceLock::new();
 
 /// True while metrics are recorded.
 static IS_RECORDING: AtomicBool = AtomicBool::new(true);
@@ -33,51 +29,41 @@ pub fn set_recording(is_recording: bool) {
     IS_RECORDING.store(is_recording, Ordering::Relaxed);
 }
 
-/// A recorder that can be switched off.
+fn is_recording() -> bool {
+    IS_RECORDING.load(Ordering::Relaxed)
+}
+
+/// Recorder of [`STORE`], which can be switched off. The exporter only computes [`SUMMARIES`].
 struct SwitchableRecorder(PrometheusRecorder);
 
 impl Recorder for SwitchableRecorder {
-    fn describe_counter(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
-        SERIES.lock().describe(&name, help.clone());
-        self.0.describe_counter(name, unit, help);
+    fn describe_counter(&self, name: KeyName, _unit: Option<Unit>, help: SharedString) {
+        STORE.describe(&name, help);
     }
 
-    fn describe_gauge(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
-        SERIES.lock().describe(&name, help.clone());
-        self.0.describe_gauge(name, unit, help);
+    fn describe_gauge(&self, name: KeyName, _unit: Option<Unit>, help: SharedString) {
+        STORE.describe(&name, help);
     }
 
     fn describe_histogram(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
-        HISTOGRAMS.describe(&name, help.clone());
+        STORE.describe(&name, help.clone());
         self.0.describe_histogram(name, unit, help);
     }
 
-    fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
-        match IS_RECORDING.load(Ordering::Relaxed) {
-            true if is_transient(key) => {
-                Counter::from_arc(SERIES.lock().register(TokioClock.now(), key))
-            }
-            true => self.0.register_counter(key, metadata),
-            false => Counter::noop(),
-        }
+    fn register_counter(&self, key: &Key, _metadata: &Metadata<'_>) -> Counter {
+        if is_recording() { STORE.counter(key) } else { Counter::noop() }
     }
 
-    fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
-        match IS_RECORDING.load(Ordering::Relaxed) {
-            true if is_transient(key) => {
-                Gauge::from_arc(SERIES.lock().register(TokioClock.now(), key))
-            }
-            true => self.0.register_gauge(key, metadata),
-            false => Gauge::noop(),
-        }
+    fn register_gauge(&self, key: &Key, _metadata: &Metadata<'_>) -> Gauge {
+        if is_recording() { STORE.gauge(key) } else { Gauge::noop() }
     }
 
     fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
-        match IS_RECORDING.load(Ordering::Relaxed) {
-            true => {
-                HISTOGRAMS.register(key).unwrap_or_else(|| self.0.register_histogram(key, metadata))
-            }
-            false => Histogram::noop(),
+        let summary = || self.0.register_histogram(key, metadata);
+        if is_recording() {
+            STORE.histogram(key).unwrap_or_else(summary)
+        } else {
+            Histogram::noop()
         }
     }
 }
@@ -94,14 +80,16 @@ pub struct AlreadyInstalled;
 ///
 /// [`AlreadyInstalled`]; nothing changed.
 pub fn install() -> Result<(), AlreadyInstalled> {
-    if INSTALLED.get().is_some() {
+    if SUMMARIES.get().is_some() {
         return Ok(());
     }
     let recorder = SwitchableRecorder(PrometheusBuilder::new().build_recorder());
     let handle = recorder.0.handle();
-    declared().chain(process::METRICS).for_each(|metric| describe(&recorder, metric));
+    for metric in declared().chain(process::METRICS) {
+        STORE.describe(&KeyName::from_const_str(metric.name), metric.help.trim().into());
+    }
     metrics::set_global_recorder(recorder).map_err(|_other| AlreadyInstalled)?;
-    drop(INSTALLED.set(handle));
+    drop(SUMMARIES.set(handle));
     Ok(())
 }
 
@@ -115,18 +103,9 @@ pub fn declared() -> impl Iterator<Item = &'static Metric> {
         .chain(crate::health::METRICS)
 }
 
-fn describe(recorder: &impl Recorder, metric: &Metric) {
-    let (name, help) = (KeyName::from_const_str(metric.name), metric.help.trim().into());
-    match metric.kind {
-        MetricKind::Counter => recorder.describe_counter(name, None, help),
-        MetricKind::Gauge => recorder.describe_gauge(name, None, help),
-        MetricKind::Histogram => recorder.describe_histogram(name, None, help),
-    }
-}
-
 /// Returns all metrics in the text format of Prometheus, or `None` if the program records them elsewhere.
 pub(crate) fn render(mesh: &Mesh, tree: Option<&TreeNode>, is_ready: bool) -> Option<String> {
-    let handle = INSTALLED.get()?;
+    let handle = SUMMARIES.get()?;
     process::record();
     runtime::record();
     metrics::gauge!(supervision::READY).set(u8::from(is_ready));
@@ -135,16 +114,14 @@ pub(crate) fn render(mesh: &Mesh, tree: Option<&TreeNode>, is_ready: bool) -> Op
     }
     macula_infra::metrics::record(mesh);
     let mut text = handle.render();
-    HISTOGRAMS.render(&mut text);
-    let mut series = SERIES.lock();
-    series.end_buckets(TokioClock.now());
-    series.render(&mut text);
+    STORE.end_buckets(TokioClock.now());
+    STORE.render(&mut text);
     Some(text)
 }
 
 /// Limits the memory of histograms without buckets. Runs until the future is dropped.
 pub(crate) async fn upkeep() {
-    while let Some(handle) = INSTALLED.get() {
+    while let Some(handle) = SUMMARIES.get() {
         tokio::time::sleep(UPKEEP_INTERVAL).await;
         handle.run_upkeep();
     }
@@ -155,7 +132,9 @@ mod tests {
     use std::collections::BTreeSet;
     use std::fmt::Write as _;
 
-    use super::{MetricKind, declared, process};
+    use macula_core::metrics::MetricKind;
+
+    use super::{declared, process};
 
     const INTRODUCTION: &str = "# Metrics
 

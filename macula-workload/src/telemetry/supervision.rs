@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::Path;
 use macula_core::supervision::event::DeadLetterReason;
 use macula_core::supervision::proto::LifecycleChange;
 use macula_core::supervision::{ChildState, Event, TreeEventKind, TreeNode};
 
-use super::series::{CHILD, OTHER_CHILDREN, SERIES};
+use super::store::{CHILD, OTHER_CHILDREN, STORE};
 
 macula_core::metrics! {
     /// 1 if the node is ready, as in `/readyz`.
@@ -120,7 +119,7 @@ impl TreeEventCounter {
         let child = parts.collect::<Vec<_>>().join("/");
         if self.children.len() >= CHILDREN_MAX && !self.children.contains(&child) {
             // The series of actors that have ended no longer count against the limit.
-            let recorded = SERIES.lock().children();
+            let recorded = STORE.children();
             match recorded.filter(|recorded| recorded.len() < CHILDREN_MAX) {
                 Some(recorded) => self.children = recorded,
                 None => return OTHER_CHILDREN.to_owned(),
@@ -152,7 +151,7 @@ fn has_actor(tree: &TreeNode, path: &str) -> bool {
 
 /// Records how many actors there are, and ends the series of those that no longer exist.
 pub(super) fn record(tree: &TreeNode) {
-    SERIES.lock().end_children(TokioClock.now(), |path| has_actor(tree, path));
+    STORE.end_children(|path| has_actor(tree, path));
     for tier in TIERS {
         let mut counts = BTreeMap::new();
         let node = tree.children.iter().find(|child| child.path.name() == tier);
@@ -171,14 +170,13 @@ fn count(node: &TreeNode, counts: &mut BTreeMap<u8, u32>) {
 
 #[cfg(test)]
 mod tests {
-    use macula_core::clock::{Clock as _, TokioClock};
     use macula_core::path::Path;
     use macula_core::supervision::event::DeadLetterReason;
     use macula_core::supervision::{Event, TreeEventKind};
     use metrics::{Key, Label};
     use metrics_exporter_prometheus::PrometheusBuilder;
 
-    use super::{CHILD, CHILDREN_MAX, SERIES, TreeEventCounter, has_actor, path_label};
+    use super::{CHILD, CHILDREN_MAX, STORE, TreeEventCounter, has_actor, path_label};
     use crate::tests::{assert_contains, in_own_process, node_with};
 
     #[tokio::test(start_paused = true)]
@@ -222,7 +220,7 @@ mod tests {
             // Only one of the actors has a series.
             let labels = vec![Label::new(CHILD, "workload/room-7")];
             let key = Key::from_parts("macula_restarts_total", labels);
-            drop(SERIES.lock().register(TokioClock.now(), &key));
+            drop(STORE.counter(&key));
             assert_eq!(label("workload/late"), "workload/late");
             assert_eq!(Vec::from_iter(counter.children), ["workload/late", "workload/room-7"]);
         });

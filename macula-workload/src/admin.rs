@@ -42,7 +42,7 @@ pub(crate) use limits::{AdminLimits, CONNECTIONS_MIN};
 #[doc(hidden)]
 pub use op::CrdtUpdate;
 #[doc(hidden)]
-pub use operation::{Operation, WITHIN_MAX};
+pub use operation::{Operation, UnaryOperation, WITHIN_MAX};
 #[expect(
     clippy::module_name_repetitions,
     reason = "the configuration uses the name by itself"

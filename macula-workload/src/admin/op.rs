@@ -1,20 +1,23 @@
 //! Requests of all admin operations, each beside its response and its handler.
 //!
 //! The comments of requests, responses and their fields are the text of the OpenAPI document. Nodes of earlier releases
-//! refuse unknown fields, so a new field is left out while it has its default.
+//! refuse unknown fields, so a new field is left out while it has its default. The command reads a field
+//! that a response lacks as zero, false or empty. A field for which that would be wrong is an `Option`.
 
-mod crdt;
-mod dht;
-mod election;
-mod entity;
-mod fields;
-mod kv;
-mod mesh;
-mod node;
-mod raft;
-mod rpc;
-mod topics;
-mod tree;
+#![expect(clippy::module_name_repetitions, reason = "the names are those of the OpenAPI document")]
+
+pub mod crdt;
+pub mod dht;
+pub mod election;
+pub mod entity;
+pub mod fields;
+pub mod kv;
+pub mod mesh;
+pub mod node;
+pub mod raft;
+pub mod rpc;
+pub mod topics;
+pub mod tree;
 
 use fields::{
     NodeReference, ValueText, count, is_false, majority, millis, number, parse_node, timeout,

@@ -24,12 +24,17 @@ pub trait Operation: Serialize {
     const COMMAND: &'static str;
 }
 
-/// Operation with a single response.
-pub(super) trait Handler:
-    Operation + DeserializeOwned + JsonSchema + Send + 'static
-{
-    type Response: Serialize + JsonSchema;
+/// Request with a single response.
+#[doc(hidden)]
+pub trait UnaryOperation: Operation {
+    /// Type of the response.
+    type Response;
+}
 
+/// Handler of an operation with a single response.
+pub(super) trait Handler:
+    UnaryOperation<Response: Serialize + JsonSchema> + DeserializeOwned + JsonSchema + Send + 'static
+{
     /// True if the response is a value of a program, to which no names of nodes are added.
     const HAS_USER_DATA: bool = false;
 

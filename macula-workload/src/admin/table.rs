@@ -3,9 +3,10 @@
 //! A request can be sent only if its type is in the table, and the table takes only types with a handler.
 
 use http::Method;
+use serde_json::Value;
 
-use super::op;
-use super::operation::{Operation, OperationEntry};
+use super::op::{self, crdt, dht, election, entity, kv, mesh, node, raft, rpc, topics, tree};
+use super::operation::{Operation, OperationEntry, UnaryOperation};
 use super::scope::AdminScope;
 
 impl OperationEntry {
@@ -16,10 +17,14 @@ impl OperationEntry {
 }
 
 macro_rules! operations {
-    ($($kind:ident $request:ident $command:literal $scope:ident [$($method:ident $path:literal)?] $($reserve:ident)?;)*) => {
+    ($($kind:ident $request:ident $command:literal $scope:ident [$($method:ident $path:literal)?] $($reserve:ident)? $(-> $response:ty)?;)*) => {
         $(impl Operation for op::$request {
             const COMMAND: &'static str = $command;
         })*
+
+        $($(impl UnaryOperation for op::$request {
+            type Response = $response;
+        })?)*
 
         /// All operations.
         pub(super) static OPERATIONS: &[OperationEntry] = &[$(OperationEntry::$kind::<op::$request>(
@@ -35,76 +40,76 @@ macro_rules! operations {
 }
 
 operations! {
-    single Status           "status"            Read    [GET "/status"] reserve;
-    single Config           "config"            Read    [GET "/config"];
-    single Metrics          "metrics"           Read    [] reserve;
-    single LogLevel         "log_level"         Operate [PUT "/log-level"];
+    single Status           "status"            Read    [GET "/status"] reserve -> node::NodeStatus;
+    single Config           "config"            Read    [GET "/config"] -> node::NodeSettings;
+    single Metrics          "metrics"           Read    [] reserve -> node::MetricsText;
+    single LogLevel         "log_level"         Operate [PUT "/log-level"] -> node::LogLevel;
     stream NodeEvents       "events"            Read    [GET "/events"] reserve;
-    single RecentEvents     "recent_events"     Read    [GET "/recent-events"] reserve;
-    single NodeAudit        "audit"             Read    [GET "/audit"];
+    single RecentEvents     "recent_events"     Read    [GET "/recent-events"] reserve -> node::NodeEventList;
+    single NodeAudit        "audit"             Read    [GET "/audit"] -> node::AuditPage;
 
-    single Tree             "tree"              Read    [GET "/tree"] reserve;
-    single RestartActor     "restart_actor"     Operate [POST "/tree/restart/{*path}"];
-    single StopActor        "stop_actor"        Operate [POST "/tree/stop/{*path}"];
-    single Drain            "drain"             Operate [POST "/drain"] reserve;
-    single CancelDrain      "cancel_drain"      Operate [DELETE "/drain"] reserve;
+    single Tree             "tree"              Read    [GET "/tree"] reserve -> tree::TreeRoot;
+    single RestartActor     "restart_actor"     Operate [POST "/tree/restart/{*path}"] -> tree::RestartedActor;
+    single StopActor        "stop_actor"        Operate [POST "/tree/stop/{*path}"] -> tree::StoppedActor;
+    single Drain            "drain"             Operate [POST "/drain"] reserve -> tree::DrainResult;
+    single CancelDrain      "cancel_drain"      Operate [DELETE "/drain"] reserve -> tree::CancelledDrain;
 
-    single Peers            "peers"             Read    [GET "/peers"] reserve;
-    single Connections      "connections"       Read    [GET "/connections"] reserve;
+    single Peers            "peers"             Read    [GET "/peers"] reserve -> mesh::PeerList;
+    single Connections      "connections"       Read    [GET "/connections"] reserve -> mesh::ConnectionList;
 
-    single DhtTable         "dht_table"         Read    [GET "/dht/table"];
-    single DhtGet           "dht_get"           Read    [GET "/dht/records/{space}/{*name}"];
-    single DhtPut           "dht_put"           Operate [PUT "/dht/records/{space}/{*name}"];
-    single DhtProviders     "dht_providers"     Read    [GET "/dht/providers/{space}/{*name}"];
-    single DhtLookup        "dht_lookup"        Read    [GET "/dht/closest/{space}/{*name}"];
+    single DhtTable         "dht_table"         Read    [GET "/dht/table"] -> dht::DhtTableStatus;
+    single DhtGet           "dht_get"           Read    [GET "/dht/records/{space}/{*name}"] -> dht::DhtGetResult;
+    single DhtPut           "dht_put"           Operate [PUT "/dht/records/{space}/{*name}"] -> dht::DhtPutResult;
+    single DhtProviders     "dht_providers"     Read    [GET "/dht/providers/{space}/{*name}"] -> dht::DhtProviderList;
+    single DhtLookup        "dht_lookup"        Read    [GET "/dht/closest/{space}/{*name}"] -> dht::DhtLookupResult;
 
-    single RpcList          "rpc_list"          Read    [GET "/procedures"];
-    single RpcProviders     "rpc_providers"     Read    [GET "/procedures/{procedure}/providers"];
-    single RpcCall          "rpc_call"          Data    [POST "/procedures/{procedure}/call"];
+    single RpcList          "rpc_list"          Read    [GET "/procedures"] -> rpc::ProcedureList;
+    single RpcProviders     "rpc_providers"     Read    [GET "/procedures/{procedure}/providers"] -> rpc::ProcedureProviderList;
+    single RpcCall          "rpc_call"          Data    [POST "/procedures/{procedure}/call"] -> Value;
 
-    single Topics           "topics"            Read    [GET "/topics"];
-    single Publish          "publish"           Data    [POST "/topics/{topic}/messages"];
+    single Topics           "topics"            Read    [GET "/topics"] -> topics::TopicList;
+    single Publish          "publish"           Data    [POST "/topics/{topic}/messages"] -> topics::PublishResult;
     stream Subscribe        "subscribe"         Data    [GET "/subscriptions/{pattern}"];
 
-    single KvRange          "kv_range"          Data    [GET "/kv"];
-    single KvDeletePrefix   "kv_delete_prefix"  Data    [DELETE "/kv"];
-    single KvGet            "kv_get"            Data    [GET "/kv/{*key}"];
-    single KvPut            "kv_put"            Data    [PUT "/kv/{*key}"];
-    single KvDelete         "kv_delete"         Data    [DELETE "/kv/{*key}"];
-    single KvTxn            "kv_txn"            Data    [POST "/transactions"];
+    single KvRange          "kv_range"          Data    [GET "/kv"] -> kv::ranges::KvRangePage;
+    single KvDeletePrefix   "kv_delete_prefix"  Data    [DELETE "/kv"] -> kv::ranges::KvDeletePrefixResult;
+    single KvGet            "kv_get"            Data    [GET "/kv/{*key}"] -> Option<kv::KeyFields>;
+    single KvPut            "kv_put"            Data    [PUT "/kv/{*key}"] -> kv::KvPutResult;
+    single KvDelete         "kv_delete"         Data    [DELETE "/kv/{*key}"] -> kv::KvDeleteResult;
+    single KvTxn            "kv_txn"            Data    [POST "/transactions"] -> kv::txn::KvTxnResult;
     stream KvWatch          "kv_watch"          Data    [GET "/watch/kv"];
-    single KvLeases         "kv_leases"         Data    [GET "/leases"];
-    single KvGrant          "kv_grant"          Data    [POST "/leases"];
-    single KvKeepAlive      "kv_keep_alive"     Data    [POST "/leases/{lease}"];
-    single KvRevoke         "kv_revoke"         Data    [DELETE "/leases/{lease}"];
-    single KvBackup         "kv_backup"         Operate [];
-    single KvRestore        "kv_restore"        Operate [];
+    single KvLeases         "kv_leases"         Data    [GET "/leases"] -> kv::leases::LeaseListPage;
+    single KvGrant          "kv_grant"          Data    [POST "/leases"] -> kv::leases::GrantedLease;
+    single KvKeepAlive      "kv_keep_alive"     Data    [POST "/leases/{lease}"] -> kv::leases::GrantedLease;
+    single KvRevoke         "kv_revoke"         Data    [DELETE "/leases/{lease}"] -> kv::leases::RevokedLease;
+    single KvBackup         "kv_backup"         Operate [] -> kv::backup::BackupLength;
+    single KvRestore        "kv_restore"        Operate [] -> kv::backup::RestoreResult;
 
-    single RaftStatus       "raft_status"       Read    [GET "/raft"] reserve;
-    single RaftAddVoter     "raft_add_voter"    Operate [POST "/raft/add-voter"];
-    single RaftAddLearner   "raft_add_learner"  Operate [POST "/raft/add-learner"];
-    single RaftRemove       "raft_remove"       Operate [POST "/raft/remove"];
-    single RaftReplace      "raft_replace"      Operate [POST "/raft/replace"];
-    single RaftTransfer     "raft_transfer"     Operate [POST "/raft/transfer"];
-    single RaftSnapshot     "raft_snapshot"     Operate [POST "/raft/snapshot"];
-    single RaftRebuild      "raft_rebuild"      Operate [POST "/raft/rebuild"];
-    single RaftRecover      "raft_recover"      Operate [POST "/raft/recover"] reserve;
+    single RaftStatus       "raft_status"       Read    [GET "/raft"] reserve -> raft::ClusterStatus;
+    single RaftAddVoter     "raft_add_voter"    Operate [POST "/raft/add-voter"] -> raft::ClusterStatus;
+    single RaftAddLearner   "raft_add_learner"  Operate [POST "/raft/add-learner"] -> raft::ClusterStatus;
+    single RaftRemove       "raft_remove"       Operate [POST "/raft/remove"] -> raft::ClusterStatus;
+    single RaftReplace      "raft_replace"      Operate [POST "/raft/replace"] -> raft::ClusterStatus;
+    single RaftTransfer     "raft_transfer"     Operate [POST "/raft/transfer"] -> raft::ClusterStatus;
+    single RaftSnapshot     "raft_snapshot"     Operate [POST "/raft/snapshot"] -> raft::ClusterStatus;
+    single RaftRebuild      "raft_rebuild"      Operate [POST "/raft/rebuild"] -> raft::ClusterStatus;
+    single RaftRecover      "raft_recover"      Operate [POST "/raft/recover"] reserve -> raft::RecoveryResult;
 
-    single ElectionList     "election_list"     Read    [GET "/elections"];
+    single ElectionList     "election_list"     Read    [GET "/elections"] -> election::ElectionListPage;
     stream ElectionObserve  "election_observe"  Read    [GET "/elections/{*name}"];
-    single ElectionResign   "election_resign"   Operate [POST "/elections/{*name}"];
+    single ElectionResign   "election_resign"   Operate [POST "/elections/{*name}"] -> election::ResignResult;
     stream ElectionCampaign "election_campaign" Operate [];
 
-    single CrdtKeys         "crdt_keys"         Data    [GET "/crdt"];
-    single CrdtGet          "crdt_get"          Data    [GET "/crdt/{*key}"];
-    single CrdtChange       "crdt_update"       Data    [POST "/crdt/{*key}"];
+    single CrdtKeys         "crdt_keys"         Data    [GET "/crdt"] -> crdt::CrdtListing;
+    single CrdtGet          "crdt_get"          Data    [GET "/crdt/{*key}"] -> crdt::CrdtValues;
+    single CrdtChange       "crdt_update"       Data    [POST "/crdt/{*key}"] -> crdt::update::CrdtChangeResult;
     stream CrdtWatch        "crdt_watch"        Data    [GET "/watch/crdt"];
-    single CrdtRelease      "crdt_release"      Operate [POST "/buckets/{bucket}/release"];
-    single CrdtRetire       "crdt_retire"       Operate [POST "/buckets/{bucket}/retire"];
-    single EntityKinds      "entity_kinds"      Read    [GET "/entities"];
-    single EntityWhere      "entity_where"      Read    [GET "/entity-owners/{kind}/{*id}"];
-    single EntityList       "entity_list"       Data    [GET "/entities/{kind}"];
-    single EntityGet        "entity_get"        Data    [GET "/entities/{kind}/{*id}"];
-    single EntityInvoke     "entity_call"       Data    [POST "/entities/{kind}/{*id}"];
-    single EntityCopy       "entity_copy"       Operate [];
+    single CrdtRelease      "crdt_release"      Operate [POST "/buckets/{bucket}/release"] -> crdt::ReleasedBucket;
+    single CrdtRetire       "crdt_retire"       Operate [POST "/buckets/{bucket}/retire"] -> crdt::EvictedMember;
+    single EntityKinds      "entity_kinds"      Read    [GET "/entities"] -> entity::EntityKindList;
+    single EntityWhere      "entity_where"      Read    [GET "/entity-owners/{kind}/{*id}"] -> entity::EntityOwner;
+    single EntityList       "entity_list"       Data    [GET "/entities/{kind}"] -> entity::EntityIdPage;
+    single EntityGet        "entity_get"        Data    [GET "/entities/{kind}/{*id}"] -> entity::EntityData;
+    single EntityInvoke     "entity_call"       Data    [POST "/entities/{kind}/{*id}"] -> Value;
+    single EntityCopy       "entity_copy"       Operate [] -> entity::EntityCopyResult;
 }

@@ -7,12 +7,12 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, anyhow};
 use macula_core::os::{FolderHandle, PRIVATE_MODE, create_file};
-use macula_workload::admin::op;
+use macula_workload::admin::op::{self, kv::backup::RestoreResult};
 use macula_workload::kv::Backup;
 use serde_json::{Value, json};
 
-use super::client::{TargetArgs, exchange, print_response};
-use super::report::{as_u64, count, details, field, number, report};
+use super::client::{Response, TargetArgs, exchange};
+use super::report::{count, details, report};
 use super::{CommandFailure, input_bytes, print, print_bytes, print_json, print_stderr};
 use crate::output::is_terminal;
 
@@ -85,7 +85,7 @@ fn save(file: &Path, target: &TargetArgs) -> Result<(), CommandFailure> {
         // A closed output is a failure here: the reader has only a part of the backup.
         print_bytes(backup.as_bytes())
             .map_err(|error| anyhow!("cannot write the backup: {error}"))?;
-        print_stderr(&summary("saved", &describe(&backup)));
+        print_stderr(&summary("saved", &backup));
         return Ok(());
     }
     write(file, backup.as_bytes()).with_context(|| format!("cannot write {}", file.display()))?;
@@ -127,14 +127,15 @@ fn read(file: &Path) -> Result<Backup, CommandFailure> {
 }
 
 fn restore(backup: &Backup, force: bool, target: &TargetArgs) -> Result<(), CommandFailure> {
-    let request = op::KvRestore { len: as_u64(backup.as_bytes().len()), force };
-    let (done, _none) = exchange(target, request, backup.as_bytes())?;
-    print_response(target, &done, |done| {
-        let keys = count(number(done, "keys"), "key", "keys");
-        let verdict = format!("restored {keys} of revision {}", field(done, "backup_revision"));
-        report(&verdict, &details(done, &["revision", "leases", "deleted"]), "")
+    let bytes = backup.as_bytes();
+    let request = op::KvRestore { len: bytes.len().try_into().unwrap_or(u64::MAX), force };
+    let done = Response::<RestoreResult>::new(exchange(target, request, bytes)?.0)?;
+    done.print(target, |done| {
+        let keys = count(done.keys, "key", "keys");
+        let verdict = format!("restored {keys} of revision {}", done.backup_revision);
+        report(&verdict, &done.details(&["revision", "leases", "deleted"]), "")
     })?;
-    if number(&done, "revision") < backup.revision() {
+    if done.revision < backup.revision() {
         print_stderr(
             "macula: this cluster has lower revisions and fencing tokens than the backup's, so resources that have stored a token refuse its leaders. Reset these tokens, or restore into a cluster that is founded now",
         );
@@ -153,13 +154,16 @@ fn describe(backup: &Backup) -> Value {
     })
 }
 
-fn summary(verb: &str, backup: &Value) -> String {
-    let keys = count(number(backup, "keys"), "key", "keys");
-    let verdict = format!("{verb} {keys} of revision {}", field(backup, "revision"));
-    report(&verdict, &details(backup, &["saved_at_s", "leases", "bytes", "checksum"]), "")
+fn summary(verb: &str, backup: &Backup) -> String {
+    let keys = count(backup.keys(), "key", "keys");
+    let verdict = format!("{verb} {keys} of revision {}", backup.revision());
+    report(
+        &verdict,
+        &details(&describe(backup), &["saved_at_s", "leases", "bytes", "checksum"]),
+        "",
+    )
 }
 
 fn show(verb: &str, backup: &Backup, json: bool) -> Result<(), CommandFailure> {
-    let backup = describe(backup);
-    Ok(if json { print_json(&backup) } else { print(&summary(verb, &backup)) }?)
+    Ok(if json { print_json(&describe(backup)) } else { print(&summary(verb, backup)) }?)
 }

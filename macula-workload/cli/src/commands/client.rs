@@ -1,17 +1,23 @@
 //! Requests to a running node through its admin socket, and access to the fields of responses.
 
+mod lenient;
+
+use std::fmt::Display;
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use macula_workload::ErrorCode;
-use macula_workload::admin::{self, AdminRequest, WITHIN_MAX};
+use macula_workload::admin::{self, AdminRequest, UnaryOperation, WITHIN_MAX};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::report::as_u64;
+use super::report::{details, table};
 use super::{
     CommandFailure, escaped, home, load, positive_duration, print, print_json, realm, typed,
 };
+pub(super) use lenient::read;
 
 /// Target node of a request, and the output format.
 #[derive(Debug, Clone, clap::Args)]
@@ -53,12 +59,73 @@ pub(super) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns the length of a list in a response.
-pub(super) fn len(response: &Value, name: &str) -> u64 {
-    as_u64(list(response, name).len())
+/// Response of a node: its typed fields, and its JSON, which also has the fields of later releases.
+pub(super) struct Response<T> {
+    pub(super) json: Value,
+    fields: T,
 }
 
-/// Sends a request to the node, and returns its response.
+impl<T> Deref for Response<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.fields
+    }
+}
+
+impl<T: DeserializeOwned> Response<T> {
+    pub(super) fn new(json: Value) -> Result<Self, CommandFailure> {
+        Ok(Self { fields: read(&json)?, json })
+    }
+
+    /// As [`print_response`].
+    pub(super) fn print(
+        &self,
+        target: &TargetArgs,
+        text: impl FnOnce(&Self) -> String,
+    ) -> Result<(), CommandFailure> {
+        let shown = Self::new(escaped(&self.json))?;
+        print_response(target, &self.json, |_json| text(&shown))
+    }
+
+    /// Prints the response, or fails with `failure`. The JSON is printed in both cases.
+    pub(super) fn print_unless(
+        &self,
+        failure: Option<String>,
+        target: &TargetArgs,
+        text: impl FnOnce(&Self) -> String,
+    ) -> Result<(), CommandFailure> {
+        if target.json || failure.is_none() {
+            self.print(target, text)?;
+        }
+        failure.map_or(Ok(()), |reason| Err(anyhow!(reason).into()))
+    }
+
+    /// Formats these fields, one a line. Those that the node has not sent are left out.
+    pub(super) fn details(&self, fields: &[&str]) -> String {
+        details(&self.json, fields)
+    }
+
+    /// Formats a list as a table with these columns.
+    pub(super) fn table(&self, name: &str, columns: &[&str]) -> String {
+        table(columns, list(&self.json, name))
+    }
+}
+
+/// Fails with exit code 1 unless a condition holds.
+pub(super) fn ensure(holds: bool, reason: impl Display) -> Result<(), CommandFailure> {
+    if holds { Ok(()) } else { Err(anyhow!("{reason}").into()) }
+}
+
+/// Sends a request to the node, and returns its typed response.
+pub(super) fn query<O: UnaryOperation<Response: DeserializeOwned>>(
+    target: &TargetArgs,
+    request: O,
+) -> Result<Response<O::Response>, CommandFailure> {
+    Response::new(send(target, request)?)
+}
+
+/// Sends a request to the node, and returns the JSON of its response.
 pub(super) fn send(
     target: &TargetArgs,
     request: impl Into<AdminRequest>,

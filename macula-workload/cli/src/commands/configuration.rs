@@ -8,7 +8,7 @@ use macula_workload::{Config, config};
 use serde_json::{Value, json};
 
 use super::client::{TargetArgs, print_response, send};
-use super::operate::text;
+use super::report::string;
 use super::{CommandFailure, home, load, print, print_json, realm, run};
 
 #[derive(Debug, clap::Args)]
@@ -75,7 +75,7 @@ fn show(target: &TargetArgs) -> Result<(), CommandFailure> {
         let settings = config.get("settings").and_then(Value::as_object).into_iter().flatten();
         let line = |(key, setting): (&String, &Value)| {
             let value = setting.get("value").unwrap_or(&Value::Null);
-            format!("{key} = {value}  # {}", text(setting, "source"))
+            format!("{key} = {value}  # {}", string(setting, "source"))
         };
         let lines: Vec<String> = settings.map(line).collect();
         if lines.is_empty() {

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use anyhow::anyhow;
-use macula_workload::admin::{AdminRequest, CrdtUpdate, op};
+use macula_workload::admin::op::crdt::CrdtEvent;
+use macula_workload::admin::{CrdtUpdate, op};
 use serde_json::Value;
 
-use super::client::{TargetArgs, len, list, millis, print_response, send, within};
-use super::follow::{EventDisposition, StreamRequest, follow};
-use super::report::{count, field, number, report, table};
+use super::client::{TargetArgs, ensure, millis, not_found, query, read, within};
+use super::follow::{EventDisposition, Resume, StreamRequest, follow};
+use super::report::{count, format_value, report};
 use super::typed::argument;
 use super::{CommandFailure, print, print_json};
 use crate::output::{is_raw, print_bytes};
@@ -35,7 +35,7 @@ pub(super) struct ValueArgs {
     parse: bool,
 }
 
-#[derive(Debug, clap::Subcommand)]
+#[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum CrdtCommand {
     /// Print the value of a key. Fails if the key does not exist.
     ///
@@ -212,13 +212,13 @@ fn level(text: &str) -> Result<String, String> {
 }
 
 impl LevelArgs {
-    fn within_ms(&self) -> Option<u64> {
-        self.within.map(millis)
+    fn request(self, key: String, kind: Option<String>, update: CrdtUpdate) -> op::CrdtChange {
+        op::CrdtChange { key, kind, update, level: self.level, within_ms: self.within.map(millis) }
     }
 }
 
 /// Converts an argument to a value: text, or JSON if `parse`.
-fn value(text: &str, parse: bool) -> Result<Value, CommandFailure> {
+fn parse_value(text: &str, parse: bool) -> Result<Value, CommandFailure> {
     if parse { argument(text) } else { Ok(text.into()) }
 }
 
@@ -232,189 +232,113 @@ fn bucket(name: &str) -> Result<String, String> {
     }
 }
 
-impl ValueArgs {
-    fn value(&self) -> Result<Value, CommandFailure> {
-        value(&self.value, self.parse)
-    }
-}
-
 pub(super) fn run(command: &CrdtCommand) -> Result<(), CommandFailure> {
-    match command {
-        CrdtCommand::Get { key, raw, level_args, target } => get(key, *raw, level_args, target),
+    match command.clone() {
+        CrdtCommand::Get { key, raw, level_args: LevelArgs { level, within }, target } => {
+            get(&target, op::CrdtGet { key, level, within_ms: within.map(millis) }, raw)
+        }
         CrdtCommand::Keys { bucket, prefix, target } => {
-            let (bucket, prefix) = (bucket.clone(), prefix.clone());
-            let found = send(target, op::CrdtKeys { bucket, prefix })?;
-            print_response(target, &found, |found| match found.get("buckets") {
-                Some(_) => {
-                    let columns = ["bucket", "keys", "members", "in_touch"];
-                    let verdict = count(len(found, "buckets"), "bucket", "buckets");
-                    report(&verdict, "", &table(&columns, list(found, "buckets")))
-                }
-                None => {
-                    let verdict = count(len(found, "keys"), "key", "keys");
-                    report(&verdict, "", &table(&["key", "type"], list(found, "keys")))
-                }
+            query(&target, op::CrdtKeys { bucket, prefix })?.print(&target, |found| {
+                let Some(buckets) = &found.buckets else {
+                    let verdict = count(found.keys.as_ref().map_or(0, Vec::len), "key", "keys");
+                    return report(&verdict, "", &found.table("keys", &["key", "type"]));
+                };
+                let rows = found.table("buckets", &["bucket", "keys", "members", "in_touch"]);
+                report(&count(buckets.len(), "bucket", "buckets"), "", &rows)
             })
         }
         CrdtCommand::Watch { bucket, prefix, count, target } => {
-            let (bucket, prefix) = (bucket.clone(), prefix.clone());
-            let request = StreamRequest::Replicas(op::CrdtWatch { bucket, prefix });
-            follow(target, request, *count, |change| EventDisposition::Counted(line(change)))
+            let resume = Resume::new(StreamRequest::Replicas(op::CrdtWatch { bucket, prefix }));
+            follow(&target, resume, count, &|change| {
+                Ok(EventDisposition::Counted(line(read(change)?)))
+            })
         }
         CrdtCommand::Inc { key, by, kind, level_args, target } => {
-            send_update(key, kind.as_ref(), CrdtUpdate::Count { by: *by }, level_args, target)
+            change(&target, level_args.request(key, kind, CrdtUpdate::Count { by }))
         }
-        CrdtCommand::Add { key, value_args, kind, level_args, target } => send_update(
-            key,
-            kind.as_ref(),
-            CrdtUpdate::Add { value: value_args.value()? },
-            level_args,
-            target,
-        ),
-        CrdtCommand::Set { key, value_args, kind, level_args, target } => send_update(
-            key,
-            kind.as_ref(),
-            CrdtUpdate::Set { value: value_args.value()? },
-            level_args,
-            target,
-        ),
-        CrdtCommand::Remove { key, value: element, parse, level_args, target } => {
-            let update = match element {
-                Some(text) => CrdtUpdate::Take { value: value(text, *parse)? },
-                None => CrdtUpdate::Remove {},
-            };
-            send_update(key, None, update, level_args, target)
+        CrdtCommand::Add { key, value_args, kind, level_args, target } => {
+            let value = parse_value(&value_args.value, value_args.parse)?;
+            change(&target, level_args.request(key, kind, CrdtUpdate::Add { value }))
+        }
+        CrdtCommand::Set { key, value_args, kind, level_args, target } => {
+            let value = parse_value(&value_args.value, value_args.parse)?;
+            change(&target, level_args.request(key, kind, CrdtUpdate::Set { value }))
+        }
+        CrdtCommand::Remove { key, value, parse, level_args, target } => {
+            let value = value.map(|text| parse_value(&text, parse)).transpose()?;
+            let update = value.map_or(CrdtUpdate::Remove {}, |value| CrdtUpdate::Take { value });
+            change(&target, level_args.request(key, None, update))
         }
         CrdtCommand::Release { bucket, level, within, target } => {
-            let (bucket, level) = (bucket.clone(), level.clone());
-            let request = op::CrdtRelease { bucket, level, within_ms: within.map(millis) };
+            let done =
+                query(&target, op::CrdtRelease { bucket, level, within_ms: within.map(millis) })?;
             let error = "the node does not hold the bucket: `macula crdt keys` lists its buckets";
-            change_bucket(request, "was_held", error, "removed the replica of this node", target)
+            done.print_unless((!done.was_held).then(|| error.to_owned()), &target, |done| {
+                format!("removed the replica of this node from bucket {}", done.bucket)
+            })
         }
         CrdtCommand::Retire { bucket, node, alive, target } => {
-            let (bucket, node, even_if_alive) = (bucket.clone(), node.clone(), *alive);
-            let request = op::CrdtRetire { bucket, node, even_if_alive };
+            let done = query(&target, op::CrdtRetire { bucket, node, even_if_alive: alive })?;
             let error = "the node is not a member of the bucket";
-            change_bucket(request, "was_member", error, "removed the node", target)
+            done.print_unless((!done.was_member).then(|| error.to_owned()), &target, |done| {
+                format!("removed the node from bucket {}", done.bucket)
+            })
         }
     }
 }
 
-/// Sends a request about a bucket, and prints the result. Fails with `error` if the response's `flag` is false.
-fn change_bucket(
-    request: impl Into<AdminRequest>,
-    flag: &str,
-    error: &'static str,
-    done: &str,
-    target: &TargetArgs,
-) -> Result<(), CommandFailure> {
-    let response = send(target, request)?;
-    if target.json || response.get(flag).and_then(Value::as_bool) != Some(false) {
-        print_response(target, &response, |response| {
-            format!("{done} from bucket {}", field(response, "bucket"))
-        })?;
-    }
-    ensure_flag(&response, flag, error)
-}
-
-/// Fails with `error` if the response's `flag` is false.
-fn ensure_flag(response: &Value, flag: &str, error: &'static str) -> Result<(), CommandFailure> {
-    match response.get(flag).and_then(Value::as_bool) {
-        Some(false) => Err(CommandFailure::Runtime(anyhow!(error))),
-        _ => Ok(()),
-    }
-}
-
-fn get(
-    key: &str,
-    raw: bool,
-    level_args: &LevelArgs,
-    target: &TargetArgs,
-) -> Result<(), CommandFailure> {
-    let (level, within_ms) = (level_args.level.clone(), level_args.within_ms());
-    let found = send(target, op::CrdtGet { key: key.to_owned(), level, within_ms })?;
-    if list(&found, "found").is_empty() {
-        return Err(super::client::not_found(target, format!("there is no key {key:?}")));
-    }
-    if target.json {
-        return Ok(print_json(&found)?);
-    }
-    let lines = list(&found, "found").iter().map(|one| text(one.get("value")));
+fn get(target: &TargetArgs, request: op::CrdtGet, raw: bool) -> Result<(), CommandFailure> {
+    let missing = format!("there is no key {:?}", request.key);
+    let values = query(target, request)?;
+    let lines = values.found.iter().map(|one| format_value(one.value.as_ref(), "\n"));
     let lines = lines.collect::<Vec<_>>().join("\n");
     match is_raw(raw) {
+        _ if values.found.is_empty() => return Err(not_found(target, missing)),
+        _ if target.json => print_json(&values.json)?,
         true => print_bytes(format!("{}\n", lines.trim_end()).as_bytes())?,
         false => print(lines.trim_end())?,
     }
     Ok(())
 }
 
-/// Formats a value, with one element a line.
-fn text(value: Option<&Value>) -> String {
-    match value {
-        None | Some(Value::Null) => "-".to_owned(),
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Array(all)) => {
-            all.iter().map(|one| text(Some(one))).collect::<Vec<_>>().join("\n")
-        }
-        Some(other) => other.to_string(),
-    }
-}
-
-fn send_update(
-    key: &str,
-    kind: Option<&String>,
-    update: CrdtUpdate,
-    level_args: &LevelArgs,
-    target: &TargetArgs,
-) -> Result<(), CommandFailure> {
-    let (level, within_ms) = (level_args.level.clone(), level_args.within_ms());
-    let (name, key, kind) = (key, key.to_owned(), kind.cloned());
-    let request = op::CrdtChange { key, kind, update, level, within_ms };
-    let response = send(target, request)?;
-    let (reached, members) = (number(&response, "reached"), number(&response, "members"));
-    let has_changed = response.get("was_there").and_then(Value::as_bool) != Some(false);
+fn change(target: &TargetArgs, request: op::CrdtChange) -> Result<(), CommandFailure> {
+    let key = request.key.clone();
+    let done = query(target, request)?;
+    let reached = format!("{} of {}", done.reached, done.members);
+    let has_changed = done.existed != Some(false);
     if target.json || has_changed {
-        print_response(target, &response, |_response| {
-            format!("changed {name:?}: {reached} of {members} nodes have the change")
-        })?;
+        done.print(target, |_done| format!("changed {key:?}: {reached} nodes have the change"))?;
     }
-    if let Some(wanted) = response.get("wanted").and_then(Value::as_u64) {
-        return Err(CommandFailure::Runtime(anyhow!(
-            "{reached} of {members} members were reached in time, and {wanted} were requested. The change is stored on this node and will reach the others: do not repeat the command"
-        )));
-    }
-    ensure_flag(&response, "was_there", "nothing to remove")
+    let Some(wanted) = done.wanted else { return ensure(has_changed, "nothing to remove") };
+    Err(CommandFailure::Runtime(anyhow::anyhow!(
+        "{reached} members were reached in time, and {wanted} were requested. The change is stored on this node and will reach the others: do not repeat the command"
+    )))
 }
 
-fn line(change: &Value) -> String {
-    let word = |name: &str| change.get(name).and_then(Value::as_str).unwrap_or_default();
-    let lost = change.get("lost").and_then(Value::as_u64).unwrap_or(0);
+fn line(CrdtEvent { key, kind, value, lost, .. }: CrdtEvent) -> String {
     let lost = if lost > 0 { format!(" (lost changes: {lost})") } else { String::new() };
-    let value = match change.get("value") {
-        None | Some(Value::Null) => "-".to_owned(),
-        Some(value) => value.to_string(),
-    };
-    format!("{} {} {value}{lost}", word("key"), word("type"))
+    let value = value.map_or_else(|| "-".to_owned(), |value| value.to_string());
+    format!("{key} {kind} {value}{lost}")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{level, line, text, within};
+    use super::{format_value, level, line, read, within};
     use serde_json::json;
 
     #[test]
     fn watch_line_shows_key_type_value_and_lost_changes() {
         let response = json!({ "key": "a/b", "type": "or-set", "value": ["x"], "lost": 0 });
-        assert_eq!(line(&response), "a/b or-set [\"x\"]");
+        assert_eq!(line(read(&response).unwrap()), "a/b or-set [\"x\"]");
         let response = json!({ "key": "a/b", "type": "or-set", "value": null, "lost": 2 });
-        assert_eq!(line(&response), "a/b or-set - (lost changes: 2)");
-        assert_eq!(text(Some(&json!(["x", 7]))), "x\n7");
+        assert_eq!(line(read(&response).unwrap()), "a/b or-set - (lost changes: 2)");
+        assert_eq!(format_value(Some(&json!(["x", 7])), "\n"), "x\n7");
     }
 
     #[test]
     fn value_text_is_a_dash_without_a_value() {
-        assert_eq!(text(None), "-");
-        assert_eq!(text(Some(&json!(["x", null]))), "x\n-");
+        assert_eq!(format_value(None, "\n"), "-");
+        assert_eq!(format_value(Some(&json!(["x", null])), "\n"), "x\n-");
     }
 
     #[test]

@@ -8,16 +8,18 @@ mod system;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::escape;
+use macula_core::identity::Certificate;
 use macula_core::os;
 use macula_workload::Config;
+use macula_workload::admin::op::node::NodeStatus;
 use macula_workload::admin::{AdminRequest, op};
 use macula_workload::identity::{NODE_CERTIFICATE, REALM_CERTIFICATES};
-use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::client::list;
-use super::report::{as_u64, count};
+use super::client::{ensure, list, read};
+use super::report::count;
 use super::{
     AnsiStyle, Color, CommandFailure, home, load, positive_duration, print, print_json,
     print_styled,
@@ -40,10 +42,8 @@ pub(super) struct DoctorArgs {
 }
 
 /// Problem that a check has found.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Finding {
-    /// Name of the check.
-    check: &'static str,
     /// True if the problem keeps the node from working.
     is_error: bool,
     /// Description of the problem.
@@ -53,12 +53,12 @@ struct Finding {
 }
 
 impl Finding {
-    fn error(check: &'static str, found: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { check, is_error: true, found: found.into(), advice: advice.into() }
+    fn error(found: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { is_error: true, found: found.into(), advice: advice.into() }
     }
 
-    fn warning(check: &'static str, found: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { is_error: false, ..Self::error(check, found, advice) }
+    fn warning(found: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { is_error: false, ..Self::error(found, advice) }
     }
 }
 
@@ -68,7 +68,7 @@ struct CheckContext {
     /// The folder of the node's identity.
     folder: Option<PathBuf>,
     /// Status that the node reports, if it is running.
-    status: Option<Value>,
+    status: Option<NodeStatus>,
     /// Latest events of the node, if it is running.
     events: Vec<Value>,
     within: Duration,
@@ -113,26 +113,26 @@ pub(super) fn run(args: &DoctorArgs) -> Result<(), CommandFailure> {
     // A wrong configuration is reported with all its errors, as in other commands.
     let config = load(Some(&path), &args.sets)?;
     let socket = config.admin_socket();
-    let status =
-        socket.as_ref().and_then(|socket| AdminRequest::from(op::Status {}).send(socket).ok());
-    let events = socket.filter(|_| status.is_some());
-    let events =
-        events.and_then(|socket| AdminRequest::from(op::RecentEvents {}).send(&socket).ok());
+    let send = |request: AdminRequest| request.send(socket.as_ref()?).ok();
+    let status = send(op::Status {}.into()).as_ref().map(read).transpose()?;
+    let events = status.as_ref().and_then(|_running| send(op::RecentEvents {}.into()));
     let events = events.map(|events| list(&events, "events").to_vec()).unwrap_or_default();
     let (folder, within) = (config.tls.directory.clone(), args.within);
     let context = CheckContext { config, folder, status, events, within };
     let style = AnsiStyle::new(Color::Auto);
     let checked = CHECKS.iter().map(|(name, check)| (*name, check(&context)));
     let checked: Vec<(&str, Vec<Finding>)> = checked.collect();
-    let findings: Vec<&Finding> = checked.iter().flat_map(|(_, found)| found).collect();
-    let errors = findings.iter().filter(|finding| finding.is_error).count();
+    let findings = checked.iter().flat_map(|(name, found)| found.iter().map(move |it| (name, it)));
+    let errors = findings.clone().filter(|(_, finding)| finding.is_error).count();
     if args.json {
-        let runs = context.status.is_some();
-        let nat = context.status.as_ref().and_then(|status| status.get("nat"));
-        print_json(&serde_json::json!({ "runs": runs, "nat": nat, "findings": findings }))?;
+        let findings: Value = findings.map(|(check, Finding { is_error, found, advice })| {
+            json!({ "check": check, "is_error": is_error, "found": found, "advice": advice })
+        }).collect();
+        let nat = context.status.as_ref().map(|status| &status.nat).filter(|nat| !nat.is_empty());
+        print_json(&json!({ "runs": context.status.is_some(), "nat": nat, "findings": findings }))?;
     } else {
-        let problems = count(as_u64(errors), "problem", "problems");
-        let warnings = count(as_u64(findings.len() - errors), "warning", "warnings");
+        let problems = count(errors, "problem", "problems");
+        let warnings = count(findings.count() - errors, "warning", "warnings");
         let state = if context.status.is_some() { "" } else { ". The node is not running" };
         print(&format!("{problems}, {warnings}{state}"))?;
         for (name, found) in &checked {
@@ -142,11 +142,8 @@ pub(super) fn run(args: &DoctorArgs) -> Result<(), CommandFailure> {
             }
         }
     }
-    match errors {
-        0 => Ok(()),
-        1 => Err(CommandFailure::Runtime(anyhow::anyhow!("found one problem"))),
-        _ => Err(CommandFailure::Runtime(anyhow::anyhow!("found {errors} problems"))),
-    }
+    ensure(errors != 1, "found one problem")?;
+    ensure(errors == 0, format!("found {errors} problems"))
 }
 
 fn print_findings(style: AnsiStyle, name: &str, found: &[Finding]) -> anyhow::Result<()> {
@@ -165,25 +162,16 @@ const VALID_MIN: Duration = Duration::from_secs(30 * 24 * 3_600);
 
 /// Checks that the certificates of the node and its realm exist, and do not expire soon.
 fn certificates(context: &CheckContext) -> Vec<Finding> {
-    use macula_core::clock::{Clock as _, TokioClock};
     let now = TokioClock.since_epoch();
     let mut findings = Vec::new();
     for name in [NODE_CERTIFICATE, REALM_CERTIFICATES] {
         let Some(path) = context.file(name) else { continue };
-        let read =
-            std::fs::read_to_string(&path).map_err(|error| error.to_string()).and_then(|text| {
-                macula_core::identity::Certificate::read_pem_bundle(&text)
-                    .map_err(|error| error.to_string())
-            });
-        let certificates = match read {
+        let text = std::fs::read_to_string(&path).map_err(anyhow::Error::from);
+        let certificates = match text.and_then(|text| Ok(Certificate::read_pem_bundle(&text)?)) {
             Ok(certificates) => certificates,
             Err(error) => {
                 let advice = "restore the file from a backup, or create the node's folder again with `macula init`";
-                findings.push(Finding::error(
-                    "certificates",
-                    format!("{}: {error}", path.display()),
-                    advice,
-                ));
+                findings.push(Finding::error(format!("{}: {error}", path.display()), advice));
                 continue;
             }
         };
@@ -195,17 +183,10 @@ fn certificates(context: &CheckContext) -> Vec<Finding> {
             let advice =
                 "renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`";
             let days = until.saturating_sub(now).as_secs() / 86_400;
+            let file = path.display();
             findings.push(match until < now {
-                true => Finding::error(
-                    "certificates",
-                    format!("{} has expired", path.display()),
-                    advice,
-                ),
-                false => Finding::warning(
-                    "certificates",
-                    format!("{} expires in {days} days", path.display()),
-                    advice,
-                ),
+                true => Finding::error(format!("{file} has expired"), advice),
+                false => Finding::warning(format!("{file} expires in {days} days"), advice),
             });
         }
     }
@@ -220,23 +201,15 @@ fn key(context: &CheckContext) -> Vec<Finding> {
         Err(error) => {
             let advice =
                 "run this command as the user of the node, or create the folder with `macula init`";
-            return vec![Finding::error("key", format!("{}: {error}", path.display()), advice)];
+            return vec![Finding::error(format!("{}: {error}", path.display()), advice)];
         }
     };
-    match mode & 0o007 {
-        0 => Vec::new(),
-        _ => {
-            let found = format!("every user can read {}", path.display());
-            vec![Finding::error(
-                "key",
-                found,
-                format!(
-                    "run `{}`; if others used the machine, replace the key with `macula identity rotate --new-key`",
-                    os::restrict_command(&path)
-                ),
-            )]
-        }
-    }
+    let found = format!("every user can read {}", path.display());
+    let advice = format!(
+        "run `{}`; if others used the machine, replace the key with `macula identity rotate --new-key`",
+        os::restrict_command(&path)
+    );
+    if mode & 0o007 == 0 { Vec::new() } else { vec![Finding::error(found, advice)] }
 }
 
 /// Returns the nearest ancestor of a path that exists.

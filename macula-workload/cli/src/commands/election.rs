@@ -5,14 +5,14 @@ use std::time::Duration;
 use anyhow::anyhow;
 use macula_core::escape;
 use macula_workload::admin::op;
-use serde_json::Value;
+use macula_workload::admin::op::election::{ElectionEvent, ElectionState};
 
-use super::client::{TargetArgs, len, list, millis, print_response, send, within};
-use super::follow::{EventDisposition, Resume, StreamRequest, follow, follow_from};
-use super::report::{count, field, number, report, table};
+use super::client::{TargetArgs, ensure, millis, query, read, within};
+use super::follow::{EventDisposition, Resume, StreamRequest, follow};
+use super::report::{count, report};
 use super::{CommandFailure, print_stderr};
 
-#[derive(Debug, clap::Subcommand)]
+#[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum ElectionCommand {
     /// List the elections that have a leader, sorted by name.
     #[command(after_help = "Example:\n  macula election list")]
@@ -84,45 +84,38 @@ pub(super) enum ElectionCommand {
 }
 
 pub(super) fn run(command: &ElectionCommand) -> Result<(), CommandFailure> {
-    match command {
+    match command.clone() {
         ElectionCommand::List { after, target } => {
-            let found = send(target, op::ElectionList { after: after.clone() })?;
-            print_response(target, &found, |found| {
-                let columns = ["election", "node", "token", "asked_to_resign"];
-                let elections = count(len(found, "elections"), "election has", "elections have");
-                let rows = table(&columns, list(found, "elections"));
+            let page = query(&target, op::ElectionList { after })?;
+            page.print(&target, |page| {
+                let elections = count(page.elections.len(), "election has", "elections have");
+                let rows = page.table("elections", &["election", "node", "token", "asked_to_resign"]);
                 let hint = "  an elected task that fails gives up its election: `macula events --failures` shows why";
-                let is_empty = list(found, "elections").is_empty();
-                report(&format!("{elections} a leader"), if is_empty { hint } else { "" }, &rows)
+                report(&format!("{elections} a leader"), if rows.is_empty() { hint } else { "" }, &rows)
             })?;
-            let last = list(&found, "elections").last().and_then(|last| last.get("election"));
-            let has_more = found.get("has_more").and_then(Value::as_bool) == Some(true);
-            if let Some(last) =
-                last.and_then(Value::as_str).filter(|_last| has_more && !target.json)
-            {
-                let last = escape::shell_argument(last);
+            if let Some(last) = page.elections.last().filter(|_| page.has_more && !target.json) {
+                let last = escape::shell_argument(&last.election);
                 print_stderr(&format!("there are more elections: continue with --after {last}"));
             }
             Ok(())
         }
         ElectionCommand::Observe { name, after, progress, count, target } => {
-            let request = StreamRequest::Leader(op::ElectionObserve { name: name.clone() });
-            let resume = Resume::new(request).after(*after).showing_progress(*progress);
-            follow_from(target, resume, *count, |response| match replaced(response) {
-                Some(replaced) => EventDisposition::Uncounted(format!(
+            let request = StreamRequest::Leader(op::ElectionObserve { name });
+            let resume = Resume::new(request).after(after).showing_progress(progress);
+            follow(&target, resume, count, &|event| {
+                let Some(replaced) = replaced(&read(event)?) else {
+                    return Ok(EventDisposition::Counted(format_state(read(event)?)));
+                };
+                Ok(EventDisposition::Uncounted(format!(
                     "{replaced}: other leaders may have been missed"
-                )),
-                None => EventDisposition::Counted(format_state(response)),
+                )))
             })
         }
-        ElectionCommand::Resign { name, wait, target } => resign(target, name, *wait),
+        ElectionCommand::Resign { name, wait, target } => resign(&target, &name, wait),
         ElectionCommand::Campaign { name, ttl, count, target } => {
-            let request = StreamRequest::Campaign(op::ElectionCampaign {
-                name: name.clone(),
-                ttl_ms: millis(*ttl),
-            });
-            follow(target, request, *count, |response| {
-                EventDisposition::Counted(format_campaign_event(response))
+            let request = op::ElectionCampaign { name, ttl_ms: millis(ttl) };
+            follow(&target, Resume::new(StreamRequest::Campaign(request)), count, &|event| {
+                Ok(EventDisposition::Counted(format_campaign_event(read(event)?)))
             })
         }
     }
@@ -130,57 +123,37 @@ pub(super) fn run(command: &ElectionCommand) -> Result<(), CommandFailure> {
 
 fn resign(target: &TargetArgs, name: &str, wait: Option<Duration>) -> Result<(), CommandFailure> {
     let within_ms = wait.map(millis);
-    let response = send(target, op::ElectionResign { name: name.to_owned(), within_ms })?;
-    if response.get("token").is_none_or(Value::is_null) {
-        return Err(CommandFailure::Runtime(anyhow!("election {name:?} has no leader")));
-    }
-    print_response(target, &response, |response| {
-        let has_resigned = response.get("resigned").and_then(Value::as_bool) == Some(true);
-        let done = if has_resigned { "has resigned" } else { "was asked to resign" };
-        format!("the leader of {name:?} {done}, token {}", field(response, "token"))
-    })?;
-    match (wait, response.get("resigned").and_then(Value::as_bool)) {
-        (Some(_), Some(false)) => Err(CommandFailure::Runtime(anyhow!(
-            "the leader has not resigned yet; the request stays in effect"
-        ))),
-        _ => Ok(()),
-    }
+    let response = query(target, op::ElectionResign { name: name.to_owned(), within_ms })?;
+    let token = response.token.ok_or_else(|| anyhow!("election {name:?} has no leader"))?;
+    let done = if response.resigned { "has resigned" } else { "was asked to resign" };
+    response
+        .print(target, |_response| format!("the leader of {name:?} {done}, token {}", token.0))?;
+    let pending = "the leader has not resigned yet; the request stays in effect";
+    ensure(wait.is_none() || response.resigned, pending)
 }
 
-fn format_state(response: &Value) -> String {
-    let gap = response.get("gap").and_then(Value::as_bool).unwrap_or(false);
+fn format_state(ElectionState { revision, leader, gap }: ElectionState) -> String {
     let gap = if gap { " (other leaders may have been missed)" } else { "" };
-    let Some(leader) = response.get("leader").filter(|leader| !leader.is_null()) else {
-        return format!("{} no leader{gap}", number(response, "revision"));
-    };
-    let is_resigning = leader.get("asked_to_resign").and_then(Value::as_bool).unwrap_or(false);
-    let resigning = if is_resigning { " is asked to resign" } else { "" };
-    let node = leader.get("node").and_then(Value::as_str).unwrap_or_default();
-    format!(
-        "{} token {} {node}{resigning}{gap}",
-        number(response, "revision"),
-        number(leader, "token")
-    )
+    let Some(leader) = leader else { return format!("{revision} no leader{gap}") };
+    let resigning = if leader.asked_to_resign { " is asked to resign" } else { "" };
+    format!("{revision} token {} {}{resigning}{gap}", leader.token.0, leader.node)
 }
 
-fn format_campaign_event(response: &Value) -> String {
-    let text = |name| response.get(name).and_then(Value::as_str);
-    let (event, token) = (text("event").unwrap_or_default(), number(response, "token"));
-    let reason = text("why").map(|reason| format!(" {reason}")).unwrap_or_default();
-    let replaced = replaced(response).map(|replaced| format!(" ({replaced})")).unwrap_or_default();
-    format!("{event} {token}{reason}{replaced}")
+fn format_campaign_event(event: ElectionEvent) -> String {
+    let replaced = replaced(&event).map(|replaced| format!(" ({replaced})")).unwrap_or_default();
+    let reason = event.reason.map(|reason| format!(" {reason}")).unwrap_or_default();
+    format!("{} {}{reason}{replaced}", event.event, event.token.unwrap_or_default().0)
 }
 
 /// Returns the message that another cluster has replaced the used one, if that is the event.
-fn replaced(response: &Value) -> Option<String> {
-    let text = |name| response.get(name).and_then(Value::as_str);
-    let (used, found) = (text("used_cluster")?, text("found_cluster")?);
+fn replaced(event: &ElectionEvent) -> Option<String> {
+    let (used, found) = (event.used_cluster.as_ref()?, event.found_cluster.as_ref()?);
     Some(format!("cluster {found} has replaced cluster {used}"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{format_campaign_event, format_state};
+    use super::{format_campaign_event, format_state, read};
     use macula_workload::election::Options;
     use serde_json::json;
 
@@ -188,18 +161,24 @@ mod tests {
     fn election_lines_show_leader_and_fencing_token() {
         let leader = json!({ "node": "ada", "token": 7, "asked_to_resign": true });
         let response = json!({ "revision": 9, "leader": leader, "gap": false });
-        assert_eq!(format_state(&response), "9 token 7 ada is asked to resign");
+        assert_eq!(format_state(read(&response).unwrap()), "9 token 7 ada is asked to resign");
         let response = json!({ "revision": 11, "leader": null, "gap": true });
-        assert_eq!(format_state(&response), "11 no leader (other leaders may have been missed)");
-        assert_eq!(format_campaign_event(&json!({ "event": "elected", "token": 7 })), "elected 7");
+        assert_eq!(
+            format_state(read(&response).unwrap()),
+            "11 no leader (other leaders may have been missed)"
+        );
+        assert_eq!(
+            format_campaign_event(read(&json!({ "event": "elected", "token": 7 })).unwrap()),
+            "elected 7"
+        );
         let response = json!({ "event": "deposed", "token": 7, "why": "asked" });
-        assert_eq!(format_campaign_event(&response), "deposed 7 asked");
+        assert_eq!(format_campaign_event(read(&response).unwrap()), "deposed 7 asked");
         let response = json!({
             "event": "deposed", "token": 7, "why": "cluster_replaced",
             "used_cluster": "a/1", "found_cluster": "a/2",
         });
         let line = "deposed 7 cluster_replaced (cluster a/2 has replaced cluster a/1)";
-        assert_eq!(format_campaign_event(&response), line);
+        assert_eq!(format_campaign_event(read(&response).unwrap()), line);
     }
 
     #[test]

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use anyhow::anyhow;
 use macula_core::escape;
 use macula_workload::admin::op;
-use serde_json::{Value, json};
+use macula_workload::admin::op::entity::{EntityData, EntityIdPage, EntityKindList};
+use serde_json::json;
 
-use super::client::{TargetArgs, len, list, millis, print_response, send, text, within};
-use super::operate::name;
-use super::report::{count, number, report, table, time};
+use super::client::{TargetArgs, ensure, millis, query, send, within};
+use super::report::{count, node_name, report, table, time};
 use super::typed::{argument, line};
 use super::{CommandFailure, print_json};
 
@@ -97,122 +96,90 @@ pub(super) enum EntityCommand {
 pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
     match command {
         EntityCommand::List { kind: None, target, .. } => {
-            print_response(&target, &send(&target, op::EntityKinds {})?, kinds)
+            query(&target, op::EntityKinds {})?.print(&target, |found| kinds(found))
         }
-        EntityCommand::List { kind: Some(kind), prefix, after, max, target } => print_response(
-            &target,
-            &send(&target, op::EntityList { kind, prefix, after, max: max.into() })?,
-            ids,
-        ),
+        EntityCommand::List { kind: Some(kind), prefix, after, max, target } => {
+            let request = op::EntityList { kind, prefix, after, max: max.into() };
+            query(&target, request)?.print(&target, |page| ids(page))
+        }
         EntityCommand::Where(EntityArgs { kind, id, target }) => {
-            let found = send(&target, op::EntityWhere { kind: kind.clone(), id })?;
-            let has_owner = found.get("node").is_some_and(Value::is_string);
-            print_response(&target, &found, |found| {
-                let owner = if has_owner {
-                    format!("is on {}", name(found))
-                } else {
-                    "has no owner".to_owned()
+            let hint = format!("`macula entity list` shows whether a node hosts the kind {kind:?}");
+            let owner = query(&target, op::EntityWhere { kind, id })?;
+            owner.print(&target, |owner| {
+                let Some(id) = &owner.node else {
+                    return format!("shard {} has no owner", owner.shard);
                 };
-                report(&format!("shard {} {owner}", number(found, "shard")), "", "")
+                format!("shard {} is on {}", owner.shard, node_name(id, owner.node_name.as_deref()))
             })?;
-            let hint =
-                || anyhow!("`macula entity list` shows whether a node hosts the kind {kind:?}");
-            if has_owner { Ok(()) } else { Err(CommandFailure::Runtime(hint())) }
+            ensure(owner.node.is_some(), hint)
         }
         EntityCommand::Get(EntityArgs { kind, id, target }) => {
-            print_response(&target, &send(&target, op::EntityGet { kind, id })?, stored)
+            query(&target, op::EntityGet { kind, id })?.print(&target, |entity| stored(entity))
         }
-        EntityCommand::Call {
-            entity: EntityArgs { kind, id, target },
-            request,
-            body,
-            once,
-            within,
-        } => {
-            let call = op::EntityInvoke {
-                kind,
-                id,
-                request,
-                body: argument(&body)?,
-                once,
-                within_ms: millis(within),
-            };
+        EntityCommand::Call { entity, request, body, once, within } => {
+            let EntityArgs { kind, id, target } = entity;
+            let (body, within_ms) = (argument(&body)?, millis(within));
+            let call = op::EntityInvoke { kind, id, request, body, once, within_ms };
             Ok(print_json(&send(&target, call)?)?)
         }
-        EntityCommand::Copy { to, force, target } => {
-            print_response(&target, &send(&target, op::EntityCopy { to, force })?, |done| {
-                let entities = count(number(done, "entities"), "entity", "entities");
-                let messages = count(number(done, "messages"), "message", "messages");
-                let (from, to) = (text(done, "from"), text(done, "to"));
-                report(
-                    &format!(
-                        "copied {entities} and {messages} from {from} to {to}, which is the store now"
-                    ),
-                    "",
-                    "",
+        EntityCommand::Copy { to, force, target } => query(&target, op::EntityCopy { to, force })?
+            .print(&target, |done| {
+                let entities = count(done.entities, "entity", "entities");
+                let messages = count(done.messages, "message", "messages");
+                let (from, to) = (&done.from, &done.to);
+                format!(
+                    "copied {entities} and {messages} from {from} to {to}, which is the store now"
                 )
-            })
+            }),
+    }
+}
+
+fn kinds(found: &EntityKindList) -> String {
+    let (mut hosts, mut failing) = (Vec::new(), Vec::new());
+    for status in &found.kinds {
+        let (kind, free) = (&status.kind, status.free_shards);
+        for host in &status.hosts {
+            let state = if host.leaving { "drained, or without store" } else { "serving" };
+            let name = node_name(&host.node, host.node_name.as_deref());
+            hosts.push(json!({
+                "kind": kind, "host": name, "shards": host.shards, "state": state, "version": host.version,
+            }));
+        }
+        hosts.extend(
+            (free > 0).then(|| json!({ "kind": kind, "shards": free, "state": "no owner" })),
+        );
+        for entity in &status.failing_here {
+            failing.push(
+                json!({ "failing": format!("{kind}/{}", entity.id), "reason": entity.reason }),
+            );
         }
     }
-}
-
-fn kinds(found: &Value) -> String {
-    let (mut hosts, mut failing) = (Vec::new(), Vec::new());
-    for kind in list(found, "kinds") {
-        let kind_name = text(kind, "kind");
-        hosts.extend(list(kind, "hosts").iter().map(|host| {
-            let state = if host.get("leaving") == Some(&Value::Bool(true)) { "drained, or without store" } else { "serving" };
-            let (shards, version) = (number(host, "shards"), text(host, "version"));
-json!({ "kind": kind_name, "host": name(host), "shards": shards, "state": state, "version": version })
-        }));
-        let free = number(kind, "free_shards");
-        hosts.extend(
-            (free > 0).then(|| json!({ "kind": kind_name, "shards": free, "state": "no owner" })),
-        );
-        failing.extend(list(kind, "failing_here").iter().map(|entity| {
-            json!({ "failing": format!("{kind_name}/{}", text(entity, "id")), "reason": text(entity, "reason") })
-        }));
-    }
-    let verdict = match len(found, "kinds") {
+    let store = found.store.as_deref().unwrap_or_default();
+    let verdict = match found.kinds.len() {
         0 => "no node hosts entities".to_owned(),
-        kinds => format!("{} in the store {}", count(kinds, "kind", "kinds"), text(found, "store")),
+        kinds => format!("{} in the store {store}", count(kinds, "kind", "kinds")),
     };
-    let copying =
-        if found.get("copying") == Some(&Value::Bool(true)) { ", being copied" } else { "" };
-    let tables = [
-        table(&["kind", "host", "shards", "state", "version"], &hosts),
-        table(&["failing", "reason"], &failing),
-    ];
-    let tables: Vec<_> = tables.into_iter().filter(|table| !table.is_empty()).collect();
-    report(&format!("{verdict}{copying}"), "", &tables.join("\n\n"))
+    let copying = if found.copying { ", being copied" } else { "" };
+    let hosts = table(&["kind", "host", "shards", "state", "version"], &hosts);
+    let summary = report(&format!("{verdict}{copying}"), "", &hosts);
+    report(&summary, "", &table(&["failing", "reason"], &failing))
 }
 
-fn ids(page: &Value) -> String {
-    let rows: Vec<_> = list(page, "ids").iter().map(|id| json!({ "id": id })).collect();
-    let more = page
-        .get("next")
-        .and_then(Value::as_str)
-        .map(|next| format!(", and more with --after {}", escape::shell_argument(next)));
-    let verdict = count(len(page, "ids"), "entity", "entities") + &more.unwrap_or_default();
-    report(&verdict, "", &table(&["id"], &rows))
+fn ids(EntityIdPage { ids, next }: &EntityIdPage) -> String {
+    let rows: Vec<_> = ids.iter().map(|id| json!({ "id": id })).collect();
+    let more = |next: &str| format!(", and more with --after {}", escape::shell_argument(next));
+    let more = next.as_deref().map(more).unwrap_or_default();
+    report(&(count(ids.len(), "entity", "entities") + &more), "", &table(&["id"], &rows))
 }
 
-fn stored(entity: &Value) -> String {
-    let at = |item: &Value, name: &str| time(number(item, name) / 1_000);
-    let reminders = list(entity, "reminders").iter().map(|reminder| {
-        let waits = format!("reminder {} ({})", text(reminder, "name"), text(reminder, "request"));
-        json!({ "waiting": waits, "due": at(reminder, "due_ms") })
+fn stored(entity: &EntityData) -> String {
+    let row = |waiting: &str, due: &str| json!({ "waiting": waiting, "due": due });
+    let reminders = entity.reminders.iter().map(|reminder| {
+        let waiting = format!("reminder {} ({})", reminder.name, reminder.request);
+        row(&waiting, &time(reminder.due_ms / 1_000))
     });
-    let expiry = entity
-        .get("expires_ms")
-        .filter(|at| at.is_u64())
-        .map(|_| json!({ "waiting": "expiry", "due": at(entity, "expires_ms") }));
-    let messages = list(entity, "messages").iter().filter_map(Value::as_str);
-    let messages = messages.map(|key| json!({ "waiting": format!("message {key}"), "due": "now" }));
+    let expiry = entity.expires_ms.map(|at_ms| row("expiry", &time(at_ms / 1_000)));
+    let messages = entity.messages.iter().map(|key| row(&format!("message {key}"), "now"));
     let rows: Vec<_> = reminders.chain(expiry).chain(messages).collect();
-    report(
-        &line(entity.get("state").unwrap_or(&Value::Null)),
-        "",
-        &table(&["waiting", "due"], &rows),
-    )
+    report(&line(&entity.state), "", &table(&["waiting", "due"], &rows))
 }

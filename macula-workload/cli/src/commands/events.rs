@@ -9,9 +9,9 @@ use macula_workload::supervision::ExitReason;
 use serde_json::Value;
 
 use super::client::{TargetArgs, list, send};
-use super::follow::{EventDisposition, StreamRequest, follow};
-use super::operate::{actor_path, name, text};
-use super::report::{number, span};
+use super::follow::{EventDisposition, Resume, StreamRequest, follow};
+use super::operate::actor_path;
+use super::report::{node_name, number, span, string};
 use super::{CommandFailure, print, print_json};
 
 #[derive(Debug, clap::Args)]
@@ -37,7 +37,7 @@ impl EventsArgs {
                 event.get("path").and_then(Value::as_str).and_then(|of| Path::parse(of).ok());
             of_event.is_some_and(|of_event| path.contains(&of_event))
         };
-        text(event, "kind") == "missed"
+        string(event, "kind") == "missed"
             || (self.path.as_ref().is_none_or(is_below) && (!self.failures || is_failure(event)))
     }
 }
@@ -56,32 +56,23 @@ pub(super) fn run(args: &EventsArgs) -> Result<(), CommandFailure> {
         return Ok(());
     }
     let after = recent.last().map_or(0, |event| number(event, "sequence"));
-    follow(
-        &args.target,
-        StreamRequest::Node(op::NodeEvents { after: Some(after) }),
-        None,
-        |event| {
-            if !args.selects(event) {
-                return EventDisposition::Silent;
-            }
-            match line(event) {
-                Some(line) => EventDisposition::Counted(line),
-                // As JSON, each event is printed.
-                None if args.target.json => EventDisposition::Counted(String::new()),
-                None => EventDisposition::Silent,
-            }
-        },
-    )
+    let resume = Resume::new(StreamRequest::Node(op::NodeEvents { after: Some(after) }));
+    follow(&args.target, resume, None, &|event| {
+        // As JSON, each event is printed.
+        let line = line(event).or_else(|| args.target.json.then(String::new));
+        let line = line.filter(|_line| args.selects(event));
+        Ok(line.map_or(EventDisposition::Silent, EventDisposition::Counted))
+    })
 }
 
 /// Returns true if an event reports a failure.
 pub(super) fn is_failure(event: &Value) -> bool {
     let Some(lifecycle) = event.pointer("/what/life") else {
-        let is_lost = ["suspected", "gone"].contains(&text(event, "change"));
+        let is_lost = ["suspected", "gone"].contains(&string(event, "change"));
         return is_lost || event.get("error").is_some() || event.get("what").is_some();
     };
     let reason = lifecycle.pointer("/reason/kind").and_then(Value::as_str).unwrap_or_default();
-    match text(lifecycle, "change") {
+    match string(lifecycle, "change") {
         "exited" | "stopped" => !["normal", "shutdown", "shutdown_with"].contains(&reason),
         change => ["start_failed", "hung", "stuck", "meltdown"].contains(&change),
     }
@@ -91,8 +82,11 @@ pub(super) fn is_failure(event: &Value) -> bool {
 pub(super) fn line(event: &Value) -> Option<String> {
     let at = std::time::UNIX_EPOCH + Duration::from_millis(number(event, "at_ms"));
     let at = humantime::format_rfc3339_millis(at);
-    let what = match text(event, "kind") {
-        "membership" => format!("{} {}", name(event), text(event, "change")),
+    let what = match string(event, "kind") {
+        "membership" => {
+            let name = node_name(string(event, "node"), Some(string(event, "node_name")));
+            format!("{name} {}", string(event, "change"))
+        }
         "missed" if event.get("restarted") == Some(&Value::Bool(true)) => {
             "the node has restarted, and events may have been missed".to_owned()
         }
@@ -112,12 +106,12 @@ fn action(event: &Value) -> String {
         fields.map(|(name, value)| format!(" {name}={value}")).collect::<Vec<_>>().concat();
     let error = event.get("error").and_then(Value::as_str);
     let error = error.map(|error| format!(" failed: {error}")).unwrap_or_default();
-    format!("operator: {}{fields}{error}", text(event, "command"))
+    format!("operator: {}{fields}{error}", string(event, "command"))
 }
 
 /// Formats an event of the supervision tree.
 fn format_actor_event(event: &Value) -> Option<String> {
-    let path = text(event, "path");
+    let path = string(event, "path");
     if let Some(letters) = event.pointer("/what/dead_letters") {
         return Some(format!("{path} {} messages were not handled", number(letters, "count")));
     }
@@ -126,7 +120,7 @@ fn format_actor_event(event: &Value) -> Option<String> {
         return None;
     }
     let Some(lifecycle) = event.pointer("/what/life") else { return Some(event.to_string()) };
-    let change = text(lifecycle, "change").replace('_', " ");
+    let change = string(lifecycle, "change").replace('_', " ");
     let delay_ms = lifecycle.get("delay_ms").and_then(Value::as_u64);
     match (lifecycle.get("reason"), delay_ms) {
         (Some(reason), _) => Some(format!("{path} {change}: {}", reason_of(reason))),

@@ -10,6 +10,7 @@ use macula_workload::admin::{AdminRequest, Error};
 use serde_json::{Value, json};
 
 use super::client::{TargetArgs, is_unknown_request, request_failure, socket};
+use super::report::string;
 use super::typed::add_json;
 use super::{CommandFailure, print, print_json, print_stderr};
 pub(super) use resume::{Resume, StreamRequest};
@@ -27,24 +28,17 @@ pub(super) enum EventDisposition {
     Silent,
 }
 
-/// Prints events, one a line, until `count` of them are printed. `format_event` formats an event for
-/// people. After a restart of the node the stream continues, and the command reports what may be
+/// Function that formats an event for people.
+type EventFormat<'a> = &'a dyn Fn(&Value) -> anyhow::Result<EventDisposition>;
+
+/// Prints events, one a line, until `count` of them are printed.
+/// After a restart of the node the stream continues, and the command reports what may be
 /// missed. A candidacy ends instead.
 pub(super) fn follow(
     target: &TargetArgs,
-    stream: StreamRequest,
-    count: Option<u64>,
-    format_event: impl Fn(&Value) -> EventDisposition,
-) -> Result<(), CommandFailure> {
-    follow_from(target, Resume::new(stream), count, format_event)
-}
-
-/// As [`follow`], from a position.
-pub(super) fn follow_from(
-    target: &TargetArgs,
     mut resume: Resume,
     count: Option<u64>,
-    format_event: impl Fn(&Value) -> EventDisposition,
+    format_event: EventFormat<'_>,
 ) -> Result<(), CommandFailure> {
     let socket = socket(target)?;
     let mut printer =
@@ -109,18 +103,18 @@ fn open(
 }
 
 /// Prints the events and notices of a stream.
-struct EventPrinter<F> {
+struct EventPrinter<'a> {
     is_json: bool,
     /// Number of events that are still to be printed.
     left: u64,
-    format_event: F,
+    format_event: EventFormat<'a>,
 }
 
-impl<F: Fn(&Value) -> EventDisposition> EventPrinter<F> {
+impl EventPrinter<'_> {
     fn print(&mut self, resume: &mut Resume, mut value: Value) -> anyhow::Result<()> {
         let mut take = |name| Some(value.as_object_mut()?.remove(name)?.as_str()?.to_owned());
         let (notice, id) = (take("notice"), take("event_id"));
-        let reason = escape::line(value.get("why").and_then(Value::as_str).unwrap_or_default());
+        let reason = escape::line(string(&value, "why"));
         match notice.as_deref() {
             Some("blocked") => {
                 print_stderr(&format!(
@@ -147,7 +141,7 @@ impl<F: Fn(&Value) -> EventDisposition> EventPrinter<F> {
     }
 
     fn event(&mut self, value: &Value) -> anyhow::Result<()> {
-        match (self.format_event)(value) {
+        match (self.format_event)(value)? {
             EventDisposition::Counted(line) => {
                 self.left = self.left.saturating_sub(1);
                 self.line(value, &line)

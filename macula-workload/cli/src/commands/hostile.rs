@@ -96,7 +96,7 @@ const CASES: &[(&str, &[&str], Answers)] = &[
     ("dht lookup", &["a"], With("{}")),
     ("dht table", &[], With("{}")),
     ("kv get", &["a"], With("{}")),
-    ("kv put", &["a", "b"], With(r#"{ "done": true }"#)),
+    ("kv put", &["HOSTILE", "b"], With(r#"{ "done": true }"#)),
     ("kv delete", &["HOSTILE"], With(r#"{ "done": true, "was_there": false }"#)),
     ("kv range", &[], With("{}")),
     ("kv txn", &[], With("{}")),
@@ -115,8 +115,8 @@ const CASES: &[(&str, &[&str], Answers)] = &[
     ("crdt add", &["HOSTILE", "c"], With("{}")),
     ("crdt set", &["HOSTILE", "c"], With("{}")),
     ("crdt remove", &["HOSTILE"], With("{}")),
-    ("crdt release", &["a"], With("{}")),
-    ("crdt retire", &["a", "b"], With("{}")),
+    ("crdt release", &["a"], With(r#"{ "was_held": true }"#)),
+    ("crdt retire", &["a", "b"], With(r#"{ "was_member": true }"#)),
     ("election list", &[], With("{}")),
     ("election observe", &["a", "--count", "1"], With(r#"{ "leader": { "node": "HOSTILE" } }"#)),
     ("election resign", &["HOSTILE"], With(r#"{ "token": 1 }"#)),
@@ -298,7 +298,12 @@ fn check(name: &str, printed: &str) {
     // A value alone may have several lines, as in a file.
     let is_value = ["kv get", "crdt get"].contains(&name);
     assert!(!is_forged || is_value, "{name} prints a false line: {printed}");
-    assert!(printed.contains("forged"), "{name} prints no text of the node: {printed}");
+    let has_only_numbers =
+        ["kv lease grant", "kv lease keep-alive", "kv lease revoke"].contains(&name);
+    assert!(
+        printed.contains("forged") || has_only_numbers,
+        "{name} prints no text of the node: {printed}"
+    );
 }
 
 /// The names of all commands without further ones.

@@ -7,14 +7,17 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use data_encoding::HEXLOWER;
 use macula_core::escape;
-use macula_workload::admin::{AdminRequest, op};
+use macula_workload::admin::op;
+use macula_workload::admin::op::kv::ranges::KvDeletePrefixResult;
 use macula_workload::kv::limits::VALUE_LEN_MAX;
 use serde_json::Value;
 
-use super::client::{TargetArgs, exchange, len, list, millis, print_response, send, text, within};
-use super::follow::{EventDisposition, Resume, StreamRequest, follow_from};
+use super::client::{
+    Response, TargetArgs, exchange, list, millis, not_found, print_response, query, send, text,
+    within,
+};
+use super::follow::{EventDisposition, Resume, StreamRequest, follow};
 use super::report::{count, field, number, report, table};
 use super::typed::{self, add_json};
 use super::{CommandFailure, input_bytes, print, print_bytes, print_json, print_stderr};
@@ -30,7 +33,13 @@ pub(super) struct TimedTargetArgs {
     target: TargetArgs,
 }
 
-#[derive(Debug, clap::Subcommand)]
+impl TimedTargetArgs {
+    fn within_ms(&self) -> Option<u64> {
+        self.within.map(millis)
+    }
+}
+
+#[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum KvCommand {
     /// Print the value of a key. Fails if the key does not exist.
     ///
@@ -180,118 +189,82 @@ pub(super) enum KvCommand {
 const LEVELS: [&str; 3] = ["linearizable", "lease", "stale"];
 
 pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
-    match command {
+    match command.clone() {
         KvCommand::Get { key, raw, typed, level, timed } => {
-            let form = if *typed { ValueForm::Typed } else { ValueForm::of(is_raw(*raw)) };
-            get(key, form, level, timed)
+            get(&timed.target, op::KvGet { key, level, within_ms: timed.within_ms() }, raw, typed)
         }
-        KvCommand::Put {
-            key,
-            value,
-            typed,
-            expected,
-            lease,
-            ttl,
-            timed: TimedTargetArgs { within, target },
-        } => {
-            let given = value.clone().map_or_else(|| read_stdin(key), |value| Ok(value.into()))?;
+        KvCommand::Put { key, value, typed, expected, lease, ttl, timed } => {
+            let given = value.map_or_else(|| read_stdin(&key), |value| Ok(value.into()))?;
             if !typed && matches!(given[..], [b'{' | b'[', ..] | [b'0'..=b'9']) {
                 print_stderr(
                     "note: stored as text. Typed maps of programs read only values written with --typed.",
                 );
             }
-            let given = if *typed { typed::encode(&given)? } else { given };
-            let (value, value_hex) = match String::from_utf8(given) {
-                Ok(value) => (value, None),
-                Err(binary) => (String::new(), Some(HEXLOWER.encode(binary.as_bytes()))),
-            };
-            let (ttl_ms, within_ms) = (ttl.map(millis), within.map(millis));
-            let (name, key, expected, lease) = (key, key.clone(), *expected, *lease);
-            let put = op::KvPut { key, value, value_hex, expected, lease, ttl_ms, within_ms };
-            change(target, "put", name, expected, put)
+            let (value, value_hex) = typed::value_fields(given, typed)?;
+            let (ttl_ms, within_ms) = (ttl.map(millis), timed.within_ms());
+            let request = op::KvPut { key, value, value_hex, expected, lease, ttl_ms, within_ms };
+            put(&timed.target, request)
         }
         KvCommand::Delete { key, prefix: true, force, timed, .. } => {
-            delete_prefix(key, *force, timed)
+            let request =
+                op::KvDeletePrefix { prefix: key.clone(), force, within_ms: timed.within_ms() };
+            let done = exchange(&timed.target, request, &[])?.0;
+            Response::<KvDeletePrefixResult>::new(done)?.print(&timed.target, |done| {
+                format!("deleted {} with the prefix {key:?}", count(done.deleted, "key", "keys"))
+            })
         }
-        KvCommand::Delete { key, expected, timed: TimedTargetArgs { within, target }, .. } => {
-            let (expected, within_ms) = (*expected, within.map(millis));
-            let delete = op::KvDelete { key: key.clone(), expected, within_ms };
-            change(target, "deleted", key, expected, delete)
+        KvCommand::Delete { key, expected, timed, .. } => {
+            let request = op::KvDelete { key: key.clone(), expected, within_ms: timed.within_ms() };
+            let done = query(&timed.target, request)?;
+            let failure = match done.done {
+                true => (!done.existed).then(|| format!("there is no key {key:?}")),
+                false => Some(describe_conflict(&key, expected, done.modified)),
+            };
+            done.print_unless(failure, &timed.target, |done| {
+                format!("deleted {key:?} at revision {}", done.revision)
+            })
         }
         KvCommand::Range { prefix, from, after, keys_only, typed, max, level, timed } => {
-            let TimedTargetArgs { within, target } = timed;
-            let (prefix, from, after) = (prefix.clone(), from.clone(), after.clone());
-            let (keys_only, max) = (*keys_only, *max);
-            let (level, within_ms) = (level.clone(), within.map(millis));
+            let (target, within_ms) = (&timed.target, timed.within_ms());
             let range = op::KvRange { prefix, from, after, keys_only, max, level, within_ms };
             let mut page = send(target, range)?;
-            if *typed {
+            if typed {
                 decode_values(&mut page, target.json);
             }
             print_page(target, keys_only, page)
         }
-        KvCommand::Txn { timed } => txn::run(timed),
-        KvCommand::Lease(command) => lease::run(command),
+        KvCommand::Txn { timed } => txn::run(&timed),
+        KvCommand::Lease(command) => lease::run(&command),
         KvCommand::Watch { prefix, after, count, progress, target } => {
-            let request =
-                StreamRequest::Keys(op::KvWatch { prefix: prefix.clone(), after: *after });
-            let resume = Resume::new(request).showing_progress(*progress);
-            follow_from(target, resume, *count, |event| EventDisposition::Counted(line(event)))
+            let request = StreamRequest::Keys(op::KvWatch { prefix, after });
+            let resume = Resume::new(request).showing_progress(progress);
+            follow(&target, resume, count, &|event| Ok(EventDisposition::Counted(line(event))))
         }
-    }
-}
-
-fn delete_prefix(
-    prefix: &str,
-    force: bool,
-    TimedTargetArgs { within, target }: &TimedTargetArgs,
-) -> Result<(), CommandFailure> {
-    let within_ms = within.map(millis);
-    let request = op::KvDeletePrefix { prefix: prefix.to_owned(), force, within_ms };
-    print_response(target, &exchange(target, request, &[])?.0, |done| {
-        let keys = count(number(done, "deleted"), "key", "keys");
-        format!("deleted {keys} with the prefix {prefix:?}")
-    })
-}
-
-/// Form in which a value is printed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ValueForm {
-    /// Byte for byte.
-    Raw,
-    /// As text for people.
-    Readable,
-    /// As the JSON of a program's value.
-    Typed,
-}
-
-impl ValueForm {
-    const fn of(is_raw: bool) -> Self {
-        if is_raw { Self::Raw } else { Self::Readable }
     }
 }
 
 /// Prints the value of a key.
 fn get(
-    key: &str,
-    form: ValueForm,
-    level: &str,
-    TimedTargetArgs { within, target }: &TimedTargetArgs,
+    target: &TargetArgs,
+    request: op::KvGet,
+    raw: bool,
+    typed: bool,
 ) -> Result<(), CommandFailure> {
-    let (level, within_ms) = (level.to_owned(), within.map(millis));
-    let mut found = send(target, op::KvGet { key: key.to_owned(), level, within_ms })?;
+    let key = request.key.clone();
+    let mut found = send(target, request)?;
     if found.is_null() {
-        return Err(super::client::not_found(target, format!("there is no key {key:?}")));
+        return Err(not_found(target, format!("there is no key {key:?}")));
     }
     add_json(&mut found);
-    match form {
-        _ if target.json => print_json(&found)?,
-        ValueForm::Raw => print_bytes(&typed::bytes_of(&found))?,
-        ValueForm::Readable => print(text(&found, "value").trim_end())?,
-        ValueForm::Typed => {
-            let none = || anyhow!("the value of {key:?} is not MessagePack");
-            print_json(&typed::decode_exactly(&typed::bytes_of(&found)).ok_or_else(none)?)?;
-        }
+    if target.json {
+        print_json(&found)?;
+    } else if typed {
+        let none = || anyhow!("the value of {key:?} is not MessagePack");
+        print_json(&typed::decode_exactly(&typed::bytes_of(&found)).ok_or_else(none)?)?;
+    } else if is_raw(raw) {
+        print_bytes(&typed::bytes_of(&found))?;
+    } else {
+        print(text(&found, "value").trim_end())?;
     }
     Ok(())
 }
@@ -340,15 +313,12 @@ fn print_page(
             }
         }
         _ => print_response(target, &found, |found| {
-            let keys = count(len(found, "items"), "key", "keys");
+            let keys = count(list(found, "items").len(), "key", "keys");
             // Values may be long.
             let columns = ["key", "modified", "version", "lease", "value"];
             let rows: Vec<Value> = list(found, "items").iter().map(row).collect();
-            report(
-                &format!("{keys} at revision {}", field(found, "revision")),
-                "",
-                &table(&columns, &rows),
-            )
+            let verdict = format!("{keys} at revision {}", field(found, "revision"));
+            report(&verdict, "", &table(&columns, &rows))
         })?,
     }
     if let Some(last) = found.get("next_after").and_then(Value::as_str).filter(|_| !target.json) {
@@ -360,46 +330,27 @@ fn print_page(
     Ok(())
 }
 
-/// Changes a key, on a condition that may not hold. `verb` describes the change.
-fn change(
-    target: &TargetArgs,
-    verb: &str,
-    key: &str,
-    expected: Option<u64>,
-    request: impl Into<AdminRequest>,
-) -> Result<(), CommandFailure> {
-    let response = send(target, request)?;
-    let is = |name: &str| response.get(name).and_then(Value::as_bool);
-    let (is_done, was_there) = (is("done"), is("was_there"));
-    if target.json || (is_done == Some(true) && was_there != Some(false)) {
-        print_response(target, &response, |response| {
-            let lease = response.get("lease").filter(|lease| !lease.is_null());
-            let lease = lease.map(|_lease| format!(", lease {}", field(response, "lease")));
-            let revision = field(response, "revision");
-            format!("{verb} {key:?} at revision {revision}{}", lease.unwrap_or_default())
-        })?;
-    }
-    let reason = match (is_done, was_there) {
-        (Some(true), Some(false)) => format!("there is no key {key:?}"),
-        (Some(true), _) => return Ok(()),
-        _ => {
-            let modified = number(&response, "modified");
-            format!("{}: nothing changed", describe_conflict(key, expected.unwrap_or(0), modified))
-        }
-    };
-    Err(CommandFailure::Runtime(anyhow!(reason)))
+fn put(target: &TargetArgs, request: op::KvPut) -> Result<(), CommandFailure> {
+    let (key, expected) = (request.key.clone(), request.expected);
+    let done = query(target, request)?;
+    let conflict = (!done.done).then(|| describe_conflict(&key, expected, done.modified));
+    done.print_unless(conflict, target, |done| {
+        let lease = done.lease.map(|lease| format!(", lease {lease}")).unwrap_or_default();
+        format!("put {key:?} at revision {}{lease}", done.revision)
+    })
 }
 
 /// Describes how a key differs from its expected revision. Revision 0 means that the key does not
 /// exist.
-fn describe_conflict(key: &str, expected: u64, modified: u64) -> String {
-    match (expected, modified) {
+fn describe_conflict(key: &str, expected: Option<u64>, modified: Option<u64>) -> String {
+    let difference = match (expected.unwrap_or(0), modified.unwrap_or(0)) {
         (_, 0) => format!("there is no key {key:?}"),
         (0, modified) => format!("{key:?} exists, and was changed last at revision {modified}"),
         (expected, modified) => {
             format!("{key:?} was changed last at revision {modified}, and not at {expected}")
         }
-    }
+    };
+    format!("{difference}: nothing changed")
 }
 
 fn row(item: &Value) -> Value {
@@ -411,7 +362,7 @@ fn row(item: &Value) -> Value {
 }
 
 fn line(event: &Value) -> String {
-    let revision = event.get("revision").and_then(Value::as_u64).unwrap_or(0);
+    let revision = number(event, "revision");
     let key = text(event, "key");
     match event.get("deleted").and_then(Value::as_bool) {
         Some(true) => format!("{revision} delete {key}"),

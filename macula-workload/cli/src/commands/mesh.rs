@@ -5,8 +5,8 @@ use std::time::Duration;
 use macula_workload::admin::op;
 use serde_json::Value;
 
-use super::client::{TargetArgs, len, list, print_response, send, text};
-use super::report::{count, details, number, report, table};
+use super::client::{TargetArgs, ensure, print_response, query, send, text};
+use super::report::{count, details, report};
 use super::typed::add_json;
 use super::{CommandFailure, duration, print_stderr};
 
@@ -33,7 +33,7 @@ pub(super) struct DhtNameArgs {
     space: String,
 }
 
-#[derive(Debug, clap::Subcommand)]
+#[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum DhtCommand {
     /// Print the value of a record, and the number of nodes that agree on it.
     #[command(after_help = "Example:\n  macula dht get greeting")]
@@ -102,12 +102,11 @@ fn seconds(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) fn peers(args: &PeersArgs) -> Result<(), CommandFailure> {
-    let found = send(&args.target, op::Peers {})?;
-    print_response(&args.target, &found, |found| {
-        let peers = list(found, "peers");
-        let is_connected = |peer: &&Value| peer.get("connected") == Some(&Value::Bool(true));
-        let connected = peers.iter().filter(is_connected).count();
-        let others = count(len(found, "peers"), "other node", "other nodes");
+    let found = query(&args.target, op::Peers {})?;
+    found.print(&args.target, |found| {
+        let connected = found.peers.iter().filter(|peer| peer.connected).count();
+        let others = count(found.peers.len(), "other node", "other nodes");
+        let facts = ["node", "version", "nat", "relays", "relayed_nodes", "relayed_circuits"];
         let columns = [
             "node",
             "status",
@@ -119,104 +118,81 @@ pub(super) fn peers(args: &PeersArgs) -> Result<(), CommandFailure> {
             "path_reason",
             "addresses",
         ];
-        report(
-            &format!("{others} in the mesh, {connected} connected"),
-            &details(
-                found,
-                &["node", "version", "nat", "relays", "relayed_nodes", "relayed_circuits"],
-            ),
-            &table(&columns, peers),
-        )
+        let verdict = format!("{others} in the mesh, {connected} connected");
+        report(&verdict, &found.details(&facts), &found.table("peers", &columns))
     })?;
-    if found.get("known").and_then(Value::as_bool) == Some(false) {
+    if found.known == Some(false) {
         print_stderr("macula: the node has not joined its mesh yet, so the list may be incomplete");
     }
     Ok(())
 }
 
 pub(super) fn audit(args: &AuditArgs) -> Result<(), CommandFailure> {
-    let found = send(&args.target, op::NodeAudit {})?;
-    print_response(&args.target, &found, |found| {
-        let refused = count(len(found, "refused"), "refused request", "refused requests");
-        let changes = count(len(found, "changes"), "requested change", "requested changes");
+    query(&args.target, op::NodeAudit {})?.print(&args.target, |page| {
+        let refused = count(page.refused.len(), "refused request", "refused requests");
+        let changes = count(page.changes.len(), "requested change", "requested changes");
         let columns = ["at_s", "node", "action", "name", "why"];
-        let refused = report(&refused, "", &table(&columns, list(found, "refused")));
+        let refused = report(&refused, "", &page.table("refused", &columns));
         let columns = ["at_s", "node", "operator", "action", "name", "allowed", "why"];
-        let changes = report(&changes, "", &table(&columns, list(found, "changes")));
-        format!("{refused}\n\n{changes}")
+        format!("{refused}\n\n{}", report(&changes, "", &page.table("changes", &columns)))
     })
 }
 
 pub(super) fn dht(command: &DhtCommand) -> Result<(), CommandFailure> {
-    match command {
-        DhtCommand::Get { record, target } => dht_get(record, target),
-        DhtCommand::Put { record, value, ttl, expected, quorum, target } => {
-            let DhtNameArgs { name, space } = record.clone();
-            let (value, quorum, ttl_s) = (value.clone(), quorum.clone(), ttl.as_secs());
-            let expected = *expected;
-            let put = op::DhtPut { space, name, value, ttl_s, expected, quorum };
-            let stored = send(target, put)?;
-            print_response(target, &stored, |stored| {
-                let kept = count(number(stored, "kept"), "node", "nodes");
-                let verdict =
-                    format!("{kept} stored the value, required: {}", number(stored, "wanted"));
-                let rows = table(&["node", "outcome"], list(stored, "nodes"));
-                report(&verdict, &details(stored, &["sequence"]), &rows)
+    match command.clone() {
+        DhtCommand::Get { record, target } => dht_get(record, &target),
+        DhtCommand::Put {
+            record: DhtNameArgs { name, space },
+            value,
+            ttl,
+            expected,
+            quorum,
+            target,
+        } => {
+            let put = op::DhtPut { space, name, value, ttl_s: ttl.as_secs(), expected, quorum };
+            let stored = query(&target, put)?;
+            stored.print(&target, |stored| {
+                let nodes = count(stored.stored_on, "node", "nodes");
+                let verdict = format!("{nodes} stored the value, required: {}", stored.wanted);
+                let rows = stored.table("nodes", &["node", "outcome"]);
+                report(&verdict, &stored.details(&["sequence"]), &rows)
             })?;
-            match stored.get("reached").and_then(Value::as_bool) {
-                Some(true) => Ok(()),
-                _ => Err(CommandFailure::Runtime(anyhow::anyhow!(
-                    "too few nodes stored the value: try again, or accept fewer nodes with --quorum"
-                ))),
-            }
+            let reason =
+                "too few nodes stored the value: try again, or accept fewer nodes with --quorum";
+            ensure(stored.reached, reason)
         }
         DhtCommand::Providers { record: DhtNameArgs { name, space }, max, target } => {
-            let (space, name, max) = (space.clone(), name.clone(), *max);
-            let found = send(target, op::DhtProviders { space, name, max })?;
-            print_response(target, &found, |found| {
-                let mut verdict = count(len(found, "providers"), "provider", "providers");
-                if found.get("complete") == Some(&Value::Bool(false)) {
-                    verdict.push_str(", and there may be more");
-                }
-                let rows = table(&["node", "addresses", "metadata"], list(found, "providers"));
-                report(&verdict, "", &rows)
+            query(&target, op::DhtProviders { space, name, max })?.print(&target, |found| {
+                let more =
+                    if found.complete == Some(false) { ", and there may be more" } else { "" };
+                let verdict = count(found.providers.len(), "provider", "providers") + more;
+                report(&verdict, "", &found.table("providers", &["node", "addresses", "metadata"]))
             })
         }
         DhtCommand::Lookup { record: DhtNameArgs { name, space }, target } => {
-            let (space, name) = (space.clone(), name.clone());
-            let found = send(target, op::DhtLookup { space, name })?;
-            print_response(target, &found, |found| {
-                let verdict = count(len(found, "nodes"), "node", "nodes");
-                let rows = table(&["node", "addresses"], list(found, "nodes"));
-                report(&format!("{verdict} responded"), &details(found, &["key", "hops"]), &rows)
+            let found = query(&target, op::DhtLookup { space, name })?;
+            found.print(&target, |found| {
+                let verdict = format!("{} responded", count(found.nodes.len(), "node", "nodes"));
+                let rows = found.table("nodes", &["node", "addresses"]);
+                report(&verdict, &found.details(&["key", "hops"]), &rows)
             })?;
-            if list(&found, "nodes").is_empty() {
-                return Err(CommandFailure::Runtime(anyhow::anyhow!(
-                    "no node responded: `macula peers` shows the nodes of the mesh"
-                )));
-            }
-            Ok(())
+            let reason = "no node responded: `macula peers` shows the nodes of the mesh";
+            ensure(!found.nodes.is_empty(), reason)
         }
-        DhtCommand::Table { target } => {
-            let found = send(target, op::DhtTable {})?;
-            print_response(target, &found, |found| {
-                let verdict = count(len(found, "entries"), "known node", "known nodes");
-                let totals =
-                    ["buckets", "questionable", "cached", "records", "providers", "population"];
-                let columns = ["node", "seen_ago_s", "addresses"];
-                let rows = table(&columns, list(found, "entries"));
-                report(&verdict, &details(found, &totals), &rows)
-            })
-        }
+        DhtCommand::Table { target } => query(&target, op::DhtTable {})?.print(&target, |found| {
+            let verdict = count(found.entries.len(), "known node", "known nodes");
+            let totals =
+                ["buckets", "questionable", "cached", "records", "providers", "population"];
+            let rows = found.table("entries", &["node", "seen_ago_s", "addresses"]);
+            report(&verdict, &found.details(&totals), &rows)
+        }),
     }
 }
 
 /// Prints the value of a record. Fails if there is none.
-fn dht_get(
-    DhtNameArgs { name, space }: &DhtNameArgs,
-    target: &TargetArgs,
-) -> Result<(), CommandFailure> {
-    let mut found = send(target, op::DhtGet { space: space.clone(), name: name.clone() })?;
+fn dht_get(record: DhtNameArgs, target: &TargetArgs) -> Result<(), CommandFailure> {
+    let missing = format!("no value is stored under {:?}", record.name);
+    let mut found = send(target, op::DhtGet { space: record.space, name: record.name })?;
     add_json(&mut found);
     let is_found = found.get("found").and_then(Value::as_bool) == Some(true);
     if target.json || is_found {
@@ -225,8 +201,5 @@ fn dht_get(
             report(&text(found, "value"), &details(found, &fields), "")
         })?;
     }
-    match is_found {
-        true => Ok(()),
-        false => Err(CommandFailure::Runtime(anyhow::anyhow!("no value is stored under {name:?}"))),
-    }
+    ensure(is_found, missing)
 }

@@ -3,16 +3,20 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use macula_core::escape;
 use macula_workload::admin::op;
+use macula_workload::admin::op::node::{FeatureStatus, FindingFields, NodeStatus};
+use macula_workload::admin::op::tree::{CancelledDrain, DrainResult};
 use macula_workload::path::{InvalidId, Path};
 use macula_workload::supervision::TreeNode;
-use serde_json::Value;
 
-use super::client::{TargetArgs, exchange, list, print_response, send};
+use super::client::{
+    Response, TargetArgs, ensure, exchange, millis, not_found, print_response, query, send,
+};
 use super::force::{ForceArgs, send_forced};
-use super::report::{count, details, field, number, report, span};
-use super::voters::VoterLoss;
+use super::report::{count, details, node_name, report, span};
+use super::voters::{VoterLoss, is_voter_loss};
 use super::{
     AnsiStyle, Color, CommandFailure, load, positive_duration, print, print_json, print_styled,
 };
@@ -83,98 +87,58 @@ pub(super) struct ConsoleArgs {
     target: TargetArgs,
 }
 
-pub(super) fn text<'a>(value: &'a Value, name: &str) -> &'a str {
-    value.get(name).and_then(Value::as_str).unwrap_or_default()
+/// Formats the problems and the warnings of a status, each with its remedy.
+fn findings(status: &NodeStatus, has_loss: bool) -> String {
+    let line = |level: &str, FindingFields { subsystem, reason, remedy, .. }: &FindingFields| {
+        // Nodes of earlier releases name no remedy.
+        format!("{level}: {subsystem}: {reason}\n  {remedy}").trim_end().to_owned()
+    };
+    let problems = status.findings.iter().map(|finding| line("not ready", finding));
+    let warnings = status.warnings.iter().filter(|warning| !(has_loss && is_voter_loss(warning)));
+    problems.chain(warnings.map(|warning| line("warning", warning))).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns the name of a node, or the beginning of its id.
-pub(super) fn name(node: &Value) -> String {
-    match text(node, "node_name") {
-        "" => text(node, "node").chars().take(8).collect(),
-        name => name.to_owned(),
+/// Describes a feature, with the reason why it is not active.
+fn describe_feature(FeatureStatus { feature, state, waiting_for }: &FeatureStatus) -> String {
+    let nodes = waiting_for.iter().map(|it| node_name(&it.node, it.node_name.as_deref()));
+    match state.as_str() {
+        "held" => format!("{feature} (held back)"),
+        "waiting" => format!("{feature} (waits for {})", nodes.collect::<Vec<_>>().join(" and ")),
+        _ => feature.clone(),
     }
 }
 
-/// Returns the voters that do not respond. A node whose certificate is refused knows nothing of them.
-pub(super) fn voter_loss(status: &Value) -> Option<VoterLoss> {
-    let is_refused = |finding: &Value| text(finding, "kind").starts_with("certificate_");
-    VoterLoss::of(status).filter(|_loss| !list(status, "findings").iter().any(is_refused))
-}
-
-/// Returns true for a warning that repeats what [`voter_loss`] describes.
-pub(super) fn is_voter_loss(warning: &Value) -> bool {
-    matches!(text(warning, "kind"), "voters_lost" | "store_without_quorum")
-}
-
-/// Formats the problems and the warnings of a status, each with its remedy.
-fn findings(status: &Value, has_loss: bool) -> String {
-    let problems = list(status, "findings").iter().map(|finding| ("not ready", finding));
-    let warnings =
-        list(status, "warnings").iter().filter(|finding| !(has_loss && is_voter_loss(finding)));
-    let lines =
-        problems.chain(warnings.map(|finding| ("warning", finding))).map(|(level, finding)| {
-            let [subsystem, reason, remedy] =
-                ["subsystem", "reason", "remedy"].map(|name| text(finding, name));
-            // Nodes of earlier releases name no remedy.
-            format!("{level}: {subsystem}: {reason}\n  {remedy}").trim_end().to_owned()
-        });
-    lines.collect::<Vec<_>>().join("\n")
-}
-
-/// Describes the features of a status, each with the reason why it is not active.
-fn features(status: &Value) -> Value {
-    let describe = |row: &Value| {
-        let feature = field(row, "feature");
-        let nodes: Vec<String> = list(row, "waiting_for").iter().map(name).collect();
-        match row.get("state").and_then(Value::as_str) {
-            Some("held") => format!("{feature} (held back)"),
-            Some("waiting") => format!("{feature} (waits for {})", nodes.join(" and ")),
-            _ => feature,
-        }
+fn format_status(status: &Response<NodeStatus>) -> String {
+    let name = node_name(&status.node, status.node_name.as_deref());
+    let up = span(Duration::from_secs(status.up_s));
+    let leader = status.leader.as_ref().map(|it| node_name(&it.node, it.node_name.as_deref()));
+    let leader = leader.map(|leader| format!(", leader {leader}")).unwrap_or_default();
+    let loss = VoterLoss::of(status);
+    let state = match (status.ready, &loss) {
+        (true, None) => "ready".to_owned(),
+        (true, Some(loss)) => format!("ready, but {}", loss.headline),
+        (false, None) => "not ready".to_owned(),
+        (false, Some(loss)) => format!("not ready, and {}", loss.headline),
     };
-    let features: Vec<_> = list(status, "features").iter().map(describe).collect();
-    (!features.is_empty()).then(|| features.join(", ")).into()
+    let others = count(status.members, "other node", "other nodes");
+    let links = count(status.connections, "connection", "connections");
+    let verdict = format!("{name} is {state}: {others}, {links}{leader}, up {up}");
+    let features: Vec<_> = status.features.iter().map(describe_feature).collect();
+    let mut facts = status.json.as_object().cloned().unwrap_or_default();
+    facts.insert("features".to_owned(), (!features.is_empty()).then(|| features.join(", ")).into());
+    let names = ["node", "version", "features", "listening", "endpoint", "clocks"];
+    let shown =
+        report(&verdict, &details(&facts.into(), &names), &findings(status, loss.is_some()));
+    let Some(VoterLoss { headline, details, advice, .. }) = loss else { return shown };
+    format!("{shown}\n\n{headline}: {details}\n  {advice}")
 }
 
 /// Fails if the node is not ready, so that scripts need only the exit code.
 pub(super) fn status(args: &StatusArgs) -> Result<(), CommandFailure> {
-    let status = send(&args.target, op::Status {})?;
-    let is_ready = status.get("ready").and_then(Value::as_bool) == Some(true);
-    print_response(&args.target, &status, |status| {
-        let up = span(Duration::from_secs(number(status, "up_s")));
-        let leader = status.get("leader").filter(|leader| !leader.is_null());
-        let leader = leader.map(|leader| format!(", leader {}", name(leader))).unwrap_or_default();
-        let loss = voter_loss(status);
-        let state = match (is_ready, &loss) {
-            (true, None) => "ready".to_owned(),
-            (true, Some(loss)) => format!("ready, but {}", loss.headline),
-            (false, None) => "not ready".to_owned(),
-            (false, Some(loss)) => format!("not ready, and {}", loss.headline),
-        };
-        let others = count(number(status, "members"), "other node", "other nodes");
-        let links = count(number(status, "connections"), "connection", "connections");
-        let verdict = format!("{} is {state}: {others}, {links}{leader}, up {up}", name(status));
-        let mut shown = status.clone();
-        if let Some(fields) = shown.as_object_mut() {
-            fields.insert("features".to_owned(), features(status));
-        }
-        let facts =
-            details(&shown, &["node", "version", "features", "listening", "endpoint", "clocks"]);
-        let shown = report(&verdict, &facts, &findings(status, loss.is_some()));
-        match loss {
-            Some(VoterLoss { headline, details, advice, .. }) => {
-                format!("{shown}\n\n{headline}: {details}\n  {advice}")
-            }
-            None => shown,
-        }
-    })?;
-    if is_ready {
-        return Ok(());
-    }
-    let findings = list(&status, "findings").iter();
-    let findings = findings
-        .map(|finding| format!("{}: {}", text(finding, "subsystem"), text(finding, "reason")));
-    Err(CommandFailure::Runtime(anyhow::anyhow!(findings.collect::<Vec<_>>().join("; "))))
+    let status = query(&args.target, op::Status {})?;
+    status.print(&args.target, format_status)?;
+    let problems = status.findings.iter().map(|it| format!("{}: {}", it.subsystem, it.reason));
+    ensure(status.ready, problems.collect::<Vec<_>>().join("; "))
 }
 
 /// Parses the path of an actor.
@@ -188,20 +152,15 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
         let root: TreeNode = serde_json::from_value(send(&args.target, op::Tree {})?)
             .map_err(anyhow::Error::from)?;
         let path = args.path.clone().unwrap_or_default();
-        let tree = root.find(&path).ok_or_else(|| {
-            super::client::not_found(
-                &args.target,
-                format!("no actor has the path {path}: `macula tree` lists the paths"),
-            )
-        })?;
-        match args.target.json {
-            true => print_json(&serde_json::json!(tree))?,
-            false => {
-                if args.watch && is_terminal() {
-                    clear()?;
-                }
-                print_styled(&style.tree(tree, args.all))?;
+        let missing = format!("no actor has the path {path}: `macula tree` lists the paths");
+        let tree = root.find(&path).ok_or_else(|| not_found(&args.target, missing))?;
+        if args.target.json {
+            print_json(&serde_json::json!(tree))?;
+        } else {
+            if args.watch && is_terminal() {
+                clear()?;
             }
+            print_styled(&style.tree(tree, args.all))?;
         }
         if !args.watch {
             return Ok(());
@@ -210,11 +169,9 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
     }
 }
 
-pub(super) fn restart(args: &RestartArgs) -> Result<(), CommandFailure> {
-    let done = send(&args.target, op::RestartActor { path: args.path.clone() })?;
-    print_response(&args.target, &done, |done| {
-        let path = escape::line(&args.path);
-        format!("restarted {path}, incarnation {}", number(done, "incarnation"))
+pub(super) fn restart(RestartArgs { path, target }: &RestartArgs) -> Result<(), CommandFailure> {
+    query(target, op::RestartActor { path: path.clone() })?.print(target, |done| {
+        format!("restarted {}, incarnation {}", escape::line(path), done.incarnation)
     })
 }
 
@@ -223,38 +180,30 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), CommandFailure> {
     if args.cancel {
         return cancel_drain(&args.target);
     }
-    let within_ms = super::client::millis(args.within);
-    let done = send_forced(&args.target, op::Drain { within_ms, force: args.force.force }.into())?;
-    let is_complete = (number(&done, "calls"), number(&done, "messages")) == (0, 0);
-    print_response(&args.target, &done, |done| match is_complete {
+    let request = op::Drain { within_ms: millis(args.within), force: args.force.force };
+    let done = Response::<DrainResult>::new(send_forced(&args.target, request.into())?)?;
+    let is_complete = (done.calls, done.messages) == (0, 0);
+    done.print(&args.target, |done| match is_complete {
         true => "the node accepts no new calls, and can be stopped".to_owned(),
         false => format!("the node accepts no new calls; unfinished: {}", unfinished(done)),
     })?;
-    if is_complete {
-        return Ok(());
-    }
-    Err(CommandFailure::Runtime(anyhow::anyhow!(
-        "calls, jobs or messages did not finish in time: wait longer with --within, or stop the node"
-    )))
+    let reason = "calls, jobs or messages did not finish in time: wait longer with --within, or stop the node";
+    ensure(is_complete, reason)
 }
 
 /// Lists the work that a drain has left. The number of calls includes the holds.
-fn unfinished(done: &Value) -> String {
-    let holds = done.get("holds").and_then(Value::as_object).into_iter().flatten();
-    let holds: Vec<_> = holds.map(|(name, held)| (name, held.as_u64().unwrap_or(0))).collect();
-    let calls = number(done, "calls").saturating_sub(holds.iter().map(|(_name, held)| held).sum());
-    let mut parts =
-        vec![count(calls, "call", "calls"), count(number(done, "messages"), "message", "messages")];
+fn unfinished(DrainResult { calls, messages, holds, .. }: &DrainResult) -> String {
+    let calls = calls.saturating_sub(holds.values().sum());
+    let mut parts = vec![count(calls, "call", "calls"), count(*messages, "message", "messages")];
     parts.extend(holds.iter().map(|(name, held)| format!("{held} of {}", escape::line(name))));
     parts.join(", ")
 }
 
 fn cancel_drain(target: &TargetArgs) -> Result<(), CommandFailure> {
-    let (done, _bytes) = exchange(target, op::CancelDrain {}, &[])?;
-    print_response(target, &done, |done| match done.get("cancelled").and_then(Value::as_bool) {
-        Some(true) => "the node takes work again".to_owned(),
-        _ => "the node was not drained".to_owned(),
-    })
+    let done = Response::<CancelledDrain>::new(exchange(target, op::CancelDrain {}, &[])?.0)?;
+    let text =
+        if done.cancelled { "the node takes work again" } else { "the node was not drained" };
+    done.print(target, |_done| text.to_owned())
 }
 
 pub(super) fn log_level(args: &LogLevelArgs) -> Result<(), CommandFailure> {
@@ -266,16 +215,12 @@ pub(super) fn log_level(args: &LogLevelArgs) -> Result<(), CommandFailure> {
 
 /// Prints the address of the console, with the token that actions need.
 pub(super) fn console(args: &ConsoleArgs) -> Result<(), CommandFailure> {
-    let status = send(&args.target, op::Status {})?;
-    let Some(endpoint) = status.get("endpoint").and_then(Value::as_str) else {
-        let reason = "this node has no admin endpoint: set admin.listen, and restart the node";
-        return Err(CommandFailure::Runtime(anyhow::anyhow!(reason)));
-    };
+    let status = query(&args.target, op::Status {})?;
+    let missing = "this node has no admin endpoint: set admin.listen, and restart the node";
+    let endpoint = status.endpoint.as_deref().context(missing)?;
     let plain = endpoint.strip_prefix("http://").and_then(|address| address.parse().ok());
-    if plain.is_some_and(|address: SocketAddr| !address.ip().is_loopback()) {
-        let reason = "the admin endpoint of this node serves only metrics and probes: set admin.certificate and admin.key, or a loopback address as admin.listen";
-        return Err(CommandFailure::Runtime(anyhow::anyhow!(reason)));
-    }
+    let reason = "the admin endpoint of this node serves only metrics and probes: set admin.certificate and admin.key, or a loopback address as admin.listen";
+    ensure(plain.is_none_or(|address: SocketAddr| address.ip().is_loopback()), reason)?;
     let home = args.target.configuration()?;
     let config = load(home.as_deref(), &[])?;
     let token = config.admin_token_file().and_then(|path| std::fs::read_to_string(path).ok());

@@ -4,13 +4,12 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use macula_workload::admin::op::raft::{ClusterStatus, RecoveryPlan};
 use macula_workload::admin::{AdminRequest, op};
-use serde_json::Value;
 
-use super::client::{TargetArgs, len, list, print_response, send};
+use super::client::{Response, TargetArgs, ensure, send};
 use super::force::{ForceArgs, send_forced};
-use super::operate::text;
-use super::report::{as_u64, count, details, number, report, span, table};
+use super::report::{count, report, span};
 use super::{CommandFailure, escaped, print, print_stderr};
 
 /// A node.
@@ -42,7 +41,7 @@ pub(super) struct OptionalNodeArgs {
     target: TargetArgs,
 }
 
-#[derive(Debug, clap::Subcommand)]
+#[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum RaftCommand {
     /// Show the voters, the leader and the reachable members, as the leader sees them.
     ///
@@ -130,12 +129,9 @@ pub(super) fn run(command: &RaftCommand) -> Result<(), CommandFailure> {
     if let RaftCommand::Recover { yes, target } = command {
         confirm(target, *yes)?;
     }
-    let (target, request) = command.request();
-    let status = send_forced(target, request)?;
-    print_response(target, &status, |status| {
-        let done = command.done().map(|done| format!("{done}\n")).unwrap_or_default();
-        format!("{done}{}", format_status(status))
-    })?;
+    let (target, request, done) = command.clone().into_request();
+    let status = Response::<ClusterStatus>::new(send_forced(&target, request)?)?;
+    status.print(&target, |status| format!("{done}{}", format_status(status)))?;
     match command {
         RaftCommand::Status(_) => ensure_available(&status),
         _ => Ok(()),
@@ -143,17 +139,12 @@ pub(super) fn run(command: &RaftCommand) -> Result<(), CommandFailure> {
 }
 
 /// Formats the status of the cluster.
-fn format_status(status: &Value) -> String {
-    let members = list(status, "members");
-    let voters = members.iter().filter(|member| text(member, "role") == "voter").count();
-    let voters = as_u64(voters);
-    let responding = voters.saturating_sub(number(status, "silent_voters"));
-    let leader = match (text(status, "leader_name"), text(status, "leader")) {
-        ("", "") => "no leader".to_owned(),
-        ("", id) => format!("leader {id}"),
-        (name, _) => format!("leader {name}"),
-    };
-    let verdict = match status.get("has_majority").and_then(Value::as_bool) {
+fn format_status(status: &Response<ClusterStatus>) -> String {
+    let voters = status.members.iter().filter(|member| member.role == "voter").count();
+    let responding = voters.saturating_sub(status.silent_voters);
+    let leader = status.leader_name.as_ref().or(status.leader.as_ref());
+    let leader = leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"));
+    let verdict = match status.has_majority {
         Some(true) => format!("{responding} of {voters} voters respond, {leader}"),
         Some(false) => format!(
             "THERE IS NO MAJORITY: {responding} of {voters} voters respond, and writes fail until more do. If the silent voters are lost for good, run `macula raft recover` on a remaining voter."
@@ -174,23 +165,22 @@ fn format_status(status: &Value) -> String {
         "last_index",
         "applied",
     ];
-    let status_text = report(&verdict, &details(status, &STATUS_FIELDS), &table(&columns, members));
-    let others = list(status, "other_groups");
-    if others.is_empty() {
+    let rows = status.table("members", &columns);
+    let status_text = report(&verdict, &status.details(&STATUS_FIELDS), &rows);
+    if status.other_clusters.is_empty() {
         return status_text;
     }
-    let clusters = count(len(status, "other_groups"), "node belongs", "nodes belong");
+    let clusters = count(status.other_clusters.len(), "node belongs", "nodes belong");
     let split = format!(
         "THERE IS ANOTHER CLUSTER IN THIS REALM, with keys and values of its own: {clusters} to it"
     );
-    format!("{status_text}\n\n{}", report(&split, "", &table(&["node", "group"], others)))
+    let others = status.table("other_groups", &["node", "group"]);
+    format!("{status_text}\n\n{}", report(&split, "", &others))
 }
 
 /// Fails if the cluster has no majority or no leader, or if the member is in no cluster.
-fn ensure_available(status: &Value) -> Result<(), CommandFailure> {
-    let has_majority = status.get("has_majority").and_then(Value::as_bool);
-    let has_leader = status.get("leader").is_some_and(Value::is_string);
-    let reason = match (has_majority, has_leader) {
+fn ensure_available(status: &ClusterStatus) -> Result<(), CommandFailure> {
+    let reason = match (status.has_majority, status.leader.is_some()) {
         (Some(false), _) => "there is no majority: too few voters respond; start the others",
         (Some(true), false) => {
             "the cluster has no leader: the voters are electing one, so try again in a few seconds"
@@ -203,10 +193,10 @@ fn ensure_available(status: &Value) -> Result<(), CommandFailure> {
 
 /// Prints the state of the voter and what may be lost, and asks for confirmation.
 fn confirm(target: &TargetArgs, yes: bool) -> Result<(), CommandFailure> {
-    let found = escaped(&send(target, op::RaftRecover { confirmed: false })?);
-    let voters = table(&["node", "life", "answers"], list(&found, "voters"));
-    let contact_ms = found.get("heard_leader_ago_ms").and_then(Value::as_u64);
-    let last_contact = contact_ms.map_or_else(
+    let plan = send(target, op::RaftRecover { confirmed: false })?;
+    let plan = Response::<RecoveryPlan>::new(escaped(&plan))?;
+    let voters = plan.table("voters", &["node", "life", "answers"]);
+    let last_contact = plan.leader_contact_ago_ms.map_or_else(
         || "This voter has had no contact with a leader since its start.".to_owned(),
         |ms| {
             let ago = span(Duration::from_millis(ms));
@@ -215,7 +205,7 @@ fn confirm(target: &TargetArgs, yes: bool) -> Result<(), CommandFailure> {
     );
     let summary = format!(
         "{last_contact} Acknowledged writes that only the lost voters have WILL BE LOST.\n{}\n\n{voters}\n",
-        details(&found, &["group", "last_term", "last_index", "applied"])
+        plan.details(&["group", "last_term", "last_index", "applied"])
     );
     if yes {
         // The output is a single JSON object: the status afterwards.
@@ -229,55 +219,46 @@ fn confirm(target: &TargetArgs, yes: bool) -> Result<(), CommandFailure> {
     print(&format!("{summary}\nType `yes` to continue with this voter alone:"))?;
     let mut input = String::new();
     std::io::stdin().read_line(&mut input).context("cannot read the confirmation")?;
-    if input.trim() == "yes" {
-        return Ok(());
-    }
-    Err(CommandFailure::Runtime(anyhow::anyhow!("not confirmed: nothing was changed")))
+    ensure(input.trim() == "yes", "not confirmed: nothing was changed")
 }
 
 impl RaftCommand {
-    /// Returns what a successful command has changed.
-    fn done(&self) -> Option<String> {
-        Some(match self {
-            Self::Status(_) => return None,
-            Self::AddVoter(change) => format!("{:?} is a voter", change.subject.node),
-            Self::AddLearner(NodeArgs { node, .. }) => format!("{node:?} is a learner"),
-            Self::RemoveVoter(change) => format!("removed {:?}", change.subject.node),
-            Self::Replace { old, new, .. } => format!("replaced {old:?} by {new:?}"),
-            Self::Rebuild { .. } => "rebuilt the voter of this node".to_owned(),
-            Self::Recover { .. } => "the voter of this node continues in a new cluster".to_owned(),
-            Self::Transfer(change) => format!("{:?} leads", change.subject.node),
-            Self::Snapshot(_) => "took a snapshot".to_owned(),
-        })
-    }
-
-    /// Returns the target node and the request.
-    fn request(&self) -> (&TargetArgs, AdminRequest) {
-        match self {
+    /// Returns the target node, the request, and the line about what a successful command has changed.
+    fn into_request(self) -> (TargetArgs, AdminRequest, String) {
+        let (target, done, request): (_, _, AdminRequest) = match self {
             Self::Status(OptionalNodeArgs { node, target }) => {
-                (target, op::RaftStatus { node: node.clone() }.into())
+                return (target, op::RaftStatus { node }.into(), String::new());
             }
             Self::Snapshot(OptionalNodeArgs { node, target }) => {
-                (target, op::RaftSnapshot { node: node.clone() }.into())
+                (target, "took a snapshot".to_owned(), op::RaftSnapshot { node }.into())
             }
             Self::AddVoter(ChangeArgs { subject: NodeArgs { node, target }, force }) => {
-                (target, op::RaftAddVoter { node: node.clone(), force: force.force }.into())
+                let force = force.force;
+                (target, format!("{node:?} is a voter"), op::RaftAddVoter { node, force }.into())
             }
             Self::AddLearner(NodeArgs { node, target }) => {
-                (target, op::RaftAddLearner { node: node.clone() }.into())
+                (target, format!("{node:?} is a learner"), op::RaftAddLearner { node }.into())
             }
             Self::RemoveVoter(ChangeArgs { subject: NodeArgs { node, target }, force }) => {
-                (target, op::RaftRemove { node: node.clone(), force: force.force }.into())
+                let force = force.force;
+                (target, format!("removed {node:?}"), op::RaftRemove { node, force }.into())
             }
-            Self::Rebuild { target } => (target, op::RaftRebuild {}.into()),
-            Self::Recover { target, .. } => (target, op::RaftRecover { confirmed: true }.into()),
+            Self::Rebuild { target } => {
+                (target, "rebuilt the voter of this node".to_owned(), op::RaftRebuild {}.into())
+            }
+            Self::Recover { target, .. } => {
+                let done = "the voter of this node continues in a new cluster".to_owned();
+                (target, done, op::RaftRecover { confirmed: true }.into())
+            }
             Self::Transfer(ChangeArgs { subject: NodeArgs { node, target }, force }) => {
-                (target, op::RaftTransfer { node: node.clone(), force: force.force }.into())
+                let force = force.force;
+                (target, format!("{node:?} leads"), op::RaftTransfer { node, force }.into())
             }
-            Self::Replace { old, new, target, force } => (
-                target,
-                op::RaftReplace { old: old.clone(), new: new.clone(), force: force.force }.into(),
-            ),
-        }
+            Self::Replace { old, new, target, force } => {
+                let done = format!("replaced {old:?} by {new:?}");
+                (target, done, op::RaftReplace { old, new, force: force.force }.into())
+            }
+        };
+        (target, request, done + "\n")
     }
 }

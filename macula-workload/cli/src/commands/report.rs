@@ -57,25 +57,31 @@ pub(in crate::commands) fn span(span: Duration) -> String {
     humantime::format_duration(span).to_string()
 }
 
-/// Formats the value of a field: times in ISO 8601, ages and durations with units.
-pub(in crate::commands) fn format_field(field: &str, value: Option<&Value>) -> String {
+/// Formats a field of a response: times in ISO 8601, ages and durations with units, and "-" if it is missing.
+pub(in crate::commands) fn field(response: &Value, name: &str) -> String {
+    let value = response.get(name);
     match value.and_then(Value::as_u64) {
-        Some(seconds) if field.ends_with("_ago_s") => {
+        Some(seconds) if name.ends_with("_ago_s") => {
             format!("{} ago", span(Duration::from_secs(seconds)))
         }
-        Some(millis) if field.ends_with("_ago_ms") => {
+        Some(millis) if name.ends_with("_ago_ms") => {
             format!("{} ago", span(Duration::from_millis(millis)))
         }
-        Some(seconds) if field.ends_with("at_s") => time(seconds),
-        Some(seconds) if field.ends_with("_s") => span(Duration::from_secs(seconds)),
-        Some(millis) if field.ends_with("_ms") => span(Duration::from_millis(millis)),
-        _ => format_value(value),
+        Some(seconds) if name.ends_with("at_s") => time(seconds),
+        Some(seconds) if name.ends_with("_s") => span(Duration::from_secs(seconds)),
+        Some(millis) if name.ends_with("_ms") => span(Duration::from_millis(millis)),
+        _ => format_value(value, " "),
     }
 }
 
-/// Converts the length of a list.
-pub(in crate::commands) fn as_u64(len: usize) -> u64 {
-    u64::try_from(len).unwrap_or(u64::MAX)
+/// Returns a text of a response, which is empty if the response does not have it.
+pub(in crate::commands) fn string<'a>(response: &'a Value, name: &str) -> &'a str {
+    response.get(name).and_then(Value::as_str).unwrap_or_default()
+}
+
+/// Returns the name of a node, or the beginning of its id.
+pub(in crate::commands) fn node_name(id: &str, name: Option<&str>) -> String {
+    name.filter(|name| !name.is_empty()).map_or_else(|| id.chars().take(8).collect(), str::to_owned)
 }
 
 /// Returns a number of a response, or 0 if the response does not have it.
@@ -83,29 +89,26 @@ pub(in crate::commands) fn number(response: &Value, name: &str) -> u64 {
     response.get(name).and_then(Value::as_u64).unwrap_or_default()
 }
 
-/// Formats a field of a response, or "-" if the response does not have it.
-pub(in crate::commands) fn field(response: &Value, name: &str) -> String {
-    format_field(name, response.get(name))
-}
-
-/// Formats a value without a unit.
-fn format_value(value: Option<&Value>) -> String {
+/// Formats a value without a unit, with `separator` between the items of a list.
+pub(in crate::commands) fn format_value(value: Option<&Value>, separator: &str) -> String {
     match value {
         None | Some(Value::Null) => "-".to_owned(),
         Some(Value::String(text)) => text.clone(),
-        Some(Value::Array(items)) => {
-            items.iter().map(|item| format_value(Some(item))).collect::<Vec<_>>().join(" ")
-        }
+        Some(Value::Array(items)) => items
+            .iter()
+            .map(|item| format_value(Some(item), separator))
+            .collect::<Vec<_>>()
+            .join(separator),
         Some(other) => other.to_string(),
     }
 }
 
 /// Formats a number of things, with the right form of the noun.
-pub(in crate::commands) fn count(number: u64, one: &str, many: &str) -> String {
-    match number {
+pub(in crate::commands) fn count(number: impl TryInto<u64>, one: &str, many: &str) -> String {
+    match number.try_into().unwrap_or(u64::MAX) {
         0 => format!("no {many}"),
         1 => format!("1 {one}"),
-        _ => format!("{number} {many}"),
+        number => format!("{number} {many}"),
     }
 }
 
@@ -186,7 +189,7 @@ mod tests {
             json!({ "node": "k5", "node_name": "one", "answers": true }),
             json!({ "node": "x7ab", "answers": null }),
         ];
-        let format_field =
+        let text =
             report("ready", &details(&response, &fields), &table(&["node", "answers"], &rows));
         let expected = "\
 ready
@@ -199,7 +202,7 @@ ready
 NAME  NODE  RESPONDS
 one   k5    true
 -     x7ab  -";
-        assert_eq!(format_field, expected);
+        assert_eq!(text, expected);
     }
 
     #[test]
@@ -212,8 +215,8 @@ one   k5    true
 
     #[test]
     fn details_name_circuits_as_people_do() {
-        let format_field = details(&json!({ "relayed_circuits": 3 }), &["relayed_circuits"]);
-        assert_eq!(format_field, "  relayed_connections  3");
+        let text = details(&json!({ "relayed_circuits": 3 }), &["relayed_circuits"]);
+        assert_eq!(text, "  relayed_connections  3");
     }
 
     #[test]

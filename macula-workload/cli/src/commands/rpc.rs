@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use macula_workload::admin::op;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::client::{TargetArgs, len, list, millis, print_response, send, within};
+use super::client::{TargetArgs, millis, query, send, within};
 use super::report::{count, report, table};
 use super::typed::argument;
 use super::{CommandFailure, print_json};
@@ -52,29 +52,21 @@ pub(super) fn run(command: &RpcCommand) -> Result<(), CommandFailure> {
             Ok(print_json(&send(target, call)?)?)
         }
         RpcCommand::List { procedure: None, target } => {
-            let found = send(target, op::RpcList {})?;
-            print_response(target, &found, |found| {
-                let names = list(found, "procedures").iter();
-                let rows: Vec<Value> = names.map(|name| json!({ "procedure": name })).collect();
-                let verdict = count(len(found, "procedures"), "procedure", "procedures");
+            query(target, op::RpcList {})?.print(target, |found| {
+                let names = found.procedures.iter();
+                let rows: Vec<_> = names.map(|name| json!({ "procedure": name })).collect();
+                let verdict = count(rows.len(), "procedure", "procedures");
                 report(&format!("this node provides {verdict}"), "", &table(&["procedure"], &rows))
             })
         }
         RpcCommand::List { procedure: Some(procedure), target } => {
-            let found = send(target, op::RpcProviders { procedure: procedure.clone() })?;
-            print_response(target, &found, |found| {
-                let verdict = count(len(found, "providers"), "provider", "providers");
-                let rows = table(&["node", "status", "metadata"], list(found, "providers"));
-                report(&verdict, "", &rows)
+            let found = query(target, op::RpcProviders { procedure: procedure.clone() })?;
+            found.print(target, |found| {
+                let verdict = count(found.providers.len(), "provider", "providers");
+                report(&verdict, "", &found.table("providers", &["node", "status", "metadata"]))
             })?;
-            match found.get("doubt").and_then(Value::as_str) {
-                None => Ok(()),
-                Some(uncertainty) => {
-                    let reason =
-                        anyhow::anyhow!("the list of providers may be incomplete: {uncertainty}");
-                    Err(CommandFailure::Runtime(reason))
-                }
-            }
+            let Some(reason) = &found.uncertainty else { return Ok(()) };
+            Err(anyhow::anyhow!("the list of providers may be incomplete: {reason}").into())
         }
     }
 }

@@ -7,14 +7,15 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_workload::admin::op::mesh::{ConnectionList, PeerList};
+use macula_workload::admin::op::node::{MetricsText, NodeStatus};
 use macula_workload::admin::{AdminRequest, op};
 use macula_workload::supervision::{ChildState, TreeNode};
 use serde_json::Value;
 
-use super::client::{TargetArgs, list, send};
+use super::client::{TargetArgs, list, read, send};
 use super::events::line;
-use super::operate::{name, text};
-use super::report::{number, span};
+use super::report::{node_name, span};
 use super::{CommandFailure, escaped};
 use crate::output::is_terminal;
 use screen::{Style, StyledRow, Terminal, bars, cells, panel, side_by_side};
@@ -81,11 +82,10 @@ fn sum(metrics: &str, (name, label): (&str, &str)) -> f64 {
 }
 
 /// Last responses of the node.
-#[derive(Default)]
 struct LastResponses {
-    status: Value,
-    peers: Value,
-    connections: Value,
+    status: NodeStatus,
+    peers: PeerList,
+    connections: ConnectionList,
     events: Value,
     tree: Option<TreeNode>,
 }
@@ -123,13 +123,13 @@ impl From<std::io::Error> for CommandFailure {
 fn poll_node(args: &TopArgs, rates: &mut [CounterRate]) -> Result<LastResponses, CommandFailure> {
     let send =
         |request: AdminRequest| send(&args.target, request).map(|response| escaped(&response));
-    let metrics = send(op::Metrics {}.into())?;
+    let MetricsText { text } = read(&send(op::Metrics {}.into())?)?;
     let now = TokioClock.now();
-    rates.iter_mut().for_each(|rate| rate.take(text(&metrics, "text"), now));
+    rates.iter_mut().for_each(|rate| rate.take(text.as_deref().unwrap_or_default(), now));
     Ok(LastResponses {
-        status: send(op::Status {}.into())?,
-        peers: send(op::Peers {}.into())?,
-        connections: send(op::Connections {}.into())?,
+        status: read(&send(op::Status {}.into())?)?,
+        peers: read(&send(op::Peers {}.into())?)?,
+        connections: read(&send(op::Connections {}.into())?)?,
         events: send(op::RecentEvents {}.into())?,
         tree: serde_json::from_value(send(op::Tree {}.into())?).ok(),
     })
@@ -158,18 +158,20 @@ fn draw(
     rows
 }
 
-fn header(status: &Value) -> StyledRow {
-    let is_ready = status.get("ready").and_then(Value::as_bool) == Some(true);
-    let (style, state) = match is_ready {
+fn header(status: &NodeStatus) -> StyledRow {
+    let (style, state) = match status.ready {
         true => (Style::BLACK_ON_GREEN, " ready "),
         false => (Style::WHITE_ON_RED, " not ready "),
     };
-    let up = span(Duration::from_secs(number(status, "up_s")));
-    let first = list(status, "findings").iter().chain(list(status, "warnings")).next();
-    let findings = first.map(|finding| text(finding, "reason")).unwrap_or_default();
-    StyledRow::new(Style::BOLD, format!(" {} ", name(status)))
-        .and(style, state)
-        .and(Style::PLAIN, format!(" up {up}  {findings}"))
+    let up = span(Duration::from_secs(status.up_s));
+    let first = status.findings.iter().chain(&status.warnings).next();
+    let findings = first.map(|finding| finding.reason.as_str()).unwrap_or_default();
+    StyledRow::new(
+        Style::BOLD,
+        format!(" {} ", node_name(&status.node, status.node_name.as_deref())),
+    )
+    .and(style, state)
+    .and(Style::PLAIN, format!(" up {up}  {findings}"))
 }
 
 fn draw_rate(rate: &CounterRate, width: usize) -> Vec<StyledRow> {
@@ -236,24 +238,26 @@ fn collect<'a>(node: &'a TreeNode, all: &mut Vec<&'a TreeNode>) {
 }
 
 fn draw_members(responses: &LastResponses, width: usize, height: usize) -> Vec<StyledRow> {
-    let links = list(&responses.connections, "connections");
-    let members = list(&responses.peers, "peers");
+    let (links, members) = (&responses.connections.connections, &responses.peers.peers);
     let row = |style, texts: [&str; 4]| {
         cells(style, texts, [None, Some(10), Some(14), Some(10)], width.saturating_sub(2))
     };
     let mut rows = vec![row(Style::DIM, ["node", "status", "path", "round trip"])];
     rows.extend(members.iter().take(height).map(|peer| {
-        let link = links.iter().find(|link| text(link, "node") == text(peer, "node"));
-        let took = link.and_then(|link| link.get("round_trip_ms")?.as_f64());
+        let link = links.iter().find(|link| link.node == peer.node);
+        let took = link.and_then(|link| link.round_trip_ms);
         let took = took.map_or_else(|| "-".to_owned(), |took| format!("{took:.1} ms"));
-        let path = match (link, text(peer, "path"), text(peer, "via")) {
+        let path = match (link, peer.path.as_deref(), &peer.via) {
             (None, ..) => "not connected",
             // Nodes of earlier releases name no path.
-            (Some(_), "", "") => "direct",
-            (Some(_), "", _) => "relayed",
-            (Some(_), path, _) => path,
+            (Some(_), None, None) => "direct",
+            (Some(_), None, Some(_)) => "relayed",
+            (Some(_), Some(path), _) => path,
         };
-        row(Style::PLAIN, [&name(peer), text(peer, "status"), path, &took])
+        row(
+            Style::PLAIN,
+            [&node_name(&peer.node, peer.node_name.as_deref()), &peer.status, path, &took],
+        )
     }));
     panel(&format!(" {} other nodes ", members.len()), rows, width, height)
 }

@@ -1,15 +1,15 @@
 //! `macula pub` and `macula sub`: publishing and subscribing through a running node.
 
-use data_encoding::HEXLOWER;
 use macula_core::escape;
 use macula_workload::admin::op;
+use macula_workload::admin::op::topics::PublishResult;
 use macula_workload::pubsub::PAYLOAD_LEN_MAX;
 use macula_workload::topic::pattern_here;
 use serde_json::Value;
 
-use super::client::{TargetArgs, exchange, print_response, send, text};
-use super::follow::{EventDisposition, StreamRequest, follow};
-use super::report::{count, details, number, report};
+use super::client::{Response, TargetArgs, exchange, send, text};
+use super::follow::{EventDisposition, Resume, StreamRequest, follow};
+use super::report::{count, report};
 use super::{CommandFailure, input, print_stderr, typed};
 
 #[derive(Debug, clap::Args)]
@@ -104,29 +104,22 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
         (true, false) => ", and retained",
         (true, true) => ", and the retained value deleted",
     };
-    let payload = if args.typed { typed::encode(value.as_bytes())? } else { value.into_bytes() };
-    let published = match String::from_utf8(payload) {
-        Ok(value) => send(
-            target,
-            op::Publish { topic, value, value_hex: None, at_least_once, retain, keep },
-        )?,
-        Err(binary) => {
-            let (value, value_hex) = (String::new(), Some(HEXLOWER.encode(binary.as_bytes())));
-            let request = op::Publish { topic, value, value_hex, at_least_once, retain, keep };
-            exchange(target, request, &[])?.0
-        }
-    };
-    let subscribers = number(&published, "subscribers");
-    print_response(target, &published, |published| {
-        let (done, reached) = match published.get("delivered").and_then(Value::as_u64) {
-            Some(delivered) => ("delivered", delivered),
-            None => ("sent", subscribers),
-        };
-        let verdict =
-            format!("{done} to {}{retained}", count(reached, "subscriber", "subscribers"));
-        report(&verdict, &details(published, &["doubt"]), "")
+    let (value, value_hex) = typed::value_fields(value.into_bytes(), args.typed)?;
+    let request = op::Publish { topic, value, value_hex, at_least_once, retain, keep };
+    let published = Response::<PublishResult>::new(match request.value_hex {
+        None => send(target, request)?,
+        Some(_) => exchange(target, request, &[])?.0,
     })?;
-    if subscribers == 0 && has_slash {
+    published.print(target, |published| {
+        let reached = match published.delivered {
+            Some(all) => format!("delivered to {}", count(all, "subscriber", "subscribers")),
+            None => {
+                format!("sent to {}", count(published.subscribers, "subscriber", "subscribers"))
+            }
+        };
+        report(&(reached + retained), &published.details(&["doubt"]), "")
+    })?;
+    if published.subscribers == 0 && has_slash {
         print_stderr(
             "macula: no subscribers; the segments of a topic have dots between them, as in home.kitchen",
         );
@@ -163,19 +156,19 @@ pub(super) fn subscribe(args: &SubArgs) -> Result<(), CommandFailure> {
     let group = group.clone();
     let request =
         StreamRequest::Messages(op::Subscribe { pattern, group, last: *last, retained: *retained });
-    follow(target, request, *count, |response| {
+    follow(target, Resume::new(request), *count, &|response| {
         if let Some(publisher) = response.get("refused_by").and_then(Value::as_str) {
             let publisher = escape::line(publisher);
             print_stderr(&format!(
                 "macula: no messages come from {publisher}: its access rules forbid the subscription"
             ));
         }
-        match (response.get("topic"), response.get("missed")) {
+        Ok(match (response.get("topic"), response.get("missed")) {
             (None, _) => EventDisposition::Silent,
             (Some(_), Some(_)) => EventDisposition::Uncounted(line(response)),
             (Some(_), None) if *typed => typed_line(response),
             (Some(_), None) => EventDisposition::Counted(line(response)),
-        }
+        })
     })
 }
 

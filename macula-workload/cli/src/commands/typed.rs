@@ -4,7 +4,7 @@
 //! one MessagePack value, the commands add the field `value_json`.
 
 use anyhow::anyhow;
-use data_encoding::HEXLOWER_PERMISSIVE;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use macula_core::escape;
 use macula_core::wire::{self, Limits, from_body};
 use macula_workload::admin::{AnyValue, ExactValue};
@@ -29,7 +29,7 @@ pub(super) fn decode_exactly(bytes: &[u8]) -> Option<Value> {
 }
 
 /// Encodes a JSON text as MessagePack, as programs store and send their values.
-pub(super) fn encode(json: &[u8]) -> Result<Vec<u8>, CommandFailure> {
+fn encode(json: &[u8]) -> Result<Vec<u8>, CommandFailure> {
     check_integers(json)?;
     let value: Value = serde_json::from_slice(json).map_err(|error| {
         let reason = "the value is not JSON, which --typed needs (a text has quotes: '\"north\"')";
@@ -37,6 +37,17 @@ pub(super) fn encode(json: &[u8]) -> Result<Vec<u8>, CommandFailure> {
     })?;
     let bytes = wire::encode(&ExactValue(value));
     Ok(bytes.map_err(|error| CommandFailure::Usage(error.into()))?.into())
+}
+
+/// Returns the fields `value` and `value_hex` of a request. If `is_typed`, the input is JSON that is sent as MessagePack.
+pub(super) fn value_fields(
+    input: Vec<u8>,
+    is_typed: bool,
+) -> Result<(String, Option<String>), CommandFailure> {
+    Ok(match String::from_utf8(if is_typed { encode(&input)? } else { input }) {
+        Ok(text) => (text, None),
+        Err(binary) => (String::new(), Some(HEXLOWER.encode(binary.as_bytes()))),
+    })
 }
 
 /// Returns the bytes of the value of a key or a message.

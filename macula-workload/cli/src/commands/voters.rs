@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
+use macula_workload::admin::op::node::{FindingFields, NodeStatus};
+use macula_workload::admin::op::raft::{SilentVoter, VoterSummary};
 
-use super::client::list;
-use super::operate::name;
-use super::report::{count, number, span};
+use super::report::{count, node_name, span};
 
 /// Loss of voters, as operators read it.
 pub(super) struct VoterLoss {
@@ -22,23 +21,21 @@ pub(super) struct VoterLoss {
 
 impl VoterLoss {
     /// Reads the loss from the status of a node. Returns `None` if all voters respond, or if that is not known.
-    pub(super) fn of(status: &Value) -> Option<Self> {
-        let voters = status.get("voters")?;
-        let lost = list(voters, "lost");
+    pub(super) fn of(status: &NodeStatus) -> Option<Self> {
+        // A node whose certificate is refused knows nothing of the voters.
+        let is_refused = status.findings.iter().any(|it| it.kind.starts_with("certificate_"));
+        let voters = status.voters.as_ref().filter(|_voters| !is_refused)?;
+        let VoterSummary { total, responding, required, lost } = voters;
+        let name = |voter: &SilentVoter| node_name(&voter.node, voter.node_name.as_deref());
         let first = name(lost.first()?);
-        let headline = match (lost.len(), number(voters, "total")) {
-            (1, total) => format!("1 of {total} voters does not respond"),
-            (many, total) => format!("{many} of {total} voters do not respond"),
-        };
-        let named = lost.iter().map(|voter| match voter.get("silent_s").and_then(Value::as_u64) {
-            Some(seconds) => {
-                format!("{} (for {})", name(voter), span(Duration::from_secs(seconds)))
-            }
+        let verb = if lost.len() == 1 { "does" } else { "do" };
+        let headline = format!("{} of {total} voters {verb} not respond", lost.len());
+        let named = lost.iter().map(|voter| match voter.silent_s.map(Duration::from_secs) {
+            Some(silent) => format!("{} (for {})", name(voter), span(silent)),
             None => name(voter),
         });
         let named = named.collect::<Vec<_>>().join(", ");
-        let (responding, required) = (number(voters, "responding"), number(voters, "required"));
-        let meaning = match responding.checked_sub(required) {
+        let meaning = match responding.checked_sub(*required) {
             Some(0) => "if another voter fails, writes fail too".to_owned(),
             Some(more) => format!("{} may still fail", count(more, "more voter", "more voters")),
             None => {
@@ -58,22 +55,28 @@ impl VoterLoss {
     }
 }
 
+/// Returns true for a warning that repeats what [`VoterLoss`] describes.
+pub(super) fn is_voter_loss(warning: &FindingFields) -> bool {
+    matches!(warning.kind.as_str(), "voters_lost" | "store_without_quorum")
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
 
-    use super::super::report::as_u64;
-    use super::VoterLoss;
+    use super::super::client::read;
+    use super::{NodeStatus, VoterLoss};
 
-    fn status(total: u64, lost: &Value) -> Value {
-        let responding = total - as_u64(lost.as_array().unwrap().len());
+    fn status(total: usize, lost: &Value) -> NodeStatus {
+        let responding = total - lost.as_array().unwrap().len();
         let required = total / 2 + 1;
-        json!({ "voters": {
+        let status = json!({ "voters": {
             "total": total, "responding": responding, "required": required, "lost": lost,
-        } })
+        } });
+        read(&status).unwrap()
     }
 
-    fn text(total: u64, lost: &Value) -> String {
+    fn text(total: usize, lost: &Value) -> String {
         let VoterLoss { headline, details, .. } = VoterLoss::of(&status(total, lost)).unwrap();
         format!("{headline}: {details}")
     }
@@ -95,6 +98,6 @@ mod tests {
             "2 of 3 voters do not respond: two (for 1m 1s), x7abcdef; writes fail until 1 voter is back"
         );
         assert!(VoterLoss::of(&status(3, &json!([]))).is_none());
-        assert!(VoterLoss::of(&json!({ "voters": null })).is_none());
+        assert!(VoterLoss::of(&read(&json!({ "voters": null })).unwrap()).is_none());
     }
 }

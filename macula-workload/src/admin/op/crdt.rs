@@ -2,7 +2,7 @@
 
 mod buckets;
 mod json;
-mod update;
+pub mod update;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,23 +52,21 @@ pub struct CrdtGet {
     pub within_ms: Option<u64>,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct CrdtValues {
-    key: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CrdtValues {
+    pub key: String,
     /// The value of each type. A key has several types only after concurrent writes of different types.
-    found: Vec<CrdtTypedValue>,
+    pub found: Vec<CrdtTypedValue>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct CrdtTypedValue {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CrdtTypedValue {
     #[serde(rename = "type")]
-    kind: String,
-    value: Option<Value>,
+    pub kind: String,
+    pub value: Option<Value>,
 }
 
 impl Handler for CrdtGet {
-    type Response = CrdtValues;
-
     const HAS_USER_DATA: bool = true;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
@@ -108,34 +106,32 @@ pub struct CrdtKeys {
 }
 
 /// Buckets if the request names none, and keys otherwise.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct CrdtListing {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CrdtListing {
     #[serde(skip_serializing_if = "Option::is_none")]
-    buckets: Option<Vec<BucketStatus>>,
+    pub buckets: Option<Vec<BucketStatus>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    keys: Option<Vec<CrdtKeyType>>,
+    pub keys: Option<Vec<CrdtKeyType>>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct BucketStatus {
-    bucket: Arc<str>,
-    keys: usize,
-    members: usize,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct BucketStatus {
+    pub bucket: Arc<str>,
+    pub keys: usize,
+    pub members: usize,
     /// Number of members that this node has contact with.
     #[serde(rename = "in_touch")]
-    in_contact: usize,
+    pub in_contact: usize,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct CrdtKeyType {
-    key: Arc<str>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CrdtKeyType {
+    pub key: Arc<str>,
     #[serde(rename = "type")]
-    kind: String,
+    pub kind: String,
 }
 
 impl Handler for CrdtKeys {
-    type Response = CrdtListing;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let crdts = &call.node.crdts;
         let Some(bucket) = self.bucket else {
@@ -183,15 +179,13 @@ pub struct CrdtRelease {
     pub within_ms: Option<u64>,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct ReleasedBucket {
-    bucket: String,
-    was_held: bool,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ReleasedBucket {
+    pub bucket: String,
+    pub was_held: bool,
 }
 
 impl Handler for CrdtRelease {
-    type Response = ReleasedBucket;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let ReplicationLevel { level, within } =
             ReplicationLevel::parse(&self.level, self.within_ms)?;
@@ -227,17 +221,15 @@ pub struct CrdtRetire {
     pub even_if_alive: bool,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct EvictedMember {
-    bucket: String,
-    was_member: bool,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct EvictedMember {
+    pub bucket: String,
+    pub was_member: bool,
     /// Number of remaining members.
-    members: usize,
+    pub members: usize,
 }
 
 impl Handler for CrdtRetire {
-    type Response = EvictedMember;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let NodeContext { mesh, crdts, .. } = call.node;
         let (bucket, node) = (self.bucket, parse_node(&self.node)?);
@@ -282,15 +274,16 @@ pub struct CrdtWatch {
 }
 
 /// Key that has changed, with its current value.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct CrdtEvent {
-    key: Arc<str>,
-    #[serde(flatten)]
-    value: CrdtTypedValue,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CrdtEvent {
+    pub key: Arc<str>,
+    #[serde(rename = "type")]
+    pub kind: String,
+    pub value: Option<Value>,
     /// True if this node has made the change.
-    local: bool,
+    pub local: bool,
     /// Number of earlier changes that the client has missed.
-    lost: u64,
+    pub lost: u64,
 }
 
 /// Changes of a bucket for one client. Fields drop in order.
@@ -339,8 +332,8 @@ impl EventSource for BucketChangeStream {
         };
         let (key, kind) = (Arc::clone(&event.change.key), event.change.delta.state.kind());
         Some(value_of(&self.crdts, &key, &kind).await.map_err(Into::into).map(|value| {
-            let value = CrdtTypedValue { kind: kind.as_str().to_owned(), value };
-            StreamItem::event(&CrdtEvent { key, value, local: event.is_local, lost: event.lost })
+            let (kind, local) = (kind.as_str().to_owned(), event.is_local);
+            StreamItem::event(&CrdtEvent { key, kind, value, local, lost: event.lost })
         }))
     }
 }

@@ -26,8 +26,8 @@ pub struct DhtGet {
     pub name: String,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct DhtGetResult {
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct DhtGetResult {
     found: bool,
     #[serde(flatten)]
     record: Option<DhtRecordFields>,
@@ -38,7 +38,7 @@ pub(crate) struct DhtGetResult {
     responded: usize,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct DhtRecordFields {
     /// The value, if it is text.
     value: Option<String>,
@@ -50,8 +50,6 @@ struct DhtRecordFields {
 }
 
 impl Handler for DhtGet {
-    type Response = DhtGetResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let mesh = &call.node.mesh;
         let got = mesh.dht().entry(&self.space, self.name.as_bytes()).fresh().get().await?;
@@ -96,28 +94,26 @@ pub struct DhtPut {
     pub quorum: String,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct DhtPutResult {
-    sequence: u64,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct DhtPutResult {
+    pub sequence: u64,
     /// True if enough nodes store the record.
-    reached: bool,
+    pub reached: bool,
     /// Number of nodes that store the record.
     #[serde(rename = "kept")]
-    stored_on: usize,
-    wanted: usize,
-    renewed: bool,
-    nodes: Vec<DhtStoreOutcome>,
+    pub stored_on: usize,
+    pub wanted: usize,
+    pub renewed: bool,
+    pub nodes: Vec<DhtStoreOutcome>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct DhtStoreOutcome {
-    node: String,
-    outcome: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct DhtStoreOutcome {
+    pub node: String,
+    pub outcome: String,
 }
 
 impl Handler for DhtPut {
-    type Response = DhtPutResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let condition = match self.expected {
             None => RecordCondition::Any,
@@ -184,26 +180,25 @@ pub struct DhtProviders {
     pub max: usize,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct DhtProviderList {
-    providers: Vec<DhtProviderFields>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct DhtProviderList {
+    pub providers: Vec<DhtProviderFields>,
     /// Number of nodes that have responded.
     #[serde(rename = "answered")]
-    responded: usize,
+    pub responded: usize,
     /// False if there may be more providers.
-    complete: bool,
+    #[schemars(with = "bool")]
+    pub complete: Option<bool>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct DhtProviderFields {
-    node: String,
-    addresses: Vec<SocketAddr>,
-    metadata: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct DhtProviderFields {
+    pub node: String,
+    pub addresses: Vec<SocketAddr>,
+    pub metadata: String,
 }
 
 impl Handler for DhtProviders {
-    type Response = DhtProviderList;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let mesh = &call.node.mesh;
         let found = mesh.dht().entry(&self.space, &self.name).providers(self.max).await?;
@@ -221,7 +216,7 @@ impl Handler for DhtProviders {
         Ok(DhtProviderList {
             providers: providers.collect(),
             responded: found.answered,
-            complete: found.is_complete,
+            complete: Some(found.is_complete),
         })
     }
 }
@@ -244,28 +239,26 @@ pub struct DhtLookup {
     pub name: String,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct DhtLookupResult {
-    key: String,
-    nodes: Vec<DhtContactFields>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct DhtLookupResult {
+    pub key: String,
+    pub nodes: Vec<DhtContactFields>,
     /// Number of queried nodes.
     #[serde(rename = "asked")]
-    queried: usize,
-    hops: usize,
+    pub queried: usize,
+    pub hops: usize,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct DhtContactFields {
-    node: String,
-    addresses: Vec<SocketAddr>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct DhtContactFields {
+    pub node: String,
+    pub addresses: Vec<SocketAddr>,
     /// Only in the routing table.
     #[serde(skip_serializing_if = "Option::is_none")]
-    seen_ago_s: Option<u64>,
+    pub seen_ago_s: Option<u64>,
 }
 
 impl Handler for DhtLookup {
-    type Response = DhtLookupResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let dht = call.node.mesh.dht();
         let key = dht.checked_key(&self.space, self.name.as_bytes())?;
@@ -290,23 +283,21 @@ impl Handler for DhtLookup {
 #[serde(deny_unknown_fields)]
 pub struct DhtTable {}
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct DhtTableStatus {
-    entries: Vec<DhtContactFields>,
-    buckets: usize,
-    questionable: usize,
-    cached: usize,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct DhtTableStatus {
+    pub entries: Vec<DhtContactFields>,
+    pub buckets: usize,
+    pub questionable: usize,
+    pub cached: usize,
     /// Number of records that the node stores.
-    records: usize,
+    pub records: usize,
     /// Number of providers that the node stores.
-    providers: usize,
+    pub providers: usize,
     /// Estimate of the number of nodes.
-    population: Option<f64>,
+    pub population: Option<f64>,
 }
 
 impl Handler for DhtTable {
-    type Response = DhtTableStatus;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let dht = call.node.mesh.dht();
         let entries = dht.saved().entries.into_iter().map(|saved| DhtContactFields {

@@ -18,13 +18,13 @@ use crate::admin::operation::{Handler, StreamHandler};
 use crate::admin::stream::{EventSource, Resumption, StreamItem};
 
 /// Leader of an election.
-#[derive(Serialize, JsonSchema)]
-struct ElectionLeader {
-    node: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ElectionLeader {
+    pub node: String,
     /// Fencing token of the leadership.
     #[schemars(with = "u64")]
-    token: FencingToken,
-    asked_to_resign: bool,
+    pub token: FencingToken,
+    pub asked_to_resign: bool,
 }
 
 impl From<&Leader> for ElectionLeader {
@@ -45,27 +45,31 @@ pub struct ElectionList {
     pub after: Option<String>,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct ElectionListPage {
-    elections: Vec<ListedElection>,
-    has_more: bool,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ElectionListPage {
+    pub elections: Vec<ListedElection>,
+    pub has_more: bool,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct ListedElection {
-    election: String,
-    #[serde(flatten)]
-    leader: ElectionLeader,
+/// Leader of an election.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ListedElection {
+    pub election: String,
+    pub node: String,
+    /// Fencing token of the leadership.
+    #[schemars(with = "u64")]
+    pub token: FencingToken,
+    pub asked_to_resign: bool,
 }
 
 impl Handler for ElectionList {
-    type Response = ElectionListPage;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let page = call.node.consensus.elections.list(self.after.as_deref()).await?;
         let elections = page.elections.iter().map(|(name, leader)| ListedElection {
             election: name.to_string(),
-            leader: leader.into(),
+            node: leader.node.to_string(),
+            token: leader.token,
+            asked_to_resign: leader.is_asked_to_resign,
         });
         Ok(ElectionListPage { elections: elections.collect(), has_more: page.has_more })
     }
@@ -81,18 +85,16 @@ pub struct ElectionResign {
     pub within_ms: Option<u64>,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct ResignResult {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ResignResult {
     /// Fencing token of the leadership; `null` if there is no leader.
     #[schemars(with = "Option<u64>")]
-    token: Option<FencingToken>,
+    pub token: Option<FencingToken>,
     /// True if the leadership has ended in time.
-    resigned: bool,
+    pub resigned: bool,
 }
 
 impl Handler for ElectionResign {
-    type Response = ResignResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let (elections, within) =
             (&call.node.consensus.elections, self.within_ms.map(timeout).transpose()?);
@@ -125,45 +127,45 @@ pub struct ElectionObserve {
     pub name: String,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct ElectionBegin {
     election: String,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub(crate) enum ObservationEvent {
     State(ElectionState),
     Replaced(ElectionEvent),
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct ElectionState {
-    revision: u64,
-    leader: Option<ElectionLeader>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ElectionState {
+    pub revision: u64,
+    pub leader: Option<ElectionLeader>,
     /// True if earlier leaders may have been missed.
-    gap: bool,
+    pub gap: bool,
 }
 
-#[derive(Serialize, JsonSchema, Default)]
-pub(crate) struct ElectionEvent {
+#[derive(Debug, Serialize, Deserialize, JsonSchema, Default)]
+pub struct ElectionEvent {
     /// `elected`, `deposed` or `cluster_replaced`.
-    event: &'static str,
+    pub event: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<u64>")]
-    token: Option<FencingToken>,
+    pub token: Option<FencingToken>,
     #[serde(rename = "why", skip_serializing_if = "Option::is_none")]
-    reason: Option<&'static str>,
+    pub reason: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    used_cluster: Option<String>,
+    pub used_cluster: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    found_cluster: Option<String>,
+    pub found_cluster: Option<String>,
 }
 
 impl ElectionEvent {
     fn of_replacement(Replaced { used, found }: &Replaced) -> Self {
         Self {
-            event: "cluster_replaced",
+            event: "cluster_replaced".into(),
             used_cluster: Some(used.to_string()),
             found_cluster: Some(found.to_string()),
             ..Self::default()
@@ -294,7 +296,7 @@ impl EventSource for CampaignSource {
         let event = match event {
             Event::Elected(leadership) => {
                 let token = Some(self.leadership.insert(leadership).token());
-                ElectionEvent { event: "elected", token, ..ElectionEvent::default() }
+                ElectionEvent { event: "elected".into(), token, ..ElectionEvent::default() }
             }
             Event::Deposed { token, why: reason } => {
                 self.is_deposed = true;
@@ -305,9 +307,9 @@ impl EventSource for CampaignSource {
                     _ => ElectionEvent::default(),
                 };
                 ElectionEvent {
-                    event: "deposed",
+                    event: "deposed".into(),
                     token: Some(token),
-                    reason: Some(reason.name()),
+                    reason: Some(reason.name().into()),
                     ..clusters
                 }
             }

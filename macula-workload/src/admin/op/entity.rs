@@ -29,56 +29,58 @@ fn to_json(bytes: &[u8], code: ErrorCode) -> Result<Value, RequestFailure> {
 #[serde(deny_unknown_fields)]
 pub struct EntityKinds {}
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct EntityKindList {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct EntityKindList {
     /// `embedded` or `postgres`; null before the first host has started.
-    store: Option<String>,
+    pub store: Option<String>,
     /// True while the entities are copied to another store.
-    copying: bool,
-    kinds: Vec<EntityKindStatus>,
+    pub copying: bool,
+    pub kinds: Vec<EntityKindStatus>,
     /// The latest moves that this node has seen since it first hosted or called an entity, the oldest first.
-    moves: Vec<ShardMoveStatus>,
+    pub moves: Vec<ShardMoveStatus>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct EntityKindStatus {
-    kind: String,
-    hosts: Vec<EntityHostStatus>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct EntityKindStatus {
+    pub kind: String,
+    pub hosts: Vec<EntityHostStatus>,
     /// Number of the 128 shards that have no owner.
-    free_shards: usize,
+    pub free_shards: usize,
     /// Number of entities in the memory of this node.
-    active_here: usize,
+    pub active_here: usize,
     /// Entities that fail on this node.
-    failing_here: Vec<FailingEntity>,
+    pub failing_here: Vec<FailingEntity>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct EntityHostStatus {
-    node: String,
-    version: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct EntityHostStatus {
+    pub node: String,
+    #[serde(skip_serializing)]
+    pub node_name: Option<String>,
+    pub version: String,
     /// True if the node hands its shards over, because it drains or cannot use the store.
-    leaving: bool,
-    shards: usize,
+    pub leaving: bool,
+    pub shards: usize,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct FailingEntity {
-    id: String,
-    reason: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct FailingEntity {
+    pub id: String,
+    pub reason: String,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct ShardMoveStatus {
-    kind: String,
-    shard: u8,
-    from: MoveEnd,
-    to: MoveEnd,
-    at_ms: u64,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ShardMoveStatus {
+    pub kind: String,
+    pub shard: u8,
+    pub from: MoveEnd,
+    pub to: MoveEnd,
+    pub at_ms: u64,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct MoveEnd {
-    node: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct MoveEnd {
+    pub node: String,
 }
 
 fn kind_status(kind: KindShards, local: &[KindStatus]) -> EntityKindStatus {
@@ -90,6 +92,7 @@ fn kind_status(kind: KindShards, local: &[KindStatus]) -> EntityKindStatus {
     });
     let host = |host: HostShards| EntityHostStatus {
         node: host.node.to_string(),
+        node_name: None,
         version: host.version,
         leaving: host.is_leaving,
         shards: host.shards,
@@ -104,8 +107,6 @@ fn kind_status(kind: KindShards, local: &[KindStatus]) -> EntityKindStatus {
 }
 
 impl Handler for EntityKinds {
-    type Response = EntityKindList;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let (placement, local) =
             (call.node.entities.placement().await?, call.node.entities.local_kinds());
@@ -142,16 +143,14 @@ pub struct EntityList {
     pub max: usize,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct EntityIdPage {
-    ids: Vec<String>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct EntityIdPage {
+    pub ids: Vec<String>,
     /// Value of `after` for the next page; null on the last page.
-    next: Option<String>,
+    pub next: Option<String>,
 }
 
 impl Handler for EntityList {
-    type Response = EntityIdPage;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let page = call
             .node
@@ -176,20 +175,20 @@ pub struct EntityWhere {
     pub id: String,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct EntityOwner {
-    shard: u8,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct EntityOwner {
+    pub shard: u8,
     /// Null while the shard has no owner.
-    node: Option<String>,
+    pub node: Option<String>,
+    #[serde(skip_serializing)]
+    pub node_name: Option<String>,
 }
 
 impl Handler for EntityWhere {
-    type Response = EntityOwner;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let address = EntityAddress::new(&self.kind, &self.id)?;
         let node = call.node.entities.owner(&address).await?.map(|node| node.to_string());
-        Ok(EntityOwner { shard: address.shard_number(), node })
+        Ok(EntityOwner { shard: address.shard_number(), node, node_name: None })
     }
 }
 
@@ -203,29 +202,27 @@ pub struct EntityGet {
     pub id: String,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct EntityData {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct EntityData {
     /// Null if the entity has only reminders or messages.
-    state: Value,
-    reminders: Vec<ReminderStatus>,
+    pub state: Value,
+    pub reminders: Vec<ReminderStatus>,
     /// Time at which the entity is deleted, in milliseconds since the Unix epoch.
-    expires_ms: Option<u64>,
+    pub expires_ms: Option<u64>,
     /// Keys of the first messages that wait for the entity.
-    messages: Vec<String>,
+    pub messages: Vec<String>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct ReminderStatus {
-    name: String,
-    request: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ReminderStatus {
+    pub name: String,
+    pub request: String,
     /// Milliseconds since the Unix epoch.
-    due_ms: u64,
-    period_ms: Option<u64>,
+    pub due_ms: u64,
+    pub period_ms: Option<u64>,
 }
 
 impl Handler for EntityGet {
-    type Response = EntityData;
-
     const HAS_USER_DATA: bool = true;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
@@ -276,8 +273,6 @@ pub struct EntityInvoke {
 }
 
 impl Handler for EntityInvoke {
-    type Response = Value;
-
     const HAS_USER_DATA: bool = true;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
@@ -307,17 +302,15 @@ pub struct EntityCopy {
     pub force: bool,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct EntityCopyResult {
-    from: String,
-    to: String,
-    entities: u64,
-    messages: u64,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct EntityCopyResult {
+    pub from: String,
+    pub to: String,
+    pub entities: u64,
+    pub messages: u64,
 }
 
 impl Handler for EntityCopy {
-    type Response = EntityCopyResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let copied = call.node.entities.copy_to(&self.to, self.force).await?;
         Ok(EntityCopyResult {

@@ -6,25 +6,28 @@ use bytes::Bytes;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use macula_core::identity::NodeId;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::admin::failure::RequestFailure;
 use crate::admin::operation::WITHIN_MAX;
 
 /// Node of the mesh.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct NodeReference {
-    pub(super) node: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct NodeReference {
+    pub node: String,
+    /// Name of the node, which the dispatch adds to the JSON of each response.
+    #[serde(skip_serializing)]
+    pub node_name: Option<String>,
 }
 
 impl From<NodeId> for NodeReference {
     fn from(node: NodeId) -> Self {
-        Self { node: node.to_string() }
+        Self { node: node.to_string(), node_name: None }
     }
 }
 
 /// Bytes of a program, in exactly one of the two fields.
-#[derive(Serialize, JsonSchema, Default)]
+#[derive(Debug, Serialize, JsonSchema, Default)]
 pub(super) struct ValueText {
     /// The value, if it is text.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,10 +1,10 @@
 //! Operations on single keys of the key-value store, and the parts that its other operations share.
 
-pub(super) mod backup;
-pub(super) mod leases;
-pub(super) mod ranges;
-pub(super) mod txn;
-pub(super) mod watch;
+pub mod backup;
+pub mod leases;
+pub mod ranges;
+pub mod txn;
+pub mod watch;
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ use crate::admin::operation::Handler;
 use crate::admin::scope::DataResource;
 
 /// Key with its value. A deleted key, and a key of a list without values, has only its name.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct KeyFields {
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct KeyFields {
     /// The key, if it is text.
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
@@ -34,7 +34,7 @@ pub(crate) struct KeyFields {
     stored: Option<StoredFields>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct StoredFields {
     #[serde(flatten)]
     value: ValueText,
@@ -96,8 +96,6 @@ pub struct KvGet {
 }
 
 impl Handler for KvGet {
-    type Response = Option<KeyFields>;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let found = client(call.node, self.within_ms)?
             .get(self.key.clone())
@@ -133,20 +131,18 @@ pub struct KvPut {
     pub within_ms: Option<u64>,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct KvPutResult {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct KvPutResult {
     /// False if the key is not at the expected revision.
-    done: bool,
-    revision: u64,
-    lease: Option<u64>,
+    pub done: bool,
+    pub revision: u64,
+    pub lease: Option<u64>,
     /// Revision of a key that is not at the expected one; 0 if the key does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
-    modified: Option<u64>,
+    pub modified: Option<u64>,
 }
 
 impl Handler for KvPut {
-    type Response = KvPutResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let Self { key, value, value_hex, expected, lease, ttl_ms, within_ms } = self;
         if lease.is_some() && ttl_ms.is_some() {
@@ -194,21 +190,19 @@ pub struct KvDelete {
     pub within_ms: Option<u64>,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct KvDeleteResult {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct KvDeleteResult {
     /// False if the key is not at the expected revision.
-    done: bool,
+    pub done: bool,
     #[serde(rename = "was_there")]
-    existed: bool,
-    revision: u64,
+    pub existed: bool,
+    pub revision: u64,
     /// Revision of a key that is not at the expected one; 0 if the key does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
-    modified: Option<u64>,
+    pub modified: Option<u64>,
 }
 
 impl Handler for KvDelete {
-    type Response = KvDeleteResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let done = client(call.node, self.within_ms)?
             .txn(conditional(TxnOp::Delete(self.key.into()), self.expected))

@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use macula_infra::nat::RelayReason;
 use macula_infra::transport::Side;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -18,44 +17,45 @@ use crate::admin::operation::Handler;
 #[serde(deny_unknown_fields)]
 pub struct Peers {}
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct PeerList {
-    node: String,
-    version: Option<Arc<str>>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct PeerList {
+    pub node: String,
+    pub version: Option<Arc<str>>,
     /// False until the node has joined its mesh.
-    known: bool,
-    peers: Vec<PeerStatus>,
+    #[schemars(with = "bool")]
+    pub known: Option<bool>,
+    pub peers: Vec<PeerStatus>,
     /// Kind of NAT in front of the node.
-    nat: &'static str,
+    pub nat: String,
     /// Relays at which the node has a reservation.
-    relays: Vec<String>,
+    pub relays: Vec<String>,
     /// Number of nodes that have a reservation at this one.
-    relayed_nodes: usize,
-    relayed_circuits: usize,
+    pub relayed_nodes: usize,
+    pub relayed_circuits: usize,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct PeerStatus {
-    node: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct PeerStatus {
+    pub node: String,
+    #[serde(skip_serializing)]
+    pub node_name: Option<String>,
     /// `alive` or `suspect`.
-    status: String,
-    role: String,
+    pub status: String,
+    pub role: String,
     #[serde(rename = "life")]
     /// Incarnation of the node.
-    incarnation: u64,
-    version: Option<Arc<str>>,
-    connected: bool,
+    pub incarnation: u64,
+    pub version: Option<Arc<str>>,
+    pub connected: bool,
     /// Relay between the two nodes.
-    via: Option<String>,
-    path: Option<&'static str>,
+    pub via: Option<String>,
+    pub path: Option<String>,
     /// Reason why the path is not direct.
-    path_reason: Option<&'static str>,
-    addresses: Vec<SocketAddr>,
+    pub path_reason: Option<String>,
+    pub addresses: Vec<SocketAddr>,
 }
 
 impl Handler for Peers {
-    type Response = PeerList;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let mesh = &call.node.mesh;
         let (links, paths) = (mesh.links(), mesh.paths());
@@ -63,14 +63,18 @@ impl Handler for Peers {
             let node = member.contact.node;
             PeerStatus {
                 node: node.to_string(),
+                node_name: None,
                 status: variant_name(member.status),
                 role: variant_name(member.role),
                 incarnation: member.life,
                 version: mesh.membership().version_of(node),
                 connected: links.iter().any(|link| link.node() == node),
                 via: mesh.relay_of(node).map(|relay| relay.to_string()),
-                path: paths.get(&node).map(|path| path.kind.name()),
-                path_reason: paths.get(&node).and_then(|path| path.reason).map(RelayReason::name),
+                path: paths.get(&node).map(|path| path.kind.name().into()),
+                path_reason: paths
+                    .get(&node)
+                    .and_then(|path| path.reason)
+                    .map(|reason| reason.name().into()),
                 addresses: member.contact.addresses,
             }
         });
@@ -78,9 +82,9 @@ impl Handler for Peers {
         Ok(PeerList {
             node: mesh.node().to_string(),
             version: mesh.membership().version_of(mesh.node()),
-            known: *mesh.membership().is_known().borrow(),
+            known: Some(*mesh.membership().is_known().borrow()),
             peers: peers.collect(),
-            nat: mesh.nat().reachability().nat.name(),
+            nat: mesh.nat().reachability().nat.name().into(),
             relays: mesh.relay().places().iter().map(ToString::to_string).collect(),
             relayed_nodes: carried.reservations,
             relayed_circuits: carried.circuits,
@@ -93,39 +97,37 @@ impl Handler for Peers {
 #[serde(deny_unknown_fields)]
 pub struct Connections {}
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct ConnectionList {
-    connections: Vec<ConnectionStatus>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ConnectionList {
+    pub connections: Vec<ConnectionStatus>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct ConnectionStatus {
-    node: String,
-    path: &'static str,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ConnectionStatus {
+    pub node: String,
+    pub path: String,
     /// Reason why the path is not direct.
-    path_reason: Option<&'static str>,
-    address: String,
+    pub path_reason: Option<String>,
+    pub address: String,
     /// Relay between the two nodes.
-    via: Option<String>,
-    round_trip_ms: Option<f64>,
+    pub via: Option<String>,
+    pub round_trip_ms: Option<f64>,
     /// True if this node has made the connection.
-    dialled: bool,
+    pub dialled: bool,
     /// Number of operations that use the connection.
-    in_flight: u64,
-    leaving: bool,
+    pub in_flight: u64,
+    pub leaving: bool,
 }
 
 impl Handler for Connections {
-    type Response = ConnectionList;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let mesh = &call.node.mesh;
         let connections = mesh.links().into_iter().map(|link| {
             let (peer, path) = (link.peer(), mesh.nat().path(&link));
             ConnectionStatus {
                 node: link.node().to_string(),
-                path: path.kind.name(),
-                path_reason: path.reason.map(RelayReason::name),
+                path: path.kind.name().into(),
+                path_reason: path.reason.map(|reason| reason.name().into()),
                 address: peer.address.to_string(),
                 via: mesh.relay_of(link.node()).map(|relay| relay.to_string()),
                 round_trip_ms: peer.round_trip().map(|took| took.as_secs_f64() * 1_000.0),

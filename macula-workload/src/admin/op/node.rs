@@ -27,38 +27,60 @@ use crate::telemetry::{self, EventLog, SequencedEvent};
 pub struct Status {}
 
 /// Summary of a node.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct NodeStatus {
-    node: String,
-    version: &'static str,
-    #[serde(flatten)]
-    readiness: Readiness,
-    up_s: u64,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct NodeStatus {
+    pub node: String,
+    #[serde(skip_serializing)]
+    pub node_name: Option<String>,
+    pub version: String,
+    pub ready: bool,
+    /// Conditions that keep the node from being ready.
+    #[schemars(with = "Option<Vec<NodeFinding>>", skip_serializing_if = "Option::is_none")]
+    pub findings: Vec<FindingFields>,
+    #[schemars(with = "Option<Vec<NodeFinding>>", skip_serializing_if = "Option::is_none")]
+    pub warnings: Vec<FindingFields>,
+    pub up_s: u64,
     /// Number of other members of the mesh.
-    members: usize,
-    connections: usize,
-    listening: Vec<SocketAddr>,
+    pub members: usize,
+    pub connections: usize,
+    pub listening: Vec<SocketAddr>,
     /// Kind of NAT in front of the node.
-    nat: &'static str,
+    pub nat: String,
     /// Addresses that peers see.
-    observed: Vec<SocketAddr>,
+    pub observed: Vec<SocketAddr>,
     /// Address that a router maps to the node.
-    mapped: Option<SocketAddr>,
+    pub mapped: Option<SocketAddr>,
     /// True if the node is a voter.
-    votes: bool,
+    pub votes: bool,
     /// Leader of the voters, as this voter knows it.
-    leader: Option<NodeReference>,
+    pub leader: Option<NodeReference>,
     /// `null` if no voter is found.
-    voters: Option<VoterSummary>,
-    features: Vec<FeatureStatus>,
+    pub voters: Option<VoterSummary>,
+    pub features: Vec<FeatureStatus>,
     /// URL of the admin endpoint.
-    endpoint: Option<String>,
+    pub endpoint: Option<String>,
     /// Warnings about clocks that differ.
-    clocks: Vec<String>,
+    pub clocks: Vec<String>,
+}
+
+/// Fields of a [`NodeFinding`], whose kind may be one of a later release.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FindingFields {
+    pub kind: String,
+    pub subsystem: String,
+    pub reason: String,
+    pub remedy: String,
+}
+
+impl From<&NodeFinding> for FindingFields {
+    fn from(finding: &NodeFinding) -> Self {
+        let NodeFinding { kind, subsystem, reason, remedy } = finding.clone();
+        Self { kind: kind.name().into(), subsystem, reason, remedy }
+    }
 }
 
 /// Readiness of a node. The lists are missing for clients that may not read.
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Readiness {
     ready: bool,
     /// Conditions that keep the node from being ready.
@@ -79,22 +101,20 @@ impl Readiness {
 }
 
 /// State of a feature that earlier releases lack.
-#[derive(Serialize, JsonSchema)]
-struct FeatureStatus {
-    feature: &'static str,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct FeatureStatus {
+    pub feature: String,
     /// `active`, `held` or `waiting`.
-    state: &'static str,
-    waiting_for: Vec<NodeReference>,
+    pub state: String,
+    pub waiting_for: Vec<NodeReference>,
 }
 
 impl Handler for Status {
-    type Response = NodeStatus;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let NodeContext { mesh, consensus, health, endpoint, started_at, .. } = call.node;
         // The voters may take seconds, so the health is read after them.
         let voters = voter_summary(&consensus.kv).await;
-        let readiness = Readiness::new(&health.now().await, true);
+        let health = health.now().await;
         let voter = consensus.voter.as_ref().map(|voter| &voter.service);
         let leader = voter.and_then(|voter| voter.leader()).and_then(|leader| leader.node().ok());
         let feature_status = |feature: &Feature| {
@@ -104,21 +124,24 @@ impl Handler for Status {
                 Rollout::Waiting(nodes) => ("waiting", nodes),
             };
             FeatureStatus {
-                feature: feature.name(),
-                state,
+                feature: feature.name().into(),
+                state: state.into(),
                 waiting_for: nodes.into_iter().map(Into::into).collect(),
             }
         };
         let reachability = mesh.nat().reachability();
         Ok(NodeStatus {
             node: mesh.node().to_string(),
-            version: env!("CARGO_PKG_VERSION"),
-            readiness,
+            node_name: None,
+            version: env!("CARGO_PKG_VERSION").into(),
+            ready: health.is_ready(),
+            findings: health.problems().map(Into::into).collect(),
+            warnings: health.warnings().map(Into::into).collect(),
             up_s: TokioClock.now().saturating_duration_since(*started_at).as_secs(),
             members: mesh.membership().members().len(),
             connections: mesh.links().len(),
             listening: mesh.listening(),
-            nat: reachability.nat.name(),
+            nat: reachability.nat.name().into(),
             observed: reachability.observed,
             mapped: reachability.mapped,
             votes: voter.is_some_and(|voter| voter.status().is_some()),
@@ -136,14 +159,12 @@ impl Handler for Status {
 #[serde(deny_unknown_fields)]
 pub struct Config {}
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct NodeSettings {
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct NodeSettings {
     settings: BTreeMap<String, Setting>,
 }
 
 impl Handler for Config {
-    type Response = NodeSettings;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         Ok(NodeSettings { settings: call.node.settings.clone() })
     }
@@ -154,14 +175,12 @@ impl Handler for Config {
 #[serde(deny_unknown_fields)]
 pub struct Metrics {}
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct MetricsText {
-    text: Option<String>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct MetricsText {
+    pub text: Option<String>,
 }
 
 impl Handler for Metrics {
-    type Response = MetricsText;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         Ok(MetricsText { text: render_metrics(call.node).await })
     }
@@ -184,8 +203,6 @@ pub struct LogLevel {
 }
 
 impl Handler for LogLevel {
-    type Response = Self;
-
     async fn handle(self, _call: &mut AdminCall<'_>) -> Result<Self, RequestFailure> {
         match telemetry::set_log_level(&self.filter) {
             Some(Ok(())) => Ok(self),
@@ -251,14 +268,12 @@ impl EventSource for NodeEventSource {
 #[serde(deny_unknown_fields)]
 pub struct RecentEvents {}
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct NodeEventList {
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct NodeEventList {
     events: Vec<SequencedEvent>,
 }
 
 impl Handler for RecentEvents {
-    type Response = NodeEventList;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         Ok(NodeEventList { events: call.node.events.after(0) })
     }
@@ -269,46 +284,44 @@ impl Handler for RecentEvents {
 #[serde(deny_unknown_fields)]
 pub struct NodeAudit {}
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct AuditPage {
-    refused: Vec<AuditedDenial>,
-    changes: Vec<AuditedChange>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AuditPage {
+    pub refused: Vec<AuditedDenial>,
+    pub changes: Vec<AuditedChange>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct AuditedDenial {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AuditedDenial {
     /// Seconds since the Unix epoch.
-    at_s: u64,
-    node: Option<String>,
-    action: &'static str,
-    name: String,
+    pub at_s: u64,
+    pub node: Option<String>,
+    pub action: String,
+    pub name: String,
     #[serde(rename = "why")]
-    reason: String,
+    pub reason: String,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct AuditedChange {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AuditedChange {
     /// Seconds since the Unix epoch.
-    at_s: u64,
-    node: Option<String>,
+    pub at_s: u64,
+    pub node: Option<String>,
     /// Client of an admin interface, if no node has requested the change.
-    operator: Option<String>,
-    action: &'static str,
-    name: String,
-    allowed: bool,
+    pub operator: Option<String>,
+    pub action: String,
+    pub name: String,
+    pub allowed: bool,
     #[serde(rename = "why")]
-    reason: Option<String>,
+    pub reason: Option<String>,
 }
 
 impl Handler for NodeAudit {
-    type Response = AuditPage;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let audit = call.node.mesh.access().audit();
         let refused = audit.recent().into_iter().map(|entry| AuditedDenial {
             at_s: entry.at.as_secs(),
             node: entry.node.map(|node| node.to_string()),
-            action: entry.action,
+            action: entry.action.into(),
             name: entry.name,
             reason: entry.why,
         });
@@ -322,7 +335,7 @@ impl Handler for NodeAudit {
                 at_s: entry.at.as_secs(),
                 node,
                 operator,
-                action,
+                action: action.into(),
                 name,
                 allowed: reason.is_none(),
                 reason,

@@ -1,6 +1,5 @@
 //! Operations on the voters of the cluster.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,19 +22,21 @@ use crate::admin::scope::AdminScope;
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Number of voters, and those that do not respond.
-#[derive(Serialize, JsonSchema)]
-pub(super) struct VoterSummary {
-    total: usize,
-    responding: usize,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct VoterSummary {
+    pub total: usize,
+    pub responding: usize,
     /// Size of a majority.
-    required: usize,
-    lost: Vec<SilentVoter>,
+    pub required: usize,
+    pub lost: Vec<SilentVoter>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct SilentVoter {
-    node: String,
-    silent_s: Option<u64>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SilentVoter {
+    pub node: String,
+    #[serde(skip_serializing)]
+    pub node_name: Option<String>,
+    pub silent_s: Option<u64>,
 }
 
 /// Returns the summary of the voters, or `None` if no voter is found.
@@ -44,6 +45,7 @@ pub(super) async fn voter_summary(kv: &Kv) -> Option<VoterSummary> {
     let VoterHealth { voters, lost } = health.await.ok()??;
     let silent = lost.iter().map(|(voter, silent)| SilentVoter {
         node: node_of(voter),
+        node_name: None,
         silent_s: silent.map(|silent| silent.as_secs()),
     });
     Some(VoterSummary {
@@ -68,66 +70,66 @@ pub struct RaftStatus {
 }
 
 /// State of the cluster as one member sees it.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct ClusterStatus {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ClusterStatus {
     /// Node that has reported this state.
-    member: String,
+    pub member: String,
     /// Id of the cluster.
     #[serde(rename = "group")]
-    cluster: Option<String>,
-    leader: Option<String>,
-    term: u64,
-    last_term: Option<u64>,
-    last_index: Option<u64>,
-    applied: u64,
-    revision: u64,
+    pub cluster: Option<String>,
+    pub leader: Option<String>,
+    #[serde(skip_serializing)]
+    pub leader_name: Option<String>,
+    pub term: u64,
+    pub last_term: Option<u64>,
+    pub last_index: Option<u64>,
+    pub applied: u64,
+    pub revision: u64,
     /// Index of the last entry in the snapshot.
-    snapshot: Option<u64>,
+    pub snapshot: Option<u64>,
     /// True if the member has contact with a leader.
     #[serde(rename = "in_touch")]
-    in_contact: bool,
-    silent_voters: usize,
+    pub in_contact: bool,
+    pub silent_voters: usize,
     /// `null` if the member is in no cluster yet.
-    has_majority: Option<bool>,
+    pub has_majority: Option<bool>,
     /// True during a change of the voters.
-    changing: bool,
-    members: Vec<ClusterMemberFields>,
+    pub changing: bool,
+    pub members: Vec<ClusterMemberFields>,
     /// Voters of other clusters in the realm.
     #[serde(rename = "other_groups")]
-    other_clusters: Vec<ForeignVoterFields>,
+    pub other_clusters: Vec<ForeignVoterFields>,
 }
 
 /// Voter or learner, with the state that it reports.
-#[derive(Serialize, JsonSchema)]
-struct ClusterMemberFields {
-    node: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ClusterMemberFields {
+    pub node: String,
     /// Incarnation of the member.
     #[serde(rename = "life")]
-    incarnation: u64,
+    pub incarnation: u64,
     /// `voter` or `learner`.
-    role: &'static str,
-    version: Option<Arc<str>>,
+    pub role: String,
+    pub version: Option<Arc<str>>,
     #[serde(rename = "leads")]
-    is_leader: bool,
+    pub is_leader: bool,
     #[serde(rename = "answers")]
-    responds: bool,
+    pub responds: bool,
     #[serde(rename = "in_touch")]
-    in_contact: Option<bool>,
-    last_term: Option<u64>,
-    last_index: Option<u64>,
-    applied: Option<u64>,
+    pub in_contact: Option<bool>,
+    pub last_term: Option<u64>,
+    pub last_index: Option<u64>,
+    pub applied: Option<u64>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct ForeignVoterFields {
-    node: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ForeignVoterFields {
+    pub node: String,
     #[serde(rename = "group")]
-    cluster: String,
+    pub cluster: String,
 }
 
 impl Handler for RaftStatus {
-    type Response = ClusterStatus;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         status(call.node, self.node.as_deref().map(parse_node).transpose()?).await
     }
@@ -152,13 +154,14 @@ async fn status(
         (!voters.is_empty()).then(|| voters.len().saturating_sub(silent) > voters.len() / 2);
     // Without a majority there is no leader, whichever node led last.
     let leader = status.leader.filter(|_last| has_majority != Some(false));
-    let members = |members: &BTreeSet<MemberId>, role| {
-        let fields = |member: &MemberId| {
+    let learners = status.members.learners.iter().map(|learner| (learner, "learner"));
+    let members =
+        voters.iter().map(|voter| (voter, "voter")).chain(learners).map(|(member, role)| {
             let report = reports.get(member).and_then(Option::as_ref);
             ClusterMemberFields {
                 node: node_of(member),
                 incarnation: member.incarnation(),
-                role,
+                role: role.into(),
                 version: member
                     .node()
                     .ok()
@@ -170,9 +173,7 @@ async fn status(
                 last_index: report.and_then(|report| report.last_index),
                 applied: report.map(|report| report.applied),
             }
-        };
-        members.iter().map(fields).collect::<Vec<_>>()
-    };
+        });
     let others = status.strangers.iter().map(|other| ForeignVoterFields {
         node: other.node().map_or_else(|_none| "?".to_owned(), |node| node.to_string()),
         cluster: other.group.to_string(),
@@ -181,6 +182,7 @@ async fn status(
         member: node_of(&status.member),
         cluster: status.group.map(|cluster| cluster.to_string()),
         leader: leader.as_ref().map(node_of),
+        leader_name: None,
         term: status.term,
         last_term: status.last_term,
         last_index: status.last_index,
@@ -191,10 +193,7 @@ async fn status(
         silent_voters: silent,
         has_majority,
         changing: status.members.is_changing,
-        members: members(voters, "voter")
-            .into_iter()
-            .chain(members(&status.members.learners, "learner"))
-            .collect(),
+        members: members.collect(),
         other_clusters: others.collect(),
     })
 }
@@ -229,8 +228,6 @@ pub struct RaftAddVoter {
 }
 
 impl Handler for RaftAddVoter {
-    type Response = ClusterStatus;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         operator(call, self.force).add_voter(parse_node(&self.node)?).await?;
         status_after_change(call.node, None).await
@@ -250,8 +247,6 @@ pub struct RaftAddLearner {
 }
 
 impl Handler for RaftAddLearner {
-    type Response = ClusterStatus;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         operator(call, false).add_learner(parse_node(&self.node)?).await?;
         status_after_change(call.node, None).await
@@ -274,8 +269,6 @@ pub struct RaftRemove {
 }
 
 impl Handler for RaftRemove {
-    type Response = ClusterStatus;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         operator(call, self.force).remove(parse_node(&self.node)?).await?;
         status_after_change(call.node, None).await
@@ -298,8 +291,6 @@ pub struct RaftTransfer {
 }
 
 impl Handler for RaftTransfer {
-    type Response = ClusterStatus;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         operator(call, self.force).transfer(parse_node(&self.node)?).await?;
         status_after_change(call.node, None).await
@@ -324,8 +315,6 @@ pub struct RaftReplace {
 }
 
 impl Handler for RaftReplace {
-    type Response = ClusterStatus;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         operator(call, self.force).replace(parse_node(&self.old)?, parse_node(&self.new)?).await?;
         status_after_change(call.node, None).await
@@ -345,8 +334,6 @@ pub struct RaftSnapshot {
 }
 
 impl Handler for RaftSnapshot {
-    type Response = ClusterStatus;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let voter = self.node.as_deref().map_or(Ok(call.node.consensus.node), parse_node)?;
         operator(call, false).snapshot(Some(voter)).await?;
@@ -364,8 +351,6 @@ impl Handler for RaftSnapshot {
 pub struct RaftRebuild {}
 
 impl Handler for RaftRebuild {
-    type Response = ClusterStatus;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         call.node.consensus.rebuild().await?;
         status_after_change(call.node, Some(call.node.consensus.node)).await
@@ -381,37 +366,36 @@ pub struct RaftRecover {
     pub confirmed: bool,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[serde(untagged)]
-pub(crate) enum RecoveryResult {
+pub enum RecoveryResult {
     Recovered(Box<ClusterStatus>),
     Planned(RecoveryPlan),
 }
 
 /// State that a voter would continue with.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct RecoveryPlan {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RecoveryPlan {
     #[serde(rename = "group")]
-    cluster: Option<String>,
-    last_index: u64,
-    last_term: u64,
-    applied: u64,
-    heard_leader_ago_ms: Option<u64>,
-    voters: Vec<FormerVoter>,
+    pub cluster: Option<String>,
+    pub last_index: u64,
+    pub last_term: u64,
+    pub applied: u64,
+    #[serde(rename = "heard_leader_ago_ms")]
+    pub leader_contact_ago_ms: Option<u64>,
+    pub voters: Vec<FormerVoter>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct FormerVoter {
-    node: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct FormerVoter {
+    pub node: String,
     #[serde(rename = "life")]
-    incarnation: u64,
+    pub incarnation: u64,
     #[serde(rename = "answers")]
-    responds: bool,
+    pub responds: bool,
 }
 
 impl Handler for RaftRecover {
-    type Response = RecoveryResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let consensus = &call.node.consensus;
         if self.confirmed {
@@ -430,7 +414,7 @@ impl Handler for RaftRecover {
             last_index: found.last_index,
             last_term: found.last_term,
             applied: found.applied,
-            heard_leader_ago_ms: found.heard_ago.map(millis),
+            leader_contact_ago_ms: found.heard_ago.map(millis),
             voters: voters.collect(),
         }))
     }

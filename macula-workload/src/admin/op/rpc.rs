@@ -21,29 +21,27 @@ use crate::admin::scope::DataResource;
 #[serde(deny_unknown_fields)]
 pub struct RpcList {}
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct ProcedureList {
-    node: String,
-    procedures: Vec<String>,
-    served: Vec<ServedStatus>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ProcedureList {
+    pub node: String,
+    pub procedures: Vec<String>,
+    pub served: Vec<ServedStatus>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct ServedStatus {
-    name: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ServedStatus {
+    pub name: String,
     /// `procedure` or `actor`.
-    kind: &'static str,
+    pub kind: String,
     /// Number of calls so far.
-    calls: u64,
+    pub calls: u64,
 }
 
 impl Handler for RpcList {
-    type Response = ProcedureList;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let mesh = &call.node.mesh;
         let served = mesh.served().into_iter().map(|served| ServedStatus {
-            kind: if served.is_procedure { "procedure" } else { "actor" },
+            kind: if served.is_procedure { "procedure" } else { "actor" }.into(),
             name: served.name.to_string(),
             calls: served.calls,
         });
@@ -63,27 +61,25 @@ pub struct RpcProviders {
     pub procedure: String,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct ProcedureProviderList {
-    procedure: String,
-    providers: Vec<ProviderStatus>,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ProcedureProviderList {
+    pub procedure: String,
+    pub providers: Vec<ProviderStatus>,
     /// Reason why other providers may exist.
     #[serde(rename = "doubt")]
     #[serde(skip_serializing_if = "Option::is_none")]
-    uncertainty: Option<String>,
+    pub uncertainty: Option<String>,
 }
 
-#[derive(Serialize, JsonSchema)]
-struct ProviderStatus {
-    node: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ProviderStatus {
+    pub node: String,
     /// `here`, `unknown`, or the status of the member.
-    status: String,
-    metadata: String,
+    pub status: String,
+    pub metadata: String,
 }
 
 impl Handler for RpcProviders {
-    type Response = ProcedureProviderList;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let mesh = &call.node.mesh;
         let (found, lookup_error) = mesh.rpc().list_known_providers(&parse(&self.procedure)?).await;
@@ -141,8 +137,6 @@ impl RpcCall {
 }
 
 impl Handler for RpcCall {
-    type Response = Value;
-
     const HAS_USER_DATA: bool = true;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {

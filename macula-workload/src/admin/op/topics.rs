@@ -39,14 +39,14 @@ const LISTED_MAX: usize = 1_000;
 #[serde(deny_unknown_fields)]
 pub struct Topics {}
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct TopicList {
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct TopicList {
     published: Vec<TopicStatus>,
     subscribed: Vec<String>,
 }
 
 /// Numbers of the copies of a topic's messages.
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct TopicStatus {
     topic: String,
     accepted: u64,
@@ -57,8 +57,6 @@ struct TopicStatus {
 }
 
 impl Handler for Topics {
-    type Response = TopicList;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let pubsub = call.node.mesh.pubsub();
         let published = pubsub.topics(LISTED_MAX).into_iter().map(|(topic, report)| TopicStatus {
@@ -97,22 +95,20 @@ pub struct Publish {
     pub keep: bool,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct PublishResult {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct PublishResult {
     /// Number of subscribers that the message was sent to.
-    subscribers: usize,
+    pub subscribers: usize,
     /// Number of subscribers that have an at-least-once message.
     #[serde(skip_serializing_if = "Option::is_none")]
-    delivered: Option<u64>,
+    pub delivered: Option<u64>,
     /// Reason why subscribers may exist.
     #[serde(rename = "doubt")]
     #[serde(skip_serializing_if = "Option::is_none")]
-    uncertainty: Option<String>,
+    pub uncertainty: Option<String>,
 }
 
 impl Handler for Publish {
-    type Response = PublishResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let Self { topic, value, value_hex, at_least_once, retain, keep } = self;
         let payload = value_bytes(value, value_hex.as_deref())?;
@@ -271,12 +267,12 @@ pub struct Subscribe {
     pub retained: bool,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct SubscriptionBegin {
     subscribed: String,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub(crate) enum SubscriptionEvent {
     Message(TopicMessage),
@@ -284,7 +280,7 @@ pub(crate) enum SubscriptionEvent {
     Refused(PublisherRefusal),
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct TopicMessage {
     topic: String,
     #[serde(flatten)]
@@ -295,7 +291,7 @@ pub(crate) struct TopicMessage {
     replayed: bool,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct MissedMessages {
     topic: String,
     publisher: String,
@@ -303,7 +299,7 @@ pub(crate) struct MissedMessages {
     missed: u64,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct PublisherRefusal {
     /// Publisher whose access rules forbid the subscription.
     refused_by: String,

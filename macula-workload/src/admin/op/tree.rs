@@ -35,9 +35,9 @@ const HINT: &str = "`macula tree` lists the paths";
 #[serde(deny_unknown_fields)]
 pub struct Tree {}
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[serde(transparent)]
-pub(crate) struct TreeRoot(#[schemars(with = "ActorStatus")] TreeNode);
+pub struct TreeRoot(#[schemars(with = "ActorStatus")] TreeNode);
 
 /// Actor with its children.
 #[derive(JsonSchema)]
@@ -64,8 +64,6 @@ struct ActorStatus {
 }
 
 impl Handler for Tree {
-    type Response = TreeRoot;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let tree = call.node.snapshot().await;
         tree.map(TreeRoot)
@@ -81,15 +79,13 @@ pub struct RestartActor {
     pub path: String,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct RestartedActor {
-    path: String,
-    incarnation: u64,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RestartedActor {
+    pub path: String,
+    pub incarnation: u64,
 }
 
 impl Handler for RestartActor {
-    type Response = RestartedActor;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let Self { path } = self;
         let (supervisor, id) = child(call.node, &path)?;
@@ -123,15 +119,13 @@ pub struct StopActor {
     pub path: String,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct StoppedActor {
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct StoppedActor {
     path: String,
     stopped: bool,
 }
 
 impl Handler for StopActor {
-    type Response = StoppedActor;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let (supervisor, id) = child(call.node, &self.path)?;
         supervisor.terminate_child(id).await.map_err(with_hint)?;
@@ -183,18 +177,16 @@ pub struct Drain {
 }
 
 /// Work that was not finished in time.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct DrainResult {
-    complete: bool,
-    calls: u64,
-    messages: u64,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct DrainResult {
+    pub complete: bool,
+    pub calls: u64,
+    pub messages: u64,
     /// Numbers of the holds of the program, by name.
-    holds: BTreeMap<Arc<str>, u64>,
+    pub holds: BTreeMap<Arc<str>, u64>,
 }
 
 impl Handler for Drain {
-    type Response = DrainResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let (node, within) = (call.node, timeout(self.within_ms)?);
         if node.tree.get().is_none() {
@@ -228,15 +220,13 @@ impl Handler for Drain {
 #[serde(deny_unknown_fields)]
 pub struct CancelDrain {}
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct CancelledDrain {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CancelledDrain {
     /// False if the node was not drained.
-    cancelled: bool,
+    pub cancelled: bool,
 }
 
 impl Handler for CancelDrain {
-    type Response = CancelledDrain;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         Ok(CancelledDrain { cancelled: call.node.drain.cancel().await? })
     }

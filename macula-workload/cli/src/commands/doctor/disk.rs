@@ -37,7 +37,7 @@ pub(super) fn space(context: &CheckContext) -> Vec<Finding> {
         let free = DiskSpace::of(&folder).filter(DiskSpace::is_low)?.free_bytes;
         let found = format!("{} MB are free at {}", free >> 20, folder.display());
         let advice = "free space, or move consensus.folder and crdt.folder to another disk: writes fail when the disk is full";
-        Some(Finding::error("disk", found, advice))
+        Some(Finding::error(found, advice))
     });
     low.collect()
 }
@@ -56,15 +56,15 @@ fn sync_in(folder: &Path) -> Vec<Finding> {
         Err(error) => {
             let found = format!("{} cannot be written: {error}", folder.display());
             let advice = "give the node's user write access, or set node.data_folder to a folder with that access";
-            return vec![Finding::error("disk sync", found, advice)];
+            return vec![Finding::error(found, advice)];
         }
     };
     let found = format!("writing and syncing a page takes {took:.1?} at {}", folder.display());
     let advice =
         "move consensus.folder to a local disk, preferably flash with power-loss protection";
     match took {
-        took if took >= SYNC_BAD => vec![Finding::error("disk sync", found, advice)],
-        took if took >= SYNC_SLOW => vec![Finding::warning("disk sync", found, advice)],
+        took if took >= SYNC_BAD => vec![Finding::error(found, advice)],
+        took if took >= SYNC_SLOW => vec![Finding::warning(found, advice)],
         _ => Vec::new(),
     }
 }

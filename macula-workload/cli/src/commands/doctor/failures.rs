@@ -6,8 +6,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::Value;
 
 use super::super::events::{is_failure, line};
-use super::super::operate::text;
-use super::super::report::number;
+use super::super::report::{number, string};
 use super::{CheckContext, Finding};
 
 /// Time before now in which failures count.
@@ -25,14 +24,14 @@ fn find(events: &[Value], now: Duration) -> Option<Finding> {
     let since = now.saturating_sub(RECENT).as_millis();
     let is_recent = |event: &&Value| {
         let is_of_actor =
-            text(event, "kind") == "supervision" && event.pointer("/what/life").is_some();
+            string(event, "kind") == "supervision" && event.pointer("/what/life").is_some();
         is_of_actor && is_failure(event) && u128::from(number(event, "at_ms")) >= since
     };
     let failures: Vec<String> = events.iter().filter(is_recent).filter_map(line).collect();
     let last = failures.last().filter(|_| failures.len() >= FAILURES_MIN)?;
     let found = format!("{} failures of actors in 10 minutes, the last: {last}", failures.len());
     let advice = "see `macula events --failures`, and the log of the node";
-    Some(Finding::warning("failures", found, advice))
+    Some(Finding::warning(found, advice))
 }
 
 #[cfg(test)]

@@ -2,15 +2,14 @@
 
 use std::net::ToSocketAddrs as _;
 
+use macula_workload::admin::op::node::FindingFields;
 use macula_workload::bootstrap::Seed;
+use macula_workload::config::{CrdtSection, DataPath, Listen};
 use macula_workload::{Config, Node};
-use serde_json::Value;
 
-use super::super::client::list;
-use super::super::operate::{is_voter_loss, text, voter_loss};
 use super::super::runtime;
-use super::super::voters::VoterLoss;
-use super::{CheckContext, Finding, NAT};
+use super::super::voters::{VoterLoss, is_voter_loss};
+use super::{CheckContext, Finding};
 
 /// Checks that other machines can reach the node, if its mesh has nodes on other machines.
 pub(super) fn addresses(context: &CheckContext) -> Vec<Finding> {
@@ -26,7 +25,7 @@ pub(super) fn addresses(context: &CheckContext) -> Vec<Finding> {
     {
         let found = "the node listens on this machine only, and its seeds are on other machines";
         let advice = "set transport.listen to an address that other machines reach, such as \"0.0.0.0:7400\"";
-        return vec![Finding::warning("addresses", found, advice)];
+        return vec![Finding::warning(found, advice)];
     }
     Vec::new()
 }
@@ -38,7 +37,7 @@ pub(super) fn seeds(context: &CheckContext) -> Vec<Finding> {
         // Names of services have no port, and are looked up by the node.
         let error = seed.contains(':').then(|| seed.to_socket_addrs().err())??;
         let advice = "correct mesh.seeds or the name server; `getent hosts NAME` shows the addresses that the system finds";
-        Some(Finding::error("seeds", format!("{seed}: {error}"), advice))
+        Some(Finding::error(format!("{seed}: {error}"), advice))
     });
     unresolved.collect()
 }
@@ -51,12 +50,12 @@ pub(super) fn mesh(context: &CheckContext) -> Vec<Finding> {
         return Vec::new();
     }
     let members = match &context.status {
-        Some(status) => status.get("members").and_then(Value::as_u64).unwrap_or_default(),
+        Some(status) => status.members,
         None => match count_members_by_joining(context) {
             Ok(members) => members,
             Err(error) => {
                 let advice = "correct this error first: the node cannot start";
-                return vec![Finding::error("mesh", format!("{error:#}"), advice)];
+                return vec![Finding::error(format!("{error:#}"), advice)];
             }
         },
     };
@@ -64,23 +63,20 @@ pub(super) fn mesh(context: &CheckContext) -> Vec<Finding> {
         return Vec::new();
     }
     let advice = "check that the seeds run, belong to the same realm, and are reachable over UDP; the log of a seed names the nodes that the seed refuses";
-    vec![Finding::error("mesh", "no seed responds", advice)]
+    vec![Finding::error("no seed responds", advice)]
 }
 
 /// Joins with the node's identity, without listening, and returns how many members are known then.
-fn count_members_by_joining(context: &CheckContext) -> anyhow::Result<u64> {
+fn count_members_by_joining(context: &CheckContext) -> anyhow::Result<usize> {
     let mut config = context.config.clone();
     config.transport.listen = Vec::new();
-    config.admin = macula_workload::config::AdminSection {
-        socket: macula_workload::config::DataPath::None,
-        listen: macula_workload::config::Listen::None,
-        ..config.admin
-    };
+    config.admin.socket = DataPath::None;
+    config.admin.listen = Listen::None;
     // The node's own data stays as it is.
     config.consensus.group.role = macula_workload::consensus::ClusterRole::Client;
     config.consensus.group.join = false;
-    config.consensus.folder = macula_workload::config::DataPath::None;
-    config.crdt = macula_workload::config::CrdtSection::default();
+    config.consensus.folder = DataPath::None;
+    config.crdt = CrdtSection::default();
     runtime()?.block_on(async {
         let node = Node::builder().config(config).start().await?;
         let mut peers = node.mesh().membership().peers();
@@ -88,13 +84,13 @@ fn count_members_by_joining(context: &CheckContext) -> anyhow::Result<u64> {
             tokio::time::timeout(context.within, peers.wait_for(|peers| !peers.is_empty())).await;
         let members = found.map_or(0, |found| found.map_or(0, |peers| peers.len()));
         node.shutdown().await?;
-        Ok(u64::try_from(members).unwrap_or(u64::MAX))
+        Ok(members)
     })
 }
 
 /// Describes the NAT of a running node, if a peer on another machine has shown it.
 pub(super) fn kind_of_nat(context: &CheckContext) -> Option<&'static str> {
-    match text(context.status.as_ref()?, "nat") {
+    match context.status.as_ref()?.nat.as_str() {
         "none" => Some("none, peers see an address of this machine"),
         "cone" => Some("cone, with one public port for all peers"),
         "unclassified" => Some("present, of a kind that no peer could test"),
@@ -106,64 +102,49 @@ pub(super) fn kind_of_nat(context: &CheckContext) -> Option<&'static str> {
 /// Checks that UDP passes the network of the node, and that the node reaches all members.
 pub(super) fn nat(context: &CheckContext) -> Vec<Finding> {
     let Some(status) = &context.status else { return Vec::new() };
-    let is_blocked = text(status, "nat") == "udp_blocked";
+    let is_blocked = status.nat == "udp_blocked";
     let advice = "allow outgoing UDP here, and check that the relay publishes its port for UDP too; all connections use the relay over TCP until then";
     let blocked = is_blocked
-        .then(|| Finding::warning(NAT, "UDP does not pass between the node and its relay", advice));
-    let unreachable = list(status, "warnings")
-        .iter()
-        .filter(|warning| text(warning, "kind") == "members_unreachable");
-    let unreachable = unreachable
-        .map(|warning| Finding::error(NAT, text(warning, "reason"), text(warning, "remedy")));
+        .then(|| Finding::warning("UDP does not pass between the node and its relay", advice));
+    let unreachable = status.warnings.iter().filter(|it| it.kind == "members_unreachable");
+    let unreachable = unreachable.map(|warning| Finding::error(&warning.reason, &warning.remedy));
     blocked.into_iter().chain(unreachable).collect()
 }
 
 /// Checks that the clocks of the mesh agree.
 pub(super) fn clock(context: &CheckContext) -> Vec<Finding> {
-    let clocks = context.status.as_ref().map_or(&[][..], |status| list(status, "clocks"));
-    let clocks = clocks.iter().filter_map(Value::as_str);
-    clocks
-        .map(|warning| Finding::error("clock", warning, "run an NTP client on every node"))
-        .collect()
+    let clocks = context.status.iter().flat_map(|status| &status.clocks);
+    clocks.map(|warning| Finding::error(warning, "run an NTP client on every node")).collect()
 }
 
 /// Checks that all voters of the key-value store respond.
 pub(super) fn voters(context: &CheckContext) -> Vec<Finding> {
-    let loss = context.status.as_ref().and_then(voter_loss);
-    let finding = loss.map(|VoterLoss { headline, details, advice, has_majority }| Finding {
-        is_error: !has_majority,
-        ..Finding::error("voters", format!("{headline}: {details}"), advice)
-    });
-    finding.into_iter().collect()
+    let Some(loss) = context.status.as_ref().and_then(VoterLoss::of) else { return Vec::new() };
+    let found = format!("{}: {}", loss.headline, loss.details);
+    vec![Finding { is_error: !loss.has_majority, found, advice: loss.advice }]
 }
 
 /// Checks that a running node is ready.
 pub(super) fn readiness(context: &CheckContext) -> Vec<Finding> {
-    let findings = context.status.as_ref().map_or(&[][..], |status| list(status, "findings"));
-    findings.iter().map(|finding| reported("readiness", finding)).collect()
+    context.status.iter().flat_map(|status| &status.findings).map(reported).collect()
 }
 
 /// Returns the warnings of a running node that no other check reports.
 pub(super) fn limits(context: &CheckContext) -> Vec<Finding> {
     let Some(status) = &context.status else { return Vec::new() };
-    let has_loss = voter_loss(status).is_some();
-    let warnings = list(status, "warnings").iter().filter(|warning| {
+    let has_loss = VoterLoss::of(status).is_some();
+    let warnings = status.warnings.iter().filter(|warning| {
         let has_check =
             ["certificate_expiring", "disk_low", "clock_skew", "no_peers", "members_unreachable"];
-        !(has_check.contains(&text(warning, "kind")) || has_loss && is_voter_loss(warning))
+        !(has_check.contains(&warning.kind.as_str()) || has_loss && is_voter_loss(warning))
     });
-    warnings.map(|warning| Finding { is_error: false, ..reported("limits", warning) }).collect()
+    warnings.map(|warning| Finding { is_error: false, ..reported(warning) }).collect()
 }
 
 /// Converts a finding that the node reports.
-fn reported(check: &'static str, finding: &Value) -> Finding {
-    let found = format!("{}: {}", text(finding, "subsystem"), text(finding, "reason"));
-    let advice = match text(finding, "remedy") {
-        // Nodes of earlier releases name no remedy.
-        "" => {
-            "see `macula events --failures`, `macula tree` and `macula raft status` for the cause"
-        }
-        remedy => remedy,
-    };
-    Finding::error(check, found, advice)
+fn reported(FindingFields { subsystem, reason, remedy, .. }: &FindingFields) -> Finding {
+    // Nodes of earlier releases name no remedy.
+    let other =
+        "see `macula events --failures`, `macula tree` and `macula raft status` for the cause";
+    Finding::error(format!("{subsystem}: {reason}"), if remedy.is_empty() { other } else { remedy })
 }

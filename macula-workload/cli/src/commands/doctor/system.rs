@@ -16,7 +16,6 @@ pub(super) fn open_files(_facts: &CheckContext) -> Vec<Finding> {
             let advice =
                 "raise the limit: `ulimit -n 65536`, or LimitNOFILE=65536 in the systemd unit";
             vec![Finding::warning(
-                "open files",
                 format!("a process of this user can open only {limit} files"),
                 advice,
             )]
@@ -31,12 +30,12 @@ pub(super) fn udp_buffers(_facts: &CheckContext) -> Vec<Finding> {
         Ok(Some(size)) if size < BUFFER_MIN => {
             let found = format!("the receive buffer of a socket is limited to {} KiB", size >> 10);
             let advice = "raise the limit, or fast links lose packets: `sysctl -w net.core.rmem_max=7500000`";
-            vec![Finding::warning("UDP buffers", found, advice)]
+            vec![Finding::warning(found, advice)]
         }
         Err(error) => {
             let found = format!("cannot read the limit of receive buffers: {error}");
             let advice = "mount /proc. Without it, a node also cannot report its memory, CPU time and open files";
-            vec![Finding::warning("UDP buffers", found, advice)]
+            vec![Finding::warning(found, advice)]
         }
         Ok(_) => Vec::new(),
     }

@@ -9,13 +9,14 @@ use anyhow::{Context as _, bail, ensure};
 use macula_core::escape;
 use macula_core::identity::file::{read_public, write_public};
 use macula_core::identity::{Authority, NodeId, Revocation, crl_from_pem, crl_to_pem};
+use macula_workload::admin::op::mesh::PeerList;
 use macula_workload::admin::{AdminRequest, SOCKET, nodes, op};
 use macula_workload::identity::REVOKED;
-use serde_json::Value;
 
 use super::realm::{self, issued};
+use crate::commands::client::read;
 use crate::commands::passphrase::PassphraseArgs;
-use crate::commands::report::{aligned, as_u64, count, report};
+use crate::commands::report::{aligned, count, report};
 use crate::commands::{print, print_json, print_stderr};
 
 /// Validity of a revocation list, in days. A realm that revokes nothing issues no new one.
@@ -93,12 +94,8 @@ pub(super) fn run(args: &RevokeArgs) -> anyhow::Result<()> {
 /// Returns the names of the nodes that the node of this folder knows, if it runs.
 fn names(folder: &Path) -> BTreeMap<NodeId, Arc<str>> {
     let peers = AdminRequest::from(op::Peers {}).send(&folder.join(SOCKET)).unwrap_or_default();
-    let peers = peers.get("peers").and_then(Value::as_array).into_iter().flatten();
-    let name = |peer: &Value| {
-        let node = peer.get("node")?.as_str()?.parse().ok()?;
-        Some((node, peer.get("node_name")?.as_str()?.into()))
-    };
-    peers.filter_map(name).collect()
+    let peers = read::<PeerList>(&peers).into_iter().flat_map(|list| list.peers);
+    peers.filter_map(|peer| Some((peer.node.parse().ok()?, peer.node_name?.into()))).collect()
 }
 
 /// Returns the node and the serial number of the certificate in a file, if this realm can revoke
@@ -153,7 +150,7 @@ fn print_result(
         });
         print_json(&summary)?;
     } else {
-        let certificates = count(as_u64(new.len()), "certificate", "certificates");
+        let certificates = count(new.len(), "certificate", "certificates");
         let lines = |name: &str, values: &[String]| {
             let value = |value: &String| (name.to_owned(), escape::line(value).into_owned());
             values.iter().map(value).collect::<Vec<_>>()

@@ -3,17 +3,18 @@
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_workload::admin::op::kv::leases::GrantedLease;
 use macula_workload::admin::{self, AdminRequest, op};
 use serde_json::Value;
 
 use super::super::client::{
-    TargetArgs, is_unknown_request, len, list, millis, print_response, request_failure, send,
-    socket,
+    Response, TargetArgs, is_unknown_request, list, millis, print_response, query, request_failure,
+    send, socket,
 };
-use super::super::report::{count, field, number, report, table};
+use super::super::report::{count, report, span, table};
 use super::super::{CommandFailure, duration, print_stderr};
 
-#[derive(Debug, clap::Subcommand)]
+#[derive(Debug, Clone, clap::Subcommand)]
 pub(in crate::commands) enum LeaseCommand {
     /// Grant a lease, and print its id for `kv put --lease`.
     ///
@@ -69,23 +70,21 @@ pub(super) fn ttl(text: &str) -> Result<Duration, String> {
 pub(super) fn run(command: &LeaseCommand) -> Result<(), CommandFailure> {
     match command {
         LeaseCommand::Grant { ttl, target } => {
-            let response = send(target, op::KvGrant { ttl_ms: millis(*ttl) })?;
+            let response = query(target, op::KvGrant { ttl_ms: millis(*ttl) })?;
             // The id alone, for `--lease $(macula kv lease grant 60)` in scripts.
-            print_response(target, &response, |response| field(response, "lease"))
+            response.print(target, |granted| granted.lease.to_string())
         }
         LeaseCommand::KeepAlive { lease, once, target } => keep_alive(*lease, *once, target),
-        LeaseCommand::Revoke { lease, target } => {
-            let response = send(target, op::KvRevoke { lease: *lease })?;
-            print_response(target, &response, |response| {
-                let keys = count(number(response, "deleted"), "key", "keys");
-                format!("revoked lease {}, and deleted {keys}", field(response, "lease"))
-            })
-        }
+        LeaseCommand::Revoke { lease, target } => query(target, op::KvRevoke { lease: *lease })?
+            .print(target, |done| {
+                let keys = count(done.deleted, "key", "keys");
+                format!("revoked lease {}, and deleted {keys}", done.lease)
+            }),
         LeaseCommand::List { target } => {
             let found = all_leases(target)?;
             print_response(target, &found, |found| {
                 let columns = ["lease", "ttl_ms", "remaining_ms", "node", "keys"];
-                let verdict = count(len(found, "leases"), "lease", "leases");
+                let verdict = count(list(found, "leases").len(), "lease", "leases");
                 report(&verdict, "", &table(&columns, list(found, "leases")))
             })?;
             if found.get("complete") != Some(&Value::Bool(true)) {
@@ -134,7 +133,7 @@ fn keep_alive(lease: u64, once: bool, target: &TargetArgs) -> Result<(), Command
     loop {
         let sent_at = TokioClock.now();
         let response = match AdminRequest::from(op::KvKeepAlive { lease }).send(&socket) {
-            Ok(response) => response,
+            Ok(response) => Response::<GrantedLease>::new(response)?,
             Err(admin::Error::Wrong(reason)) => {
                 return Err(CommandFailure::Runtime(anyhow::anyhow!(reason)));
             }
@@ -146,14 +145,12 @@ fn keep_alive(lease: u64, once: bool, target: &TargetArgs) -> Result<(), Command
                 continue;
             }
         };
-        print_response(target, &response, |response| {
-            format!("lease {} is alive for {}", field(response, "lease"), field(response, "ttl_ms"))
-        })?;
+        let ttl = Duration::from_millis(response.ttl_ms);
+        response
+            .print(target, |alive| format!("lease {} is alive for {}", alive.lease, span(ttl)))?;
         if once {
             return Ok(());
         }
-        let ttl =
-            Duration::from_millis(response.get("ttl_ms").and_then(Value::as_u64).unwrap_or(0));
         ends_at = Some(sent_at + ttl);
         std::thread::sleep(ttl / 3);
     }

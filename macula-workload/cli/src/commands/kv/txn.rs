@@ -6,8 +6,8 @@ use macula_workload::admin::txn::{KeyCondition, KeyOperation, KeyPredicate, KvTx
 use macula_workload::kv::limits::TXN_LEN_MAX;
 use serde_json::Value;
 
-use super::super::client::{list, millis, print_response, send, text};
-use super::super::report::field;
+use super::super::client::{ensure, list, print_response, send, text};
+use super::super::report::{field, string};
 use super::super::typed::add_json;
 use super::super::{CommandFailure, input};
 use super::TimedTargetArgs;
@@ -37,31 +37,25 @@ A word with spaces stands in quotation marks, with \\\" \\\\ and \\n inside.
 
 Exit code: 0 if the conditions held, 1 if not.";
 
-pub(super) fn run(
-    TimedTargetArgs { within, target }: &TimedTargetArgs,
-) -> Result<(), CommandFailure> {
+pub(super) fn run(timed: &TimedTargetArgs) -> Result<(), CommandFailure> {
     let script = input(TXN_LEN_MAX)?;
     let txn = parse(&script)
         .map_err(|reason| CommandFailure::Usage(anyhow!("standard input, {reason}")))?;
-    let mut response = send(target, op::KvTxn { txn, within_ms: within.map(millis) })?;
+    let mut response = send(&timed.target, op::KvTxn { txn, within_ms: timed.within_ms() })?;
     add_json(&mut response);
     let has_held = response.get("held").and_then(Value::as_bool) == Some(true);
-    print_response(target, &response, |response| {
+    print_response(&timed.target, &response, |response| {
         let lines = list(response, "results").iter().map(line);
         let held = if has_held { "the conditions held" } else { "a condition did not hold" };
         let first = format!("{held}, revision {}", field(response, "revision"));
         std::iter::once(first).chain(lines).collect::<Vec<_>>().join("\n")
     })?;
-    if has_held {
-        Ok(())
-    } else {
-        Err(CommandFailure::Runtime(anyhow!("a condition does not hold")))
-    }
+    ensure(has_held, "a condition does not hold")
 }
 
 /// Formats an operation with its result.
 fn line(result: &Value) -> String {
-    let word = |name: &str| result.get(name).and_then(Value::as_str).unwrap_or_default();
+    let word = |name: &str| string(result, name);
     let found = result.get("found").filter(|found| !found.is_null());
     let found = match (word("do"), found) {
         ("get", Some(item)) => format!(" {}", text(item, "value")),

@@ -65,22 +65,20 @@ pub enum CrdtUpdate {
     Remove {},
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct CrdtChangeResult {
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CrdtChangeResult {
     /// Number of members that have the change.
-    reached: usize,
-    members: usize,
+    pub reached: usize,
+    pub members: usize,
     /// Number of members that were requested, if fewer were reached. The change is stored all the same.
     #[serde(skip_serializing_if = "Option::is_none")]
-    wanted: Option<usize>,
+    pub wanted: Option<usize>,
     /// For a removal: true if the key or the element existed.
     #[serde(rename = "was_there", skip_serializing_if = "Option::is_none")]
-    existed: Option<bool>,
+    pub existed: Option<bool>,
 }
 
 impl Handler for CrdtChange {
-    type Response = CrdtChangeResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let (crdts, level) =
             (&call.node.crdts, ReplicationLevel::parse(&self.level, self.within_ms)?);

@@ -37,14 +37,12 @@ async fn acquire_permit() -> Result<SemaphorePermit<'static>, RequestFailure> {
 #[serde(deny_unknown_fields)]
 pub struct KvBackup {}
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct BackupLength {
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct BackupLength {
     len: usize,
 }
 
 impl Handler for KvBackup {
-    type Response = BackupLength;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let permit = acquire_permit().await?;
         let backup = client(call.node, None)?.backup().await?;
@@ -64,18 +62,16 @@ pub struct KvRestore {
     pub force: bool,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct RestoreResult {
-    keys: u64,
-    leases: u64,
-    deleted: u64,
-    revision: u64,
-    backup_revision: u64,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RestoreResult {
+    pub keys: u64,
+    pub leases: u64,
+    pub deleted: u64,
+    pub revision: u64,
+    pub backup_revision: u64,
 }
 
 impl Handler for KvRestore {
-    type Response = RestoreResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let Some(upload) = call.upload.take().filter(|_| self.len <= BACKUP_LEN_MAX) else {
             return Err(RequestFailure::invalid(format!(

@@ -23,10 +23,10 @@ pub struct KvGrant {
     pub ttl_ms: u64,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct GrantedLease {
-    lease: LeaseId,
-    ttl_ms: u64,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct GrantedLease {
+    pub lease: LeaseId,
+    pub ttl_ms: u64,
 }
 
 impl From<LeaseGrant> for GrantedLease {
@@ -36,8 +36,6 @@ impl From<LeaseGrant> for GrantedLease {
 }
 
 impl Handler for KvGrant {
-    type Response = GrantedLease;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let granted = client(call.node, None)?.grant(Duration::from_millis(self.ttl_ms)).await?;
         call.grant.lease_granted(granted.lease, granted.ttl);
@@ -58,8 +56,6 @@ pub struct KvKeepAlive {
 }
 
 impl Handler for KvKeepAlive {
-    type Response = GrantedLease;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         match client(call.node, None)?.keep_alive(self.lease).await {
             // A retry would get the same response.
@@ -87,16 +83,14 @@ pub struct KvRevoke {
     pub lease: LeaseId,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct RevokedLease {
-    lease: LeaseId,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RevokedLease {
+    pub lease: LeaseId,
     /// Number of deleted keys.
-    deleted: u64,
+    pub deleted: u64,
 }
 
 impl Handler for KvRevoke {
-    type Response = RevokedLease;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let deleted = client(call.node, None)?.revoke(self.lease).await?;
         call.grant.lease_revoked(self.lease);
@@ -120,8 +114,8 @@ pub struct KvLeases {
     pub max: Option<usize>,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct LeaseListPage {
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct LeaseListPage {
     leases: Vec<LeaseListEntry>,
     has_more: bool,
     /// False if the leader runs release 0.1.0, which shows only the leases that have keys.
@@ -131,7 +125,7 @@ pub(crate) struct LeaseListPage {
     next_after: Option<LeaseId>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct LeaseListEntry {
     lease: LeaseId,
     keys: Vec<String>,
@@ -139,7 +133,7 @@ struct LeaseListEntry {
     details: Option<LeaseDetails>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct LeaseDetails {
     ttl_ms: u64,
     remaining_ms: u64,
@@ -163,8 +157,6 @@ impl From<&LeaseStatus> for LeaseListEntry {
 }
 
 impl Handler for KvLeases {
-    type Response = LeaseListPage;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let Self { mut after, max } = self;
         if max == Some(0) {

@@ -38,8 +38,8 @@ pub struct KvRange {
     pub within_ms: Option<u64>,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct KvRangePage {
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct KvRangePage {
     items: Vec<KeyFields>,
     has_more: bool,
     revision: u64,
@@ -49,8 +49,6 @@ pub(crate) struct KvRangePage {
 }
 
 impl Handler for KvRange {
-    type Response = KvRangePage;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let Self { prefix, from, after, keys_only, max, level, within_ms } = self;
         let (kv, level, prefix) =
@@ -117,16 +115,14 @@ pub struct KvDeletePrefix {
     pub within_ms: Option<u64>,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct KvDeletePrefixResult {
-    prefix: String,
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct KvDeletePrefixResult {
+    pub prefix: String,
     /// Number of deleted keys.
-    deleted: u64,
+    pub deleted: u64,
 }
 
 impl Handler for KvDeletePrefix {
-    type Response = KvDeletePrefixResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         if self.prefix.is_empty() && !self.force {
             return Err(RequestFailure::invalid(

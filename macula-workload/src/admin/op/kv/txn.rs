@@ -21,8 +21,8 @@ pub struct KvTxn {
     pub within_ms: Option<u64>,
 }
 
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct KvTxnResult {
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct KvTxnResult {
     /// True if all conditions were true.
     held: bool,
     revision: u64,
@@ -30,7 +30,7 @@ pub(crate) struct KvTxnResult {
     results: Vec<KeyOperationResult>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct KeyOperationResult {
     /// `get`, `put` or `delete`.
     #[serde(rename = "do")]
@@ -41,8 +41,6 @@ struct KeyOperationResult {
 }
 
 impl Handler for KvTxn {
-    type Response = KvTxnResult;
-
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let KvTxnRequest { conditions, then, otherwise } = self.txn;
         let [then, otherwise] =

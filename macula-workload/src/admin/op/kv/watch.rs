@@ -28,7 +28,7 @@ pub struct KvWatch {
 }
 
 /// Change of a key.
-#[derive(Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct KeyEvent {
     #[serde(flatten)]
     key: KeyFields,

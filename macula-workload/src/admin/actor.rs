@@ -21,6 +21,7 @@ use super::context::NodeContext;
 use super::dispatch::{AdminCall, ParsedRequest, deny};
 use super::failure::{RequestFailure, SocketResponse, shortened};
 use super::json_value::ExactValue;
+use super::limits::too_many_requests;
 use super::operation::OperationEntry;
 use super::scope::Grant;
 use super::stream::{EventStream, LAST_EVENT_ID, NOTICES, Resumption};
@@ -180,19 +181,24 @@ impl RequestQueue {
 }
 
 /// Parses the line of a request.
-fn parse(line: &[u8]) -> Result<(&'static OperationEntry, ParsedRequest, Resumption), String> {
-    ExactValue::check_integers(line)?;
-    let mut fields: Map<String, Value> =
-        serde_json::from_slice(line).map_err(|error| error.to_string())?;
+fn parse(
+    line: &[u8],
+) -> Result<(&'static OperationEntry, ParsedRequest, Resumption), RequestFailure> {
+    ExactValue::check_integers(line).map_err(malformed)?;
+    let mut fields: Map<String, Value> = serde_json::from_slice(line).map_err(malformed)?;
     let command = fields.remove("command").unwrap_or_default();
-    let command = command.as_str().ok_or("missing field `command`")?;
+    let command = command.as_str().ok_or_else(|| malformed("missing field `command`"))?;
     let entry = OperationEntry::find(command)
-        .ok_or_else(|| format!("unknown command {:?}", shortened(command)))?;
+        .ok_or_else(|| malformed(format!("unknown command {:?}", shortened(command))))?;
     let mut take =
         |name| entry.event_schema.and_then(|_is_stream| fields.remove(name)).unwrap_or_default();
     let resumption = Resumption::new(take(LAST_EVENT_ID).as_str(), take(NOTICES) == true);
-    let request = (entry.parse)(fields.into()).map_err(|error| error.to_string())?;
+    let request = (entry.parse)(fields.into()).map_err(malformed)?;
     Ok((entry, request, resumption))
+}
+
+fn malformed(reason: impl std::fmt::Display) -> RequestFailure {
+    RequestFailure::invalid(format!("invalid request: {reason}"))
 }
 
 /// Reads one request, and responds to it.
@@ -210,24 +216,16 @@ async fn serve(
     let (entry, request, resumption) = match parse(&line) {
         Ok(parsed) => parsed,
         Err(_) if read.get_ref().limit() == 0 && !line.ends_with(b"\n") => {
-            return fail(
-                &mut write,
-                RequestFailure::invalid(format!("the request has more than {LINE_LEN_MAX} bytes")),
-            )
-            .await;
+            let reason = format!("the request has more than {LINE_LEN_MAX} bytes");
+            return fail(&mut write, RequestFailure::invalid(reason)).await;
         }
-        Err(reason) => {
-            return fail(&mut write, RequestFailure::invalid(format!("invalid request: {reason}")))
-                .await;
-        }
+        Err(failure) => return fail(&mut write, failure).await,
     };
     let waits = !entry.has_reserve && matches!(request, ParsedRequest::Single(_));
     let slot = if waits { queue.acquire_slot().await } else { None };
     if waits && slot.is_none() {
         context.get().inspect(|node| node.limits.count_refusal("requests"));
-        let reason =
-            format!("too many concurrent requests (at most {QUEUED_MAX}): try again later");
-        return fail(&mut write, RequestFailure::new(ErrorCode::Overloaded, reason)).await;
+        return fail(&mut write, too_many_requests(QUEUED_MAX)).await;
     }
     let Some(node) = context.get() else {
         return fail(&mut write, RequestFailure::unavailable("the node is not up yet")).await;

@@ -78,11 +78,11 @@ impl AdminLimits {
         self.connections_max.min((self.files_max)() / 2).max(CONNECTIONS_MIN)
     }
 
-    /// Returns a permit for an HTTP request, or the message of its refusal.
-    pub(super) fn http_request(&self, has_reserve: bool) -> Result<LimitPermit, String> {
+    /// Returns a permit for an HTTP request.
+    pub(super) fn http_request(&self, has_reserve: bool) -> Result<LimitPermit, RequestFailure> {
         let max = REQUESTS_MAX.min(self.connections_max() / 8);
         self.acquire(&self.http_requests, max, has_reserve, "requests")
-            .ok_or_else(|| format!("too many concurrent requests (at most {max}): try again later"))
+            .ok_or_else(|| too_many_requests(max))
     }
 
     /// Returns a permit for a stream over HTTP, which holds the guard of its connection.
@@ -150,6 +150,12 @@ impl AdminLimits {
         self.count_refusal(limit);
         None
     }
+}
+
+/// Returns the refusal of a request while `max` others are open.
+pub(super) fn too_many_requests(max: usize) -> RequestFailure {
+    let reason = format!("too many concurrent requests (at most {max}): try again later");
+    RequestFailure::new(ErrorCode::Overloaded, reason)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! seeds are gone, and its counters.
 
 use std::collections::HashSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,9 +29,9 @@ pub(super) fn read(path: Option<&Path>) -> RoutingSnapshot {
     let Some(path) = path.filter(|path| path.symlink_metadata().is_ok()) else {
         return RoutingSnapshot::default();
     };
-    let text = read_public(path).map_err(|error| error.to_string());
-    let table = text.and_then(|text| {
-        serde_json::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))
+    let table = read_public(path).map_err(io::Error::other).and_then(|text| {
+        let invalid = |error| io::Error::other(format!("{}: {error}", path.display()));
+        serde_json::from_str(&text).map_err(invalid)
     });
     table.unwrap_or_else(|error| {
         tracing::warn!(%error, "ignored the saved routing table");
@@ -41,22 +42,62 @@ pub(super) fn read(path: Option<&Path>) -> RoutingSnapshot {
 /// Periodic writer of the routing table, until it is dropped.
 #[derive(Debug)]
 pub(super) struct RoutingTableSaver {
-    path: PathBuf,
-    mesh: Mesh,
+    file: Arc<RoutingTableFile>,
     task: AbortHandle,
-    /// The error that was logged last.
-    last_error: Arc<Mutex<Option<String>>>,
+}
+
+impl RoutingTableSaver {
+    pub(super) fn start(path: PathBuf, mesh: Mesh) -> Self {
+        let file = Arc::new(RoutingTableFile { path, mesh, last_error: Mutex::default() });
+        Self { task: tokio::spawn(Arc::clone(&file).save_periodically()).abort_handle(), file }
+    }
 }
 
 impl Drop for RoutingTableSaver {
     fn drop(&mut self) {
         self.task.abort();
-        log_once(&self.last_error, write(&self.path, &self.mesh).err());
+        log_once(&self.file.last_error, self.file.write());
+    }
+}
+
+#[derive(Debug)]
+struct RoutingTableFile {
+    path: PathBuf,
+    mesh: Mesh,
+    /// The error that was logged last.
+    last_error: Mutex<Option<String>>,
+}
+
+impl RoutingTableFile {
+    async fn save_periodically(self: Arc<Self>) {
+        let (mut written, mut waited) = (0, Duration::ZERO);
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            waited += POLL_INTERVAL;
+            let entries = self.mesh.dht().saved().entries.len();
+            if entries != written || waited >= WRITE_INTERVAL {
+                let file = Arc::clone(&self);
+                // A slow disk holds nothing else up.
+                let done = tokio::task::spawn_blocking(move || file.write()).await;
+                log_once(&self.last_error, done.map_err(io::Error::other).and_then(|done| done));
+                (written, waited) = (entries, Duration::ZERO);
+            }
+        }
+    }
+
+    /// Writes the table, unless it is empty: then the existing file is more useful.
+    fn write(&self) -> io::Result<()> {
+        let table = table(&self.mesh);
+        if table.entries.is_empty() {
+            return Ok(());
+        }
+        write_private(&self.path, &serde_json::to_vec(&table)?).map_err(io::Error::other)
     }
 }
 
 /// Logs an error once, for as long as it stays the same.
-fn log_once(last_error: &Mutex<Option<String>>, failed: Option<String>) {
+fn log_once(last_error: &Mutex<Option<String>>, written: io::Result<()>) {
+    let failed = written.err().map(|error| error.to_string());
     let mut last_error = last_error.lock();
     if let Some(error) = failed.as_deref().filter(|_| failed != *last_error) {
         tracing::warn!(
@@ -65,30 +106,6 @@ fn log_once(last_error: &Mutex<Option<String>>, failed: Option<String>) {
         );
     }
     *last_error = failed;
-}
-
-impl RoutingTableSaver {
-    pub(super) fn start(path: PathBuf, mesh: Mesh) -> Self {
-        let (task_path, task_mesh) = (path.clone(), mesh.clone());
-        let last_error = Arc::<Mutex<Option<String>>>::default();
-        let last = Arc::clone(&last_error);
-        let task = tokio::spawn(async move {
-            let (mut written, mut waited) = (0, Duration::ZERO);
-            loop {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                waited += POLL_INTERVAL;
-                let entries = task_mesh.dht().saved().entries.len();
-                if entries != written || waited >= WRITE_INTERVAL {
-                    let (path, mesh) = (task_path.clone(), task_mesh.clone());
-                    // A slow disk holds nothing else up.
-                    let done = tokio::task::spawn_blocking(move || write(&path, &mesh)).await;
-                    log_once(&last, done.unwrap_or_else(|panic| Err(panic.to_string())).err());
-                    (written, waited) = (entries, Duration::ZERO);
-                }
-            }
-        });
-        Self { path, mesh, task: task.abort_handle(), last_error }
-    }
 }
 
 /// Stores what a node's counters observe, every [`WRITE_INTERVAL`] and at the end.
@@ -134,16 +151,6 @@ fn table(mesh: &Mesh) -> RoutingSnapshot {
     table
 }
 
-/// Writes the table, unless it is empty: then the existing file is more useful.
-fn write(path: &Path, mesh: &Mesh) -> Result<(), String> {
-    let table = table(mesh);
-    if table.entries.is_empty() {
-        return Ok(());
-    }
-    let bytes = serde_json::to_vec(&table).map_err(|error| error.to_string())?;
-    write_private(path, &bytes).map_err(|error| error.to_string())
-}
-
 #[cfg(test)]
 mod tests {
     use crate::tests::{in_own_process, logged};
@@ -154,7 +161,10 @@ mod tests {
             let last_error = parking_lot::Mutex::default();
             let lines =
                 [Some("full"), Some("full"), None, Some("full"), Some("gone")].map(|error| {
-                    super::log_once(&last_error, error.map(str::to_owned));
+                    super::log_once(
+                        &last_error,
+                        error.map(std::io::Error::other).map_or(Ok(()), Err),
+                    );
                     logged("the routing table was not saved").len()
                 });
             assert_eq!(lines, [1, 1, 1, 2, 3]);

@@ -44,14 +44,11 @@ impl TargetArgs {
 }
 
 /// Parses the value of `--within`: the time for which the node waits for others.
-pub(super) fn within(text: &str) -> Result<Duration, String> {
-    let span = positive_duration(text)?;
-    let max = || humantime::format_duration(WITHIN_MAX);
-    if span <= WITHIN_MAX {
-        Ok(span)
-    } else {
-        Err(format!("the duration must be at most {}", max()))
-    }
+pub(super) fn within(text: &str) -> anyhow::Result<Duration> {
+    let span = positive_duration(text).map_err(anyhow::Error::msg)?;
+    let max = humantime::format_duration(WITHIN_MAX);
+    anyhow::ensure!(span <= WITHIN_MAX, "the duration must be at most {max}");
+    Ok(span)
 }
 
 /// Converts a duration to milliseconds.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use macula_workload::admin::op::crdt::CrdtEvent;
 use macula_workload::admin::{CrdtUpdate, op};
 use serde_json::Value;
@@ -197,18 +198,17 @@ pub(super) enum CrdtCommand {
     },
 }
 
-fn parse_increment(text: &str) -> Result<i64, String> {
-    text.parse().map_err(|_no_number| {
-        format!("a counter takes whole numbers from {} to {}", i64::MIN, i64::MAX)
-    })
+fn parse_increment(text: &str) -> anyhow::Result<i64> {
+    let (min, max) = (i64::MIN, i64::MAX);
+    text.parse().map_err(|_no_number| anyhow!("a counter takes whole numbers from {min} to {max}"))
 }
 
-fn level(text: &str) -> Result<String, String> {
+fn level(text: &str) -> anyhow::Result<String> {
     let is_word = ["local", "majority", "all"].contains(&text);
     if is_word || text.parse::<u32>().is_ok_and(|number| number > 0) {
         return Ok(text.to_owned());
     }
-    Err("the level must be local, majority, all, or a number of members from 1".to_owned())
+    bail!("the level must be local, majority, all, or a number of members from 1")
 }
 
 impl LevelArgs {
@@ -223,13 +223,9 @@ fn parse_value(text: &str, parse: bool) -> Result<Value, CommandFailure> {
 }
 
 /// Parses the name of a bucket. Refuses a key, which is a likely mistake: keys are `bucket/rest`.
-fn bucket(name: &str) -> Result<String, String> {
-    match name.split_once('/') {
-        Some((bucket, _)) => Err(format!(
-            "the name of a bucket has no \"/\": write {bucket:?}, or use a command for keys"
-        )),
-        None => Ok(name.to_owned()),
-    }
+fn bucket(name: &str) -> anyhow::Result<String> {
+    let Some((bucket, _)) = name.split_once('/') else { return Ok(name.to_owned()) };
+    bail!("the name of a bucket has no \"/\": write {bucket:?}, or use a command for keys")
 }
 
 pub(super) fn run(command: &CrdtCommand) -> Result<(), CommandFailure> {
@@ -310,7 +306,7 @@ fn change(target: &TargetArgs, request: op::CrdtChange) -> Result<(), CommandFai
         done.print(target, |_done| format!("changed {key:?}: {reached} nodes have the change"))?;
     }
     let Some(wanted) = done.wanted else { return ensure(has_changed, "nothing to remove") };
-    Err(CommandFailure::Runtime(anyhow::anyhow!(
+    Err(CommandFailure::Runtime(anyhow!(
         "{reached} members were reached in time, and {wanted} were requested. The change is stored on this node and will reach the others: do not repeat the command"
     )))
 }

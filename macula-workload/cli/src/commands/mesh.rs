@@ -92,13 +92,10 @@ pub(super) enum DhtCommand {
 }
 
 /// Parses a duration of at least one second.
-fn seconds(text: &str) -> Result<Duration, String> {
-    let span = duration(text)?;
-    if span.as_secs() > 0 {
-        Ok(span)
-    } else {
-        Err("the duration must be at least one second".to_owned())
-    }
+fn seconds(text: &str) -> anyhow::Result<Duration> {
+    let span = duration(text).map_err(anyhow::Error::msg)?;
+    anyhow::ensure!(span.as_secs() > 0, "the duration must be at least one second");
+    Ok(span)
 }
 
 pub(super) fn peers(args: &PeersArgs) -> Result<(), CommandFailure> {

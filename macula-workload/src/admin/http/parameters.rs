@@ -6,6 +6,7 @@ use http::Method;
 use schemars::SchemaGenerator;
 use serde_json::{Map, Value, json};
 
+use crate::admin::failure::RequestFailure;
 use crate::admin::operation::OperationEntry;
 use crate::admin::stream::LAST_EVENT_ID;
 
@@ -70,13 +71,14 @@ impl ApiRoute {
         Some(Self { entry, method, path, description, parameters: parameters.collect() })
     }
 
-    /// Collects the fields of a request, or returns the error for the client.
+    /// Collects the fields of a request.
     pub(super) fn fields(
         &self,
         path: &[(&str, &str)],
         query: &[(String, String)],
         mut body: Map<String, Value>,
-    ) -> Result<Map<String, Value>, String> {
+    ) -> Result<Map<String, Value>, RequestFailure> {
+        let invalid = |reason: String| Err(RequestFailure::invalid(reason));
         let mut fields = Map::new();
         for parameter in &self.parameters {
             let name = &parameter.name;
@@ -88,7 +90,7 @@ impl ApiRoute {
                     let mut values = query.iter().filter(|(of, _)| of == name);
                     let value = values.next().map(|(_, text)| parameter.parse(text));
                     if values.next().is_some() {
-                        return Err(format!("{name} is given more than once"));
+                        return invalid(format!("{name} is given more than once"));
                     }
                     value
                 }
@@ -97,7 +99,7 @@ impl ApiRoute {
             match value {
                 Some(value) => drop(fields.insert(name.clone(), value?)),
                 None if parameter.is_required => {
-                    return Err(format!("{name} is missing: {}", parameter.description()));
+                    return invalid(format!("{name} is missing: {}", parameter.description()));
                 }
                 None => {}
             }
@@ -112,14 +114,17 @@ impl ApiRoute {
             None => Ok(fields),
             Some(name) if self.parameters.iter().any(|of| of.name == *name) => {
                 let location = if unknown.is_some() { "query" } else { "body" };
-                Err(format!(
+                invalid(format!(
                     "parameter {name:?} does not belong in the {location}: /api/v1/openapi.json shows its place"
                 ))
             }
             Some(name) => {
                 let names: Vec<_> =
                     self.parameters.iter().map(|parameter| parameter.name.as_str()).collect();
-                Err(format!("unknown parameter {name:?}; this request has: {}", names.join(", ")))
+                invalid(format!(
+                    "unknown parameter {name:?}; this request has: {}",
+                    names.join(", ")
+                ))
             }
         }
     }
@@ -137,8 +142,10 @@ impl RouteParameter {
     }
 
     /// Converts the text in a path or a query.
-    fn parse(&self, text: &str) -> Result<Value, String> {
-        let invalid = |expected: &str| format!("{}: {text:?} is not {expected}", self.name);
+    fn parse(&self, text: &str) -> Result<Value, RequestFailure> {
+        let invalid = |expected: &str| {
+            RequestFailure::invalid(format!("{}: {text:?} is not {expected}", self.name))
+        };
         Ok(match self.json_type() {
             Some("integer") => {
                 text.parse::<u64>().map_err(|_error| invalid("a whole number"))?.into()
@@ -186,7 +193,10 @@ mod tests {
         )
         .unwrap();
         let errors = [("max", "many"), ("keys_only", "1"), ("prefx", "a")].map(|(name, value)| {
-            route.fields(&[], &[(name.to_owned(), value.to_owned())], Map::new()).unwrap_err()
+            route
+                .fields(&[], &[(name.to_owned(), value.to_owned())], Map::new())
+                .unwrap_err()
+                .message
         });
         insta::assert_snapshot!(errors.join("\n"));
     }

@@ -261,20 +261,13 @@ async fn api(
     let (entry, (head, body)) = (route.entry, request.into_parts());
     let (grant, client) = state.authorize(&route, connection.address, &head.headers)?;
     // The permit also limits the memory of bodies.
-    let overloaded = |reason| {
-        HttpFailure(
-            StatusCode::TOO_MANY_REQUESTS,
-            RequestFailure::new(ErrorCode::Overloaded, reason),
-        )
-    };
+    let overloaded = |failure| HttpFailure(StatusCode::TOO_MANY_REQUESTS, failure);
     let _permit = state.limits.http_request(entry.has_reserve).map_err(overloaded)?;
     let _busy = connection.activity.busy();
     let body = read_body(body).await?;
     let path = path.map_err(|rejection| RequestFailure::invalid(rejection.body_text()))?;
     let query = parse_query(head.uri.query().unwrap_or_default())?;
-    let mut fields = route
-        .fields(&path.iter().collect::<Vec<_>>(), &query, body)
-        .map_err(RequestFailure::invalid)?;
+    let mut fields = route.fields(&path.iter().collect::<Vec<_>>(), &query, body)?;
     let in_query = fields.remove(LAST_EVENT_ID).unwrap_or_default();
     let request = (entry.parse)(fields.into()).map_err(RequestFailure::invalid)?;
     let mut call =

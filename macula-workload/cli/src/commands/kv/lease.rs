@@ -60,11 +60,9 @@ pub(in crate::commands) enum LeaseCommand {
 }
 
 /// Parses a TTL. A plain number is in seconds, as with etcdctl.
-pub(super) fn ttl(text: &str) -> Result<Duration, String> {
-    match text.parse() {
-        Ok(seconds) => Ok(Duration::from_secs(seconds)),
-        Err(_no_number) => duration(text),
-    }
+pub(super) fn ttl(text: &str) -> anyhow::Result<Duration> {
+    let seconds = text.parse().map(Duration::from_secs);
+    seconds.or_else(|_no_number| duration(text)).map_err(anyhow::Error::msg)
 }
 
 pub(super) fn run(command: &LeaseCommand) -> Result<(), CommandFailure> {

@@ -1,6 +1,6 @@
 //! `macula kv txn`: several operations as one atomic step, in a subset of the syntax of `etcdctl txn`.
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use macula_workload::admin::op;
 use macula_workload::admin::txn::{KeyCondition, KeyOperation, KeyPredicate, KvTxnRequest};
 use macula_workload::kv::limits::TXN_LEN_MAX;
@@ -66,27 +66,27 @@ fn line(result: &Value) -> String {
 }
 
 /// Parses a transaction. An error names the line.
-fn parse(text: &str) -> Result<KvTxnRequest, String> {
+fn parse(text: &str) -> anyhow::Result<KvTxnRequest> {
     let (mut txn, mut part) = (KvTxnRequest::default(), 0);
     for (number, line) in (1..).zip(text.lines()) {
-        let at = |reason: String| format!("line {number}: {reason}");
+        let at = |reason: anyhow::Error| anyhow!("line {number}: {reason}");
         match (line.trim(), part) {
             ("", _) => part += 1,
             (line, 0) => txn.conditions.push(condition(line).map_err(at)?),
             (line, 1) => txn.then.push(operation(line).map_err(at)?),
             (line, 2) => txn.otherwise.push(operation(line).map_err(at)?),
-            _ => return Err(at("a transaction has only three parts".to_owned())),
+            _ => return Err(at(anyhow!("a transaction has only three parts"))),
         }
     }
     match txn.then.is_empty() && txn.otherwise.is_empty() {
-        true => Err("there is no operation; `macula kv txn --help` shows an example".to_owned()),
+        true => bail!("there is no operation; `macula kv txn --help` shows an example"),
         false => Ok(txn),
     }
 }
 
-fn condition(line: &str) -> Result<KeyCondition, String> {
+fn condition(line: &str) -> anyhow::Result<KeyCondition> {
     let invalid = || {
-        format!(
+        anyhow!(
             "{line:?} is not a condition: write value(KEY) = TEXT, mod(KEY) = REVISION or create(KEY) = REVISION"
         )
     };
@@ -106,7 +106,7 @@ fn condition(line: &str) -> Result<KeyCondition, String> {
         return Err(invalid());
     }
     let revision =
-        || value.parse::<u64>().map_err(|_no_number| format!("{value:?} is not a revision"));
+        || value.parse::<u64>().map_err(|_no_number| anyhow!("{value:?} is not a revision"));
     let holds = match (of.trim(), sign) {
         ("value" | "val", "=") => KeyPredicate::Value(value),
         ("mod" | "create" | "version" | "ver", "=") if revision()? == 0 => {
@@ -122,7 +122,7 @@ fn condition(line: &str) -> Result<KeyCondition, String> {
     Ok(KeyCondition { key, holds })
 }
 
-fn operation(line: &str) -> Result<KeyOperation, String> {
+fn operation(line: &str) -> anyhow::Result<KeyOperation> {
     let (mut words, mut rest) = (Vec::new(), line);
     while !rest.is_empty() {
         let (next, after) = word(rest)?;
@@ -136,12 +136,12 @@ fn operation(line: &str) -> Result<KeyOperation, String> {
             Ok(KeyOperation::Put { key: key.to_owned(), value: value.to_owned() })
         }
         ["del" | "delete", key] => Ok(KeyOperation::Delete { key: key.to_owned() }),
-        _ => Err(format!("{line:?} is not an operation: write put KEY VALUE, get KEY or del KEY")),
+        _ => bail!("{line:?} is not an operation: write put KEY VALUE, get KEY or del KEY"),
     }
 }
 
 /// Returns the first word of a text, and the rest after the space.
-fn word(text: &str) -> Result<(String, &str), String> {
+fn word(text: &str) -> anyhow::Result<(String, &str)> {
     let Some(quoted) = text.strip_prefix('"') else {
         let end = text.find(char::is_whitespace).unwrap_or(text.len());
         let (word, rest) = text.split_at(end);
@@ -160,7 +160,7 @@ fn word(text: &str) -> Result<(String, &str), String> {
             other => word.push(other),
         }
     }
-    Err(format!("{text:?} has no closing quotation mark"))
+    bail!("{text:?} has no closing quotation mark")
 }
 
 #[cfg(test)]
@@ -208,7 +208,7 @@ mod tests {
             ("\nget \"a", "no closing"),
             ("\nget a\n\nget a\n\nget a", "three parts"),
         ] {
-            let response = parse(script).unwrap_err();
+            let response = parse(script).unwrap_err().to_string();
             assert!(response.contains(reason), "{script:?}: {response}");
         }
     }

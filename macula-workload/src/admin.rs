@@ -13,6 +13,7 @@ mod download;
 mod failure;
 pub(crate) mod http;
 mod json_value;
+mod legacy;
 mod limits;
 mod naming;
 #[doc(hidden)]

@@ -1,5 +1,6 @@
 //! Requests to a running node through its admin socket, and access to the fields of responses.
 
+pub(super) mod legacy;
 mod lenient;
 
 use std::fmt::Display;
@@ -137,16 +138,18 @@ pub(super) fn exchange(
     request: impl Into<AdminRequest>,
     upload: &[u8],
 ) -> Result<(Value, Vec<u8>), CommandFailure> {
-    request.into().exchange(&socket(target)?, upload).map_err(|error| {
-        let message = "the node runs an earlier release, which does not know this command: upgrade the node, or ask another one";
-        let unsupported = || admin::Error::Failed { code: ErrorCode::Unsupported, message: message.to_owned() };
-        request_failure(target, if is_unknown_request(&error) { unsupported() } else { error })
-    })
+    let response = request.into().exchange(&socket(target)?, upload);
+    response.map_err(|error| request_failure(target, legacy::explain(error)))
 }
 
-/// Returns true if the node runs an earlier release, which does not know a request or one of its fields.
-pub(super) fn is_unknown_request(error: &admin::Error) -> bool {
-    matches!(error, admin::Error::Wrong(reason) if reason.starts_with("invalid request: unknown "))
+/// Sends a request with `optional` fields, which a node of an earlier release does not get.
+pub(super) fn send_optional(
+    target: &TargetArgs,
+    request: AdminRequest,
+    optional: &[&str],
+) -> Result<Value, CommandFailure> {
+    legacy::send(&socket(target)?, request, optional)
+        .map_err(|error| request_failure(target, error))
 }
 
 /// Failure of a request of a command with `--json`.

@@ -2,14 +2,13 @@
 
 mod resume;
 
-use std::path::Path;
 use std::time::Duration;
 
 use macula_core::escape;
-use macula_workload::admin::{AdminRequest, Error};
+use macula_workload::admin::Error;
 use serde_json::{Value, json};
 
-use super::client::{TargetArgs, is_unknown_request, request_failure, socket};
+use super::client::{TargetArgs, legacy, request_failure, socket};
 use super::report::string;
 use super::typed::add_json;
 use super::{CommandFailure, print, print_json, print_stderr};
@@ -46,7 +45,7 @@ pub(super) fn follow(
     let (mut is_lost, mut is_refused, mut printed) = (false, false, Ok(()));
     loop {
         let (request, last_id, mut has_begun) = (resume.request(), resume.last_id(), false);
-        let each = |value: Value| {
+        let mut each = |value: Value| {
             // The first response only describes the stream.
             if !std::mem::replace(&mut has_begun, true) {
                 if let Some(missed) = resume.on_begin(&value, is_lost) {
@@ -58,7 +57,7 @@ pub(super) fn follow(
             printed = printer.print(&mut resume, value);
             printer.left > 0 && printed.is_ok()
         };
-        let Err(error) = open(&socket, &request, last_id, each) else {
+        let Err(error) = legacy::follow(&socket, &request, last_id, &mut each) else {
             return Ok(printed?);
         };
         // Without a majority the start revision of a watch is unknown.
@@ -86,19 +85,6 @@ pub(super) fn follow(
         }
         is_lost = true;
         std::thread::sleep(POLL_INTERVAL);
-    }
-}
-
-/// Follows a stream with ids and notices, or without them at a node of an earlier release.
-fn open(
-    socket: &Path,
-    request: &AdminRequest,
-    last_event_id: Option<String>,
-    mut each: impl FnMut(Value) -> bool,
-) -> Result<(), Error> {
-    match request.clone().with_notices(last_event_id).follow(socket, &mut each) {
-        Err(error) if is_unknown_request(&error) => request.follow(socket, each),
-        followed => followed,
     }
 }
 

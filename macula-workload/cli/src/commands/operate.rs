@@ -13,8 +13,9 @@ use macula_workload::supervision::TreeNode;
 
 use super::client::{
     Response, TargetArgs, ensure, exchange, millis, not_found, print_response, query, send,
+    send_optional,
 };
-use super::force::{ForceArgs, send_forced};
+use super::force::ForceArgs;
 use super::report::{count, details, node_name, report, span};
 use super::voters::{VoterLoss, is_voter_loss};
 use super::{
@@ -181,7 +182,8 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), CommandFailure> {
         return cancel_drain(&args.target);
     }
     let request = op::Drain { within_ms: millis(args.within), force: args.force.force };
-    let done = Response::<DrainResult>::new(send_forced(&args.target, request.into())?)?;
+    let done = send_optional(&args.target, request.into(), &["force"])?;
+    let done = Response::<DrainResult>::new(done)?;
     let is_complete = (done.calls, done.messages) == (0, 0);
     done.print(&args.target, |done| match is_complete {
         true => "the node accepts no new calls, and can be stopped".to_owned(),

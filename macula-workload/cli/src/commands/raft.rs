@@ -7,8 +7,8 @@ use anyhow::Context as _;
 use macula_workload::admin::op::raft::{ClusterStatus, RecoveryPlan};
 use macula_workload::admin::{AdminRequest, op};
 
-use super::client::{Response, TargetArgs, ensure, send};
-use super::force::{ForceArgs, send_forced};
+use super::client::{Response, TargetArgs, ensure, send, send_optional};
+use super::force::ForceArgs;
 use super::report::{count, report, span};
 use super::{CommandFailure, escaped, print, print_stderr};
 
@@ -130,7 +130,7 @@ pub(super) fn run(command: &RaftCommand) -> Result<(), CommandFailure> {
         confirm(target, *yes)?;
     }
     let (target, request, done) = command.clone().into_request();
-    let status = Response::<ClusterStatus>::new(send_forced(&target, request)?)?;
+    let status = Response::<ClusterStatus>::new(send_optional(&target, request, &["force"])?)?;
     status.print(&target, |status| format!("{done}{}", format_status(status)))?;
     match command {
         RaftCommand::Status(_) => ensure_available(&status),

@@ -8,8 +8,8 @@ use macula_workload::admin::{self, AdminRequest, op};
 use serde_json::Value;
 
 use super::super::client::{
-    Response, TargetArgs, is_unknown_request, list, millis, print_response, query, request_failure,
-    send, socket,
+    Response, TargetArgs, list, millis, print_response, query, request_failure, send_optional,
+    socket,
 };
 use super::super::report::{count, report, span, table};
 use super::super::{CommandFailure, duration, print_stderr};
@@ -100,15 +100,10 @@ const PAGE_MAX: usize = 1_000;
 
 /// Returns the last page of the leases, with the leases of all pages.
 fn all_leases(target: &TargetArgs) -> Result<Value, CommandFailure> {
-    let (socket, mut leases, mut after) = (socket(target)?, Vec::new(), None);
+    let (mut leases, mut after) = (Vec::new(), None);
     loop {
         let request = AdminRequest::from(op::KvLeases { after, max: Some(PAGE_MAX) });
-        let mut page = match request.send(&socket) {
-            Err(error) if is_unknown_request(&error) => {
-                return send(target, op::KvLeases { after: None, max: None });
-            }
-            response => response.map_err(|error| request_failure(target, error))?,
-        };
+        let mut page = send_optional(target, request, &["after", "max"])?;
         leases.extend_from_slice(list(&page, "leases"));
         after = page.get("next_after").and_then(Value::as_u64);
         if after.is_none() {

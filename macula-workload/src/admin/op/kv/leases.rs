@@ -1,6 +1,5 @@
 //! Operations on leases.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use macula_platform::kv::command::{KvRejection, LeaseId};
@@ -11,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::client;
 use crate::admin::dispatch::AdminCall;
 use crate::admin::failure::RequestFailure;
+use crate::admin::legacy;
 use crate::admin::op::millis;
 use crate::admin::operation::Handler;
 use crate::admin::scope::DataResource;
@@ -192,22 +192,10 @@ impl Handler for KvLeases {
 
 /// Returns the leases that keys have.
 async fn leases_of_keys(kv: &Kv) -> Result<LeaseListPage, RequestFailure> {
-    let (mut pages, mut leases) = (kv.prefix(""), BTreeMap::<LeaseId, Vec<String>>::new());
-    while let Some(page) = pages.next().await? {
-        for (key, item) in page.items {
-            if let Some(lease) = item.lease {
-                leases.entry(lease).or_default().push(String::from_utf8_lossy(&key).into_owned());
-            }
-        }
-    }
+    let leases = legacy::keys_by_lease(kv).await?.into_iter();
     let leases =
-        leases.into_iter().map(|(lease, keys)| LeaseListEntry { lease, keys, details: None });
-    Ok(LeaseListPage {
-        leases: leases.collect(),
-        has_more: false,
-        complete: false,
-        next_after: None,
-    })
+        leases.map(|(lease, keys)| LeaseListEntry { lease, keys, details: None }).collect();
+    Ok(LeaseListPage { leases, has_more: false, complete: false, next_after: None })
 }
 
 #[cfg(test)]

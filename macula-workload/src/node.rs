@@ -25,6 +25,7 @@ mod voter;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use macula_core::audit::ChangeRecorder;
 use macula_core::clock::{Clock as _, TokioClock};
@@ -150,7 +151,7 @@ impl Builder {
         let runtime = NodeRuntime::new(lease.as_ref());
         let ending = (mesh.ending(), entities::Closer(entities.clone()));
         let guards = NodeGuards { _ending: ending, _detector: detector, _lease: lease };
-        tokio::spawn(end(root.events(), guards));
+        tokio::spawn(end(root.events(), guards).boxed());
         AdminInterfaces::observe(&context, &root);
         notices::start(&config, mesh.access(), awaited, || root.events());
         let table = config.table_file().map(|path| RoutingTableSaver::start(path, mesh.clone()));

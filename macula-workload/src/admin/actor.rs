@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::error_code::ErrorCode;
 use macula_core::path::InvalidId;
@@ -106,7 +106,7 @@ impl Actor for AdminSocket {
         let mut listening = JoinSet::new();
         match Listener::bind(&path) {
             Ok(listener) => {
-                listening.spawn(async move { listen(&listener, &context).await });
+                listening.spawn(async move { listen(&listener, &context).await }.boxed());
             }
             // A node is useful without it.
             Err(error) => {
@@ -154,11 +154,12 @@ async fn listen(listener: &Listener, context: &Arc<OnceLock<NodeContext>>) {
             continue;
         }
         let (context, queue) = (Arc::clone(context), Arc::clone(&queue));
-        clients.spawn(async move {
+        let serving = async move {
             if let Err(error) = Box::pin(serve(client, &context, permit, &queue)).await {
                 tracing::debug!(%error, "connection of an admin client failed");
             }
-        });
+        };
+        clients.spawn(serving.boxed());
     }
 }
 

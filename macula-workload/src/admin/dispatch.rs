@@ -56,29 +56,40 @@ pub(super) struct AdminResponse {
     pub(super) shortfall: Option<RequestFailure>,
 }
 
-/// Request with a single response.
+/// Methods of a [`Handler`] without its type. They only convert, since each operation compiles them again.
 pub(super) trait SingleRequest: Send {
-    fn respond<'a>(
+    fn used_data(&self) -> Vec<DataResource<'_>>;
+
+    fn named_nodes(&mut self) -> Vec<&mut String>;
+
+    /// Returns the fields of the request, if it is audited.
+    fn audited_fields(&self, scope: AdminScope) -> Option<Map<String, Value>>;
+
+    fn run<'a>(
         self: Box<Self>,
         call: &'a mut AdminCall<'_>,
     ) -> BoxFuture<'a, Result<AdminResponse, RequestFailure>>;
 }
 
 impl<O: Handler> SingleRequest for O {
-    fn respond<'a>(
-        mut self: Box<Self>,
+    fn used_data(&self) -> Vec<DataResource<'_>> {
+        self.resources()
+    }
+
+    fn named_nodes(&mut self) -> Vec<&mut String> {
+        self.nodes()
+    }
+
+    fn audited_fields(&self, scope: AdminScope) -> Option<Map<String, Value>> {
+        self.is_audited(scope).then(|| fields_of(self))
+    }
+
+    fn run<'a>(
+        self: Box<Self>,
         call: &'a mut AdminCall<'_>,
     ) -> BoxFuture<'a, Result<AdminResponse, RequestFailure>> {
         Box::pin(async move {
-            call.check_data(&self.resources())?;
-            Box::pin(naming::resolve_all(call.node, O::COMMAND, self.nodes())).await?;
-            let action =
-                self.is_audited(call.entry.scope).then(|| begin_action(call, fields_of(&*self)));
-            let response = self.handle(call).await;
-            if let Some(fields) = action {
-                end_action(call, fields, response.as_ref().err());
-            }
-            let response = response?;
+            let response = self.handle(call).await?;
             let mut json = serde_json::to_value(&response)
                 .map_err(|error| RequestFailure::new(ErrorCode::Failed, error))?;
             if !O::HAS_USER_DATA {
@@ -86,6 +97,23 @@ impl<O: Handler> SingleRequest for O {
             }
             Ok(AdminResponse { json, shortfall: O::shortfall(&response) })
         })
+    }
+}
+
+impl dyn SingleRequest {
+    /// Checks, handles and audits the request.
+    pub(super) async fn respond(
+        mut self: Box<Self>,
+        call: &mut AdminCall<'_>,
+    ) -> Result<AdminResponse, RequestFailure> {
+        call.check_data(&self.used_data())?;
+        Box::pin(naming::resolve_all(call.node, call.entry.command, self.named_nodes())).await?;
+        let action = self.audited_fields(call.entry.scope).map(|fields| begin_action(call, fields));
+        let response = self.run(call).await;
+        if let Some(fields) = action {
+            end_action(call, fields, response.as_ref().err());
+        }
+        response
     }
 }
 

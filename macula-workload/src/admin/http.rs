@@ -27,6 +27,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
+use futures_util::FutureExt as _;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -140,11 +141,12 @@ impl Actor for HttpServer {
         parts: AdminEndpointParts,
     ) -> Result<State, ActorProcessingErr> {
         let (mut serving, endpoint_address) = (JoinSet::new(), parts.endpoint_address.clone());
-        serving.spawn(telemetry::upkeep());
-        serving.spawn(async move {
+        serving.spawn(telemetry::upkeep().boxed());
+        let server = async move {
             let Err(error) = serve(parts).await;
             drop(myself.cast(AdminEndpointStopped(error.to_string())));
-        });
+        };
+        serving.spawn(server.boxed());
         Ok(State { endpoint_address, _serving: serving })
     }
 

@@ -4,7 +4,6 @@
 //! If the stream cannot continue there, it reports a gap.
 
 use std::fmt::Display;
-use std::future::ready;
 use std::marker::PhantomData;
 
 use futures_util::stream::{BoxStream, StreamExt as _, iter, unfold};
@@ -68,17 +67,17 @@ impl Resumption {
         permit: StreamPermit,
     ) -> (Value, EventStream) {
         let has_notices = self.has_notices;
-        let gap = gap.filter(|_| self.last_id.is_some()).map(|reason| Ok(StreamItem::gap(reason)));
-        let items = unfold((source, permit), |(mut source, permit)| async move {
-            Some((source.next_item().await?, (source, permit)))
+        let gap = gap.filter(|_| has_notices && self.last_id.is_some());
+        let gap = gap.map(|reason| Ok(StreamItem::<()>::gap(reason).into_json(true)));
+        let items = unfold((source, permit), move |(mut source, permit)| async move {
+            loop {
+                let item = source.next_item().await?;
+                if has_notices || !item.as_ref().is_ok_and(|item| item.notice.is_some()) {
+                    return Some((item.map(|item| item.into_json(has_notices)), (source, permit)));
+                }
+            }
         });
-        let events = iter(gap)
-            .chain(items)
-            .filter(move |item| {
-                ready(has_notices || !item.as_ref().is_ok_and(|item| item.notice.is_some()))
-            })
-            .map(move |item| item.map(|item| item.into_json(has_notices)));
-        (first.into_json(has_notices), events.boxed())
+        (first.into_json(has_notices), iter(gap).chain(items.boxed()).boxed())
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::task::JoinSet;
 
 use super::check::HealthCheck;
@@ -30,13 +31,13 @@ pub(crate) fn monitor(
     limits: NodeLimits,
     sync_interval: Option<Duration>,
 ) {
-    tasks.spawn(disk::watch(folders, check.reported.clone(), disk::write_page));
-    tasks.spawn(limits::watch(check.clone(), limits));
+    tasks.spawn(disk::watch(folders, check.reported.clone(), disk::write_page).boxed());
+    tasks.spawn(limits::watch(check.clone(), limits).boxed());
     if let Some(sync_interval) = sync_interval {
-        tasks.spawn(store::watch_voters(check.clone(), sync_interval));
+        tasks.spawn(store::watch_voters(check.clone(), sync_interval).boxed());
     }
     let (check, mut log) = (check.clone(), FindingLog::default());
-    tasks.spawn(async move { check.periodically(|health| log.update(health)).await });
+    tasks.spawn(async move { check.periodically(|health| log.update(health)).await }.boxed());
 }
 
 /// Log of the findings that begin and end. A finding is logged when two checks in a row have it.

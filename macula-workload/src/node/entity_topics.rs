@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use macula_infra::pubsub::{PubSub, PublishOutcome};
 use macula_platform::entity::EntityPublisher;
 use parking_lot::Mutex;
@@ -80,7 +81,7 @@ impl EntityPublisher for QueueingPublisher {
         state.len += body.len() + MESSAGE_OVERHEAD;
         state.waiting.entry(topic.to_owned()).or_default().push_back(body);
         if is_first {
-            tokio::spawn(self.clone().send_waiting(topic.to_owned()));
+            tokio::spawn(self.clone().send_waiting(topic.to_owned()).boxed());
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use macula_core::path::Path;
 use macula_core::settings::HOUR;
 use macula_core::supervision::Event;
@@ -31,9 +32,9 @@ pub(super) fn start(
     if config.tls.directory.is_some() {
         warn_of_unreserved_operations(access);
     }
-    drop(tokio::spawn(warn_of_missing_authentication(access.clone(), events())));
+    drop(tokio::spawn(warn_of_missing_authentication(access.clone(), events()).boxed()));
     if !awaited.is_empty() {
-        drop(tokio::spawn(warn_of_unused_policies(awaited, events())));
+        drop(tokio::spawn(warn_of_unused_policies(awaited, events()).boxed()));
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use futures_util::FutureExt as _;
 use macula_core::identity::file::{create_private_folder, remove_temporary_files};
 use macula_core::supervision::{ChildSpec, RunningTree};
 use macula_infra::membership::update::MemberRole;
@@ -118,12 +119,8 @@ impl AdminInterfaces {
     /// Connects the interfaces to the tree that has started.
     pub(super) fn observe(context: &NodeContext, root: &RunningTree) {
         let (members, entities) = (context.mesh.membership().events(), context.entities.clone());
-        tokio::spawn(
-            context
-                .events
-                .clone()
-                .record(root.events(), members, move |path| entities.supervisor_of(path)),
-        );
+        let (log, events) = (context.events.clone(), root.events());
+        tokio::spawn(log.record(events, members, move |path| entities.supervisor_of(path)).boxed());
         drop(context.tree.set(root.observer()));
     }
 
@@ -137,12 +134,14 @@ impl AdminInterfaces {
     ) -> JoinSet<()> {
         let (config, mut tasks) = (&*reloader.started_with, JoinSet::new());
         if !reloader.files.lock().is_empty() {
-            tasks.spawn(Arc::clone(reloader).watch_files());
+            tasks.spawn(Arc::clone(reloader).watch_files().boxed());
         }
-        tasks.spawn(Arc::clone(reloader).follow_hangups(hangups));
+        tasks.spawn(Arc::clone(reloader).follow_hangups(hangups).boxed());
         let has_ballast = check.consensus.voter.is_some() && config.store_size.ballast_kib > 0;
         if let Some(folder) = config.consensus().folder.filter(|_| has_ballast) {
-            tasks.spawn(super::ballast::maintain(folder, config.store_size.ballast_kib << 10));
+            tasks.spawn(
+                super::ballast::maintain(folder, config.store_size.ballast_kib << 10).boxed(),
+            );
         }
         let has_operator = config.admin_socket().is_some() || config.admin_endpoint().is_some();
         if has_operator || config.data_folder().is_some() {

@@ -11,6 +11,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use parking_lot::Mutex;
@@ -70,7 +71,7 @@ impl RuntimeLease {
             .enable_all()
             .build()?;
         let (nodes, (in_use, released)) = (runtime.handle().clone(), oneshot::channel());
-        program.spawn(RuntimeOwner(Some(runtime)).end_after(released));
+        program.spawn(RuntimeOwner(Some(runtime)).end_after(released).boxed());
         let lease = Arc::new(Self { nodes, program, _in_use: in_use });
         leases.push(Arc::downgrade(&lease));
         Ok(lease)

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use macula_core::counters::Counters;
 use macula_core::identity::NodeId;
 use macula_core::identity::file::{read_public, write_private};
@@ -49,7 +50,10 @@ pub(super) struct RoutingTableSaver {
 impl RoutingTableSaver {
     pub(super) fn start(path: PathBuf, mesh: Mesh) -> Self {
         let file = Arc::new(RoutingTableFile { path, mesh, last_error: Mutex::default() });
-        Self { task: tokio::spawn(Arc::clone(&file).save_periodically()).abort_handle(), file }
+        Self {
+            task: tokio::spawn(Arc::clone(&file).save_periodically().boxed()).abort_handle(),
+            file,
+        }
     }
 }
 
@@ -125,14 +129,14 @@ impl Drop for CountersSaver {
 impl CountersSaver {
     pub(super) fn start(counters: Counters) -> Self {
         let saved = counters.clone();
-        let task = tokio::spawn(async move {
+        let saving = async move {
             while saved.is_stored() {
                 tokio::time::sleep(WRITE_INTERVAL).await;
                 let saved = saved.clone();
                 drop(tokio::task::spawn_blocking(move || saved.save()).await);
             }
-        });
-        Self { counters, task: task.abort_handle() }
+        };
+        Self { counters, task: tokio::spawn(saving.boxed()).abort_handle() }
     }
 }
 

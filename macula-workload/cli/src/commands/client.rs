@@ -128,7 +128,12 @@ pub(super) fn send(
     target: &TargetArgs,
     request: impl Into<AdminRequest>,
 ) -> Result<Value, CommandFailure> {
-    request.into().send(&socket(target)?).map_err(|error| request_failure(target, error))
+    send_untyped(target, &request.into())
+}
+
+/// Body of [`send`], which is compiled only once.
+fn send_untyped(target: &TargetArgs, request: &AdminRequest) -> Result<Value, CommandFailure> {
+    request.send(&socket(target)?).map_err(|error| request_failure(target, error))
 }
 
 /// Sends a request that nodes of release 0.1.0 do not know, and the bytes that follow it. Returns the response and the

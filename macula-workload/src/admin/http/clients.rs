@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::FutureExt as _;
 use macula_core::clock::{Clock as _, TokioClock};
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, Id, JoinSet};
@@ -46,7 +47,7 @@ impl ClientTable {
     {
         let (connected_at, used_at) = (TokioClock.now(), Mutex::default());
         let activity = Arc::new(ClientActivity { connected_at, used_at, busy: Arc::default() });
-        let task = self.tasks.spawn(serve(Arc::clone(&activity)));
+        let task = self.tasks.spawn(serve(Arc::clone(&activity)).boxed());
         self.clients.insert(task.id(), (task, activity));
         metrics::record_connections(self.clients.len());
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use macula_platform::crdt::kind::Kind;
 use macula_platform::crdt::limits::UpdateRefused;
 use macula_platform::crdt::types::EwFlag;
@@ -122,7 +123,7 @@ impl Drop for TemporaryBucket {
         let (crdts, bucket) = (self.crdts.clone(), std::mem::take(&mut self.bucket));
         // Without a runtime the node ends, and holds nothing more.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            drop(runtime.spawn(async move { release_if_unused(&crdts, &bucket).await }));
+            drop(runtime.spawn(async move { release_if_unused(&crdts, &bucket).await }.boxed()));
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use macula_core::supervision::{Observer, TreeNode};
+use macula_core::supervision::Observer;
 use macula_infra::mesh::Mesh;
 use macula_platform::consensus::Consensus;
 use macula_platform::crdt::Crdts;
@@ -53,11 +53,4 @@ pub(crate) struct NodeContext {
     pub(crate) settings: BTreeMap<String, Setting>,
     /// The time at which the node began to start.
     pub(crate) started_at: Instant,
-}
-
-impl NodeContext {
-    /// Returns the state of the supervision tree, or `None` if the node is starting or stopping.
-    pub(super) async fn snapshot(&self) -> Option<TreeNode> {
-        self.health.snapshot().await
-    }
 }

@@ -8,7 +8,6 @@
 //! and metrics, so that no client sends the token in plain text.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 
 use http::header::{AUTHORIZATION, HOST, ORIGIN};
 use http::{HeaderMap, HeaderName};
@@ -80,11 +79,8 @@ impl From<HttpDenyReason> for RequestFailure {
 }
 
 /// Access control of the requests to one endpoint.
-#[derive(Debug, Clone)]
-pub(super) struct Guard(Arc<Inner>);
-
 #[derive(Debug)]
-struct Inner {
+pub(super) struct Guard {
     address: SocketAddr,
     tokens: Vec<BearerToken>,
     public: PublicAccess,
@@ -92,12 +88,12 @@ struct Inner {
 
 impl Guard {
     pub(super) fn new(address: SocketAddr, tokens: Vec<BearerToken>, public: PublicAccess) -> Self {
-        Self(Arc::new(Inner { address, tokens, public }))
+        Self { address, tokens, public }
     }
 
     /// Checks that the endpoint serves more than probes and metrics.
     pub(super) fn serves_all_paths(&self) -> Result<(), HttpDenyReason> {
-        match self.0.public {
+        match self.public {
             PublicAccess::Probes | PublicAccess::Metrics => Ok(()),
             PublicAccess::MetricsOnly => Err(HttpDenyReason::MetricsOnly),
         }
@@ -113,7 +109,7 @@ impl Guard {
         headers: &HeaderMap,
         access: RequestEffect,
     ) -> Result<Option<&BearerToken>, HttpDenyReason> {
-        let is_local = self.0.address.ip().is_loopback();
+        let is_local = self.address.ip().is_loopback();
         let is_monitoring = matches!(access, RequestEffect::Probe | RequestEffect::Metrics);
         if !is_monitoring {
             self.serves_all_paths()?;
@@ -137,7 +133,7 @@ impl Guard {
         }
         let needs_token = match access {
             RequestEffect::Probe => false,
-            RequestEffect::Metrics => !is_local && self.0.public == PublicAccess::Probes,
+            RequestEffect::Metrics => !is_local && self.public == PublicAccess::Probes,
             RequestEffect::Read => !is_local,
             RequestEffect::Change => true,
         };
@@ -162,15 +158,14 @@ impl Guard {
     }
 
     fn token(&self, headers: &HeaderMap) -> Result<&BearerToken, HttpDenyReason> {
-        if self.0.tokens.is_empty() {
+        if self.tokens.is_empty() {
             return Err(HttpDenyReason::ReadOnly);
         }
         let sent = text(headers, AUTHORIZATION).and_then(|sent| sent.split_once(' '));
         let (_scheme, sent) = sent
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
             .ok_or(HttpDenyReason::NoToken)?;
-        self.0
-            .tokens
+        self.tokens
             .iter()
             .find(|token| token.digest.matches(sent))
             .ok_or(HttpDenyReason::WrongToken)

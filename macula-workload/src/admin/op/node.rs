@@ -188,7 +188,7 @@ impl Handler for Metrics {
 
 /// Returns the metrics of this process, unless the program records them elsewhere.
 pub(in crate::admin) async fn render_metrics(node: &NodeContext) -> Option<String> {
-    let tree = node.snapshot().await;
+    let tree = node.health.snapshot().await;
     node.limits.record();
     let is_ready = node.health.with_tree(tree.as_ref()).is_ready();
     telemetry::render(&node.mesh, tree.as_ref(), is_ready)

@@ -65,7 +65,7 @@ struct ActorStatus {
 
 impl Handler for Tree {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let tree = call.node.snapshot().await;
+        let tree = call.node.health.snapshot().await;
         tree.map(TreeRoot)
             .ok_or_else(|| RequestFailure::unavailable("the node is starting or stopping"))
     }

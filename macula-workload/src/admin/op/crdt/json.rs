@@ -32,63 +32,27 @@ fn list<'a>(all: impl Iterator<Item = &'a std::sync::Arc<[u8]>>) -> Value {
 }
 
 /// A number, or its digits if it is too large for readers of JSON.
-fn number(value: i128) -> Value {
-    i64::try_from(value).map_or_else(|_large| value.to_string().into(), Value::from)
+fn number(value: impl TryInto<i64> + ToString + Copy) -> Value {
+    value.try_into().map_or_else(|_large| value.to_string().into(), Value::from)
 }
 
-impl ToJson for LwwRegister {
-    fn to_json(&self) -> Value {
-        self.get().map_or(Value::Null, |bytes| decode_element(bytes))
-    }
+macro_rules! to_json {
+    ($($($kind:ty),+ => |$state:ident| $json:expr;)*) => {$($(
+        impl ToJson for $kind {
+            fn to_json(&self) -> Value {
+                let $state = self;
+                $json
+            }
+        }
+    )+)*};
 }
 
-impl ToJson for MvRegister {
-    fn to_json(&self) -> Value {
-        list(self.values())
-    }
-}
-
-impl ToJson for GCounter {
-    fn to_json(&self) -> Value {
-        let value = self.value();
-        i128::try_from(value).map_or_else(|_large| value.to_string().into(), number)
-    }
-}
-
-impl ToJson for PnCounter {
-    fn to_json(&self) -> Value {
-        number(self.value())
-    }
-}
-
-impl ToJson for GSet {
-    fn to_json(&self) -> Value {
-        list(self.iter())
-    }
-}
-
-impl ToJson for OrSet {
-    fn to_json(&self) -> Value {
-        list(self.iter())
-    }
-}
-
-impl ToJson for LwwElementSet {
-    fn to_json(&self) -> Value {
-        list(self.iter())
-    }
-}
-
-impl ToJson for EwFlag {
-    fn to_json(&self) -> Value {
-        self.is_enabled().into()
-    }
-}
-
-impl ToJson for DwFlag {
-    fn to_json(&self) -> Value {
-        self.is_enabled().into()
-    }
+to_json! {
+    LwwRegister => |register| register.get().map_or(Value::Null, |bytes| decode_element(bytes));
+    MvRegister => |register| list(register.values());
+    GCounter, PnCounter => |counter| number(counter.value());
+    GSet, OrSet, LwwElementSet => |set| list(set.iter());
+    EwFlag, DwFlag => |flag| flag.is_enabled().into();
 }
 
 impl<V: ToJson> ToJson for OrMap<V> {

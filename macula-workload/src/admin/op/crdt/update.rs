@@ -169,18 +169,42 @@ impl UntypedKey<'_> {
             fetch(crdts, key, ReplicationLevel { level: ConsistencyLevel::Local, ..level }).await?;
         }
         let existing = kinds_of(crdts, key).await?;
-        let kind = update.kind(kind, &existing);
-        let (done, existed) = match update {
-            CrdtUpdate::Count { by } => (self.count(kind?, by).await?, None),
-            CrdtUpdate::Add { value } => (self.add(kind?, &ExactValue(value)).await, None),
-            CrdtUpdate::Set { value } => (self.set(kind?, &ExactValue(value)).await?, None),
+        let (kind, existed) = match &update {
+            CrdtUpdate::Remove {} => ("", Some(!existing.is_empty())),
             CrdtUpdate::Take { value } => {
-                let existed = contains(crdts, key, &existing, &value).await?;
-                (self.take(kind?, &ExactValue(value)).await, Some(existed))
+                let existed = contains(crdts, key, &existing, value).await?;
+                (update.kind(kind, &existing)?, Some(existed))
             }
-            CrdtUpdate::Remove {} => {
-                (self.typed::<EwFlag>().remove().await, Some(!existing.is_empty()))
+            _ => (update.kind(kind, &existing)?, None),
+        };
+        let done = match update {
+            CrdtUpdate::Count { by } if kind == "pn-counter" => {
+                level.apply_to(crdts.counter(key)).increment(by).await
             }
+            CrdtUpdate::Count { by } => {
+                let negative = |_less| RequestFailure::invalid("a g-counter cannot decrease");
+                let by = u64::try_from(by).map_err(negative)?;
+                self.typed::<GCounter>()
+                    .update(move |counter, write| counter.increment(by, write))
+                    .await
+            }
+            CrdtUpdate::Add { value } => match (kind, &ExactValue(value)) {
+                ("g-set", value) => self.typed::<GSet>().insert(value).await,
+                ("lww-element-set", value) => self.typed::<LwwElementSet>().insert(value).await,
+                (_, value) => self.typed::<OrSet>().insert(value).await,
+            },
+            CrdtUpdate::Set { value } => match (kind, &ExactValue(value)) {
+                ("mv-register", value) => self.typed::<MvRegister>().set(value).await,
+                ("lww-register", value) => self.typed::<LwwRegister>().set(value).await,
+                (_, value) => self.set_flag(kind, parse_flag(&value.0)?).await,
+            },
+            CrdtUpdate::Take { value } if kind == "lww-element-set" => {
+                self.typed::<LwwElementSet>().remove_element(&ExactValue(value)).await
+            }
+            CrdtUpdate::Take { value } => {
+                self.typed::<OrSet>().remove_element(&ExactValue(value)).await
+            }
+            CrdtUpdate::Remove {} => self.typed::<EwFlag>().remove().await,
         };
         match done {
             Ok(UpdateOutcome { reached, members, .. }) => {
@@ -197,56 +221,17 @@ impl UntypedKey<'_> {
         self.level.apply_to(self.crdts.key(self.key))
     }
 
-    async fn count(
-        &self,
-        kind: &str,
-        by: i64,
-    ) -> Result<Result<UpdateOutcome, Error>, RequestFailure> {
-        if kind == "pn-counter" {
-            return Ok(self.level.apply_to(self.crdts.counter(self.key)).increment(by).await);
-        }
-        let increment = u64::try_from(by);
-        let by =
-            increment.map_err(|_less| RequestFailure::invalid("a g-counter cannot decrease"))?;
-        let key = self.typed::<GCounter>();
-        Ok(key.update(move |counter, write| counter.increment(by, write)).await)
-    }
-
-    async fn add(&self, kind: &str, value: &ExactValue) -> Result<UpdateOutcome, Error> {
-        match kind {
-            "g-set" => self.typed::<GSet>().insert(value).await,
-            "lww-element-set" => self.typed::<LwwElementSet>().insert(value).await,
-            _ => self.typed::<OrSet>().insert(value).await,
-        }
-    }
-
-    async fn take(&self, kind: &str, value: &ExactValue) -> Result<UpdateOutcome, Error> {
-        match kind {
-            "lww-element-set" => self.typed::<LwwElementSet>().remove_element(value).await,
-            _ => self.typed::<OrSet>().remove_element(value).await,
-        }
-    }
-
-    async fn set(
-        &self,
-        kind: &str,
-        value: &ExactValue,
-    ) -> Result<Result<UpdateOutcome, Error>, RequestFailure> {
-        match kind {
-            "mv-register" => return Ok(self.typed::<MvRegister>().set(value).await),
-            "lww-register" => return Ok(self.typed::<LwwRegister>().set(value).await),
-            _ => {}
-        }
-        let on = match &value.0 {
-            Value::Bool(on) => Some(*on),
-            value => value.as_str().and_then(|text| text.parse().ok()),
-        };
-        let on = on.ok_or_else(|| RequestFailure::invalid("a flag must be true or false"))?;
-        Ok(match (kind, on) {
+    async fn set_flag(&self, kind: &str, is_on: bool) -> Result<UpdateOutcome, Error> {
+        match (kind, is_on) {
             ("dw-flag", true) => self.typed::<DwFlag>().update(|flag, _| Ok(flag.enable())).await,
             ("dw-flag", false) => self.typed::<DwFlag>().update(DwFlag::disable).await,
             (_, true) => self.typed::<EwFlag>().update(EwFlag::enable).await,
             (_, false) => self.typed::<EwFlag>().update(|flag, _| Ok(flag.disable())).await,
-        })
+        }
     }
+}
+
+fn parse_flag(value: &Value) -> Result<bool, RequestFailure> {
+    let is_on = value.as_bool().or_else(|| value.as_str()?.parse().ok());
+    is_on.ok_or_else(|| RequestFailure::invalid("a flag must be true or false"))
 }

@@ -14,7 +14,7 @@ use super::typed::argument;
 use super::{CommandFailure, print, print_json};
 use crate::output::{is_raw, print_bytes};
 
-/// Number of nodes that take part in an operation, and the timeout for them.
+/// Target node of an operation, the number of nodes that take part, and the timeout for them.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct LevelArgs {
     /// Number of nodes with the bucket that have to take part: local (only this one), majority, all, or a number.
@@ -23,6 +23,8 @@ pub(super) struct LevelArgs {
     /// Time limit for the other nodes, at most 50s [default: that of the node's configuration].
     #[arg(long, value_name = "DURATION", value_parser = within)]
     within: Option<Duration>,
+    #[command(flatten)]
+    target: TargetArgs,
 }
 
 /// A value or element.
@@ -53,8 +55,6 @@ pub(super) enum CrdtCommand {
         raw: bool,
         #[command(flatten)]
         level_args: LevelArgs,
-        #[command(flatten)]
-        target: TargetArgs,
     },
     /// List the keys of a bucket with their types, or the buckets of which the node has a replica.
     #[command(after_help = "Examples:\n  macula crdt keys\n  macula crdt keys lobby")]
@@ -102,8 +102,6 @@ pub(super) enum CrdtCommand {
         kind: Option<String>,
         #[command(flatten)]
         level_args: LevelArgs,
-        #[command(flatten)]
-        target: TargetArgs,
     },
     /// Add an element to a set.
     #[command(after_help = "Example:\n  macula crdt add lobby/players ada")]
@@ -119,8 +117,6 @@ pub(super) enum CrdtCommand {
         kind: Option<String>,
         #[command(flatten)]
         level_args: LevelArgs,
-        #[command(flatten)]
-        target: TargetArgs,
     },
     /// Set the value of a register or a flag.
     #[command(
@@ -138,8 +134,6 @@ pub(super) enum CrdtCommand {
         kind: Option<String>,
         #[command(flatten)]
         level_args: LevelArgs,
-        #[command(flatten)]
-        target: TargetArgs,
     },
     /// Remove an element from a set, or a whole key. Fails if there is nothing to remove.
     #[command(
@@ -157,8 +151,6 @@ pub(super) enum CrdtCommand {
         parse: bool,
         #[command(flatten)]
         level_args: LevelArgs,
-        #[command(flatten)]
-        target: TargetArgs,
     },
     /// Remove this node's replica of a bucket, once enough other nodes have all of its data.
     ///
@@ -211,12 +203,6 @@ fn level(text: &str) -> anyhow::Result<String> {
     bail!("the level must be local, majority, all, or a number of members from 1")
 }
 
-impl LevelArgs {
-    fn request(self, key: String, kind: Option<String>, update: CrdtUpdate) -> op::CrdtChange {
-        op::CrdtChange { key, kind, update, level: self.level, within_ms: self.within.map(millis) }
-    }
-}
-
 /// Converts an argument to a value: text, or JSON if `parse`.
 fn parse_value(text: &str, parse: bool) -> Result<Value, CommandFailure> {
     if parse { argument(text) } else { Ok(text.into()) }
@@ -230,7 +216,7 @@ fn bucket(name: &str) -> anyhow::Result<String> {
 
 pub(super) fn run(command: &CrdtCommand) -> Result<(), CommandFailure> {
     match command.clone() {
-        CrdtCommand::Get { key, raw, level_args: LevelArgs { level, within }, target } => {
+        CrdtCommand::Get { key, raw, level_args: LevelArgs { level, within, target } } => {
             get(&target, op::CrdtGet { key, level, within_ms: within.map(millis) }, raw)
         }
         CrdtCommand::Keys { bucket, prefix, target } => {
@@ -249,21 +235,21 @@ pub(super) fn run(command: &CrdtCommand) -> Result<(), CommandFailure> {
                 Ok(EventDisposition::Counted(line(read(change)?)))
             })
         }
-        CrdtCommand::Inc { key, by, kind, level_args, target } => {
-            change(&target, level_args.request(key, kind, CrdtUpdate::Count { by }))
+        CrdtCommand::Inc { key, by, kind, level_args } => {
+            change(key, kind, CrdtUpdate::Count { by }, level_args)
         }
-        CrdtCommand::Add { key, value_args, kind, level_args, target } => {
+        CrdtCommand::Add { key, value_args, kind, level_args } => {
             let value = parse_value(&value_args.value, value_args.parse)?;
-            change(&target, level_args.request(key, kind, CrdtUpdate::Add { value }))
+            change(key, kind, CrdtUpdate::Add { value }, level_args)
         }
-        CrdtCommand::Set { key, value_args, kind, level_args, target } => {
+        CrdtCommand::Set { key, value_args, kind, level_args } => {
             let value = parse_value(&value_args.value, value_args.parse)?;
-            change(&target, level_args.request(key, kind, CrdtUpdate::Set { value }))
+            change(key, kind, CrdtUpdate::Set { value }, level_args)
         }
-        CrdtCommand::Remove { key, value, parse, level_args, target } => {
+        CrdtCommand::Remove { key, value, parse, level_args } => {
             let value = value.map(|text| parse_value(&text, parse)).transpose()?;
             let update = value.map_or(CrdtUpdate::Remove {}, |value| CrdtUpdate::Take { value });
-            change(&target, level_args.request(key, None, update))
+            change(key, None, update, level_args)
         }
         CrdtCommand::Release { bucket, level, within, target } => {
             let done =
@@ -297,9 +283,14 @@ fn get(target: &TargetArgs, request: op::CrdtGet, raw: bool) -> Result<(), Comma
     Ok(())
 }
 
-fn change(target: &TargetArgs, request: op::CrdtChange) -> Result<(), CommandFailure> {
-    let key = request.key.clone();
-    let done = query(target, request)?;
+fn change(
+    key: String,
+    kind: Option<String>,
+    update: CrdtUpdate,
+    args: LevelArgs,
+) -> Result<(), CommandFailure> {
+    let (target, level, within_ms) = (&args.target, args.level, args.within.map(millis));
+    let done = query(target, op::CrdtChange { key: key.clone(), kind, update, level, within_ms })?;
     let reached = format!("{} of {}", done.reached, done.members);
     let has_changed = done.existed != Some(false);
     if target.json || has_changed {

@@ -111,17 +111,6 @@ struct ExistingNode {
     addresses: Vec<SocketAddr>,
 }
 
-/// Values of a new node's configuration.
-struct NewNodeSettings<'a> {
-    node: NodeId,
-    /// Human-readable name of the node.
-    name: &'a str,
-    listen: SocketAddr,
-    peer: Option<&'a ExistingNode>,
-    founds: bool,
-    joins_voters: bool,
-}
-
 pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
     let plan = plan(args)?;
     let authority = args.authority.as_ref().or(args.join.as_ref()).unwrap_or(&args.directory);
@@ -251,14 +240,7 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
     }
     let name = args.name.clone().or_else(|| name_from_folder(&args.directory, peer.as_ref()));
     let name = name.unwrap_or_else(|| format!("node-{}", short(&node.to_string())));
-    let configuration = configuration(&NewNodeSettings {
-        node,
-        name: &name,
-        listen,
-        peer: peer.as_ref(),
-        founds: args.join.is_none(),
-        joins_voters,
-    });
+    let configuration = configuration(args, node, &name, listen, peer.as_ref());
     let seeds = peer.map(|peer| peer.addresses).unwrap_or_default();
     let realm_key = args.join.is_none().then(|| realm_key(&authority, args)).transpose()?;
     Ok(NodeFolderPlan {
@@ -352,18 +334,22 @@ fn short(id: &str) -> String {
     id.chars().take(8).collect()
 }
 
-fn configuration(settings: &NewNodeSettings<'_>) -> String {
-    let NewNodeSettings { node, name, listen, peer, founds, joins_voters } = settings;
+fn configuration(
+    args: &InitArgs,
+    node: NodeId,
+    name: &str,
+    listen: SocketAddr,
+    peer: Option<&ExistingNode>,
+) -> String {
     let mut text = format!(
         "# Configuration of the node {node}.\n# Missing keys have their defaults: `macula config defaults` explains every key.\n\n[node]\n# Name of the node in commands and logs, unique in its mesh.\nname = \"{name}\"\n\n[transport]\n# Addresses to listen on. Port 0 selects a free port.\nlisten = [\"{listen}\"]\n\n[tls]\n# Folder of {NODE_KEY}, {NODE_CERTIFICATE} and {REALM_CERTIFICATES}, relative to this file.\ndirectory = \".\"\n\n[mesh]\n# Seeds: addresses of nodes through which this node joins the mesh, such as [\"192.0.2.7:7000\"].\nseeds = [{}]\n",
         quoted(peer.map_or(&[], |peer| &peer.addresses))
     );
-    if *founds {
+    if args.join.is_none() {
         text.push_str(
             "\n[consensus]\n# The node is a voter. It founds the Raft cluster, unless a node of its mesh knows of one.\nrole = \"founder\"\n",
         );
-    }
-    if *joins_voters {
+    } else if args.voter {
         text.push_str(
             "\n[consensus]\n# The node is a voter, and joins the Raft cluster at its first start.\nrole = \"voter\"\njoin = true\n",
         );

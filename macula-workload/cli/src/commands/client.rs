@@ -19,6 +19,7 @@ use super::{
     CommandFailure, escaped, home, load, positive_duration, print, print_json, realm, typed,
 };
 pub(super) use lenient::read;
+pub(super) use macula_workload::admin::op::fields::millis;
 
 /// Target node of a request, and the output format.
 #[derive(Debug, Clone, clap::Args)]
@@ -50,11 +51,6 @@ pub(super) fn within(text: &str) -> anyhow::Result<Duration> {
     let max = humantime::format_duration(WITHIN_MAX);
     anyhow::ensure!(span <= WITHIN_MAX, "the duration must be at most {max}");
     Ok(span)
-}
-
-/// Converts a duration to milliseconds.
-pub(super) fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Response of a node: its typed fields, and its JSON, which also has the fields of later releases.

@@ -61,7 +61,9 @@ pub(super) fn timeout(within_ms: u64) -> Result<Duration, RequestFailure> {
     })
 }
 
-pub(super) fn millis(span: Duration) -> u64 {
+/// Converts a duration to milliseconds.
+#[must_use]
+pub fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use macula_core::error_code::ErrorCode;
 use macula_core::identity::NodeId;
-use macula_platform::kv::{ClusterAdmin, Kv, VoterHealth};
+use macula_platform::kv::{Kv, VoterHealth};
 use macula_platform::raft::types::MemberId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -211,11 +211,6 @@ async fn status_after_change(
     })
 }
 
-fn operator(call: &AdminCall<'_>, is_forced: bool) -> ClusterAdmin {
-    let operator = call.node.consensus.kv.operator();
-    if is_forced { operator.force() } else { operator }
-}
-
 /// Add a voter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -227,34 +222,12 @@ pub struct RaftAddVoter {
     pub force: bool,
 }
 
-impl Handler for RaftAddVoter {
-    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        operator(call, self.force).add_voter(parse_node(&self.node)?).await?;
-        status_after_change(call.node, None).await
-    }
-
-    fn nodes(&mut self) -> Vec<&mut String> {
-        vec![&mut self.node]
-    }
-}
-
 /// Add a learner, which replicates all data and does not vote.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RaftAddLearner {
     /// Node id, a unique prefix of one, or a node name.
     pub node: String,
-}
-
-impl Handler for RaftAddLearner {
-    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        operator(call, false).add_learner(parse_node(&self.node)?).await?;
-        status_after_change(call.node, None).await
-    }
-
-    fn nodes(&mut self) -> Vec<&mut String> {
-        vec![&mut self.node]
-    }
 }
 
 /// Remove a voter or a learner.
@@ -268,17 +241,6 @@ pub struct RaftRemove {
     pub force: bool,
 }
 
-impl Handler for RaftRemove {
-    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        operator(call, self.force).remove(parse_node(&self.node)?).await?;
-        status_after_change(call.node, None).await
-    }
-
-    fn nodes(&mut self) -> Vec<&mut String> {
-        vec![&mut self.node]
-    }
-}
-
 /// Transfer the leadership of the voters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -288,17 +250,6 @@ pub struct RaftTransfer {
     /// Continue even if that costs the quorum, or favours a drained node.
     #[serde(default, skip_serializing_if = "is_false")]
     pub force: bool,
-}
-
-impl Handler for RaftTransfer {
-    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        operator(call, self.force).transfer(parse_node(&self.node)?).await?;
-        status_after_change(call.node, None).await
-    }
-
-    fn nodes(&mut self) -> Vec<&mut String> {
-        vec![&mut self.node]
-    }
 }
 
 /// Replace a voter.
@@ -314,15 +265,30 @@ pub struct RaftReplace {
     pub force: bool,
 }
 
-impl Handler for RaftReplace {
-    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        operator(call, self.force).replace(parse_node(&self.old)?, parse_node(&self.new)?).await?;
-        status_after_change(call.node, None).await
-    }
+/// Implements requests that pass their nodes to one method of the cluster's operator.
+macro_rules! member_changes {
+    ($($request:ident => $method:ident($($node:ident),+) $(, $force:ident)?;)*) => {$(
+        impl Handler for $request {
+            async fn handle(self, call: &mut AdminCall<'_>) -> Result<ClusterStatus, RequestFailure> {
+                let operator = call.node.consensus.kv.operator();
+                $(let operator = if self.$force { operator.force() } else { operator };)?
+                operator.$method($(parse_node(&self.$node)?),+).await?;
+                status_after_change(call.node, None).await
+            }
 
-    fn nodes(&mut self) -> Vec<&mut String> {
-        vec![&mut self.old, &mut self.new]
-    }
+            fn nodes(&mut self) -> Vec<&mut String> {
+                vec![$(&mut self.$node),+]
+            }
+        }
+    )*};
+}
+
+member_changes! {
+    RaftAddVoter => add_voter(node), force;
+    RaftAddLearner => add_learner(node);
+    RaftRemove => remove(node), force;
+    RaftTransfer => transfer(node), force;
+    RaftReplace => replace(old, new), force;
 }
 
 /// Write a snapshot.
@@ -336,7 +302,7 @@ pub struct RaftSnapshot {
 impl Handler for RaftSnapshot {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let voter = self.node.as_deref().map_or(Ok(call.node.consensus.node), parse_node)?;
-        operator(call, false).snapshot(Some(voter)).await?;
+        call.node.consensus.kv.operator().snapshot(Some(voter)).await?;
         status_after_change(call.node, Some(voter)).await
     }
 

@@ -3,7 +3,6 @@
 use macula_core::identity::NodeId;
 use macula_core::topic::Topic;
 use macula_infra::access::Action;
-use macula_infra::mesh::Mesh;
 use macula_infra::rpc::CallOptions;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -124,23 +123,15 @@ pub struct RpcCall {
     pub within_ms: u64,
 }
 
-impl RpcCall {
-    async fn send(self, mesh: &Mesh) -> Result<Value, RequestFailure> {
-        let options = CallOptions { within: timeout(self.within_ms)?, ..CallOptions::default() };
-        let AnyValue(response) = mesh
-            .rpc()
-            .request(&parse(&self.procedure)?, &AnyValue(self.argument))
-            .options(options.clone())
-            .await?;
-        Ok(response)
-    }
-}
-
 impl Handler for RpcCall {
     const HAS_USER_DATA: bool = true;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        self.send(&call.node.mesh).await
+        let options = CallOptions { within: timeout(self.within_ms)?, ..CallOptions::default() };
+        let (procedure, argument) = (parse(&self.procedure)?, AnyValue(self.argument));
+        let rpc = call.node.mesh.rpc();
+        let AnyValue(response) = rpc.request(&procedure, &argument).options(options).await?;
+        Ok(response)
     }
 
     fn resources(&self) -> Vec<DataResource<'_>> {
@@ -160,14 +151,13 @@ mod tests {
     use serde::{Deserialize, Serialize};
     use serde_json::{Value, json};
 
-    use super::RpcCall;
     use crate::admin::failure::RequestFailure;
+    use crate::admin::tests::ask;
     use crate::{Error, Node};
 
     async fn call(node: &Node, procedure: &str, argument: Value) -> Result<Value, RequestFailure> {
-        RpcCall { procedure: procedure.to_owned(), argument, within_ms: 30_000 }
-            .send(node.mesh())
-            .await
+        let fields = json!({ "procedure": procedure, "question": argument, "within_ms": 30_000 });
+        ask(node, "rpc_call", fields).await
     }
 
     #[tokio::test]

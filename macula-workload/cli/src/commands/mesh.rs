@@ -10,17 +10,9 @@ use super::report::{count, details, report};
 use super::typed::add_json;
 use super::{CommandFailure, duration, print_stderr};
 
-#[derive(Debug, clap::Args)]
-pub(super) struct PeersArgs {
-    #[command(flatten)]
-    target: TargetArgs,
-}
+pub(super) type PeersArgs = TargetArgs;
 
-#[derive(Debug, clap::Args)]
-pub(super) struct AuditArgs {
-    #[command(flatten)]
-    target: TargetArgs,
-}
+pub(super) type AuditArgs = TargetArgs;
 
 /// A name in a key space.
 #[derive(Debug, Clone, clap::Args)]
@@ -98,9 +90,9 @@ fn seconds(text: &str) -> anyhow::Result<Duration> {
     Ok(span)
 }
 
-pub(super) fn peers(args: &PeersArgs) -> Result<(), CommandFailure> {
-    let found = query(&args.target, op::Peers {})?;
-    found.print(&args.target, |found| {
+pub(super) fn peers(target: &PeersArgs) -> Result<(), CommandFailure> {
+    let found = query(target, op::Peers {})?;
+    found.print(target, |found| {
         let connected = found.peers.iter().filter(|peer| peer.connected).count();
         let others = count(found.peers.len(), "other node", "other nodes");
         let facts = ["node", "version", "nat", "relays", "relayed_nodes", "relayed_circuits"];
@@ -124,8 +116,8 @@ pub(super) fn peers(args: &PeersArgs) -> Result<(), CommandFailure> {
     Ok(())
 }
 
-pub(super) fn audit(args: &AuditArgs) -> Result<(), CommandFailure> {
-    query(&args.target, op::NodeAudit {})?.print(&args.target, |page| {
+pub(super) fn audit(target: &AuditArgs) -> Result<(), CommandFailure> {
+    query(target, op::NodeAudit {})?.print(target, |page| {
         let refused = count(page.refused.len(), "refused request", "refused requests");
         let changes = count(page.changes.len(), "requested change", "requested changes");
         let columns = ["at_s", "node", "action", "name", "why"];

@@ -23,11 +23,7 @@ use super::{
 };
 use crate::output::{clear, is_terminal};
 
-#[derive(Debug, clap::Args)]
-pub(super) struct StatusArgs {
-    #[command(flatten)]
-    target: TargetArgs,
-}
+pub(super) type StatusArgs = TargetArgs;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct TreeArgs {
@@ -82,11 +78,7 @@ pub(super) struct LogLevelArgs {
     target: TargetArgs,
 }
 
-#[derive(Debug, clap::Args)]
-pub(super) struct ConsoleArgs {
-    #[command(flatten)]
-    target: TargetArgs,
-}
+pub(super) type ConsoleArgs = TargetArgs;
 
 /// Formats the problems and the warnings of a status, each with its remedy.
 fn findings(status: &NodeStatus, has_loss: bool) -> String {
@@ -135,9 +127,9 @@ fn format_status(status: &Response<NodeStatus>) -> String {
 }
 
 /// Fails if the node is not ready, so that scripts need only the exit code.
-pub(super) fn status(args: &StatusArgs) -> Result<(), CommandFailure> {
-    let status = query(&args.target, op::Status {})?;
-    status.print(&args.target, format_status)?;
+pub(super) fn status(target: &StatusArgs) -> Result<(), CommandFailure> {
+    let status = query(target, op::Status {})?;
+    status.print(target, format_status)?;
     let problems = status.findings.iter().map(|it| format!("{}: {}", it.subsystem, it.reason));
     ensure(status.ready, problems.collect::<Vec<_>>().join("; "))
 }
@@ -216,14 +208,14 @@ pub(super) fn log_level(args: &LogLevelArgs) -> Result<(), CommandFailure> {
 }
 
 /// Prints the address of the console, with the token that actions need.
-pub(super) fn console(args: &ConsoleArgs) -> Result<(), CommandFailure> {
-    let status = query(&args.target, op::Status {})?;
+pub(super) fn console(target: &ConsoleArgs) -> Result<(), CommandFailure> {
+    let status = query(target, op::Status {})?;
     let missing = "this node has no admin endpoint: set admin.listen, and restart the node";
     let endpoint = status.endpoint.as_deref().context(missing)?;
     let plain = endpoint.strip_prefix("http://").and_then(|address| address.parse().ok());
     let reason = "the admin endpoint of this node serves only metrics and probes: set admin.certificate and admin.key, or a loopback address as admin.listen";
     ensure(plain.is_none_or(|address: SocketAddr| address.ip().is_loopback()), reason)?;
-    let home = args.target.configuration()?;
+    let home = target.configuration()?;
     let config = load(home.as_deref(), &[])?;
     let token = config.admin_token_file().and_then(|path| std::fs::read_to_string(path).ok());
     let token = token.map(|token| format!("#token={}", token.trim())).unwrap_or_default();

@@ -32,11 +32,7 @@ const SERIES_HEIGHT: usize = 5;
 /// Maximum number of siblings in the same state that have a row each.
 const SIBLINGS_SHOWN_MAX: usize = 3;
 
-#[derive(Debug, clap::Args)]
-pub(super) struct TopArgs {
-    #[command(flatten)]
-    target: TargetArgs,
-}
+pub(super) type TopArgs = TargetArgs;
 
 /// A rate, made of a metric that only grows.
 struct CounterRate {
@@ -90,7 +86,7 @@ struct LastResponses {
     tree: Option<TreeNode>,
 }
 
-pub(super) fn run(args: &TopArgs) -> Result<(), CommandFailure> {
+pub(super) fn run(target: &TopArgs) -> Result<(), CommandFailure> {
     let mut rates = [
         CounterRate::new("outgoing calls", ("macula_remote_calls_total", "")),
         CounterRate::new("incoming calls", ("macula_remote_questions_total", "")),
@@ -98,7 +94,7 @@ pub(super) fn run(args: &TopArgs) -> Result<(), CommandFailure> {
         CounterRate::new("key-value requests", ("macula_kv_requests_total", "")),
     ];
     // Before the terminal is taken: an error is printed as everywhere.
-    let mut responses = poll_node(args, &mut rates)?;
+    let mut responses = poll_node(target, &mut rates)?;
     if !is_terminal() || !std::io::stdin().is_terminal() {
         return Err(CommandFailure::Usage(anyhow::anyhow!(
             "`macula top` needs a terminal: use `macula status`, `macula tree` and `macula events` in scripts"
@@ -110,7 +106,7 @@ pub(super) fn run(args: &TopArgs) -> Result<(), CommandFailure> {
         if terminal.wait_for_quit(REFRESH_INTERVAL)? {
             return Ok(());
         }
-        responses = poll_node(args, &mut rates)?;
+        responses = poll_node(target, &mut rates)?;
     }
 }
 
@@ -120,9 +116,8 @@ impl From<std::io::Error> for CommandFailure {
     }
 }
 
-fn poll_node(args: &TopArgs, rates: &mut [CounterRate]) -> Result<LastResponses, CommandFailure> {
-    let send =
-        |request: AdminRequest| send(&args.target, request).map(|response| escaped(&response));
+fn poll_node(target: &TopArgs, rates: &mut [CounterRate]) -> Result<LastResponses, CommandFailure> {
+    let send = |request: AdminRequest| send(target, request).map(|response| escaped(&response));
     let MetricsText { text } = read(&send(op::Metrics {}.into())?)?;
     let now = TokioClock.now();
     rates.iter_mut().for_each(|rate| rate.take(text.as_deref().unwrap_or_default(), now));
@@ -264,8 +259,8 @@ fn draw_members(responses: &LastResponses, width: usize, height: usize) -> Vec<S
 
 /// Returns what the command draws first, on a terminal that is large enough for all of it.
 #[cfg(test)]
-pub(super) fn drawn(args: &TopArgs) -> String {
-    let responses = poll_node(args, &mut []).unwrap();
+pub(super) fn drawn(target: &TopArgs) -> String {
+    let responses = poll_node(target, &mut []).unwrap();
     screen::plain(&draw((400, 60), &responses, &[]))
 }
 

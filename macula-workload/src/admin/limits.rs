@@ -163,7 +163,7 @@ mod tests {
     use std::iter::from_fn;
     use std::sync::Arc;
 
-    use super::AdminLimits;
+    use super::{AdminLimits, CONNECTIONS_MIN};
     use crate::admin::operation::OperationEntry;
 
     fn has_reserve(command: &str) -> bool {
@@ -182,7 +182,7 @@ mod tests {
                 from_fn(|| limits.http_request(has_reserve("status")).ok()).collect();
             let connections = limits.connections_max();
             assert!(streams.len() + requests.len() + connections / 8 <= connections);
-            assert!(connections <= (files_max() / 2).max(32));
+            assert!(connections <= (files_max() / 2).max(CONNECTIONS_MIN));
         }
     }
 

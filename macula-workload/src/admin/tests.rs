@@ -19,7 +19,7 @@ use super::failure::RequestFailure;
 use super::operation::OperationEntry;
 use super::scope::{DataResource, Grant};
 use super::stream::{EventStream, Resumption};
-use super::{AdminScope, AnyValue, ExactValue, NodeContext, op};
+use super::{AdminScope, AnyValue, ExactValue, NodeContext, WITHIN_MAX, op};
 use crate::test::{self, LocalMesh};
 use crate::tests::{PATIENCE, assert_contains, in_own_process, node_with};
 use crate::{ErrorCode, Node};
@@ -90,7 +90,7 @@ async fn operation_refuses_invalid_field_with_its_legal_values() {
     let node = Node::start().await.unwrap();
     for (command, fields, reason) in [
         ("kv_get", json!({ "key": "a", "level": "any" }), "use linearizable, lease or stale"),
-        ("kv_get", json!({ "key": "a", "within_ms": 50_001 }), "at most 50s"),
+        ("kv_get", json!({ "key": "a", "within_ms": WITHIN_MAX.as_millis() + 1 }), "at most 50s"),
         ("kv_range", json!({ "prefix": "b", "from": "a" }), "does not begin with the prefix"),
         ("kv_leases", json!({ "max": 0 }), "at least 1"),
         ("stop_actor", json!({ "path": "root" }), "the root cannot be stopped"),

@@ -112,8 +112,8 @@ mod tests {
         assert_eq!(args.stored(variable()).unwrap().unwrap().as_str(), " from the file ");
         for (text, reason) in [("\n", "no passphrase"), ("one\ntwo\n", "several lines")] {
             write(text);
-            let told = args.stored(variable()).unwrap_err().to_string();
-            assert!(told.contains(reason), "{told}");
+            let error = args.stored(variable()).unwrap_err().to_string();
+            assert!(error.contains(reason), "{error}");
         }
         std::fs::remove_file(path).unwrap();
     }

@@ -35,7 +35,7 @@ impl Drop for Folder {
 
 /// Returns the response of a node that is not up to some bytes, after which the client closes its
 /// side.
-async fn told(bytes: &[u8]) -> String {
+async fn response_to(bytes: &[u8]) -> String {
     told_with(bytes, &RequestQueue::new()).await
 }
 
@@ -73,7 +73,7 @@ async fn admin_socket_refuses_invalid_requests() {
         b"[1, 2]\n",
         b"\xff\xfe\n",
     ] {
-        all.push(format!("{} {}", request.escape_ascii(), told(request).await));
+        all.push(format!("{} {}", request.escape_ascii(), response_to(request).await));
     }
     insta::assert_snapshot!(all.join("\n"));
 }
@@ -87,10 +87,10 @@ async fn admin_socket_refuses_request_above_maximum_length() {
     just[..19].copy_from_slice(b"{\"command\":\"peers\"}");
     just[limit - 1] = b'\n';
     assert_eq!(
-        told(&just).await,
+        response_to(&just).await,
         "{\"error\":\"the node is not up yet\"}\n{\"code\":\"unavailable\"}"
     );
-    assert_eq!(told(&vec![b'['; limit]).await, too_long);
+    assert_eq!(response_to(&vec![b'['; limit]).await, too_long);
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,8 +9,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::token::{BearerDigest, BearerToken};
 use super::*;
 use crate::Node;
-use crate::admin::AdminScope;
 use crate::admin::scope::Grant;
+use crate::admin::{AdminScope, CONNECTIONS_MIN};
 use crate::tests::{
     TestFolder, assert_contains, in_own_process, log_line, logged, node_with, until,
 };
@@ -37,7 +37,7 @@ impl Routes {
     fn new(grant: Grant) -> Self {
         let token = BearerToken { digest: BearerDigest::new("secret"), grant, name: None };
         let guard = Guard::new(Self::LOCAL.into(), vec![token], PublicAccess::Probes);
-        let (node, limits) = (Arc::default(), AdminLimits::new(32, 1));
+        let (node, limits) = (Arc::default(), AdminLimits::new(CONNECTIONS_MIN, 1));
         Self { router: routes::router(Arc::clone(&node), guard, limits.clone()), node, limits }
     }
 

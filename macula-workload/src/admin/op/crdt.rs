@@ -187,13 +187,13 @@ pub struct ReleasedBucket {
 
 impl Handler for CrdtRelease {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let ReplicationLevel { level, within } =
+        let ReplicationLevel { level, timeout } =
             ReplicationLevel::parse(&self.level, self.within_ms)?;
         let was_held = is_held(&call.node.crdts, &self.bucket);
         match call
             .node
             .crdts
-            .leave_bucket(&self.bucket, level, within.unwrap_or(RELEASE_TIMEOUT))
+            .leave_bucket(&self.bucket, level, timeout.unwrap_or(RELEASE_TIMEOUT))
             .await
         {
             Ok(()) => Ok(ReleasedBucket { bucket: self.bucket, was_held }),

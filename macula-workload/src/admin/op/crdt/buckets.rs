@@ -19,7 +19,7 @@ const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReplicationLevel {
     pub(super) level: ConsistencyLevel,
-    pub(super) within: Option<Duration>,
+    pub(super) timeout: Option<Duration>,
 }
 
 impl ReplicationLevel {
@@ -34,13 +34,13 @@ impl ReplicationLevel {
         };
         let invalid = "invalid level: use local, majority, all, or a number of members from 1";
         let level = level.ok_or_else(|| RequestFailure::invalid(invalid))?;
-        Ok(Self { level, within: within_ms.map(timeout).transpose()? })
+        Ok(Self { level, timeout: within_ms.map(timeout).transpose()? })
     }
 
     pub(super) fn apply_to<C: Crdt, T>(self, key: ReplicatedKey<C, T>) -> ReplicatedKey<C, T> {
         let key = key.with_level(self.level);
-        match self.within {
-            Some(within) => key.timeout(within),
+        match self.timeout {
+            Some(timeout) => key.timeout(timeout),
             None => key,
         }
     }

@@ -161,12 +161,10 @@ fn header(status: &NodeStatus) -> StyledRow {
     let up = span(Duration::from_secs(status.up_s));
     let first = status.findings.iter().chain(&status.warnings).next();
     let findings = first.map(|finding| finding.reason.as_str()).unwrap_or_default();
-    StyledRow::new(
-        Style::BOLD,
-        format!(" {} ", node_name(&status.node, status.node_name.as_deref())),
-    )
-    .and(style, state)
-    .and(Style::PLAIN, format!(" up {up}  {findings}"))
+    let name = node_name(&status.node, status.node_name.as_deref());
+    StyledRow::new(Style::BOLD, format!(" {name} "))
+        .and(style, state)
+        .and(Style::PLAIN, format!(" up {up}  {findings}"))
 }
 
 fn draw_rate(rate: &CounterRate, width: usize) -> Vec<StyledRow> {
@@ -249,10 +247,8 @@ fn draw_members(responses: &LastResponses, width: usize, height: usize) -> Vec<S
             (Some(_), None, Some(_)) => "relayed",
             (Some(_), Some(path), _) => path,
         };
-        row(
-            Style::PLAIN,
-            [&node_name(&peer.node, peer.node_name.as_deref()), &peer.status, path, &took],
-        )
+        let name = node_name(&peer.node, peer.node_name.as_deref());
+        row(Style::PLAIN, [&name, &peer.status, path, &took])
     }));
     panel(&format!(" {} other nodes ", members.len()), rows, width, height)
 }

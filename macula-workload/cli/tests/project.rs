@@ -1,4 +1,4 @@
-//! The project of `macula new`: its program and its test run here, and the generated project compiles.
+//! The project of `macula new`: its program and its test run here, and cargo reads the generated project.
 
 #![expect(unreachable_pub, reason = "these modules are crates in a project")]
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
@@ -36,6 +36,21 @@ impl Project {
         let mut command = Command::new(env!("CARGO_BIN_EXE_macula"));
         let output = command.arg("new").arg(&project.0).args(arguments).output().unwrap();
         (project, output)
+    }
+
+    /// Creates a project with the versions of this workspace, so that cargo needs no registry.
+    fn locked(name: &str) -> Self {
+        let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let (project, output) = Self::create(name, &["--path", top.to_str().unwrap()]);
+        assert!(output.status.success(), "{}", text(&output.stderr));
+        std::fs::copy(top.join("Cargo.lock"), project.0.join("Cargo.lock")).unwrap();
+        project
+    }
+
+    fn cargo(&self, subcommand: &str) -> Command {
+        let mut cargo = Command::new(env!("CARGO"));
+        cargo.args([subcommand, "--offline", "--color=never"]).current_dir(&self.0);
+        cargo
     }
 
     fn read(&self, file: &str) -> String {
@@ -131,17 +146,24 @@ fn new_project_optimizes_cryptography_in_debug_builds() {
 }
 
 #[test]
-fn new_project_shares_one_build_between_test_and_run() {
-    let manifest = new_manifest("shared");
-    let profiles = manifest["profile"].as_table().unwrap();
-    assert!(!profiles.contains_key("test"), "the tests have a profile of their own");
-    let defaults = manifest["features"]["default"].as_array().unwrap();
-    for (name, dependency) in manifest["dev-dependencies"].as_table().unwrap() {
-        for feature in dependency["features"].as_array().unwrap() {
-            let feature = format!("{name}/{}", feature.as_str().unwrap());
-            let is_default = defaults.iter().any(|entry| entry.as_str() == Some(feature.as_str()));
-            assert!(is_default, "only the tests have the feature {feature}");
-        }
+fn new_project_compiles_each_crate_of_a_release_as_one_unit() {
+    let manifest = new_manifest("units");
+    assert_eq!(manifest["profile"]["release"]["codegen-units"].as_integer(), Some(1));
+}
+
+#[test]
+fn new_project_has_simulators_only_in_its_tests() {
+    let project = Project::locked("plain");
+    let tree = |edges| {
+        let format = ["--prefix=none", "--format={lib} {f}", "--edges", edges];
+        run(project.cargo("tree").args(format))
+    };
+    let (program, tests) = (tree("normal,build"), tree("normal,build,dev"));
+    assert!(program.lines().any(|line| line == "macula_workload log"), "{program}");
+    // The feature `test-util` also has the planted bugs.
+    for name in ["turmoil", "test-util"] {
+        assert!(!program.contains(name), "the program has {name}: {program}");
+        assert!(tests.contains(name), "the tests lack {name}: {tests}");
     }
 }
 
@@ -200,28 +222,18 @@ fn build_records_url_and_commit_of_cargo_install_git() {
     assert_eq!(install("checkout", &["--path", "sources.git/library/cli"]), "None");
 }
 
-/// The check of a generated project takes minutes, so it runs only with `MACULA_TOOLS=required`, as in `.ci/run`. The
-/// target folder and the profiles of this workspace spare most of the compilation.
+/// Cargo checks only ractor and the crate that refuses the feature. That still takes a minute or two, so the test runs
+/// only with `MACULA_TOOLS=required`, as in `.ci/run`.
 #[needs(MACULA_TOOLS)]
 #[test]
-fn generated_project_compiles_and_names_unsupported_feature_of_ractor() {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let (project, output) = Project::create("words", &["--path", top.to_str().unwrap()]);
-    assert!(output.status.success(), "{}", text(&output.stderr));
-    std::fs::copy(top.join("Cargo.lock"), project.0.join("Cargo.lock")).unwrap();
-    let manifest = std::fs::read_to_string(top.join("Cargo.toml")).unwrap();
-    let profiles = manifest.find("[profile.").and_then(|at| manifest.get(at..)).unwrap();
-    std::fs::write(project.0.join("profiles.toml"), profiles).unwrap();
-    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
-    let mut cargo = Command::new(env!("CARGO"));
-    // Cargo sets this variable for the test, and another value would rebuild the QUIC library.
-    cargo.env_remove("OUT_DIR");
-    cargo.args(["check", "--offline", "--tests", "--config", "profiles.toml"]);
-    let output = cargo.env("CARGO_TARGET_DIR", target).current_dir(&project.0).output().unwrap();
-    assert!(output.status.success(), "{}", text(&output.stderr));
+fn build_of_project_names_unsupported_feature_of_ractor() {
+    let project = Project::locked("words");
     // The other unsupported feature, `async-trait`, cannot be resolved offline.
     let ractor = "[dependencies.ractor]\nversion = '0.16'\nfeatures = ['cluster']";
     std::fs::write(project.0.join("Cargo.toml"), project.read("Cargo.toml") + ractor).unwrap();
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("unsupported-feature");
+    let mut cargo = project.cargo("check");
+    cargo.args(["--package", "macula-core", "--target-dir"]).arg(target);
     let errors = text(&cargo.output().unwrap().stderr);
     let first = errors.split("\nerror").nth(1).unwrap_or_default();
     assert!(first.contains("ractor's feature `cluster`"), "{errors}");

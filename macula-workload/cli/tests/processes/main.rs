@@ -35,6 +35,7 @@ mod log;
 mod manual;
 mod namespaces;
 mod nat;
+#[cfg(feature = "opentelemetry")]
 mod otlp;
 mod pause;
 mod prometheus;

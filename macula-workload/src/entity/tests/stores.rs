@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_platform::entity::{EmbeddedStore, EntityStore, EntityStoreError, StoreCommit};
+#[cfg(feature = "postgres")]
 use test_needs::needs;
 
 use super::cart::{Add, Cart, CartOp, Items, carts};
 use crate::entity::Error;
+#[cfg(feature = "postgres")]
 use crate::postgres::PostgresStore;
+#[cfg(feature = "postgres")]
 use crate::test::PostgresServer;
 use crate::{Config, Node};
 
@@ -119,6 +122,7 @@ async fn embedded_store_passes_the_tests_of_stores() {
     node.shutdown().await.unwrap();
 }
 
+#[cfg(feature = "postgres")]
 #[needs(postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_passes_the_tests_of_stores_and_loses_nothing_in_a_crash() {

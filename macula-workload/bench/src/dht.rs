@@ -17,7 +17,7 @@ const ROUNDS: usize = 5;
 pub(super) fn run(amounts: Amounts) -> anyhow::Result<Suite> {
     // The meshes come first: their memory is measured while the heap is still small.
     let mut results = meshes::measure(amounts)?;
-    let runtime = crate::process::runtime()?;
+    let runtime = macula_terminal::process::runtime()?;
     results.extend(runtime.block_on(loopback::measure(amounts.scale))?);
     Ok(Suite { seed: Some(amounts.seed), ..Suite::new("dht", results) })
 }

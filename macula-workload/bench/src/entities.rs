@@ -28,7 +28,7 @@ const LARGE: usize = 1_000_000;
 
 pub(super) fn run(amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
     let scratch = ScratchDir::new(folder)?;
-    let runtime = crate::process::runtime()?;
+    let runtime = macula_terminal::process::runtime()?;
     let results = runtime.block_on(async {
         let mut cluster = KvTestbed::start(&scratch, &["--host-bench-entities"]).await?;
         moves::wait_balanced(&cluster).await?;

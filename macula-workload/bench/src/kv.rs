@@ -43,7 +43,7 @@ struct KeyValueSamples {
 /// Runs the suite, with its files in a folder of its own in `folder`.
 pub(super) fn run(amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
     let scratch = disk::ScratchDir::new(folder)?;
-    let runtime = crate::process::runtime()?;
+    let runtime = macula_terminal::process::runtime()?;
     let (samples, failovers) = runtime.block_on(measure(amounts.scale, &scratch))?;
     let disk = scratch.describe();
     Ok(Suite { disk: Some(disk), ..Suite::new("kv", report(samples, failovers)) })

@@ -1,41 +1,85 @@
 //! `macula bench`: each subsystem beside the raw layer below it, in the same run.
+//!
+//! The suites `kv` and `entities` start nodes with the current program, which has to be the `macula` command.
 
 mod crdt;
 mod dht;
-pub(crate) mod entities;
+mod entities;
 mod kv;
+mod os;
 mod pubsub;
 mod recording;
 mod report;
 mod rpc;
 mod supervision;
 
-use std::path::Path;
+use std::path::PathBuf;
+use std::pin::Pin;
 
-pub(crate) use report::Suite;
+use macula_terminal::output::{print, print_json};
+use macula_workload::Node;
 
-/// Runs a suite. Temporary files go into `folder`.
-pub(crate) fn run(suite: SuiteName, amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
-    match suite {
+/// Options of a benchmark.
+#[derive(Debug, clap::Args)]
+pub struct BenchArgs {
+    /// Subsystem to measure.
+    #[arg(value_enum)]
+    suite: SuiteName,
+    /// Print one JSON object.
+    #[arg(long)]
+    json: bool,
+    /// Divide all amounts by this number, for a quick look; figures count only at 1.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    scale: u32,
+    /// Seed of the simulated meshes (dht, crdt).
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Simulate a mesh of 100,000 nodes as well, which takes many minutes and some GiB (dht). Store a million entities (entities).
+    #[arg(long)]
+    large: bool,
+    /// Folder for temporary files, which has to be on a disk (kv, entities).
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    dir: PathBuf,
+}
+
+/// Runs a suite, and prints its results.
+///
+/// # Errors
+///
+/// If a measurement fails, or the results cannot be printed.
+pub fn run(args: &BenchArgs) -> anyhow::Result<()> {
+    let amounts = Amounts { scale: args.scale as usize, seed: args.seed, large: args.large };
+    let suite = match args.suite {
         SuiteName::Supervision => supervision::run(amounts),
         SuiteName::Rpc => rpc::run(amounts),
         SuiteName::Pubsub => pubsub::run(amounts),
         SuiteName::Dht => dht::run(amounts),
-        SuiteName::Kv => kv::run(amounts, folder),
-        SuiteName::Entities => entities::run(amounts, folder),
+        SuiteName::Kv => kv::run(amounts, &args.dir),
+        SuiteName::Entities => entities::run(amounts, &args.dir),
         SuiteName::Crdt => crdt::run(amounts),
+    }?;
+    match args.json {
+        true => print_json(&suite),
+        false => print(suite.table().trim_end()),
     }
+}
+
+/// Makes a node a host of the entities of the suite `entities`. With the box, the command does not compile the future.
+pub fn host_entities(
+    node: &Node,
+) -> Pin<Box<dyn Future<Output = macula_workload::Result<()>> + '_>> {
+    Box::pin(entities::host(node))
 }
 
 /// Amounts to measure.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Amounts {
+struct Amounts {
     /// Divides all amounts, for a quick look and for tests; 1 is the real one, and the least.
-    pub(crate) scale: usize,
+    scale: usize,
     /// Seed of the simulations.
-    pub(crate) seed: u64,
+    seed: u64,
     /// True to include measurements that take very long.
-    pub(crate) large: bool,
+    large: bool,
 }
 
 /// Returns the number of rounds of a measurement that usually has so many: fewer for less than a tenth of the amounts.
@@ -45,7 +89,7 @@ fn round_count(scale: usize, usual: usize) -> usize {
 
 /// The suites there are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum SuiteName {
+enum SuiteName {
     /// Restarts, handles, and a hundred thousand dynamic children, beside raw ractor.
     Supervision,
     /// Calls to an actor on another node, and what connections cost, beside raw QUIC.
@@ -72,7 +116,7 @@ pub(crate) enum SuiteName {
 }
 
 /// Instructions to measure other systems on the same machine.
-pub(crate) const COMPARISON_HELP: &str = "\
+pub const COMPARISON_HELP: &str = "\
 Example:
   macula bench rpc --scale 100
 

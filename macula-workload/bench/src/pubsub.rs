@@ -41,7 +41,7 @@ const SUBSCRIPTIONS: usize = 100_000;
 
 /// Runs the suite.
 pub(super) fn run(amounts: Amounts) -> anyhow::Result<Suite> {
-    let runtime = crate::process::runtime()?;
+    let runtime = macula_terminal::process::runtime()?;
     let results = runtime.block_on(measure(amounts.scale))?;
     Ok(Suite::new("pubsub", results))
 }

@@ -18,7 +18,7 @@ const BODY_LEN: usize = 128;
 
 /// Runs the suite.
 pub(super) fn run(amounts: Amounts) -> anyhow::Result<Suite> {
-    let runtime = crate::process::runtime()?;
+    let runtime = macula_terminal::process::runtime()?;
     let scale = amounts.scale;
     let results = runtime.block_on(async {
         // Memory comes first, while the heap is still small.

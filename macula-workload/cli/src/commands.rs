@@ -44,16 +44,13 @@ use std::time::Duration;
 use clap::error::ContextKind;
 use clap::{Args, Parser, Subcommand};
 use macula_core::escape;
-use macula_workload::{Config, config, node};
+use macula_demo::DemoArgs;
+use macula_workload::{Config, node};
 
-use crate::demo::DemoArgs;
 use crate::log::log;
-use crate::output::{
-    StdoutClosed, escaped, print, print_bytes, print_json, print_stderr, print_styled,
-};
-use crate::process::{CommandFailure, input, input_bytes, runtime};
+use crate::output::{escaped, print, print_bytes, print_json, print_stderr, print_styled};
+use crate::process::{CommandFailure, error_text, exit_code, input, input_bytes, runtime};
 use crate::term::{AnsiStyle, Color};
-use crate::{bench, demo};
 
 /// Create, run and operate nodes of a Macula mesh.
 #[derive(Debug, Parser)]
@@ -217,11 +214,12 @@ enum Command {
     )]
     Sub(topics::SubArgs),
     /// Measure a subsystem and the raw layer below it, in the same run.
+    #[cfg(feature = "bench")]
     #[command(
         after_help = "Example:\n  macula bench rpc --scale 100",
-        after_long_help = bench::COMPARISON_HELP
+        after_long_help = macula_bench::COMPARISON_HELP
     )]
-    Bench(BenchArgs),
+    Bench(macula_bench::BenchArgs),
     /// Print a script with which a shell completes commands and options.
     #[command(
         after_help = "Examples:\n  macula completions bash > ~/.local/share/bash-completion/completions/macula\n  macula completions fish > ~/.config/fish/completions/macula.fish\n  macula completions zsh > ~/.zfunc/_macula"
@@ -253,30 +251,9 @@ pub(crate) struct RunArgs {
     #[arg(long)]
     pub(crate) json: bool,
     /// Host the entities of `macula bench entities`.
+    #[cfg(feature = "bench")]
     #[arg(long, hide = true)]
     host_bench_entities: bool,
-}
-
-#[derive(Debug, Args)]
-struct BenchArgs {
-    /// Subsystem to measure.
-    #[arg(value_enum)]
-    suite: bench::SuiteName,
-    /// Print one JSON object.
-    #[arg(long)]
-    json: bool,
-    /// Divide all amounts by this number, for a quick look; figures count only at 1.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    scale: u32,
-    /// Seed of the simulated meshes (dht, crdt).
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Simulate a mesh of 100,000 nodes as well, which takes many minutes and some GiB (dht). Store a million entities (entities).
-    #[arg(long)]
-    large: bool,
-    /// Folder for temporary files, which has to be on a disk (kv, entities).
-    #[arg(long, value_name = "DIR", default_value = ".")]
-    dir: PathBuf,
 }
 
 /// Parses the command line, runs the command, and returns the exit code.
@@ -319,7 +296,7 @@ pub(crate) fn main() -> ExitCode {
 /// Runs a command, prints its error, and returns the exit code.
 fn run_command(command: Command) -> ExitCode {
     let done = match command {
-        Command::Demo(args) => demo::run(&args),
+        Command::Demo(args) => run_demo(&args),
         Command::New(args) => new::run(&args),
         Command::Init(args) => init::run(&args),
         Command::Identity(command) => identity::run(&command),
@@ -351,43 +328,18 @@ fn run_command(command: Command) -> ExitCode {
         Command::Raft(command) => raft::run(&command),
         Command::Pub(args) => topics::publish(&args),
         Command::Sub(args) => topics::subscribe(&args),
+        #[cfg(feature = "bench")]
         Command::Bench(args) => run_bench(&args),
         Command::Completions(args) => manual::completions(&args),
         Command::Man(args) => manual::man(&args),
     };
-    let (error, code) = match done {
-        Ok(()) => return ExitCode::SUCCESS,
-        Err(CommandFailure::Runtime(error)) if has_no_reader(&error) => return ExitCode::SUCCESS,
-        Err(CommandFailure::Runtime(error)) => (error, 1),
-        Err(CommandFailure::Usage(error)) => (error, 2),
-    };
-    print_stderr(&format!("macula: {}", error_text(&error)));
-    if let Some(failure) = error.downcast_ref::<client::JsonFailure>() {
+    let code = exit_code(&done);
+    if let Err(CommandFailure::Runtime(error) | CommandFailure::Usage(error)) = &done
+        && let Some(failure) = error.downcast_ref::<client::JsonFailure>()
+    {
         print_stderr(&escape::json(&failure.to_json().to_string()));
     }
-    ExitCode::from(code)
-}
-
-/// Returns true if the reader of standard output has closed it, which is no failure.
-fn has_no_reader(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<StdoutClosed>().is_some()
-}
-
-/// Formats an error with its causes, without those whose message is already included. Only the errors of a
-/// configuration have several lines: the text of other errors may come from another node.
-fn error_text(error: &anyhow::Error) -> String {
-    let text = |cause: &(dyn std::error::Error + 'static)| {
-        let text = cause.to_string();
-        let of_node = cause.downcast_ref::<node::Error>();
-        let has_lines =
-            cause.is::<config::Error>() || matches!(of_node, Some(node::Error::Config(_)));
-        if has_lines { text } else { escape::line(&text).into_owned() }
-    };
-    error.chain().map(text).fold(String::new(), |error_text, cause| match error_text.is_empty() {
-        true => cause,
-        false if error_text.contains(&cause) => error_text,
-        false => format!("{error_text}: {cause}"),
-    })
+    code
 }
 
 /// Parses a duration.
@@ -425,17 +377,18 @@ fn start_failure(error: node::Error) -> CommandFailure {
     }
 }
 
-fn run_bench(args: &BenchArgs) -> Result<(), CommandFailure> {
+fn run_demo(args: &DemoArgs) -> Result<(), CommandFailure> {
+    // The demo shows crash reports itself.
+    let _log = log("off").map_err(CommandFailure::Usage)?;
+    Ok(macula_demo::run(args)?)
+}
+
+#[cfg(feature = "bench")]
+fn run_bench(args: &macula_bench::BenchArgs) -> Result<(), CommandFailure> {
     if cfg!(debug_assertions) {
         print_stderr("this is a debug build: figures count only with --release");
     }
-    let amounts = bench::Amounts { scale: args.scale as usize, seed: args.seed, large: args.large };
-    let suite = bench::run(args.suite, amounts, &args.dir)?;
-    match args.json {
-        true => print_json(&suite)?,
-        false => print(suite.table().trim_end())?,
-    }
-    Ok(())
+    Ok(macula_bench::run(args)?)
 }
 
 #[cfg(test)]

@@ -2,16 +2,13 @@
 //!
 //! Programs use [`macula_workload`]. This library exists for the binary and its tests.
 
-mod bench;
 mod commands;
-mod demo;
 mod log;
 mod os;
-mod output;
-mod process;
-mod term;
 
 use std::process::ExitCode;
+
+use macula_terminal::{output, process, term};
 
 /// Runs the command that the arguments of this process name.
 #[must_use]

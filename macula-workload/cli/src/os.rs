@@ -11,11 +11,12 @@ mod unix;
 #[cfg(windows)]
 mod windows;
 
+pub(crate) use macula_terminal::os::process;
 #[cfg(not(target_os = "linux"))]
-pub(crate) use portable::{file_system_of, kernel, receive_buffer_len_max, resident_bytes_of};
+pub(crate) use portable::{kernel, receive_buffer_len_max};
 #[cfg(target_os = "linux")]
-pub(crate) use procfs::{file_system_of, kernel, receive_buffer_len_max, resident_bytes_of};
+pub(crate) use procfs::{kernel, receive_buffer_len_max};
 #[cfg(unix)]
-pub(crate) use unix::{process, terminal};
+pub(crate) use unix::terminal;
 #[cfg(windows)]
-pub(crate) use windows::{process, terminal};
+pub(crate) use windows::terminal;

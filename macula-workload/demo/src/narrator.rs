@@ -1,12 +1,11 @@
 //! Output of the demo: text for people, JSON for programs.
 
+use macula_terminal::output::{print_json, print_styled};
+use macula_terminal::term::AnsiStyle;
 use macula_workload::election::FencingToken;
 use macula_workload::supervision::proto::{LifecycleChange, ReportContext};
 use macula_workload::supervision::{Event, TreeEventKind, TreeNode};
 use serde_json::{Value, json};
-
-use crate::output::{print_json, print_styled};
-use crate::term::AnsiStyle;
 
 /// Row of one player in the final table.
 pub(super) struct ScoreLine {
@@ -207,8 +206,8 @@ impl Narrator {
 #[cfg(test)]
 mod tests {
     use super::{DemoResult, Narrator};
-    use crate::output::capture::output_of;
-    use crate::term::{AnsiStyle, Color};
+    use macula_terminal::output::capture::output_of;
+    use macula_terminal::term::{AnsiStyle, Color};
 
     #[test]
     fn narrator_reports_lost_events_and_bad_results() {

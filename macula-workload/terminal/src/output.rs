@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 /// Codes of [`AnsiStyle`](crate::term::AnsiStyle), after the escape character.
-pub(crate) const STYLES: [&str; 6] = ["[0m", "[1m", "[2m", "[31m", "[32m", "[33m"];
+const STYLES: [&str; 6] = ["[0m", "[1m", "[2m", "[31m", "[32m", "[33m"];
 
 /// Clears a terminal, with what has scrolled out of it, and goes to its first line.
 const CLEAR: &str = "\x1b[H\x1b[2J\x1b[3J";
@@ -23,13 +23,19 @@ pub(crate) struct StdoutClosed;
 
 /// Prints lines of text.
 ///
-/// The error of a closed standard output ends the command, and is no failure.
-pub(crate) fn print(text: &str) -> anyhow::Result<()> {
+/// # Errors
+///
+/// If the write fails. The error of a closed standard output ends the command, and is no failure.
+pub fn print(text: &str) -> anyhow::Result<()> {
     print_bytes(format!("{}\n", escape::lines(text)).as_bytes())
 }
 
 /// Prints lines of text with the codes of [`AnsiStyle`](crate::term::AnsiStyle).
-pub(crate) fn print_styled(text: &str) -> anyhow::Result<()> {
+///
+/// # Errors
+///
+/// As [`print()`].
+pub fn print_styled(text: &str) -> anyhow::Result<()> {
     let mut parts = text.split('\x1b');
     let mut line = escape::lines(parts.next().unwrap_or_default()).into_owned();
     for part in parts {
@@ -45,13 +51,21 @@ pub(crate) fn print_styled(text: &str) -> anyhow::Result<()> {
 }
 
 /// Prints a value as a line of JSON.
-pub(crate) fn print_json(value: &impl Serialize) -> anyhow::Result<()> {
+///
+/// # Errors
+///
+/// As [`print()`], or if the value has no form in JSON.
+pub fn print_json(value: &impl Serialize) -> anyhow::Result<()> {
     let text = serde_json::to_string(value)?;
     print_bytes(format!("{}\n", escape::json(&text)).as_bytes())
 }
 
 /// Prints bytes as they are. Only for data that the user wants unchanged: see [`is_raw`].
-pub(crate) fn print_bytes(bytes: &[u8]) -> anyhow::Result<()> {
+///
+/// # Errors
+///
+/// As [`print()`].
+pub fn print_bytes(bytes: &[u8]) -> anyhow::Result<()> {
     match write_out(bytes) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(StdoutClosed.into()),
         written => Ok(written?),
@@ -59,22 +73,26 @@ pub(crate) fn print_bytes(bytes: &[u8]) -> anyhow::Result<()> {
 }
 
 /// Clears the terminal.
-pub(crate) fn clear() -> anyhow::Result<()> {
+///
+/// # Errors
+///
+/// As [`print()`].
+pub fn clear() -> anyhow::Result<()> {
     print_bytes(CLEAR.as_bytes())
 }
 
 /// Returns true if a value is printed unchanged: with the flag `--raw`, or if standard output is no terminal.
-pub(crate) fn is_raw(raw: bool) -> bool {
+pub fn is_raw(raw: bool) -> bool {
     raw || !is_terminal()
 }
 
 /// Prints a message on standard error. That may be closed, which is no failure.
-pub(crate) fn print_stderr(text: &str) {
+pub fn print_stderr(text: &str) {
     drop(write_err(format!("{}\n", escape::lines(text)).as_bytes()));
 }
 
 /// Copies a value, with all hidden characters in its strings and names escaped.
-pub(crate) fn escaped(value: &Value) -> Value {
+pub fn escaped(value: &Value) -> Value {
     match value {
         Value::String(text) => escape::line(text).into(),
         Value::Array(all) => all.iter().map(escaped).collect(),
@@ -88,8 +106,8 @@ pub(crate) fn escaped(value: &Value) -> Value {
 }
 
 /// Returns true if standard output is a terminal.
-pub(crate) fn is_terminal() -> bool {
-    #[cfg(test)]
+pub fn is_terminal() -> bool {
+    #[cfg(any(test, feature = "test-util"))]
     if let Some(is_terminal) = capture::is_terminal() {
         return is_terminal;
     }
@@ -97,7 +115,7 @@ pub(crate) fn is_terminal() -> bool {
 }
 
 fn write_out(bytes: &[u8]) -> std::io::Result<()> {
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-util"))]
     if capture::take(bytes) {
         return Ok(());
     }
@@ -106,7 +124,7 @@ fn write_out(bytes: &[u8]) -> std::io::Result<()> {
 }
 
 fn write_err(bytes: &[u8]) -> std::io::Result<()> {
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-util"))]
     if capture::take(bytes) {
         return Ok(());
     }
@@ -114,8 +132,8 @@ fn write_err(bytes: &[u8]) -> std::io::Result<()> {
 }
 
 /// Capture of the output of a test's thread.
-#[cfg(test)]
-pub(crate) mod capture {
+#[cfg(any(test, feature = "test-util"))]
+pub mod capture {
     use std::cell::RefCell;
 
     struct Capture {
@@ -145,10 +163,11 @@ pub(crate) mod capture {
     }
 
     /// Returns all that a command prints, on standard output and standard error.
-    pub(crate) fn output_of(is_terminal: bool, command: impl FnOnce()) -> String {
+    pub fn output_of(is_terminal: bool, command: impl FnOnce()) -> String {
         CAPTURE.set(Some(Capture { is_terminal, bytes: Vec::new() }));
         command();
-        String::from_utf8(CAPTURE.take().unwrap().bytes).unwrap()
+        let bytes = CAPTURE.take().map(|capture| capture.bytes).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).into_owned()
     }
 }
 

@@ -2,13 +2,18 @@
 
 use std::io::Read as _;
 use std::num::NonZero;
+use std::process::ExitCode;
 
 use anyhow::Context as _;
+use macula_core::escape;
 use macula_workload::health::check_thread_limit;
+use macula_workload::{config, node};
+
+use crate::output::{StdoutClosed, print_stderr};
 
 /// Failure of a command, by its exit code.
 #[derive(Debug)]
-pub(crate) enum CommandFailure {
+pub enum CommandFailure {
     /// The command failed while running: exit code 1.
     Runtime(anyhow::Error),
     /// Wrong usage or configuration: exit code 2.
@@ -21,9 +26,51 @@ impl From<anyhow::Error> for CommandFailure {
     }
 }
 
+impl From<std::io::Error> for CommandFailure {
+    fn from(error: std::io::Error) -> Self {
+        Self::Runtime(error.into())
+    }
+}
+
+/// Prints the error of a command, and returns the exit code.
+pub fn exit_code(done: &Result<(), CommandFailure>) -> ExitCode {
+    let (error, code) = match done {
+        Ok(()) => return ExitCode::SUCCESS,
+        // The reader has all the output that it wants.
+        Err(CommandFailure::Runtime(error)) if error.is::<StdoutClosed>() => {
+            return ExitCode::SUCCESS;
+        }
+        Err(CommandFailure::Runtime(error)) => (error, 1),
+        Err(CommandFailure::Usage(error)) => (error, 2),
+    };
+    print_stderr(&format!("macula: {}", error_text(error)));
+    ExitCode::from(code)
+}
+
+/// Formats an error with its causes, without those whose message is already included. Only the errors of a
+/// configuration have several lines: the text of other errors may come from another node.
+pub fn error_text(error: &anyhow::Error) -> String {
+    let text = |cause: &(dyn std::error::Error + 'static)| {
+        let text = cause.to_string();
+        let of_node = cause.downcast_ref::<node::Error>();
+        let has_lines =
+            cause.is::<config::Error>() || matches!(of_node, Some(node::Error::Config(_)));
+        if has_lines { text } else { escape::line(&text).into_owned() }
+    };
+    error.chain().map(text).fold(String::new(), |error_text, cause| match error_text.is_empty() {
+        true => cause,
+        false if error_text.contains(&cause) => error_text,
+        false => format!("{error_text}: {cause}"),
+    })
+}
+
 /// Reads all of standard input, at most `max` bytes.
-pub(crate) fn input_bytes(max: usize) -> Result<Vec<u8>, CommandFailure> {
-    #[cfg(test)]
+///
+/// # Errors
+///
+/// If the read fails, or the input is longer.
+pub fn input_bytes(max: usize) -> Result<Vec<u8>, CommandFailure> {
+    #[cfg(any(test, feature = "test-util"))]
     if let Some(bytes) = crate::output::capture::input() {
         return Ok(bytes);
     }
@@ -40,7 +87,11 @@ pub(crate) fn input_bytes(max: usize) -> Result<Vec<u8>, CommandFailure> {
 }
 
 /// Reads all of standard input as text, at most `max` bytes.
-pub(crate) fn input(max: usize) -> Result<String, CommandFailure> {
+///
+/// # Errors
+///
+/// As [`input_bytes`], or if the input is not valid UTF-8.
+pub fn input(max: usize) -> Result<String, CommandFailure> {
     String::from_utf8(input_bytes(max)?).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
         CommandFailure::Usage(anyhow::anyhow!(
@@ -50,7 +101,11 @@ pub(crate) fn input(max: usize) -> Result<String, CommandFailure> {
 }
 
 /// Starts the runtime for the nodes of a command.
-pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+///
+/// # Errors
+///
+/// If the system starts too few threads.
+pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let configured =
         std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|count| count.parse().ok());
     let workers = configured.or_else(|| std::thread::available_parallelism().ok());

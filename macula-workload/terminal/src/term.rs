@@ -12,7 +12,7 @@ const CHILDREN_SHOWN_MAX: usize = 20;
 
 /// Use of colour in the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Color {
+pub enum Color {
     /// On a terminal, unless `NO_COLOR` is set.
     Auto,
     /// Always.
@@ -23,12 +23,13 @@ pub(crate) enum Color {
 
 /// Styling of text: with ANSI codes or none.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AnsiStyle {
+pub struct AnsiStyle {
     colored: bool,
 }
 
 impl AnsiStyle {
-    pub(crate) fn new(color: Color) -> Self {
+    /// Returns the style for standard output.
+    pub fn new(color: Color) -> Self {
         let colored = match color {
             Color::Always => true,
             Color::Never => false,
@@ -41,28 +42,33 @@ impl AnsiStyle {
         if self.colored { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
     }
 
-    pub(crate) fn red(self, text: &str) -> String {
+    /// Returns a text in red.
+    pub fn red(self, text: &str) -> String {
         self.wrap("31", text)
     }
 
-    pub(crate) fn green(self, text: &str) -> String {
+    /// Returns a text in green.
+    pub fn green(self, text: &str) -> String {
         self.wrap("32", text)
     }
 
-    pub(crate) fn yellow(self, text: &str) -> String {
+    /// Returns a text in yellow.
+    pub fn yellow(self, text: &str) -> String {
         self.wrap("33", text)
     }
 
-    pub(crate) fn bold(self, text: &str) -> String {
+    /// Returns a text in bold.
+    pub fn bold(self, text: &str) -> String {
         self.wrap("1", text)
     }
 
-    pub(crate) fn dim(self, text: &str) -> String {
+    /// Returns a text with less intensity.
+    pub fn dim(self, text: &str) -> String {
         self.wrap("2", text)
     }
 
     /// Returns a tree with one line for each actor. Large supervisors are folded, unless `shows_all` is true.
-    pub(crate) fn tree(self, root: &TreeNode, shows_all: bool) -> String {
+    pub fn tree(self, root: &TreeNode, shows_all: bool) -> String {
         let children_max = if shows_all { usize::MAX } else { CHILDREN_SHOWN_MAX };
         self.subtree(root, None, children_max).join("\n")
     }

@@ -152,13 +152,19 @@ fn libraries_are_used_only_in_their_modules() {
 /// Only these modules of the command write to the terminal, and they escape the text of other nodes.
 #[test]
 fn command_writes_to_terminal_only_through_escaping_modules() {
-    let writers = ["macula-workload/cli/src/output", "macula-workload/cli/src/commands/top/screen"];
+    let writers =
+        ["macula-workload/terminal/src/output", "macula-workload/cli/src/commands/top/screen"];
     let mut violations = Vec::new();
-    for source in sources().iter().filter(|source| source.is_in("macula-workload/cli/src")) {
+    let folders =
+        ["bench", "cli", "demo", "terminal"].map(|name| format!("macula-workload/{name}/src"));
+    for source in
+        sources().iter().filter(|source| folders.iter().any(|folder| source.is_in(folder)))
+    {
         for (number, line) in source.code() {
             let writes = line.contains("io::stdout()") || line.contains("io::stderr()");
             if writes && !writers.iter().any(|writer| source.is_in(writer)) {
-                violations.push(format!("{}:{number}: write with crate::output", source.path));
+                violations
+                    .push(format!("{}:{number}: write with the module `output`", source.path));
             }
         }
     }

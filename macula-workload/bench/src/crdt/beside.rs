@@ -13,7 +13,7 @@ use macula_workload::crdt::types::{GCounter, GSet, MvRegister, OrSet};
 
 use super::updates::element;
 use super::{WALL, bucket, number, rate};
-use crate::bench::report::Measure;
+use crate::report::Measure;
 
 /// Number of elements in the sets.
 const ELEMENTS: usize = 10_000;

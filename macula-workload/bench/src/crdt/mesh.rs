@@ -15,8 +15,8 @@ use macula_workload::crdt::state::Kinds;
 use macula_workload::crdt::types::PnCounter;
 
 use super::number;
-use crate::bench::Amounts;
-use crate::bench::report::Measure;
+use crate::Amounts;
+use crate::report::Measure;
 
 /// Number of replicas.
 const NODES: u32 = 100;
@@ -142,9 +142,9 @@ pub(super) fn measure(amounts: Amounts) -> anyhow::Result<Measure> {
         }
         times.push(converged(&mut sim)?.as_secs_f64() * 1e3);
     }
-    let median = crate::bench::report::quantile(&mut times, 0.5);
+    let median = crate::report::quantile(&mut times, 0.5);
     Ok(Measure::new("converge_100", "ms", median)
-        .p99(crate::bench::report::quantile(&mut times, 0.99))
+        .p99(crate::report::quantile(&mut times, 0.99))
         .against("the latency of one message", number(1))
         .note(
             "simulated: ten of a hundred replicas write concurrently, and the states are compared every 10 ms",

@@ -7,7 +7,7 @@ use macula_workload::crdt::{ConsistencyLevel, KeySubscription};
 use macula_workload::identity::EphemeralRealm;
 use macula_workload::{Config, Node};
 
-use crate::bench::report::{Measure, quantile};
+use crate::report::{Measure, quantile};
 
 /// Number of measured writes.
 const WRITES: usize = 2_000;

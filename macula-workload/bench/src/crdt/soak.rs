@@ -5,7 +5,7 @@ use macula_workload::crdt::types::OrSet;
 
 use super::updates::element;
 use super::{WALL, bucket, number};
-use crate::bench::report::{Measure, resident_bytes};
+use crate::report::{Measure, resident_bytes};
 
 /// Total number of elements that are added and removed again, and the number before the first
 /// measurement.

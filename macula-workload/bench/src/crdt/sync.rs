@@ -14,8 +14,8 @@ use macula_workload::crdt::types::GCounter;
 
 use super::mesh::{ReplicaSim, converged, group, write};
 use super::number;
-use crate::bench::Amounts;
-use crate::bench::report::Measure;
+use crate::Amounts;
+use crate::report::Measure;
 
 /// Number of keys.
 const KEYS: usize = 1_000_000;

@@ -17,7 +17,7 @@ use macula_workload::crdt::types::{
 use macula_workload::crdt::write::MutationContext;
 
 use super::{WALL, bucket, number, rate};
-use crate::bench::report::Measure;
+use crate::report::Measure;
 
 /// Number of updates in a round.
 const UPDATES: usize = 1_000_000;

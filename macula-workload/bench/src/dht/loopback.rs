@@ -16,8 +16,8 @@ use serde_bytes::ByteBuf;
 use super::ROUNDS;
 use super::cluster::DhtTestbed;
 use super::load::{DhtOperation, call, name, run_operations};
-use crate::bench::report::{Measure, quantile};
-use crate::bench::round_count;
+use crate::report::{Measure, quantile};
+use crate::round_count;
 
 /// Number of concurrent callers.
 const CALLERS: usize = 64;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use macula_infra::dht::simulated::{DhtSimMesh, DhtSimPlan, Figures, quantile};
 
-use crate::bench::Amounts;
-use crate::bench::report::{Measure, resident_bytes};
+use crate::Amounts;
+use crate::report::{Measure, resident_bytes};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 

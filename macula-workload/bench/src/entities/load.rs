@@ -6,7 +6,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::Node;
 use tokio::task::JoinSet;
 
-use crate::bench::kv::load::rate;
+use crate::kv::load::rate;
 
 pub(super) struct CallTimings {
     /// Requests per second.

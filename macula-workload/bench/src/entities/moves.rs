@@ -10,8 +10,8 @@ use macula_workload::{Node, NodeId};
 
 use super::counter::{Hot, Work};
 use super::hot;
-use crate::bench::kv::cluster::{KvTestbed, TIMEOUT};
-use crate::bench::report::{Measure, quantile};
+use crate::kv::cluster::{KvTestbed, TIMEOUT};
+use crate::report::{Measure, quantile};
 
 /// Waits until each of the three hosts has a third of the shards, and returns the leader of the voters.
 pub(super) async fn wait_balanced(cluster: &KvTestbed) -> anyhow::Result<NodeId> {

@@ -11,13 +11,13 @@ use macula_workload::kv::{ClusterMemberStatus, Kv};
 use macula_workload::{Config, Node, NodeId};
 
 use super::disk::ScratchDir;
-use crate::os::{self, resident_bytes_of};
+use crate::os::resident_bytes_of;
 
 /// Number of voters.
 const VOTERS: usize = 3;
 
 /// Maximum time to wait for a response or for an expected state, even on the slowest machine.
-pub(in crate::bench) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -42,7 +42,7 @@ struct VoterProcess {
 }
 
 /// Voters and their client node.
-pub(in crate::bench) struct KvTestbed {
+pub(crate) struct KvTestbed {
     voters: Vec<VoterProcess>,
     client: Node,
 }
@@ -125,7 +125,7 @@ fn init(folder: &Path, arguments: &[&str]) -> anyhow::Result<NodeId> {
 
 impl KvTestbed {
     /// Starts the nodes, and waits until all voters are members and have caught up.
-    pub(in crate::bench) async fn start(
+    pub(crate) async fn start(
         scratch: &ScratchDir,
         flags: &'static [&'static str],
     ) -> anyhow::Result<Self> {
@@ -150,7 +150,7 @@ impl KvTestbed {
     }
 
     /// Returns the client of the key-value store.
-    pub(in crate::bench) fn kv(&self) -> &Kv {
+    pub(crate) fn kv(&self) -> &Kv {
         self.client.kv()
     }
 
@@ -165,7 +165,7 @@ impl KvTestbed {
     }
 
     /// Waits until all voters have caught up, and returns the leader.
-    pub(in crate::bench) async fn wait_settled(&self) -> anyhow::Result<NodeId> {
+    pub(crate) async fn wait_settled(&self) -> anyhow::Result<NodeId> {
         let end = TokioClock.now() + TIMEOUT;
         loop {
             match self.leader().await {
@@ -204,33 +204,33 @@ impl KvTestbed {
     }
 
     /// Kills a voter's process, as `kill -9` does.
-    pub(in crate::bench) fn kill(&mut self, node: NodeId) -> anyhow::Result<()> {
+    pub(crate) fn kill(&mut self, node: NodeId) -> anyhow::Result<()> {
         self.voter(node)?.kill()
     }
 
     /// Starts a voter again that was killed.
-    pub(in crate::bench) fn restart(&mut self, node: NodeId) -> anyhow::Result<()> {
+    pub(crate) fn restart(&mut self, node: NodeId) -> anyhow::Result<()> {
         let seeds = seeds(&self.voters);
         self.voter(node)?.start(&seeds)
     }
 
     /// Stops a voter in order, and waits for its end.
-    pub(in crate::bench) async fn terminate(&mut self, node: NodeId) -> anyhow::Result<()> {
+    pub(crate) async fn terminate(&mut self, node: NodeId) -> anyhow::Result<()> {
         let running = &mut self.voter(node)?.process;
         // After an error the voter keeps its process, and kills it on drop.
-        running.iter().try_for_each(os::process::terminate)?;
+        running.iter().try_for_each(macula_terminal::os::process::terminate)?;
         let mut process = running.take().context("the voter is not running")?;
         let status = tokio::task::spawn_blocking(move || process.wait()).await??;
         ensure!(status.success(), "the voter has ended with {status}");
         Ok(())
     }
 
-    pub(in crate::bench) const fn client(&self) -> &Node {
+    pub(crate) const fn client(&self) -> &Node {
         &self.client
     }
 
     /// Returns the resident memory of all voters, in bytes.
-    pub(in crate::bench) fn resident_bytes(&self) -> anyhow::Result<u64> {
+    pub(crate) fn resident_bytes(&self) -> anyhow::Result<u64> {
         let processes = self.voters.iter().filter_map(|voter| voter.process.as_ref());
         processes.map(|process| resident_bytes_of(process.id())).sum()
     }
@@ -239,7 +239,7 @@ impl KvTestbed {
         self.voters.iter_mut().find(|voter| voter.node == node).context("the node is not a voter")
     }
 
-    pub(in crate::bench) async fn stop(self) -> anyhow::Result<()> {
+    pub(crate) async fn stop(self) -> anyhow::Result<()> {
         self.client.shutdown().await?;
         Ok(())
     }

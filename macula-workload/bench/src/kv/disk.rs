@@ -17,14 +17,14 @@ pub(super) const VALUE_LEN: usize = 256;
 const NO_DISKS: [&str; 2] = ["tmpfs", "ramfs"];
 
 /// Temporary folder of one run, with the type and the device of its file system.
-pub(in crate::bench) struct ScratchDir {
+pub(crate) struct ScratchDir {
     folder: PathBuf,
     kind: String,
     device: String,
 }
 
 impl ScratchDir {
-    pub(in crate::bench) fn new(parent: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn new(parent: &Path) -> anyhow::Result<Self> {
         let parent = parent.canonicalize();
         let parent = parent.context("cannot open the folder for temporary files (--dir)")?;
         let (kind, device) = os::file_system_of(&parent)?;
@@ -43,7 +43,7 @@ impl ScratchDir {
     }
 
     /// Describes the file system.
-    pub(in crate::bench) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         format!("{} on {}", self.kind, self.device)
     }
 }

@@ -42,7 +42,7 @@ pub(super) struct Load {
 
 /// Returns the operations per second.
 #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
-pub(in crate::bench) fn rate(count: usize, took: Duration) -> f64 {
+pub(crate) fn rate(count: usize, took: Duration) -> f64 {
     count as f64 / took.as_secs_f64()
 }
 

@@ -1,19 +1,9 @@
-//! Facts about a machine without proc(5).
+//! Memory and disks of a machine without proc(5).
 
 use std::path::Path;
 
 use anyhow::Context as _;
 use sysinfo::{Disks, Pid, ProcessRefreshKind, ProcessesToUpdate, System};
-
-/// Returns the release of the kernel.
-pub(crate) fn kernel() -> Option<String> {
-    System::kernel_version().ok()
-}
-
-/// Returns `None`: only Linux has a low limit of receive buffers by default.
-pub(crate) const fn receive_buffer_len_max() -> anyhow::Result<Option<u64>> {
-    Ok(None)
-}
 
 pub(crate) fn resident_bytes_of(process: u32) -> anyhow::Result<u64> {
     let (mut system, id) = (System::new()?, Pid::from_u32(process));

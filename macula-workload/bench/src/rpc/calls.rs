@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 
 use super::nodes::RpcTestbed;
 use super::{BODY_LEN, ROUNDS, named};
-use crate::bench::recording;
-use crate::bench::report::{Measure, quantile};
+use crate::recording;
+use crate::report::{Measure, quantile};
 
 /// Number of concurrent callers.
 pub(super) const CALLERS: usize = 64;

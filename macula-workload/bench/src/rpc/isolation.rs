@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use super::calls::{CALLERS, concurrent, micros, rate, sequential};
 use super::nodes::RpcTestbed;
 use super::{BODY_LEN, ROUNDS, named};
-use crate::bench::report::{Measure, quantile};
+use crate::report::{Measure, quantile};
 
 /// Procedure whose handler is a function.
 const FUNCTION: &str = "bench.function";

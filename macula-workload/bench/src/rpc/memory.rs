@@ -4,7 +4,7 @@ use macula_infra::idle_connections::BenchConnections;
 use macula_infra::transport::raw::QuicBaseline;
 use macula_workload::identity::EphemeralRealm;
 
-use crate::bench::report::{Measure, resident_bytes};
+use crate::report::{Measure, resident_bytes};
 
 /// Number of connections before the first measurement, which excludes one-time costs.
 const BEFORE: usize = 50;

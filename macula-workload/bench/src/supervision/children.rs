@@ -8,7 +8,7 @@ use ractor::Actor;
 
 use super::ROUNDS;
 use super::actors::{NoopActor, Parent, ParentMsg};
-use crate::bench::report::{Measure, quantile, resident_bytes};
+use crate::report::{Measure, quantile, resident_bytes};
 
 /// Number of concurrent starts: enough to keep the supervisor busy. Of 8, 64 and 1,024, measured on
 /// two cores, this was fastest. The ratio depends on it, and is the best case.

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use super::ROUNDS;
 use super::actors::{CountingActor, CountingMessage};
-use crate::bench::report::{Measure, quantile};
+use crate::report::{Measure, quantile};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -10,7 +10,7 @@ use ractor::{Actor, ActorRef};
 use tokio::sync::mpsc;
 
 use super::actors::{Crash, Fragile, Respawner};
-use crate::bench::report::{Measure, quantile};
+use crate::report::{Measure, quantile};
 
 type Started = mpsc::Receiver<(ActorRef<Crash>, Instant)>;
 

@@ -41,6 +41,7 @@ use Answers::{Error, Nothing, Own, With};
 /// is hostile.
 const CASES: &[(&str, &[&str], Answers)] = &[
     ("demo", &[], Own("its nodes and players are its own")),
+    #[cfg(feature = "bench")]
     ("bench", &[], Own("it measures this machine")),
     ("new", &["FOLDER/words"], Nothing),
     ("completions", &["bash"], Own("the script names only commands")),

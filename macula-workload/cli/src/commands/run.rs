@@ -94,8 +94,9 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
     if serves {
         ping::serve(&node, &handle)?;
     }
+    #[cfg(feature = "bench")]
     if args.host_bench_entities {
-        crate::bench::entities::host(&node).await.map_err(anyhow::Error::from)?;
+        macula_bench::host_entities(&node).await.map_err(anyhow::Error::from)?;
     }
     if !is_reachable {
         tracing::warn!(

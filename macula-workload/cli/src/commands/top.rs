@@ -110,12 +110,6 @@ pub(super) fn run(target: &TopArgs) -> Result<(), CommandFailure> {
     }
 }
 
-impl From<std::io::Error> for CommandFailure {
-    fn from(error: std::io::Error) -> Self {
-        Self::Runtime(error.into())
-    }
-}
-
 fn poll_node(target: &TopArgs, rates: &mut [CounterRate]) -> Result<LastResponses, CommandFailure> {
     let send = |request: AdminRequest| send(target, request).map(|response| escaped(&response));
     let MetricsText { text } = read(&send(op::Metrics {}.into())?)?;

@@ -1,4 +1,3 @@
 //! Linux and macOS.
 
-pub(crate) mod process;
 pub(crate) mod terminal;

@@ -1,4 +1,3 @@
 //! Windows.
 
-pub(crate) mod process;
 pub(crate) mod terminal;

@@ -74,6 +74,7 @@ fn help_of_each_command_has_valid_examples() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "bench"), ignore = "needs the feature `bench`")]
 fn commands_page_is_reference() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/commands.md");
     let page = markdown::page(&commands());

@@ -8,7 +8,7 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getpid, getrlimit, kill_pro
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Prepares the process, and runs the command.
-pub(crate) fn run(command: fn() -> ExitCode) -> ExitCode {
+pub fn run(command: fn() -> ExitCode) -> ExitCode {
     disable_core_dumps();
     // The command also works without the handler.
     drop(handle_file_size_signal());
@@ -16,7 +16,11 @@ pub(crate) fn run(command: fn() -> ExitCode) -> ExitCode {
 }
 
 /// Lets SIGINT and SIGTERM end the first process of a container, for which the kernel ignores signals without a handler.
-pub(crate) fn exit_on_stop_signal() -> io::Result<()> {
+///
+/// # Errors
+///
+/// If the handlers or their thread cannot be created.
+pub fn exit_on_stop_signal() -> io::Result<()> {
     if !getpid().is_init() {
         return Ok(());
     }
@@ -37,19 +41,23 @@ pub(crate) fn exit_on_stop_signal() -> io::Result<()> {
 }
 
 /// Returns the folder for the state of the user's programs. `variable` reads a path from the environment.
-pub(crate) fn state_folder(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
+pub fn state_folder(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
     // As the XDG Base Directory Specification has it: a relative path is passed over.
     let explicit = variable("XDG_STATE_HOME").filter(|path| path.is_absolute());
     explicit.or_else(|| variable("HOME").map(|home| home.join(".local/state")))
 }
 
 /// Returns the limit of open files, if there is one.
-pub(crate) fn open_files_max() -> Option<u64> {
+pub fn open_files_max() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
 /// Asks a process to stop in order.
-pub(crate) fn terminate(process: &Child) -> io::Result<()> {
+///
+/// # Errors
+///
+/// If the signal cannot be sent.
+pub fn terminate(process: &Child) -> io::Result<()> {
     Ok(kill_process(Pid::from_child(process), Signal::TERM)?)
 }
 

@@ -8,7 +8,7 @@ use std::process::{Child, ExitCode};
 const STACK_LEN: usize = 8 << 20;
 
 /// Prepares the process, and runs the command.
-pub(crate) fn run(command: fn() -> ExitCode) -> ExitCode {
+pub fn run(command: fn() -> ExitCode) -> ExitCode {
     // The query also makes the console interpret escape sequences.
     crossterm::ansi_support::supports_ansi();
     match std::thread::Builder::new()
@@ -22,22 +22,30 @@ pub(crate) fn run(command: fn() -> ExitCode) -> ExitCode {
 }
 
 /// Does nothing: console events end each process that has no handler.
-pub(crate) const fn exit_on_stop_signal() -> io::Result<()> {
+///
+/// # Errors
+///
+/// Never.
+pub const fn exit_on_stop_signal() -> io::Result<()> {
     Ok(())
 }
 
 /// Returns the folder for the state of the user's programs. `variable` reads a path from the environment.
-pub(crate) fn state_folder(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
+pub fn state_folder(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
     variable("LOCALAPPDATA")
 }
 
 /// Returns `None`: a user has no limit of open files.
-pub(crate) const fn open_files_max() -> Option<u64> {
+pub const fn open_files_max() -> Option<u64> {
     None
 }
 
 /// Fails, because Ctrl-C would reach all processes of the console.
-pub(crate) fn terminate(_process: &Child) -> io::Result<()> {
+///
+/// # Errors
+///
+/// Always.
+pub fn terminate(_process: &Child) -> io::Result<()> {
     let reason =
         "Windows cannot signal a single process to stop: run this benchmark on Linux or macOS";
     Err(io::Error::new(ErrorKind::Unsupported, reason))

@@ -1,0 +1,11 @@
+//! Code that depends on the operating system. The modules `procfs` and `portable` have the same functions.
+
+#[cfg(not(target_os = "linux"))]
+mod portable;
+#[cfg(target_os = "linux")]
+mod procfs;
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) use portable::{file_system_of, resident_bytes_of};
+#[cfg(target_os = "linux")]
+pub(crate) use procfs::{file_system_of, resident_bytes_of};

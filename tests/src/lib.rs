@@ -1,5 +1,6 @@
 //! Simulation, scenarios and tidiness checks of Macula.
 
+pub mod examples;
 pub mod fuzz;
 pub mod nodes;
 pub mod process;

@@ -2,36 +2,18 @@
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
-mod job_queue;
-
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_tests::examples::example;
 
 /// Time after which an example is killed, so that one that hangs fails its test.
 const HANG_TIMEOUT: Duration = Duration::from_mins(3);
 
-/// The folder of the built examples, beside the `macula` command. They are built as part of the workspace, as
-/// `cargo test --workspace` has done: alone they would have other features, and all dependencies were built again.
-static EXAMPLES: LazyLock<PathBuf> = LazyLock::new(|| {
-    let test = std::env::current_exe().unwrap();
-    let profile = test.ancestors().nth(2).unwrap();
-    let status = Command::new(env!("CARGO"))
-        .args(["build", "--quiet", "--locked", "--workspace", "--examples", "--bins"])
-        .arg("--target-dir")
-        .arg(profile.parent().unwrap())
-        .args(["--profile", if profile.ends_with("release") { "release" } else { "test" }])
-        .status();
-    assert!(status.unwrap().success(), "the examples were not built");
-    profile.join("examples")
-});
-
 /// Runs an example and returns its output.
 fn run(name: &str) -> String {
-    let mut example = Command::new(EXAMPLES.join(name));
+    let mut example = Command::new(example(name));
     // Without backtraces, the output of an example fits into its pipes.
     example.env("RUST_BACKTRACE", "0");
     let mut child = example.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

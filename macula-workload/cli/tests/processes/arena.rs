@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
+use macula_tests::examples::example;
 use serde_json::{Value, json};
 use test_needs::needs;
 
@@ -17,27 +18,8 @@ use super::{Folders, HANG_TIMEOUT, Polling, Running, http, macula, text};
 const TENANTS: usize = 8;
 const MATCHES: usize = 2_000;
 
-/// The example, built with the features of the whole workspace, as `cargo test --workspace` has done.
-static ARENA: LazyLock<PathBuf> = LazyLock::new(|| {
-    let profile = PathBuf::from(env!("CARGO_BIN_EXE_macula")).with_file_name("");
-    let mut cargo = Command::new(env!("CARGO"));
-    // Cargo sets this variable for the test, and another value would rebuild the QUIC library.
-    cargo.env_remove("OUT_DIR");
-    cargo.args([
-        "build",
-        "--quiet",
-        "--locked",
-        "--workspace",
-        "--examples",
-        "--bins",
-        "--target-dir",
-    ]);
-    cargo
-        .arg(profile.parent().unwrap())
-        .args(["--profile", if profile.ends_with("release") { "release" } else { "test" }]);
-    assert!(cargo.status().unwrap().success(), "the examples were not built");
-    profile.join("examples/arena")
-});
+/// Path of the example. Tests force it first, so that a build does not count for their time limits.
+static ARENA: LazyLock<PathBuf> = LazyLock::new(|| example("arena"));
 
 #[track_caller]
 fn until<T>(goal: &str, mut find: impl FnMut() -> Option<T>) -> T {

@@ -1,19 +1,18 @@
-//! The job queue in three processes, whose coordinator is killed again and again while jobs come in.
-
-#![expect(clippy::panic, reason = "a test may panic")]
+//! The example `job_queue` in three processes, whose coordinator is killed again and again while jobs come in.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use macula_tests::examples::example;
 use macula_tests::nodes::Wait;
 use macula_workload::kv::WatchError;
 use macula_workload::prelude::*;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 
-use super::EXAMPLES;
+use super::macula;
 
 /// Number of jobs, of which the first are submitted before the first kill.
 const JOBS: usize = 80;
@@ -49,8 +48,8 @@ impl Folders {
     /// Makes the folder of a node as a user does. Each node listens on a free port of the loopback.
     fn init(&self, name: &str, flags: &[&str]) -> PathBuf {
         let folder = self.0.join(name);
-        let mut command = Command::new(EXAMPLES.with_file_name("macula"));
-        command.arg("init").arg(&folder).args(flags).current_dir(&self.0);
+        let mut command = macula(&["init"]);
+        command.arg(&folder).args(flags).current_dir(&self.0);
         let made = command.output().unwrap();
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         folder
@@ -72,7 +71,7 @@ struct Process {
 
 impl Process {
     fn start(folder: PathBuf) -> Self {
-        let child = Command::new(EXAMPLES.join("job_queue")).arg(&folder).spawn().unwrap();
+        let child = Command::new(example("job_queue")).arg(&folder).spawn().unwrap();
         Self { folder, child }
     }
 

@@ -7,6 +7,9 @@
     reason = "a test may panic"
 )]
 
+// The templates of `macula new` call `project_name::start`.
+extern crate self as project_name;
+
 mod arena;
 mod benches;
 mod browser;
@@ -30,6 +33,7 @@ mod health;
 mod home;
 mod host;
 mod http;
+mod job_queue;
 mod kubernetes;
 mod log;
 mod manual;
@@ -38,6 +42,7 @@ mod nat;
 #[cfg(feature = "opentelemetry")]
 mod otlp;
 mod pause;
+mod project;
 mod prometheus;
 mod rebuild;
 mod recover;
@@ -56,3 +61,4 @@ use harness::{
     coverage_variable, lines_of, macula, run, run_json, start_watchdog, text, this_test, until,
     until_done, until_failed, wait_for_line,
 };
+use project::library::start;

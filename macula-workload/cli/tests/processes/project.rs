@@ -1,16 +1,13 @@
 //! The project of `macula new`: its program and its test run here, and cargo reads the generated project.
 
 #![expect(unreachable_pub, reason = "these modules are crates in a project")]
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
 
-extern crate self as project_name;
-
-#[path = "../templates/project/lib.rs"]
-mod library;
-#[path = "../templates/project/main.rs"]
+#[path = "../../templates/project/lib.rs"]
+pub(super) mod library;
+#[path = "../../templates/project/main.rs"]
 #[expect(dead_code, reason = "it is the main function of a project")]
 mod main;
-#[path = "../templates/project/mesh.rs"]
+#[path = "../../templates/project/mesh.rs"]
 mod mesh;
 
 use std::path::{Path, PathBuf};
@@ -18,7 +15,7 @@ use std::process::{Command, Output};
 
 use test_needs::needs;
 
-use library::start;
+use super::text;
 
 /// A project outside of this workspace, which goes with its test.
 struct Project(PathBuf);
@@ -62,10 +59,6 @@ impl Drop for Project {
     fn drop(&mut self) {
         drop(self.0.parent().map(std::fs::remove_dir_all));
     }
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
 }
 
 #[test]
@@ -183,7 +176,7 @@ fn write_recording_program(top: &Path) {
     for (path, text) in [
         ("Cargo.toml", "[workspace]\nmembers = [\"library/cli\"]\nresolver = \"3\""),
         ("library/cli/Cargo.toml", "[package]\nname = \"recorded\"\nedition = \"2024\""),
-        ("library/cli/build.rs", include_str!("../build.rs")),
+        ("library/cli/build.rs", include_str!("../../build.rs")),
         ("library/cli/src/main.rs", program),
     ] {
         std::fs::write(top.join(path), text).unwrap();

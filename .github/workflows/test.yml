@@ -56,4 +56,4 @@ jobs:
       - run: cargo clippy --locked --all-features -- -D warnings
       - run: cargo run --locked --profile quick -- demo
       # The other tests start processes with the tools of Linux.
-      - run: cargo test --locked --workspace --no-fail-fast --lib --test worlds
+      - run: cargo test --locked --workspace --no-fail-fast --lib --bins --test worlds

@@ -226,7 +226,7 @@ fn build_of_project_names_unsupported_feature_of_ractor() {
     std::fs::write(project.0.join("Cargo.toml"), project.read("Cargo.toml") + ractor).unwrap();
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("unsupported-feature");
     let mut cargo = project.cargo("check");
-    cargo.args(["--package", "macula-core", "--target-dir"]).arg(target);
+    cargo.args(["--package", "macula-supervision", "--target-dir"]).arg(target);
     let errors = text(&cargo.output().unwrap().stderr);
     let first = errors.split("\nerror").nth(1).unwrap_or_default();
     assert!(first.contains("ractor's feature `cluster`"), "{errors}");

@@ -56,7 +56,7 @@
 //! removal without tombstones; Gonçalves, Almeida, Baquero and Fonte, *Anti-entropy without Merkle
 //! trees, deletes without tombstones* (SRDS 2017), for one context for many keys.
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::ElectionDefect::ReportsExpiredElection)`.
+/// Returns true if a test has planted this bug: `planted!(self.bug, ReplicationDefect::NeverLooks)`.
 ///
 /// Only test builds contain the bugs and their types.
 macro_rules! planted {

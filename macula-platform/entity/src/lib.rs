@@ -12,7 +12,7 @@
 
 #![expect(clippy::module_name_repetitions, reason = "the items are used by their names alone")]
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::ElectionDefect::ReportsExpiredElection)`.
+/// Returns true if a test has planted this bug: `planted!(self.bug, bug::EntityDefect::RepliesBeforeCommit)`.
 ///
 /// Only test builds contain the bugs and their types.
 macro_rules! planted {

@@ -33,7 +33,7 @@
 //!            machine -> state, snapshots
 //! ```
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::ElectionDefect::ReportsExpiredElection)`.
+/// Returns true if a test has planted this bug: `planted!(self.bug(), bug::RaftDefect::TrustsCopies)`.
 ///
 /// Only test builds contain the bugs and their types.
 macro_rules! planted {

@@ -243,9 +243,7 @@ impl<R: ReplicatedState> RaftStateMachine<Types> for StateMachineStore<R> {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<RaftEntry> = entries.into_iter().collect();
-        if let (Some(log), Some(last)) = (&self.0.log, entries.last())
-            && !planted!(log.bug(), super::bug::RaftDefect::AppliesEarly)
-        {
+        if let (Some(log), Some(last)) = (&self.0.log, entries.last()) {
             let flushed = log.flushed_to(last.log_id.index).await;
             flushed.map_err(|error| StorageIOError::apply(last.log_id, &error))?;
         }

@@ -184,9 +184,7 @@ impl RaftPeerClientFactory {
     /// from the log before is that leader's then: a vote is in the log before any entry of its leader.
     fn check_vote(&self, vote: &Vote) -> Result<(), Unreachable> {
         let is_own = self.log.vote().is_some_and(|own| own.leader_id() == vote.leader_id());
-        if (is_own && !self.acks.lock().has_stepped_down(*vote))
-            || planted!(self.log.bug(), super::bug::RaftDefect::SendsUnderOldVote)
-        {
+        if is_own && !self.acks.lock().has_stepped_down(*vote) {
             return Ok(());
         }
         Err(Unreachable::new(&RaftPeerError::Deposed))

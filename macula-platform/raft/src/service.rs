@@ -217,13 +217,10 @@ impl RaftServer {
     }
 
     /// Checks that a leader sends no entry of a later one. A leader that was deposed, and does not know it, could.
-    fn check_leader(&self, vote: &Vote, last: Option<LogId>) -> Result<(), String> {
+    fn check_leader(vote: &Vote, last: Option<LogId>) -> Result<(), String> {
         let Some(last) = last.filter(|last| last.leader_id > *vote.leader_id()) else {
             return Ok(());
         };
-        if planted!(self.network.log.bug(), super::bug::RaftDefect::SendsUnderOldVote) {
-            return Ok(());
-        }
         Err(format!("entry {last} is of a later leader than the vote {vote}"))
     }
 
@@ -231,7 +228,7 @@ impl RaftServer {
         use openraft::raft::AppendEntriesResponse as Appended;
         let last =
             request.entries.iter().map(|entry| entry.log_id).chain(request.prev_log_id).max();
-        self.check_leader(&request.vote, last)?;
+        Self::check_leader(&request.vote, last)?;
         // A sender with an older vote than this member's is a deposed leader. Contact counts before
         // the entries are on disk, too: the response is a promise from now on.
         if request.vote >= self.raft.server_metrics().borrow().vote {
@@ -300,7 +297,7 @@ impl RaftServer {
     }
 
     async fn chunk(&self, from: MemberId, chunk: SnapshotChunk) -> Result<RaftResponse, String> {
-        self.check_leader(&chunk.vote, chunk.meta.last_log_id)?;
+        Self::check_leader(&chunk.vote, chunk.meta.last_log_id)?;
         // A sender with an older vote than this member's is a deposed leader.
         if chunk.vote >= self.raft.metrics().borrow().vote {
             self.record_committed(chunk.meta.last_log_id);

@@ -3,7 +3,7 @@
 //! [`kv`] has the store, and [`consensus`] the supervision subtree of a voter or client. [`election`] elects leaders by
 //! leases of the store, and a [`singleton`] runs only on the node of a leader.
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::ElectionDefect::ReportsExpiredElection)`.
+/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::ElectionDefect::CountsFromResponse)`.
 ///
 /// Only test builds contain the bugs and their types.
 macro_rules! planted {

@@ -43,8 +43,6 @@ const BLOCKED_MAX: usize = 16_384;
 pub(crate) enum ReplicationDefect {
     /// Garbage collection before all members have reported that they have seen the data.
     EarlyCollection,
-    /// Claim of the peer's context before all differences were joined.
-    EarlyClaim,
     /// Dots of a new replica that an earlier one without memory has used.
     ReusedDots,
     /// No further anti-entropy after the first session.

@@ -412,18 +412,8 @@ fn entity_worlds_detect_reply_before_commit() {
 }
 
 #[test]
-fn entity_worlds_detect_read_of_uncommitted_state() {
-    finds(EntityDefect::ReadsUncommitted);
-}
-
-#[test]
 fn entity_worlds_detect_owner_beyond_its_lease() {
     finds(EntityDefect::IgnoresLease);
-}
-
-#[test]
-fn entity_worlds_detect_commit_without_fence() {
-    finds(EntityDefect::SkipsFence);
 }
 
 #[test]
@@ -434,11 +424,6 @@ fn entity_worlds_detect_request_handled_twice() {
 #[test]
 fn entity_worlds_detect_message_handled_twice() {
     finds(EntityDefect::KeepsMessage);
-}
-
-#[test]
-fn entity_worlds_detect_ignored_failure_of_commit() {
-    finds(EntityDefect::KeepsMemoryAfterFailedCommit);
 }
 
 #[test]

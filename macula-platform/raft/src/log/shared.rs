@@ -154,9 +154,7 @@ impl SharedLog {
     /// [`StoreError::Failed`] if they will not be.
     pub(crate) async fn acknowledged(&self, index: Option<u64>) -> Result<(), StoreError> {
         let Some(index) = index else { return Ok(()) };
-        if index < self.tail.lock().flushed
-            || planted!(self.bug(), crate::bug::RaftDefect::AcknowledgesEarly)
-        {
+        if index < self.tail.lock().flushed {
             return Ok(());
         }
         self.flushed().await

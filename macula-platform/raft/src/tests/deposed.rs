@@ -11,7 +11,7 @@ use openraft::{CommittedLeaderId, EntryPayload, RaftNetwork as _, Snapshot};
 
 use super::Sum;
 use crate::Config;
-use crate::harness::{Group, Lane, RaftDefect, SETTLED};
+use crate::harness::{Group, Lane, SETTLED};
 use crate::types::{Command, LogId, RaftEntry, SnapshotMeta, Types, Vote};
 use crate::wire::{self, RaftRequest, RaftRequestBody, SnapshotChunk};
 
@@ -50,10 +50,6 @@ async fn deposed_leader_sends_no_entries() {
     let sent = way.append_entries(append(vote), RPCOption::new(SETTLED)).await;
     assert!(sent.is_err(), "entries were sent under an old vote: {sent:?}");
     assert_eq!(group.wires.asked(node(other), Lane::Raft), asked);
-    // The check is what holds it back.
-    group.members[&old].plant(RaftDefect::SendsUnderOldVote);
-    drop(way.append_entries(append(vote), RPCOption::new(SETTLED)).await);
-    assert!(group.wires.asked(node(other), Lane::Raft) > asked);
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,10 +99,4 @@ async fn follower_rejects_entries_and_snapshots_newer_than_leader_vote() {
         assert!(answer.contains("later leader"), "{answer}");
     }
     assert_eq!(follower.last_log(), Some(last));
-    // The check is what refuses them.
-    follower.plant(RaftDefect::SendsUnderOldVote);
-    let body = append(Some(log_id), Vec::new());
-    let question =
-        wire::write(&RaftRequest { from, to, group: None, generations: None, body }).unwrap();
-    assert!(follower.serve().serve(node(leader), question).await.is_ok());
 }

@@ -5,8 +5,4 @@
 pub enum ElectionDefect {
     /// The deadline of a leadership counts from the response to a keep-alive, not from the request.
     CountsFromResponse,
-    /// An election is reported without a check whether it is still valid.
-    ReportsExpiredElection,
-    /// The lease is revoked while clones of the leadership remain.
-    RevokesTooEarly,
 }

@@ -9,7 +9,6 @@ use tokio::sync::watch;
 use super::config::Options;
 use super::leadership::{ElectedLeaderState, FencingToken, LeaderDeposed, Leadership, LossReason};
 use super::metrics;
-use super::proto::Config;
 use crate::kv;
 
 /// Event of a candidacy. The two alternate, and the first is [`Elected`](Self::Elected).
@@ -48,13 +47,12 @@ pub struct Candidacy {
     pub(super) reported: Option<Arc<ElectedLeaderState>>,
     /// Token of the last reported leadership.
     newest: Option<FencingToken>,
-    config: Config,
 }
 
 impl Candidacy {
-    pub(super) fn new(state: Arc<CandidacyState>, config: Config) -> Self {
+    pub(super) fn new(state: Arc<CandidacyState>) -> Self {
         let status = state.status.subscribe();
-        Self { state, status, reported: None, newest: None, config }
+        Self { state, status, reported: None, newest: None }
     }
 
     /// Returns the name of the election.
@@ -84,11 +82,7 @@ impl Candidacy {
                 let status = self.status.borrow_and_update();
                 if let Some(current) = &status.current
                     && self.newest.is_none_or(|newest| newest < current.token())
-                    && (current.is_valid()
-                        || planted!(
-                            self.config.bug,
-                            super::bug::ElectionDefect::ReportsExpiredElection
-                        ))
+                    && current.is_valid()
                 {
                     self.reported = Some(Arc::clone(current.term()));
                     self.newest = Some(current.token());
@@ -146,7 +140,7 @@ impl Candidacy {
         let closed = self.status.wait_for(|status| status.is_closed);
         // The lease is no longer renewed. A tenth after its TTL it has expired by each clock within
         // the allowed drift.
-        drop(tokio::time::timeout(self.config.ttl * 5 / 4, closed).await);
+        drop(tokio::time::timeout(self.state.options.ttl() * 5 / 4, closed).await);
     }
 }
 

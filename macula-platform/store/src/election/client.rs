@@ -116,7 +116,7 @@ impl Elections {
         });
         drop(candidacies);
         ::metrics::gauge!(metrics::CANDIDACIES).increment(1.0);
-        Ok(Candidacy::new(state, self.0.config(options)))
+        Ok(Candidacy::new(state))
     }
 
     /// Observes the leader of an election.
@@ -233,19 +233,13 @@ impl Elections {
         state: Arc<CandidacyState>,
         stop: watch::Receiver<bool>,
     ) -> impl Future<Output = (u64, bool)> + Send + use<> {
-        let config = self.0.config(state.options);
+        let config = Config {
+            ttl: state.options.ttl(),
+            #[cfg(test)]
+            bug: self.0.bug,
+        };
         let random = self.0.random.lock().split();
         let driven = self.suspendable(drive(state, self.0.context.clone(), config, random, stop));
         async move { (id, driven.await) }
-    }
-}
-
-impl Inner {
-    const fn config(&self, options: Options) -> Config {
-        Config {
-            ttl: options.ttl(),
-            #[cfg(test)]
-            bug: self.bug,
-        }
     }
 }

@@ -425,9 +425,6 @@ impl ElectionCandidate {
         if matches!(reason, LossReason::Asked | LossReason::Resigned) {
             self.defers_until = Some(now + self.config.ttl);
         }
-        if planted!(self.config.bug, super::bug::ElectionDefect::RevokesTooEarly) {
-            self.out.push_back(Output::Release(tenure.lease));
-        }
     }
 
     /// Ends the leadership under this token.

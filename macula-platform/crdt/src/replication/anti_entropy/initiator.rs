@@ -227,9 +227,6 @@ impl Replica {
         let session = self.initiated.as_mut().filter(|session| session.is_open());
         let Some(session) = session else { return };
         session.theirs = theirs;
-        if planted!(self.bug, crate::replication::ReplicationDefect::EarlyClaim) {
-            self.bucket.claim(&session.theirs);
-        }
         if pages {
             return self.proceed(now, SyncStep::Page(None));
         }

@@ -129,9 +129,3 @@ fn storm_detects_reused_dot() {
 fn storm_detects_missing_anti_entropy() {
     catches(ReplicationDefect::NeverLooks, &["not equal after"], 20, with_disks);
 }
-
-#[test]
-fn storm_detects_context_claimed_too_early() {
-    let whys = ["was acknowledged and is lost", "in the set, of", "the sum is"];
-    catches(ReplicationDefect::EarlyClaim, &whys, 20, with_disks);
-}

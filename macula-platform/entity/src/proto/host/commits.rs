@@ -121,13 +121,8 @@ impl ShardHost {
             if group.entities.is_empty() {
                 continue;
             }
-            if !planted!(self.bug, crate::bug::EntityDefect::SkipsFence) {
-                commit.fences = group
-                    .epochs
-                    .iter()
-                    .map(|(shard, epoch)| (rows::fence(shard), *epoch))
-                    .collect();
-            }
+            commit.fences =
+                group.epochs.iter().map(|(shard, epoch)| (rows::fence(shard), *epoch)).collect();
             let number = self.next_number();
             self.commits.in_flight.insert(number, group);
             self.outputs.push_back(Output::Commit(number, commit));
@@ -141,7 +136,6 @@ impl ShardHost {
         result: Result<(), EntityStoreError>,
     ) {
         let Some(mut group) = self.commits.in_flight.remove(&number) else { return };
-        let ignores = planted!(self.bug, crate::bug::EntityDefect::KeepsMemoryAfterFailedCommit);
         let size = group.entities.len();
         group.entities.retain(|id| self.current(id).is_some());
         match result {
@@ -156,7 +150,7 @@ impl ShardHost {
                     );
                 }
             }
-            Err(error) if !ignores => {
+            Err(error) => {
                 for (shard, epoch) in &group.epochs {
                     if self
                         .shards
@@ -167,7 +161,7 @@ impl ShardHost {
                     }
                 }
             }
-            Ok(()) | Err(_) => self.release(now, &group.entities),
+            Ok(()) => self.release(now, &group.entities),
         }
     }
 

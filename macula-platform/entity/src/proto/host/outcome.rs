@@ -146,10 +146,8 @@ impl ShardHost {
         activation: &mut Activation,
         reply: HeldReply,
     ) {
-        let is_early = match reply.has_written {
-            true => planted!(self.bug, crate::bug::EntityDefect::RepliesBeforeCommit),
-            false => planted!(self.bug, crate::bug::EntityDefect::ReadsUncommitted),
-        };
+        let is_early =
+            reply.has_written && planted!(self.bug, crate::bug::EntityDefect::RepliesBeforeCommit);
         match activation.last_changes().filter(|_| !is_early) {
             Some(changes) => changes.replies.push(reply),
             None => self.respond(address, reply.responder, Response::Done(reply.outcome)),

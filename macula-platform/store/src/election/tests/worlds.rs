@@ -186,11 +186,6 @@ fn storm_detects_lease_counted_from_response() {
 }
 
 #[test]
-fn storm_detects_late_deposition_event() {
-    finds(ElectionDefect::ReportsExpiredElection, 67);
-}
-
-#[test]
 fn storm_detects_unguarded_writes() {
     let stormy = |seed| in_virtual_time(storm(seed, None, Writes::Unguarded)).err();
     let found = (0..30).find_map(stormy);

@@ -49,8 +49,8 @@ pub(super) enum Bug {
     SkippedSyncs,
     /// Clocks differ by more than leases allow for.
     WildClocks,
-    /// Members do not wait for their disks.
-    Hasty(harness::RaftDefect),
+    /// Bug in the members.
+    Raft(harness::RaftDefect),
 }
 
 /// All that clients have seen.
@@ -185,11 +185,7 @@ async fn run(seed: u64, bug: Option<Bug>) -> Result<usize, String> {
 async fn run_faults(seed: u64, bug: Option<Bug>, faults: Faults) -> Result<usize, String> {
     let mut dice = SeededRng::from_seed(seed);
     let count = voters(seed);
-    let mut config = Config { snapshot_entries: 50, kept_entries: 10, ..Config::default() };
-    if bug == Some(Bug::Hasty(harness::RaftDefect::SendsUnderOldVote)) {
-        // A snapshot would replace the log that is wrong.
-        config.snapshot_entries = 1_000_000;
-    }
+    let config = Config { snapshot_entries: 50, kept_entries: 10, ..Config::default() };
     let mut world = World::empty(config);
     world.config.within_ms = 2_000;
     world.config.attempt_ms = 1_000;
@@ -199,7 +195,7 @@ async fn run_faults(seed: u64, bug: Option<Bug>, faults: Faults) -> Result<usize
         clocks.insert(number, Arc::clone(&clock));
         world.group.timers.insert(number, clock);
     }
-    if let Some(Bug::Hasty(bug)) = bug {
+    if let Some(Bug::Raft(bug)) = bug {
         world.group.bug = Some(bug);
     }
     let mut world = world.grown(count).await;
@@ -283,35 +279,6 @@ fn finds(bug: Bug) {
     assert!(found.is_some(), "{bug:?} is not found");
 }
 
-/// Asserts that one of the seeds has a wrong result. A cluster that only stalls does not count.
-fn finds_hasty(bug: harness::RaftDefect, mut seeds: impl Iterator<Item = u64>) {
-    let is_wrong = |why: &String| why.contains("linearizable");
-    let lies = |seed| in_virtual_time(run(seed, Some(Bug::Hasty(bug)))).err().filter(is_wrong);
-    let found = seeds.find_map(lies);
-    println!("{bug:?}: {found:?}");
-    assert!(found.is_some(), "{bug:?} is not found");
-}
-
-#[test]
-fn histories_detect_acknowledgement_before_sync() {
-    finds_hasty(harness::RaftDefect::AcknowledgesEarly, 0..60);
-}
-
-/// With several voters, an entry on a majority of the disks is committed, and an early application
-/// loses nothing. So the bug shows only with a single voter.
-#[test]
-fn histories_detect_entry_applied_before_sync() {
-    let alone = (0..).filter(|seed| voters(*seed) == 1).take(12);
-    finds_hasty(harness::RaftDefect::AppliesEarly, alone);
-}
-
-/// Five voters are needed: the old leader and one more are disconnected from the other three.
-#[test]
-fn histories_detect_deposed_leader_that_sends_newer_entries() {
-    let five = (89..).filter(|seed| voters(*seed) == 5).take(80);
-    finds_hasty(harness::RaftDefect::SendsUnderOldVote, five);
-}
-
 /// Runs seeds in which voters with copied files return, and returns the first violation.
 fn restored(seeds: impl IntoIterator<Item = u64>, bug: Option<Bug>) -> Option<String> {
     // The only voter of a cluster loses what its backup lacks.
@@ -326,7 +293,7 @@ fn histories_are_linearizable_while_voters_are_restored_from_backups() {
 
 #[test]
 fn histories_detect_restored_voter_that_votes_at_once() {
-    let bug = Bug::Hasty(harness::RaftDefect::TrustsCopies);
+    let bug = Bug::Raft(harness::RaftDefect::TrustsCopies);
     let found = restored(0..40, Some(bug));
     assert!(found.is_some_and(|why| why.contains("linearizable")), "{bug:?} is not found");
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::random::SeededRng;
-use macula_platform_raft::{ConsensusNode, ConsensusStartError, harness};
+use macula_platform_raft::{ConsensusNode, ConsensusStartError};
 use macula_platform_storage::harness::node;
 use macula_platform_storage::media::CopyDetector;
 use tokio::task::JoinSet;
@@ -65,7 +65,6 @@ impl Storm<'_> {
             match bug {
                 _ if self.faults == Faults::Restores => self.restore().await?,
                 Some(Bug::WildClocks) => self.outlast_lease().await,
-                Some(Bug::Hasty(harness::RaftDefect::SendsUnderOldVote)) => self.depose().await?,
                 _ => self.strike(&mut changes).await?,
             }
         }

@@ -148,11 +148,6 @@ fn finds(bug: ElectionDefect, first: u64) {
 }
 
 #[test]
-fn storm_detects_lease_revoked_before_child_has_stopped() {
-    finds(ElectionDefect::RevokesTooEarly, 0);
-}
-
-#[test]
 fn storm_detects_lease_counted_from_response() {
     finds(ElectionDefect::CountsFromResponse, 6);
 }

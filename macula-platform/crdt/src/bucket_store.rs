@@ -17,7 +17,7 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
-use macula_platform_storage::media::{FileStorage, Folder};
+use macula_platform_storage::media::{FileStorage, Folder, StoreError};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 
 use super::config::{BUCKET_LEN_MAX, CrdtConfigError, ReplicationConfig};
@@ -61,7 +61,7 @@ struct Shared {
     kinds: Arc<Kinds>,
     node: u64,
     /// File of the durable buckets, or the reason why it cannot be used.
-    disk: Option<Result<BucketFile, String>>,
+    disk: Option<Result<BucketFile, StoreError>>,
     buckets: RwLock<Buckets>,
     /// Held while a bucket is read from disk, by a thread that may block.
     loading: Mutex<()>,
@@ -143,9 +143,8 @@ impl BucketStore {
     ) -> Result<Self, CrdtConfigError> {
         settings.check()?;
         let disk = storage.map(|storage| {
-            BucketFile::open(storage).map_err(|error| {
+            BucketFile::open(storage).inspect_err(|error| {
                 tracing::error!(%error, "failed to open the replicated data on disk, durable buckets are not available; to use another folder, set crdt.folder");
-                error.to_string()
             })
         });
         let mut initial: Vec<Arc<str>> =
@@ -252,7 +251,7 @@ impl BucketStore {
     /// Opens a bucket, with its data from disk if it is stored there. The access rules of this node must
     /// allow its use.
     pub(super) async fn open(&self, name: &Arc<str>) -> Result<Arc<OpenBucket>, Error> {
-        self.own_rights().check_bucket(name).map_err(Error::Forbidden)?;
+        self.own_rights().check_bucket(name)?;
         if let Some(bucket) = self.get(name) {
             return Ok(bucket);
         }
@@ -285,12 +284,12 @@ impl BucketStore {
         self.check_capacity(name, &self.0.buckets.read())?;
         let disk = match &self.0.disk {
             Some(Ok(disk)) => disk.clone(),
-            Some(Err(reason)) => return Err(Error::closed(name, reason)),
+            Some(Err(error)) => return Err(Error::closed(name, error)),
             None => return Err(Error::closed(name, "no folder is configured")),
         };
         let saved = disk.load(name).map_err(|error| {
             tracing::error!(%error, bucket = &**name, "failed to load the bucket from disk");
-            Error::closed(name, error.to_string())
+            Error::closed(name, error)
         })?;
         let replica = self.new_replica(name, Some(saved))?;
         let buckets = self.0.buckets.write();
@@ -315,7 +314,7 @@ impl BucketStore {
             seed: self.0.rng.lock().next_u64(),
             saved,
         };
-        Replica::new(parts).map_err(|error| Error::closed(name, error.to_string()))
+        Replica::new(parts).map_err(|error| Error::closed(name, error))
     }
 
     fn insert(

@@ -258,7 +258,7 @@ impl Crdts {
     /// changed then. [`Error::Forbidden`] if the realm reserves evictions for voters and nodes with the
     /// role `operator`, and this node is neither.
     pub async fn evict_member(&self, bucket: &str, member: u64) -> Result<(), Error> {
-        self.0.own_rights().check_eviction().map_err(Error::Forbidden)?;
+        self.0.own_rights().check_eviction()?;
         let bucket = self.0.open(&bucket.into()).await?;
         let members = bucket.with_replica(Replica::members)?;
         if !members.contains(&member) && !self.0.knows_mesh() {

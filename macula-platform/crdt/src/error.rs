@@ -79,8 +79,8 @@ pub enum Error {
 }
 
 impl Error {
-    pub(super) fn closed(bucket: &Arc<str>, reason: impl Into<String>) -> Self {
-        Self::Closed { bucket: Arc::clone(bucket), why: reason.into() }
+    pub(super) fn closed(bucket: &Arc<str>, reason: impl ToString) -> Self {
+        Self::Closed { bucket: Arc::clone(bucket), why: reason.to_string() }
     }
 }
 

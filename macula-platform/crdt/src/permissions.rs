@@ -5,15 +5,17 @@ use std::sync::OnceLock;
 
 use macula_core::network::{Caller, OPERATOR, ReservedOperation};
 
+use super::error::Error;
+
 /// Name for evictions of other nodes' replicas in access rules.
 const RETIRE: &str = "macula.replica.retire";
 
 /// Checks whether a caller may use a bucket.
-pub(super) fn check_bucket(caller: &Caller, bucket: &str) -> Result<(), String> {
+pub(super) fn check_bucket(caller: &Caller, bucket: &str) -> Result<(), Error> {
     if !caller.has_part_rules() {
         return Ok(());
     }
-    caller.check_part(&bucket.replace('/', "."))
+    caller.check_part(&bucket.replace('/', ".")).map_err(Error::Forbidden)
 }
 
 /// Returns the operation of evicting a member. Voters need no role for it on their own node. Other nodes
@@ -51,13 +53,14 @@ impl OwnRights {
         drop(self.votes.set(Box::new(votes)));
     }
 
-    pub(super) fn check_bucket(&self, bucket: &str) -> Result<(), String> {
+    pub(super) fn check_bucket(&self, bucket: &str) -> Result<(), Error> {
         self.caller.get().map_or(Ok(()), |caller| check_bucket(caller, bucket))
     }
 
-    pub(super) fn check_eviction(&self) -> Result<(), String> {
+    pub(super) fn check_eviction(&self) -> Result<(), Error> {
         let votes = self.votes.get().is_some_and(|votes| votes());
-        self.caller.get().map_or(Ok(()), |caller| caller.check_operation(eviction(votes)))
+        let Some(caller) = self.caller.get() else { return Ok(()) };
+        caller.check_operation(eviction(votes)).map_err(Error::Forbidden)
     }
 }
 

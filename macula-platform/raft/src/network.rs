@@ -20,6 +20,7 @@ use bytes::Bytes;
 use macula_core::backoff::exponential_delay;
 use macula_core::features::Feature;
 use macula_core::network::{RequestClient, RequestClientError};
+use macula_core::wire::{BodyError, SerializeError};
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
 };
@@ -118,7 +119,9 @@ pub(super) enum RaftPeerError {
     #[error("the node has another member id now, or no member")]
     WrongMember,
     #[error("invalid Raft message: {0}")]
-    Unreadable(String),
+    Unwritable(SerializeError),
+    #[error("invalid Raft message: {0}")]
+    Unreadable(BodyError),
     #[error("unexpected response")]
     UnexpectedResponse,
     #[error("this member has voted since, and was deposed")]
@@ -222,7 +225,7 @@ impl RaftPeerClient {
         let node = self.target.node().map_err(|_none| RaftPeerError::WrongMember)?;
         let (group, generations) = (log.group(), Some(generations.with(self.target)));
         let request = RaftRequest { from: *own, to: self.target, group, generations, body };
-        let encoded = wire::write(&request).map_err(RaftPeerError::Unreadable)?;
+        let encoded = wire::write(&request).map_err(RaftPeerError::Unwritable)?;
         let response = call.call(node, encoded, timeout + round_trips(&**call, node)).await?;
         match wire::read(&response).map_err(RaftPeerError::Unreadable)? {
             RaftResponse::WrongMember => Err(RaftPeerError::WrongMember),

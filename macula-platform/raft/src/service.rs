@@ -1,12 +1,15 @@
 //! Responds to requests of other members.
 
-use std::fmt::{Debug, Display};
+use std::error::Error;
+use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, RequestHandler};
+use macula_core::wire::BodyError;
+use macula_platform_storage::media::StoreError;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use openraft::{Raft, Snapshot};
 use parking_lot::Mutex;
@@ -49,10 +52,38 @@ impl Debug for RaftServer {
     }
 }
 
+/// Reason why a member does not respond to a Raft request. The sender gets the text.
+#[derive(Debug, thiserror::Error)]
+enum RaftRefusal {
+    #[error("invalid Raft message: {0}")]
+    Unreadable(BodyError),
+    #[error("{0} is not a member id of the sending node")]
+    ForeignMemberId(MemberId),
+    #[error("{from} is not a member of the cluster that {to} knows")]
+    NotMember { from: MemberId, to: MemberId },
+    #[error("the files of {0} are a copy, and it waits for the other voters")]
+    Restored(MemberId),
+    #[error("the files of {0} are older than they were")]
+    OlderFiles(MemberId),
+    #[error("entry {last} is of a later leader than the vote {vote}")]
+    LaterLeader { last: LogId, vote: Vote },
+    /// Error of openraft or of the disk.
+    #[error(transparent)]
+    Failed(Box<dyn Error + Send + Sync>),
+}
+
+fn failed(error: impl Error + Send + Sync + 'static) -> RaftRefusal {
+    RaftRefusal::Failed(Box::new(error))
+}
+
 impl RequestHandler for RaftServer {
     fn serve(&self, from: NodeId, encoded: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
         let server = self.clone();
-        Box::pin(async move { wire::write(&server.respond(from, &encoded).await?) })
+        Box::pin(async move {
+            let response =
+                server.respond(from, &encoded).await.map_err(|error| error.to_string())?;
+            wire::write(&response).map_err(|error| error.to_string())
+        })
     }
 }
 
@@ -123,7 +154,7 @@ impl RaftServer {
         from: MemberId,
         generations: Option<GenerationPair>,
         body: &RaftRequestBody,
-    ) -> Result<(), String> {
+    ) -> Result<(), RaftRefusal> {
         if let Some(GenerationPair { seen, .. }) = generations {
             self.restored.compare(from, seen).await;
         }
@@ -133,13 +164,12 @@ impl RaftServer {
             RaftRequestBody::Append(_) | RaftRequestBody::Chunk(_)
                 if !self.restored.may_follow() =>
             {
-                let own = self.network.own;
-                Err(format!("the files of {own} are a copy, and it waits for the other voters"))
+                Err(RaftRefusal::Restored(self.network.own))
             }
             RaftRequestBody::PreVote(_) | RaftRequestBody::Vote(..)
                 if generations.is_some_and(is_restored) =>
             {
-                Err(format!("the files of {from} are older than they were"))
+                Err(RaftRefusal::OlderFiles(from))
             }
             _ => Ok(()),
         }
@@ -150,12 +180,12 @@ impl RaftServer {
     /// # Errors
     ///
     /// A description, if the request is invalid or the member has failed.
-    async fn respond(&self, node: NodeId, encoded: &[u8]) -> Result<RaftResponse, String> {
+    async fn respond(&self, node: NodeId, encoded: &[u8]) -> Result<RaftResponse, RaftRefusal> {
         let log = &self.network.log;
         let RaftRequest { from, to, group, generations, body } =
-            wire::read(encoded).map_err(|reason| format!("invalid Raft message: {reason}"))?;
+            wire::read(encoded).map_err(RaftRefusal::Unreadable)?;
         if from.node() != Ok(node) {
-            return Err(format!("{from} is not a member id of the sending node"));
+            return Err(RaftRefusal::ForeignMemberId(from));
         }
         if to != log.member() {
             return Ok(RaftResponse::WrongMember);
@@ -171,12 +201,12 @@ impl RaftServer {
             if group.is_some() {
                 self.restored.record_unknown(from, generations.map_or(0, |pair| pair.seen)).await;
             }
-            return Err(format!("{from} is not a member of the cluster that {to} knows"));
+            return Err(RaftRefusal::NotMember { from, to });
         }
         if let (Some(theirs), RaftRequestBody::Append(_) | RaftRequestBody::Chunk(_)) =
             (group, &body)
         {
-            log.set_group(theirs).await.map_err(text)?;
+            log.set_group(theirs).await.map_err(failed)?;
         }
         self.check_files(from, generations, &body).await?;
         match body {
@@ -217,18 +247,19 @@ impl RaftServer {
     }
 
     /// Checks that a leader sends no entry of a later one. A leader that was deposed, and does not know it, could.
-    fn check_leader(vote: &Vote, last: Option<LogId>) -> Result<(), String> {
-        let Some(last) = last.filter(|last| last.leader_id > *vote.leader_id()) else {
-            return Ok(());
-        };
-        Err(format!("entry {last} is of a later leader than the vote {vote}"))
+    fn check_leader(vote: Vote, last: Option<LogId>) -> Result<(), RaftRefusal> {
+        let later = last.filter(|last| last.leader_id > *vote.leader_id());
+        later.map_or(Ok(()), |last| Err(RaftRefusal::LaterLeader { last, vote }))
     }
 
-    async fn append(&self, request: AppendEntriesRequest<Types>) -> Result<RaftResponse, String> {
+    async fn append(
+        &self,
+        request: AppendEntriesRequest<Types>,
+    ) -> Result<RaftResponse, RaftRefusal> {
         use openraft::raft::AppendEntriesResponse as Appended;
         let last =
             request.entries.iter().map(|entry| entry.log_id).chain(request.prev_log_id).max();
-        Self::check_leader(&request.vote, last)?;
+        Self::check_leader(request.vote, last)?;
         // A sender with an older vote than this member's is a deposed leader. Contact counts before
         // the entries are on disk, too: the response is a promise from now on.
         if request.vote >= self.raft.server_metrics().borrow().vote {
@@ -237,14 +268,14 @@ impl RaftServer {
             self.driver.handle(election_timer::Input::Heard);
         }
         let last = wire::last_entry(&request).map(|last| last.index);
-        let appended = self.raft.append_entries(request).await.map_err(text)?;
+        let appended = self.raft.append_entries(request).await.map_err(failed)?;
         if appended == Appended::Success && last.is_some() {
             // The leader continues with entries.
             *self.copy_percent.lock() = None;
         }
         if !matches!(appended, Appended::HigherVote(_)) {
             // Acknowledged entries are on disk, whatever was reported to openraft.
-            self.network.log.acknowledged(last).await.map_err(text)?;
+            self.network.log.acknowledged(last).await.map_err(failed)?;
             self.driver.handle(election_timer::Input::Heard);
         }
         Ok(RaftResponse::Appended(appended))
@@ -266,7 +297,7 @@ impl RaftServer {
         &self,
         request: VoteRequest<MemberId>,
         transfer_from: Option<Vote>,
-    ) -> Result<RaftResponse, String> {
+    ) -> Result<RaftResponse, RaftRefusal> {
         let own = self.network.log.last();
         let last = request.last_log_id;
         let may_grant = |elector: &ElectionTimer, now| {
@@ -289,15 +320,19 @@ impl RaftServer {
             Some((_, Some(voted))) => voted,
             Some((voting, None)) => voting.await,
         };
-        let voted = voted.map_err(text)?;
+        let voted = voted.map_err(failed)?;
         if voted.vote_granted {
             self.driver.handle(election_timer::Input::Voted);
         }
         Ok(RaftResponse::Voted(voted))
     }
 
-    async fn chunk(&self, from: MemberId, chunk: SnapshotChunk) -> Result<RaftResponse, String> {
-        Self::check_leader(&chunk.vote, chunk.meta.last_log_id)?;
+    async fn chunk(
+        &self,
+        from: MemberId,
+        chunk: SnapshotChunk,
+    ) -> Result<RaftResponse, RaftRefusal> {
+        Self::check_leader(chunk.vote, chunk.meta.last_log_id)?;
         // A sender with an older vote than this member's is a deposed leader.
         if chunk.vote >= self.raft.metrics().borrow().vote {
             self.record_committed(chunk.meta.last_log_id);
@@ -309,7 +344,7 @@ impl RaftServer {
         let stored = tokio::task::spawn_blocking(move || {
             store_chunk(&snapshots, &mut incoming.lock(), from, chunk)
         });
-        match stored.await.map_err(text)?? {
+        match stored.await.map_err(failed)?.map_err(failed)? {
             SnapshotProgress::Next(next) => {
                 self.record_copy_progress(next, count);
                 Ok(RaftResponse::Next(next))
@@ -317,14 +352,10 @@ impl RaftServer {
             SnapshotProgress::Complete(vote, snapshot) => {
                 let installed = self.raft.install_full_snapshot(vote, *snapshot).await;
                 *self.copy_percent.lock() = None;
-                Ok(RaftResponse::Installed(installed.map_err(text)?))
+                Ok(RaftResponse::Installed(installed.map_err(failed)?))
             }
         }
     }
-}
-
-fn text(error: impl Display) -> String {
-    error.to_string()
 }
 
 enum SnapshotProgress {
@@ -339,7 +370,7 @@ fn store_chunk(
     incoming: &mut Option<IncomingSnapshot>,
     from: MemberId,
     chunk: SnapshotChunk,
-) -> Result<SnapshotProgress, String> {
+) -> Result<SnapshotProgress, StoreError> {
     let SnapshotChunk { vote, meta, index, count, bytes } = chunk;
     let is_same = |it: &IncomingSnapshot| it.from == from && it.vote == vote && it.meta == meta;
     // A new snapshot replaces an incomplete one.
@@ -354,8 +385,8 @@ fn store_chunk(
     let next = current.writer.chunks();
     if added.is_err() || next < count {
         *incoming = Some(current);
-        return added.map(|()| SnapshotProgress::Next(next)).map_err(text);
+        return added.map(|()| SnapshotProgress::Next(next));
     }
-    let snapshot = Box::new(current.writer.end().map_err(text)?);
+    let snapshot = Box::new(current.writer.end()?);
     Ok(SnapshotProgress::Complete(vote, Box::new(Snapshot { meta, snapshot })))
 }

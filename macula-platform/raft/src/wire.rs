@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use macula_core::wire::{Limits, encode, from_body};
+use macula_core::wire::{BodyError, Limits, from_body};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use super::generations::GenerationPair;
 use super::types::{LogId, MemberId, SnapshotMeta, Types, Vote};
+
+// Messages are MessagePack, with the names of their fields.
+pub use macula_core::wire::encode as write;
 
 /// Limits of messages from other nodes. A message of a member or client has at most some 100,000
 /// elements, and a few megabytes. So a message of many small elements takes no more memory than others.
@@ -100,11 +103,6 @@ pub(super) enum RaftResponse {
     Generation(u64),
 }
 
-/// Encodes a message in MessagePack, with the names of its fields.
-pub fn write<T: Serialize>(message: &T) -> Result<Bytes, String> {
-    encode(message).map_err(|error| error.to_string())
-}
-
 /// Returns the last entry that a member has in common with the leader, once the member accepts a request.
 pub(super) fn last_entry(request: &AppendEntriesRequest<Types>) -> Option<LogId> {
     request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
@@ -113,8 +111,8 @@ pub(super) fn last_entry(request: &AppendEntriesRequest<Types>) -> Option<LogId>
 /// Decodes a message from another node, within limits for its size, depth and number of elements.
 ///
 /// Requests come from a port, which has taken memory for them.
-pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    from_body(bytes, &LIMITS).map_err(|error| error.to_string())
+pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BodyError> {
+    from_body(bytes, &LIMITS)
 }
 
 #[cfg(test)]
@@ -128,7 +126,7 @@ mod tests {
         let numbers = |count: usize| write(&vec![0_u8; count]).unwrap();
         read::<Vec<u8>>(&numbers(LIMITS.count_max)).unwrap();
         let refused = read::<Vec<u8>>(&numbers(LIMITS.count_max + 1)).unwrap_err();
-        assert!(refused.contains("elements"), "{refused}");
+        assert!(matches!(refused, super::BodyError::TooMany { .. }), "{refused}");
         // Arrays of one element, and a number in the innermost.
         let nested = |depth: usize| [vec![0x91; depth], vec![0]].concat();
         read::<IgnoredAny>(&nested(LIMITS.depth_max)).unwrap();

@@ -31,7 +31,7 @@ const GROUP: &str = "group";
 const CONTEXT: &str = "context";
 
 /// Callback that receives the result of a write.
-pub(super) type WriteCallback = Box<dyn FnOnce(Result<u64, String>) + Send>;
+pub(super) type WriteCallback = Box<dyn FnOnce(Result<u64, Arc<StoreError>>) + Send>;
 
 struct Job {
     bucket: Arc<str>,
@@ -214,10 +214,10 @@ impl BucketFile {
             } else if self.0.queue.lock().full_reason.take().is_some() {
                 tracing::info!("disk has free space again, wrote the waiting replicated data");
             }
-            let reason = written.err().map(|error| error.to_string());
+            let error = written.err().map(Arc::new);
             for Job { batch, on_written, .. } in jobs {
                 let ticket = batch.map_or(0, |batch| batch.ticket);
-                on_written(reason.clone().map_or(Ok(ticket), Err));
+                on_written(error.clone().map_or(Ok(ticket), Err));
             }
         }
     }
@@ -339,15 +339,12 @@ mod tests {
     use crate::tests::until;
 
     /// Writes a batch with one record, and returns the receiver of its result.
-    fn submit(
-        disk: &BucketFile,
-        ticket: u64,
-        len: usize,
-    ) -> oneshot::Receiver<Result<u64, String>> {
+    fn submit(disk: &BucketFile, ticket: u64, len: usize) -> oneshot::Receiver<Option<u64>> {
         let records = vec![vec![7; len]];
         let batch = BucketWriteBatch { ticket, group: None, checkpoint: None, records };
         let (done, receiver) = oneshot::channel();
-        disk.submit(&Arc::from("bucket"), batch, Box::new(|result| drop(done.send(result))));
+        let on_written = |result: Result<u64, _>| done.send(result.ok()).unwrap_or_default();
+        disk.submit(&Arc::from("bucket"), batch, Box::new(on_written));
         receiver
     }
 
@@ -355,7 +352,7 @@ mod tests {
     async fn disk_writes_queued_batches_once_space_is_free() {
         let storage = Faulty::new(1);
         let disk = BucketFile::open(&storage).unwrap();
-        assert_eq!(submit(&disk, 1, 10).await.unwrap(), Ok(1));
+        assert_eq!(submit(&disk, 1, 10).await.unwrap(), Some(1));
         storage.fill(true);
         let mut waiting = submit(&disk, 2, 8 << 20);
         until(async || disk.full_reason().is_some()).await;
@@ -364,7 +361,7 @@ mod tests {
         assert_eq!(disk.load("bucket").unwrap().records.len(), 1);
         let last = submit(&disk, 3, 10);
         storage.fill(false);
-        assert_eq!((waiting.await.unwrap(), last.await.unwrap()), (Ok(2), Ok(3)));
+        assert_eq!((waiting.await.unwrap(), last.await.unwrap()), (Some(2), Some(3)));
         assert_eq!(disk.full_reason(), None);
         assert_eq!(disk.load("bucket").unwrap().records.len(), 3);
     }

@@ -21,6 +21,7 @@ use crate::error::Error;
 use crate::replication::{
     BucketWriteBatch, Event, Input, Output, Replica, UpdateFailure, UpdateOutcome,
 };
+use macula_platform_storage::media::StoreError;
 
 /// Time to wait for the result of a replica beyond its own timeout.
 pub(super) const RESULT_GRACE: Duration = Duration::from_secs(2);
@@ -273,9 +274,9 @@ impl OpenBucket {
     fn persist(self: &Arc<Self>, batch: BucketWriteBatch) {
         let Some(disk) = &self.disk else { return };
         let bucket = Arc::clone(self);
-        let on_written = move |written: Result<u64, String>| match written {
+        let on_written = move |written: Result<u64, Arc<StoreError>>| match written {
             Ok(ticket) => bucket.send_event(Event::Written(ticket)),
-            Err(reason) => bucket.close(reason),
+            Err(error) => bucket.close(error.to_string()),
         };
         disk.submit(&self.name, batch, Box::new(on_written));
     }

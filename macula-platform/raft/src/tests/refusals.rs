@@ -28,7 +28,7 @@ struct MistakenPeer;
 
 impl RequestHandler for MistakenPeer {
     fn serve(&self, _from: NodeId, _request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
-        Box::pin(async { wire::write(&RaftResponse::PreVote(true)) })
+        Box::pin(async { Ok(wire::write(&RaftResponse::PreVote(true)).unwrap()) })
     }
 }
 

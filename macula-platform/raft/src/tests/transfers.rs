@@ -42,7 +42,7 @@ impl RequestHandler for PassiveSuccessor {
             return self.member.serve(from, request);
         }
         self.requests.lock().push(timer::now());
-        Box::pin(std::future::ready(wire::write(&RaftResponse::TimeoutNow(true))))
+        Box::pin(std::future::ready(Ok(wire::write(&RaftResponse::TimeoutNow(true)).unwrap())))
     }
 }
 

@@ -446,7 +446,8 @@ fn len_of(response: &KvResponse) -> usize {
 
 impl RequestHandler for StoreServer {
     fn serve(&self, from: NodeId, encoded: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
-        unrestricted(self.clone(), from, encoded)
+        let served = self.serve_caller(Caller::unrestricted(from), encoded);
+        Box::pin(async move { served.await.map_err(|refusal| refusal.to_string()) })
     }
 
     fn serve_caller(
@@ -456,7 +457,7 @@ impl RequestHandler for StoreServer {
     ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
         let service = self.clone();
         Box::pin(async move {
-            let request: KvRequest = wire::read(&encoded).map_err(RequestRefusal::Failed)?;
+            let request: KvRequest = wire::read(&encoded).map_err(failed)?;
             drop(encoded);
             if request.is_admin() {
                 // The access rules of this service do not cover membership changes.
@@ -484,20 +485,12 @@ fn encode_response(response: &KvResponse) -> Result<Bytes, RequestRefusal> {
         KvResponse::Declined(KvErrorResponse::Forbidden(reason)) => {
             Err(RequestRefusal::Forbidden(reason.clone()))
         }
-        response => wire::write(response).map_err(RequestRefusal::Failed),
+        response => wire::write(response).map_err(failed),
     }
 }
 
-/// Serves a request without access rules.
-fn unrestricted(
-    service: impl RequestHandler + 'static,
-    from: NodeId,
-    encoded: Bytes,
-) -> BoxedFuture<'static, Result<Bytes, String>> {
-    Box::pin(async move {
-        let served = service.serve_caller(Caller::unrestricted(from), encoded).await;
-        served.map_err(|refusal| refusal.to_string())
-    })
+fn failed(reason: impl ToString) -> RequestRefusal {
+    RequestRefusal::Failed(reason.to_string())
 }
 
 /// Service for cluster administration only.
@@ -515,7 +508,8 @@ impl StoreServer {
 
 impl RequestHandler for ClusterAdminServer {
     fn serve(&self, from: NodeId, encoded: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
-        unrestricted(self.clone(), from, encoded)
+        let served = self.serve_caller(Caller::unrestricted(from), encoded);
+        Box::pin(async move { served.await.map_err(|refusal| refusal.to_string()) })
     }
 
     fn serve_caller(
@@ -525,10 +519,9 @@ impl RequestHandler for ClusterAdminServer {
     ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
         let Self(service) = self.clone();
         Box::pin(async move {
-            let request: KvRequest = wire::read(&encoded).map_err(RequestRefusal::Failed)?;
+            let request: KvRequest = wire::read(&encoded).map_err(failed)?;
             if !request.is_admin() {
-                let reason = "this service accepts only membership changes".to_owned();
-                return Err(RequestRefusal::Failed(reason));
+                return Err(failed("this service accepts only membership changes"));
             }
             encode_response(&service.respond(&caller, request).await)
         })

@@ -42,9 +42,10 @@ pub(super) async fn exchange(
     timeout: Duration,
     left: Duration,
 ) -> Result<KvResponse, RequestClientError> {
-    let encoded = write(request).map_err(RequestClientError::Refused)?;
+    let encoded = write(request).map_err(|error| RequestClientError::Refused(error.to_string()))?;
     let timeout = timeout.saturating_add(transfer_time(encoded.len()) + round_trips(call, voter));
-    read(&call.call(voter, encoded, timeout.min(left)).await?).map_err(RequestClientError::NoAnswer)
+    let response = call.call(voter, encoded, timeout.min(left)).await?;
+    read(&response).map_err(|error| RequestClientError::NoAnswer(error.to_string()))
 }
 
 /// Consistency of a read.

@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use bytes::Bytes;
 use macula_core::clock::deadline_after;
 use macula_core::wire;
 
@@ -167,8 +166,8 @@ impl ShardHost {
         let (message, chain, deadline, source) = if let Some(work) = background {
             match message_of(activation, &work) {
                 Ok(message) => (message, Vec::new(), None, JobSource::Background(work)),
-                Err(reason) => {
-                    self.fail_background(now, address, activation, work, &reason);
+                Err(error) => {
+                    self.fail_background(now, address, activation, work, &error.to_string());
                     return true;
                 }
             }
@@ -237,18 +236,27 @@ impl ShardHost {
     }
 }
 
-fn message_of(activation: &Activation, work: &Background) -> Result<EntityMessage, String> {
+fn message_of(
+    activation: &Activation,
+    work: &Background,
+) -> Result<EntityMessage, NoEntityMessage> {
     match work {
         Background::Reminder(name) => {
-            let reminder = activation.record.reminders.get(name);
-            reminder
-                .map(|reminder| reminder.message.clone())
-                .ok_or_else(|| "it does not exist".to_owned())
+            let reminder = activation.record.reminders.get(name).ok_or(NoEntityMessage::Missing)?;
+            Ok(reminder.message.clone())
         }
         Background::Message => {
-            let stored =
-                activation.inbox.queue.front().map_or_else(Bytes::new, |(_, value)| value.clone());
-            wire::decode(&stored).map_err(|error| format!("it cannot be decoded: {error}"))
+            let stored = activation.inbox.queue.front().map_or(&[][..], |(_, value)| &value[..]);
+            wire::decode(stored).map_err(NoEntityMessage::Undecodable)
         }
     }
+}
+
+/// Reason why a reminder or a row of the inbox gives no message.
+#[derive(Debug, thiserror::Error)]
+enum NoEntityMessage {
+    #[error("it does not exist")]
+    Missing,
+    #[error("it cannot be decoded: {0}")]
+    Undecodable(wire::BodyError),
 }

@@ -117,6 +117,10 @@ impl Error {
         Self::Unknown(format!("unexpected response of a voter: {shown}"))
     }
 
+    pub(super) fn encode(error: impl ToString) -> Self {
+        Self::Encode(error.to_string())
+    }
+
     /// Converts the error of one step of an operation whose earlier steps were applied. `state` says what they left.
     pub(super) fn after_changes(self, state: &str) -> Self {
         match self {

@@ -21,7 +21,7 @@ impl RequestHandler for KnownVotersServer {
     fn serve(&self, _from: NodeId, _request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
         let voters = self.0.inner.router.voters.found_voters();
         let voters: Vec<RawNodeId> = voters.into_iter().map(Into::into).collect();
-        Box::pin(std::future::ready(wire::write(&voters)))
+        Box::pin(std::future::ready(wire::write(&voters).map_err(|error| error.to_string())))
     }
 }
 

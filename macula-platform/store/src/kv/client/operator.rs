@@ -320,7 +320,10 @@ impl ClusterAdmin {
         let own = self.voters().own_status().filter(|own| own.members.voters.contains(&own.member));
         // Without a leader, the stop of this voter takes nothing away.
         let Some(own) = own.filter(|own| own.is_in_touch) else { return Ok(()) };
-        self.availability(own.members.voters).stop(own.member).await
+        self.availability(own.members.voters)
+            .stop(own.member)
+            .await
+            .map_err(|error| error.to_string())
     }
 
     /// Asks a leader once to add this node's member, or to replace the earlier one by it.
@@ -332,9 +335,10 @@ impl ClusterAdmin {
             false => ClusterChange::AddVoter(node),
         };
         let leader = leader.node().map_err(|error| error.to_string())?;
-        let encoded = wire::write(&KvRequest::Change(change))?;
+        let encoded = wire::write(&KvRequest::Change(change)).map_err(|error| error.to_string())?;
         let response = parts.change.call(leader, encoded, CHANGE_TIMEOUT).await;
-        match wire::read(&response.map_err(|error| error.to_string())?)? {
+        let response = response.map_err(|error| error.to_string())?;
+        match wire::read(&response).map_err(|error| error.to_string())? {
             KvResponse::Changed => Ok(()),
             KvResponse::Declined(
                 KvErrorResponse::NoChange(reason) | KvErrorResponse::Unavailable(reason),
@@ -406,7 +410,7 @@ impl ClusterAdmin {
                 let own = parts.local.as_ref().and_then(StoreServer::own_report);
                 let check = self.availability(leader.status.members.voters);
                 let check = AvailabilityCheck { own: own.as_ref(), ..check };
-                check.change(&change).await.map_err(Error::NoChange)?;
+                check.change(&change).await.map_err(|error| Error::NoChange(error.to_string()))?;
                 Ok(change)
             }
             (None, false) | (Some(_), true) => Ok(change),

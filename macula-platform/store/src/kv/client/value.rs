@@ -34,7 +34,7 @@ pub fn encode_value<T: Serialize + DeserializeOwned>(
 ) -> Result<Bytes, Error> {
     let encoded =
         stored.map_or_else(|| encode_readable(value), |stored| encode_over(value, stored));
-    encoded.map_err(|error| Error::Encode(error.to_string()))
+    encoded.map_err(Error::encode)
 }
 
 #[cfg(test)]

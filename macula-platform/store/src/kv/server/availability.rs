@@ -26,7 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Reason why a voter does not count for a majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-enum Unavailable {
+pub(in crate::kv) enum Unavailable {
     #[error("does not respond")]
     Silent,
     #[error("is drained")]
@@ -34,6 +34,20 @@ enum Unavailable {
     #[error("is not up to date")]
     Behind,
 }
+
+/// Reason why the cluster cannot afford a change, or the stop of a voter.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::kv) enum AvailabilityError {
+    #[error("{} is drained, and about to stop", .0.short())]
+    Draining(NodeId),
+    #[error("{}", no_quorum(*.available, *.all, .missing))]
+    NoQuorum { available: usize, all: usize, missing: BTreeMap<MemberId, Unavailable> },
+}
+
+/// Refusal of a change that was not forced.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}. Nothing was changed. `--force` overrides this check")]
+pub(in crate::kv) struct UnsafeChange(AvailabilityError);
 
 /// Asks the voters of a cluster whether they are available.
 pub(in crate::kv) struct AvailabilityCheck<'a> {
@@ -49,23 +63,19 @@ impl AvailabilityCheck<'_> {
     /// # Errors
     ///
     /// The reason for the refusal.
-    pub(in crate::kv) async fn change(&self, change: &ClusterChange) -> Result<(), String> {
-        let checked = async {
-            match *change {
-                ClusterChange::AddVoter(node) | ClusterChange::Transfer(node) => {
-                    self.check_not_draining(node).await
-                }
-                ClusterChange::Remove(node) => self.check_removal(node, 0).await,
-                ClusterChange::Replace { old, new } => {
-                    self.check_not_draining(new).await?;
-                    self.check_removal(old, 1).await
-                }
-                ClusterChange::AddLearner(_) | ClusterChange::Forced(_) => Ok(()),
+    pub(in crate::kv) async fn change(&self, change: &ClusterChange) -> Result<(), UnsafeChange> {
+        let checked = match *change {
+            ClusterChange::AddVoter(node) | ClusterChange::Transfer(node) => {
+                self.check_not_draining(node).await
             }
+            ClusterChange::Remove(node) => self.check_removal(node, 0).await,
+            ClusterChange::Replace { old, new } => {
+                self.check_not_draining(new).await.map_err(UnsafeChange)?;
+                self.check_removal(old, 1).await
+            }
+            ClusterChange::AddLearner(_) | ClusterChange::Forced(_) => Ok(()),
         };
-        checked.await.map_err(|reason| {
-            format!("{reason}. Nothing was changed. `--force` overrides this check")
-        })
+        checked.map_err(UnsafeChange)
     }
 
     /// Checks that the other voters have a majority while one is stopped.
@@ -73,7 +83,7 @@ impl AvailabilityCheck<'_> {
     /// # Errors
     ///
     /// The reason why they have none.
-    pub(in crate::kv) async fn stop(&self, voter: MemberId) -> Result<(), String> {
+    pub(in crate::kv) async fn stop(&self, voter: MemberId) -> Result<(), AvailabilityError> {
         let others = self.without(voter.into());
         if others.is_empty() {
             return Ok(());
@@ -84,7 +94,7 @@ impl AvailabilityCheck<'_> {
         if available >= needed {
             return Ok(());
         }
-        Err(no_quorum(available, all, &missing))
+        Err(AvailabilityError::NoQuorum { available, all, missing })
     }
 
     /// Returns the most advanced voter, except one, that can lead next. A drained voter is the last resort.
@@ -99,16 +109,16 @@ impl AvailabilityCheck<'_> {
     }
 
     /// Checks that a node does not prepare for its stop.
-    async fn check_not_draining(&self, node: RawNodeId) -> Result<(), String> {
+    async fn check_not_draining(&self, node: RawNodeId) -> Result<(), AvailabilityError> {
         let Ok(node) = node.node() else { return Ok(()) };
         if self.report_of_node(node).await.is_some_and(|report| report.is_draining) {
-            return Err(format!("{} is drained, and about to stop", node.short()));
+            return Err(AvailabilityError::Draining(node));
         }
         Ok(())
     }
 
     /// Checks that a majority is available after a node has left, and `added` available voters have joined.
-    async fn check_removal(&self, node: RawNodeId, added: usize) -> Result<(), String> {
+    async fn check_removal(&self, node: RawNodeId, added: usize) -> Result<(), AvailabilityError> {
         let remaining = self.without(node);
         let Some(leaving) = self.voters.difference(&remaining).next() else { return Ok(()) };
         let all = remaining.len() + added;
@@ -122,7 +132,7 @@ impl AvailabilityCheck<'_> {
         {
             return Ok(());
         }
-        Err(no_quorum(available + added, all, &missing))
+        Err(AvailabilityError::NoQuorum { available: available + added, all, missing })
     }
 
     fn without(&self, node: RawNodeId) -> BTreeSet<MemberId> {

@@ -36,8 +36,8 @@ pub(super) async fn read_all(
     };
     let mut responses: Vec<KvResponse> = read(member, level, query).await?;
     for (key, response) in keys.iter().zip(&mut responses) {
-        if let Err(reason) = permissions::check_key(caller, key) {
-            *response = KvResponse::Declined(KvErrorResponse::Forbidden(reason));
+        if let Err(denial) = permissions::check_key(caller, key) {
+            *response = KvResponse::Declined(denial);
         }
     }
     Ok(responses)

@@ -61,13 +61,13 @@ impl StoreServer {
         let to = to.node().ok().filter(is_other).ok_or(KvErrorResponse::NotLeader(leader))?;
         let may_change_leases = caller.may(permissions::lease_change(member, caller));
         let forwarded = Forwarded { origin: caller.node().into(), may_change_leases, request };
-        let encoded =
-            wire::write(&KvRequest::Forwarded(forwarded)).map_err(KvErrorResponse::Unavailable)?;
+        let encoded = wire::write(&KvRequest::Forwarded(forwarded))
+            .map_err(|error| KvErrorResponse::Unavailable(error.to_string()))?;
         let _capacity = self.reserve(caller.node(), encoded.len())?;
         let timeout = self.0.call.time_left().unwrap_or(FORWARD_TIMEOUT);
         let unknown = |reason| KvErrorResponse::Unknown { reason, leader: None };
         match self.0.call.call(to, encoded, timeout).await {
-            Ok(response) => wire::read(&response).map_err(unknown),
+            Ok(response) => wire::read(&response).map_err(|error| unknown(error.to_string())),
             Err(RequestClientError::Forbidden(reason)) => Err(KvErrorResponse::Forbidden(reason)),
             Err(
                 error @ (RequestClientError::Unreachable(_)

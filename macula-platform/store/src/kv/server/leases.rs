@@ -78,7 +78,7 @@ pub(super) async fn propose(
 ) -> Result<(), ProposeError> {
     let request =
         KvSessionRequest { session: NO_SESSION, opened: 0, serial: 0, done_below: 0, command };
-    let command = wire::write(&request).map_err(ProposeError::Failed)?;
+    let command = wire::write(&request).map_err(|error| ProposeError::Failed(error.to_string()))?;
     match tokio::time::timeout(APPLY_TIMEOUT, member.propose(command)).await {
         Ok(proposed) => proposed.map(drop),
         Err(_elapsed) => {

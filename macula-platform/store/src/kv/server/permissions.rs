@@ -27,18 +27,15 @@ pub(super) fn check_keys(caller: &Caller, request: &KvRequest) -> Result<(), KvE
     if !caller.has_part_rules() {
         return Ok(());
     }
-    let checked = match request {
+    match request {
         KvRequest::Get { key, .. } => check_key(caller, key),
         // The response has no key, but the revision at which a watch begins.
-        KvRequest::Range { from, to: None, max: 0, .. } => caller.check_part(&access_pattern(from)),
+        KvRequest::Range { from, to: None, max: 0, .. } => check_prefix(caller, from),
         KvRequest::Range { from, to, .. } => {
-            let to = to.as_ref().map(AsRef::as_ref);
-            caller.check_part(&access_pattern(common_prefix(from, to)))
+            check_prefix(caller, common_prefix(from, to.as_deref()))
         }
-        KvRequest::Events { prefix, .. } => caller.check_part(&access_pattern(prefix)),
-        KvRequest::Leases { query, .. } if query.with_keys => {
-            caller.check_part(&access_pattern(&[]))
-        }
+        KvRequest::Events { prefix, .. } => check_prefix(caller, prefix),
+        KvRequest::Leases { query, .. } if query.with_keys => check_prefix(caller, &[]),
         KvRequest::Apply(apply) => check_command_keys(caller, apply.command()),
         // The requests that these contain are checked one by one.
         KvRequest::Writes { .. }
@@ -51,17 +48,27 @@ pub(super) fn check_keys(caller: &Caller, request: &KvRequest) -> Result<(), KvE
         | KvRequest::Report
         | KvRequest::Change(_)
         | KvRequest::Snapshot => Ok(()),
-    };
-    checked.map_err(KvErrorResponse::Forbidden)
+    }
 }
 
 /// Checks whether a caller may use a key.
-pub(super) fn check_key(caller: &Caller, key: &[u8]) -> Result<(), String> {
-    if caller.has_part_rules() { caller.check_part(&access_name(key)) } else { Ok(()) }
+pub(super) fn check_key(caller: &Caller, key: &[u8]) -> Result<(), KvErrorResponse> {
+    if !caller.has_part_rules() {
+        return Ok(());
+    }
+    caller.check_part(&access_name(key)).map_err(KvErrorResponse::Forbidden)
+}
+
+/// Checks that the caller may use all keys that begin with a prefix.
+fn check_prefix(caller: &Caller, prefix: &[u8]) -> Result<(), KvErrorResponse> {
+    caller.check_part(&access_pattern(prefix)).map_err(KvErrorResponse::Forbidden)
 }
 
 /// Checks whether a caller may use all keys of a command.
-pub(super) fn check_command_keys(caller: &Caller, command: &Command) -> Result<(), String> {
+pub(super) fn check_command_keys(
+    caller: &Caller,
+    command: &Command,
+) -> Result<(), KvErrorResponse> {
     match command {
         Command::Txn(txn) => {
             let conditions = txn.conditions.iter().map(|condition| &condition.key);
@@ -70,12 +77,12 @@ pub(super) fn check_command_keys(caller: &Caller, command: &Command) -> Result<(
             if caller.has_part_rules()
                 && ops.clone().any(|key| key.starts_with(PLACEMENT.as_bytes()))
             {
-                caller.check_part(&access_pattern(ENTITIES.as_bytes()))?;
+                check_prefix(caller, ENTITIES.as_bytes())?;
             }
             conditions.chain(ops).try_for_each(|key| check_key(caller, key))
         }
         // The events of all keys are deleted.
-        Command::Compact { .. } => caller.check_part(&access_pattern(&[])),
+        Command::Compact { .. } => check_prefix(caller, &[]),
         Command::Open | Command::Grant { .. } | Command::Revoke { .. } | Command::NoteLeft(_) => {
             Ok(())
         }

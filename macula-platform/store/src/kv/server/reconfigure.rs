@@ -1,9 +1,9 @@
 //! Changes of the cluster, one at a time, at the leader.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use macula_core::identity::NodeId;
 use macula_core::network::{RequestClient, RequestClientError};
 use macula_platform_raft::types::MemberId;
 use macula_platform_raft::{ConsensusNode, timer};
@@ -36,8 +36,8 @@ const LEARNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without such a status after which the member is not added.
 const LEARNER_SILENT_MAX: Duration = Duration::from_secs(15);
 
-fn no_change(reason: impl Into<String>) -> KvErrorResponse {
-    KvErrorResponse::NoChange(reason.into())
+fn no_change(reason: impl ToString) -> KvErrorResponse {
+    KvErrorResponse::NoChange(reason.to_string())
 }
 
 /// Makes changes of the cluster. Clones share the lock.
@@ -77,7 +77,7 @@ impl ClusterChanger {
         match changed.await {
             Ok(Ok(made)) => made.map(|()| KvResponse::Changed),
             Ok(Err(_elapsed)) => Err(no_change("the change was not completed in time; try again")),
-            Err(ended) => Err(no_change(ended.to_string())),
+            Err(ended) => Err(no_change(ended)),
         }
     }
 
@@ -214,43 +214,30 @@ impl ClusterChanger {
         member: &Arc<ConsensusNode<State>>,
         node: RawNodeId,
     ) -> Result<(MemberId, Option<MemberId>), KvErrorResponse> {
-        let node = node.node().map_err(|error| no_change(error.to_string()))?;
+        let node = node.node().map_err(no_change)?;
         if member.id().node() == Ok(node) {
             return Ok((member.id(), member.group()));
         }
+        let failed = |reason: &dyn Display| no_change(format!("{}: {reason}", node.short()));
+        let request = wire::write(&KvRequest::Status).map_err(|error| failed(&error))?;
         let until = timer::now() + LOOKUP_TIMEOUT;
         loop {
-            match self.look_up(node).await? {
-                Ok(found) => return Ok(found),
-                // A node that has just started has its member in a moment.
-                Err(_) if timer::now() < until => tokio::time::sleep(LOOKUP_RETRY_DELAY).await,
-                Err(reason) => {
-                    return Err(no_change(format!("{} does not respond: {reason}", node.short())));
+            let response = self.call.call(node, request.clone(), LOOKUP_TIMEOUT).await;
+            let reason = match response.map(|response| wire::read(&response)) {
+                Ok(Ok(KvResponse::Status(status))) if status.member.node() == Ok(node) => {
+                    return Ok((status.member, status.group));
                 }
+                Ok(Ok(KvResponse::Declined(KvErrorResponse::Unavailable(reason)))) => reason,
+                Ok(Ok(other)) => return Err(failed(&format!("unexpected response {other:?}"))),
+                Ok(Err(unreadable)) => unreadable.to_string(),
+                Err(RequestClientError::NotServed(_)) => return Err(failed(&NO_MEMBER)),
+                Err(other) => other.to_string(),
+            };
+            if timer::now() >= until {
+                return Err(no_change(format!("{} does not respond: {reason}", node.short())));
             }
-        }
-    }
-
-    /// Asks a node for its member id, and for the cluster. After the inner error, a retry may succeed.
-    async fn look_up(
-        &self,
-        node: NodeId,
-    ) -> Result<Result<(MemberId, Option<MemberId>), String>, KvErrorResponse> {
-        let failed = |reason: String| no_change(format!("{}: {reason}", node.short()));
-        let encoded = wire::write(&KvRequest::Status).map_err(failed)?;
-        let response = match self.call.call(node, encoded, LOOKUP_TIMEOUT).await {
-            Ok(response) => response,
-            Err(RequestClientError::NotServed(_)) => return Err(failed(NO_MEMBER.to_owned())),
-            Err(other) => return Ok(Err(other.to_string())),
-        };
-        match wire::read(&response) {
-            Ok(KvResponse::Status(status)) if status.member.node() == Ok(node) => {
-                Ok(Ok((status.member, status.group)))
-            }
-            Ok(KvResponse::Declined(KvErrorResponse::Unavailable(reason))) | Err(reason) => {
-                Ok(Err(reason))
-            }
-            Ok(other) => Err(failed(format!("unexpected response {other:?}"))),
+            // A node that has just started has its member in a moment.
+            tokio::time::sleep(LOOKUP_RETRY_DELAY).await;
         }
     }
 

@@ -62,14 +62,12 @@ impl StoreServer {
         let mut admitted = Vec::with_capacity(commands.len());
         for encoded in commands {
             let checked = async {
-                let request: KvSessionRequest =
-                    wire::read(&encoded).map_err(KvRejection::Unreadable)?;
+                let request: KvSessionRequest = wire::read(&encoded).map_err(unreadable)?;
                 if !wire::fits_batch(&request.command, encoded.len()) {
                     return Ok(Admitted::Answered(KvResponse::Deferred));
                 }
                 validate::command(&request.command)?;
-                permissions::check_command_keys(caller, &request.command)
-                    .map_err(KvErrorResponse::Forbidden)?;
+                permissions::check_command_keys(caller, &request.command)?;
                 let is_entry = keeps_encoding && encoded.first() == Some(&SESSION_REQUEST_MARKER);
                 self.admit(member, caller, request.into(), is_entry.then_some(encoded)).await
             };
@@ -106,7 +104,7 @@ impl StoreServer {
         }
         self.0.leases.check_claims(member, &request.command).await?;
         let encode = || wire::write(&LoggedCommand::new(request, node).for_key(is_for_key));
-        let entry = entry.map_or_else(encode, Ok).map_err(KvRejection::Unreadable)?;
+        let entry = entry.map_or_else(encode, Ok).map_err(unreadable)?;
         let (len, capacity) = (entry.len(), self.reserve(node, entry.len())?);
         Ok(Admitted::Proposed(member.submit(entry).await, len, capacity))
     }
@@ -146,4 +144,8 @@ async fn results(member: &KvMember, commands: Vec<Admitted<'_>>) -> Vec<KvRespon
         });
     }
     responses
+}
+
+fn unreadable(error: impl ToString) -> KvRejection {
+    KvRejection::Unreadable(error.to_string())
 }

@@ -207,7 +207,7 @@ impl RequestHandler for FalseVoter {
             self.1.fetch_add(1, Ordering::Relaxed);
             KvResponse::Got { item: None, revision: 1 }
         };
-        Box::pin(async move { wire::write(&response) })
+        Box::pin(async move { Ok(wire::write(&response).unwrap()) })
     }
 }
 

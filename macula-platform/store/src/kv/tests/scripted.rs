@@ -33,7 +33,7 @@ impl RequestHandler for ScriptedVoter {
     fn serve(&self, from: NodeId, request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
         let reply = self.1.lock()(&wire::read(&request).unwrap());
         match reply {
-            Some(reply) => Box::pin(async move { wire::write(&reply?) }),
+            Some(reply) => Box::pin(async move { Ok(wire::write(&reply?).unwrap()) }),
             None => self.0.serve(from, request),
         }
     }
@@ -71,7 +71,7 @@ pub(super) async fn single() -> (World, Kv) {
 }
 
 pub(super) fn applied(result: &KvCommandResult) -> ScriptedReply {
-    Some(wire::write(result).map(KvResponse::Applied))
+    Some(Ok(KvResponse::Applied(wire::write(result).unwrap())))
 }
 
 pub(super) fn declined(why: impl Into<KvErrorResponse>) -> ScriptedReply {

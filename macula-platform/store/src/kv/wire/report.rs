@@ -49,7 +49,8 @@ pub(crate) async fn report_of(
     timeout: Duration,
 ) -> Result<VoterReport, NoReport> {
     let send = async |request| {
-        let encoded = write(&request).map_err(RequestClientError::Refused)?;
+        let encoded =
+            write(&request).map_err(|error| RequestClientError::Refused(error.to_string()))?;
         Ok(read(
             &call
                 .call(node, encoded, timeout + macula_platform_raft::round_trips(call, node))

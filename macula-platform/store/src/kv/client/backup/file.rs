@@ -155,13 +155,13 @@ impl Backup {
             leases: size(groups.iter().filter(|group| group.ttl_ms.is_some()).count()),
         };
         let mut bytes = [MAGIC, VERSION].concat();
-        bytes.extend_from_slice(&wire::write(&header).map_err(Error::Encode)?);
+        bytes.extend_from_slice(&wire::write(&header).map_err(Error::encode)?);
         for group in groups {
-            bytes.extend_from_slice(&wire::write(&group).map_err(Error::Encode)?);
+            bytes.extend_from_slice(&wire::write(&group).map_err(Error::encode)?);
         }
         let checksum = blake3::hash(&bytes);
         bytes.extend_from_slice(checksum.as_bytes());
-        Self::verify(bytes.into()).map_err(|error| Error::Encode(error.to_string()))
+        Self::verify(bytes.into()).map_err(Error::encode)
     }
 
     /// Returns the groups of keys, in the order of the file.

@@ -132,8 +132,7 @@ impl Restore {
         };
         let mut leases = FuturesUnordered::new();
         for group in self.backup.groups() {
-            let KeyGroup { ttl_ms, items } =
-                group.map_err(|error| Error::Encode(error.to_string()))?;
+            let KeyGroup { ttl_ms, items } = group.map_err(Error::encode)?;
             match ttl_ms {
                 None => self.put_all(began, items, None).await?,
                 Some(ttl_ms) => leases.push(self.put_leased(began, items, ttl_ms)),

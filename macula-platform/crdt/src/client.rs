@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use macula_core::clock::WAIT_MAX;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::bucket::{Bucket, KeyDelta};
@@ -17,7 +18,7 @@ use super::error::Error;
 use super::kind::Kind;
 use super::limits::UpdateRefused;
 use super::replication::{
-    ConsistencyLevel, Event, KeyMutation, Replica, Stats, UpdateFailure, UpdateOutcome,
+    CausalToken, ConsistencyLevel, Event, KeyMutation, Replica, Stats, UpdateFailure, UpdateOutcome,
 };
 use super::session::Session;
 use super::traits::{Crdt, Delta};
@@ -58,15 +59,15 @@ impl Crdts {
 
     /// Returns a key in the given bucket, which need not be the first segment of the key.
     pub fn key_in<C: Crdt, T>(&self, bucket: &str, key: &str) -> ReplicatedKey<C, T> {
-        ReplicatedKey {
+        let untyped = UntypedKey {
             store: self.0.clone(),
             bucket: bucket.into(),
             key: key.into(),
             level: ConsistencyLevel::Local,
             timeout: Duration::from_millis(self.0.settings().within_ms),
             session: None,
-            of: PhantomData,
-        }
+        };
+        ReplicatedKey { untyped, of: PhantomData }
     }
 
     /// Returns a set in which an addition wins over a concurrent removal.
@@ -309,33 +310,31 @@ impl Crdts {
 /// # }
 /// ```
 pub struct ReplicatedKey<C, T> {
+    pub(super) untyped: UntypedKey,
+    of: PhantomData<fn() -> (C, T)>,
+}
+
+/// Part of a [`ReplicatedKey`] without type parameters, so that its waits are compiled once.
+#[derive(Clone)]
+pub(super) struct UntypedKey {
     store: BucketStore,
     bucket: Arc<str>,
     pub(super) key: Arc<str>,
     level: ConsistencyLevel,
     timeout: Duration,
     session: Option<Session>,
-    of: PhantomData<fn() -> (C, T)>,
 }
 
 impl<C, T> Clone for ReplicatedKey<C, T> {
     fn clone(&self) -> Self {
-        Self {
-            store: self.store.clone(),
-            bucket: Arc::clone(&self.bucket),
-            key: Arc::clone(&self.key),
-            session: self.session.clone(),
-            ..*self
-        }
+        Self { untyped: self.untyped.clone(), of: PhantomData }
     }
 }
 
 impl<C, T> Debug for ReplicatedKey<C, T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ReplicatedKey")
-            .field("bucket", &self.bucket)
-            .field("key", &self.key)
-            .finish()
+        let UntypedKey { bucket, key, .. } = &self.untyped;
+        f.debug_struct("ReplicatedKey").field("bucket", bucket).field("key", key).finish()
     }
 }
 
@@ -343,20 +342,20 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     /// Sets the consistency level: how many members a write waits for, and a read queries.
     #[must_use]
     pub fn with_level(self, level: ConsistencyLevel) -> Self {
-        Self { level, ..self }
+        Self { untyped: UntypedKey { level, ..self.untyped }, ..self }
     }
 
     /// Returns the same key with another time limit for its writes and reads.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> Self {
-        Self { timeout: timeout.min(macula_core::clock::WAIT_MAX), ..self }
+        Self { untyped: UntypedKey { timeout: timeout.min(WAIT_MAX), ..self.untyped }, ..self }
     }
 
     /// Returns the same key in a session. Reads wait until this node has all updates that the
     /// session has seen or made.
     #[must_use]
     pub fn in_session(self, session: &Session) -> Self {
-        Self { session: Some(session.clone()), ..self }
+        Self { untyped: UntypedKey { session: Some(session.clone()), ..self.untyped }, ..self }
     }
 
     /// Returns the types that the key has on this node now, without a wait for other nodes.
@@ -366,8 +365,13 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     /// As [`Crdts::open`].
     #[doc(hidden)]
     pub async fn local_kinds(&self) -> Result<Vec<Kind>, Error> {
-        self.open().await?.with_replica(|replica| {
-            replica.bucket().slot(&self.key).iter().map(|entry| entry.state().kind()).collect()
+        self.untyped.open().await?.with_replica(|replica| {
+            replica
+                .bucket()
+                .slot(&self.untyped.key)
+                .iter()
+                .map(|entry| entry.state().kind())
+                .collect()
         })
     }
 
@@ -382,31 +386,17 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     /// of another type, or the bucket is not served. [`UpdateFailure::NotLoaded`] if the data of the other
     /// nodes does not arrive in time, and this node does not have the key.
     pub async fn read<R>(&self, reader: impl FnOnce(&C) -> R) -> Result<R, Error> {
-        let bucket = self.open().await?;
-        let (level, timeout) = (self.level, self.timeout);
-        let before = self.session.as_ref().and_then(|session| session.token(&self.bucket));
-        if let Some(token) = before.clone() {
-            bucket
-                .request(timeout, |ticket| Event::Cover { ticket, token, within: timeout })
-                .await?;
-        }
-        if level != ConsistencyLevel::Local {
-            let key = Arc::clone(&self.key);
-            bucket
-                .request(timeout, |ticket| Event::Read { ticket, key, level, within: timeout })
-                .await?;
-        }
-        bucket.load(timeout, |bucket| self.is_in(bucket)).await?;
+        let UntypedKey { bucket: name, key, session, .. } = &self.untyped;
+        let (bucket, before) = self.untyped.prepare_read().await?;
         let (result, token) = bucket.with_replica(|replica| {
-            let state = replica.bucket().read::<C>(&self.key);
-            let result = state.map(|state| match state {
+            let result = replica.bucket().read::<C>(key).map(|state| match state {
                 Some(state) => reader(state),
                 None => reader(&C::default()),
             });
-            (result, self.session.as_ref().map(|_| replica.token()))
+            (result, session.as_ref().map(|_| replica.token()))
         })?;
-        if let Some((session, token)) = self.session.as_ref().zip(token) {
-            session.record_read(&self.bucket, before.as_ref(), token);
+        if let Some((session, token)) = session.as_ref().zip(token) {
+            session.record_read(name, before.as_ref(), token);
         }
         Ok(result?)
     }
@@ -423,7 +413,7 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
         + Send
         + 'static,
     ) -> Result<UpdateOutcome, Error> {
-        self.write(KeyMutation::of(change)).await
+        self.untyped.write(KeyMutation::of(change)).await
     }
 
     /// Removes the key. Concurrent updates by other nodes stay.
@@ -432,8 +422,35 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     ///
     /// As [`update`](Self::update).
     pub async fn remove(&self) -> Result<UpdateOutcome, Error> {
-        self.load().await?;
-        self.write(KeyMutation::removal()).await
+        self.untyped.load().await?;
+        self.untyped.write(KeyMutation::removal()).await
+    }
+
+    /// Reads the state that is here now. Returns `None` if the key has no state of this type.
+    pub(super) async fn peek<R>(&self, reader: impl FnOnce(&C) -> R) -> Result<Option<R>, Error> {
+        self.untyped.open().await?.with_replica(|replica| {
+            replica.bucket().read::<C>(&self.untyped.key).ok().flatten().map(reader)
+        })
+    }
+}
+
+impl UntypedKey {
+    /// Waits for all that a read has to see. Returns the bucket, and the session's token before the read.
+    async fn prepare_read(&self) -> Result<(Arc<OpenBucket>, Option<CausalToken>), Error> {
+        let bucket = self.open().await?;
+        let (level, timeout) = (self.level, self.timeout);
+        let before = self.session.as_ref().and_then(|session| session.token(&self.bucket));
+        if let Some(token) = before.clone() {
+            let cover = |ticket| Event::Cover { ticket, token, within: timeout };
+            bucket.request(timeout, cover).await?;
+        }
+        if level != ConsistencyLevel::Local {
+            let key = Arc::clone(&self.key);
+            let read = |ticket| Event::Read { ticket, key, level, within: timeout };
+            bucket.request(timeout, read).await?;
+        }
+        bucket.load(timeout, |bucket| self.is_in(bucket)).await?;
+        Ok((bucket, before))
     }
 
     /// Waits for the data of the other nodes as a read does, since a removal affects only updates
@@ -444,14 +461,6 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
 
     fn is_in(&self, bucket: &Bucket) -> bool {
         !bucket.slot(&self.key).is_empty()
-    }
-
-    /// Reads the state that is here now. Returns `None` if the key has no state of this type.
-    pub(super) async fn peek<R>(&self, reader: impl FnOnce(&C) -> R) -> Result<Option<R>, Error> {
-        let bucket = self.open().await?;
-        bucket.with_replica(|replica| {
-            replica.bucket().read::<C>(&self.key).ok().flatten().map(reader)
-        })
     }
 
     pub(super) async fn index(&self, normalize: Normalize) -> Result<SharedElementIndex, Error> {

@@ -21,7 +21,8 @@ use super::types::{GSet, LwwElementSet, LwwRegister, MvRegister, OrSet, PnCounte
 
 impl<C: Crdt, T> ReplicatedKey<C, T> {
     fn encode_result<B>(&self, bytes: Result<B, SerializeError>) -> Result<B, Error> {
-        bytes.map_err(|error| Error::Encode { key: Arc::clone(&self.key), why: error.to_string() })
+        let key = &self.untyped.key;
+        bytes.map_err(|error| Error::Encode { key: Arc::clone(key), why: error.to_string() })
     }
 
     /// Encodes a value with the fields of the values it replaces that its type does not know.
@@ -39,8 +40,9 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     }
 
     fn decode<V: DeserializeOwned>(&self, bytes: &[u8]) -> Result<V, Error> {
-        let value = decode(bytes);
-        value.map_err(|error| Error::Decode { key: Arc::clone(&self.key), why: error.to_string() })
+        let key = &self.untyped.key;
+        decode(bytes)
+            .map_err(|error| Error::Decode { key: Arc::clone(key), why: error.to_string() })
     }
 }
 
@@ -49,7 +51,7 @@ impl<C: Crdt, T: Serialize + DeserializeOwned> ReplicatedKey<C, T> {
     async fn query(&self, element: &T) -> Result<ElementQuery, Error> {
         let bytes = Arc::from(&*self.encode_result(encode_sorted(element))?);
         let normal = self.encode_result(normal_form(&self.decode::<T>(&bytes)?))?;
-        Ok(ElementQuery { bytes, normal, index: self.index(normalize::<T>).await? })
+        Ok(ElementQuery { bytes, normal, index: self.untyped.index(normalize::<T>).await? })
     }
 
     /// Returns the first of each group of equal elements.
@@ -134,7 +136,7 @@ set!(OrSet, {
     ///
     /// [`Error`].
     pub async fn remove_element(&self, element: &T) -> Result<UpdateOutcome, Error> {
-        self.load().await?;
+        self.untyped.load().await?;
         let query = self.query(element).await?;
         self.update(move |set, _| {
             join_all(query.variants(set).iter().map(|variant| Ok(set.remove(variant))))
@@ -150,7 +152,7 @@ set!(LwwElementSet, {
     ///
     /// [`Error`].
     pub async fn remove_element(&self, element: &T) -> Result<UpdateOutcome, Error> {
-        self.load().await?;
+        self.untyped.load().await?;
         let query = self.query(element).await?;
         self.update(move |set, write| {
             let mut variants = BTreeSet::from_iter(query.variants(set));

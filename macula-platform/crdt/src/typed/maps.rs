@@ -101,7 +101,7 @@ impl<V: Crdt, K: Serialize + DeserializeOwned> ReplicatedKey<OrMap<V>, K> {
     ///
     /// [`Error`].
     pub async fn remove_entry(&self, key: &K) -> Result<UpdateOutcome, Error> {
-        self.load().await?;
+        self.untyped.load().await?;
         let query = self.query(key).await?;
         self.update(move |map, _| {
             join_all(query.variants(map).iter().map(|key| Ok(map.remove(key))))

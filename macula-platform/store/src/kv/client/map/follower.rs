@@ -55,7 +55,7 @@ impl<T> MapFollower<T> {
 /// # Errors
 ///
 /// [`Error::Forbidden`] and [`Error::Refused`].
-pub(super) async fn read_first<T: Serialize + DeserializeOwned>(
+pub(super) async fn read_first<T: Serialize + DeserializeOwned + Send + Sync>(
     client: &MapClient,
 ) -> Result<(MapView<T>, Watch), Error> {
     let mut failures = 0;
@@ -83,65 +83,62 @@ const fn is_final(error: &Error) -> bool {
 /// # Errors
 ///
 /// [`Error`].
-pub(super) async fn read_all<T: Serialize + DeserializeOwned>(
+pub(super) async fn read_all<T: Serialize + DeserializeOwned + Send + Sync>(
     client: &MapClient,
 ) -> Result<(MapView<T>, Watch), Error> {
     for _ in 0..READS_MAX {
-        let (mut view, mut pages) = (MapView::default(), client.kv.prefix(client.prefix_key()));
-        let mut first = None;
-        loop {
-            let page = match pages.next().await {
-                Ok(Some(page)) => page,
-                Ok(None) => break,
-                // The pages so far are those of the earlier cluster.
-                Err(Error::ClusterReplaced { .. }) => {
-                    first = None;
-                    break;
-                }
-                Err(error) => return Err(error),
-            };
-            first = first.or(Some(page.revision));
-            for (key, item) in &page.items {
-                view.apply(read(client, key, item.modified, Some(item)));
-            }
-            view.advance_to(page.revision);
-        }
-        let Some(first) = first else { continue };
-        // Later pages may have changes that earlier ones do not have yet.
-        let mut watch = client.kv.watch_from(client.prefix_key(), first);
-        match catch_up(&mut watch, client, &mut view).await {
-            Ok(()) => return Ok((view, watch)),
-            Err(WatchError::NoAnswer(reason)) => return Err(Error::NotDone(reason)),
-            Err(WatchError::Refused(refusal)) => return Err(Error::Refused(refusal)),
-            // Events that are needed were deleted meanwhile, so all is read again.
-            Err(_) => {}
+        let mut view = MapView::default();
+        let mut apply = |key: &Bytes, revision, item: Option<&KeyValue>| {
+            view.apply(read(client, key, revision, item));
+        };
+        if let Some(watch) = read_once(client, &mut apply).await? {
+            view.advance_to(watch.revision());
+            return Ok((view, watch));
         }
     }
     Err(Error::NotDone("events are deleted faster than the map can be read".to_owned()))
 }
 
-/// Applies all events up to the revision of the last page.
-async fn catch_up<T: Serialize + DeserializeOwned>(
-    watch: &mut Watch,
+/// Passes all keys to `apply`, and then the events up to the revision of the last page. Returns `None` if all has to be
+/// read again.
+///
+/// The function has no type parameter, so that it is compiled once for all maps.
+async fn read_once(
     client: &MapClient,
-    view: &mut MapView<T>,
-) -> Result<(), WatchError> {
-    let until = client.kv.until();
-    while watch.revision() < view.revision {
+    apply: &mut (dyn FnMut(&Bytes, Revision, Option<&KeyValue>) + Send),
+) -> Result<Option<Watch>, Error> {
+    let (mut pages, mut first, mut last) = (client.kv.prefix(client.prefix_key()), None, 0);
+    while let Some(page) = pages.next().await.transpose() {
+        let page = match page {
+            // The pages so far are those of the earlier cluster.
+            Err(Error::ClusterReplaced { .. }) => return Ok(None),
+            page => page?,
+        };
+        first.get_or_insert(page.revision);
+        last = page.revision.max(last);
+        page.items.iter().for_each(|(key, item)| apply(key, item.modified, Some(item)));
+    }
+    let Some(first) = first else { return Ok(None) };
+    // Later pages may have changes that earlier ones do not have yet.
+    let (mut watch, until) = (client.kv.watch_from(client.prefix_key(), first), client.kv.until());
+    while watch.revision() < last {
         let before = watch.revision();
-        for event in watch.request(false).await? {
-            view.apply(read(client, &event.key, event.revision, event.item.as_ref()));
-        }
+        let events = match watch.request(false).await {
+            Ok(events) => events,
+            Err(WatchError::NoAnswer(reason)) => return Err(Error::NotDone(reason)),
+            Err(WatchError::Refused(refusal)) => return Err(Error::Refused(refusal)),
+            // Events that are needed were deleted meanwhile, so all is read again.
+            Err(_) => return Ok(None),
+        };
+        events.iter().for_each(|event| apply(&event.key, event.revision, event.item.as_ref()));
         if watch.revision() == before {
             if timer::now() >= until {
-                let reason = format!("the voters have not reached revision {}", view.revision);
-                return Err(WatchError::NoAnswer(reason));
+                return Err(Error::NotDone(format!("the voters have not reached revision {last}")));
             }
             tokio::time::sleep(CATCH_UP_DELAY).await;
         }
     }
-    view.advance_to(watch.revision());
-    Ok(())
+    Ok(Some(watch))
 }
 
 fn read<T: Serialize + DeserializeOwned>(
@@ -160,7 +157,7 @@ fn read<T: Serialize + DeserializeOwned>(
     read
 }
 
-impl<T: Serialize + DeserializeOwned> MapFollower<T> {
+impl<T: Serialize + DeserializeOwned + Send + Sync> MapFollower<T> {
     /// Updates the map until access to it is denied.
     pub(super) async fn run(self, watch: Watch) {
         let (mut watch, mut failures) = (Some(watch), 0);

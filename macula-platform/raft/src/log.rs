@@ -53,22 +53,18 @@ use std::ops::{Bound, Deref, RangeBounds};
 use std::sync::{Arc, OnceLock};
 
 use macula_core::identity::NodeId;
-use macula_platform_storage::checksummed::Damage;
 use macula_platform_storage::media::{FileStorage, StoreError};
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader, StorageIOError};
 use tokio::sync::{mpsc, oneshot};
 
-use super::pace::entries_len;
 use super::snapshots::Snapshots;
 use super::types::{LogId, MemberId, RaftEntry, StorageError, Types, Vote};
-use files::damaged;
 pub(super) use opening::names;
 use record::LogRecord;
-pub(super) use segment::FILE;
+pub(super) use segment::{FILE, missing};
 use shared::SharedLog;
-use tail::Tail;
-use writer::{PendingLogWrite, WRITES_MAX};
+use writer::{OnWritten, PendingLogWrite, WRITES_MAX};
 
 /// Maximum size of entries that are read together, in bytes, unless the first alone is longer.
 const READ_LEN: usize = 1 << 20;
@@ -123,11 +119,7 @@ impl LogStore {
         if self.tail.lock().group == Some(group) {
             return Ok(());
         }
-        self.write_synced(|tail| {
-            tail.group = Some(group);
-            LogRecord::Group(group)
-        })
-        .await
+        self.write_synced(LogRecord::Group(group)).await
     }
 
     /// Sets the snapshots of the log: nothing is purged that they do not have on disk.
@@ -139,7 +131,7 @@ impl LogStore {
         let purged = self.tail.lock().purged;
         if purged > snapshots.last_included() {
             let what = format!("the snapshot of the purged entries, up to {purged:?},");
-            return Err(damaged(Damage::Missing { what }));
+            return Err(missing(what));
         }
         // A log is opened for one member, which has one set of snapshots.
         let _: &Snapshots = self.snapshots.get_or_init(|| snapshots.clone());
@@ -153,27 +145,20 @@ impl LogStore {
 
     /// Changes the state in memory, and passes the change to the writer. The state is locked meanwhile, so
     /// that both have one order.
-    async fn write(
-        &self,
-        done: Option<oneshot::Sender<Result<(), StoreError>>>,
-        change: impl FnOnce(&mut Tail) -> LogRecord,
-    ) -> Result<(), StoreError> {
+    async fn write(&self, record: LogRecord, done: Option<OnWritten>) -> Result<(), StoreError> {
         let permit = self.writes.reserve().await.map_err(failed)?;
         let mut tail = self.tail.lock();
-        let write = change(&mut tail);
-        tail.sent += u64::from(!write.is_hint());
-        permit.send((write, done));
+        tail.apply(&record);
+        tail.sent += u64::from(!record.is_hint());
+        permit.send((record, done));
         drop(tail);
         Ok(())
     }
 
     /// Makes a [change](Self::write), and waits until it is on disk.
-    async fn write_synced(
-        &self,
-        change: impl FnOnce(&mut Tail) -> LogRecord,
-    ) -> Result<(), StoreError> {
+    async fn write_synced(&self, record: LogRecord) -> Result<(), StoreError> {
         let (done, written) = oneshot::channel();
-        self.write(Some(done), change).await?;
+        self.write(record, Some(done)).await?;
         written.await.map_err(failed)?
     }
 
@@ -218,8 +203,7 @@ impl LogStore {
                 // An entry that was purged or truncated meanwhile is not missing. The next pass of
                 // the loop detects that.
                 if is_missing {
-                    let what = format!("entry {next}");
-                    return Err(damaged(Damage::Missing { what }));
+                    return Err(missing(format!("entry {next}")));
                 }
                 is_missing = true;
             }
@@ -294,10 +278,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let written = self.write_synced(|tail| {
-            tail.vote = Some(*vote);
-            LogRecord::Vote(*vote)
-        });
+        let written = self.write_synced(LogRecord::Vote(*vote));
         written.await.map_err(|error| StorageIOError::write_vote(&error).into())
     }
 
@@ -307,11 +288,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         // The commit index is a hint that may be old, so no caller waits until it is on disk.
-        let written = self.write(None, |tail| {
-            tail.committed = committed;
-            LogRecord::Committed(committed)
-        });
-        written.await.map_err(write_error)
+        self.write(LogRecord::Committed(committed), None).await.map_err(write_error)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
@@ -328,14 +305,8 @@ impl RaftLogStorage<Types> for LogStore {
         I::IntoIter: OptionalSend,
     {
         self.appendable().await.map_err(write_error)?;
-        let entries: Vec<RaftEntry> = entries.into_iter().collect();
-        let written = self.write(None, |tail| {
-            for entry in &entries {
-                tail.push(entry.clone(), entries_len(std::slice::from_ref(entry)));
-            }
-            LogRecord::Append(entries)
-        });
-        written.await.map_err(write_error)?;
+        let record = LogRecord::Append(entries.into_iter().collect());
+        self.write(record, None).await.map_err(write_error)?;
         // The entries are not on disk yet: code that acts upon them waits.
         callback.log_io_completed(Ok(()));
         Ok(())
@@ -349,11 +320,7 @@ impl RaftLogStorage<Types> for LogStore {
             None => Vec::new(),
         };
         let before = before.first().map(|entry| entry.log_id);
-        let written = self.write_synced(|tail| {
-            tail.truncate(from.index, before);
-            LogRecord::Truncate(from.index, before)
-        });
-        written.await.map_err(write_error)
+        self.write_synced(LogRecord::Truncate(from.index, before)).await.map_err(write_error)
     }
 
     async fn purge(&mut self, to: LogId) -> Result<(), StorageError> {
@@ -361,10 +328,6 @@ impl RaftLogStorage<Types> for LogStore {
             snapshots.wait_covering(to).await.map_err(write_error)?;
         }
         // Do not wait for the purge itself: entries that remain do no harm.
-        let written = self.write(None, |tail| {
-            tail.purge(to);
-            LogRecord::Purge(to)
-        });
-        written.await.map_err(write_error)
+        self.write(LogRecord::Purge(to), None).await.map_err(write_error)
     }
 }

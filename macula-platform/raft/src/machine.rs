@@ -80,17 +80,14 @@ impl<R: ReplicatedState> Applied<R> {
         let index = entry.log_id.index;
         self.last = Some(entry.log_id);
         match entry.payload {
-            EntryPayload::Normal(command) => self.state.apply(index, &command.0),
-            EntryPayload::Blank => {
-                self.state.skip_to(index);
-                Bytes::new()
-            }
+            EntryPayload::Normal(command) => return self.state.apply(index, &command.0),
+            EntryPayload::Blank => {}
             EntryPayload::Membership(membership) => {
-                self.state.skip_to(index);
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
-                Bytes::new()
             }
         }
+        self.state.skip_to(index);
+        Bytes::new()
     }
 }
 
@@ -104,16 +101,9 @@ fn read_state<R: ReplicatedState>(reader: &SnapshotReader) -> Result<R, StoreErr
         }
     });
     let state = R::restore(&mut chunks);
-    match (failure, state) {
-        (Some(error), _) => Err(error),
-        (None, state) => state.map_err(|reason| {
-            let what = "the snapshot".to_owned();
-            StoreError::Damaged {
-                file: snapshots::FILE,
-                damage: Damage::Meaning { what, why: reason },
-            }
-        }),
-    }
+    failure.map_or(Ok(()), Err)?;
+    let invalid = |why| Damage::Meaning { what: "the snapshot".to_owned(), why };
+    state.map_err(|why| StoreError::Damaged { file: snapshots::FILE, damage: invalid(why) })
 }
 
 impl<R: ReplicatedState> StateMachineStore<R> {

@@ -253,8 +253,7 @@ impl RaftPeerClient {
         if self.network.check_vote(&vote).is_err() {
             return;
         }
-        let (prev_log_id, entries, leader_commit) = (None, Vec::new(), None);
-        let request = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit };
+        let request = wire::heartbeat(vote);
         let sent_at = self.network.timer.now();
         let response = self.request(RaftRequestBody::Append(request), self.network.lease).await;
         // A member with a later vote also reports it to openraft.

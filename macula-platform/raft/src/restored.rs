@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use macula_platform_storage::media::CopyDetector;
 use openraft::Raft;
-use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -32,7 +32,7 @@ use super::log::LogStore;
 use super::network::RaftPeerClientFactory;
 use super::timer;
 use super::types::{LogId, MemberId, StoredMembership, Types, Vote};
-use super::wire::{PromiseReport, RaftRequestBody, RaftResponse};
+use super::wire::{self, PromiseReport, RaftRequestBody, RaftResponse};
 
 /// Delay before voters that have not responded are queried again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -318,9 +318,7 @@ impl RestoredVoter {
         while self.log.vote() < Some(vote) {
             if vote.is_committed() {
                 // As by a heartbeat of that leader.
-                let (prev_log_id, entries, leader_commit) = (None, Vec::new(), None);
-                let request = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit };
-                raft.append_entries(request).await.ok()?;
+                raft.append_entries(wire::heartbeat(vote)).await.ok()?;
             } else if !raft.vote(VoteRequest::new(vote, last)).await.ok()?.vote_granted {
                 // openraft refuses for a moment after its start.
                 tokio::time::sleep(RETRY_DELAY).await;

@@ -152,7 +152,8 @@ impl SnapshotReader {
     }
 }
 
-fn key_of((number, at): (u64, u64)) -> [u8; 16] {
+/// Returns the key of a checksum, which makes a chunk or a batch valid only at its own position in a snapshot or file.
+pub(super) fn key_of((number, at): (u64, u64)) -> [u8; 16] {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&number.to_be_bytes());
     key[8..].copy_from_slice(&at.to_be_bytes());

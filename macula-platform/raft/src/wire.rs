@@ -108,6 +108,11 @@ pub(super) fn last_entry(request: &AppendEntriesRequest<Types>) -> Option<LogId>
     request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }
 
+/// Returns a request without entries, which only tells the receiver of a vote.
+pub(super) const fn heartbeat(vote: Vote) -> AppendEntriesRequest<Types> {
+    AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None }
+}
+
 /// Decodes a message from another node, within limits for its size, depth and number of elements.
 ///
 /// Requests come from a port, which has taken memory for them.

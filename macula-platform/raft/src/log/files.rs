@@ -7,12 +7,11 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use macula_platform_storage::checksummed::Damage;
 use macula_platform_storage::media::{FileStorage, SimulatedLatency, StoreError};
 use parking_lot::{RwLock, RwLockUpgradableReadGuard};
 
 use super::record::{LogMetadata, LogRecord};
-use super::segment::{self, FILE, LogSegment, encode, io, space};
+use super::segment::{self, FILE, LogSegment, encode, invalid, io, missing, space};
 use crate::pace::entries_len;
 use crate::types::RaftEntry;
 
@@ -115,7 +114,8 @@ impl LogFiles {
         for (number, expected) in numbers.iter().zip(numbers.first().copied().unwrap_or_default()..)
         {
             if *number != expected {
-                return Err(if is_continued { missing(expected) } else { discontinuous(*number) });
+                let gap = || missing(segment::name(expected));
+                return Err(if is_continued { gap() } else { discontinuous(*number) });
             }
             let file = LogSegment::open(storage, *number)?;
             let (mut at, mut last, mut has_next) = (0, None, false);
@@ -125,10 +125,7 @@ impl LogFiles {
                     && *len != file.len()
                 {
                     let reason = format!("the file has {} bytes instead of {len}", file.len());
-                    return Err(damaged(Damage::Meaning {
-                        what: segment::name(*number),
-                        why: reason,
-                    }));
+                    return Err(invalid(&segment::name(*number), reason));
                 }
                 if let Some(LogRecord::Begin(metadata, _)) = records.first()
                     && !open.files.is_empty()
@@ -142,15 +139,13 @@ impl LogFiles {
                 let began = std::mem::replace(&mut at, batch.end);
                 last = Some((began, batch));
             }
-            let Some((began, batch)) = last else {
-                return Err(damaged(Damage::Missing { what: segment::name(*number) }));
-            };
+            let (began, batch) = last.ok_or_else(|| missing(segment::name(*number)))?;
             if !has_next {
                 file.clear(at)?;
             }
             if *number == newest {
                 if has_next {
-                    return Err(missing(newest + 1));
+                    return Err(missing(segment::name(newest + 1)));
                 }
                 unfinished.iter().try_for_each(|(number, at)| {
                     open.files.get(number).map_or(Ok(()), |file| end_file(file, *at))
@@ -263,7 +258,7 @@ impl LogFiles {
             let Some(file) = open.files.get(number) else { break };
             let batch = file.read(*at)?;
             let what = || format!("{} at byte {at}", segment::name(*number));
-            let batch = batch.ok_or_else(|| damaged(Damage::Missing { what: what() }))?;
+            let batch = batch.ok_or_else(|| missing(what()))?;
             // Entries that replace earlier ones follow them.
             let mut found = BTreeMap::new();
             for record in batch.records()? {
@@ -317,16 +312,8 @@ fn create_file(
     Ok((LogSegment::create(storage, number, len, &body)?, space(body.len())))
 }
 
-fn missing(number: u64) -> StoreError {
-    damaged(Damage::Missing { what: segment::name(number) })
-}
-
 /// Returns the error of a file that does not begin where the previous one ends.
 fn discontinuous(number: u64) -> StoreError {
     let reason = "the file does not continue the previous one. If a backup was copied over this folder, remove the folder, and restore the backup again";
-    damaged(Damage::Meaning { what: segment::name(number), why: reason.to_owned() })
-}
-
-pub(super) fn damaged(damage: Damage) -> StoreError {
-    StoreError::Damaged { file: FILE, damage }
+    invalid(&segment::name(number), reason)
 }

@@ -11,9 +11,9 @@ use macula_platform_storage::checksummed::{self, Damage};
 use macula_platform_storage::media::{DatabaseFile, Facts, FileStorage, StoreError};
 use redb::{ReadTransaction, ReadableTable as _, TableDefinition};
 
-use super::files::{LogFiles, damaged};
+use super::files::LogFiles;
 use super::record::{LogMetadata, LogRecord};
-use super::segment::io;
+use super::segment::{invalid, io};
 use crate::types::RaftEntry;
 
 /// Name of the file.
@@ -63,7 +63,7 @@ pub(super) fn run(storage: &dyn FileStorage, existing: &[String]) -> Result<(), 
              an earlier copy of the folder was restored over it. Move the log away that is not to be used",
             existing.join(", ")
         );
-        return Err(damaged(Damage::Meaning { what: FILE.to_owned(), why: reason }));
+        return Err(invalid(FILE, reason));
     }
     let store = DatabaseFile::open(storage, FILE)?;
     // A file without any row was never used.

@@ -1,13 +1,12 @@
 //! Opens the files of a log, and checks that it is complete.
 
 use macula_core::identity::NodeId;
-use macula_platform_storage::checksummed::Damage;
 use macula_platform_storage::media::{FileStorage, StoreError};
 
-use super::files::{LogFiles, damaged};
+use super::files::LogFiles;
 use super::import;
 use super::record::{LogMetadata, LogRecord};
-use super::segment::{self, io};
+use super::segment::{self, invalid, io, missing};
 use super::tail::Tail;
 use crate::types::{MemberId, Vote};
 
@@ -57,10 +56,9 @@ impl LogReplay {
     }
 
     /// Returns the member and the state of the log.
-    fn end(self) -> Result<(MemberId, Tail), Damage> {
+    fn end(self) -> Result<(MemberId, Tail), StoreError> {
         let Self { metadata, mut tail, contiguous_from } = self;
-        let missing = |what: String| Damage::Missing { what };
-        let member = metadata.ok_or_else(|| missing("the member id".to_owned()))?.member;
+        let member = metadata.ok_or_else(|| missing("the member id"))?.member;
         // openraft numbers entries from 0, and its own tests from 1.
         let first = tail.purged.map_or(1, |purged| purged.index + 1);
         if tail.last > tail.purged && contiguous_from > first {
@@ -97,15 +95,12 @@ pub(super) fn open(
     }
     let mut replay = LogReplay::default();
     let files = LogFiles::open(storage, &numbers, |record| replay.add(record))?;
-    let (member, tail) = replay.end().map_err(damaged)?;
+    let (member, tail) = replay.end()?;
     if member != MemberId::new(node, member.incarnation()) {
-        let (what, reason) = (
-            "the member id".to_owned(),
-            format!(
-                "the log belongs to {member}, which is another node. To move data between nodes or realms, use `macula backup save` and `macula backup restore`"
-            ),
+        let reason = format!(
+            "the log belongs to {member}, which is another node. To move data between nodes or realms, use `macula backup save` and `macula backup restore`"
         );
-        return Err(damaged(Damage::Meaning { what, why: reason }));
+        return Err(invalid("the member id", reason));
     }
     Ok((files, member, tail))
 }

@@ -14,6 +14,7 @@ use macula_platform_storage::media::{FileStorage, StoreError};
 use redb::{BackendError, StorageBackend};
 
 use super::record::LogRecord;
+use crate::snapshots::key_of;
 
 /// Name of the log in errors.
 pub(crate) const FILE: &str = "Raft log";
@@ -61,14 +62,23 @@ pub(super) fn encode<'a>(
     let mut body = Vec::new();
     for record in records {
         let encoded = rmp_serde::encode::write(&mut body, record);
-        encoded.map_err(|error| invalid("a record", &error))?;
+        encoded.map_err(|error| invalid("a record", error))?;
     }
     Ok(body)
 }
 
-fn invalid(what: &str, reason: &impl Display) -> StoreError {
-    let (what, reason) = (what.to_owned(), reason.to_string());
-    StoreError::Damaged { file: FILE, damage: Damage::Meaning { what, why: reason } }
+pub(super) fn damaged(damage: Damage) -> StoreError {
+    StoreError::Damaged { file: FILE, damage }
+}
+
+/// Returns the error for a part of the log that has a valid checksum, and makes no sense.
+pub(super) fn invalid(what: &str, reason: impl Display) -> StoreError {
+    damaged(Damage::Meaning { what: what.to_owned(), why: reason.to_string() })
+}
+
+/// Returns the error for a missing part of the log.
+pub(crate) fn missing(what: impl Into<String>) -> StoreError {
+    damaged(Damage::Missing { what: what.into() })
 }
 
 pub(super) fn io(error: std::io::Error) -> StoreError {
@@ -138,27 +148,19 @@ impl LogSegment {
         self.len
     }
 
-    /// Returns the key of the checksum of a batch, so that it is valid only in its own position.
-    fn key(&self, at: u64) -> [u8; 16] {
-        let mut key = [0; 16];
-        key[..8].copy_from_slice(&self.number.to_be_bytes());
-        key[8..].copy_from_slice(&at.to_be_bytes());
-        key
-    }
-
     fn what(&self, at: u64) -> String {
         format!("{} at byte {at}", name(self.number))
     }
 
     fn damaged(&self, at: u64) -> StoreError {
-        StoreError::Damaged { file: FILE, damage: Damage::Checksum { what: self.what(at) } }
+        damaged(Damage::Checksum { what: self.what(at) })
     }
 
     /// Writes a batch to disk. Returns the position after it.
     pub(super) fn write(&self, at: u64, body: &[u8]) -> Result<u64, StoreError> {
         let mut header = (body.len() as u64).to_be_bytes().to_vec();
         header.extend_from_slice(&checksummed::sum(&[], body));
-        let mut data = checksummed::seal_bytes(&self.key(at), &header);
+        let mut data = checksummed::seal_bytes(&key_of((self.number, at)), &header);
         data.extend_from_slice(body);
         let len = space(body.len());
         let mut sectors = Vec::with_capacity(data.len() + data.len() / DATA_LEN + SECTOR_LEN);
@@ -185,8 +187,8 @@ impl LogSegment {
             return Ok(None);
         }
         let header = first.get(1..=HEADER_LEN).unwrap_or_default();
-        let header = checksummed::open_bytes(&self.what(at), &self.key(at), header);
-        let header = header.map_err(|damage| StoreError::Damaged { file: FILE, damage })?;
+        let header = checksummed::open_bytes(&self.what(at), &key_of((self.number, at)), header);
+        let header = header.map_err(damaged)?;
         let (len, sum) = header.split_first_chunk::<8>().ok_or_else(|| self.damaged(at))?;
         let len = usize::try_from(u64::from_be_bytes(*len)).map_err(|_len| self.damaged(at))?;
         let end = at + space(len);
@@ -226,8 +228,7 @@ impl LogSegment {
             for sector in part.chunks(SECTOR_LEN) {
                 if !is_empty(sector) {
                     if next > at && sector.first() == Some(&FIRST) {
-                        let damage = Damage::Missing { what: self.what(at) };
-                        return Err(StoreError::Damaged { file: FILE, damage });
+                        return Err(missing(self.what(at)));
                     }
                     written.push(next);
                 }
@@ -255,7 +256,7 @@ impl LogBatch {
             let record = decode_next(&mut rest);
             // The checksum is right, so these are the bytes that were written.
             let what = "a record, which another version of Macula may have written,";
-            records.push(record.map_err(|error| invalid(what, &error))?);
+            records.push(record.map_err(|error| invalid(what, error))?);
         }
         Ok(records)
     }

@@ -45,18 +45,30 @@ impl Tail {
 
     /// Applies a record that is on disk.
     pub(super) fn replay(&mut self, record: &LogRecord) {
+        self.apply(record);
         match record {
             LogRecord::Append(entries) => {
-                for entry in entries {
-                    self.flushed = entry.log_id.index + 1;
-                    self.push(entry.clone(), entries_len(std::slice::from_ref(entry)));
-                    self.trim();
-                }
+                self.flushed = entries.last().map_or(self.flushed, |last| last.log_id.index + 1);
+                self.trim();
             }
-            LogRecord::Truncate(from, before) => self.truncate(*from, *before),
+            LogRecord::Purge(to) => self.flushed = self.flushed.max(to.index + 1),
+            _ => {}
+        }
+    }
+
+    /// Applies a record, which need not be on disk yet.
+    pub(super) fn apply(&mut self, record: &LogRecord) {
+        match record {
+            LogRecord::Append(entries) => entries.iter().for_each(|entry| self.push(entry)),
+            LogRecord::Truncate(from, before) => {
+                self.retain(..*from);
+                self.flushed = self.flushed.min(*from);
+                self.last = before.or(self.purged);
+            }
             LogRecord::Purge(to) => {
-                self.purge(*to);
-                self.flushed = self.flushed.max(to.index + 1);
+                self.retain(to.index + 1..);
+                self.purged = Some(*to);
+                self.last = self.last.filter(|last| last.index > to.index).or(self.purged);
             }
             LogRecord::Vote(vote) => self.vote = Some(*vote),
             LogRecord::Group(group) => self.group = Some(*group),
@@ -84,30 +96,15 @@ impl Tail {
         self.entries.range(range).map(|(_, cached)| cached)
     }
 
-    pub(super) fn push(&mut self, entry: RaftEntry, len: usize) {
+    fn push(&mut self, entry: &RaftEntry) {
+        let len = entries_len(std::slice::from_ref(entry));
         if self.last.is_none() {
             self.first = entry.log_id.index;
         }
         self.last = Some(entry.log_id);
         self.len += len;
         self.appended_len += len as u64;
-        self.entries.insert(entry.log_id.index, (entry, len));
-    }
-
-    /// Removes all entries from an index on. `before` is the entry before it.
-    pub(super) fn truncate(&mut self, from: u64, before: Option<LogId>) {
-        self.retain(..from);
-        self.flushed = self.flushed.min(from);
-        self.last = before.or(self.purged);
-    }
-
-    /// Removes all entries up to one.
-    pub(super) fn purge(&mut self, to: LogId) {
-        self.retain(to.index + 1..);
-        self.purged = Some(to);
-        if self.last.is_none_or(|last| last.index <= to.index) {
-            self.last = Some(to);
-        }
+        self.entries.insert(entry.log_id.index, (entry.clone(), len));
     }
 
     fn retain(&mut self, range: impl RangeBounds<u64>) {

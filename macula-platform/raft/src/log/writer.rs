@@ -19,8 +19,11 @@ const MARGIN_LEN: usize = 64 << 10;
 /// Size of the entries in a commit in bytes, which the last write may exceed. Readers read whole commits.
 const COMMIT_LEN: usize = 4 << 20;
 
+/// Sender for the result of a write.
+pub(super) type OnWritten = oneshot::Sender<Result<(), StoreError>>;
+
 /// A write, with the channel for its result if its caller waits.
-pub(super) type PendingLogWrite = (LogRecord, Option<oneshot::Sender<Result<(), StoreError>>>);
+pub(super) type PendingLogWrite = (LogRecord, Option<OnWritten>);
 
 /// Writes until the log is dropped. Waits while the disk is full. After any other failure, the content of the file
 /// is unknown, and nothing more is written.

@@ -1,7 +1,6 @@
 //! Files of a member, before it takes part in its cluster.
 
 use macula_core::identity::NodeId;
-use macula_platform_storage::checksummed::Damage;
 use macula_platform_storage::media::{FileStorage, StoreError};
 
 use crate::bootstrap::RaftCounters;
@@ -30,9 +29,7 @@ pub(super) fn open<R: ReplicatedState>(
     let snapshots = Snapshots::open(storage)?;
     if logs.is_empty() && snapshots.current().is_some() {
         // The member has voted, and its promises are lost.
-        let damage =
-            Damage::Missing { what: "the log, to which the existing snapshots belong,".to_owned() };
-        return Err(StoreError::Damaged { file: log::FILE, damage });
+        return Err(log::missing("the log, to which the existing snapshots belong,"));
     }
     let log = log::open(storage, node, new_incarnation)?;
     log.attach_snapshots(&snapshots)?;

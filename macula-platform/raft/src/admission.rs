@@ -17,13 +17,12 @@ use futures_util::stream::FuturesUnordered;
 use macula_core::identity::NodeId;
 use macula_core::network::RequestClientError;
 use openraft::Raft;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use parking_lot::Mutex;
 
 use super::network::{RaftPeerClientFactory, RaftPeerError};
-use super::timer;
 use super::types::{MemberId, StoredMembership, Types, Vote};
 use super::wire::{RaftRequestBody, RaftResponse};
+use super::{legacy, timer};
 
 /// Time for which the result of a look-up is valid.
 const LOOKUP_TTL: Duration = Duration::from_secs(2);
@@ -177,19 +176,8 @@ impl RaftSenderFilter {
         let client = self.network.client_for(member);
         match client.request(RaftRequestBody::HasMember(about), self.timeout).await {
             Ok(RaftResponse::HasMember(has)) => Some(has),
-            // An older release does not know this request. It refuses a request of no leader, and names the leader
-            // that it follows.
             Err(RaftPeerError::Call(RequestClientError::Refused(_))) => {
-                let (vote, entries) = (Vote::default(), Vec::new());
-                let empty =
-                    AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
-                match client.request(RaftRequestBody::Append(empty), self.timeout).await {
-                    Ok(RaftResponse::Appended(AppendEntriesResponse::HigherVote(vote))) => {
-                        let leads = vote.leader_id().voted_for() == Some(about);
-                        (leads && vote.is_committed()).then_some(true)
-                    }
-                    _ => None,
-                }
+                legacy::follows(&client, about, self.timeout).await.then_some(true)
             }
             _ => None,
         }

@@ -65,6 +65,7 @@ mod generations;
 #[doc(hidden)]
 pub mod harness;
 mod lag;
+mod legacy;
 mod log;
 mod machine;
 mod member;

@@ -24,7 +24,7 @@
 //! 1. Only the node that created the key leads, and the key can be created again only after its
 //!    deletion. The key is [bound to its lease](crate::kv::limits::CLAIMS), so no client can delete
 //!    it. It is deleted with the lease: when the holder revokes that, or when it expires. Other nodes
-//!    may not revoke the lease, unless the realm is one of release 546fc10 or the access rules allow it
+//!    may not revoke the lease, unless the realm is one of an early build of 0.1.0 or the access rules allow it
 //!    (`macula.lease.change`). Voters and nodes with the role `operator` may. If one of them revokes the
 //!    lease, another node can lead before the holder notices. [`resign`](Elections::resign) avoids that.
 //! 2. A lease does not expire before its TTL has passed since the holder *sent* the last

@@ -12,6 +12,7 @@ mod forwarder;
 pub(super) mod key;
 pub(crate) mod known_voters;
 pub(super) mod lease_list;
+mod legacy;
 pub(super) mod map;
 pub(super) mod operator;
 pub(super) mod presence;

@@ -12,7 +12,7 @@ pub type LeaseId = u64;
 /// Session of clients that need none, because their commands are idempotent.
 pub const NO_SESSION: u128 = 0;
 
-/// Name of [`NO_SESSION`] in release 546fc10.
+/// Earlier name of [`NO_SESSION`].
 #[doc(hidden)]
 pub const NOBODY: u128 = NO_SESSION;
 

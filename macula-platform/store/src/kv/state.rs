@@ -59,8 +59,8 @@ pub struct Lease {
     /// Remaining time, if a leader has made a checkpoint.
     #[serde(default)]
     left: Option<StoredCheckpoint>,
-    /// Node that was granted the lease, if a leader of a later release than 546fc10 has recorded it.
-    /// No command depends on it: voters of that release do not know the owner.
+    /// Node that was granted the lease, if the leader has recorded it.
+    /// No command depends on it: voters of early builds of 0.1.0 do not know the owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     owner: Option<RawNodeId>,
     /// True if the lease was granted for the TTL of a key. No command depends on it: voters of release 0.1.0 do not
@@ -79,7 +79,7 @@ pub(super) enum LeaseOwner {
     Node(RawNodeId),
     /// Unknown nodes of an earlier cluster.
     EarlierCluster,
-    /// The lease was granted by a leader of release 546fc10, which records no owners.
+    /// The lease was granted by a leader of an early build of 0.1.0, which records no owners.
     Unrecorded,
     /// The lease has ended.
     Ended,

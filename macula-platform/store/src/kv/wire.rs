@@ -313,8 +313,8 @@ pub struct ClusterMemberStatus {
     pub term: u64,
     /// Members of the cluster, as far as this one knows.
     pub members: macula_platform_raft::ClusterMembers,
-    /// Term of the last log entry; `None` if the log is empty, or if a voter of release 546fc10
-    /// answers.
+    /// Term of the last log entry; `None` if the log is empty, or if a voter of an early build of
+    /// 0.1.0 answers.
     #[serde(default)]
     pub last_term: Option<u64>,
     /// Index of the last log entry; `None` as for `last_term`.
@@ -328,8 +328,8 @@ pub struct ClusterMemberStatus {
     pub snapshot: Option<u64>,
     /// True if the member has contact to a leader, or leads and is acknowledged.
     pub is_in_touch: bool,
-    /// Voters that do not respond to this leader. `None` if the member does not lead, or is a voter of release
-    /// 546fc10.
+    /// Voters that do not respond to this leader. `None` if the member does not lead, or is a voter of an early
+    /// build of 0.1.0.
     #[serde(default)]
     pub lost_voters: Option<Vec<LostVoter>>,
 }

@@ -170,11 +170,7 @@ fn classify_result(
         Err(RequestClientError::Forbidden(reason)) => {
             KvAttemptResult::Failed(Error::Forbidden(reason))
         }
-        // A voter of an earlier release cannot decode the request.
-        Err(RequestClientError::Refused(reason))
-            if matches!(request, KvRequest::Leases { .. })
-                && reason.contains("unknown variant") =>
-        {
+        Err(RequestClientError::Refused(reason)) if request.is_unknown_lease_query(&reason) => {
             KvAttemptResult::Failed(Error::Unsupported("list leases".to_owned()))
         }
         Err(RequestClientError::Refused(reason)) => retry(reason),

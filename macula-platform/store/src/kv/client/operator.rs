@@ -13,11 +13,9 @@ use super::Kv;
 use super::discovery::{KvRequestTarget, VoterDirectory};
 use super::error::{Error, expected};
 use crate::kv::limits::departed_key;
-use crate::kv::server::StoreServer;
 use crate::kv::server::availability::AvailabilityCheck;
 use crate::kv::server::reconfigure::{CHANGE_TIMEOUT, SNAPSHOT_TIMEOUT};
 use crate::kv::voters::{most_advanced, no_majority};
-use crate::kv::wire::report::report_of;
 use crate::kv::wire::{
     self, ClusterChange, ClusterMemberStatus, KvErrorResponse, KvRequest, KvResponse, LostVoter,
 };
@@ -26,7 +24,7 @@ use crate::kv::wire::{
 const HOPS_MAX: usize = 4;
 
 /// Timeout of a status request, after which the member counts as silent.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time for which a leader that resigns waits for another change.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,7 +51,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug, Clone)]
 pub struct ClusterAdmin {
     kv: Kv,
-    is_forced: bool,
+    pub(super) is_forced: bool,
 }
 
 /// Voters of a cluster, and those of them that do not respond.
@@ -80,7 +78,7 @@ impl ClusterAdmin {
         Self { is_forced: true, ..self }
     }
 
-    fn voters(&self) -> &VoterDirectory {
+    pub(super) fn voters(&self) -> &VoterDirectory {
         &self.kv.inner.router.voters
     }
 
@@ -347,7 +345,7 @@ impl ClusterAdmin {
         }
     }
 
-    fn availability(&self, voters: BTreeSet<MemberId>) -> AvailabilityCheck<'_> {
+    pub(super) fn availability(&self, voters: BTreeSet<MemberId>) -> AvailabilityCheck<'_> {
         AvailabilityCheck { call: &*self.voters().parts.call, own: None, voters }
     }
 
@@ -387,33 +385,6 @@ impl ClusterAdmin {
         match no_majority(responding.count(), voters.len()) {
             Some(reason) => Err(Error::NoChange(reason)),
             None => Ok(status.members),
-        }
-    }
-
-    /// Returns the request for a change. A leader of release 0.1.0 checks no change, so this node does it instead.
-    async fn prepare_change(&self, change: ClusterChange) -> Result<ClusterChange, Error> {
-        // An addition never costs the quorum.
-        if matches!(change, ClusterChange::AddLearner(_) | ClusterChange::AddVoter(_))
-            && !self.is_forced
-        {
-            return Ok(change);
-        }
-        let parts = &self.voters().parts;
-        let leader = self.status(None).await?.leader.and_then(|leader| leader.node().ok());
-        let report = match leader.filter(|leader| *leader != parts.node) {
-            Some(leader) => report_of(&*parts.call, leader, STATUS_TIMEOUT).await.ok(),
-            None => None,
-        };
-        match (report.filter(|leader| leader.is_legacy), self.is_forced) {
-            (None, true) => Ok(ClusterChange::Forced(Box::new(change))),
-            (Some(leader), false) => {
-                let own = parts.local.as_ref().and_then(StoreServer::own_report);
-                let check = self.availability(leader.status.members.voters);
-                let check = AvailabilityCheck { own: own.as_ref(), ..check };
-                check.change(&change).await.map_err(|error| Error::NoChange(error.to_string()))?;
-                Ok(change)
-            }
-            (None, false) | (Some(_), true) => Ok(change),
         }
     }
 

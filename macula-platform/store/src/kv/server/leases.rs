@@ -45,7 +45,7 @@ pub(in crate::kv) struct LeaseManager {
     /// Notification of a new deadline.
     changed: Notify,
     counters: RaftCounters,
-    /// Number of leases of each node. Leaders of release 546fc10 record no owner.
+    /// Number of leases of each node. Leaders of early builds of 0.1.0 record no owner.
     shares: Mutex<FairShares<Option<RawNodeId>>>,
 }
 

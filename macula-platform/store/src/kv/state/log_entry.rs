@@ -8,7 +8,7 @@ use crate::kv::wire::RawNodeId;
 
 /// Command of a log entry, with the node that has sent it.
 ///
-/// Release 546fc10 writes entries without the node, and ignores it when it reads them. So the node must
+/// Early builds of 0.1.0 write entries without the node, and ignore it when they read them. So the node must
 /// not have any effect on the result of a command: voters of both releases apply the same entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::kv) struct LoggedCommand {

@@ -6,24 +6,9 @@ use macula_core::identity::NodeId;
 use macula_core::network::{RequestClient, RequestClientError};
 
 pub(crate) use super::VoterReport;
-use super::{ClusterMemberStatus, KvErrorResponse, KvRequest, KvResponse, read, write};
+use super::{KvErrorResponse, KvRequest, KvResponse, read, write};
 
 impl VoterReport {
-    /// Returns the report of a member of release 0.1.0.
-    pub(crate) const fn legacy(status: ClusterMemberStatus) -> Self {
-        let is_current = status.is_in_touch;
-        let (is_draining, is_forming) = (false, false);
-        Self {
-            status,
-            is_current,
-            is_draining,
-            expected_voters: 0,
-            is_forming,
-            quota: None,
-            is_legacy: true,
-        }
-    }
-
     /// Returns true if the member leads, and a majority has acknowledged that.
     pub(crate) fn leads(&self) -> bool {
         self.status.is_in_touch && self.status.leader == Some(self.status.member)

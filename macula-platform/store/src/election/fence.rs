@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::leadership::{FencingToken, Leadership};
 use super::name;
-use crate::kv::command::{Compare, Revision, Txn, TxnCondition, TxnOp};
-use crate::kv::{Kv, Map, TxnResponse};
+use crate::kv::command::{Revision, Txn, TxnOp};
+use crate::kv::{self, Kv, Map, TxnResponse};
 
 pub use super::error::{GuardError, Stale};
 
@@ -180,22 +180,16 @@ impl Guarded {
     /// # Errors
     ///
     /// [`GuardError`].
-    pub async fn txn(&self, mut txn: Txn) -> Result<TxnResponse, GuardError> {
+    pub async fn txn(&self, txn: Txn) -> Result<TxnResponse, GuardError> {
         if !txn.otherwise.iter().all(|op| matches!(op, TxnOp::Get(_))) {
             return Err(GuardError::Otherwise);
         }
-        let holds = Compare::CreatedAt(self.token.0);
-        txn.conditions.push(TxnCondition { key: self.key.clone(), holds });
-        txn.otherwise.push(TxnOp::Get(self.key.clone()));
-        let mut done = self.kv.txn(txn).await?;
-        if done.held {
-            return Ok(done);
+        match self.kv.guarded_txn(txn, &self.key, self.token.0).await {
+            Err(kv::Error::Deposed { newest, .. }) => {
+                Err(Stale { token: self.token, newest: newest.map(FencingToken) }.into())
+            }
+            done => Ok(done?),
         }
-        let newest = done.found.pop().flatten().map(|item| FencingToken(item.created));
-        if newest == Some(self.token) {
-            return Ok(done);
-        }
-        Err(Stale { token: self.token, newest }.into())
     }
 }
 

@@ -252,6 +252,27 @@ impl Kv {
         })
     }
 
+    /// Applies a transaction only if `key` still exists as it was created at the revision `token`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Deposed`] if the key does not; otherwise as [`txn`](Self::txn).
+    pub(crate) async fn guarded_txn(
+        &self,
+        mut txn: Txn,
+        key: &Bytes,
+        token: Revision,
+    ) -> Result<TxnResponse, Error> {
+        txn.conditions.push(TxnCondition { key: key.clone(), holds: Compare::CreatedAt(token) });
+        txn.otherwise.push(TxnOp::Get(key.clone()));
+        let mut done = self.txn(txn).await?;
+        if done.held {
+            return Ok(done);
+        }
+        let newest = done.found.pop().flatten().map(|item| item.created);
+        if newest == Some(token) { Ok(done) } else { Err(Error::Deposed { token, newest }) }
+    }
+
     /// Grants a lease with a TTL in milliseconds ([`LEASE_TTL_MS`](super::limits::LEASE_TTL_MS)).
     /// All keys that were put with the lease are deleted when it ends. For the TTL of one key, use
     /// [`PutBuilder::ttl`](super::PutBuilder::ttl): a lease that is granted here lasts for its TTL even without keys.

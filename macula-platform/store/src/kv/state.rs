@@ -62,14 +62,14 @@ pub struct Lease {
     /// Node that was granted the lease, if the leader has recorded it.
     /// No command depends on it: voters of early builds of 0.1.0 do not know the owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    owner: Option<RawNodeId>,
+    pub(super) owner: Option<RawNodeId>,
     /// True if the lease was granted for the TTL of a key. No command depends on it: voters of release 0.1.0 do not
     /// know it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    is_for_key: bool,
+    pub(super) is_for_key: bool,
     /// True if such a lease has lost its last key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    is_unused: bool,
+    pub(super) is_unused: bool,
 }
 
 /// Owner of a lease.
@@ -100,21 +100,6 @@ impl Lease {
     /// Creates a lease that was just granted.
     pub(super) const fn new(ttl_ms: u64, keys: OrdSet<Bytes>, owner: Option<RawNodeId>) -> Self {
         Self { ttl_ms, keys, left: None, owner, is_for_key: false, is_unused: false }
-    }
-
-    /// Returns whether the lease was granted for the TTL of a key.
-    pub(super) const fn is_for_key(&self) -> bool {
-        self.is_for_key
-    }
-
-    /// Returns whether the lease was granted for a key, and has lost its last key. The leader revokes such a lease.
-    pub(super) const fn is_unused(&self) -> bool {
-        self.is_unused
-    }
-
-    /// Returns the node that was granted the lease, if it is recorded.
-    pub(super) const fn owner(&self) -> Option<RawNodeId> {
-        self.owner
     }
 }
 
@@ -232,10 +217,7 @@ impl State {
     ) -> Result<Events, KvRejection> {
         let knows_all = self.compacted == self.origin;
         let revision = if revision == 0 && knows_all { self.origin } else { revision };
-        if revision < self.compacted || revision > self.revision {
-            let (oldest, newest) = (self.compacted, self.revision);
-            return Err(KvRejection::NoRevision { revision, oldest, newest });
-        }
+        self.check_revision(revision)?;
         let is_lost = |(from, to): &&(Revision, Revision)| *from < revision && revision < *to;
         if let Some((_, oldest)) =
             self.skipped.iter().rev().take_while(|(_, to)| revision < *to).find(is_lost)
@@ -259,6 +241,13 @@ impl State {
             }
         }
         Ok(Events { events: found, upto: self.revision, has_more: false })
+    }
+
+    /// Checks that a revision is neither compacted nor in the future.
+    fn check_revision(&self, revision: Revision) -> Result<(), KvRejection> {
+        let (oldest, newest) = (self.compacted, self.revision);
+        let is_known = (oldest..=newest).contains(&revision);
+        is_known.then_some(()).ok_or(KvRejection::NoRevision { revision, oldest, newest })
     }
 
     /// Returns the size of the stored events, in bytes.

@@ -47,6 +47,7 @@ pub(in crate::kv) struct Answered {
 }
 
 /// Reason why no voter has answered a request so far.
+#[derive(Default)]
 struct LastRefusal {
     reason: String,
     /// Cluster that was used, and the only one that is found.
@@ -55,13 +56,8 @@ struct LastRefusal {
     is_overload: bool,
 }
 
-impl LastRefusal {
-    const fn new(reason: String) -> Self {
-        Self { reason, other: None, is_overload: false }
-    }
-}
-
 /// State of a request between its attempts.
+#[derive(Default)]
 struct PendingKvRequest {
     last: LastRefusal,
     /// True if an attempt may have been applied.
@@ -116,9 +112,7 @@ impl VoterRouter {
         let voters = &self.voters;
         let is_new_user = used.is_none();
         let used = used.or_else(|| voters.used_cluster()).filter(|_| request.is_data_request());
-        let last = LastRefusal::new(String::new());
-        let mut pending =
-            PendingKvRequest { last, was_tried: false, attempts: 0, waits: 0, silent: None };
+        let mut pending = PendingKvRequest::default();
         let mut request = request.clone();
         loop {
             voters.check_cluster(used, pending.was_tried)?;
@@ -135,7 +129,7 @@ impl VoterRouter {
                         NoVoter::Others { used, found } => Some((used, found)),
                         _ => pending.last.other,
                     };
-                    pending.last = LastRefusal { other, ..LastRefusal::new(reason) };
+                    pending.last = LastRefusal { reason, other, is_overload: false };
                     self.back_off(&mut pending, None, left).await;
                     continue;
                 }
@@ -218,8 +212,8 @@ impl VoterRouter {
                 (reason, hint, may_have_run, wait)
             }
         };
-        pending.last = LastRefusal::new(format!("{}: {reason}", to.short()));
-        pending.last.is_overload = wait.is_some();
+        let reason = format!("{}: {reason}", to.short());
+        pending.last = LastRefusal { reason, other: None, is_overload: wait.is_some() };
         pending.was_tried |= may_have_run;
         // An overloaded voter is asked again.
         via.filter(|_| wait.is_none()).inspect(|via| self.forwarder.clear(*via));

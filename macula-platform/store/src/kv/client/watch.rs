@@ -176,9 +176,6 @@ impl Watch {
             return Ok(Some(event));
         }
         if self.returned == self.requested {
-            if let Some(error) = &self.ended {
-                return Err(error.clone());
-            }
             self.request_more(self.kv.inner.config.watch_wait_ms).await?;
         }
         if self.ready.is_empty() {
@@ -200,9 +197,6 @@ impl Watch {
     #[doc(hidden)]
     pub async fn request(&mut self, waits: bool) -> Result<Vec<Event>, WatchError> {
         if self.ready.is_empty() {
-            if let Some(error) = &self.ended {
-                return Err(error.clone());
-            }
             let wait_ms = if waits { self.kv.inner.config.watch_wait_ms } else { 0 };
             self.request_more(wait_ms).await?;
         }
@@ -252,6 +246,9 @@ impl Watch {
     }
 
     async fn request_events(&mut self, wait_ms: u64) -> Result<(), WatchError> {
+        if let Some(error) = &self.ended {
+            return Err(error.clone());
+        }
         if !self.is_checked {
             self.check().await?;
         }

@@ -152,8 +152,8 @@ impl LeaseManager {
                 id: *id,
                 ttl_ms: lease.ttl_ms,
                 left_ms: timers.left_ms(now, *id).unwrap_or(lease.ttl_ms),
-                owner: lease.owner(),
-                is_for_key: lease.is_for_key(),
+                owner: lease.owner,
+                is_for_key: lease.is_for_key,
                 key_count: size(lease.keys.len()),
                 keys,
             });
@@ -202,9 +202,9 @@ impl LeaseManager {
         for difference in known.diff(&now) {
             match difference {
                 DiffItem::Add(_, lease) => {
-                    shares.take(lease.owner(), 1);
+                    shares.take(lease.owner, 1);
                 }
-                DiffItem::Remove(_, lease) => shares.release(lease.owner(), 1),
+                DiffItem::Remove(_, lease) => shares.release(lease.owner, 1),
                 DiffItem::Update { .. } => {}
             }
         }
@@ -305,7 +305,7 @@ impl LeaseExpiryTask<'_> {
         self.handle(Input::Leads(leases));
         let left = member.state().left();
         self.handle(Input::Left(left));
-        let unused = self.known.iter().filter(|(_, lease)| lease.is_unused());
+        let unused = self.known.iter().filter(|(_, lease)| lease.is_unused);
         self.handle(Input::Left(unused.map(|(id, _)| (*id, 0)).collect()));
         self.term = now_leads;
         if member.members().is_changing {
@@ -336,7 +336,7 @@ impl LeaseExpiryTask<'_> {
                 self.handle(input);
             }
             let Some((id, lease)) = lease else { continue };
-            if leads && lease.is_unused() {
+            if leads && lease.is_unused {
                 self.handle(Input::Left(vec![(id, 0)]));
             }
             longest_claim = longest_claim.max(claim_ttl(lease));
@@ -360,7 +360,7 @@ impl LeaseExpiryTask<'_> {
                         return None;
                     }
                 };
-                let has_expired = !member.state().lease(lease).is_some_and(Lease::is_unused);
+                let has_expired = !member.state().lease(lease).is_some_and(|lease| lease.is_unused);
                 // In a new term, all leases are counted again.
                 if Some(member.term()) != term
                     || propose(&member, Command::Revoke { lease }).await.is_err()

@@ -103,7 +103,7 @@ impl StoreServer {
             _ => {}
         }
         self.0.leases.check_claims(member, &request.command).await?;
-        let encode = || wire::write(&LoggedCommand::new(request, node).for_key(is_for_key));
+        let encode = || wire::write(&LoggedCommand::new(request, node, is_for_key));
         let entry = entry.map_or_else(encode, Ok).map_err(unreadable)?;
         let (len, capacity) = (entry.len(), self.reserve(node, entry.len())?);
         Ok(Admitted::Proposed(member.submit(entry).await, len, capacity))

@@ -103,11 +103,8 @@ impl State {
 
     /// Checks the limits for the operations of a transaction.
     fn check(&self, ops: &[TxnOp]) -> Result<(), KvRejection> {
-        let found = ops.iter().map(|op| len_of(op.key(), self.items.get(op.key()))).sum::<u64>();
-        if found > size(FOUND_LEN_MAX) {
-            let (what, max) = ("answer".to_owned(), size(FOUND_LEN_MAX));
-            return Err(KvRejection::TooLong { what, len: found, max });
-        }
+        let found = ops.iter().map(|op| item_len(op.key(), self.items.get(op.key())));
+        validate::check_len("answer", found.sum(), FOUND_LEN_MAX)?;
         for op in ops {
             validate::claim(op, self.items.get(op.key()).and_then(|item| item.lease))?;
         }
@@ -262,10 +259,7 @@ impl State {
     }
 
     fn compact(&mut self, revision: u64) -> Result<KvCommandResult, KvRejection> {
-        let (oldest, newest) = (self.compacted, self.revision);
-        if !(oldest..=newest).contains(&revision) {
-            return Err(KvRejection::NoRevision { revision, oldest, newest });
-        }
+        self.check_revision(revision)?;
         self.forget_events_to(revision);
         Ok(KvCommandResult::Compacted(revision))
     }

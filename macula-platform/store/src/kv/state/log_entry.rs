@@ -26,15 +26,10 @@ pub(in crate::kv) struct LoggedCommand {
 }
 
 impl LoggedCommand {
-    pub(in crate::kv) fn new(request: KvSessionRequest, node: NodeId) -> Self {
+    pub(in crate::kv) fn new(request: KvSessionRequest, node: NodeId, is_for_key: bool) -> Self {
         let KvSessionRequest { session, opened, serial, done_below, command } = request;
         let node = matches!(command, Command::Grant { .. }).then(|| node.into());
-        Self { session, opened, serial, done_below, command, node, is_for_key: false }
-    }
-
-    /// Marks whether the granted lease ends with its last key.
-    pub(in crate::kv) fn for_key(self, is_for_key: bool) -> Self {
-        Self { is_for_key, ..self }
+        Self { session, opened, serial, done_below, command, node, is_for_key }
     }
 }
 
@@ -82,7 +77,7 @@ mod tests {
     #[test]
     fn older_voters_apply_entries_and_read_snapshots_with_owners() {
         let node = Keypair::from_seed([1; 32]).node_id();
-        let entry = write(&LoggedCommand::new(grant(), node).for_key(true)).unwrap();
+        let entry = write(&LoggedCommand::new(grant(), node, true)).unwrap();
         // That release decodes an entry as this type.
         let older: KvSessionRequest = decode(&entry).unwrap();
         assert_eq!(older, grant());
@@ -119,7 +114,7 @@ mod tests {
         let [one, other] = [1, 2].map(|seed| Keypair::from_seed([seed; 32]).node_id());
         let revoke = KvSessionRequest { command: Command::Revoke { lease: 1 }, ..grant() };
         for (index, (request, node)) in (1..).zip([(grant(), one), (revoke, other)]) {
-            let entry = write(&LoggedCommand::new(request.clone(), node)).unwrap();
+            let entry = write(&LoggedCommand::new(request.clone(), node, false)).unwrap();
             let [new, old] = &mut states;
             assert_eq!(new.apply(index, &entry), old.apply(index, &write(&request).unwrap()));
         }

@@ -97,12 +97,12 @@ fn unknown_leases_end_with_lease_that_represents_them() {
 fn lease_for_key_is_unused_once_it_loses_its_last_key() {
     for is_for_key in [false, true] {
         let mut state = State::default();
-        state.apply(1, &encode(&LoggedCommand::new(request(GRANT), node(1)).for_key(is_for_key)));
+        state.apply(1, &encode(&LoggedCommand::new(request(GRANT), node(1), is_for_key)));
         run(&mut state, vec![leased(1, 1), leased(2, 1), TxnOp::Delete("1".into())]).unwrap();
-        assert!(!state.lease(1).unwrap().is_unused());
+        assert!(!state.lease(1).unwrap().is_unused);
         run(&mut state, vec![TxnOp::Delete("2".into())]).unwrap();
         let lease = state.lease_map().get(&1).unwrap();
-        assert_eq!((lease.is_for_key(), lease.is_unused()), (is_for_key, is_for_key));
+        assert_eq!((lease.is_for_key, lease.is_unused), (is_for_key, is_for_key));
     }
 }
 

@@ -60,22 +60,13 @@ impl MapClient {
         op: TxnOp,
     ) -> Result<Option<TxnResponse>, Error> {
         let own = holds.map(|holds| TxnCondition { key: op.key().clone(), holds });
-        let leads = self.guard.as_ref().map(|guard| {
-            let holds = Compare::CreatedAt(guard.created);
-            TxnCondition { key: guard.key.clone(), holds }
-        });
-        let otherwise = leads.iter().map(|leads| TxnOp::Get(leads.key.clone())).collect();
-        let conditions = own.into_iter().chain(leads).collect();
-        let done = self.kv.txn(Txn { conditions, then: vec![op], otherwise }).await?;
-        if done.held {
-            return Ok(Some(done));
-        }
-        let Some(guard) = &self.guard else { return Ok(None) };
-        let newest = done.found.into_iter().next().flatten().map(|item| item.created);
-        if newest == Some(guard.created) {
-            return Ok(None);
-        }
-        Err(Error::Deposed { token: guard.created, newest })
+        let txn =
+            Txn { conditions: own.into_iter().collect(), then: vec![op], otherwise: Vec::new() };
+        let done = match &self.guard {
+            Some(WriteGuard { key, created }) => self.kv.guarded_txn(txn, key, *created).await?,
+            None => self.kv.txn(txn).await?,
+        };
+        Ok(done.held.then_some(done))
     }
 
     /// Runs an operation, whatever the current value is.

@@ -1,6 +1,5 @@
 //! Rights to buckets, and to the eviction of members.
 
-use std::fmt::Debug;
 use std::sync::OnceLock;
 
 use macula_core::network::{Caller, OPERATOR, ReservedOperation};
@@ -34,12 +33,6 @@ pub(super) fn may_evict(caller: &Caller) -> bool {
 pub(super) struct OwnRights {
     caller: OnceLock<Caller>,
     votes: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
-}
-
-impl Debug for OwnRights {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("OwnRights").field("caller", &self.caller).finish_non_exhaustive()
-    }
 }
 
 impl OwnRights {

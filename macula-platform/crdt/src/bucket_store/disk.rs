@@ -3,7 +3,6 @@
 //! Writes of several buckets that arrive while the file is busy are committed together.
 
 use std::collections::VecDeque;
-use std::fmt::Debug;
 use std::sync::Arc;
 
 use macula_platform_storage::checksummed::{open_bytes, seal_bytes};
@@ -61,12 +60,6 @@ struct BucketWriteQueue {
 /// Free space in bytes that is required before writes to a full disk resume.
 const FREE_LEN_MIN: usize = 1 << 20;
 
-impl Debug for BucketFile {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BucketFile").finish_non_exhaustive()
-    }
-}
-
 /// Returns the bytes that the checksum of a row covers besides its body.
 fn checked_key(table: &str, bucket: &str, key: &[u8]) -> Vec<u8> {
     let len = u32::try_from(bucket.len()).unwrap_or(u32::MAX);
@@ -81,82 +74,39 @@ impl BucketFile {
         let is_new = store.read(|read| match read.open_table(METADATA) {
             Ok(_) => Ok(false),
             Err(TableError::TableDoesNotExist(_)) => Ok(true),
-            Err(error) => Err(store.failed(error)),
+            Err(error) => Err(error.into()),
         })?;
         if is_new {
-            store.write(|write| create_tables(write).map_err(|error| store.failed(error)))?;
+            store.write(create_tables)?;
         }
         Ok(Self(Arc::new(Inner { store, queue: Mutex::default() })))
     }
 
     /// Returns all data of a bucket.
     pub(super) fn load(&self, bucket: &str) -> Result<SavedBucket, StoreError> {
-        self.0.store.read(|read| self.read_bucket(read, bucket))
-    }
-
-    fn read_bucket(&self, read: &ReadTransaction, bucket: &str) -> Result<SavedBucket, StoreError> {
-        let store = &self.0.store;
-        let verify = |table: &str, key: &[u8], row: &[u8]| {
-            let what = format!("{table} of {bucket:?}, {}", String::from_utf8_lossy(key));
-            let body = open_bytes(&what, &checked_key(table, bucket, key), row);
-            body.map(<[u8]>::to_vec).map_err(|damage| store.damaged(damage))
-        };
-        let mut saved = SavedBucket::default();
-        let metadata = read.open_table(METADATA).map_err(|error| store.failed(error))?;
-        for (name, to) in [(GROUP, &mut saved.group), (CONTEXT, &mut saved.context)] {
-            let row = metadata.get((bucket, name)).map_err(|error| store.failed(error))?;
-            *to = row.map(|row| verify("facts", name.as_bytes(), row.value())).transpose()?;
-        }
-        let rows = read.open_table(ROWS).map_err(|error| store.failed(error))?;
-        for row in rows.range((bucket, "")..).map_err(|error| store.failed(error))? {
-            let (at, row) = row.map_err(|error| store.failed(error))?;
-            let (of, key) = at.value();
-            if of != bucket {
-                break;
-            }
-            saved.rows.push(verify("rows", key.as_bytes(), row.value())?);
-        }
-        let log = read.open_table(LOG).map_err(|error| store.failed(error))?;
-        for row in
-            log.range((bucket, 0)..=(bucket, u64::MAX)).map_err(|error| store.failed(error))?
-        {
-            let (at, row) = row.map_err(|error| store.failed(error))?;
-            let (_, number) = at.value();
-            saved.records.push(verify("log", &number.to_be_bytes(), row.value())?);
-        }
-        Ok(saved)
+        self.0.store.read(|read| read_bucket(read, bucket))
     }
 
     /// Returns the buckets that have data.
     pub(super) fn buckets(&self) -> Result<Vec<Arc<str>>, StoreError> {
-        let store = &self.0.store;
-        store.read(|read| stored_buckets(read).map_err(|error| store.failed(error)))
+        self.0.store.read(stored_buckets)
     }
 
-    /// Queues a batch for writing. Must be called within a Tokio runtime.
+    /// Queues a batch for writing, or without one the deletion of all data of a bucket. Must be called within a Tokio
+    /// runtime.
     pub(super) fn submit(
         &self,
         bucket: &Arc<str>,
-        batch: BucketWriteBatch,
+        batch: Option<BucketWriteBatch>,
         on_written: WriteCallback,
     ) {
-        self.enqueue(Job { bucket: Arc::clone(bucket), batch: Some(batch), on_written });
-    }
-
-    /// Queues the deletion of all data of a bucket. Must be called within a Tokio runtime.
-    pub(super) fn erase(&self, bucket: &Arc<str>, on_written: WriteCallback) {
-        self.enqueue(Job { bucket: Arc::clone(bucket), batch: None, on_written });
-    }
-
-    fn enqueue(&self, job: Job) {
-        {
-            let mut queue = self.0.queue.lock();
-            queue.jobs.push_back(job);
-            if std::mem::replace(&mut queue.is_busy, true) {
-                return;
-            }
+        let mut queue = self.0.queue.lock();
+        queue.jobs.push_back(Job { bucket: Arc::clone(bucket), batch, on_written });
+        let was_busy = std::mem::replace(&mut queue.is_busy, true);
+        drop(queue);
+        if !was_busy {
+            tokio::spawn(self.clone().run());
         }
-        drop(tokio::spawn(self.clone().run()));
     }
 
     /// Returns the reason why writes are suspended, if the disk is full.
@@ -196,11 +146,7 @@ impl BucketFile {
             let written = if has_failed {
                 Err(StoreError::Failed { file: FILE })
             } else {
-                let store = &self.0.store;
-                store.write(|write| {
-                    let done = jobs.iter().try_for_each(|job| write_job(write, job));
-                    done.map_err(|error| store.failed(error))
-                })
+                self.0.store.write(|write| jobs.iter().try_for_each(|job| write_job(write, job)))
             };
             if let Err(error) = &written
                 && error.is_full()
@@ -235,14 +181,14 @@ impl BucketFile {
     }
 }
 
-fn create_tables(write: &WriteTransaction) -> Result<(), redb::Error> {
+fn create_tables(write: &WriteTransaction) -> Result<(), StoreError> {
     write.open_table(ROWS)?;
     write.open_table(METADATA)?;
     write.open_table(LOG)?;
     Ok(())
 }
 
-fn stored_buckets(read: &ReadTransaction) -> Result<Vec<Arc<str>>, redb::Error> {
+fn stored_buckets(read: &ReadTransaction) -> Result<Vec<Arc<str>>, StoreError> {
     let mut buckets: Vec<Arc<str>> = Vec::new();
     for row in read.open_table(METADATA)?.iter()? {
         let (at, _) = row?;
@@ -254,7 +200,34 @@ fn stored_buckets(read: &ReadTransaction) -> Result<Vec<Arc<str>>, redb::Error> 
     Ok(buckets)
 }
 
-fn write_job(write: &WriteTransaction, job: &Job) -> Result<(), redb::Error> {
+fn read_bucket(read: &ReadTransaction, bucket: &str) -> Result<SavedBucket, StoreError> {
+    let verify = |table: &str, key: &[u8], row: &[u8]| {
+        let what = format!("{table} of {bucket:?}, {}", String::from_utf8_lossy(key));
+        open_bytes(&what, &checked_key(table, bucket, key), row).map(<[u8]>::to_vec)
+    };
+    let mut saved = SavedBucket::default();
+    let metadata = read.open_table(METADATA)?;
+    for (name, to) in [(GROUP, &mut saved.group), (CONTEXT, &mut saved.context)] {
+        let row = metadata.get((bucket, name))?;
+        *to = row.map(|row| verify("facts", name.as_bytes(), row.value())).transpose()?;
+    }
+    for row in read.open_table(ROWS)?.range((bucket, "")..(&*next_name(bucket), ""))? {
+        let (at, row) = row?;
+        saved.rows.push(verify("rows", at.value().1.as_bytes(), row.value())?);
+    }
+    for row in read.open_table(LOG)?.range((bucket, 0)..=(bucket, u64::MAX))? {
+        let (at, row) = row?;
+        saved.records.push(verify("log", &at.value().1.to_be_bytes(), row.value())?);
+    }
+    Ok(saved)
+}
+
+/// Returns the least name that sorts after that of a bucket.
+fn next_name(bucket: &str) -> String {
+    format!("{bucket}\0")
+}
+
+fn write_job(write: &WriteTransaction, job: &Job) -> Result<(), StoreError> {
     let bucket: &str = &job.bucket;
     let mut metadata = write.open_table(METADATA)?;
     let mut log = write.open_table(LOG)?;
@@ -291,7 +264,7 @@ fn put_states(
     write: &WriteTransaction,
     bucket: &str,
     checkpoint: &Checkpoint,
-) -> Result<(), redb::Error> {
+) -> Result<(), StoreError> {
     if checkpoint.replaces_all {
         remove_states(write, bucket)?;
     }
@@ -310,16 +283,11 @@ fn put_states(
     Ok(())
 }
 
-fn remove_states(write: &WriteTransaction, bucket: &str) -> Result<(), redb::Error> {
+fn remove_states(write: &WriteTransaction, bucket: &str) -> Result<(), StoreError> {
     let mut rows = write.open_table(ROWS)?;
     let mut keys = Vec::new();
-    for row in rows.range((bucket, "")..)? {
-        let (at, _) = row?;
-        let (of, key) = at.value();
-        if of != bucket {
-            break;
-        }
-        keys.push(key.to_owned());
+    for row in rows.range((bucket, "")..(&*next_name(bucket), ""))? {
+        keys.push(row?.0.value().1.to_owned());
     }
     for key in keys {
         rows.remove((bucket, key.as_str()))?;
@@ -344,7 +312,7 @@ mod tests {
         let batch = BucketWriteBatch { ticket, group: None, checkpoint: None, records };
         let (done, receiver) = oneshot::channel();
         let on_written = |result: Result<u64, _>| done.send(result.ok()).unwrap_or_default();
-        disk.submit(&Arc::from("bucket"), batch, Box::new(on_written));
+        disk.submit(&Arc::from("bucket"), Some(batch), Box::new(on_written));
         receiver
     }
 
@@ -382,7 +350,7 @@ mod tests {
             let batch =
                 BucketWriteBatch { ticket: 1, group: None, checkpoint, records: Vec::new() };
             let (done, written) = oneshot::channel();
-            disk.submit(&bucket.into(), batch, Box::new(|result| drop(done.send(result))));
+            disk.submit(&bucket.into(), Some(batch), Box::new(|result| drop(done.send(result))));
             written.await.unwrap().unwrap();
             assert_eq!(disk.load(bucket).unwrap().rows.concat(), expected.as_bytes());
         }

@@ -1,7 +1,6 @@
 //! Bucket that this node holds, with its waiting callers and its subscribers.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -51,12 +50,6 @@ struct OpenBucketState {
     /// True if a read has waited in vain for the data of other nodes.
     has_load_failed: bool,
     indexes: ElementIndexes,
-}
-
-impl Debug for OpenBucket {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("OpenBucket").field("name", &self.name).finish_non_exhaustive()
-    }
 }
 
 impl OpenBucket {
@@ -153,7 +146,7 @@ impl OpenBucket {
         let Some(disk) = &self.disk else { return Ok(()) };
         let (done, erased) = oneshot::channel();
         // The caller may have stopped waiting.
-        disk.erase(&self.name, Box::new(|result| drop(done.send(result))));
+        disk.submit(&self.name, None, Box::new(|result| drop(done.send(result))));
         match erased.await {
             Ok(result) => result.map(drop).map_err(|reason| Error::closed(&self.name, reason)),
             Err(_gone) => Err(Error::closed(&self.name, "the disk writer has ended")),
@@ -278,7 +271,7 @@ impl OpenBucket {
             Ok(ticket) => bucket.send_event(Event::Written(ticket)),
             Err(error) => bucket.close(error.to_string()),
         };
-        disk.submit(&self.name, batch, Box::new(on_written));
+        disk.submit(&self.name, Some(batch), Box::new(on_written));
     }
 
     /// Stops serving the bucket, because its data on disk is unknown or about to be deleted.

@@ -167,9 +167,6 @@ fn unreadable_members_file_counts_as_empty() {
 #[tokio::test(start_paused = true)]
 async fn bucket_store_debug_names_buckets_without_their_data() {
     let store = store_on(Some(&Memory::default()));
-    let bucket = store.open(&"a".into()).await.unwrap();
+    store.open(&"a".into()).await.unwrap();
     assert_eq!(format!("{store:?}"), r#"BucketStore { buckets: ["a"], .. }"#);
-    assert_eq!(format!("{bucket:?}"), r#"OpenBucket { name: "a", .. }"#);
-    assert_eq!(format!("{:?}", store.0.disk), "Some(Ok(BucketFile { .. }))");
-    assert!(format!("{:?}", store.own_rights()).starts_with("OwnRights { caller: "));
 }

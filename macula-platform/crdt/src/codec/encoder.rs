@@ -206,11 +206,6 @@ impl Encoder {
 }
 
 const fn number_len(number: u64) -> usize {
-    let mut len = 1;
-    let mut rest = number >> 7;
-    while rest > 0 {
-        len += 1;
-        rest >>= 7;
-    }
-    len
+    // Each byte holds seven bits, and zero needs a byte too.
+    (number | 1).ilog2() as usize / 7 + 1
 }

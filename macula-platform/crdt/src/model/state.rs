@@ -44,7 +44,7 @@ impl State {
     /// Returns the typed state, if it is a `C`.
     #[must_use]
     pub fn of<C: Crdt>(&self) -> Option<&C> {
-        Some(&self.0.as_any().downcast_ref::<ErasedValue<C>>()?.state)
+        Some(&(&*self.0 as &dyn Any).downcast_ref::<ErasedValue<C>>()?.state)
     }
 
     /// Returns bottom of the same kind.
@@ -56,7 +56,7 @@ impl State {
     /// Joins `theirs`, as [`Crdt::join`] does. Returns `None` without joining if the kinds differ, or
     /// if only one state was read where the kind was registered.
     pub fn join(&mut self, ours: &DotSet, theirs: &Self, context: &DotSet) -> Option<bool> {
-        self.0.join(ours, theirs.0.as_any(), context)
+        self.0.join(ours, &*theirs.0, context)
     }
 
     /// Calls `each` with every live dot.
@@ -137,12 +137,12 @@ impl Clone for State {
 
 impl PartialEq for State {
     fn eq(&self, other: &Self) -> bool {
-        self.0.equals(other.0.as_any())
+        self.0.equals(&*other.0)
     }
 }
 
 /// Type-erased operations of a state.
-trait Erased: Debug + Send + Sync {
+trait Erased: Any + Debug + Send + Sync {
     fn kind(&self) -> Kind;
     fn bottom(&self) -> Box<dyn Erased>;
     fn duplicate(&self) -> Box<dyn Erased>;
@@ -155,7 +155,6 @@ trait Erased: Debug + Send + Sync {
     fn piece(&self, from: &[Arc<[u8]>], weight_max: usize) -> StateChunk<State>;
     fn latest(&self) -> Option<Timestamp>;
     fn tidy(&self, tidy: &Tidy<'_>, write: &mut MutationContext<'_>) -> Option<Delta<State>>;
-    fn as_any(&self) -> &dyn Any;
 }
 
 /// State, with the name of its kind if that is not registered.
@@ -216,9 +215,5 @@ impl<C: Crdt> Erased for ErasedValue<C> {
 
     fn tidy(&self, tidy: &Tidy<'_>, write: &mut MutationContext<'_>) -> Option<Delta<State>> {
         Some(self.state.tidy(tidy, write)?.map(State::new))
-    }
-
-    fn as_any(&self) -> &dyn Any {
-        self
     }
 }

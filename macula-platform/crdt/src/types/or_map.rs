@@ -336,10 +336,7 @@ impl<V: Crdt> Crdt for OrMap<V> {
             (KeyCoverage::Range(from, to), len) => {
                 out.node(Tag::Range, len);
                 out.bytes(from);
-                out.byte(u8::from(to.is_some()));
-                if let Some(to) = to {
-                    out.bytes(to);
-                }
+                out.option(to.as_deref(), Encoder::bytes);
             }
         }
         for (key, value) in &self.entries {

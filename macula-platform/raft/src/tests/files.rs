@@ -21,9 +21,8 @@ const NAME: &str = "some.redb";
 
 fn put(store: &DatabaseFile, key: u64, len: usize) -> Result<(), StoreError> {
     store.write(|write| {
-        let mut table = write.open_table(TABLE).map_err(|error| store.failed(error))?;
-        let put = table.insert(key, vec![7; len].as_slice());
-        put.map(drop).map_err(|error| store.failed(error))
+        write.open_table(TABLE)?.insert(key, vec![7; len].as_slice())?;
+        Ok(())
     })
 }
 
@@ -291,10 +290,11 @@ fn store_fails_while_its_file_cannot_be_opened_again() {
 #[test]
 fn store_errors_name_their_file_and_tell_damage_from_failure() {
     let store = DatabaseFile::open(&Memory::default(), NAME).unwrap();
+    let fail = |error: fn() -> StoreError| store.read::<()>(|_| Err(error())).unwrap_err();
     for (error, is_damage) in [
-        (store.failed(std::io::Error::from(std::io::ErrorKind::UnexpectedEof)), true),
-        (store.damaged(Damage::Missing { what: "a row".to_owned() }), true),
-        (store.failed(redb::Error::ValueTooLarge(1)), false),
+        (fail(|| std::io::Error::from(std::io::ErrorKind::UnexpectedEof).into()), true),
+        (fail(|| Damage::Missing { what: "a row".to_owned() }.into()), true),
+        (fail(|| redb::Error::ValueTooLarge(1).into()), false),
     ] {
         assert_eq!(error.is_damage(), is_damage, "{error}");
         assert!(error.to_string().starts_with("some.redb: "), "{error}");

@@ -290,12 +290,8 @@ impl DatabaseFile {
         }
     }
 
-    pub fn failed(&self, error: impl Into<redb::Error>) -> StoreError {
+    fn failed(&self, error: impl Into<redb::Error>) -> StoreError {
         StoreError::from(error).in_file(self.name)
-    }
-
-    pub fn damaged(&self, damage: Damage) -> StoreError {
-        StoreError::Damaged { file: self.name, damage }
     }
 }
 

@@ -103,13 +103,7 @@ impl Sketch {
             self.symbols.resize(range.end, Symbol::default());
             let end = u64::try_from(range.end).unwrap_or(u64::MAX);
             for walker in &mut self.walkers {
-                while walker.next < end {
-                    let at = usize::try_from(walker.next).unwrap_or(usize::MAX);
-                    if let Some(symbol) = self.symbols.get_mut(at) {
-                        symbol.add(walker.number, 1);
-                    }
-                    walker.step();
-                }
+                add_number(&mut self.symbols, walker, 1, end, |_| {});
             }
         }
         self.symbols.get(range).unwrap_or_default()
@@ -161,7 +155,7 @@ impl SymbolDecoder {
         }));
         let end = u64::try_from(self.left.len()).unwrap_or(u64::MAX);
         for (walker, sign) in &mut self.found {
-            take_out(&mut self.left, walker, *sign, end, |_| {});
+            add_number(&mut self.left, walker, -*sign, end, |_| {});
         }
         let mut ready: Vec<usize> = (0..self.left.len()).collect();
         while let Some(at) = ready.pop() {
@@ -171,25 +165,25 @@ impl SymbolDecoder {
                 return;
             }
             let mut walker = Walker::new(number);
-            take_out(&mut self.left, &mut walker, sign, end, |index| ready.push(index));
+            add_number(&mut self.left, &mut walker, -sign, end, |index| ready.push(index));
             self.found.push((walker, sign));
         }
     }
 }
 
-/// Takes a number out of all symbols that it is in, from its next one up to an end. Calls `each` with
-/// the indexes of those that are not empty then.
-fn take_out(
-    left: &mut [Symbol],
+/// Adds a number to all symbols that it is in, from its next one up to an end. Negative `times` take it out. Calls
+/// `each` with the indexes of the symbols that are not empty then.
+fn add_number(
+    symbols: &mut [Symbol],
     walker: &mut Walker,
-    sign: i64,
+    times: i64,
     end: u64,
     mut each: impl FnMut(usize),
 ) {
     while walker.next < end {
         let index = usize::try_from(walker.next).unwrap_or(usize::MAX);
-        if let Some(symbol) = left.get_mut(index) {
-            symbol.add(walker.number, -sign);
+        if let Some(symbol) = symbols.get_mut(index) {
+            symbol.add(walker.number, times);
             if !symbol.is_empty() {
                 each(index);
             }

@@ -89,11 +89,7 @@ impl EntityRuntime {
         // The lock orders this with the start of the host.
         let mut kinds = self.0.kinds.write();
         kinds.insert(kind.into(), hosted);
-        self.send_to_host(Input::Host(host::Input::Kind(kind.into(), options)));
-        self.send_to_host(Input::Placement(placement::Input::Kind {
-            kind: kind.into(),
-            is_hosted: true,
-        }));
+        kind_inputs(kind.into(), options).into_iter().for_each(|input| self.send_to_host(input));
     }
 
     /// Returns the store of a marker, or chooses a store for a cluster without one.
@@ -127,6 +123,12 @@ fn read_clocks() -> (Instant, Duration) {
     (TokioClock.now(), since_epoch)
 }
 
+/// Returns the inputs that make the host serve a kind.
+fn kind_inputs(kind: Arc<str>, options: KindOptions) -> [Input; 2] {
+    let host = Input::Host(host::Input::Kind(Arc::clone(&kind), options));
+    [host, Input::Placement(placement::Input::Kind { kind, is_hosted: true })]
+}
+
 struct HostEffects {
     runtime: EntityRuntime,
     kv: Kv,
@@ -144,13 +146,9 @@ impl HostEffects {
         let (shared, mut tasks) = (&runtime.0, JoinSet::new());
         let kinds = shared.kinds.read();
         *shared.host.write() = Some(inbox.clone());
-        for (kind, hosted) in kinds.iter() {
-            inbox.push_unbounded(Input::Host(host::Input::Kind(Arc::clone(kind), hosted.options)));
-            inbox.push_unbounded(Input::Placement(placement::Input::Kind {
-                kind: Arc::clone(kind),
-                is_hosted: true,
-            }));
-        }
+        let inputs =
+            kinds.iter().flat_map(|(kind, hosted)| kind_inputs(Arc::clone(kind), hosted.options));
+        inputs.for_each(|input| inbox.push_unbounded(input));
         drop(kinds);
         let (drain, drains) = (shared.parts.drain.clone(), inbox.clone());
         tasks.spawn(async move {

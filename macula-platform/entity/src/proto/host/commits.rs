@@ -141,13 +141,9 @@ impl ShardHost {
         match result {
             Err(EntityStoreError::Full(_)) if size > 1 => self.commits.alone.extend(group.entities),
             Err(error @ EntityStoreError::Full(_)) => {
+                let error = error.into();
                 for id in &group.entities {
-                    self.end_activation(
-                        now,
-                        &id.address,
-                        &error.to_string(),
-                        Some(&error.clone().into()),
-                    );
+                    self.refuse_activation(now, &id.address, &error);
                 }
             }
             Err(error) => {

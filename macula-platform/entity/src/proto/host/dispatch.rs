@@ -11,7 +11,6 @@ use super::{ShardHost, Timer};
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::job::EntityJob;
-use crate::store::rows;
 use crate::wire::{EntityMessage, Response};
 
 impl ShardHost {
@@ -135,9 +134,7 @@ impl ShardHost {
         }
         if activation.inbox.has_unread && activation.may_read_inbox() {
             (activation.inbox.has_unread, activation.inbox.is_reading) = (false, true);
-            let from = rows::inbox(&id.address);
-            let (purpose, to) = (RangePurpose::Inbox(id.clone()), rows::end_of(&from));
-            self.outputs.push_back(Output::Range { purpose, from, to });
+            self.read_range(RangePurpose::Inbox(id.clone()), None);
         }
     }
 
@@ -177,11 +174,8 @@ impl ShardHost {
             if let Some(outcome) =
                 activation.record.outcome_of(&call.attempt, wall_ms).filter(|_| !forgets)
             {
-                self.reply(
-                    address,
-                    activation,
-                    HeldReply { responder: call.responder, outcome, has_written: false },
-                );
+                let held = HeldReply { responder: call.responder, outcome, has_written: false };
+                self.reply(address, activation, held);
                 self.expire_calls(now, address, activation);
                 return true;
             }

@@ -116,12 +116,7 @@ impl ShardHost {
                     "the stored record of {address} cannot be decoded, and is kept: {error}"
                 );
                 self.set_problem(now, address, reason.clone());
-                return self.end_activation(
-                    now,
-                    address,
-                    &reason.clone(),
-                    Some(&Error::Undecodable(reason)),
-                );
+                return self.refuse_activation(now, address, &Error::Undecodable(reason));
             }
         }
         let due = activation.record.due_ms();
@@ -133,6 +128,16 @@ impl ShardHost {
         }
         (activation.load, activation.is_stored) = (LoadPhase::Done, stored.is_some());
         self.advance(now, address);
+    }
+
+    /// Removes an entity from memory after an error that its callers get.
+    pub(super) fn refuse_activation(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        error: &Error,
+    ) {
+        self.end_activation(now, address, &error.to_string(), Some(error));
     }
 
     /// Removes an entity from memory, and responds to all of its calls.

@@ -126,9 +126,7 @@ impl ShardHost {
         if std::mem::replace(&mut owned.is_scanning, true) {
             return self.timers.set(Timer::Scan(shard), now + RESCAN_DELAY / 20);
         }
-        let from = rows::dues(&shard);
-        let (to, purpose) = (rows::end_of(&from), RangePurpose::Dues { shard, epoch });
-        self.outputs.push_back(Output::Range { purpose, from, to });
+        self.read_range(RangePurpose::Dues { shard, epoch }, None);
     }
 
     pub(super) fn start_sweep(&mut self, now: Instant, kind: Arc<str>) {
@@ -140,10 +138,19 @@ impl ShardHost {
             self.kinds.get_mut(&kind).filter(|hosted| sweeps && !hosted.is_sweeping)
         {
             hosted.is_sweeping = true;
-            let from = rows::kind_inboxes(&kind);
-            let (to, purpose) = (rows::end_of(&from), RangePurpose::Inboxes(kind));
-            self.outputs.push_back(Output::Range { purpose, from, to });
+            self.read_range(RangePurpose::Inboxes(kind), None);
         }
+    }
+
+    /// Requests a page of the rows for a purpose: the first page, or the one from a key on.
+    pub(super) fn read_range(&mut self, purpose: RangePurpose, from: Option<String>) {
+        let prefix = match &purpose {
+            RangePurpose::Inbox(id) => rows::inbox(&id.address),
+            RangePurpose::Dues { shard, .. } => rows::dues(shard),
+            RangePurpose::Inboxes(kind) => rows::kind_inboxes(kind),
+        };
+        let to = rows::end_of(&prefix);
+        self.outputs.push_back(Output::Range { purpose, from: from.unwrap_or(prefix), to });
     }
 
     pub(super) fn on_range(
@@ -165,13 +172,8 @@ impl ShardHost {
                         None
                     }
                 };
-                if let Some(from) = next {
-                    let to = rows::end_of(&rows::dues(&shard));
-                    self.outputs.push_back(Output::Range {
-                        purpose: RangePurpose::Dues { shard, epoch },
-                        from,
-                        to,
-                    });
+                if next.is_some() {
+                    self.read_range(RangePurpose::Dues { shard, epoch }, next);
                 } else {
                     self.shards.entry(shard).and_modify(|owned| owned.is_scanning = false);
                 }
@@ -203,13 +205,8 @@ impl ShardHost {
                 None => rows::end_of(&rows::shard_inboxes(last.shard())),
             }
         });
-        if let Some(from) = next {
-            let to = rows::end_of(&rows::kind_inboxes(&kind));
-            self.outputs.push_back(Output::Range {
-                purpose: RangePurpose::Inboxes(kind),
-                from,
-                to,
-            });
+        if next.is_some() {
+            self.read_range(RangePurpose::Inboxes(kind), next);
         } else {
             self.kinds.entry(kind).and_modify(|hosted| hosted.is_sweeping = false);
         }

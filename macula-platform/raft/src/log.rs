@@ -115,7 +115,7 @@ pub(super) fn open(
 
 impl LogStore {
     /// Assigns the log to this cluster.
-    pub(super) async fn set_group(&self, group: MemberId) -> Result<(), StoreError> {
+    pub(super) async fn set_cluster_id(&self, group: MemberId) -> Result<(), StoreError> {
         if self.tail.lock().group == Some(group) {
             return Ok(());
         }

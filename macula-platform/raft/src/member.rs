@@ -188,7 +188,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
 
     /// Assigns the member to this cluster, and to no other.
     pub(super) async fn set_cluster_id(&self, group: MemberId) -> Result<(), ProposeError> {
-        self.network.log.set_group(group).await.map_err(ProposeError::failed)
+        self.network.log.set_cluster_id(group).await.map_err(ProposeError::failed)
     }
 
     /// Checks that this member does not transfer its leadership, and has not turned out to be a copy.

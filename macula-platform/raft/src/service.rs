@@ -206,7 +206,7 @@ impl RaftServer {
         if let (Some(theirs), RaftRequestBody::Append(_) | RaftRequestBody::Chunk(_)) =
             (group, &body)
         {
-            log.set_group(theirs).await.map_err(failed)?;
+            log.set_cluster_id(theirs).await.map_err(failed)?;
         }
         self.check_files(from, generations, &body).await?;
         match body {
@@ -219,7 +219,7 @@ impl RaftServer {
                 let accepts = self.is_released_by(transfer_from) && self.restored.may_campaign();
                 if accepts {
                     *self.network.transfer_from.lock() = Some(transfer_from);
-                    self.driver.handle(election_timer::Input::Hurry);
+                    self.driver.handle(election_timer::Input::TransferRequested);
                 }
                 Ok(RaftResponse::TimeoutNow(accepts))
             }
@@ -265,7 +265,7 @@ impl RaftServer {
         if request.vote >= self.raft.server_metrics().borrow().vote {
             self.record_committed(request.leader_commit);
             self.network.record_leader(request.vote);
-            self.driver.handle(election_timer::Input::Heard);
+            self.driver.handle(election_timer::Input::LeaderContact);
         }
         let last = wire::last_entry(&request).map(|last| last.index);
         let appended = self.raft.append_entries(request).await.map_err(failed)?;
@@ -276,7 +276,7 @@ impl RaftServer {
         if !matches!(appended, Appended::HigherVote(_)) {
             // Acknowledged entries are on disk, whatever was reported to openraft.
             self.network.log.acknowledged(last).await.map_err(failed)?;
-            self.driver.handle(election_timer::Input::Heard);
+            self.driver.handle(election_timer::Input::LeaderContact);
         }
         Ok(RaftResponse::Appended(appended))
     }
@@ -337,7 +337,7 @@ impl RaftServer {
         if chunk.vote >= self.raft.metrics().borrow().vote {
             self.record_committed(chunk.meta.last_log_id);
             self.network.record_leader(chunk.vote);
-            self.driver.handle(election_timer::Input::Heard);
+            self.driver.handle(election_timer::Input::LeaderContact);
         }
         let (snapshots, incoming) = (self.snapshots.clone(), Arc::clone(&self.incoming));
         let count = chunk.count;

@@ -323,8 +323,8 @@ impl Replica {
         }
         self.review_remembered(table);
         let holders: Vec<u64> = self.group.members.holders().collect();
-        let believed = self.accepted_entries(now, from, may_evict, table);
-        if self.group.members.join(&believed, self.config.members_max) {
+        let accepted = self.accepted_entries(now, from, may_evict, table);
+        if self.group.members.join(&accepted, self.config.members_max) {
             for member in holders {
                 // A member that leaves reports that itself.
                 if member != from && !self.group.members.holds(member) {

@@ -42,7 +42,7 @@ impl ElectionDriver {
 
     pub(crate) fn handle(&self, input: Input) {
         // A message of a leader only postpones the timeout.
-        let wakes = input != Input::Heard;
+        let wakes = input != Input::LeaderContact;
         self.elector.lock().handle(self.now(), input);
         if wakes {
             self.wake.notify_one();
@@ -134,7 +134,7 @@ pub(crate) async fn drive(
                     let reason = if is_transfer { "transfer" } else { "silence" };
                     ::metrics::counter!(metrics::ELECTIONS, "why" => reason).increment(1);
                 }
-                Output::Beat => {
+                Output::SendHeartbeats => {
                     while heartbeats.try_join_next().is_some() {}
                     let vote = changes.borrow().vote;
                     for client in network.busy_clients() {
@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn leader_contact_cancels_pending_election() {
         let driver = about_to_stand();
-        driver.handle(Input::Heard);
+        driver.handle(Input::LeaderContact);
         assert_eq!(driver.next(|_| panic!("it is told")), None);
     }
 
@@ -238,7 +238,7 @@ mod tests {
         let is_in_one_step = |_: &ElectionTimer, _| driver.elector.is_locked();
         assert_eq!(driver.vote(is_in_one_step, || driver.elector.is_locked()), Some(true));
         assert!(!driver.elector.is_locked());
-        driver.handle(Input::Heard);
+        driver.handle(Input::LeaderContact);
         let is_granted =
             |elector: &ElectionTimer, now| elector.would_grant_pre_vote(now, None, None);
         assert_eq!(driver.vote(is_granted, || panic!("it is asked")), None::<()>);

@@ -56,7 +56,7 @@ pub enum Input {
     /// Current role of the member, and the voters of its cluster.
     Stands(RoleAndConfig),
     /// Message from a leader.
-    Heard,
+    LeaderContact,
     /// Vote for another candidate, which gets time to announce that it leads. This is not a
     /// promise.
     Voted,
@@ -71,7 +71,7 @@ pub enum Input {
     },
     /// Request of the leader that this member takes over. There is no pre-vote: the others still
     /// have contact with the leader.
-    Hurry,
+    TransferRequested,
     /// Pause of this leader's heartbeats during a transfer of leadership, or its end.
     Quiet(bool),
 }
@@ -92,7 +92,7 @@ pub enum Output {
         is_hurried: bool,
     },
     /// Send heartbeats to all members.
-    Beat,
+    SendHeartbeats,
 }
 
 /// Decides when one member starts an election.
@@ -104,7 +104,7 @@ pub struct ElectionTimer {
     role: RoleAndConfig,
     /// Time of the last message from a leader. The start counts as one, because messages before the
     /// last restart are unknown.
-    heard_at: Instant,
+    contact_at: Instant,
     began_at: Instant,
     election_at: Instant,
     /// Time of the next heartbeat.
@@ -132,7 +132,7 @@ impl ElectionTimer {
             own,
             entropy,
             role: RoleAndConfig::default(),
-            heard_at: now,
+            contact_at: now,
             began_at: now,
             election_at: now,
             heartbeat_at: now,
@@ -161,13 +161,13 @@ impl ElectionTimer {
     /// Returns the time of the last message from a leader; none if there was none since the start.
     #[must_use]
     pub fn heard_at(&self) -> Option<Instant> {
-        (self.heard_at > self.began_at).then_some(self.heard_at)
+        (self.contact_at > self.began_at).then_some(self.contact_at)
     }
 
     /// Returns true if a message from a leader arrived within the lease.
     #[must_use]
     pub fn has_leader_contact(&self, now: Instant) -> bool {
-        now < self.heard_at + self.config.lease
+        now < self.contact_at + self.config.lease
     }
 
     /// Sets the time that a pre-vote and an election need for the distance of the voters.
@@ -244,8 +244,8 @@ impl Machine for ElectionTimer {
                     );
                 }
             }
-            Input::Heard => {
-                self.heard_at = now;
+            Input::LeaderContact => {
+                self.contact_at = now;
                 self.reset_election_timer(now);
             }
             Input::Voted => self.reset_election_timer(now),
@@ -260,7 +260,7 @@ impl Machine for ElectionTimer {
                 }
             }
             Input::Quiet(is_transferring) => self.is_transferring = is_transferring,
-            Input::Hurry => {
+            Input::TransferRequested => {
                 if self.may_campaign() {
                     self.out.push_back(Output::Elect { is_hurried: true });
                     self.reset_timeout(now);
@@ -274,7 +274,7 @@ impl Machine for ElectionTimer {
             if now >= self.heartbeat_at {
                 self.heartbeat_at = now + self.config.heartbeat;
                 if !self.is_transferring {
-                    self.out.push_back(Output::Beat);
+                    self.out.push_back(Output::SendHeartbeats);
                 }
             }
         } else if self.pre_vote.as_ref().is_some_and(|pre_vote| now >= pre_vote.until) {
@@ -375,7 +375,7 @@ mod tests {
         });
         let answered = Input::Answered { round: round.unwrap(), member: member(2), would: true };
         one.elector.handle(one.now, answered.clone());
-        one.elector.handle(one.now, Input::Heard);
+        one.elector.handle(one.now, Input::LeaderContact);
         assert_eq!(one.elector.poll_output(), None);
         one.elector.handle(one.now, answered);
         assert_eq!(one.elector.poll_output(), None);
@@ -439,7 +439,7 @@ mod tests {
             let mut one = One::new(number.into(), 3);
             let mut waits = BTreeSet::new();
             for _ in 0..100 {
-                one.handle(Input::Heard);
+                one.handle(Input::LeaderContact);
                 let wait = one.elector.poll_timeout().unwrap().0 - one.now;
                 let from = lease + band * (number - 1);
                 assert!((from..from + band).contains(&wait), "{wait:?}");
@@ -469,12 +469,12 @@ mod tests {
         one.handle(Input::Stands(RoleAndConfig { leads: true, ..role(3) }));
         let beat = Config::default().heartbeat;
         for _ in 0..10 {
-            assert_eq!(one.next(), (beat, vec![Output::Beat]));
+            assert_eq!(one.next(), (beat, vec![Output::SendHeartbeats]));
         }
         one.handle(Input::Quiet(true));
         assert_eq!(one.next(), (beat, vec![]));
         one.handle(Input::Quiet(false));
-        assert_eq!(one.next(), (beat, vec![Output::Beat]));
+        assert_eq!(one.next(), (beat, vec![Output::SendHeartbeats]));
         one.handle(Input::Stands(role(3)));
         assert_eq!(one.elector.poll_timeout().unwrap().1, "election timeout");
     }
@@ -512,8 +512,8 @@ mod tests {
     fn learner_starts_no_election() {
         let mut one = One::new(4, 3);
         assert_eq!(one.elector.poll_timeout(), None);
-        assert_eq!(one.handle(Input::Hurry), []);
+        assert_eq!(one.handle(Input::TransferRequested), []);
         let mut voter = One::new(2, 3);
-        assert_eq!(voter.handle(Input::Hurry), [Output::Elect { is_hurried: true }]);
+        assert_eq!(voter.handle(Input::TransferRequested), [Output::Elect { is_hurried: true }]);
     }
 }

@@ -41,9 +41,9 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// neither happened since its start.
     #[must_use]
     pub fn heard_ago(&self) -> Option<Duration> {
-        let heard_at = self.driver.elector().heard_at();
-        let heard_at = heard_at.max(self.quorum_contact_at(self.now()))?;
-        Some(self.now().saturating_duration_since(heard_at))
+        let contact_at = self.driver.elector().heard_at();
+        let contact_at = contact_at.max(self.quorum_contact_at(self.now()))?;
+        Some(self.now().saturating_duration_since(contact_at))
     }
 
     /// Creates a cluster of this member alone, with all its data: its state, and each entry of its

@@ -126,7 +126,7 @@ async fn missing_oldest_log_file_is_damage_if_no_entry_follows() {
 async fn log_format_is_stable() {
     let disk = Faulty::new(1);
     let mut log = open(&disk).unwrap();
-    log.set_group(log.member()).await.unwrap();
+    log.set_cluster_id(log.member()).await.unwrap();
     for index in 0..3 {
         log.blocking_append([entry(3, index)]).await.unwrap();
         log.flushed().await.unwrap();

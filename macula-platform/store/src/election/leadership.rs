@@ -200,7 +200,7 @@ impl Leadership {
     ///
     /// If the future is dropped, the method can be called again.
     pub async fn wait_expiring(&self, left: Duration) {
-        self.0.term.ends_within(left).await;
+        self.0.term.wait_expiring(left).await;
     }
 
     pub(super) fn term(&self) -> &Arc<ElectedLeaderState> {
@@ -276,14 +276,14 @@ impl ElectedLeaderState {
 
     pub(super) async fn ended(&self) -> LossReason {
         loop {
-            self.ends_within(Duration::ZERO).await;
+            self.wait_expiring(Duration::ZERO).await;
             if let Some(reason) = self.loss_reason() {
                 return reason;
             }
         }
     }
 
-    async fn ends_within(&self, left: Duration) {
+    async fn wait_expiring(&self, left: Duration) {
         let mut changes = self.until.subscribe();
         loop {
             let until = *changes.borrow_and_update();

@@ -196,8 +196,8 @@ impl Kv {
         let (from, max) = (from.into(), validate::size(max));
         validate::prefix(&from)?;
         to.as_ref().map_or(Ok(()), validate::prefix)?;
-        let ask = KvRequest::Range { from, to, max, level, group: None };
-        expected!(self.read(&ask, level).await?, KvResponse::Page(page) => page)
+        let request = KvRequest::Range { from, to, max, level, group: None };
+        expected!(self.read(&request, level).await?, KvResponse::Page(page) => page)
     }
 
     /// Returns the keys with a prefix, page by page. Each page is a separate linearizable read. The
@@ -306,8 +306,8 @@ impl Kv {
     pub async fn keep_alive(&self, lease: LeaseId) -> Result<LeaseGrant, Error> {
         // The TTL counts from the first attempt, though maybe only the last one arrived.
         let requested_at = timer::now();
-        let ask = KvRequest::KeepAlive(lease);
-        let answered = self.ask(&ask, KvRequestTarget::Leader, self.until()).await?;
+        let request = KvRequest::KeepAlive(lease);
+        let answered = self.send(&request, KvRequestTarget::Leader, self.until()).await?;
         let ttl_ms = expected!(answered.reply, KvResponse::Kept { ttl_ms, .. } => ttl_ms)?;
         let ttl = Duration::from_millis(ttl_ms);
         Ok(LeaseGrant { lease, ttl, until: requested_at + ttl })
@@ -346,17 +346,17 @@ impl Kv {
     }
 
     /// Sends a request that concerns a cluster's data.
-    async fn ask(
+    async fn send(
         &self,
-        ask: &KvRequest,
+        request: &KvRequest,
         target: KvRequestTarget,
         until: Instant,
     ) -> Result<Answered, Error> {
         let used = self.used_cluster();
-        let answered = self.inner.router.ask(ask, target, until, Duration::ZERO, used).await;
+        let answered = self.inner.router.send(request, target, until, Duration::ZERO, used).await;
         match &answered {
-            Ok(Answered { group: Some(group), .. }) => {
-                self.used_cluster.lock().get_or_insert(*group);
+            Ok(Answered { cluster: Some(cluster), .. }) => {
+                self.used_cluster.lock().get_or_insert(*cluster);
             }
             Err(Error::ClusterReplaced { found, .. }) => self.set_used_cluster(*found),
             Ok(_) | Err(_) => {}
@@ -374,7 +374,7 @@ impl Kv {
 
     pub(super) async fn read(
         &self,
-        ask: &KvRequest,
+        request: &KvRequest,
         level: Consistency,
     ) -> Result<KvResponse, Error> {
         let target = if level == Consistency::Stale {
@@ -382,7 +382,7 @@ impl Kv {
         } else {
             KvRequestTarget::Leader
         };
-        let answered = self.ask(ask, target, self.until()).await;
+        let answered = self.send(request, target, self.until()).await;
         answered.map(|answered| answered.reply).map_err(Error::of_read)
     }
 
@@ -460,8 +460,8 @@ impl Kv {
         apply: Apply,
         until: Instant,
     ) -> Result<(KvCommandResult, bool), Error> {
-        let ask = KvRequest::Apply(apply);
-        let answered = self.ask(&ask, KvRequestTarget::Leader, until).await?;
+        let request = KvRequest::Apply(apply);
+        let answered = self.send(&request, KvRequestTarget::Leader, until).await?;
         let result = wire::read(&expected!(answered.reply, KvResponse::Applied(result) => result)?);
         let result =
             result.map_err(|reason| Error::Unknown(format!("invalid response: {reason}")))?;

@@ -74,7 +74,7 @@ const _: () = assert!(SESSIONS_MAX == 8 * 1_250, "a node opens an eighth of all 
 pub struct StoreServer(pub(super) Arc<Inner>);
 
 pub(super) struct Inner {
-    pub(super) group: RaftSlot<State>,
+    pub(super) slot: RaftSlot<State>,
     pub(super) node: NodeId,
     /// Client for the services of other nodes.
     pub(super) call: Arc<dyn RequestClient>,
@@ -96,7 +96,7 @@ pub(super) struct Inner {
 
 impl Debug for StoreServer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("StoreServer").field("group", &self.0.group).finish_non_exhaustive()
+        f.debug_struct("StoreServer").field("group", &self.0.slot).finish_non_exhaustive()
     }
 }
 
@@ -110,15 +110,15 @@ impl StoreServer {
     /// [`InvalidStoreConfig`].
     pub fn new(
         config: &Config,
-        group: RaftSlot<State>,
+        slot: RaftSlot<State>,
         node: NodeId,
         call: Arc<dyn RequestClient>,
     ) -> Result<Self, InvalidStoreConfig> {
         config.check()?;
         Ok(Self(Arc::new(Inner {
-            leases: LeaseManager::new(group.counters().clone()),
+            leases: LeaseManager::new(slot.counters().clone()),
             changer: ClusterChanger::new(Arc::clone(&call)),
-            group,
+            slot,
             node,
             call,
             requests: SharedCapacity::new("requests", config.requests_max),
@@ -156,13 +156,13 @@ impl StoreServer {
 
     /// Returns whether the member is in a cluster and its data is current.
     pub(super) fn is_healthy(&self) -> bool {
-        let member = self.0.group.member();
+        let member = self.0.slot.member();
         member.is_some_and(|member| member.is_in_group() && member.is_healthy())
     }
 
     /// Returns the cluster of the member; `None` if it is in none, or does not run.
-    pub(super) fn group(&self) -> Option<MemberId> {
-        self.0.group.member().and_then(|member| member.group())
+    pub(super) fn cluster(&self) -> Option<MemberId> {
+        self.0.slot.member().and_then(|member| member.group())
     }
 
     /// Returns the number of waiting watches.
@@ -173,13 +173,13 @@ impl StoreServer {
     /// Returns the status of the member, or `None` while it does not run.
     #[must_use]
     pub fn status(&self) -> Option<ClusterMemberStatus> {
-        self.0.group.member().map(|member| self.status_of(&member))
+        self.0.slot.member().map(|member| self.status_of(&member))
     }
 
     /// Returns the leader that the member has contact with. `None` if there is none, or the member does not run.
     #[must_use]
     pub fn leader(&self) -> Option<MemberId> {
-        self.0.group.member().and_then(|member| member.leader_in_contact())
+        self.0.slot.member().and_then(|member| member.leader_in_contact())
     }
 
     /// Revokes expired leases while the member leads. Ends with the member.
@@ -237,18 +237,18 @@ impl StoreServer {
             rates.take(timer::now(), from, count).map_err(rate_limited)?;
         }
         permissions::check_keys(caller, &request)?;
-        let member = match &*self.0.group.status() {
+        let member = match &*self.0.slot.status() {
             RaftNodeStatus::Here(member) => Arc::clone(member),
             RaftNodeStatus::Away => {
                 let reason =
-                    if self.0.group.is_retired() { RETIRED } else { "the member is not running" };
+                    if self.0.slot.is_retired() { RETIRED } else { "the member is not running" };
                 return Err(KvErrorResponse::Unavailable(reason.to_owned()));
             }
             RaftNodeStatus::Damaged(error) => {
                 return Err(KvErrorResponse::Unavailable(error.to_string()));
             }
         };
-        if let (Some(Some(requested)), Some(own)) = (request.group(), member.group())
+        if let (Some(Some(requested)), Some(own)) = (request.cluster_mut(), member.group())
             && *requested != own
         {
             return Err(KvErrorResponse::OtherGroup(own));

@@ -26,7 +26,7 @@ pub(super) fn announcement(group: Option<MemberId>) -> Bytes {
 }
 
 /// Returns the cluster that a voter has announced, or `None` if the announcement cannot be read.
-pub(super) fn announced_group(voter: &AnnouncedProvider) -> Option<MemberId> {
+pub(super) fn announced_cluster(voter: &AnnouncedProvider) -> Option<MemberId> {
     wire::read(&voter.metadata).ok()
 }
 
@@ -70,14 +70,14 @@ pub(super) fn select_cluster(
     voters: &[AnnouncedProvider],
     used: Option<MemberId>,
 ) -> Result<(Vec<NodeId>, Option<MemberId>), NoVoter> {
-    let groups: BTreeSet<MemberId> = voters.iter().filter_map(announced_group).collect();
+    let groups: BTreeSet<MemberId> = voters.iter().filter_map(announced_cluster).collect();
     if used.is_none() && groups.len() > 1 {
         return Err(NoVoter::Several(groups));
     }
     let found = groups.first().copied();
     let group = used.or(found);
     let is_in = |voter: &&AnnouncedProvider| {
-        group.is_none() || announced_group(voter).is_none_or(|of| Some(of) == group)
+        group.is_none() || announced_cluster(voter).is_none_or(|of| Some(of) == group)
     };
     let own: Vec<NodeId> = voters.iter().filter(is_in).map(|voter| voter.node).collect();
     match (group, found) {

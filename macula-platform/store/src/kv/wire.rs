@@ -206,7 +206,7 @@ impl From<Apply> for KvSessionRequest {
 impl KvRequest {
     /// Returns the cluster that the request is for, named by the member that founded it; `None` if the request cannot
     /// name one. A voter of another cluster rejects the request. A voter of an earlier release ignores the name.
-    pub(super) fn group(&mut self) -> Option<&mut Option<MemberId>> {
+    pub(super) fn cluster_mut(&mut self) -> Option<&mut Option<MemberId>> {
         match self {
             Self::Apply(Apply { group, .. })
             | Self::Get { group, .. }

@@ -23,9 +23,9 @@ const BUSY_WAIT: Duration = Duration::from_millis(10);
 /// Attempt of a request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct KvAttempt<'a> {
-    /// Request, which names `group`.
+    /// Request, which names `cluster`.
     pub(super) request: &'a KvRequest,
-    pub(super) group: Option<MemberId>,
+    pub(super) cluster: Option<MemberId>,
     pub(super) to: NodeId,
     /// Voter that forwards the request.
     pub(super) via: Option<NodeId>,
@@ -86,7 +86,7 @@ impl AttemptSender {
         voters: &VoterDirectory,
         attempt: KvAttempt<'_>,
     ) -> KvAttemptResult {
-        let KvAttempt { request, group, to, via, may_batch, timeout, left } = attempt;
+        let KvAttempt { request, cluster, to, via, may_batch, timeout, left } = attempt;
         let StoreClientParts { node, local, change, call, .. } = &voters.parts;
         // Administration requests always pass the access rules, even on this node.
         let client = if request.is_admin() { &**change } else { &**call };
@@ -103,7 +103,7 @@ impl AttemptSender {
             return match tokio::time::timeout(timeout, Box::pin(local.respond_local(sent.clone())))
                 .await
             {
-                Ok(response) => classify_response(response, group),
+                Ok(response) => classify_response(response, cluster),
                 Err(_elapsed) => silent("no response in time".to_owned(), true),
             };
         }
@@ -113,18 +113,18 @@ impl AttemptSender {
             && voters.can_use(Feature::KvBatches, to)
             && let Some(item) = batch_item(request)
         {
-            let sent = queue.send(BatchTarget { voter: to, group, level }, item);
+            let sent = queue.send(BatchTarget { voter: to, cluster, level }, item);
             return match tokio::time::timeout(left, sent).await {
                 // The voter has been replaced by one of an earlier release.
                 Ok(Err(RequestClientError::Refused(_))) => KvAttemptResult::Repeat,
-                Ok(result) => classify_result(result, request, group),
+                Ok(result) => classify_result(result, request, cluster),
                 Err(_elapsed) => silent("no response in time".to_owned(), true),
             };
         }
         classify_result(
             Box::pin(wire::exchange(client, receiver, sent, timeout, left)).await,
             request,
-            group,
+            cluster,
         )
     }
 
@@ -159,12 +159,12 @@ const fn silent(reason: String, may_have_run: bool) -> KvAttemptResult {
 fn classify_result(
     result: CallResult,
     request: &KvRequest,
-    group: Option<MemberId>,
+    cluster: Option<MemberId>,
 ) -> KvAttemptResult {
     let retry =
         |reason| KvAttemptResult::Retry { reason, hint: None, may_have_run: false, wait: None };
     match result {
-        Ok(response) => classify_response(response, group),
+        Ok(response) => classify_response(response, cluster),
         Err(RequestClientError::NoAnswer(reason)) => silent(reason, true),
         Err(RequestClientError::Unreachable(reason)) => silent(reason, false),
         Err(RequestClientError::Forbidden(reason)) => {
@@ -183,10 +183,10 @@ fn classify_result(
 fn classify_response(response: KvResponse, requested: Option<MemberId>) -> KvAttemptResult {
     let declined = match response {
         KvResponse::Declined(declined) => declined,
-        KvResponse::Kept { group: Some(group), .. }
-            if requested.is_some_and(|requested| requested != group) =>
+        KvResponse::Kept { group: Some(cluster), .. }
+            if requested.is_some_and(|requested| requested != cluster) =>
         {
-            return KvAttemptResult::WrongCluster(group);
+            return KvAttemptResult::WrongCluster(cluster);
         }
         KvResponse::Deferred => return KvAttemptResult::Repeat,
         response => return KvAttemptResult::Answered(response),
@@ -209,7 +209,7 @@ fn classify_response(response: KvResponse, requested: Option<MemberId>) -> KvAtt
         KvErrorResponse::Refused(refusal) => KvAttemptResult::Failed(Error::Refused(refusal)),
         KvErrorResponse::Changing => KvAttemptResult::Failed(Error::Changing),
         KvErrorResponse::NoChange(reason) => KvAttemptResult::Failed(Error::NoChange(reason)),
-        KvErrorResponse::OtherGroup(group) => KvAttemptResult::WrongCluster(group),
+        KvErrorResponse::OtherGroup(cluster) => KvAttemptResult::WrongCluster(cluster),
         KvErrorResponse::Forbidden(reason) => KvAttemptResult::Failed(Error::Forbidden(reason)),
     }
 }

@@ -33,7 +33,7 @@ pub(super) type CallResult = Result<KvResponse, RequestClientError>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct BatchTarget {
     pub(super) voter: NodeId,
-    pub(super) group: Option<MemberId>,
+    pub(super) cluster: Option<MemberId>,
     /// Consistency of reads; `None` for writes.
     pub(super) level: Option<Consistency>,
 }
@@ -144,12 +144,12 @@ impl BatchQueue {
 
 /// Sends a batch, and passes each response to its caller.
 async fn exchange(in_flight: InFlightRequest, target: BatchTarget, requests: Vec<WaitingRequest>) {
-    let BatchTarget { voter, group, level } = target;
+    let BatchTarget { voter, cluster, level } = target;
     let (items, callers): (Vec<_>, Vec<_>) =
         requests.into_iter().map(|request| (request.item, request.respond)).unzip();
     let batch = match level {
-        Some(level) => KvRequest::Reads { keys: items, level, group },
-        None => KvRequest::Writes { commands: items, group },
+        Some(level) => KvRequest::Reads { keys: items, level, group: cluster },
+        None => KvRequest::Writes { commands: items, group: cluster },
     };
     let BatchQueue { call, timeout, .. } = &*in_flight.0;
     let responses = match wire::exchange(&**call, voter, &batch, *timeout, Duration::MAX).await {

@@ -19,7 +19,7 @@ use macula_core::network::AnnouncedProvider;
 use macula_platform_raft::types::MemberId;
 
 use super::discovery::{PROBE_TIMEOUT, STATUS_TIMEOUT, VoterDirectory};
-use crate::kv::voters::{NAME, VOTERS_MAX, announced_group};
+use crate::kv::voters::{NAME, VOTERS_MAX, announced_cluster};
 use crate::kv::wire::ClusterMemberStatus;
 
 /// Time that another voter has to confirm one that was found first.
@@ -97,7 +97,7 @@ impl VoterDirectory {
                 return true;
             }
         }
-        let is_founder = has_founded(first.node, announced_group(first));
+        let is_founder = has_founded(first.node, announced_cluster(first));
         if is_founder {
             // Any node can found a cluster alone. The search may find a larger one meanwhile.
             time_to_confirm.await;
@@ -109,7 +109,7 @@ impl VoterDirectory {
     pub(super) async fn largest(&self, found: &[AnnouncedProvider]) -> Option<MemberId> {
         let mut poll = ClusterPoll::new(found);
         let query = |voter: &AnnouncedProvider| {
-            let (node, cluster) = (voter.node, announced_group(voter)?);
+            let (node, cluster) = (voter.node, announced_cluster(voter)?);
             Some(async move {
                 let status = self.status_of(node, STATUS_TIMEOUT).await;
                 (cluster, status.is_some_and(|status| status.group == Some(cluster)))
@@ -232,7 +232,7 @@ impl ClusterPoll {
     /// Creates a count for the announced voters, none of which has answered.
     pub(in crate::kv) fn new(voters: &[AnnouncedProvider]) -> Self {
         let mut clusters = BTreeMap::<MemberId, VoterCount>::new();
-        for cluster in voters.iter().filter_map(announced_group) {
+        for cluster in voters.iter().filter_map(announced_cluster) {
             clusters.entry(cluster).or_default().pending += 1;
         }
         Self(clusters)

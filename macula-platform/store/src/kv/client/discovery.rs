@@ -26,7 +26,7 @@ use super::error::Error;
 use crate::kv::metrics::FOREIGN_VOTERS;
 use crate::kv::server::StoreServer;
 use crate::kv::validate::size;
-use crate::kv::voters::{self, NAME, NoVoter, VOTERS_MAX, announced_group, select_cluster};
+use crate::kv::voters::{self, NAME, NoVoter, VOTERS_MAX, announced_cluster, select_cluster};
 use crate::kv::wire::ClusterMemberStatus;
 
 /// Timeout of a leader, after which other voters are asked for a new one. Also the timeout of each
@@ -123,16 +123,16 @@ impl VoterDirectory {
     /// Returns true if the configuration allows a cluster. A voter always uses its own.
     fn may_use(&self, cluster: &MemberId) -> bool {
         let is_founder = |founder: NodeId| founder.as_bytes() == cluster.node_bytes();
-        self.founder.is_none_or(is_founder) || self.own_group().is_some()
+        self.founder.is_none_or(is_founder) || self.own_cluster().is_some()
     }
 
-    fn own_group(&self) -> Option<MemberId> {
-        self.parts.local.as_ref().and_then(StoreServer::group)
+    fn own_cluster(&self) -> Option<MemberId> {
+        self.parts.local.as_ref().and_then(StoreServer::cluster)
     }
 
     /// Returns the cluster for requests: that of this node's own member, if it is in one. Otherwise the cluster
     /// that was used, or else the one that was found.
-    pub(in crate::kv) fn group(&self) -> Option<MemberId> {
+    pub(in crate::kv) fn cluster(&self) -> Option<MemberId> {
         self.used_cluster().or_else(|| self.known.lock().found)
     }
 
@@ -168,7 +168,7 @@ impl VoterDirectory {
 
     /// Returns the cluster that this client stays with.
     pub(in crate::kv) fn used_cluster(&self) -> Option<MemberId> {
-        self.own_group().or_else(|| self.known.lock().used)
+        self.own_cluster().or_else(|| self.known.lock().used)
     }
 
     /// Returns the current cluster, unless it has replaced the one that was used.
@@ -181,7 +181,7 @@ impl VoterDirectory {
         used: Option<MemberId>,
         may_have_run: bool,
     ) -> Result<Option<MemberId>, Error> {
-        match (used, self.group()) {
+        match (used, self.cluster()) {
             (Some(used), Some(found)) if used != found => {
                 Err(Error::ClusterReplaced { used, found, may_be_done: may_have_run })
             }
@@ -284,7 +284,7 @@ impl VoterDirectory {
                 continue;
             };
             next += 1;
-            let (status, group) = (self.status_of(voter, PROBE_TIMEOUT).await, self.group());
+            let (status, group) = (self.status_of(voter, PROBE_TIMEOUT).await, self.cluster());
             let is_current = |status: &ClusterMemberStatus| {
                 status.is_in_touch && (group.is_none() || status.group == group)
             };
@@ -327,12 +327,12 @@ impl VoterDirectory {
     }
 
     async fn select(&self, all: &[AnnouncedProvider]) -> Result<Vec<NodeId>, NoVoter> {
-        let (own, used) = (self.own_group(), self.used_cluster());
+        let (own, used) = (self.own_cluster(), self.used_cluster());
         let is_allowed = |voter: &&AnnouncedProvider| {
-            announced_group(voter).is_none_or(|cluster| self.may_use(&cluster))
+            announced_cluster(voter).is_none_or(|cluster| self.may_use(&cluster))
         };
         let found: Vec<_> = all.iter().filter(is_allowed).cloned().collect();
-        if let Some(other) = all.iter().find_map(announced_group).filter(|_| found.is_empty()) {
+        if let Some(other) = all.iter().find_map(announced_cluster).filter(|_| found.is_empty()) {
             return Err(NoVoter::NotConfigured(other));
         }
         let found = found.as_slice();
@@ -406,7 +406,7 @@ impl VoterDirectory {
 
     /// Reports the clusters that this client does not use, once for each change.
     fn report_others(&self, chosen: MemberId, all: &[AnnouncedProvider]) {
-        let others = all.iter().filter_map(announced_group).filter(|cluster| *cluster != chosen);
+        let others = all.iter().filter_map(announced_cluster).filter(|cluster| *cluster != chosen);
         ::metrics::gauge!(FOREIGN_VOTERS).set(real(size(others.clone().count())));
         let others: BTreeSet<MemberId> = others.collect();
         let before = std::mem::replace(&mut self.known.lock().others, others.clone());
@@ -444,7 +444,7 @@ impl VoterDirectory {
     async fn recovered(&self, used: MemberId, found: &[AnnouncedProvider]) -> Option<MemberId> {
         let former = self.found_voters();
         let has_moved = |voter: &&AnnouncedProvider| {
-            former.contains(&voter.node) && announced_group(voter).is_some_and(|now| now != used)
+            former.contains(&voter.node) && announced_cluster(voter).is_some_and(|now| now != used)
         };
         for voter in found.iter().filter(has_moved) {
             let status = self.status_of(voter.node, STATUS_TIMEOUT).await;

@@ -125,7 +125,7 @@ impl ClusterAdmin {
     /// Returns which voters do not respond, or `None` if no voter is found at once.
     pub async fn health(&self) -> Option<VoterHealth> {
         let known =
-            match self.voters().listed_voter_status(STATUS_TIMEOUT).await.filter(is_in_group) {
+            match self.voters().listed_voter_status(STATUS_TIMEOUT).await.filter(is_in_cluster) {
                 Some(listed) => listed,
                 None => self.member_status().await?,
             };
@@ -147,16 +147,17 @@ impl ClusterAdmin {
     /// of the known or announced ones. `None` if there is none now.
     async fn member_status(&self) -> Option<ClusterMemberStatus> {
         let voters = self.voters();
-        if let Some(own) = voters.own_status().filter(is_in_group) {
+        if let Some(own) = voters.own_status().filter(is_in_cluster) {
             return Some(own);
         }
-        let known = most_advanced(&voters.responding().await).filter(|it| is_in_group(it)).cloned();
+        let known =
+            most_advanced(&voters.responding().await).filter(|it| is_in_cluster(it)).cloned();
         if known.is_some() {
             return known;
         }
         let find_timeout = Duration::from_millis(self.kv.inner.config.attempt_ms);
         let announced = voters.announced(find_timeout, STATUS_TIMEOUT).await;
-        most_advanced(&announced).filter(|it| is_in_group(it)).cloned()
+        most_advanced(&announced).filter(|it| is_in_cluster(it)).cloned()
     }
 
     /// Returns the status of each member, requested from all at once. `None` for each that does not
@@ -183,7 +184,8 @@ impl ClusterAdmin {
         until: Instant,
         extra_timeout: Duration,
     ) -> Result<KvResponse, Error> {
-        let answered = self.kv.inner.router.ask(&request, target, until, extra_timeout, None).await;
+        let answered =
+            self.kv.inner.router.send(&request, target, until, extra_timeout, None).await;
         answered.map(|answered| answered.reply)
     }
 
@@ -371,7 +373,7 @@ impl ClusterAdmin {
         let until = self.kv.until();
         let mut status = self.status(None).await?;
         // A node that has just started may not have found the cluster yet.
-        while !is_in_group(&status) && timer::now() < until {
+        while !is_in_cluster(&status) && timer::now() < until {
             tokio::time::sleep(POLL_INTERVAL).await;
             status = self.status(None).await?;
         }
@@ -426,7 +428,7 @@ impl ClusterAdmin {
     }
 }
 
-fn is_in_group(status: &ClusterMemberStatus) -> bool {
+fn is_in_cluster(status: &ClusterMemberStatus) -> bool {
     !status.members.voters.is_empty()
 }
 

@@ -43,7 +43,7 @@ pub(in crate::kv) struct Answered {
     /// True if an earlier attempt may have been applied, too.
     pub(super) was_tried: bool,
     /// The cluster that has answered, as far as is known.
-    pub(in crate::kv) group: Option<MemberId>,
+    pub(in crate::kv) cluster: Option<MemberId>,
 }
 
 /// Reason why no voter has answered a request so far.
@@ -89,7 +89,7 @@ impl VoterRouter {
     /// [`Error::NotDone`] if it is certain that no voter accepted the request, and
     /// [`Error::Unknown`] if it is not. Also [`Error::ClusterReplaced`], [`Error::OtherCluster`],
     /// and rejections by a voter.
-    pub(super) fn ask<'a>(
+    pub(super) fn send<'a>(
         &'a self,
         request: &'a KvRequest,
         target: KvRequestTarget,
@@ -136,15 +136,15 @@ impl VoterRouter {
             };
             // The search may have changed to another cluster. A new user relies on the earlier one only after an attempt.
             let relied_on = used.filter(|_| !is_new_user || pending.was_tried);
-            let group = voters.check_cluster(relied_on, pending.was_tried)?;
-            if let Some(named) = request.group() {
-                *named = group;
+            let cluster = voters.check_cluster(relied_on, pending.was_tried)?;
+            if let Some(named) = request.cluster_mut() {
+                *named = cluster;
             }
             let may_forward = target == KvRequestTarget::Leader && request.can_be_forwarded();
             let via = may_forward.then(|| self.forwarder.to(to, voters)).flatten();
             let attempt = KvAttempt {
                 request: &request,
-                group,
+                cluster,
                 to,
                 via,
                 may_batch: pending.attempts == 0,
@@ -154,9 +154,9 @@ impl VoterRouter {
             match self.attempt_or_reroute(attempt, target).await {
                 KvAttemptResult::Answered(reply) => {
                     if target == KvRequestTarget::Leader {
-                        voters.on_leader_response(to, group);
+                        voters.on_leader_response(to, cluster);
                     }
-                    return Ok(Answered { reply, was_tried: pending.was_tried, group });
+                    return Ok(Answered { reply, was_tried: pending.was_tried, cluster });
                 }
                 failed => {
                     Box::pin(self.after_failure(attempt, failed, &mut pending, until)).await?;
@@ -168,14 +168,14 @@ impl VoterRouter {
     /// Prepares the next attempt of a request, or returns its error.
     async fn after_failure(
         &self,
-        KvAttempt { to, via, group, .. }: KvAttempt<'_>,
+        KvAttempt { to, via, cluster, .. }: KvAttempt<'_>,
         failed: KvAttemptResult,
         pending: &mut PendingKvRequest,
         until: Instant,
     ) -> Result<(), Error> {
         let (voters, was_tried) = (&self.voters, pending.was_tried);
         let (failed, left) = (
-            self.verify_cluster(to, failed, group).await,
+            self.verify_cluster(to, failed, cluster).await,
             until.saturating_duration_since(timer::now()),
         );
         let (reason, hint, may_have_run, wait) = match failed {
@@ -268,9 +268,9 @@ impl VoterRouter {
             return result;
         }
         let status = Box::pin(self.voters.status_of(voter, STATUS_TIMEOUT)).await;
-        let group = status.and_then(|status| status.group);
-        group
-            .filter(|group| Some(*group) != requested)
+        let cluster = status.and_then(|status| status.group);
+        cluster
+            .filter(|cluster| Some(*cluster) != requested)
             .map_or(result, KvAttemptResult::WrongCluster)
     }
 

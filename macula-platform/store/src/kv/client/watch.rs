@@ -263,9 +263,9 @@ impl Watch {
         };
         let wait = Duration::from_millis(wait_ms);
         let (router, until) = (&self.kv.inner.router, self.kv.until() + wait);
-        let answered = router.ask(&request, KvRequestTarget::Any, until, wait, self.cluster).await;
+        let answered = router.send(&request, KvRequestTarget::Any, until, wait, self.cluster).await;
         let answered = answered.map_err(|error| self.on_error(error))?;
-        self.cluster = self.cluster.or(answered.group);
+        self.cluster = self.cluster.or(answered.cluster);
         let KvResponse::Events(found) = answered.reply else {
             return Err(WatchError::NoAnswer(Error::unexpected(&answered.reply).to_string()));
         };

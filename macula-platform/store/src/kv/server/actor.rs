@@ -17,7 +17,7 @@ use super::{KvMember, StoreServer, quorum};
 use crate::kv::metrics;
 use crate::kv::state::State;
 use crate::kv::validate::size;
-use crate::kv::voters::{NAME, VOTERS_MAX, announced_group, announcement};
+use crate::kv::voters::{NAME, VOTERS_MAX, announced_cluster, announcement};
 use crate::kv::wire::ForeignVoter;
 
 /// Delay before a failed announcement is retried: the first one, and the longest.
@@ -70,7 +70,7 @@ async fn withdraw(directory: &dyn NameStore) {
 /// Runs all tasks until one ends.
 async fn run(service: StoreServer, directory: Arc<dyn NameStore>) {
     // A member with damaged files does not run until its actor restarts.
-    let Some(member) = service.0.group.member() else {
+    let Some(member) = service.0.slot.member() else {
         withdraw(&*directory).await;
         return std::future::pending().await;
     };
@@ -122,21 +122,21 @@ pub(in crate::kv) async fn find_other_clusters(
     member: KvMember,
     directory: Arc<dyn NameStore>,
 ) {
-    let (mut mesh, mut quiet_searches) = (service.0.mesh_members.get().cloned(), 0);
+    let (mut mesh, mut idle_searches) = (service.0.mesh_members.get().cloned(), 0);
     loop {
         tokio::time::sleep(SEARCH_INTERVAL).await;
         // Each search dials up to k nodes, and another cluster comes with a change of the members.
         if let Some(mesh) = mesh.as_mut().filter(|_| service.0.foreign_voters.lock().is_empty()) {
-            let pause = exponential_delay(SEARCH_INTERVAL, SEARCH_INTERVAL_MAX, quiet_searches + 1);
+            let pause = exponential_delay(SEARCH_INTERVAL, SEARCH_INTERVAL_MAX, idle_searches + 1);
             let changed =
                 tokio::time::timeout(pause.saturating_sub(SEARCH_INTERVAL), mesh.changed());
-            quiet_searches = if changed.await.is_ok() { 0 } else { quiet_searches + 1 };
+            idle_searches = if changed.await.is_ok() { 0 } else { idle_searches + 1 };
         }
         let Some(own) = member.group() else { continue };
         // A failed search is repeated later.
         let Ok(voters) = directory.find(NAME, VOTERS_MAX).await else { continue };
         let foreign = |voter: &AnnouncedProvider| {
-            let group = announced_group(voter).filter(|group| *group != own)?;
+            let group = announced_cluster(voter).filter(|group| *group != own)?;
             (voter.node != service.0.node).then(|| ForeignVoter::new(voter.node, group))
         };
         let foreign: Vec<ForeignVoter> = voters.iter().filter_map(foreign).collect();

@@ -178,12 +178,12 @@ impl ClusterChanger {
     /// Waits until a new member has been silent for long, has lost its files, or is in another cluster.
     async fn wait_lost(&self, id: MemberId, group: Option<MemberId>) {
         let Ok(node) = id.node() else { return };
-        let mut heard_at = timer::now();
-        while timer::now() < heard_at + LEARNER_SILENT_MAX {
+        let mut contact_at = timer::now();
+        while timer::now() < contact_at + LEARNER_SILENT_MAX {
             tokio::time::sleep(LEARNER_CHECK_INTERVAL).await;
             match status_of(&*self.call, node, LOOKUP_TIMEOUT).await {
                 Some(status) if status.member != id || status.group.or(group) != group => return,
-                Some(_copying) => heard_at = timer::now(),
+                Some(_copying) => contact_at = timer::now(),
                 None => {}
             }
         }

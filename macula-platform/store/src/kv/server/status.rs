@@ -54,7 +54,7 @@ impl StoreServer {
 
     /// Returns the report of the member, or `None` while it does not run.
     pub(in crate::kv) fn own_report(&self) -> Option<VoterReport> {
-        self.0.group.member().map(|member| self.report(&member))
+        self.0.slot.member().map(|member| self.report(&member))
     }
 
     pub(crate) fn report(&self, member: &ConsensusNode<State>) -> VoterReport {

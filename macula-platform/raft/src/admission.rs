@@ -28,7 +28,7 @@ use super::{legacy, timer};
 const LOOKUP_TTL: Duration = Duration::from_secs(2);
 
 /// Maximum number of stored results. There is one for each node, whichever members it claims to be.
-const RESULTS_MAX: usize = 256;
+pub(super) const RESULTS_MAX: usize = 256;
 
 /// Maximum number of members that are queried about a sender.
 const QUERIED_MAX: usize = 16;

@@ -27,7 +27,7 @@ const LIVENESS: Duration = Duration::from_secs(5);
 const RESTART_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of responses that wait for the disk.
-const PENDING_MAX: usize = 1_024;
+pub(super) const PENDING_MAX: usize = 1_024;
 
 /// Maximum time to wait for capacity for one more response, before the caller gets an error.
 /// Shorter than the time after which the actor would count as hung.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ChangeOrigin, Error, RegisterChange, Registers, worker};
 use crate::limits::UpdateRefused;
+use crate::registers::actor::PENDING_MAX;
 use crate::tests::{Mesh, Node, settings, until};
 use crate::{ConsistencyLevel, Error as Types, ReplicationConfig};
 
@@ -368,8 +369,8 @@ async fn register_request_is_refused_when_too_many_wait() {
     (settings.bucket.greet_ms, settings.bucket.greet_ms_max, settings.bucket.step_ms) =
         (60_000, 60_000, 60_000);
     let alone = Shared::start(&mut mesh, 1, settings).await;
-    let reads = (0..1_025).map(|_| Box::pin(alone.registers.read("a")));
+    let reads = (0..=PENDING_MAX).map(|_| Box::pin(alone.registers.read("a")));
     let (first, ..) = futures_util::future::select_all(reads).await;
-    let busy = Types::Failed(crate::UpdateFailure::Busy { waits_max: 1_024 });
+    let busy = Types::Failed(crate::UpdateFailure::Busy { waits_max: PENDING_MAX });
     assert_eq!(first, Err(busy.into()));
 }

@@ -23,7 +23,7 @@ use crate::bucket::KeyDelta;
 use crate::config::Config;
 
 /// Maximum number of messages with changes that wait for the end of an anti-entropy session.
-const DEFERRED_MAX: usize = 256;
+pub(super) const DEFERRED_MAX: usize = 256;
 
 /// Minimum interval between notifications of a member about its clock.
 const SKEW_REPORT_INTERVAL: Duration = Duration::from_secs(600);

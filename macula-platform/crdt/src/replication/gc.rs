@@ -37,7 +37,7 @@ use epoch::GcRound;
 use stability::{Stability, SurveyReport, SurveyRound};
 
 /// Number of keys per scan.
-const KEYS_MAX: usize = 512;
+pub(super) const KEYS_MAX: usize = 512;
 
 /// Pause between two scans, in milliseconds.
 const SCAN_PAUSE_MS: u64 = 5;

@@ -31,7 +31,7 @@ const REJOIN_PAUSE_PART: u32 = 10;
 const TABLE_KNOWN_AFTER: u32 = 2;
 
 /// Maximum number of evictions that wait for [`Replica::take_evictions`]. Further ones are not reported.
-const EVICTIONS_MAX: usize = 256;
+pub(super) const EVICTIONS_MAX: usize = 256;
 
 impl Replica {
     /// Returns the known members of the bucket, including this node.

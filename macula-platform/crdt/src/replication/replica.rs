@@ -35,7 +35,7 @@ use crate::state::State;
 use crate::traits::Delta;
 
 /// Maximum number of outputs that wait for the disk. Further messages count as lost.
-const BLOCKED_MAX: usize = 16_384;
+pub(super) const BLOCKED_MAX: usize = 16_384;
 
 /// Bug that a test plants in a replica.
 #[cfg(test)]

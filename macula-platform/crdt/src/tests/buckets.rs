@@ -8,6 +8,7 @@ use super::super::{ConsistencyLevel, Error, KeySubscriptionUpdate, UpdateFailure
 use std::time::Duration;
 
 use super::{Mesh, SOON, end, settings, until};
+use crate::config::BUCKET_LEN_MAX;
 
 #[tokio::test(start_paused = true)]
 async fn log_records_are_in_checkpoints_of_later_incarnations() {
@@ -63,8 +64,8 @@ async fn release_unused_leaves_only_unused_buckets() {
     ));
     assert_eq!(crdts.check(&long), Err(refused));
     assert_eq!(
-        crdts.check(&format!("{}/key", "b".repeat(257))),
-        Err(Error::BucketTooLong { len: 257, len_max: 256 })
+        crdts.check(&format!("{}/key", "b".repeat(BUCKET_LEN_MAX + 1))),
+        Err(Error::BucketTooLong { len: BUCKET_LEN_MAX + 1, len_max: BUCKET_LEN_MAX })
     );
     assert!(crdts.buckets().iter().all(|bucket| &**bucket != "new"));
     for one in [node, other] {

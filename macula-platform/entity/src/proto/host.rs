@@ -4,12 +4,12 @@
 //! delayed write changes a row after the host has read it.
 
 mod activation;
-mod commits;
+pub(super) mod commits;
 mod dispatch;
 mod lifecycle;
 mod messages;
 mod outcome;
-mod wakeups;
+pub(super) mod wakeups;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -41,13 +41,13 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const ACQUIRE_DELAY: Duration = Duration::from_millis(200);
 
 /// Change of the wall clock after which the timers are set again, in milliseconds.
-const CLOCK_STEP_MS: u64 = 250;
+pub(super) const CLOCK_STEP_MS: u64 = 250;
 
 /// Maximum number of failing entities that a node names.
 const PROBLEMS_MAX: usize = 1_000;
 
 /// Time after its last failure for which an entity is named.
-const PROBLEM_TTL: Duration = Duration::from_secs(120);
+pub(super) const PROBLEM_TTL: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {

@@ -3,6 +3,7 @@
 use macula_core::wire;
 use proptest::prelude::*;
 
+use crate::limits::ID_LEN_MAX;
 use crate::record::{EntityRecord, ReminderEntry};
 use crate::store::rows;
 use crate::{EntityAddress, EntityMessage, Error};
@@ -34,7 +35,7 @@ fn shards_keys_and_records_never_change() {
 
 #[test]
 fn invalid_kinds_and_ids_are_refused() {
-    let long = "x".repeat(257);
+    let long = "x".repeat(ID_LEN_MAX + 1);
     for (kind, id) in [
         ("", "a"),
         ("a/b", "a"),

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::account::{AccountOp, address, call, request, send};
 use super::cluster::{AccountCluster, ClusterSetup};
-use crate::limits::{MESSAGES_MAX, REQUEST_LEN_MAX};
+use crate::limits::{MESSAGES_MAX, PAGE_ROWS, REQUEST_LEN_MAX};
 use crate::record::EntityRecord;
 use crate::store::rows;
 use crate::wire::{Request, Response};
@@ -113,7 +113,10 @@ async fn failing_message_keeps_its_place_and_blocks_no_call() {
             .unwrap();
     }
     assert_eq!(call(&cluster.caller, "b", AccountOp::Append(1)).await, Ok((1, Some(1))));
-    assert_eq!(cluster.caller.stored(&address("b")).await.unwrap().unwrap().messages.len(), 256);
+    assert_eq!(
+        cluster.caller.stored(&address("b")).await.unwrap().unwrap().messages.len(),
+        PAGE_ROWS
+    );
     cluster.probe.lock().is_poisoned = false;
     sleep(10 * SECOND).await;
     let account = cluster.stored("b").await;

@@ -10,6 +10,7 @@ use macula_platform_storage::harness::node;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
 
 use super::Sum;
+use crate::admission::RESULTS_MAX;
 use crate::harness::{Group, Lane, SETTLED};
 use crate::types::{MemberId, SnapshotMeta, Vote};
 use crate::wire::{self, RaftRequest, RaftRequestBody, SnapshotChunk};
@@ -88,12 +89,13 @@ async fn is_looked_up(group: &Group<Sum>, stranger: u16) -> bool {
 #[tokio::test(start_paused = true)]
 async fn voter_forgets_its_look_ups_beyond_256_non_members() {
     let group = Group::<Sum>::of(2, Config::default()).await;
-    for stranger in 0..256 {
+    let max = u16::try_from(RESULTS_MAX).unwrap();
+    for stranger in 0..max {
         assert!(is_looked_up(&group, stranger).await);
     }
-    assert!(!is_looked_up(&group, 255).await, "the result was not stored");
-    assert!(is_looked_up(&group, 256).await);
-    assert!(is_looked_up(&group, 255).await, "more than 256 results are stored");
+    assert!(!is_looked_up(&group, max - 1).await, "the result was not stored");
+    assert!(is_looked_up(&group, max).await);
+    assert!(is_looked_up(&group, max - 1).await, "more than {max} results are stored");
 }
 
 #[tokio::test(start_paused = true)]

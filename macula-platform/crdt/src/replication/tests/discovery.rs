@@ -2,6 +2,7 @@
 
 use super::probe::{NODE, Probe, STEP_MS, lineage, settings};
 use crate::config::Config;
+use crate::replication::membership::EVICTIONS_MAX;
 use crate::replication::message::Message;
 use crate::replication::replica::Timer;
 use crate::replication::{ConsistencyLevel, Event, MemberEviction};
@@ -57,8 +58,8 @@ fn member_is_evicted_after_denying_six_hellos() {
 #[test]
 fn unreported_evictions_are_bounded() {
     let mut probe = Probe::new(settings());
-    (0..257).for_each(|member| probe.replica.record_eviction(2, member));
-    assert_eq!([(); 2].map(|()| probe.replica.take_evictions().len()), [256, 0]);
+    (0..=EVICTIONS_MAX as u64).for_each(|member| probe.replica.record_eviction(2, member));
+    assert_eq!([(); 2].map(|()| probe.replica.take_evictions().len()), [EVICTIONS_MAX, 0]);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::probe::{Probe, START, WALL, settings, writer};
 use crate::replication::journal::{Journal, ReplicaMetadata, restore};
+use crate::replication::replica::BLOCKED_MAX;
 use crate::replication::{ConsistencyLevel, Output, SavedBucket};
 use crate::types::LwwRegister;
 
@@ -40,10 +41,10 @@ fn journal_writes_checkpoint_when_restored_and_new_records_fill_log() {
 fn busy_disk_drops_messages_beyond_limit_but_no_results() {
     // The first batch of a new replica is not written yet.
     let mut probe = Probe::new(settings());
-    for _ in 0..=16_384 {
+    for _ in 0..=BLOCKED_MAX {
         probe.replica.emit(Output::Send { to: 2, frame: Bytes::new() });
     }
     probe.remove("a", ConsistencyLevel::Local);
-    assert_eq!((probe.invited.len(), probe.replica.stats().dropped), (16_384, 1));
+    assert_eq!((probe.invited.len(), probe.replica.stats().dropped), (BLOCKED_MAX, 1));
     assert_eq!(probe.results, [Ok((1, 1))]);
 }

@@ -3,6 +3,7 @@
 use super::probe::{NODE, Probe, START, STEP_MS, dots, increment, settings, writer};
 use crate::config::Config;
 use crate::limits::Limits;
+use crate::replication::delta_sync::DEFERRED_MAX;
 use crate::replication::message::{KeyStates, Message};
 use crate::replication::replica::Timer;
 
@@ -135,9 +136,9 @@ fn push_that_peer_of_session_had_seen_waits_until_session_times_out() {
 fn deferred_pushes_are_bounded_and_do_not_restore_removed_key() {
     let mut probe = in_session(settings(), 0);
     let change = increment(&mut writer(3, 1), "a");
-    (0..257).for_each(|_| probe.push(3, change.clone()));
+    (0..=DEFERRED_MAX).for_each(|_| probe.push(3, change.clone()));
     probe.say(2, Message::Offer { session: 1, common: 0, ids: Vec::new() });
-    probe.expect("Ack", &[3; 256]);
+    probe.expect("Ack", &[3; DEFERRED_MAX]);
     assert!(probe.keys().is_empty());
 }
 

@@ -13,6 +13,7 @@ use crate::config::Config;
 use crate::context::DotSet;
 use crate::dot::Dot;
 use crate::replication::buffer::SeqSet;
+use crate::replication::gc::KEYS_MAX;
 use crate::replication::gc::epoch::{GcGeneration, GcRound, GroupAncestry};
 use crate::replication::members::BucketMemberTable;
 use crate::replication::message::{KeyStates, Message};
@@ -284,16 +285,17 @@ fn leaving_replica_repeats_its_notice_and_answers_no_reads() {
 
 #[test]
 fn compaction_continues_in_steps_unless_members_change() {
-    for (members_change, tidied) in [(false, 600), (true, 512)] {
+    let step = KEYS_MAX as u64;
+    for (members_change, tidied) in [(false, step + 88), (true, step)] {
         let mut pair = ReplicaPair::new(Config::default());
-        for key in 0..600 {
+        for key in 0..step + 88 {
             for replica in [&mut pair.own, &mut pair.peer] {
                 replica.write(pair.now, WALL, &key.to_string(), value(1)).unwrap();
             }
         }
         pair.run_until(|own| own.stats().tidied > 0);
         let (at, reason) = pair.own.poll_timeout().unwrap();
-        assert_eq!((reason, pair.own.stats().tidied), ("garbage collection of keys", 512));
+        assert_eq!((reason, pair.own.stats().tidied), ("garbage collection of keys", step));
         if members_change {
             pair.own.group.members.join_self(3, 1);
         }

@@ -19,10 +19,10 @@ use crate::wire::Response;
 const SMALL_COMMITS_MAX: usize = 2;
 
 /// Number of entities that make a commit large.
-const LARGE_COMMIT_ENTITIES: usize = 64;
+pub(in crate::proto) const LARGE_COMMIT_ENTITIES: usize = 64;
 
 /// Maximum number of commits in flight.
-const COMMITS_MAX: usize = 16;
+pub(in crate::proto) const COMMITS_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 struct GroupCommit {

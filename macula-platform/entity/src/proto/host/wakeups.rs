@@ -16,7 +16,7 @@ use crate::address::{EntityAddress, ShardId};
 use crate::error::EntityStoreError;
 use crate::store::{RowPage, rows};
 
-const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+pub(in crate::proto) const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Time after which a scan is repeated that has failed, or has found more than the queue holds.
 const RESCAN_DELAY: Duration = Duration::from_secs(1);

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::driver::{HostDriver, address, message, record, write};
 use crate::limits::{COMMIT_LEN_MAX, REQUEST_LEN_MAX};
+use crate::proto::host::commits::{COMMITS_MAX, LARGE_COMMIT_ENTITIES};
 use crate::{EntityMessage, EntityStoreError, JobOutcome, StoreCommit};
 
 /// Returns an outcome with one row for the state, and one for each message.
@@ -37,11 +38,11 @@ fn first_group(outcomes: Vec<JobOutcome>) -> StoreCommit {
 }
 
 #[test]
-fn third_commit_waits_until_it_has_64_entities() {
-    let mut host = congested(vec![write(1); 63]);
+fn third_commit_waits_until_it_is_large() {
+    let mut host = congested(vec![write(1); LARGE_COMMIT_ENTITIES - 1]);
     host.running("c", &record(1));
     assert_eq!(host.finish("c", write(1)), "commit");
-    assert_eq!(host.last_commit().writes.len(), 64);
+    assert_eq!(host.last_commit().writes.len(), LARGE_COMMIT_ENTITIES);
 }
 
 #[test]
@@ -60,12 +61,12 @@ fn group_ends_before_entity_that_exceeds_length_limit() {
 }
 
 #[test]
-fn group_refused_by_full_store_is_repeated_as_single_commits_16_at_a_time() {
+fn group_refused_by_full_store_is_repeated_as_bounded_number_of_single_commits() {
     let full = || Err(EntityStoreError::Full("quota".to_owned()));
-    let mut host = congested(vec![write(1); 17]);
+    let mut host = congested(vec![write(1); COMMITS_MAX + 1]);
     host.committed(Ok(()));
     host.committed(Ok(()));
-    assert_eq!(host.committed(full()), ["commit"; 16].join(", "));
+    assert_eq!(host.committed(full()), ["commit"; COMMITS_MAX].join(", "));
     assert!(host.commits.iter().all(|(_, commit)| commit.writes.len() == 1));
     assert_eq!(host.committed(full()), "Full, stop 0, commit");
     assert_eq!(host.committed(Ok(())), "done");

@@ -7,7 +7,9 @@ use super::driver::{
 };
 use crate::RowPage;
 use crate::address::ShardId;
-use crate::proto::host::{ActorEvent, Input, RangePurpose};
+use crate::limits::millis;
+use crate::proto::host::wakeups::SWEEP_INTERVAL;
+use crate::proto::host::{ActorEvent, CLOCK_STEP_MS, Input, PROBLEM_TTL, RangePurpose};
 use crate::proto::placement::ShardOrder;
 use crate::store::rows;
 
@@ -107,7 +109,9 @@ fn scan_follows_a_second_after_failed_load_unless_it_is_due_earlier() {
 
 #[test]
 fn clock_step_beyond_250_ms_starts_due_work_at_once() {
-    for (step_ms, job, scan) in [(250, "", ""), (251, "run a tick", "scan a")] {
+    for (step_ms, job, scan) in
+        [(CLOCK_STEP_MS, "", ""), (CLOCK_STEP_MS + 1, "run a tick", "scan a")]
+    {
         let mut host = HostDriver::new();
         host.idle("a", &reminder(START_MS + 200));
         assert_eq!(host.handle(Input::Clock(host.now, ms(START_MS + step_ms))), job);
@@ -119,15 +123,16 @@ fn clock_step_beyond_250_ms_starts_due_work_at_once() {
 fn sweep_starts_every_two_seconds_unless_one_runs_or_kind_has_no_shard() {
     let swept = || Input::Range(RangePurpose::Inboxes(KIND.into()), Ok(RowPage::default()));
     let mut host = HostDriver::new();
-    host.pass(2_000);
+    let interval_ms = millis(SWEEP_INTERVAL);
+    host.pass(interval_ms);
     host.handle(swept());
-    host.pass(1_999);
+    host.pass(interval_ms - 1);
     assert_eq!(host.sweeps, 1);
     host.pass(1);
     assert_eq!(host.sweeps, 2);
     host.handle(swept());
     host.handle(Input::Shard(ShardOrder::Abort(shard("a"))));
-    host.pass(2_000);
+    host.pass(interval_ms);
     assert_eq!(host.sweeps, 2);
 }
 
@@ -142,7 +147,7 @@ fn report_names_failed_entities_of_own_shards_for_two_minutes() {
         );
     }
     host.handle(Input::Shard(ShardOrder::Abort(shard("b"))));
-    host.pass(119_999);
+    host.pass(millis(PROBLEM_TTL) - 1);
     let report = host.last_report.take().unwrap();
     assert_eq!((report.active, report.shards), (1, 1));
     let why = "the actor of account/a has ended: panic".to_owned();

@@ -89,7 +89,7 @@ spec:
             - { name: macula-4, mountPath: /secrets/macula-4, readOnly: true }
       containers:
         - name: macula
-          image: macula:0.2.0
+          image: macula:0.3.0
           args: [run, /data]
           env:
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }

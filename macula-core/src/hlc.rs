@@ -259,8 +259,8 @@ mod tests {
                         now
                     }
                     Step::Observe(remote, now) => {
-                        let heard = clock.observe(remote, Duration::from_millis(now));
-                        events += u64::from(heard.is_ok());
+                        let observed = clock.observe(remote, Duration::from_millis(now));
+                        events += u64::from(observed.is_ok());
                         now
                     }
                 };

@@ -18,7 +18,6 @@ pub mod features;
 pub mod hlc;
 pub mod identity;
 pub mod json_lines;
-pub mod metrics;
 pub mod network;
 #[doc(hidden)]
 pub mod os;
@@ -33,4 +32,6 @@ pub mod wire;
 pub use macula_supervision as supervision;
 #[doc(hidden)]
 pub use macula_supervision::error_codes;
-pub use macula_supervision::{backoff, clock, driver, error_code, machine, path, random, stopping};
+pub use macula_supervision::{
+    backoff, clock, driver, error_code, machine, metrics, path, random, stopping,
+};

@@ -14,8 +14,7 @@
 
 mod faults;
 mod network;
-#[doc(hidden)]
-pub mod seeds;
+mod seeds;
 pub mod trace;
 
 pub use faults::Faults;

@@ -54,10 +54,8 @@
 
 mod body;
 mod canonical;
-#[doc(hidden)]
-pub mod decode;
-#[doc(hidden)]
-pub mod error;
+mod decode;
+mod error;
 mod exact;
 mod frame;
 mod limits;

@@ -19,4 +19,7 @@ pub use macula_platform_store::{consensus, election, kv, singleton};
 #[doc(hidden)]
 pub mod supervised_task {
     pub use macula_core::supervision::{RunTask as TaskEnded, TaskWorker as SupervisedTask};
+
+    /// State of the actor.
+    pub type RunningTask = ();
 }

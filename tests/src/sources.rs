@@ -36,10 +36,11 @@ impl Source {
             || self.path.starts_with(&format!("{module}/"))
     }
 
-    /// Returns true if the file holds only tests.
+    /// Returns true if the file holds only tests, or their fixtures.
     #[must_use]
     pub fn is_test(&self) -> bool {
-        self.path.ends_with("tests.rs") || self.path.contains("/tests/")
+        ["tests.rs", "/harness.rs"].iter().any(|end| self.path.ends_with(end))
+            || ["/tests/", "/harness/"].iter().any(|folder| self.path.contains(folder))
     }
 }
 

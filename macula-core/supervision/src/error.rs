@@ -96,6 +96,7 @@ pub struct UnknownPath(pub crate::path::Path);
 /// Reason why a tree has not run until a signal and then stopped in order.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+#[expect(clippy::module_name_repetitions, reason = "it is used by its name alone")]
 pub enum TreeRunError {
     /// The root gave up or was killed. No actor of the tree runs.
     #[error("the supervision tree has ended: {0}")]

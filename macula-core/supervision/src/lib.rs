@@ -88,6 +88,7 @@ pub mod exit;
 mod guard;
 pub mod machine;
 mod mailbox;
+pub mod metrics;
 mod os;
 mod overrides;
 mod partition;
@@ -101,8 +102,7 @@ mod record;
 pub mod stopping;
 mod supervisor;
 mod task;
-#[doc(hidden)]
-pub mod worker;
+mod worker;
 
 pub use child::{ChildSpec, StartContext};
 pub use context::TreeOptions;

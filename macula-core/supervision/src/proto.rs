@@ -271,7 +271,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             child.become_down(key, &mut self.timers, &mut self.live);
             self.ids.remove(&child.id);
             self.order.remove(&child.rank);
-            self.set_fate(key, ChildFate::Gone);
+            self.set_next_state(key, ChildFate::Gone);
         }
     }
 
@@ -280,8 +280,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         self.dynamic || self.flags.strategy == Strategy::OneForOne
     }
 
-    fn set_fate(&mut self, key: ChildKey, fate: ChildFate) {
-        self.outputs.push_back(Output::Settle { key, fate });
+    fn set_next_state(&mut self, key: ChildKey, next: ChildFate) {
+        self.outputs.push_back(Output::Settle { key, fate: next });
     }
 }
 

@@ -70,13 +70,13 @@ impl ChildStatus {
         true
     }
 
-    /// Sets the fate of the child. Returns `false` if the child still runs.
-    pub(super) fn set_fate(&mut self, fate: ChildFate) -> bool {
+    /// Sets the next state of the child. Returns `false` if the child still runs.
+    pub(super) fn set_next_state(&mut self, next: ChildFate) -> bool {
         if self.presence == Availability::Up {
-            self.removed_at_exit = fate == ChildFate::Gone;
+            self.removed_at_exit = next == ChildFate::Gone;
             return false;
         }
-        self.presence = match fate {
+        self.presence = match next {
             ChildFate::Restarting => Availability::Restarting,
             ChildFate::Down => Availability::Down,
             ChildFate::Gone => Availability::Gone,
@@ -98,7 +98,7 @@ pub(super) trait ChildRecord: Send + Sync {
     /// Stores the exit reason of an incarnation that has ended with everything that it owned.
     fn store_exit(&self, _incarnation: u64, _reason: &ExitReason) {}
 
-    fn set_fate(&self, fate: ChildFate);
+    fn set_next_state(&self, next: ChildFate);
 
     /// Returns the liveness count, which is odd while a handler runs. A supervisor has none: its
     /// turns are short and never wait.

@@ -336,11 +336,11 @@ async fn ended_dynamic_children_leave_nothing_behind() {
 
 #[test]
 fn check_of_overrides_refuses_only_paths_that_fit_no_child() {
-    let task = |id| crate::Worker::task(id, std::future::pending::<std::io::Result<()>>).unwrap();
-    let root = crate::Supervisor::new("top")
+    let task = |id| Worker::task(id, pending::<std::io::Result<()>>).unwrap();
+    let root = Supervisor::new("top")
         .unwrap()
-        .child(crate::Supervisor::new("jobs").unwrap().child(task("mail")))
-        .child(crate::Supervisor::dynamic("rooms", 8).unwrap());
+        .child(Supervisor::new("jobs").unwrap().child(task("mail")))
+        .child(Supervisor::dynamic("rooms", 8).unwrap());
     let check = |path| root.check_overrides(&toml::from_str(&format!("[{path:?}]")).unwrap());
     for path in ["root", "jobs", "jobs/mail", "*/mail", "jobs/*", "rooms/7/timer"] {
         assert_eq!(check(path), Ok(()), "{path}");

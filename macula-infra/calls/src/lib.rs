@@ -3,18 +3,13 @@
 //! [`remote`] calls the actors of a known node, and [`names`] finds the nodes that serve a name. [`rpc`] calls procedures
 //! by name, with single responses or with streams.
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::NoSingleFlight)`.
-///
-/// Builds without the simulator contain neither the bugs nor their types.
-macro_rules! planted {
-    ($found:expr, $bug:path) => {{
-        #[cfg(any(test, feature = "turmoil"))]
-        let planted = $found == Some($bug);
-        #[cfg(not(any(test, feature = "turmoil")))]
-        let planted = false;
-        planted
-    }};
-}
+#![expect(
+    clippy::module_name_repetitions,
+    reason = "the other crates of the tier use the items by their names alone"
+)]
+
+#[macro_use(planted)]
+extern crate macula_infra_peers;
 
 mod compat;
 mod error_codes;

@@ -86,6 +86,7 @@ impl Debug for Resolver {
 }
 
 impl Resolver {
+    /// Creates the resolver of a node.
     pub fn new(
         calling: CallContext,
         directory: Dht,

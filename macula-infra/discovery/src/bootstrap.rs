@@ -7,8 +7,7 @@
 //! of one is reachable from the other. Former members are contacted by the membership itself.
 
 mod actor;
-#[doc(hidden)]
-pub mod config;
+mod config;
 mod dns;
 mod round;
 mod seed;

@@ -1,5 +1,7 @@
 //! The DHT of a single node, as the directory in tests of other services.
 
+#![expect(clippy::unwrap_used, reason = "only tests use it")]
+
 use macula_core::random::SeededRng;
 use macula_infra_peers::harness::{PoolNode, PoolNodeParts};
 use macula_infra_peers::outbound::FrameSender;

@@ -2,18 +2,13 @@
 //!
 //! [`relay`] forwards datagrams to nodes that cannot be dialled, and [`nat`] replaces relayed connections with direct ones.
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::NoSingleFlight)`.
-///
-/// Builds without the simulator contain neither the bugs nor their types.
-macro_rules! planted {
-    ($found:expr, $bug:path) => {{
-        #[cfg(any(test, feature = "turmoil"))]
-        let planted = $found == Some($bug);
-        #[cfg(not(any(test, feature = "turmoil")))]
-        let planted = false;
-        planted
-    }};
-}
+#![expect(
+    clippy::module_name_repetitions,
+    reason = "the other crates of the tier use the items by their names alone"
+)]
+
+#[macro_use(planted)]
+extern crate macula_infra_peers;
 
 pub mod nat;
 pub mod relay;

@@ -8,8 +8,7 @@
 
 mod actor;
 mod client;
-#[doc(hidden)]
-pub mod config;
+mod config;
 mod interfaces;
 #[cfg(feature = "mdns")]
 mod mdns;

@@ -20,8 +20,7 @@
 mod actor;
 mod bug;
 pub mod client;
-#[doc(hidden)]
-pub mod config;
+mod config;
 mod handle;
 #[doc(hidden)]
 pub mod metrics;

@@ -60,8 +60,7 @@
 
 mod authorizer;
 mod principal;
-#[doc(hidden)]
-pub mod rules;
+mod rules;
 mod service_rights;
 mod verdict;
 

@@ -44,9 +44,9 @@ pub async fn may_provide(
 
 /// Directory that returns only providers that the access rules allow.
 pub struct EntitledDirectory {
-    pub(crate) directory: Arc<dyn NameStore>,
-    pub(crate) access: Authorizer,
-    pub(crate) pool: Pool,
+    pub directory: Arc<dyn NameStore>,
+    pub access: Authorizer,
+    pub pool: Pool,
 }
 
 impl Debug for EntitledDirectory {

@@ -1,5 +1,12 @@
 //! Nodes for tests that have an endpoint and a pool, and only the services that the test adds.
 
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    missing_debug_implementations,
+    reason = "only tests use it"
+)]
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

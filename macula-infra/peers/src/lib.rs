@@ -6,6 +6,8 @@
 /// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::NoSingleFlight)`.
 ///
 /// Builds without the simulator contain neither the bugs nor their types.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! planted {
     ($found:expr, $bug:path) => {{
         #[cfg(any(test, feature = "turmoil"))]

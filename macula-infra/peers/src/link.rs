@@ -18,7 +18,7 @@ mod reader;
 mod session;
 
 pub use actor::child;
-pub use connection::{ConnId, ConnectionGuard, PeerConnection};
+pub use connection::{ConnId, ConnectionGuard, ConnectionReceivers, PeerConnection};
 pub use macula_infra_transport::ConnectionLimits;
 pub use session::unsupported;
 pub use session::{ConnectionHandler, ProtocolHandler, ProtocolHandlers};

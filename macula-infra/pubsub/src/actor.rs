@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
+use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts, Wake};
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::path::InvalidId;
@@ -17,6 +17,7 @@ use macula_infra_peers::actor_inbox::AttachGuard;
 use macula_infra_peers::outbound::{FrameSender, OutgoingFrame};
 use macula_infra_transport::contact::Contact;
 use macula_infra_transport::lane::Lane;
+use ractor::Actor;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -51,26 +52,12 @@ const COUNTS_MAX: usize = 4;
 /// Timeout of a directory lookup.
 const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Actor that runs the state machine.
-pub(crate) type PubSubActor = MachineActor<PubSubState, PubSubEffects, TokioClock>;
-
-#[cfg(any(test, feature = "harness"))]
-#[doc(hidden)]
-impl PubSub {
-    /// Injects an input into the actor.
-    pub fn input(&self, input: Input) {
-        self.0.actor.send_unbounded(input);
-    }
-
-    /// Returns the broadcasts in which this node takes part.
-    pub fn trees(&self) -> Vec<super::proto::broadcast::TreeId> {
-        self.0.trees.lock().keys().copied().collect()
-    }
-}
-
 /// Components of the actor.
+#[expect(missing_debug_implementations, reason = "the parts only go to `worker`")]
 pub struct PubSubParts {
+    /// Handle that the actor serves.
     pub pubsub: PubSub,
+    /// Sender of frames to other nodes.
     pub frames: FrameSender,
     /// Incarnation of the node.
     pub incarnation: u64,
@@ -89,7 +76,7 @@ pub(crate) type IsAlone = Arc<dyn Fn() -> bool + Send + Sync>;
 pub fn worker(
     parts: PubSubParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
-) -> Result<Worker<PubSubActor>, InvalidId> {
+) -> Result<Worker<impl Actor<Msg = Wake>>, InvalidId> {
     Worker::with("pubsub", move |_: &_| {
         let PubSubParts { pubsub, frames, incarnation, is_alone } = &parts;
         let shared = Arc::clone(&pubsub.0);
@@ -160,7 +147,7 @@ async fn follow_drain(signal: DrainSignal, inbox: InputQueue<Input>) {
 }
 
 /// Handler of the outputs of the state machine.
-pub struct PubSubEffects {
+pub(crate) struct PubSubEffects {
     shared: Arc<Shared>,
     frames: FrameSender,
     is_alone: IsAlone,

@@ -292,7 +292,8 @@ impl SubscribeBuilder<'_> {
         Self { options, ..self }
     }
 
-    pub(crate) fn subscribe(self) -> Result<Subscription, SubscribeError> {
+    #[doc(hidden)]
+    pub fn subscribe(self) -> Result<Subscription, SubscribeError> {
         let acknowledges = self.acknowledges || self.options.group.is_some();
         self.pubsub.add_subscription(&self.pattern?, &self.options, acknowledges)
     }

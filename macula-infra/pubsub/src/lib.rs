@@ -92,18 +92,8 @@
 //! calls a function for each of its messages.
 //! Received messages take memory of their node's budget until the actor has processed them.
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::NoSingleFlight)`.
-///
-/// Builds without the simulator contain neither the bugs nor their types.
-macro_rules! planted {
-    ($found:expr, $bug:path) => {{
-        #[cfg(any(test, feature = "turmoil"))]
-        let planted = $found == Some($bug);
-        #[cfg(not(any(test, feature = "turmoil")))]
-        let planted = false;
-        planted
-    }};
-}
+#[macro_use(planted)]
+extern crate macula_infra_peers;
 
 mod actor;
 mod builder;
@@ -112,6 +102,8 @@ mod compat;
 mod error;
 mod error_codes;
 mod handler;
+#[cfg(any(test, feature = "harness"))]
+mod harness;
 mod message;
 #[doc(hidden)]
 pub mod metrics;

@@ -12,24 +12,20 @@
 //! the values of topics. `broadcast` sends to large audiences, and `sharding` distributes the
 //! subscribers of a popular prefix over more keys.
 
-#[doc(hidden)]
-pub mod api;
+pub(crate) mod api;
 #[doc(hidden)]
 pub mod archive;
-#[doc(hidden)]
-pub mod broadcast;
+pub(crate) mod broadcast;
 #[cfg(any(test, feature = "turmoil"))]
 pub(crate) mod bug;
 pub mod config;
 pub(crate) mod dedup;
 pub(crate) mod event_run;
 mod flow;
-#[doc(hidden)]
-pub mod ids;
+pub(crate) mod ids;
 mod jobs;
 mod legacy;
-#[doc(hidden)]
-pub mod message;
+pub(crate) mod message;
 pub(crate) mod progress;
 pub(crate) mod receipt;
 mod receive_flow;

@@ -45,10 +45,11 @@ pub const DEAD_LETTERS_MAX: usize = 64;
 #[derive(Debug)]
 pub struct SubscriberHost {
     /// Supervisor of handlers.
-    pub(crate) tasks: Tasks,
-    pub(crate) drain: DrainSignal,
+    pub tasks: Tasks,
+    /// Drain of the node.
+    pub drain: DrainSignal,
     /// Quota of the announcements of subscriptions.
-    pub(crate) quota: ProviderQuota,
+    pub quota: ProviderQuota,
 }
 
 /// Announced prefixes of subscriptions.

@@ -17,16 +17,13 @@ mod streams;
 
 use std::time::Duration;
 
-use macula_core::identity::{Authority, Keypair, Validity};
+use macula_core::identity::{Authority, Keypair};
 use macula_core::supervision::{Handle, RunningTree, Supervisor, TreeOptions, Worker};
 use macula_infra_calls::remote::{CallError, DownReason, ReplyTo, Unavailability};
-use macula_infra_transport::tls::{Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use super::{Config, Infrastructure, spec, transport};
-use macula_infra_transport::harness::{
-    NOW, authority, believing, credentials, credentials_of, credentials_with,
-};
+use macula_infra_transport::harness::{NOW, authority, believing, credentials, credentials_with};
 
 pub(crate) enum Ask {
     Add(u64, ReplyTo<u64>),

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use binding::Binding;
-pub(crate) use probes::ProbeSockets;
+pub use probes::ProbeSockets;
 #[cfg(any(test, feature = "test-util"))]
 pub(super) use quic::quic_limits;
 use shared::Shared;
@@ -145,6 +145,10 @@ impl Endpoint {
     }
 
     /// Dials like [`dial_until`](Self::dial_until), and over TCP too if UDP gets no response.
+    ///
+    /// # Errors
+    ///
+    /// [`DialError`].
     pub async fn dial_with(
         &self,
         fallback: TcpFallback,

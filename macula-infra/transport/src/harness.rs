@@ -1,5 +1,7 @@
 //! Credentials and endpoints for tests, and a peer whose frames a test writes by hand.
 
+#![expect(clippy::unwrap_used, missing_debug_implementations, reason = "only tests use it")]
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -110,6 +112,10 @@ pub struct BarePeer {
     pub(crate) control_out: SendStream,
     pub(crate) handle: Arc<PeerHandle>,
     pub(crate) streams: IncomingStreams,
+    #[cfg_attr(
+        not(test),
+        expect(dead_code, reason = "the connection lasts as long as its endpoint")
+    )]
     pub(crate) endpoint: Endpoint,
 }
 

@@ -13,11 +13,9 @@ mod admission;
 #[doc(hidden)]
 pub mod audit;
 mod clock;
-#[doc(hidden)]
-pub mod close;
+mod close;
 mod compat;
-#[doc(hidden)]
-pub mod config;
+mod config;
 mod congestion;
 mod connection;
 mod connection_ids;
@@ -54,8 +52,7 @@ mod sockets;
 pub mod tls;
 mod tunnel;
 mod udp;
-#[doc(hidden)]
-pub mod wire;
+mod wire;
 
 pub use actor::{
     EndpointActor, EndpointActorState, EndpointFailed, EndpointParts, EndpointSlot,
@@ -78,6 +75,8 @@ pub use peer::PeerHandle;
 pub use sockets::Sockets;
 pub use tunnel::TunnelConfig;
 pub use wire::{EmptyBody, Goodbye, TWIN_HINT, Twin, UNSUPPORTED, Unsupported, kind};
+#[doc(hidden)]
+pub use {endpoint::ProbeSockets, path::ConnectionPath};
 
 #[cfg(test)]
 mod tests;

@@ -8,6 +8,11 @@
 //! short calls nor its messages, and no calls of users stop consensus. The memory for all nodes is
 //! shared [fairly](macula_core::fair_shares).
 
+#![expect(
+    clippy::module_name_repetitions,
+    reason = "the other crates of the tier use the items by their names alone"
+)]
+
 mod budget;
 mod machine;
 
@@ -162,8 +167,8 @@ impl PeerMemory {
     }
 
     /// Returns how much memory the data of the node takes, in bytes.
-    #[cfg(test)]
-    pub(crate) fn used(&self) -> usize {
+    #[cfg(any(test, feature = "harness"))]
+    pub fn used(&self) -> usize {
         self.0.budget.0.lock().used_by(self.0.peer)
     }
 }

@@ -18,6 +18,7 @@ pub struct SocketId(pub u64);
 /// Network that carries the packets of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Carrier {
+    /// A UDP socket.
     Udp,
     /// Relays.
     Overlay,
@@ -28,7 +29,9 @@ pub enum Carrier {
 /// Origin of a connection.
 #[derive(Debug)]
 pub struct ConnectionPath {
+    /// Network that carries the datagrams.
     pub carrier: Carrier,
+    /// Socket of this node.
     pub socket: SocketId,
     /// Port of the socket, if the node listens there.
     pub listening_port: Option<u16>,

@@ -33,6 +33,7 @@ pub struct PeerHandle {
     pub side: Side,
     /// Address of the peer, as this node sees it.
     pub address: SocketAddr,
+    /// Path that the connection takes.
     pub path: ConnectionPath,
     /// Addresses at which the peer announces that it can be dialled.
     pub listen: Vec<SocketAddr>,

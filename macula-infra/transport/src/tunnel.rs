@@ -42,9 +42,9 @@ const ALIAS_PREFIX: u128 = 0x0100 << 112;
 #[derive(Debug, Clone, Default)]
 pub struct TunnelConfig {
     /// True if the node accepts tunnels.
-    pub(crate) accepts: bool,
+    pub accepts: bool,
     /// Ports beside those of UDP, to listen on and to dial.
-    pub(crate) ports: Vec<u16>,
+    pub ports: Vec<u16>,
 }
 
 /// All tunnels of an endpoint, as one socket. Clones share them.

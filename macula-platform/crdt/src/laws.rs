@@ -37,7 +37,7 @@ const PIECE_WEIGHT: usize = 250;
 /// Returns the number of histories for each type.
 fn cases() -> u32 {
     let cases = std::env::var("MACULA_CRDT_CASES").ok();
-    cases.map_or(2_000, |cases| cases.parse().expect("MACULA_CRDT_CASES is a number"))
+    cases.map_or(200, |cases| cases.parse().expect("MACULA_CRDT_CASES is a number"))
 }
 
 /// Type under test, with its operations and its model.

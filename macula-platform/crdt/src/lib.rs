@@ -56,18 +56,8 @@
 //! removal without tombstones; Gonçalves, Almeida, Baquero and Fonte, *Anti-entropy without Merkle
 //! trees, deletes without tombstones* (SRDS 2017), for one context for many keys.
 
-/// Returns true if a test has planted this bug: `planted!(self.bug, ReplicationDefect::NeverLooks)`.
-///
-/// Only test builds contain the bugs and their types.
-macro_rules! planted {
-    ($found:expr, $bug:path) => {{
-        #[cfg(test)]
-        let planted = $found == Some($bug);
-        #[cfg(not(test))]
-        let planted = false;
-        planted
-    }};
-}
+#[macro_use(planted)]
+extern crate macula_platform_storage;
 
 mod actor;
 mod bucket_store;

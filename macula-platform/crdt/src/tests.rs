@@ -14,7 +14,6 @@ use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, RequestClient, RequestClientError, RequestHandler};
 use macula_core::supervision::Handle;
-use macula_core::supervision::background;
 use macula_core::supervision::{RunningTree, Supervisor, TreeOptions};
 use macula_platform_storage::harness::node;
 use macula_platform_storage::media::{FileStorage, Memory};

@@ -10,20 +10,8 @@
 //! | calls | `client`, `session`, `cycles`, `service` |
 //! | storage | `record`, `store` |
 
-#![expect(clippy::module_name_repetitions, reason = "the items are used by their names alone")]
-
-/// Returns true if a test has planted this bug: `planted!(self.bug, bug::EntityDefect::RepliesBeforeCommit)`.
-///
-/// Only test builds contain the bugs and their types.
-macro_rules! planted {
-    ($found:expr, $bug:path) => {{
-        #[cfg(test)]
-        let planted = $found == Some($bug);
-        #[cfg(not(test))]
-        let planted = false;
-        planted
-    }};
-}
+#[macro_use(planted)]
+extern crate macula_platform_storage;
 
 mod actor;
 mod address;

@@ -100,7 +100,7 @@ impl<R> RaftSlot<R> {
 
     /// Sets the member of this node.
     #[cfg(any(test, feature = "harness"))]
-    pub(crate) fn put(&self, member: Option<Arc<ConsensusNode<R>>>) {
+    pub fn put(&self, member: Option<Arc<ConsensusNode<R>>>) {
         self.0.status.store(Arc::new(member.map_or(RaftNodeStatus::Away, RaftNodeStatus::Here)));
     }
 
@@ -119,6 +119,10 @@ impl<R> RaftSlot<R> {
     }
 
     /// Founds a cluster of a member that has none, unless the node was stopped during a rebuild.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError`].
     pub async fn found(&self, member: &ConsensusNode<R>) -> Result<(), ProposeError>
     where
         R: ReplicatedState,

@@ -1,5 +1,12 @@
 //! Whole members, over a network that can be cut, in virtual time.
 
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    missing_debug_implementations,
+    reason = "only tests use it"
+)]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +29,9 @@ use crate::types::{LogId, MemberId};
 use crate::{
     Config, ConsensusNode, ConsensusNodeParts, ConsensusStartError, ProposeError, ReplicatedState,
 };
+
+/// Name of the first file of a log.
+pub const LOG: &str = "raft-0000000001.log";
 
 /// Longer than any election takes.
 pub const SETTLED: Duration = Duration::from_secs(5);

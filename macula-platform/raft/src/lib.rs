@@ -50,15 +50,12 @@ pub mod actor;
 mod admission;
 pub mod bootstrap;
 #[cfg(any(test, feature = "harness"))]
-#[doc(hidden)]
-pub mod bug;
+pub(crate) mod bug;
 mod commit_notice;
 mod compaction;
 mod compat;
-#[doc(hidden)]
-pub mod config;
-#[doc(hidden)]
-pub mod election;
+mod config;
+mod election;
 mod error;
 mod generations;
 #[cfg(any(test, feature = "harness"))]
@@ -100,5 +97,4 @@ pub fn has_log(folder: &std::path::Path) -> bool {
 }
 
 #[cfg(test)]
-#[doc(hidden)]
-pub mod tests;
+mod tests;

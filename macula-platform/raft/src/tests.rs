@@ -27,13 +27,11 @@ use bytes::Bytes;
 use macula_core::identity::{Keypair, NodeId};
 use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader as _};
 
+use super::harness::LOG;
 use super::log::{self, LogStore};
 use super::machine::ReplicatedState;
 use super::media::{FileStorage, StoreError};
 use super::types::{Command, LogId, MemberId, RaftEntry, Vote};
-
-/// Name of the first file of a log.
-pub const LOG: &str = "raft-0000000001.log";
 
 fn node() -> NodeId {
     Keypair::from_seed([1; 32]).node_id()

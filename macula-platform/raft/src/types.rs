@@ -92,7 +92,7 @@ impl Debug for MemberId {
 }
 
 /// openraft's own tests number members.
-#[cfg(test)]
+#[cfg(any(test, feature = "harness"))]
 impl From<u64> for MemberId {
     fn from(number: u64) -> Self {
         Self { node: [0; 32], incarnation: number }

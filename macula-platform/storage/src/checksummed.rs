@@ -69,6 +69,10 @@ pub fn seal_bytes(key: &[u8], body: &[u8]) -> Vec<u8> {
 }
 
 /// Verifies a row, and returns its body. `what` names the row in errors.
+///
+/// # Errors
+///
+/// [`Damage`].
 pub fn open_bytes<'a>(what: &str, key: &[u8], row: &'a [u8]) -> Result<&'a [u8], Damage> {
     let damaged = || Damage::Checksum { what: what.to_owned() };
     let (version, rest) = row.split_first().ok_or_else(damaged)?;

@@ -1,5 +1,13 @@
 //! Disks that fail, and other fixtures for the tests of the platform tier.
 
+#![expect(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    missing_debug_implementations,
+    reason = "only tests use it"
+)]
+
 pub mod counted;
 pub mod faulty;
 

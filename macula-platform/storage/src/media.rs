@@ -131,6 +131,7 @@ pub struct Pause {
 }
 
 impl Pause {
+    /// Waits, longer with each call.
     pub async fn wait(&mut self) {
         let (first, max) = RETRY;
         self.failures = self.failures.saturating_add(1);

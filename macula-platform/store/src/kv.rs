@@ -29,8 +29,7 @@
 //!                                             leases, at the leader
 //! ```
 
-#[doc(hidden)]
-pub mod client;
+pub(crate) mod client;
 pub mod command;
 mod config;
 #[cfg(any(test, feature = "harness"))]

@@ -3,18 +3,8 @@
 //! [`kv`] has the store, and [`consensus`] the supervision subtree of a voter or client. [`election`] elects leaders by
 //! leases of the store, and a [`singleton`] runs only on the node of a leader.
 
-/// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::ElectionDefect::CountsFromResponse)`.
-///
-/// Only test builds contain the bugs and their types.
-macro_rules! planted {
-    ($found:expr, $bug:path) => {{
-        #[cfg(test)]
-        let planted = $found == Some($bug);
-        #[cfg(not(test))]
-        let planted = false;
-        planted
-    }};
-}
+#[macro_use(planted)]
+extern crate macula_platform_storage;
 
 #[doc(hidden)]
 pub mod compat;

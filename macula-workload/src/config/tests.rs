@@ -221,6 +221,35 @@ fn empty_config_has_defaults_and_no_overrides() {
 }
 
 #[test]
+fn tree_without_node_reads_same_policies_as_node() {
+    let policies = r#"
+        [supervision.workload]
+        strategy = "rest_for_one"
+        intensity = 7
+        period = "2m"
+        auto_shutdown = "any_significant"
+        backoff = "none"
+        shutdown = "infinity"
+        liveness = "none"
+
+        [supervision."workload/matchmaker"]
+        restart = "transient"
+        significant = true
+        shutdown = "3s"
+        liveness = "1500ms"
+        backoff = { initial = "100ms", max = "10s", jitter = 0.2, reset_after = "1h" }
+    "#;
+    for key in super::supervision::SECTION.names() {
+        assert!(policies.contains(&format!(" {key} = ")), "the test lacks the key {key}");
+    }
+    let tables: BTreeMap<String, macula_supervision::Overrides> = toml::from_str(policies).unwrap();
+    assert_eq!(
+        load(policies, &[], &[]).unwrap().overrides(&tree()).unwrap(),
+        tables["supervision"]
+    );
+}
+
+#[test]
 fn later_layers_override_single_keys() {
     let file = "
         [node]

@@ -242,7 +242,10 @@ fn directives(text: &str) -> Vec<String> {
 fn targets(directives: &[String]) -> Result<Targets, String> {
     let names_library = directives.iter().any(|directive| directive.starts_with("openraft"));
     let default = (!names_library).then_some(LIBRARY_DEFAULT);
-    let moved = directives.iter().flat_map(|directive| in_subject_crates(directive));
+    // Of two directives with the same target, the later one counts.
+    let mut general_first: Vec<_> = directives.iter().collect();
+    general_first.sort_by_key(|directive| directive.contains("::"));
+    let moved = general_first.into_iter().flat_map(|directive| in_subject_crates(directive));
     let directives: Vec<String> =
         default.map(str::to_owned).into_iter().chain(moved).chain(directives.to_vec()).collect();
     directives.join(",").parse::<Targets>().map_err(|error| error.to_string())
@@ -266,7 +269,8 @@ fn in_subject_crates(directive: &str) -> Vec<String> {
     let as_module = subjects.iter().map(|subject| format!("{prefix}_{subject}::{module}"));
     // The root of the crate `nat` has the module `nat`, and is not that module.
     let as_root = (!module.starts_with("nat")).then(|| format!("{prefix}_{module}"));
-    as_module.chain(as_root).collect()
+    let storage = directive.strip_prefix("macula_platform::raft").map(|rest| format!("macula_platform_storage{rest}"));
+    as_module.chain(as_root).chain(storage).collect()
 }
 
 /// Returns the text after the end of a span.
@@ -290,6 +294,9 @@ mod tests {
         for (module, target, other) in [
             ("macula_core", "macula_supervision::context", "macula_infra_peers::pool"),
             ("macula_core::supervision", "macula_supervision::context", "macula_core::os"),
+            ("macula_platform::raft", "macula_platform_storage::media", "macula_platform_crdt"),
+            ("macula_core=info,macula_core::supervision", "macula_supervision", "macula_core::os"),
+            ("macula_core::supervision=debug,macula_core=info,x", "macula_supervision", "macula_core"),
             ("macula_infra", "macula_infra_pubsub::actor", "macula_platform_raft::log"),
             (
                 "macula_infra::dht",

@@ -98,6 +98,7 @@ pub fn declared() -> impl Iterator<Item = &'static Metric> {
     macula_infra::metrics::all()
         .chain(macula_platform::metrics::all())
         .chain(supervision::METRICS)
+        .chain(macula_core::metrics::tree::METRICS)
         .chain(runtime::METRICS)
         .chain(admin::METRICS)
         .chain(crate::health::METRICS)

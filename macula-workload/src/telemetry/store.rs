@@ -9,6 +9,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::metrics::tree::CHILD;
 use metrics::atomics::AtomicU64;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Label, SharedString};
 use metrics_exporter_prometheus::LabelSet;
@@ -19,9 +20,6 @@ use metrics_util::registry::{Registry, Storage};
 use parking_lot::Mutex;
 
 use super::buckets::{BucketCounts, bounds_of};
-
-/// Label with the path of an actor. Its series ends with the actor.
-pub(super) const CHILD: &str = "child";
 
 /// Value of [`CHILD`] for actors without a series of their own.
 pub(super) const OTHER_CHILDREN: &str = "other";

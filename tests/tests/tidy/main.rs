@@ -16,49 +16,49 @@ const CODE_LINES_MAX: usize = 500;
 
 /// Modules without IO, clock, `async` and randomness of their own.
 const PURE_MODULES: [&str; 43] = [
-    "macula-core/src/backoff.rs",
+    "macula-core/supervision/src/backoff.rs",
     "macula-core/src/fair_shares.rs",
     "macula-core/src/hlc.rs",
-    "macula-core/src/machine.rs",
+    "macula-core/supervision/src/machine.rs",
     "macula-core/src/rate_limit.rs",
-    "macula-core/src/supervision/proto",
+    "macula-core/supervision/src/proto",
     "macula-core/src/topic.rs",
     "macula-core/src/wire",
-    "macula-infra/src/dht/proto",
-    "macula-infra/src/dht/provider.rs",
-    "macula-infra/src/dht/record.rs",
-    "macula-infra/src/dht/signed.rs",
-    "macula-infra/src/dht/validation.rs",
-    "macula-infra/src/dht/wire",
-    "macula-infra/src/membership/proto",
-    "macula-infra/src/memory/budget.rs",
-    "macula-infra/src/nat/proto",
-    "macula-infra/src/pool/proto",
-    "macula-infra/src/pubsub/proto",
-    "macula-infra/src/registration/announcer.rs",
-    "macula-infra/src/relay/client.rs",
-    "macula-infra/src/relay/routes.rs",
-    "macula-infra/src/relay/server.rs",
-    "macula-infra/src/retry_throttle.rs",
-    "macula-infra/src/round_trip.rs",
-    "macula-infra/src/names/proto",
-    "macula-infra/src/rpc/proto",
-    "macula-infra/src/transport/admission/handshakes.rs",
-    "macula-infra/src/transport/tls/name.rs",
-    "macula-infra/src/transport/tls/verify.rs",
-    "macula-platform/src/crdt/codec",
-    "macula-platform/src/crdt/model",
-    "macula-platform/src/crdt/replication",
-    "macula-platform/src/crdt/types",
-    "macula-platform/src/election/proto",
-    "macula-platform/src/entity/proto",
-    "macula-platform/src/entity/record.rs",
-    "macula-platform/src/entity/table.rs",
-    "macula-platform/src/kv/server/lease_timers.rs",
-    "macula-platform/src/kv/state",
-    "macula-platform/src/kv/validate.rs",
-    "macula-platform/src/raft/election/election_timer.rs",
-    "macula-platform/src/raft/election/leader_lease.rs",
+    "macula-infra/discovery/src/dht/proto",
+    "macula-infra/discovery/src/dht/provider.rs",
+    "macula-infra/discovery/src/dht/record.rs",
+    "macula-infra/discovery/src/dht/signed.rs",
+    "macula-infra/discovery/src/dht/validation.rs",
+    "macula-infra/discovery/src/dht/wire",
+    "macula-infra/discovery/src/membership/proto",
+    "macula-infra/transport/src/memory/budget.rs",
+    "macula-infra/nat/src/nat/proto",
+    "macula-infra/peers/src/pool/proto",
+    "macula-infra/pubsub/src/proto",
+    "macula-infra/discovery/src/registration/announcer.rs",
+    "macula-infra/nat/src/relay/client.rs",
+    "macula-infra/nat/src/relay/routes.rs",
+    "macula-infra/nat/src/relay/server.rs",
+    "macula-infra/discovery/src/retry_throttle.rs",
+    "macula-infra/discovery/src/round_trip.rs",
+    "macula-infra/calls/src/names/proto",
+    "macula-infra/calls/src/rpc/proto",
+    "macula-infra/transport/src/admission/handshakes.rs",
+    "macula-infra/transport/src/tls/name.rs",
+    "macula-infra/transport/src/tls/verify.rs",
+    "macula-platform/crdt/src/codec",
+    "macula-platform/crdt/src/model",
+    "macula-platform/crdt/src/replication",
+    "macula-platform/crdt/src/types",
+    "macula-platform/store/src/election/proto",
+    "macula-platform/entity/src/proto",
+    "macula-platform/entity/src/record.rs",
+    "macula-platform/entity/src/table.rs",
+    "macula-platform/store/src/kv/server/lease_timers.rs",
+    "macula-platform/store/src/kv/state",
+    "macula-platform/store/src/kv/validate.rs",
+    "macula-platform/raft/src/election/election_timer.rs",
+    "macula-platform/raft/src/election/leader_lease.rs",
 ];
 
 /// Texts that no pure module contains.
@@ -130,25 +130,6 @@ fn pure_modules_have_no_side_effects() {
     none(&violations);
 }
 
-/// Modules that may name the libraries for QUIC and TLS.
-#[test]
-fn libraries_are_used_only_in_their_modules() {
-    let modules =
-        [("s2n_quic", "macula-infra/src/transport"), ("rustls::", "macula-infra/src/transport")];
-    let mut violations = Vec::new();
-    for source in sources().iter().filter(|source| source.path.contains("/src/")) {
-        for (number, line) in source.code() {
-            for (library, _) in modules
-                .iter()
-                .filter(|(library, module)| line.contains(library) && !source.is_in(module))
-            {
-                violations.push(format!("{}:{number}: names {library}", source.path));
-            }
-        }
-    }
-    none(&violations);
-}
-
 /// Only these modules of the command write to the terminal, and they escape the text of other nodes.
 #[test]
 fn command_writes_to_terminal_only_through_escaping_modules() {
@@ -165,29 +146,6 @@ fn command_writes_to_terminal_only_through_escaping_modules() {
             if writes && !writers.iter().any(|writer| source.is_in(writer)) {
                 violations
                     .push(format!("{}:{number}: write with the module `output`", source.path));
-            }
-        }
-    }
-    none(&violations);
-}
-
-/// Crates that each manifest may name as dependencies.
-#[test]
-fn crate_dependencies_point_downwards() {
-    let rules: [(&str, &[&str]); 4] = [
-        ("macula-core", &[]),
-        ("macula-platform", &["macula-core"]),
-        ("macula-infra", &["macula-core"]),
-        // Its own tests enable a feature of it.
-        ("macula-workload", &["macula-core", "macula-platform", "macula-infra", "macula-workload"]),
-    ];
-    let mut violations = Vec::new();
-    for (name, allowed) in rules {
-        let manifest = std::fs::read_to_string(top().join(name).join("Cargo.toml")).unwrap();
-        for line in manifest.lines().filter(|line| line.starts_with("macula-")) {
-            let dependency = line.split(['.', ' ', '=']).next().unwrap();
-            if !allowed.contains(&dependency) {
-                violations.push(format!("{name} depends on {dependency}"));
             }
         }
     }

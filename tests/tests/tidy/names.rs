@@ -8,6 +8,18 @@ use macula_tests::sources::{Source, none, sources};
 /// The most files that may import each other, directly or through other files.
 const CYCLE_FILES_MAX: usize = 3;
 
+/// Crates whose root is one subsystem. Cargo refuses cycles between crates.
+const SINGLE_SUBSYSTEMS: [&str; 8] = [
+    "macula-core/supervision",
+    "macula-infra/pubsub",
+    "macula-infra/transport",
+    "macula-platform/crdt",
+    "macula-platform/entity",
+    "macula-platform/raft",
+    "macula-workload/bench",
+    "macula-workload/demo",
+];
+
 /// Names that a type of each subsystem may have.
 const SHARED_NAMES: [&str; 21] = [
     "Action", "Args", "Builder", "Client", "Command", "Config", "Effects", "Error", "Event",
@@ -101,13 +113,13 @@ fn doc_comments_begin_with_their_subject() {
 
 /// Returns a line for each import cycle of more than `len_max` modules, and a line for each module
 /// in it.
-fn import_cycles(uses_of: impl Fn(&Crate) -> Uses, len_max: usize) -> Vec<String> {
+fn import_cycles(uses_of: impl Fn(&Crate) -> Uses, len_max: usize, exempt: &[&str]) -> Vec<String> {
     let (sources, mut lines) = (sources(), Vec::new());
     let crates = crates(&sources);
     assert!(crates.len() >= 5, "{:?}", crates.keys());
-    for (folder, of_crate) in &crates {
+    for (folder, of_crate) in crates.iter().filter(|(folder, _)| !exempt.contains(folder)) {
         let uses = uses_of(of_crate);
-        assert!(uses.len() > 2, "{folder}: {uses:?}");
+        assert!(uses.len() > 1, "{folder}: {uses:?}");
         for cycle in cycles(&uses).iter().filter(|cycle| cycle.len() > len_max) {
             lines.push(format!("{folder}: import cycle of {} modules", cycle.len()));
             for (module, used) in uses.iter().filter(|(module, _)| cycle.contains(module.as_str()))
@@ -122,10 +134,10 @@ fn import_cycles(uses_of: impl Fn(&Crate) -> Uses, len_max: usize) -> Vec<String
 
 #[test]
 fn subsystems_have_no_import_cycles() {
-    none(&import_cycles(Crate::subsystems, 1));
+    none(&import_cycles(Crate::subsystems, 1, &SINGLE_SUBSYSTEMS));
 }
 
 #[test]
 fn files_have_no_large_import_cycles() {
-    none(&import_cycles(Crate::files, CYCLE_FILES_MAX));
+    none(&import_cycles(Crate::files, CYCLE_FILES_MAX, &[]));
 }

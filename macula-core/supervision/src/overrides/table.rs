@@ -18,7 +18,8 @@ impl<'de> Deserialize<'de> for Overrides {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut overrides = Self::default();
         for (name, table) in BTreeMap::<String, PolicyTable>::deserialize(deserializer)? {
-            let path = Path::parse_pattern(&name)
+            // An empty name would be the path of the root, which has a name of its own.
+            let path = Path::parse_pattern(if name.is_empty() { "/" } else { &name })
                 .map_err(|error| de::Error::custom(format!("{name:?} is not a path: {error}")))?;
             if overrides.policies.contains_key(&path) {
                 return Err(de::Error::custom(format!("the path {path} has two tables")));
@@ -172,6 +173,7 @@ mod tests {
             ("[a]\nliveness = '3'", r#"or "none""#),
             ("[a]\nbackoff = '1s'", "expected a table such as"),
             ("[a]\nbackoff = { first = '1s' }", "unknown field `first`"),
+            ("['']", "is not a path"),
             ("['a//b']", "is not a path"),
             ("[a]\n['root/a']", "the path a has two tables"),
         ] {

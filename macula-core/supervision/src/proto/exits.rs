@@ -304,7 +304,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             self.outputs.push_back(Output::KeepFailures { key, failures });
         }
         self.event(key, LifecycleChange::Restarting { delay_ms: millis(delay) });
-        self.set_fate(key, ChildFate::Restarting);
+        self.set_next_state(key, ChildFate::Restarting);
         if self.join_group(key) {
             return;
         }
@@ -437,13 +437,13 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     /// Removes a child that is down from the list, unless its spec is kept.
-    fn release_child(&mut self, key: ChildKey, fate: ChildFate) {
+    fn release_child(&mut self, key: ChildKey, next: ChildFate) {
         let temporary =
             self.children.get(&key).is_some_and(|child| child.policy.restart == Restart::Temporary);
         if temporary || self.dynamic {
             self.remove(key);
         } else {
-            self.set_fate(key, fate);
+            self.set_next_state(key, next);
         }
     }
 }

@@ -198,7 +198,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         {
             self.deferred.push_back((key, child.incarnation, reason));
         }
-        self.set_fate(key, ChildFate::Restarting);
+        self.set_next_state(key, ChildFate::Restarting);
         self.group_member_done(now, key);
     }
 
@@ -206,7 +206,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     pub(super) fn abandon_group_of(&mut self, now: Instant, cause: ChildKey) {
         let Some(group) = self.group.take_if(|group| group.cause == Some(cause)) else { return };
         for key in group.starting {
-            self.set_fate(key, ChildFate::Down);
+            self.set_next_state(key, ChildFate::Down);
         }
         self.decide_deferred(now);
     }

@@ -87,7 +87,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             let Some(child) = self.children.get_mut(&key) else { return };
             child.become_down(key, &mut self.timers, &mut self.live);
             self.reply_to_waiters(key);
-            self.set_fate(key, ChildFate::Down);
+            self.set_next_state(key, ChildFate::Down);
             self.advance_shutdown(now);
         }
     }
@@ -146,9 +146,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
         self.phase = Phase::Ended;
         for key in self.children.keys().copied().collect::<Vec<_>>() {
-            let fate = if self.dynamic { ChildFate::Gone } else { ChildFate::Down };
+            let next = if self.dynamic { ChildFate::Gone } else { ChildFate::Down };
             self.reply_to_waiters(key);
-            self.set_fate(key, fate);
+            self.set_next_state(key, next);
         }
         self.outputs.push_back(Output::Finish(reason));
     }
@@ -195,7 +195,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 if gone {
                     self.remove(key);
                 } else {
-                    self.set_fate(key, ChildFate::Down);
+                    self.set_next_state(key, ChildFate::Down);
                 }
                 self.reply(ticket, AdminReply::Done);
                 if waited {
@@ -252,7 +252,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Starts a child again that was stopped for a requested restart.
     pub(super) fn start_again(&mut self, now: Instant, key: ChildKey, reason: &ExitReason) {
         self.event(key, LifecycleChange::Stopped { reason: reason.clone() });
-        self.set_fate(key, ChildFate::Restarting);
+        self.set_next_state(key, ChildFate::Restarting);
         self.reply_to_waiters(key);
         if self.restarts_alone() || !self.is_group_idle() {
             self.start(now, key, StartCause::Restart);

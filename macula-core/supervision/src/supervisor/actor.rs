@@ -116,25 +116,25 @@ impl SupervisorEffects {
         self.children.get(&key)?.running.get()
     }
 
-    /// Sets the fate of a stopped child. A child that ends with its supervisor is restarted with
+    /// Sets the next state of a stopped child. A child that ends with its supervisor is restarted with
     /// it, unless only this incarnation listed it. The supervisor's own record passes on the
-    /// supervisor's fate.
-    fn set_fate(&mut self, key: ChildKey, fate: ChildFate) {
+    /// supervisor's next state.
+    fn set_next_state(&mut self, key: ChildKey, next: ChildFate) {
         let Some(child) = self.children.get(&key) else { return };
-        let fate = match fate {
-            ChildFate::Gone | ChildFate::Down if self.ending => self.fate_after_end(child),
-            fate => fate,
+        let next = match next {
+            ChildFate::Gone | ChildFate::Down if self.ending => self.state_after_end(child),
+            next => next,
         };
-        child.record.set_fate(fate);
-        if fate == ChildFate::Gone
+        child.record.set_next_state(next);
+        if next == ChildFate::Gone
             && let Some(child) = self.children.remove(&key)
         {
             self.record.children.remove(&child.id);
         }
     }
 
-    /// Returns the fate of a child after the end of its supervisor.
-    fn fate_after_end(&self, child: &ChildEntry) -> ChildFate {
+    /// Returns the next state of a child after the end of its supervisor.
+    fn state_after_end(&self, child: &ChildEntry) -> ChildFate {
         if self.record.children.contains(&child.id) {
             ChildFate::Restarting
         } else {
@@ -246,7 +246,7 @@ impl Effects<SupervisorMachine<Launcher>> for SupervisorEffects {
                     inputs.push_unbounded(Input::Pulse { key, incarnation, liveness_count });
                 }
             }
-            Output::Settle { key, fate } => self.set_fate(key, fate),
+            Output::Settle { key, fate: next } => self.set_next_state(key, next),
             Output::Reply { ticket, reply } => self.reply(ticket, reply),
             Output::Report { context, reason, child } => self.report(context, reason, &child),
             Output::Event { id, incarnation, change } => self.event(id, incarnation, change),
@@ -275,7 +275,7 @@ impl Drop for SupervisorEffects {
         // The guard is dropped only with the last child, when a kill can no longer be recognized.
         self.guard.end.record(self.guard.presumed_reason());
         for child in self.children.values() {
-            child.record.set_fate(self.fate_after_end(child));
+            child.record.set_next_state(self.state_after_end(child));
             if let Some(running) = child.running.get() {
                 running.cell.kill();
             }

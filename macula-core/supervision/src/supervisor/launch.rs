@@ -87,7 +87,7 @@ impl Supervisor {
             let (record, tree) = (Arc::clone(&record), Arc::clone(&tree));
             Box::new(move |reason, _started| {
                 // A root has no supervisor that would restart it.
-                record.set_fate(ChildFate::Down);
+                record.set_next_state(ChildFate::Down);
                 tree.close();
                 sender.send_replace(Some(reason));
             })

@@ -82,17 +82,17 @@ impl ChildRecord for SupervisorRecord {
         self.change.notify_waiters();
     }
 
-    fn set_fate(&self, fate: ChildFate) {
+    fn set_next_state(&self, next: ChildFate) {
         let mut state = self.state.lock();
         state.decided = true;
-        state.status.set_fate(fate);
+        state.status.set_next_state(next);
         drop(state);
-        if fate != ChildFate::Restarting {
+        if next != ChildFate::Restarting {
             for child in self.children.in_order() {
-                child.launcher.record().set_fate(fate);
+                child.launcher.record().set_next_state(next);
             }
         }
-        if fate == ChildFate::Gone
+        if next == ChildFate::Gone
             && let Some((path, tree)) = self.position.with_tree()
         {
             tree.remove_supervisor(&path);

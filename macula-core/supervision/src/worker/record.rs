@@ -346,12 +346,12 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
         self.change.notify_waiters();
     }
 
-    fn set_fate(&self, fate: ChildFate) {
+    fn set_next_state(&self, next: ChildFate) {
         let mut state = self.state.lock();
-        if !state.status.set_fate(fate) {
+        if !state.status.set_next_state(next) {
             return;
         }
-        let dead = state.truncate_queue(if fate == ChildFate::Restarting { usize::MAX } else { 0 });
+        let dead = state.truncate_queue(if next == ChildFate::Restarting { usize::MAX } else { 0 });
         drop(state);
         self.discard(dead, DeadLetterReason::Ended);
         self.change.notify_waiters();

@@ -254,5 +254,7 @@ impl CachedName {
     }
 }
 
+#[cfg(any(test, feature = "harness"))]
+mod harness;
 #[cfg(test)]
 mod tests;

@@ -55,7 +55,8 @@ impl PartialEq for Context {
 impl Eq for Context {}
 
 impl Context {
-    pub(super) const fn new(caller: NodeId, deadline: Instant, headers: Headers) -> Self {
+    #[doc(hidden)]
+    pub const fn new(caller: NodeId, deadline: Instant, headers: Headers) -> Self {
         Self { caller, deadline, headers, depth: 0, service: None }
     }
 

@@ -254,7 +254,8 @@ impl CallError {
     }
 
     /// Converts the error to its wire type.
-    pub(crate) fn to_wire(&self) -> CallFailure {
+    #[doc(hidden)]
+    pub fn to_wire(&self) -> CallFailure {
         let (code, text) = match self {
             Self::Refused(CallRefusal::Busy(text)) => (code::BUSY, text.clone()),
             Self::Refused(CallRefusal::Overloaded(text)) => (code::OVERLOADED, text.clone()),

@@ -12,7 +12,7 @@ macula_core::metrics! {
     /// Duration of calls of remote actors.
     pub Histogram CALL_DURATION = "macula_remote_call_duration_seconds";
     /// Calls of other nodes, by outcome: taken by the actor, or the reason of the refusal.
-    pub(super) Counter QUESTIONS = "macula_remote_questions_total";
+    pub Counter QUESTIONS = "macula_remote_questions_total";
 }
 
 /// Handles of the metrics that each call changes. A lookup by name for each call costs 4 % of the rate of calls.

@@ -16,13 +16,16 @@ use super::serve::ServiceRegistry;
 /// Dependencies of callers: the connections of the node, and the names that it serves itself.
 #[derive(Debug, Clone)]
 pub struct CallContext {
+    /// Connections of this node.
     pub pool: Pool,
+    /// Names that this node serves.
     pub served: ServiceRegistry,
     /// Actor that makes connections. It is restarted until the node has stopped.
     pub policy: Handle<Wake>,
     /// Source of the nodes that are gone.
     pub membership: Membership,
-    pub(crate) metrics: Arc<CallMetrics>,
+    /// Metrics of calls to actors.
+    pub metrics: Arc<CallMetrics>,
 }
 
 impl CallContext {
@@ -30,6 +33,7 @@ impl CallContext {
         self.pool.node()
     }
 
+    /// Returns the maximum length of a request or response, in bytes.
     pub fn body_len_max(&self) -> usize {
         self.pool.limits().body_len_max
     }
@@ -57,8 +61,10 @@ impl CallContext {
 /// ```
 #[derive(Debug, Clone)]
 pub struct Remote {
-    pub(crate) calling: CallContext,
-    pub(crate) node: NodeId,
+    #[doc(hidden)]
+    pub calling: CallContext,
+    #[doc(hidden)]
+    pub node: NodeId,
 }
 
 impl Remote {

@@ -37,16 +37,18 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Target and options of an outbound call.
 #[derive(Debug, Clone)]
 pub struct OutboundCall {
-    pub(crate) remote: Remote,
+    /// Node that is called.
+    pub remote: Remote,
     /// Name under which the actor is served.
-    pub(crate) name: Arc<str>,
-    pub(crate) headers: Headers,
+    pub name: Arc<str>,
+    /// Headers of the request.
+    pub headers: Headers,
     /// Timeout of the call.
-    pub(crate) timeout: Duration,
+    pub timeout: Duration,
     /// True if the call waits for capacity on the connection.
-    pub(crate) waits_for_capacity: bool,
+    pub waits_for_capacity: bool,
     /// True if the call waits until the node can be reached.
-    pub(crate) waits: bool,
+    pub waits: bool,
 }
 
 /// Encodes a request.

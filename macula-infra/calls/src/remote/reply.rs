@@ -76,6 +76,7 @@ pub(super) fn accepted_requests() -> Counter {
 }
 
 /// Inbound request, until its response.
+#[expect(missing_debug_implementations, reason = "only the crates of this tier use it")]
 pub struct InboundCall {
     parts: InboundCallParts,
     has_response: AtomicBool,

@@ -113,7 +113,9 @@ fn not_served(name: &str) -> CallError {
 }
 
 /// Encoded inbound request.
+#[expect(missing_debug_implementations, reason = "only the crates of this tier use it")]
 pub struct InboundRequest {
+    /// State of the call, which takes the response.
     pub call: Arc<InboundCall>,
     body: Bytes,
     limits: Limits,
@@ -350,6 +352,7 @@ impl Drop for ServiceRegistration {
 }
 
 impl ServiceRegistry {
+    /// Creates an empty registry.
     pub fn new(access: Authorizer, quota: ProviderQuota) -> Self {
         Self(Arc::new(ServiceTable {
             access,
@@ -449,6 +452,7 @@ impl ServiceRegistry {
         self.0.drain.is_draining()
     }
 
+    /// Returns the signal of the drain of this node.
     pub fn drain_signal(&self) -> &DrainSignal {
         &self.0.drain
     }
@@ -465,6 +469,7 @@ impl ServiceRegistry {
         }
     }
 
+    /// Returns the number of calls that were refused for lack of capacity.
     pub fn overloaded_calls(&self) -> u64 {
         self.0.overloaded.load(Ordering::Relaxed)
     }
@@ -513,6 +518,10 @@ impl ServiceRegistry {
     }
 
     /// Serves the handler of an actor, if the name is valid.
+    ///
+    /// # Errors
+    ///
+    /// [`ServeError`].
     pub fn serve_actor(
         &self,
         name: &str,
@@ -611,7 +620,7 @@ impl ServiceRegistry {
     /// # Errors
     ///
     /// [`CallError::Unavailable`] if nothing is served under the name, or the actor is not running.
-    pub(super) fn watch(
+    pub fn watch(
         &self,
         name: &str,
         incarnation: Option<u64>,

@@ -39,7 +39,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::options::{CallOptions, Options};
-use super::proto::flow::WINDOW;
+#[doc(hidden)]
+pub use super::proto::flow::{CreditGrant, WINDOW};
 use crate::names::{CallPolicy, CallTarget, NamedCall, Resolver};
 use crate::remote::{
     CallError, CallHandler, CallRefusal, Context, decode, nested_depth, respond, send_frame,

@@ -15,11 +15,11 @@ use super::round::{BootstrapParts, SeedState};
 
 /// End of a round: the number of consecutive rounds without members, or `None` if the round panicked.
 #[derive(Debug)]
-pub struct RoundEnded(Option<u32>);
+pub(crate) struct RoundEnded(Option<u32>);
 
 /// Actor that runs the discovery rounds.
 #[derive(Debug)]
-pub struct Bootstrap;
+pub(crate) struct Bootstrap;
 
 /// Creates the worker. `entropy` creates the RNG of each incarnation.
 ///
@@ -29,13 +29,13 @@ pub struct Bootstrap;
 pub fn worker(
     parts: BootstrapParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
-) -> Result<Worker<Bootstrap>, InvalidId> {
+) -> Result<Worker<impl Actor>, InvalidId> {
     Worker::new("bootstrap", move || (Bootstrap, (parts.clone(), entropy())))
 }
 
 /// State of one incarnation. A round in progress is aborted with it.
 #[derive(Debug)]
-pub struct State {
+pub(crate) struct State {
     parts: BootstrapParts,
     entropy: SeededRng,
     seeds: Arc<Mutex<SeedState>>,

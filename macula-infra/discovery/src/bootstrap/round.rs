@@ -40,8 +40,11 @@ const HOST_DELAY: Duration = Duration::from_millis(250);
 /// Dependencies of the rounds.
 #[derive(Debug, Clone)]
 pub struct BootstrapParts {
+    /// Settings of the service.
     pub config: Config,
+    /// Connections of this node.
     pub pool: Pool,
+    /// Handle to the membership.
     pub membership: Membership,
     /// Addresses of this node.
     pub own: Vec<SocketAddr>,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
+use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts, Wake};
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::path::InvalidId;
@@ -17,6 +17,7 @@ use macula_infra_peers::actor_inbox::AttachGuard;
 use macula_infra_peers::outbound::{FrameSender, OutgoingFrame};
 use macula_infra_transport::contact::Contact;
 use macula_infra_transport::lane::Lane;
+use ractor::Actor;
 use tokio::task::JoinSet;
 
 use super::client::Dht;
@@ -47,15 +48,18 @@ const DRIFT_MAX: Duration = Duration::from_millis(500);
 /// Minimum difference that shows that the clock was set, and did not only drift.
 const SET_MIN: Duration = Duration::from_secs(1);
 
-/// Actor that runs the state machine.
-pub(crate) type DhtActor = MachineActor<Kademlia, DhtEffects, TokioClock>;
-
 /// Dependencies of the actor.
+#[expect(missing_debug_implementations, reason = "the parts only go to `worker`")]
 pub struct DhtParts {
+    /// Handle that the actor serves.
     pub dht: Dht,
+    /// Sender of frames to other nodes.
     pub frames: FrameSender,
+    /// Contact of this node.
     pub own: Contact,
+    /// Server or client.
     pub mode: DhtMode,
+    /// Settings of the service.
     pub config: Config,
     /// Returns the current members of the mesh.
     pub members: Box<dyn Fn() -> Vec<Contact> + Send + Sync>,
@@ -69,7 +73,7 @@ pub struct DhtParts {
 pub fn worker(
     parts: DhtParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
-) -> Result<Worker<DhtActor>, InvalidId> {
+) -> Result<Worker<impl Actor<Msg = Wake>>, InvalidId> {
     parts.dht.publications().lock().count_max = parts.config.published.count_max;
     let parts = Arc::new(parts);
     Worker::with("dht", move |_: &_| {
@@ -148,7 +152,7 @@ async fn follow_clock(dht: Dht) {
 }
 
 /// Output handler of the DHT.
-pub struct DhtEffects {
+pub(crate) struct DhtEffects {
     dht: Dht,
     frames: FrameSender,
     saved_at: Instant,

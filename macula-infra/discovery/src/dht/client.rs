@@ -158,7 +158,8 @@ impl Dht {
         &self.0.published
     }
 
-    pub(crate) fn actor(&self) -> &ActorSender<Input> {
+    #[doc(hidden)]
+    pub fn actor(&self) -> &ActorSender<Input> {
         &self.0.actor
     }
 

@@ -43,9 +43,12 @@ pub(super) const fn undelivered(id: RequestId) -> Input {
 /// Opens a session on each connection.
 #[derive(Debug, Clone)]
 pub struct DhtService {
-    pub(crate) dht: Dht,
-    pub(crate) book: AddressBook,
-    pub(crate) access: Authorizer,
+    /// Handle to the DHT.
+    pub dht: Dht,
+    /// Addresses of other nodes.
+    pub book: AddressBook,
+    /// Access rules of this node.
+    pub access: Authorizer,
 }
 
 impl ProtocolHandler for DhtService {

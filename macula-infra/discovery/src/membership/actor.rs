@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
+use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts, Wake};
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::path::InvalidId;
@@ -18,6 +18,7 @@ use macula_infra_peers::pool::metrics::remembered;
 use macula_infra_transport::TWIN_HINT;
 use macula_infra_transport::contact::Contact;
 use macula_infra_transport::lane::Lane;
+use ractor::Actor;
 
 use super::client::Membership;
 use super::config::Config;
@@ -34,21 +35,26 @@ const INBOX_LEN_MAX: usize = 16_384;
 /// Interval at which all services forget the nodes that the membership no longer remembers.
 const FORGET_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Actor that runs the state machine of the membership.
-pub(crate) type MembershipActor = MachineActor<Swim, MembershipEffects, TokioClock>;
-
 /// Dependencies of the membership actor.
+#[expect(missing_debug_implementations, reason = "the parts only go to `worker`")]
 pub struct MembershipParts {
+    /// Handle to the membership.
     pub membership: Membership,
+    /// Sender of frames to other nodes.
     pub frames: FrameSender,
+    /// Contact of this node.
     pub contact: Contact,
+    /// Incarnation of this node.
     pub incarnation: u64,
     /// Called with the new incarnation of this node if the mesh knew a later one than its own.
     pub on_exceeded: IncarnationListener,
+    /// Role of this node in the mesh.
     pub role: MemberRole,
     /// Name of the node.
     pub name: Option<Arc<str>>,
+    /// Settings of the service.
     pub config: Config,
+    /// Function that gets each event.
     pub listener: Listener,
 }
 
@@ -68,7 +74,7 @@ pub(crate) type IncarnationListener = Arc<dyn Fn(u64) + Send + Sync>;
 pub fn worker(
     parts: MembershipParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
-) -> Result<Worker<MembershipActor>, InvalidId> {
+) -> Result<Worker<impl Actor<Msg = Wake>>, InvalidId> {
     *parts.membership.0.own.lock() = Some((parts.contact.addresses.clone(), parts.role));
     Worker::with("membership", move |_: &_| {
         let MembershipParts { membership, contact, name, .. } = &parts;
@@ -122,7 +128,7 @@ pub fn worker(
 }
 
 /// Effects of the membership state machine.
-pub struct MembershipEffects {
+pub(crate) struct MembershipEffects {
     membership: Membership,
     frames: FrameSender,
     /// Events since the members were last observed.

@@ -10,6 +10,7 @@ use macula_core::network::NameStoreError;
 use macula_core::path::InvalidId;
 use macula_core::supervision::{Start, Worker};
 use macula_infra_peers::actor_inbox::AttachGuard;
+use ractor::Actor;
 use tokio::task::JoinSet;
 
 use super::announcer::{Input, Output, RegistrationSync};
@@ -18,15 +19,15 @@ use super::{Progress, RegisteredNames};
 /// Timeout of a directory operation.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Actor that runs the state machine.
-pub(crate) type AnnouncerActor = MachineActor<RegistrationSync, RegistrationEffects, TokioClock>;
-
 /// Creates the worker with an id.
 ///
 /// # Errors
 ///
 /// If the id is invalid.
-pub fn worker(id: &str, announced: RegisteredNames) -> Result<Worker<AnnouncerActor>, InvalidId> {
+pub fn worker(
+    id: &str,
+    announced: RegisteredNames,
+) -> Result<Worker<impl Actor + use<>>, InvalidId> {
     Worker::with(id, move |_: &_| {
         // Unbounded: the number of changes is limited by the calls of the components that own the
         // names.
@@ -45,7 +46,7 @@ pub fn worker(id: &str, announced: RegisteredNames) -> Result<Worker<AnnouncerAc
 
 /// Output handler. Operations in progress are aborted when the actor stops.
 #[derive(Debug)]
-pub struct RegistrationEffects {
+pub(crate) struct RegistrationEffects {
     announced: RegisteredNames,
     operations: JoinSet<()>,
     _attached: AttachGuard<Input>,

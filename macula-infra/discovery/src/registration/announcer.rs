@@ -34,7 +34,7 @@ pub enum RegistrationChange {
 
 /// Input of the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Input {
+pub(crate) enum Input {
     /// A name has changed.
     Change(RegistrationChange),
     /// A directory operation has ended.
@@ -48,7 +48,7 @@ pub enum Input {
 
 /// Directory operation to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Output {
+pub(crate) enum Output {
     /// Publish that this node serves the name.
     Announce(Arc<str>),
     /// Withdraw the name.
@@ -76,7 +76,7 @@ struct NameSyncState {
 
 /// Names of this node, and their state in the directory.
 #[derive(Debug, Default)]
-pub struct RegistrationSync {
+pub(crate) struct RegistrationSync {
     names: BTreeMap<Arc<str>, NameSyncState>,
     /// Names that may need a directory operation, first in, first out.
     queue: VecDeque<Arc<str>>,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
+use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts, Wake};
 use macula_core::identity::NodeId;
 use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
@@ -21,6 +21,7 @@ use macula_infra_transport::lane::Lane;
 use macula_infra_transport::overlay::Overlay;
 use macula_infra_transport::{Endpoint, SocketId, Sockets};
 use parking_lot::Mutex;
+use ractor::Actor;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -40,17 +41,20 @@ const PROBES: TokenRate = TokenRate { per_s: 2_000, burst: 2_000 };
 /// Number of datagrams of one dial-back, since one may be lost.
 const DIAL_BACKS: usize = 2;
 
-/// Actor that runs the state machine.
-pub(crate) type NatActor = MachineActor<Traversal, NatEffects, TokioClock>;
-
 /// Dependencies of the actor.
+#[expect(missing_debug_implementations, reason = "the parts only go to `worker`")]
 pub struct NatParts {
+    /// Handle that the actor serves.
     pub nat: Nat,
+    /// Settings of the service.
     pub config: Config,
+    /// Identity of this node in hole punching.
     pub identity: LocalIdentity,
     /// Contact of this node, as its configuration gives it.
     pub contact: Contact,
+    /// Connections of this node.
     pub pool: Pool,
+    /// Sockets of this node.
     pub sockets: Arc<Sockets>,
     /// Hash of the realm's name.
     pub realm: [u8; 32],
@@ -64,7 +68,7 @@ pub struct NatParts {
 pub fn worker(
     parts: NatParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
-) -> Result<Worker<NatActor>, InvalidId> {
+) -> Result<Worker<impl Actor<Msg = Wake>>, InvalidId> {
     let (actor, limit) =
         (parts.nat.0.actor.clone(), Mutex::new(TokenBucket::full(TokioClock.now(), PROBES)));
     parts.sockets.on_probe(Box::new(move |socket, local, remote, datagram| {
@@ -111,7 +115,7 @@ pub fn worker(
 }
 
 /// Effects of the state machine. Pending ones end with the actor.
-pub struct NatEffects {
+pub(crate) struct NatEffects {
     parts: Arc<NatParts>,
     tasks: JoinSet<()>,
     /// Open sockets of port probing.

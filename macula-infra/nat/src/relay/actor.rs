@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use macula_core::backoff::exponential_delay;
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
+use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts, Wake};
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::path::InvalidId;
@@ -17,6 +17,7 @@ use macula_infra_discovery::dht::proto::node::Quorum;
 use macula_infra_discovery::dht::validation::space;
 use macula_infra_peers::access::{Action, Verdict};
 use macula_infra_peers::actor_inbox::AttachGuard;
+use ractor::Actor;
 use tokio::task::JoinSet;
 
 use super::client::{Input, Output, ReservationManager};
@@ -33,9 +34,6 @@ const RETRY_INITIAL: Duration = Duration::from_millis(500);
 /// Maximum delay before a failed publication of the record is repeated.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// Actor that runs the reservation manager.
-pub(crate) type RelayActor = MachineActor<ReservationManager, RelayEffects, TokioClock>;
-
 /// Creates the worker. `entropy` creates the RNG of each incarnation.
 ///
 /// # Errors
@@ -44,7 +42,7 @@ pub(crate) type RelayActor = MachineActor<ReservationManager, RelayEffects, Toki
 pub fn worker(
     relay: Relay,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
-) -> Result<Worker<RelayActor>, InvalidId> {
+) -> Result<Worker<impl Actor<Msg = Wake>>, InvalidId> {
     Worker::with("relay", move |_: &_| {
         let inbox = InputQueue::new(INBOX_LEN_MAX);
         let attached = relay.0.actor.attach(&inbox);
@@ -65,7 +63,7 @@ pub fn worker(
 }
 
 /// Effects of the reservation manager. Pending ones end with the actor.
-pub struct RelayEffects {
+pub(crate) struct RelayEffects {
     relay: Relay,
     tasks: JoinSet<()>,
     /// Publication of this node's record: only the latest one.

@@ -329,7 +329,8 @@ impl Relay {
     }
 
     /// Returns the relays that a node lists in its DHT record: the newest one, or any that is found first.
-    pub(crate) async fn reached(&self, node: NodeId, takes_any: bool) -> Option<Vec<NodeId>> {
+    #[doc(hidden)]
+    pub async fn reached(&self, node: NodeId, takes_any: bool) -> Option<Vec<NodeId>> {
         let found = if takes_any {
             self.0.dht.get_any(space::NODE, node.as_bytes()).await
         } else {

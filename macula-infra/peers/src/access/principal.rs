@@ -21,6 +21,7 @@ pub struct Principal<'a> {
 }
 
 impl<'a> Principal<'a> {
+    /// Returns the principal of a connected peer.
     pub fn peer(peer: &'a PeerHandle) -> Self {
         let roles = if peer.trusted { peer.roles.as_slice() } else { &[] };
         let (node, realm, is_trusted) = (peer.node, peer.uses_realm, peer.trusted);

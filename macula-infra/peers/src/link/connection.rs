@@ -102,6 +102,7 @@ impl Drop for ConnectionGuard {
 }
 
 impl PeerConnection {
+    /// Creates the connection with its services, and the streams that its actor reads.
     pub fn new(
         id: ConnId,
         connection: Connection,
@@ -265,7 +266,7 @@ impl PeerConnection {
     }
 
     /// Refuses new operations. The link is closed when it is quiet on both sides.
-    pub(crate) fn drain(&self, reason: &str) {
+    pub fn drain(&self, reason: &str) {
         if !self.in_flight.drain() {
             self.send_goodbye(reason);
         }

@@ -50,7 +50,9 @@ async fn pair() -> (PoolNode, PoolNode, Contact, Counts) {
     let received = Counts::default();
     let two = PoolNodeParts::new(2).start(received.handlers()).await;
     let to = Contact::new(two.pool.node(), two.listening());
-    (PoolNode::start(1).await, two, to, received)
+    let one = PoolNode::start(1).await;
+    one.pool.introduce(to.node, two.listening());
+    (one, two, to, received)
 }
 
 fn sender_of(node: &PoolNode) -> FrameSender {

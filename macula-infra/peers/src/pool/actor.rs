@@ -5,13 +5,14 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use macula_core::clock::TokioClock;
-use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
+use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts, Wake};
 use macula_core::identity::NodeId;
 use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{Start, Worker};
 use macula_infra_transport::tls::PeerVerifyError;
 use macula_infra_transport::{CloseCode, DialError};
+use ractor::Actor;
 use tokio_util::sync::CancellationToken;
 
 use super::client::{FailedDial, Pool};
@@ -22,9 +23,6 @@ use super::proto::{AttemptId, CloseReason, ConnId, DialFailure, Input, Output, P
 /// Maximum number of queued inputs to the policy. Further requests are refused.
 const INBOX_LEN_MAX: usize = 65_536;
 
-/// Actor that runs the policy.
-pub(crate) type PoolActor = MachineActor<Policy, PoolEffects, TokioClock>;
-
 /// Returns the worker of the policy. `entropy` makes the RNG of each incarnation.
 ///
 /// # Errors
@@ -34,7 +32,7 @@ pub fn worker(
     pool: Pool,
     config: Config,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
-) -> Result<Worker<PoolActor>, InvalidId> {
+) -> Result<Worker<impl Actor<Msg = Wake>>, InvalidId> {
     Worker::with("policy", move |_: &_| {
         let inbox = InputQueue::new(INBOX_LEN_MAX);
         pool.0.registry.attach(&inbox);
@@ -46,7 +44,7 @@ pub fn worker(
 }
 
 /// Effects of the policy.
-pub struct PoolEffects {
+pub(crate) struct PoolEffects {
     pool: Pool,
     dials: BTreeMap<AttemptId, CancellationToken>,
     /// Number of peers when the policy was last observed.

@@ -71,11 +71,17 @@ impl Debug for Pool {
 /// Dependencies of a pool.
 #[derive(Debug)]
 pub struct ConnectionPoolParts {
+    /// Id of this node.
     pub node: NodeId,
+    /// Limits of each connection.
     pub limits: ConnectionLimits,
+    /// Services that get the frames of each connection.
     pub services: ProtocolHandlers,
+    /// Addresses of other nodes.
     pub book: AddressBook,
+    /// Endpoint that currently runs.
     pub endpoint: EndpointSlot,
+    /// Supervisor of the actors of connections.
     pub peers: SupervisorHandle,
 }
 

@@ -15,10 +15,10 @@ use macula_infra_transport::{Config, Connection, Endpoint, LocalNode, Sockets};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use super::ConnectError;
 use super::client::FailedDial;
 use super::proto::{AcquireError, AcquireId, Input, ProtectReason};
-use super::{ConnectError, Pool};
-use crate::harness::Counts;
+use crate::harness::{Counts, pool};
 
 const NOW: Duration = Duration::from_secs(1_800_000_000);
 

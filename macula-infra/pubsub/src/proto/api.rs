@@ -37,7 +37,7 @@ pub(crate) struct PubSubIdentity {
 
 /// Input of the state machine.
 #[derive(Debug)]
-pub enum Input {
+pub(crate) enum Input {
     /// A topic that messages will be published to.
     Open { id: TopicId, topic: Topic, skipped: SkippedCounter },
     /// A topic that nothing is published to any more.
@@ -97,7 +97,7 @@ pub enum Input {
 /// Publish capacity that a message takes until it is sent. A message that is only stored takes
 /// none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub struct Weight {
+pub(crate) struct Weight {
     pub(crate) messages: u64,
     pub(crate) cost: u32,
 }
@@ -129,7 +129,7 @@ pub(crate) struct PublishRequest {
 
 /// Job of another node that a member here has queued.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct ReceivedJob {
+pub(crate) struct ReceivedJob {
     pub(crate) topic: Topic,
     pub(crate) payload: Bytes,
     pub(crate) priority: Priority,
@@ -138,7 +138,7 @@ pub struct ReceivedJob {
 
 /// Message in the publish queue, or a run of messages.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct QueuedMessage {
+pub(crate) struct QueuedMessage {
     pub(crate) topic: TopicId,
     pub(crate) request: PublishRequest,
     /// Payloads of the short messages that follow with the same options. Only a message with
@@ -150,7 +150,7 @@ pub struct QueuedMessage {
 
 /// Kind of a message that could not be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum UnsentMessage {
+pub(crate) enum UnsentMessage {
     /// Message of the publisher's end.
     Publisher,
     /// Welcome or report of the subscriber's end.
@@ -179,7 +179,7 @@ impl UnsentMessage {
 
 /// Known subscribers of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct TopicAudience {
+pub(crate) struct TopicAudience {
     /// Number of nodes and queue groups.
     pub(crate) count: usize,
     /// Number of further queue groups, which have just lost their last member.
@@ -200,7 +200,7 @@ impl TopicAudience {
 
 /// Output of the state machine, for the actor to carry out.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Output {
+pub(crate) enum Output {
     /// Send a message to a node.
     Send { to: NodeId, session: SessionId, message: SessionMessage },
     /// Take messages from the publish queue.

@@ -21,7 +21,7 @@ mod sender;
 mod signature;
 mod state;
 
-pub use message::TreeInvite;
+pub(crate) use message::TreeInvite;
 pub(crate) use message::{CONTACTS_MAX, LIST_LEN_MAX, PlumtreeMessage, TreeDecline, TreeId};
 pub(crate) use state::{
     BroadcastKey, BroadcastOutput, Broadcasts, ReceivedTreeMessage, TopicDeliveryMode,

@@ -9,7 +9,7 @@ use super::stored::FollowingPayloads;
 /// Event for a subscription. A message may be followed by others that differ only in their payloads
 /// and consecutive sequence numbers.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct EventRun {
+pub(crate) struct EventRun {
     first: Event,
     more: FollowingPayloads,
     /// Ticket of messages for which the actor expects receipts.

@@ -15,15 +15,15 @@ pub(crate) const FLOWS: usize = 8;
 
 /// Id of a topic that this node publishes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct TopicId(pub(crate) u64);
+pub(crate) struct TopicId(pub(crate) u64);
 
 /// Id of a subscription within its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct SubId(pub(crate) u64);
+pub(crate) struct SubId(pub(crate) u64);
 
 /// Id of queued at-least-once messages whose receipts the actor waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Ticket(pub(crate) u64);
+pub(crate) struct Ticket(pub(crate) u64);
 
 impl Ticket {
     /// Returns the first ticket of an actor. Queued messages outlive the actor, so each incarnation
@@ -35,7 +35,7 @@ impl Ticket {
 
 /// Id of a session, which the publisher's end chooses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct SessionId(pub(crate) u64);
+pub(crate) struct SessionId(pub(crate) u64);
 
 impl SessionId {
     /// Id of messages that belong to no session.
@@ -46,7 +46,7 @@ impl SessionId {
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
-pub struct PublisherIncarnation {
+pub(crate) struct PublisherIncarnation {
     /// Incarnation of the node.
     pub(crate) node: u64,
     /// Incarnation of the actor within the node.
@@ -59,7 +59,7 @@ pub struct PublisherIncarnation {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default,
 )]
 #[serde(into = "u8", try_from = "u8")]
-pub struct FlowId(u8);
+pub(crate) struct FlowId(u8);
 
 impl From<FlowId> for u8 {
     fn from(flow: FlowId) -> Self {

@@ -34,7 +34,7 @@ pub(crate) const RECEIPTS_MAX: usize = 512;
 /// Credit of a flow: the maximum that may be in flight, until the subscriber's node has delivered
 /// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Window {
+pub(crate) struct Window {
     /// Number of entries.
     pub(crate) messages: u32,
     /// Length in bytes. The last message may exceed it.
@@ -196,7 +196,7 @@ impl FlowEntry {
 
 /// Consecutive entries of a flow.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct FlowBatch {
+pub(crate) struct FlowBatch {
     pub(crate) flow: FlowId,
     /// Position of the first entry.
     pub(crate) first: u64,
@@ -207,7 +207,7 @@ pub struct FlowBatch {
 
 /// Progress of a flow.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct FlowReport {
+pub(crate) struct FlowReport {
     pub(crate) flow: FlowId,
     /// Next position to receive.
     pub(crate) received: u64,
@@ -337,7 +337,7 @@ impl InterestEntry {
 
 /// Changed interests of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct InterestUpdate {
+pub(crate) struct InterestUpdate {
     /// Number of the update.
     pub(crate) version: u64,
     /// Prefixes whose earlier interests are replaced.
@@ -354,7 +354,7 @@ pub struct InterestUpdate {
 
 /// Request of one subscription for earlier messages.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct ReplayRequest {
+pub(crate) struct ReplayRequest {
     pub(crate) sub: SubId,
     pub(crate) pattern: Pattern,
     /// Maximum number of stored messages of each topic, latest first.
@@ -396,7 +396,7 @@ impl SessionMessage {
 /// Message between the two ends of a session.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum SessionMessage {
+pub(crate) enum SessionMessage {
     /// Start of a session by the publisher, or continuation after a lost connection.
     Hello {
         #[serde(with = "serde_bytes")]

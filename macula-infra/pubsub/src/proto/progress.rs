@@ -17,7 +17,7 @@ const PROPAGATION_DELAY_MAX: Duration = Duration::from_secs(4);
 /// Number of messages that publishers have not queued, because no subscriber was known. Clones
 /// share the number.
 #[derive(Debug, Clone, Default)]
-pub struct SkippedCounter(Arc<AtomicU64>);
+pub(crate) struct SkippedCounter(Arc<AtomicU64>);
 
 impl SkippedCounter {
     pub(crate) fn increment(&self) {

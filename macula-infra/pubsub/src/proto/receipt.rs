@@ -28,7 +28,7 @@ pub(crate) struct ReaderReceipt {
 /// Receipts on their way from readers to the actor. The queues of the subscriptions limit their
 /// number. Clones share the receipts.
 #[derive(Debug, Clone, Default)]
-pub struct ReceiptQueue(Arc<Mutex<Vec<ReaderReceipt>>>);
+pub(crate) struct ReceiptQueue(Arc<Mutex<Vec<ReaderReceipt>>>);
 
 impl ReceiptQueue {
     /// Queues a receipt. Calls `notify` for the first one, before any other thread queues one.

@@ -50,7 +50,7 @@ pub(crate) struct Version {
 /// Message between replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ReplicaMessage {
+pub(crate) enum ReplicaMessage {
     /// Announcement of a replica, with its clock. Another replica responds with its versions.
     #[serde(rename = "keeper")]
     Announce { at: Timestamp },
@@ -75,7 +75,7 @@ pub enum ReplicaMessage {
 
 /// Retained value that is sent to another replica.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct RetainedValue {
+pub(crate) struct RetainedValue {
     pub(crate) topic: Topic,
     pub(crate) at: Timestamp,
     /// The publisher's node.

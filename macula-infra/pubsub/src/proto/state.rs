@@ -103,7 +103,7 @@ struct PubSubDeferred {
 
 /// State machine of a node's pub/sub.
 #[derive(Debug)]
-pub struct PubSubState {
+pub(crate) struct PubSubState {
     identity: PubSubIdentity,
     /// Incarnation as which this node publishes.
     incarnation: PublisherIncarnation,

@@ -16,7 +16,6 @@ use macula_infra_discovery::dht::key::{KademliaId, RealmId};
 use macula_infra_discovery::dht::proto::node::{Command, DhtQueryResult, Quorum};
 use macula_infra_discovery::dht::validation::space;
 use macula_infra_peers::access::{Action, PermissionRule, RuleEffect, RuleSet};
-use macula_infra_pubsub::proto::api::Input;
 use macula_infra_pubsub::{Event, PublishOutcome, SubscribeOptions};
 
 use super::discovery::{POLL_INTERVAL, WITHIN, finds, has_members, joining};
@@ -408,8 +407,7 @@ impl Realms {
         let intruder = self.intruder.infra.mesh.pubsub();
         let publishing = async {
             loop {
-                let found = Input::Found { prefix: "vault".into(), nodes: Some(vec![one]) };
-                intruder.input(found);
+                intruder.forge_lookup("vault", vec![one]);
                 let lies = Bytes::from("lies");
                 let told = intruder.send_bytes(&door, lies).outcome().await;
                 assert!(matches!(told, Ok(PublishOutcome::NoSubscribers)), "{told:?}");
@@ -421,7 +419,7 @@ impl Realms {
             () = publishing => {}
         }
         // To subscribe, the intruder announces its subscriptions to a known peer.
-        intruder.input(Input::Connected { node: one });
+        intruder.forge_connection(one);
         put_down("subscribe", "game").await;
         assert!(heard.next().now_or_never().is_none());
         let report = intruder.delivery_report_of(&door).unwrap();

@@ -245,7 +245,7 @@ async fn slow_subscriber_is_notified_of_gaps_and_delays_no_other_subscriber() {
         match event.unwrap() {
             Event::Message(_) => got += 1,
             Event::Gap(gap) => missed += gap.count,
-            Event::Refused { publisher } => panic!("{publisher:?} refuses it"),
+            other => panic!("unexpected event: {other:?}"),
         }
         assert!(slow.len() <= 64);
     }

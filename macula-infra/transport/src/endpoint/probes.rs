@@ -81,6 +81,10 @@ impl ProbeSockets<'_> {
 
     /// Dials a node over a path that probes have opened. A socket of [`open`](Self::open) is closed with the
     /// connection.
+    ///
+    /// # Errors
+    ///
+    /// The reason for the failure.
     pub fn dial(
         self,
         socket: SocketId,

@@ -48,6 +48,7 @@ const LISTEN_INTERVAL: Duration = Duration::from_secs(1);
 /// Ports that a dial tries over TCP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TcpFallback {
+    /// TCP is not tried.
     None,
     /// The port of the address: UDP works to other nodes.
     SamePort,

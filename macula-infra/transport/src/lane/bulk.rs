@@ -69,6 +69,7 @@ pub struct BodyStreams {
 }
 
 impl BodyStreams {
+    /// Creates the opener of streams to a peer.
     pub fn new(peer: Arc<PeerHandle>) -> Self {
         Self { peer, permits: Arc::new(Semaphore::new(BULKS_MAX)) }
     }
@@ -90,8 +91,10 @@ impl BodyStreams {
     }
 
     /// Sends bytes as they are on a stream of their own, and ends it.
-    #[cfg(test)]
-    pub(crate) async fn send_raw(&self, bytes: &'static [u8]) {
+    #[cfg(any(test, feature = "harness"))]
+    #[doc(hidden)]
+    #[expect(clippy::unwrap_used, reason = "only tests use it")]
+    pub async fn send_raw(&self, bytes: &'static [u8]) {
         let mut stream = self.peer.open().await.unwrap();
         stream.send(Bytes::from_static(bytes)).await.unwrap();
         stream.close().await.unwrap();

@@ -132,7 +132,7 @@ impl<N: Ord + Copy> Budget<N> {
     }
 
     /// Returns how much memory a node uses.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "harness"))]
     pub(super) fn used_by(&self, node: N) -> usize {
         self.all.used_by(node)
     }

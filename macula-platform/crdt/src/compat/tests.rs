@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use crate::ConsistencyLevel;
-use crate::tests::{Mesh, until};
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_platform_storage::harness::node;
+
+use crate::ConsistencyLevel;
+use crate::tests::{Mesh, settings, until};
 
 const TIMEOUT: Duration = Duration::from_millis(300);
 

@@ -19,6 +19,10 @@ pub struct Proposal(Result<oneshot::Receiver<ClientWriteResult<Types>>, ProposeE
 
 impl Proposal {
     /// Waits until the command is applied. Returns its index, and its result.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError`].
     pub async fn applied(self) -> Result<(u64, Bytes), ProposeError> {
         let written = async {
             let written =

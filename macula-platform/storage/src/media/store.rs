@@ -335,10 +335,15 @@ fn database(
 pub const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
 
 /// Single values of a file, by name.
+#[expect(missing_debug_implementations, reason = "only the crates of this tier use it")]
 pub struct Facts(ReadOnlyTable<&'static str, &'static [u8]>);
 
 impl Facts {
     /// Opens the table. Returns `None` if nothing was ever written.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`].
     pub fn open(read: &ReadTransaction) -> Result<Option<Self>, StoreError> {
         match read.open_table(FACTS) {
             Err(TableError::TableDoesNotExist(_)) => Ok(None),
@@ -346,12 +351,22 @@ impl Facts {
         }
     }
 
+    /// Reads a value, and verifies its checksum.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`].
     pub fn get<T: DeserializeOwned>(&self, name: &'static str) -> Result<Option<T>, StoreError> {
         let row = self.0.get(name)?;
         let value = row.map(|row| checksummed::open(name, name.as_bytes(), row.value()));
         Ok(value.transpose()?)
     }
 
+    /// Writes a value with its checksum.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`].
     pub fn put(
         write: &WriteTransaction,
         name: &'static str,

@@ -16,8 +16,8 @@ use macula_core::counters::Counters;
 use macula_core::identity::NodeId;
 use macula_core::network::RequestClient;
 use macula_core::supervision::{RunningTree, Start, Supervisor, TreeOptions, Worker};
+use macula_platform_raft::harness::LOG;
 use macula_platform_raft::harness::{From, Lane, Wires, until};
-use macula_platform_raft::tests::LOG;
 use macula_platform_storage::harness::{Files, node};
 use tokio::sync::watch;
 

@@ -6,8 +6,7 @@ mod batches;
 mod clusters;
 mod deletion;
 pub(super) mod discovery;
-#[doc(hidden)]
-pub mod error;
+pub(super) mod error;
 mod forwarder;
 pub(super) mod key;
 pub(crate) mod known_voters;

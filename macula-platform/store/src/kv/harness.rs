@@ -1,5 +1,12 @@
 //! Groups with their services, and clients of them, over a network that can be cut.
 
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    missing_debug_implementations,
+    reason = "only tests use it"
+)]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,7 +14,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::{
-    AnnouncedProvider, BoxedFuture, Caller, NameStore, NameStoreEntry, NameStoreError,
+    AnnouncedProvider, BoxedFuture, NameStore, NameStoreEntry, NameStoreError,
 };
 use macula_platform_raft as raft;
 use macula_platform_raft::harness::{From, Group, Lane};
@@ -19,6 +26,7 @@ use tokio::task::JoinSet;
 
 use crate::kv::actor::{announce, find_other_clusters};
 use crate::kv::state::State;
+#[cfg(test)]
 use crate::kv::wire::{KvRequest, KvResponse};
 use crate::kv::{Config, Kv, StoreClientParts, StoreServer};
 
@@ -278,6 +286,7 @@ impl World {
 }
 
 /// Sends a request of a node directly to a service.
-pub async fn answered(service: &StoreServer, from: u8, ask: KvRequest) -> KvResponse {
-    service.respond(&Caller::unrestricted(node(from)), ask).await
+#[cfg(test)]
+pub(super) async fn answered(service: &StoreServer, from: u8, ask: KvRequest) -> KvResponse {
+    service.respond(&macula_core::network::Caller::unrestricted(node(from)), ask).await
 }

@@ -101,9 +101,9 @@ const CASES: &[(&str, &[&str], Answers)] = &[
     ("kv delete", &["HOSTILE"], With(r#"{ "done": true, "was_there": false }"#)),
     ("kv range", &[], With("{}")),
     ("kv txn", &[], With("{}")),
-    ("kv lease grant", &["1"], With("{}")),
-    ("kv lease keep-alive", &["1", "--once"], With(r#"{ "ttl_ms": 3 }"#)),
-    ("kv lease revoke", &["1"], With("{}")),
+    ("kv lease grant", &["1"], With(r#"{ "lease": 4711 }"#)),
+    ("kv lease keep-alive", &["1", "--once"], With(r#"{ "lease": 4711, "ttl_ms": 3 }"#)),
+    ("kv lease revoke", &["1"], With(r#"{ "lease": 4711 }"#)),
     ("kv lease list", &[], With("{}")),
     ("kv watch", &["--count", "1"], With("{}")),
     ("backup save", &["FOLDER/backup"], Error),
@@ -116,8 +116,8 @@ const CASES: &[(&str, &[&str], Answers)] = &[
     ("crdt add", &["HOSTILE", "c"], With("{}")),
     ("crdt set", &["HOSTILE", "c"], With("{}")),
     ("crdt remove", &["HOSTILE"], With("{}")),
-    ("crdt release", &["a"], With(r#"{ "was_held": true }"#)),
-    ("crdt retire", &["a", "b"], With(r#"{ "was_member": true }"#)),
+    ("crdt release", &["a"], With("{}")),
+    ("crdt retire", &["a", "b"], With("{}")),
     ("election list", &[], With("{}")),
     ("election observe", &["a", "--count", "1"], With(r#"{ "leader": { "node": "HOSTILE" } }"#)),
     ("election resign", &["HOSTILE"], With(r#"{ "token": 1 }"#)),
@@ -301,10 +301,8 @@ fn check(name: &str, printed: &str) {
     assert!(!is_forged || is_value, "{name} prints a false line: {printed}");
     let has_only_numbers =
         ["kv lease grant", "kv lease keep-alive", "kv lease revoke"].contains(&name);
-    assert!(
-        printed.contains("forged") || has_only_numbers,
-        "{name} prints no text of the node: {printed}"
-    );
+    let expected = if has_only_numbers { "4711" } else { "forged" };
+    assert!(printed.contains(expected), "{name} prints no text of the node: {printed}");
 }
 
 /// The names of all commands without further ones.

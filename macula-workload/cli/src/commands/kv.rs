@@ -217,7 +217,7 @@ pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
             let request = op::KvDelete { key: key.clone(), expected, within_ms: timed.within_ms() };
             let done = query(&timed.target, request)?;
             let failure = match done.done {
-                true => (!done.existed).then(|| format!("there is no key {key:?}")),
+                true => (done.existed == Some(false)).then(|| format!("there is no key {key:?}")),
                 false => Some(describe_conflict(&key, expected, done.modified)),
             };
             done.print_unless(failure, &timed.target, |done| {

@@ -215,18 +215,22 @@ fn build_records_url_and_commit_of_cargo_install_git() {
     assert_eq!(install("checkout", &["--path", "sources.git/library/cli"]), "None");
 }
 
-/// Cargo checks only ractor and the crate that refuses the feature. That still takes a minute or two, so the test runs
-/// only with `MACULA_TOOLS=required`, as in `.ci/run`.
-#[needs(MACULA_TOOLS)]
+/// The target folder and the profiles of this workspace spare a part of the compilation.
+#[needs(MACULA_SLOW)]
 #[test]
-fn build_of_project_names_unsupported_feature_of_ractor() {
+fn generated_project_compiles_and_names_unsupported_feature_of_ractor() {
     let project = Project::locked("words");
+    let manifest = include_str!("../../../../Cargo.toml");
+    let profiles = manifest.find("[profile.").and_then(|at| manifest.get(at..)).unwrap();
+    std::fs::write(project.0.join("profiles.toml"), profiles).unwrap();
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
+    let mut cargo = project.cargo("check");
+    // Cargo sets this variable for the test, and another value would rebuild the QUIC library.
+    cargo.env_remove("OUT_DIR").env("CARGO_TARGET_DIR", target);
+    run(cargo.args(["--tests", "--config", "profiles.toml"]));
     // The other unsupported feature, `async-trait`, cannot be resolved offline.
     let ractor = "[dependencies.ractor]\nversion = '0.16'\nfeatures = ['cluster']";
     std::fs::write(project.0.join("Cargo.toml"), project.read("Cargo.toml") + ractor).unwrap();
-    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("unsupported-feature");
-    let mut cargo = project.cargo("check");
-    cargo.args(["--package", "macula-supervision", "--target-dir"]).arg(target);
     let errors = text(&cargo.output().unwrap().stderr);
     let first = errors.split("\nerror").nth(1).unwrap_or_default();
     assert!(first.contains("ractor's feature `cluster`"), "{errors}");

@@ -182,14 +182,15 @@ pub struct CrdtRelease {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ReleasedBucket {
     pub bucket: String,
-    pub was_held: bool,
+    #[schemars(with = "bool")]
+    pub was_held: Option<bool>,
 }
 
 impl Handler for CrdtRelease {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let ReplicationLevel { level, timeout } =
             ReplicationLevel::parse(&self.level, self.within_ms)?;
-        let was_held = is_held(&call.node.crdts, &self.bucket);
+        let was_held = Some(is_held(&call.node.crdts, &self.bucket));
         match call
             .node
             .crdts
@@ -224,7 +225,8 @@ pub struct CrdtRetire {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct EvictedMember {
     pub bucket: String,
-    pub was_member: bool,
+    #[schemars(with = "bool")]
+    pub was_member: Option<bool>,
     /// Number of remaining members.
     pub members: usize,
 }
@@ -246,7 +248,7 @@ impl Handler for CrdtRetire {
             ));
         }
         let member = number_of(node);
-        let was_member = crdts.members(&bucket).await?.contains(&member);
+        let was_member = Some(crdts.members(&bucket).await?.contains(&member));
         crdts.evict_member(&bucket, member).await?;
         let members = crdts.members(&bucket).await?;
         if members.contains(&member) {

@@ -195,7 +195,8 @@ pub struct KvDeleteResult {
     /// False if the key is not at the expected revision.
     pub done: bool,
     #[serde(rename = "was_there")]
-    pub existed: bool,
+    #[schemars(with = "bool")]
+    pub existed: Option<bool>,
     pub revision: u64,
     /// Revision of a key that is not at the expected one; 0 if the key does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -207,7 +208,7 @@ impl Handler for KvDelete {
         let done = client(call.node, self.within_ms)?
             .txn(conditional(TxnOp::Delete(self.key.into()), self.expected))
             .await?;
-        let existed = done.found.iter().any(Option::is_some);
+        let existed = Some(done.found.iter().any(Option::is_some));
         Ok(KvDeleteResult {
             done: done.held,
             existed,

@@ -11,20 +11,9 @@ use super::{
     FOLLOW_AFTER, FOLLOW_RATE, Freshness, NAMES_MAX, NODES_MAX, REFRESH_AFTER, ResolverCache,
     SLOW_AFTER, TTL,
 };
-use crate::names::{LocateError, Resolver};
+use crate::names::LocateError;
 
 const ANY: Freshness = Freshness::Within(TTL);
-
-impl Resolver {
-    /// Adds a node to the cache as the only one that serves a name.
-    pub(crate) async fn cache(&self, name: &str, node: NodeId) {
-        self.lookup(name, Freshness::Since(TokioClock.now()), None).await;
-        let mut cache = self.0.found.lock();
-        let entry = cache.names.get_mut(name).unwrap();
-        entry.found.nodes = [AnnouncedProvider { node, metadata: Bytes::new() }].into();
-        entry.found_at = TokioClock.now();
-    }
-}
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)

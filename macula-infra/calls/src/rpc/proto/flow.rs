@@ -32,7 +32,8 @@ const GRANTS: u32 = 4;
 /// Credit that one side grants the other: further items and bytes that may be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CreditGrant {
-    pub(crate) items: u32,
+    /// Number of items.
+    pub items: u32,
     pub(crate) bytes: u32,
 }
 
@@ -45,8 +46,7 @@ impl CreditGrant {
 }
 
 /// Initial credit.
-pub(crate) const WINDOW: CreditGrant =
-    CreditGrant { items: ITEMS_AHEAD_MAX, bytes: BYTES_AHEAD_MAX };
+pub const WINDOW: CreditGrant = CreditGrant { items: ITEMS_AHEAD_MAX, bytes: BYTES_AHEAD_MAX };
 
 /// Reason why an item cannot be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -375,7 +375,7 @@ impl StreamEndpoint {
                 ItemSendError::NoCapacity
             }
             SendFrameError::Closed(closed) => ItemSendError::Ended(CallError::lost(&closed)),
-            error => ItemSendError::Ended(error.into()),
+            error @ SendFrameError::Encode(_) => ItemSendError::Ended(error.into()),
         })
     }
 

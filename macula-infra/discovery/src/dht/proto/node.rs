@@ -23,8 +23,7 @@
 //! order sends its entries to the closest other nodes, and withdraws its own providers.
 
 mod api;
-#[doc(hidden)]
-pub mod config;
+mod config;
 mod handoff;
 #[cfg(any(test, feature = "harness"))]
 #[doc(hidden)]

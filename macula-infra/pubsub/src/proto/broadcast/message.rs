@@ -17,7 +17,7 @@ pub(crate) const LIST_LEN_MAX: usize = 1_024;
 /// Id of a broadcast: its publisher, and a number that the publisher assigns. The lowest bits of
 /// the number encode the priority and QoS of the messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct TreeId {
+pub(crate) struct TreeId {
     pub(crate) publisher: NodeId,
     pub(crate) number: u64,
 }
@@ -42,7 +42,7 @@ impl TreeId {
 
 /// Invitation to a broadcast.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct TreeInvite {
+pub(crate) struct TreeInvite {
     pub(crate) number: u64,
     /// Incarnation of the publisher.
     #[serde(rename = "life")]
@@ -63,7 +63,7 @@ pub struct TreeInvite {
 /// Reason for declining a broadcast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum TreeDecline {
+pub(crate) enum TreeDecline {
     /// No permission of the publisher to publish the topic here.
     Forbidden,
     /// Maximum number of broadcasts reached. The publisher can send the messages directly.
@@ -72,7 +72,7 @@ pub enum TreeDecline {
 
 /// Publisher of a tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct BroadcastOrigin {
+pub(crate) struct BroadcastOrigin {
     /// Publisher's node.
     pub(crate) node: NodeId,
     /// Number that differs between the publisher's trees.
@@ -82,7 +82,7 @@ pub struct BroadcastOrigin {
 
 /// Summary of the messages that a node has of one publisher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct GossipDigest {
+pub(crate) struct GossipDigest {
     pub(crate) origin: BroadcastOrigin,
     /// First stored message.
     pub(crate) oldest: u64,
@@ -95,7 +95,7 @@ pub struct GossipDigest {
 /// Message between members of a broadcast tree.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum PlumtreeMessage {
+pub(crate) enum PlumtreeMessage {
     /// Message about the views of the members.
     View(HyParViewMessage),
     /// Heartbeat of a neighbour, with a summary for each publisher.
@@ -138,7 +138,7 @@ pub enum PlumtreeMessage {
 /// Message about the views of nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum HyParViewMessage {
+pub(crate) enum HyParViewMessage {
     /// Request of a new node to join.
     Join,
     /// Random walk of a join, with the new node and the remaining steps.
@@ -161,7 +161,7 @@ pub enum HyParViewMessage {
 
 /// Number of messages that a member's subscribers have not received, by reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
-pub struct UndeliveredCounts {
+pub(crate) struct UndeliveredCounts {
     /// Subscriber without capacity.
     pub(crate) slow: u64,
     /// No subscription left.

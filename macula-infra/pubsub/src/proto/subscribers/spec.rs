@@ -13,7 +13,7 @@ use super::super::message::{DeliveryFailure, InterestKey, ReplayRequest, RoutedM
 
 /// Capacity in messages and bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct SubscriberCapacity {
+pub(crate) struct SubscriberCapacity {
     pub(crate) messages: usize,
     pub(crate) bytes: usize,
 }
@@ -56,7 +56,7 @@ impl SubscriberCapacity {
 
 /// Request and state of a subscription.
 #[derive(Debug, Clone)]
-pub struct SubscriptionSpec {
+pub(crate) struct SubscriptionSpec {
     pub(crate) interest: InterestKey,
     pub(crate) qos: Qos,
     pub(crate) replay: Replay,
@@ -90,7 +90,7 @@ impl SubscriptionSpec {
 
 /// Progress of the replay from one publisher's node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Replayed {
+pub(crate) struct Replayed {
     /// Incarnation of the node.
     pub(super) incarnation: u64,
     /// Bit set of the flows whose replay is complete.

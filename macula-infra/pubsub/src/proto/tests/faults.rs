@@ -1,6 +1,6 @@
 //! Random loss, lost connections and kills of either end: what is counted is what was seen.
 //!
-//! `MACULA_SEED=N cargo test -p macula-infra pubsub::proto::tests::faults` replays one seed.
+//! `MACULA_SEED=N cargo test -p macula-infra-pubsub proto::tests::faults` replays one seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! A large audience is found through the directory: nodes of the real DHT on a simulated network,
 //! each of which announces itself where it should, and one that looks for all of them.
 //!
-//! `MACULA_PUBSUB_FULL=1 cargo test --release -p macula-infra pubsub::proto::tests::found`
+//! `MACULA_PUBSUB_FULL=1 cargo test --release -p macula-infra-pubsub proto::tests::found`
 //! runs it with more than two thousand. `-- --nocapture` shows the results.
 
 use std::collections::{BTreeMap, BTreeSet};

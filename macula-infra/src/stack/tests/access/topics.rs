@@ -3,10 +3,6 @@
 use bytes::Bytes;
 use macula_core::topic::{Pattern, Topic};
 use macula_infra_peers::access::{Action, RuleEffect, RuleSet};
-use macula_infra_pubsub::proto::api::Input;
-use macula_infra_pubsub::proto::broadcast::TreeInvite;
-use macula_infra_pubsub::proto::ids::{PublisherIncarnation, SessionId};
-use macula_infra_pubsub::proto::message::SessionMessage;
 use macula_infra_pubsub::{
     self as pubsub, DropReason, Event, PublishError, PublishOptions, PublishOutcome,
     SubscribeError, SubscribeOptions,
@@ -190,20 +186,9 @@ async fn unauthorized_subscriber_cannot_join_broadcast_tree() {
     publish("it grows", 1).await;
     // The thief has learned the id of the broadcast, and makes its own node believe that it is a
     // tree member.
-    let id = *pubsub.trees().first().expect("it is a broadcast");
+    let number = *pubsub.tree_numbers().first().expect("it is a broadcast");
     let from = publisher.infra.mesh.node();
-    let invite = TreeInvite {
-        number: id.number,
-        incarnation: PublisherIncarnation { node: 1, actor: 1 },
-        topic: feed.clone(),
-        from: 1,
-        lost: 0,
-        contacts: vec![from],
-        is_forbidden: false,
-    };
-    let (session, message) = (SessionId::NONE, SessionMessage::TreeInvite(invite));
-    let received = Input::Received { from, session, message, permit: None };
-    thief.infra.mesh.pubsub().input(received);
+    thief.infra.mesh.pubsub().forge_tree_invite(from, number, feed.clone());
     let named = || {
         let entries = publisher.infra.mesh.access().audit().recent();
         entries.iter().any(|entry| entry.action == "subscribe" && entry.name == "feed.news")

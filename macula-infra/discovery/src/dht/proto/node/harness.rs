@@ -1,5 +1,13 @@
 //! A few whole nodes on the simulated network, with real keys and real bytes between them.
 
+#![expect(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    missing_debug_implementations,
+    reason = "only tests use it"
+)]
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, OnceLock};

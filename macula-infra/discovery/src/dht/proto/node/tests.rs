@@ -194,8 +194,9 @@ fn providers_are_found_until_withdrawal_or_crash() {
     }
     let nodes = |mesh: &mut Mesh| -> BTreeSet<u32> {
         let found = mesh.find(Address(20), key("scoreboard"));
-        let of =
-            |contact: &Contact| (0..30).find(|n| mesh::contact(Address(*n)).node == contact.node);
+        let of = |contact: &Contact| {
+            (0..30).find(|n| super::harness::contact(Address(*n)).node == contact.node)
+        };
         found.iter().map(|found| of(&found.provider().contact).unwrap()).collect()
     };
     assert_eq!(nodes(&mut mesh), BTreeSet::from([4, 5, 6]));
@@ -333,7 +334,7 @@ fn every_command_ends_once_under_network_faults() {
             }
             mesh.run(Duration::from_millis(200));
         }
-        mesh.run(mesh::COMMAND_TIMEOUT + Duration::from_secs(1));
+        mesh.run(super::harness::COMMAND_TIMEOUT + Duration::from_secs(1));
         let ended = asked.iter().filter(|(_, id)| mesh.done.contains_key(id)).count();
         // A node that crashed takes its commands along; all others end, and none twice.
         assert!(mesh.done.values().all(|answers| answers.len() == 1), "seed {seed}");
@@ -351,7 +352,7 @@ fn lookup_continues_at_once_after_lost_connections() {
     let id = mesh.command(asker, Command::Lookup { key: key("anything") });
     let operations = &mesh.sim.machine(asker).unwrap().operations;
     let asked: BTreeSet<Address> =
-        operations.values().map(|asked| mesh::address_of(asked.peer.node())).collect();
+        operations.values().map(|asked| super::harness::address_of(asked.peer.node())).collect();
     let alpha = Config::default().lookup.alpha;
     assert_eq!(asked.len(), alpha, "alpha of them");
     for gone in &asked {

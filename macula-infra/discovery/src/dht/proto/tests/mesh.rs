@@ -1,7 +1,7 @@
 //! A simulated mesh: how many lookups find exactly the closest, in honest and in bad company.
 //!
 //! The campaign has its size from the environment, and is run by hand in release mode:
-//! `MESH_NODES=10000 MESH_HOSTILE=0.25 cargo test --release -p macula-infra campaign -- --nocapture`.
+//! `MESH_NODES=10000 MESH_HOSTILE=0.25 cargo test --release -p macula-infra-discovery campaign -- --nocapture`.
 
 use std::str::FromStr;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Measures how soon a mesh detects a crash, and how rarely it is wrong.
 //!
-//! `MACULA_MEMBERSHIP_FULL=1 cargo test --release -p macula-infra membership -- --nocapture` runs
+//! `MACULA_MEMBERSHIP_FULL=1 cargo test --release -p macula-infra-discovery membership -- --nocapture` runs
 //! all tests at full size. Without the variable they are reduced to what a debug build does in
 //! seconds.
 

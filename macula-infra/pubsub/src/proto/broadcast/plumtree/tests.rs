@@ -1,6 +1,6 @@
 //! A large audience on a network that loses messages, while nodes come and go.
 //!
-//! `MACULA_PUBSUB_FULL=1 cargo test --release -p macula-infra pubsub::proto::broadcast::plumtree`
+//! `MACULA_PUBSUB_FULL=1 cargo test --release -p macula-infra-pubsub proto::broadcast::plumtree`
 //! runs it with more messages and more seeds. `-- --nocapture` shows the results.
 
 mod buffer;

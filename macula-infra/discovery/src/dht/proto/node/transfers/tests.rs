@@ -3,7 +3,7 @@
 use macula_core::settings::ms;
 use macula_core::sim::Address;
 
-use super::super::tests::mesh::contact;
+use super::super::harness::contact;
 use super::{KademliaId, KeyedContact, QUEUED_MAX, TransferItem, Transfers};
 use crate::dht::record::tests::begin;
 

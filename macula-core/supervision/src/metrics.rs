@@ -4,6 +4,10 @@
 //! help text is the documentation of the constant. The recorder of a node describes all metrics. A
 //! test compares them with `docs/metrics.md`, so that no dashboard breaks unnoticed.
 
+#[cfg(feature = "metrics")]
+#[doc(hidden)]
+pub mod tree;
+
 /// The kind of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetricKind {
@@ -44,7 +48,7 @@ pub const fn real(count: u64) -> f64 {
 ///
 /// ```
 /// mod counted {
-///     macula_core::metrics! {
+///     macula_supervision::metrics! {
 ///         /// Requests, by outcome.
 ///         pub Counter REQUESTS = "example_requests_total";
 ///         /// Duration of requests.

@@ -1,0 +1,23 @@
+//! Entries that tests put into the cache.
+
+#![expect(clippy::unwrap_used, reason = "only tests use it")]
+
+use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::NodeId;
+use macula_core::network::AnnouncedProvider;
+
+use super::Freshness;
+use crate::names::Resolver;
+
+#[doc(hidden)]
+impl Resolver {
+    /// Adds a node to the cache as the only one that serves a name.
+    pub async fn cache(&self, name: &str, node: NodeId) {
+        self.lookup(name, Freshness::Since(TokioClock.now()), None).await;
+        let mut cache = self.0.found.lock();
+        let entry = cache.names.get_mut(name).unwrap();
+        entry.found.nodes = [AnnouncedProvider { node, metadata: Bytes::new() }].into();
+        entry.found_at = TokioClock.now();
+    }
+}

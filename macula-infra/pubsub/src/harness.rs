@@ -1,0 +1,47 @@
+//! Inputs that tests inject into the actor.
+
+use macula_core::identity::NodeId;
+use macula_core::topic::Topic;
+
+use crate::PubSub;
+use crate::proto::api::Input;
+use crate::proto::broadcast::TreeInvite;
+use crate::proto::ids::{PublisherIncarnation, SessionId};
+use crate::proto::message::SessionMessage;
+
+#[doc(hidden)]
+impl PubSub {
+    pub(crate) fn input(&self, input: Input) {
+        self.0.actor.send_unbounded(input);
+    }
+
+    /// Returns the numbers of the broadcasts in which this node takes part.
+    pub fn tree_numbers(&self) -> Vec<u64> {
+        self.0.trees.lock().keys().map(|tree| tree.number).collect()
+    }
+
+    /// Makes this node join a broadcast to which its publisher has not invited it.
+    pub fn forge_tree_invite(&self, publisher: NodeId, number: u64, topic: Topic) {
+        let invite = TreeInvite {
+            number,
+            incarnation: PublisherIncarnation { node: 1, actor: 1 },
+            topic,
+            from: 1,
+            lost: 0,
+            contacts: vec![publisher],
+            is_forbidden: false,
+        };
+        let (session, message) = (SessionId::NONE, SessionMessage::TreeInvite(invite));
+        self.input(Input::Received { from: publisher, session, message, permit: None });
+    }
+
+    /// Reports a new connection to a node.
+    pub fn forge_connection(&self, node: NodeId) {
+        self.input(Input::Connected { node });
+    }
+
+    /// Reports that the directory has listed these nodes for a prefix.
+    pub fn forge_lookup(&self, prefix: &str, nodes: Vec<NodeId>) {
+        self.input(Input::Found { prefix: prefix.into(), nodes: Some(nodes) });
+    }
+}

@@ -54,6 +54,6 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy
       - run: cargo clippy --locked --all-features -- -D warnings
-      - run: cargo run --locked --profile quick -- demo
+      - run: cargo run --locked --profile quick -p macula-demo
       # The other tests start processes with the tools of Linux.
       - run: cargo test --locked --workspace --no-fail-fast --lib --bins --test worlds

@@ -38,20 +38,15 @@ pub use error::{CallError, CallRefusal, Interruption, Unavailability};
 pub use headers::{HEADERS_LEN_MAX, HEADERS_MAX, Headers, TRACEPARENT, TRACESTATE, TooManyHeaders};
 pub(crate) use inbound::CALL_LEN;
 pub use monitor::{Down, DownReason, Monitor};
-pub use node::CallContext;
-pub use node::Remote;
-pub use outbound::OutboundCall;
-pub use outbound::decode;
-pub use outbound::encode;
+pub use node::{CallContext, Remote};
 pub(crate) use outbound::send_frame;
-pub use reply::ReplyTo;
-pub use reply::respond;
+pub use outbound::{OutboundCall, decode, encode};
 pub(crate) use reply::{CallResponseSink, Encodes, InboundCall, InboundCallParts};
-pub use serve::CallHandler;
-pub use serve::InboundRequest;
-pub use serve::actor;
-pub use serve::port;
-pub use serve::{ServeError, ServedName, ServiceRegistration, ServiceRegistry};
+pub use reply::{ReplyTo, respond};
+pub use serve::{
+    CallHandler, InboundRequest, ServeError, ServedName, ServiceRegistration, ServiceRegistry,
+    actor, port,
+};
 pub(crate) use serve::{as_procedure, converting_actor, procedure};
 pub use session::RemoteService;
 pub(crate) use wire::CallFailure;

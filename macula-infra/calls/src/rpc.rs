@@ -35,5 +35,4 @@ pub use calling::{RequestBuilder, StreamBuilder};
 pub use client::{Advertisement, ProcedureProvider, Rpc, TASKS_MAX};
 pub use options::{CallOptions, METADATA_LEN_MAX, Options};
 pub use serving::ProcedureBuilder;
-pub use stream::StreamService;
-pub use stream::{StreamReceiver, StreamSender};
+pub use stream::{StreamReceiver, StreamSender, StreamService};

@@ -26,15 +26,12 @@ mod store_access;
 pub mod validation;
 pub mod wire;
 
-pub use actor::DhtParts;
-pub use actor::worker;
+pub use actor::{DhtParts, worker};
 #[expect(clippy::module_name_repetitions, reason = "`Entry` is that of a map of the store")]
 pub use client::{Dht, DhtEntry};
 pub use error::{Error, MembersUnknown};
 pub use session::DhtService;
-pub use store_access::ACTOR;
-pub use store_access::PROCEDURE;
-pub use store_access::RELAY;
+pub use store_access::{ACTOR, PROCEDURE, RELAY};
 
 #[cfg(test)]
 mod tests;

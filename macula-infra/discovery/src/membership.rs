@@ -79,9 +79,7 @@ mod session;
 pub mod update;
 pub mod wire;
 
-pub use actor::Listener;
-pub use actor::MembershipParts;
-pub use actor::worker;
+pub use actor::{Listener, MembershipParts, worker};
 pub use client::{Member, Membership};
 pub use config::Config;
 pub use event::{DepartureKind, Event};

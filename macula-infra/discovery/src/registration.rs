@@ -9,8 +9,7 @@ mod quota;
 
 pub use actor::worker;
 pub use announcer::RegistrationChange;
-pub use quota::ProviderPermit;
-pub use quota::ProviderQuota;
+pub use quota::{ProviderPermit, ProviderQuota};
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;

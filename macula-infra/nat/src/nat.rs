@@ -21,8 +21,7 @@ mod session;
 mod status;
 pub mod wire;
 
-pub use actor::NatParts;
-pub use actor::worker;
+pub use actor::{NatParts, worker};
 pub use client::Nat;
 pub use config::Config;
 pub use session::NatService;

@@ -64,11 +64,9 @@ mod rules;
 mod service_rights;
 mod verdict;
 
-pub use authorizer::Authorizer;
-pub use authorizer::Forbidden;
+pub use authorizer::{Authorizer, Forbidden};
 pub use macula_infra_transport::audit::{AUDITED_MAX, Audit, ChangeRecord, DenialRecord};
-pub use principal::Principal;
-pub use principal::ProtectedResource;
+pub use principal::{Principal, ProtectedResource};
 pub use rules::{Action, PermissionRule, RULES_MAX, RuleEffect, RuleSet};
 pub use service_rights::ServiceRights;
 pub use verdict::Verdict;

@@ -20,5 +20,4 @@ mod session;
 pub use actor::child;
 pub use connection::{ConnId, ConnectionGuard, ConnectionReceivers, PeerConnection};
 pub use macula_infra_transport::ConnectionLimits;
-pub use session::unsupported;
-pub use session::{ConnectionHandler, ProtocolHandler, ProtocolHandlers};
+pub use session::{ConnectionHandler, ProtocolHandler, ProtocolHandlers, unsupported};

@@ -22,8 +22,7 @@ mod registry;
 
 pub use actor::worker;
 pub use address_book::AddressBook;
-pub use client::ConnectionPoolParts;
-pub use client::Pool;
+pub use client::{ConnectionPoolParts, Pool};
 pub use config::Config;
 pub use error::ConnectError;
 pub use proto::{ProtectReason, Stats};

@@ -117,8 +117,7 @@ mod subscription;
 mod to_actor;
 mod wire;
 
-pub use actor::PubSubParts;
-pub use actor::worker;
+pub use actor::{PubSubParts, worker};
 pub use builder::{PublishBuilder, SubscribeBuilder};
 pub use client::{PubSub, QUEUE_LEN_MAX, SUBSCRIPTIONS_MAX};
 pub use error::{InvalidPayload, PublishError, SubscribeError};
@@ -130,8 +129,7 @@ pub use message::{
 };
 pub use proto::{Config, config};
 pub use session::PubSubService;
-pub use shared::DEAD_LETTERS_MAX;
-pub use shared::SubscriberHost;
+pub use shared::{DEAD_LETTERS_MAX, SubscriberHost};
 pub use subscription::{ActorSubscription, Subscription};
 
 #[cfg(test)]

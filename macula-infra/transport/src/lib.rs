@@ -61,16 +61,13 @@ pub use actor::{
 pub use close::{CloseCode, Closed, Side};
 pub use config::{AdmissionLimits, Config, Congestion, ConnectionLimits};
 pub use connection::{Connection, IncomingStreams, UntypedStream};
-pub use endpoint::TcpFallback;
-pub use endpoint::{Endpoint, IncomingConnection};
+pub use endpoint::{Endpoint, IncomingConnection, TcpFallback};
 pub use error::{DialError, EndpointStartError};
 pub use handshake::LocalNode;
 #[cfg(feature = "turmoil")]
 #[doc(hidden)]
 pub use memory_network::MemoryNetwork;
-pub use path::Carrier;
-pub use path::PathEvent;
-pub use path::SocketId;
+pub use path::{Carrier, PathEvent, SocketId};
 pub use peer::PeerHandle;
 pub use sockets::Sockets;
 pub use tunnel::TunnelConfig;

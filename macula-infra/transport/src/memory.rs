@@ -28,8 +28,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use budget::Budget;
-pub use budget::MemoryPurpose;
-pub use budget::OverBudget;
+pub use budget::{MemoryPurpose, OverBudget};
 
 /// Default memory for the data of one node, in MiB.
 pub(crate) const NODE_MIB_MAX: usize = 128;

@@ -24,9 +24,9 @@ mod trust;
 mod verify;
 
 pub use acceptor::TcpAcceptor;
-pub use credentials::CertificateChain;
-pub use credentials::TrustStatus;
-pub use credentials::{Credentials, IncompleteCredentials, KeyAndChain};
+pub use credentials::{
+    CertificateChain, Credentials, IncompleteCredentials, KeyAndChain, TrustStatus,
+};
 pub use join_token::{InvalidJoinToken, JoinToken};
 pub use lists::UnusableList;
 #[cfg(feature = "postgres")]

@@ -85,10 +85,8 @@ pub use election::leader_lease::{DRIFT, minus_drift};
 pub use error::{ConsensusStartError, ProposeError};
 pub use machine::ReplicatedState;
 pub use macula_platform_storage::{checksummed, media};
-pub use member::Proposal;
-pub use member::{ClusterMembers, ConsensusNode, ConsensusNodeParts};
-pub use pace::round_trips;
-pub use pace::transfer_time;
+pub use member::{ClusterMembers, ConsensusNode, ConsensusNodeParts, Proposal};
+pub use pace::{round_trips, transfer_time};
 
 /// Returns true if a folder has the log of a voter.
 pub fn has_log(folder: &std::path::Path) -> bool {

@@ -23,10 +23,7 @@ use redb::backends::InMemoryBackend;
 
 pub use folder::Folder;
 pub use mark::CopyDetector;
-pub use store::DatabaseFile;
-pub use store::FACTS;
-pub use store::Facts;
-pub use store::StoreError;
+pub use store::{DatabaseFile, FACTS, Facts, StoreError};
 
 /// Storage of files.
 pub trait FileStorage: Debug + Send + Sync + 'static {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use macula_core::supervision::TreeEventKind;
 use macula_core::supervision::proto::LifecycleChange;
 use serde::{Deserialize, Serialize};
+use test_needs::needs;
 
 use self::cart::{Add, Cart, CartOp, Items, carts};
 use super::{Entities, Entity, EntityContext, Error, Request};
@@ -20,6 +21,7 @@ use crate::test::{self, LocalMesh};
 use crate::tests::{assert_contains, node_with, until};
 use crate::{Config, Node};
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn entities_continue_after_crash_and_expire_in_virtual_time() -> test::Result {
     let mesh = LocalMesh::simulated(3)

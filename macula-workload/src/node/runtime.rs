@@ -143,6 +143,8 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
+    use test_needs::needs;
+
     use super::{RuntimeLease, can_isolate};
     use crate::{Config, Node};
 
@@ -153,6 +155,7 @@ mod tests {
         assert!(!can_isolate(true));
     }
 
+    #[needs(MACULA_SLOW)]
     #[tokio::test(flavor = "multi_thread")]
     async fn nodes_share_one_runtime_which_ends_after_the_last_of_them() {
         let (first, second) = (Node::start().await.unwrap(), Node::start().await.unwrap());

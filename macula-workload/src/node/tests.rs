@@ -10,6 +10,7 @@ mod warnings;
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use test_needs::needs;
 
 use super::{AdminInterfaces, Node, RunningNode};
 use crate::admin::NodeContext;
@@ -66,6 +67,7 @@ async fn failing_task_is_a_warning_and_leaves_the_node_ready() {
     assert!(!node.health().await.is_ready());
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test]
 async fn lasting_overload_is_a_warning_and_leaves_the_node_ready() {
     let folder = std::env::temp_dir().join(format!("macula-overload-{}", std::process::id()));

@@ -269,7 +269,9 @@ fn in_subject_crates(directive: &str) -> Vec<String> {
     let as_module = subjects.iter().map(|subject| format!("{prefix}_{subject}::{module}"));
     // The root of the crate `nat` has the module `nat`, and is not that module.
     let as_root = (!module.starts_with("nat")).then(|| format!("{prefix}_{module}"));
-    let storage = directive.strip_prefix("macula_platform::raft").map(|rest| format!("macula_platform_storage{rest}"));
+    let storage = directive
+        .strip_prefix("macula_platform::raft")
+        .map(|rest| format!("macula_platform_storage{rest}"));
     as_module.chain(as_root).chain(storage).collect()
 }
 
@@ -296,7 +298,11 @@ mod tests {
             ("macula_core::supervision", "macula_supervision::context", "macula_core::os"),
             ("macula_platform::raft", "macula_platform_storage::media", "macula_platform_crdt"),
             ("macula_core=info,macula_core::supervision", "macula_supervision", "macula_core::os"),
-            ("macula_core::supervision=debug,macula_core=info,x", "macula_supervision", "macula_core"),
+            (
+                "macula_core::supervision=debug,macula_core=info,x",
+                "macula_supervision",
+                "macula_core",
+            ),
             ("macula_infra", "macula_infra_pubsub::actor", "macula_platform_raft::log"),
             (
                 "macula_infra::dht",

@@ -34,6 +34,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_tests::nodes::Wait;
 use macula_workload::kv::command::Compare;
 use macula_workload::{Config, Node};
+use test_needs::needs;
 
 use realm::{Host, Realm};
 use samples::Samples;
@@ -82,6 +83,7 @@ impl Size {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn tables_stay_flat_while_subscriptions_names_leases_and_nodes_come_and_go() -> Result<()> {
     if macula_tests::process::ran_alone() {
@@ -92,6 +94,7 @@ fn tables_stay_flat_while_subscriptions_names_leases_and_nodes_come_and_go() -> 
     Ok(())
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn churn_detects_planted_leak_of_subscriptions() -> Result<()> {
     if macula_tests::process::ran_alone() {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_tests::examples::example;
+use test_needs::needs;
 
 /// Time after which an example is killed, so that one that hangs fails its test.
 const HANG_TIMEOUT: Duration = Duration::from_mins(3);
@@ -102,6 +103,7 @@ fn pinning() {
     assert!(stdout.contains("a stranger is not: "), "{stdout}");
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn coordinator() {
     let stdout = run("coordinator");
@@ -129,6 +131,7 @@ fn configuration() {
     assert!(run("configuration").starts_with("20 changes heard by all, none lost\n"));
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn scoreboard() {
     let stdout = run("scoreboard");

@@ -15,6 +15,7 @@ use macula_infra::nat::wire::{Candidates, Probe, ProbeKind, Report, Signal, Toke
 use macula_tests::fuzz::{self, Choice, Message};
 use macula_tests::seeds::{self, FailedSeed};
 use serde_bytes::ByteBuf;
+use test_needs::needs;
 
 /// Number of mutants for each target.
 const MUTANTS: u64 = 20_000;
@@ -105,6 +106,7 @@ fn body_decoder_handles_mutated_input() -> Result<(), FailedSeed> {
     smoke("body", fuzz::body)
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn certificate_parser_handles_mutated_input() -> Result<(), FailedSeed> {
     smoke("certificate", fuzz::certificate)

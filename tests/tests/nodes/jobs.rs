@@ -18,6 +18,7 @@ use macula_workload::supervision::TaskSupervisor;
 use macula_workload::{Config, membership};
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
+use test_needs::needs;
 use tokio::runtime::{self, Runtime};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
@@ -303,6 +304,7 @@ async fn start_workload(
     (pool, leaderships.recv().await.unwrap())
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn blocked_program_keeps_membership_vote_and_election_and_is_named_in_log() {
     if macula_tests::process::ran_alone() {

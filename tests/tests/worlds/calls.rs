@@ -14,6 +14,7 @@ use counting::{Bug, Counting, STORM};
 use macula_infra::pool::proto;
 use macula_tests::seeds::{self, FailedSeed};
 use macula_tests::world::{self, Incarnation, Log, Run, Scenario, View, World};
+use test_needs::needs;
 
 /// Number of worlds in which the guarantees are checked.
 const SEEDS: u64 = 15;
@@ -29,11 +30,13 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<Run<counting::Observation>, String
     world(seed).run(&Counting { bug }).map_err(|violation| violation.to_string())
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn calls_keep_guarantees_during_faults_and_mesh_heals() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| run(seed, None).map(drop))
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn seeds_have_one_distinct_trace_each() {
     let traces = || (0..2).map(|seed| run(seed, None).unwrap().log).collect::<Vec<_>>();

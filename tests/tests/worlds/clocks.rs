@@ -16,6 +16,7 @@ use macula_infra::membership::update::MemberStatus;
 use macula_infra::pubsub::{Event, PublishOptions, Subscription};
 use macula_tests::seeds::{self, FailedSeed};
 use macula_tests::world::{self, Faults, Incarnation, Log, LogEvent, Scenario, View, World};
+use test_needs::needs;
 
 /// Default number of seeds.
 const SEEDS: u64 = 2;
@@ -203,11 +204,13 @@ fn node_rejoins_within_seconds_after_clock_correction() -> Result<(), FailedSeed
     })
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn node_rejoins_after_loss_of_its_counters() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| run(world(seed).loses_counters()).map(drop))
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn injected_wall_clock_incarnation_is_detected() {
     let bug = MembershipDefect::KeepsIncarnation;

@@ -13,6 +13,7 @@ use macula_tests::seeds::{self, FailedSeed};
 use macula_tests::world::{self, Faults, Part, World};
 use macula_workload::Config;
 use macula_workload::config::DataPath;
+use test_needs::needs;
 
 use sharing::{Bug, DISK, MEMORY, STORM, Sharing};
 
@@ -89,6 +90,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     world.run(&Sharing { remain, bug }).map(drop).map_err(|violation| violation.to_string())
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn acknowledged_writes_survive_loss_of_any_node() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| run(seed, None))
@@ -108,6 +110,7 @@ fn run_disks(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     world.run(&Sharing { remain: 3, bug }).map(drop).map_err(|violation| violation.to_string())
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn durable_writes_survive_restart_of_all_nodes() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| run_disks(seed, None))
@@ -128,6 +131,7 @@ fn run_restored(seed: u64) -> Result<(), String> {
     world.run(&Sharing { remain: 3, bug }).map(drop).map_err(|violation| violation.to_string())
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn restored_backup_keeps_writes_held_by_two_nodes() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, run_restored)
@@ -138,6 +142,7 @@ fn found(bug: Bug, first: u64, run: impl Fn(u64) -> Result<(), String>) -> Faile
     seeds::must_find(first..first + BUG_SEEDS, bug, run)
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn injected_majority_of_one_is_detected() {
     let bug = Bug::TakesOneForAMajority;

@@ -16,6 +16,7 @@ use macula_infra::membership::proto;
 use macula_tests::seeds::{self, FailedSeed};
 use macula_tests::world::{self, Faults, Part, Run, World};
 use macula_workload::Config;
+use test_needs::needs;
 
 /// Default number of seeds. Each takes some seconds of one core.
 const SEEDS: u64 = 1;
@@ -68,6 +69,7 @@ fn run(world: World) -> Result<Run<observation::Observation>, String> {
     world.run(&Load).map_err(|violation| violation.to_string())
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn mesh_heals_after_crashes_and_kills() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| {
@@ -107,22 +109,26 @@ fn found_in_membership(bug: proto::MembershipDefect) -> String {
     found(bug, |config| config.membership.bug = Some(bug))
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn injected_dht_that_drops_callers_is_detected() {
     let reason = found_in_table(node::DhtDefect::ForgetsItsCallers);
     assert!(reason.contains("was not notified"), "{reason}");
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn injected_dht_that_reuses_request_ids_is_detected() {
     found_in_table(node::DhtDefect::NumbersAnew);
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn injected_dht_that_forgets_its_records_is_detected() {
     found_in_table(node::DhtDefect::ForgetsWhatItHasPut);
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn injected_membership_without_refutation_is_detected() {
     found_in_membership(proto::MembershipDefect::RefutesWithTheSameVersion);

@@ -7,11 +7,13 @@ use macula_core::path::ChildId;
 use macula_core::supervision::{Supervisor, TreeOptions};
 use macula_infra_discovery::membership::Event;
 use macula_infra_peers::pool;
+use test_needs::needs;
 
 use super::discovery::{POLL_INTERVAL, WITHIN, has_members, joined, joining};
 use super::{Config, authority, credentials, spec};
 use crate::mesh::Mesh;
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(flavor = "multi_thread")]
 async fn member_that_responds_to_no_probe_stays_until_its_packets_end() {
     let one = joined(1, None).await;
@@ -28,6 +30,7 @@ async fn member_that_responds_to_no_probe_stays_until_its_packets_end() {
     one.root.stop().await;
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_members_keep_connections_only_to_their_neighbours() {
     let first = joined(1, None).await;

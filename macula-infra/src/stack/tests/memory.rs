@@ -9,6 +9,7 @@ use macula_infra_calls::remote::{CallError, CallRefusal, Context};
 use macula_infra_calls::rpc::{CallOptions, StreamReceiver, StreamSender};
 use macula_infra_peers::link::PeerConnection;
 use serde_bytes::ByteBuf;
+use test_needs::needs;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -37,6 +38,7 @@ async fn call(node: &Node, body: String) -> Result<usize, CallError> {
     node.infra.mesh.rpc().request("slow", &body).options(options()).await
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(flavor = "multi_thread")]
 async fn provider_refuses_bodies_beyond_budget_and_serves_other_callers() {
     let [one, two, three] = three().await;

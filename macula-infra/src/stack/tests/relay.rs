@@ -12,6 +12,7 @@ use macula_infra_discovery::membership::event::{DepartureKind, Event};
 use macula_infra_nat::relay::{self, ForwardingStats};
 use macula_infra_transport::overlay::is_overlay;
 use macula_infra_transport::tls::Credentials;
+use test_needs::needs;
 use tokio::runtime::{Builder, Runtime};
 
 use super::super::services::on_members;
@@ -140,6 +141,7 @@ async fn reservation_at_restarted_relay_outlasts_departure_of_earlier_incarnatio
 }
 
 /// All nodes trust each other, so only the relay separates the realms.
+#[needs(MACULA_SLOW)]
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_relay_isolates_realms() {
     let home = authority();

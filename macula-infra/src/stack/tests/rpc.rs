@@ -20,6 +20,7 @@ use macula_infra_calls::remote::{
 use macula_infra_calls::rpc::{Advertisement, Balance, CallOptions, Options};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use test_needs::needs;
 use tokio::sync::{Notify, mpsc};
 
 use super::discovery::WITHIN;
@@ -161,6 +162,7 @@ async fn actor_procedure_works_after_panic_and_restart() {
     stop([one, two, three]).await;
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(flavor = "multi_thread")]
 async fn call_moves_to_another_provider_after_node_stop() {
     let [one, two, three] = three().await;

@@ -84,7 +84,7 @@ impl ProbeSockets<'_> {
     ///
     /// # Errors
     ///
-    /// The reason for the failure.
+    /// [`DialError`].
     pub fn dial(
         self,
         socket: SocketId,

@@ -27,8 +27,7 @@ use crate::audit::{Audit, DenialRecord};
 use crate::close::Side;
 use crate::metrics;
 
-pub use trust_status::CertificateChain;
-pub use trust_status::TrustStatus;
+pub use trust_status::{CertificateChain, TrustStatus};
 
 /// Maximum number of refused dials whose reason is stored until the dialler reads it.
 const REFUSED_DIALS_MAX: usize = 4_096;

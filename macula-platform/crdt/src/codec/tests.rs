@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use macula_core::replica::ReplicaId;
 use proptest::prelude::*;
+use test_needs::needs;
 
 use super::{ByteCursor, Decoder, Encoder, InvalidEncoding, VERSION, put_number, put_ordered};
 use crate::Crdt;
@@ -453,6 +454,7 @@ proptest! {
         survive(&kinds, &with_replica(&bytes));
     }
 
+    #[needs(MACULA_SLOW)]
     #[test]
     fn decoder_survives_corrupted_messages(
         which in 0..12_usize,

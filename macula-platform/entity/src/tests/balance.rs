@@ -2,12 +2,14 @@
 
 use macula_platform_storage::harness::node;
 use proptest::prelude::*;
+use test_needs::needs;
 
 use crate::proto::balance::plan;
 use crate::table::{HostEntry, HostOffer, KindTable, ShardClaim};
 
 proptest! {
     /// In any order of the hosts' steps, the shards end up even, few are free at a time, and none moves twice.
+    #[needs(MACULA_SLOW)]
     #[test]
     fn plans_converge_to_even_shares(
         leaving in prop::collection::vec(any::<bool>(), 0..6),

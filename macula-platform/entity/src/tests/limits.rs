@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use macula_core::clock::{Clock as _, TokioClock};
+use test_needs::needs;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -153,6 +154,7 @@ async fn busy_entities_of_one_tenant_leave_memory_for_another() {
     assert_eq!(call(&cluster.caller, "quiet/1", AccountOp::Append(1)).await, Ok((1, Some(1))));
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(start_paused = true)]
 async fn backlog_of_one_tenant_does_not_delay_reminder_of_another() {
     let mut cluster =

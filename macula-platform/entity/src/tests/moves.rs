@@ -10,6 +10,7 @@ use macula_core::path::{ChildId, Path};
 use macula_platform_storage::harness::node;
 use macula_platform_store::kv::command::KeyValue;
 use parking_lot::Mutex;
+use test_needs::needs;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -126,6 +127,7 @@ async fn cancelled_drain_takes_shards_back_and_last_host_keeps_them() {
     assert_eq!(cluster.shards().await, [128, 0]);
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(start_paused = true)]
 async fn rolling_deploy_moves_shards_only_to_new_hosts() {
     let mut cluster = AccountCluster::of(3).await;
@@ -149,6 +151,7 @@ async fn rolling_deploy_moves_shards_only_to_new_hosts() {
 }
 
 /// akka-core#29034.
+#[needs(MACULA_SLOW)]
 #[tokio::test(start_paused = true)]
 async fn crash_during_rebalance_blocks_no_other_host() {
     let mut cluster = AccountCluster::of(3).await;

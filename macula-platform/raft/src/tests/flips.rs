@@ -5,6 +5,7 @@ use macula_platform_storage::harness::faulty::Faulty;
 use macula_platform_storage::media::{FileStorage as _, archive};
 use openraft::RaftSnapshotBuilder as _;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _, RaftStateMachine as _};
+use test_needs::needs;
 
 use super::{LOG, Sum, all, entry, log_id, open, vote};
 use crate::machine::StateMachineStore;
@@ -174,6 +175,7 @@ fn damaged_files_that_were_set_aside_are_never_overwritten() {
     assert!(!disk.has("log.redb").unwrap());
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test]
 async fn snapshot_with_flipped_bit_is_rejected_or_unchanged() {
     let (disk, ..) = written().await;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use test_needs::needs;
 use tokio::task::JoinHandle;
 
 use super::{LOG, Sum};
@@ -162,6 +163,7 @@ async fn hanging_disk_stops_member_after_timeout() {
     assert!(proposed.await.unwrap());
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_waiting_for_disk_are_bounded() {
     let (len, count) = (1_usize << 20, 80_u64);

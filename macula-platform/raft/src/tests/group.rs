@@ -8,6 +8,7 @@ use futures_util::FutureExt as _;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_platform_storage::harness::node;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use test_needs::needs;
 
 use super::Sum;
 use crate::Config;
@@ -107,6 +108,7 @@ async fn restarted_voter_names_leader_only_after_message_of_leader() {
     tokio::time::timeout(SETTLED, all_agree).await.unwrap();
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(start_paused = true)]
 async fn flapping_voter_deposes_no_leader() {
     let mut group = Group::<Sum>::of(3, Config::default()).await;

@@ -6,6 +6,7 @@ use macula_platform_storage::harness::faulty::Faulty;
 use macula_platform_storage::media::{DatabaseFile, Facts, FileStorage as _};
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
+use test_needs::needs;
 
 use super::{all, entry, log_id, node, open, vote};
 use crate::log::import::{COMMITTED, ENTRIES, FILE, GROUP, MEMBER, PURGED, VOTE};
@@ -46,6 +47,7 @@ async fn check(disk: &Faulty) {
     assert!(disk.bytes(FILE).ends_with(b"cannot read them.\n"), "the earlier file is no stub");
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test]
 async fn log_of_earlier_release_survives_power_cut_at_each_step_of_its_import() {
     let mut at = 0;

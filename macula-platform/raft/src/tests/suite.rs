@@ -3,6 +3,7 @@
 use macula_platform_storage::media::Memory;
 use openraft::storage::RaftStateMachine as _;
 use openraft::testing::{StoreBuilder, Suite};
+use test_needs::needs;
 
 use super::{Sum, open};
 use crate::log::LogStore;
@@ -20,6 +21,7 @@ impl StoreBuilder<Types, LogStore, StateMachineStore<Sum>> for Builder {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn store_passes_openraft_test_suite() {
     Suite::test_all(Builder).unwrap();

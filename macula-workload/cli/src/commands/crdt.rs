@@ -255,16 +255,20 @@ pub(super) fn run(command: &CrdtCommand) -> Result<(), CommandFailure> {
             let done =
                 query(&target, op::CrdtRelease { bucket, level, within_ms: within.map(millis) })?;
             let error = "the node does not hold the bucket: `macula crdt keys` lists its buckets";
-            done.print_unless((done.was_held == Some(false)).then(|| error.to_owned()), &target, |done| {
-                format!("removed the replica of this node from bucket {}", done.bucket)
-            })
+            done.print_unless(
+                (done.was_held == Some(false)).then(|| error.to_owned()),
+                &target,
+                |done| format!("removed the replica of this node from bucket {}", done.bucket),
+            )
         }
         CrdtCommand::Retire { bucket, node, alive, target } => {
             let done = query(&target, op::CrdtRetire { bucket, node, even_if_alive: alive })?;
             let error = "the node is not a member of the bucket";
-            done.print_unless((done.was_member == Some(false)).then(|| error.to_owned()), &target, |done| {
-                format!("removed the node from bucket {}", done.bucket)
-            })
+            done.print_unless(
+                (done.was_member == Some(false)).then(|| error.to_owned()),
+                &target,
+                |done| format!("removed the node from bucket {}", done.bucket),
+            )
         }
     }
 }

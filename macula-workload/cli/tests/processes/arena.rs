@@ -213,6 +213,7 @@ impl Drop for StopsPlayers<'_> {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn arena_loses_no_move_through_join_drain_deploy_kill_and_pause() {
     LazyLock::force(&ARENA);

@@ -51,6 +51,7 @@ fn bench_supervision_prints_value_and_baseline_of_each_ratio() {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn bench_prints_table_without_json_flag() {
     let _alone = one_at_a_time();
@@ -61,6 +62,7 @@ fn bench_prints_table_without_json_flag() {
     assert!(table.contains("\n  restart_to_ready "), "{table}");
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn bench_pubsub_reports_all_figures() {
     let _alone = one_at_a_time();
@@ -82,6 +84,7 @@ fn bench_pubsub_reports_all_figures() {
     );
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn bench_dht_reports_all_figures_and_seed() {
     let _alone = one_at_a_time();
@@ -120,6 +123,7 @@ fn bench_dht_reports_all_figures_and_seed() {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn bench_crdt_reports_all_figures() {
     let _alone = one_at_a_time();
@@ -152,7 +156,7 @@ fn bench_crdt_reports_all_figures() {
     );
 }
 
-#[needs(disk)]
+#[needs(MACULA_SLOW, disk)]
 #[test]
 fn bench_kv_reports_all_figures_and_disk() {
     let _alone = one_at_a_time();
@@ -186,7 +190,7 @@ fn bench_kv_reports_all_figures_and_disk() {
     }
 }
 
-#[needs(disk)]
+#[needs(MACULA_SLOW, disk)]
 #[test]
 fn bench_entities_reports_all_figures() {
     let _alone = one_at_a_time();

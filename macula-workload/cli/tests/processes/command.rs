@@ -12,6 +12,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Output, Stdio};
 
 use serde_json::{Value, json};
+use test_needs::needs;
 
 use super::endpoint::Endpoint;
 use super::{Folders, Running, macula, run, run_json, text, until_done, until_failed};
@@ -38,6 +39,7 @@ fn start(folders: &Folders, name: &str, id: &str) -> Running {
     Running::run(macula(&["run", &folders.at(name)]), id.to_owned())
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn init_with_join_creates_nodes_that_join_mesh_and_cluster_at_start() {
     let folders = Folders::new("init-join");
@@ -82,6 +84,7 @@ fn init_with_join_creates_nodes_that_join_mesh_and_cluster_at_start() {
     [third, second, first].into_iter().for_each(Running::stop);
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn kv_commands_copy_bytes_read_pages_and_use_leases_and_transactions() {
     let folders = Folders::new("kv");

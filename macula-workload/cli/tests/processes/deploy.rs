@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;
 
+use test_needs::needs;
+
 use super::{Folders, HANG_TIMEOUT, Polling, Running, macula, run_json, text, this_test};
 use journal::{Record, Switch};
 use versions::{A, B, Version};
@@ -167,6 +169,7 @@ impl Deployment {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn deploys_lose_no_call_job_or_increment() {
     match std::env::var(program::VERSION).as_deref() {

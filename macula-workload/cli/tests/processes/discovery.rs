@@ -3,9 +3,11 @@
 use std::path::Path;
 
 use serde_json::json;
+use test_needs::needs;
 
 use super::{Folders, Running, macula, run_json, text};
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn dht_record_is_found_after_seed_node_was_killed() {
     let folders = Folders::new("three");

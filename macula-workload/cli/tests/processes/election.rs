@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
+use test_needs::needs;
 
 use super::consensus::start;
 use super::{Folders, macula, run_json, text, until_done};
@@ -46,6 +47,7 @@ impl Drop for ElectionCommand {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn election_leader_is_observed_resigns_on_request_and_is_replaced() {
     let folders = Folders::new("election");

@@ -6,6 +6,7 @@ mod postgres;
 use std::process::Output;
 
 use serde_json::json;
+use test_needs::needs;
 
 use super::{Folders, Running, http, macula, text};
 
@@ -39,6 +40,7 @@ fn refusal(folders: &Folders, arguments: &[&str], code: i32) -> String {
     text(&output.stderr)
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn entities_are_listed_found_read_and_called_by_command_and_over_http() {
     let folders = Folders::new("entity");

@@ -175,7 +175,7 @@ fn node_is_not_ready_while_its_disk_is_full() {
     });
 }
 
-#[needs(namespaces)]
+#[needs(MACULA_SLOW, namespaces)]
 #[test]
 fn keys_are_deleted_on_full_disk_after_removal_of_ballast() {
     in_namespaces(|| {
@@ -207,6 +207,7 @@ fn keys_are_deleted_on_full_disk_after_removal_of_ballast() {
     });
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn store_without_quorum_takes_voters_out_of_service_but_not_clients() {
     let folders = Folders::new("health-quorum");

@@ -10,6 +10,7 @@ use macula_tests::nodes::Wait;
 use macula_workload::kv::WatchError;
 use macula_workload::prelude::*;
 use serde::{Deserialize, Serialize};
+use test_needs::needs;
 use tokio::task::JoinHandle;
 
 use super::macula;
@@ -127,6 +128,7 @@ async fn count_results(client: &Node) -> JoinHandle<BTreeMap<String, u32>> {
     })
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(flavor = "multi_thread")]
 async fn job_queue_finishes_each_job_once_while_coordinators_are_killed() {
     let folders = Folders::new();

@@ -12,6 +12,7 @@ use std::time::Duration;
 use macula_workload::admin;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use test_needs::needs;
 
 use pods::{Pods, document, items};
 
@@ -121,6 +122,7 @@ impl OperatedCluster {
 /// Metric of the time at which the certificate of a node expires.
 const CERTIFICATE_END: &str = r#"macula_certificate_expiry_timestamp_seconds{certificate="node"}"#;
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn manifest_forms_one_cluster_in_each_order_of_starts() {
     let cluster = OperatedCluster::new("kubernetes-orders");
@@ -131,6 +133,7 @@ fn manifest_forms_one_cluster_in_each_order_of_starts() {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn manifest_loses_no_write_in_restarts_lost_volumes_scaling_and_renewal() {
     let cluster = OperatedCluster::new("kubernetes-operation");

@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
+use test_needs::needs;
 
 use super::Folders;
 
@@ -214,6 +215,7 @@ fn run(page: &Path) -> usize {
     script.blocks
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn manual_commands_succeed_in_order() {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");

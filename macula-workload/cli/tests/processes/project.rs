@@ -184,7 +184,7 @@ fn write_recording_program(top: &Path) {
 }
 
 /// The build script reads files of cargo that are not documented. This test notices when they change.
-#[needs(git)]
+#[needs(MACULA_SLOW, git)]
 #[test]
 fn build_records_url_and_commit_of_cargo_install_git() {
     let folder = Project::named("installed");

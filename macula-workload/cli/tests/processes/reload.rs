@@ -1,9 +1,11 @@
 //! Reload of certificates, revocations and pins on SIGHUP.
 
 use serde_json::json;
+use test_needs::needs;
 
 use super::{Folders, Running, assert_echo, run_json, text};
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn node_reloads_certificate_and_revocations_on_sighup() {
     let folders = Folders::new("reload");

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 
 use macula_workload::{Node, telemetry};
 use serde_json::json;
+use test_needs::needs;
 
 use super::endpoint::Endpoint;
 use super::{Folders, Running, WAIT_TIMEOUT, lines_of, macula};
@@ -121,6 +122,7 @@ fn start_program(test: &str, folders: &Folders, drain: &str, systemd: &Systemd) 
     program
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn program_handles_signals_from_open_on_and_notifies_systemd() {
     if let Ok(folder) = std::env::var(PROGRAM) {

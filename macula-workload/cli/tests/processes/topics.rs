@@ -6,6 +6,7 @@ use std::net::UdpSocket;
 use std::process::{Output, Stdio};
 
 use serde_json::json;
+use test_needs::needs;
 
 use super::child::KillOnDrop;
 use super::{Folders, Running, macula, run_json, text, until_done};
@@ -42,6 +43,7 @@ fn follow(folders: &Folders, at: &str, pattern: &str) -> KillOnDrop {
     KillOnDrop(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap())
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn retained_value_is_latest_of_all_nodes_and_any_node_can_delete_the_value() {
     let folders = Folders::new("retained");
@@ -63,6 +65,7 @@ fn retained_value_is_latest_of_all_nodes_and_any_node_can_delete_the_value() {
     [a, c].into_iter().for_each(Running::stop);
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn at_least_once_publish_fails_when_subscribers_are_unknown_or_hang() {
     let folders = Folders::new("promised");

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
+use test_needs::needs;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
@@ -78,6 +79,7 @@ async fn admin_socket_refuses_invalid_requests() {
     insta::assert_snapshot!(all.join("\n"));
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test]
 async fn admin_socket_refuses_request_above_maximum_length() {
     let limit = usize::try_from(LINE_LEN_MAX).unwrap();

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use macula_platform::entity::EntityPublisher as _;
+use test_needs::needs;
 
 use crate::config::DataPath;
 use crate::node::ballast;
@@ -13,6 +14,7 @@ use crate::tests::{
 };
 use crate::{Config, Node};
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn node_warns_of_unused_policy_and_missing_authentication() {
     in_own_process(&[], async || {

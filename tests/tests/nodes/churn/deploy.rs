@@ -14,6 +14,7 @@ use macula_workload::config::DataPath;
 use macula_workload::consensus::ClusterRole;
 use macula_workload::dht::{Quorum, RecordCondition};
 use macula_workload::{Config, Node};
+use test_needs::needs;
 
 use super::realm::{self, Host, Realm, WAIT, until_converged};
 
@@ -44,6 +45,7 @@ async fn providers(node: &Node, name: &str) -> Result<BTreeSet<NodeId>> {
     Ok(list.providers.iter().map(|found| found.provider().node()).collect())
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn deploy_by_new_identities_loses_no_entry_and_leaves_no_stale_provider() -> Result<()> {
     realm::run(async |mut realm| {

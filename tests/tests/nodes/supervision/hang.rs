@@ -7,6 +7,7 @@ use macula_core::supervision::proto::LifecycleChange;
 use macula_core::supervision::{ChildState, ExitReason, Start, TreeEventKind, TreeOptions, Worker};
 use macula_tests::nodes::trees::{id, ms, start, timed};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
+use test_needs::needs;
 use tokio::sync::mpsc;
 
 use crate::supervision::probe::{
@@ -149,6 +150,7 @@ impl Actor for Blocker {
 }
 
 /// In real time: code that never yields cannot be killed, so that nothing may replace it.
+#[needs(MACULA_SLOW)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unkillable_child_is_replaced_only_after_it_ends() {
     let (starts, mut begun) = mpsc::channel(8);

@@ -6,6 +6,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use test_needs::needs;
 
 use crate::supervision::probe::top;
 
@@ -39,6 +40,7 @@ impl Actor for CountedActor {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn supervisor_starts_and_stops_hundred_thousand_children() {
     let count = Arc::new(AtomicUsize::new(0));

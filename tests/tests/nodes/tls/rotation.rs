@@ -9,6 +9,7 @@ use macula_core::identity::{Authority, Certificate};
 use macula_infra::remote::CallError;
 use macula_infra::transport::tls::{Credentials, Enforcement, Trust};
 use macula_tests::nodes::Wait;
+use test_needs::needs;
 use tokio::task::JoinSet;
 
 use crate::tls::nodes::{Node, key_and_chain, realm};
@@ -93,6 +94,7 @@ async fn replaced(one: &Node, two: &Node, steps: &[(&Authority, Trust)]) {
     load.stop().await;
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(flavor = "multi_thread")]
 async fn credentials_rotate_under_load_without_failed_calls() {
     let (old, new) = (pki::authority(), pki::named_authority("home", 98));

@@ -20,6 +20,7 @@ use macula_tests::world::{self, Faults, Incarnation, Log, Scenario, View, World}
 use macula_workload::Config;
 use macula_workload::config::DataPath;
 use macula_workload::consensus::ClusterRole;
+use test_needs::needs;
 
 use double::{Misbehaviour, TestDouble};
 
@@ -225,11 +226,13 @@ fn run(
     if misbehaviours.contains(&Misbehaviour::HostileText) { audit.check() } else { Ok(()) }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn mesh_works_as_usual_while_one_member_misbehaves() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| run(seed, &double::ALL, None))
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn injected_trust_in_made_up_members_is_detected() {
     let bug = MembershipDefect::CountsUnverifiedNodes;

@@ -12,6 +12,7 @@ use macula_infra::pubsub::{
 };
 use macula_infra::remote::{CallError, Unavailability};
 use macula_tests::world::{Faults, Incarnation, Log, LogEvent, Scenario, View, World};
+use test_needs::needs;
 use tokio::sync::watch;
 
 /// Interval of polling for an expected state.
@@ -312,6 +313,7 @@ fn late_subscriber_receives_stored_and_new_messages() {
     assert_eq!(got_by(&seen, 1), numbers.collect::<Vec<_>>());
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn subscriptions_and_announcements_end_with_vanished_client() {
     let world = World::builder(3).storm(VANISHES_AT * 2).vanishes(2, VANISHES_AT);

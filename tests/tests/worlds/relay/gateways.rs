@@ -12,6 +12,7 @@ use macula_infra::rpc::CallOptions;
 use macula_infra::transport::overlay::is_overlay;
 use macula_tests::world::{Faults, Incarnation, Log, LogEvent, Scenario, View, World};
 use macula_workload::Config;
+use test_needs::needs;
 
 /// No edge reaches another.
 const APART: &[(usize, usize)] = &[(2, 3), (2, 4), (3, 4)];
@@ -139,6 +140,7 @@ fn configure_node(index: usize, config: &mut Config) {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn multi_hop_rpc_through_gateways() {
     for seed in macula_core::sim::seeds(5) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use macula_infra::rpc::{CallOptions, Options, Rpc};
 use macula_tests::seeds::FailedSeed;
 use macula_tests::world::{self, Faults, Incarnation, Log, LogEvent, Scenario, View, World};
+use test_needs::needs;
 
 use super::POLL_INTERVAL;
 
@@ -227,12 +228,14 @@ const CRASHING: Faults = Faults {
     ..Faults::NONE
 };
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn caller_without_failover_is_detected() {
     let failed = world(0, CRASHING, CRASHES + 1).run(&Failing::NO_FAILOVER).unwrap_err();
     assert!(failed.reason.contains("one provider is well"), "{failed}");
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn caller_sees_no_error_when_providers_fail() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| {
@@ -241,6 +244,7 @@ fn caller_sees_no_error_when_providers_fail() -> Result<(), FailedSeed> {
     })
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn calls_end_once_and_fail_over_during_faults() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| {

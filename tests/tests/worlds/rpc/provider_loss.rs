@@ -7,6 +7,7 @@ use std::time::Duration;
 use macula_infra::remote::{CallError, Interruption};
 use macula_infra::rpc::{CallOptions, Options, Rpc};
 use macula_tests::world::{Faults, Incarnation, Log, LogEvent, Scenario, View, World};
+use test_needs::needs;
 
 use super::POLL_INTERVAL;
 
@@ -137,6 +138,7 @@ impl Scenario for Killed {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn calls_continue_promptly_when_provider_is_killed() {
     for seed in 0..2 {

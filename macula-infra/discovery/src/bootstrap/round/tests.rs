@@ -11,6 +11,7 @@ use macula_infra_peers::pool::{ConnectError, Pool};
 use macula_infra_transport::harness::{authority, credentials};
 use parking_lot::Mutex;
 use simple_dns::TYPE;
+use test_needs::needs;
 use tokio::task::JoinSet;
 
 use super::super::dns::tests::{ipv4, name_server, srv};
@@ -58,6 +59,7 @@ async fn bootstrap_backs_off_when_connected_seed_does_not_become_member() {
     two.root.stop().await;
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(flavor = "multi_thread")]
 async fn bootstrap_dials_service_hosts_by_priority() {
     let (one, two) = (PoolNode::start(1).await, PoolNode::start(2).await);

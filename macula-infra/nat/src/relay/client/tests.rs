@@ -7,6 +7,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
+use test_needs::needs;
 
 use super::{
     BACKOFF_MAX, BACKOFF_MIN, Input, Output, RENEW_MAX, RESPONSE_TIMEOUT, ReservationManager,
@@ -161,6 +162,7 @@ fn manager_without_wanted_reservations_is_idle() {
 
 /// Relays appear, disappear and refuse at random. Once they are stable, there are three
 /// reservations again, and the published relays are the reserved ones.
+#[needs(MACULA_SLOW)]
 #[test]
 fn number_of_reservations_converges_after_random_failures() {
     for seed in macula_core::sim::seeds(300) {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use macula_core::identity::digest;
 use macula_core::random::SeededRng;
 use macula_core::sim::{Address, Faults};
+use test_needs::needs;
 
 use super::super::api::Input;
 use super::super::broadcast::{Leaf, PlumtreeMessage, sign};
@@ -83,6 +84,7 @@ fn broadcast(seed: u64, qos: Qos, kills: bool) -> (Audience, BTreeSet<Address>, 
     (audience, killed, published)
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn broadcast_delivers_all_at_least_once_messages_in_order() {
     assert!(usize::try_from(NODES - 1).unwrap() > Config::default().direct_max);
@@ -104,6 +106,7 @@ fn broadcast_delivers_all_at_least_once_messages_in_order() {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn broadcast_delivers_at_most_once_messages_without_duplicates() {
     for seed in macula_core::sim::seeds(1) {
@@ -163,6 +166,7 @@ fn broadcast_drops_messages_forged_by_tree_member() {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn broadcast_publisher_sends_to_few_members() {
     let (audience, _, published) = broadcast(7, Qos::AtLeastOnce, false);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use macula_core::sim::{Address, Faults};
+use test_needs::needs;
 
 use super::super::api::Input;
 use super::super::ids::SubId;
@@ -105,6 +106,7 @@ impl Crowd {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn broadcast_reaches_all_remaining_subscribers_under_churn() {
     let mut crowd = Crowd::gather(1);

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use macula_core::sim::{Address, Faults};
+use test_needs::needs;
 
 use super::super::api::{Input, Output};
 use super::super::ids::PublisherIncarnation;
@@ -277,6 +278,7 @@ fn replay_has_no_duplicates_after_actor_restart() {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn slow_subscriber_delays_no_other_subscriber_and_drops_are_reported() {
     let mut world = World::new(4, 3, Faults::NONE);

@@ -1,7 +1,7 @@
 //! A large audience is found through the directory: nodes of the real DHT on a simulated network,
 //! each of which announces itself where it should, and one that looks for all of them.
 //!
-//! `MACULA_PUBSUB_FULL=1 cargo test --release -p macula-infra-pubsub proto::tests::found`
+//! `MACULA_SLOW=1 MACULA_PUBSUB_FULL=1 cargo test --release -p macula-infra-pubsub proto::tests::found`
 //! runs it with more than two thousand. `-- --nocapture` shows the results.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +18,7 @@ use macula_infra_discovery::dht::proto::node::harness::{
 use macula_infra_discovery::dht::proto::node::{Command, CommandId, DhtQueryResult, Quorum};
 use macula_infra_discovery::dht::provider::DhtProviderRecord;
 use macula_infra_discovery::dht::validation::space;
+use test_needs::needs;
 
 use super::super::api::Output;
 use super::super::ids::TopicId;
@@ -177,6 +178,7 @@ impl Town {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn publisher_finds_all_subscribers_of_popular_topic() {
     let subscribers = if std::env::var_os("MACULA_PUBSUB_FULL").is_some() { 2_400 } else { 100 };

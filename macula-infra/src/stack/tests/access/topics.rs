@@ -7,6 +7,7 @@ use macula_infra_pubsub::{
     self as pubsub, DropReason, Event, PublishError, PublishOptions, PublishOutcome,
     SubscribeError, SubscribeOptions,
 };
+use test_needs::needs;
 
 use super::super::discovery::{POLL_INTERVAL, WITHIN, finds, has_members, joining};
 use super::super::names::stop;
@@ -144,6 +145,7 @@ fn read_all(mut subscription: pubsub::Subscription) -> tokio::task::JoinHandle<(
     tokio::spawn(async move { while subscription.next().await.is_some() {} })
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(flavor = "multi_thread")]
 async fn unauthorized_subscriber_cannot_join_broadcast_tree() {
     let access = RuleSet {

@@ -8,6 +8,7 @@ use macula_core::supervision::Worker;
 use macula_infra_calls::remote::{CallError, Context, Interruption, ReplyTo};
 use macula_infra_calls::rpc::{CallOptions, StreamReceiver, StreamSender};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
+use test_needs::needs;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -190,6 +191,7 @@ async fn cancelled_drain_serves_again_and_publishes_names_of_meanwhile() {
     stop([one, two, three]).await;
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_fails_while_providers_are_replaced() {
     let caller = joined(1, None).await;

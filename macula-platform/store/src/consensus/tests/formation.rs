@@ -8,6 +8,7 @@ use macula_core::random::SeededRng;
 use macula_platform_raft::harness::SETTLED;
 use macula_platform_raft::types::MemberId;
 use macula_platform_storage::harness::{Files, node};
+use test_needs::needs;
 
 use super::{Node, Realm, until};
 use crate::consensus::{ClusterRole, Config, VoterProblem, has_voter_files};
@@ -90,6 +91,7 @@ async fn expected_voters_form_one_cluster_and_accept_no_data_before() {
 }
 
 /// Five nodes start while links are cut and disks are lost, so that several of them found a cluster.
+#[needs(MACULA_SLOW)]
 #[tokio::test(start_paused = true)]
 async fn expected_voters_form_one_cluster_with_all_writes_under_faults() {
     let mut seeds_with_rivals = 0;

@@ -8,6 +8,7 @@ use macula_core::network::RequestHandler as _;
 use macula_platform_raft as raft;
 use macula_platform_raft::harness::{Lane, until};
 use macula_platform_storage::harness::node;
+use test_needs::needs;
 
 use crate::kv::command::{Compare, KvRejection, Txn, TxnCondition, TxnOp};
 use crate::kv::harness::{Skewed, World, answered};
@@ -126,6 +127,7 @@ async fn client_follows_redirect_and_stays_with_leader() {
     assert_eq!(asked(leader), before + 1);
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(start_paused = true)]
 async fn writes_apply_exactly_once_during_leader_failures() {
     const WRITERS: u64 = 3;

@@ -7,6 +7,7 @@ use macula_platform_raft as raft;
 use macula_platform_raft::harness::until;
 use macula_platform_storage::harness::node;
 use parking_lot::Mutex;
+use test_needs::needs;
 
 use crate::kv::command::KvRejection;
 use crate::kv::harness::{Skewed, World, answered};
@@ -160,6 +161,7 @@ async fn ended(rates: [u32; 3]) -> Result<usize, String> {
     Arc::into_inner(gone).unwrap().into_inner()
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(start_paused = true)]
 async fn lease_never_expires_before_holder_deadline_despite_clock_drift() {
     for rates in [[1_000, 1_000, 1_000], [1_090, 1_000, 1_090], [1_095, 1_095, 1_095]] {

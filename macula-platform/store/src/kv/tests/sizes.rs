@@ -10,6 +10,7 @@ use macula_platform_raft::snapshots::Snapshots;
 use macula_platform_raft::types::SnapshotMeta;
 use macula_platform_storage::harness::faulty::Faulty;
 use macula_platform_storage::harness::node;
+use test_needs::needs;
 
 use crate::kv::command::KvRejection;
 use crate::kv::harness::World;
@@ -63,6 +64,7 @@ async fn leader_keeps_the_configured_history_and_at_most_a_quarter_more() {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[tokio::test(start_paused = true)]
 async fn files_stay_small_under_rewriting_and_shrink_after_deletion() {
     let (mut world, kv) =

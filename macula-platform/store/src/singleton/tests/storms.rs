@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use macula_core::supervision::Restart;
 use macula_platform_raft::timer;
+use test_needs::needs;
 
 use super::child::{Habit, Stage};
 use crate::election::bug::ElectionDefect;
@@ -85,6 +86,7 @@ async fn storm(seed: u64, bug: Option<ElectionDefect>) -> Result<u64, String> {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn singleton_never_runs_twice_at_the_same_time() {
     let seeds = macula_core::sim::seeds(STORMS);
@@ -132,6 +134,7 @@ async fn kills(seed: u64, count: u64) -> Result<(), String> {
     wrong.map_or(Ok(()), |wrong| Err(format!("seed {seed}: {wrong}")))
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn singleton_restarts_on_another_node_in_bounded_time_after_kill() {
     let count = number_of("MACULA_ELECTION_KILLS", KILLS);
@@ -147,6 +150,7 @@ fn finds(bug: ElectionDefect, first: u64) {
     assert!(found.as_ref().is_some_and(|found| !found.contains("heal")), "{bug:?}: {found:?}");
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn storm_detects_lease_counted_from_response() {
     finds(ElectionDefect::CountsFromResponse, 6);

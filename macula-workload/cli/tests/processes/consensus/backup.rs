@@ -8,6 +8,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use macula_workload::admin::txn::{KeyOperation, KvTxnRequest};
 use macula_workload::admin::{AdminRequest, SOCKET, op};
 use serde_json::Value;
+use test_needs::needs;
 
 use super::super::{Folders, Running, macula, run, run_json, text, until_done};
 use super::{all_of, start};
@@ -71,6 +72,7 @@ fn keys_at(revision: u64, mut history: Vec<Applied>) -> BTreeMap<String, String>
     keys
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn backup_under_load_is_restored_into_new_realm_with_keys_of_one_revision() {
     let folders = Folders::new("backup");

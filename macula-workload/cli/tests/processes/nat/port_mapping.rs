@@ -37,7 +37,7 @@ fn miniupnpd(folders: &Folders, has_upnp: bool, lifetime_s: u32) -> KillOnDrop {
     daemon
 }
 
-#[needs(namespaces, nft, miniupnpd)]
+#[needs(MACULA_SLOW, namespaces, nft, miniupnpd)]
 #[test]
 fn port_mapping_connects_two_symmetric_nats_directly() {
     in_lab(|| {
@@ -64,7 +64,7 @@ fn port_mapping_connects_two_symmetric_nats_directly() {
 }
 
 /// tailscale#18348, with PCP. The library renews a mapping of `UPnP` only after an hour.
-#[needs(namespaces, nft, miniupnpd)]
+#[needs(MACULA_SLOW, namespaces, nft, miniupnpd)]
 #[test]
 fn renewed_port_mapping_still_leads_to_the_node() {
     in_lab(|| {

@@ -83,7 +83,7 @@ impl Handler for CrdtChange {
         let (crdts, level) =
             (&call.node.crdts, ReplicationLevel::parse(&self.level, self.within_ms)?);
         crdts.check(&self.key)?;
-        let key = UntypedKey { crdts, key: &self.key, level };
+        let key = NamedCrdtKey { crdts, key: &self.key, level };
         with_bucket(crdts, bucket_of(&self.key)?, key.apply(self.kind.as_deref(), self.update))
             .await
     }
@@ -152,13 +152,13 @@ async fn contains(crdts: &Crdts, key: &str, kinds: &[Kind], value: &Value) -> Re
 }
 
 /// Key of any CRDT type.
-struct UntypedKey<'a> {
+struct NamedCrdtKey<'a> {
     crdts: &'a Crdts,
     key: &'a str,
     level: ReplicationLevel,
 }
 
-impl UntypedKey<'_> {
+impl NamedCrdtKey<'_> {
     async fn apply(
         &self,
         kind: Option<&str>,

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
+use test_needs::needs;
 
 use super::super::attempts::{AttemptResult, CallAttempts, CallPlan, CallStep};
 use super::super::breaker::Breaker;
@@ -211,6 +212,7 @@ fn run(seed: u64, bug: Option<BalancerDefect>) -> Option<String> {
     world.wrong
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn call_invariants_hold_for_random_provider_faults() {
     for seed in macula_core::sim::seeds(300) {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use macula_core::sim::{Address, Sim};
+use test_needs::needs;
 
 use super::mesh::full;
 use super::{Config, Input, MembershipDefect, Mesh, Plan, is_whole, secs};
@@ -82,6 +83,7 @@ fn node_rejoins_within_seconds_after_restart_with_lower_incarnation() {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn mesh_heals_within_a_minute_after_partition_of_a_week() {
     let nodes = if full() { 1_000 } else { 60 };
@@ -90,6 +92,7 @@ fn mesh_heals_within_a_minute_after_partition_of_a_week() {
     assert!(healed < secs(60));
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn mesh_heals_within_a_minute_after_partition_of_a_minute() {
     let nodes = if full() { 1_000 } else { 60 };
@@ -97,6 +100,7 @@ fn mesh_heals_within_a_minute_after_partition_of_a_minute() {
     assert!(healed.is_some());
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn simulation_detects_refutation_without_new_version() {
     let plan = Plan { bug: Some(MembershipDefect::RefutesWithTheSameVersion), ..Plan::new(1, 20) };

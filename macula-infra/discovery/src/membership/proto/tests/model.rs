@@ -8,6 +8,7 @@ use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 use macula_core::sim::Address;
 use proptest::prelude::*;
+use test_needs::needs;
 
 use super::super::super::update::{Accusation, AccusedStatus, MemberRole, RecordVersion, Update};
 use super::super::table::bucket;
@@ -210,6 +211,7 @@ impl Model {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
+    #[needs(MACULA_SLOW)]
     #[test]
     fn swim_invariants_hold_for_random_inputs(ops in prop::collection::vec(op(), 0..80)) {
         let mut model = Model::new();

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 use macula_core::sim::{Address, Faults, RecordedEvent, Sim};
+use test_needs::needs;
 
 use super::super::super::event::Event;
 use super::super::super::update::{Accusation, AccusedStatus, RecordVersion, Update};
@@ -118,6 +119,7 @@ fn storm(seed: u64, nodes: u32, lasts: Duration) -> (u64, Duration) {
     (ledger.events, healed)
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn membership_recovers_after_network_faults() {
     let (seeds, nodes) = if full() { (1_000, 20) } else { (15, 12) };

@@ -6,6 +6,7 @@ use std::time::Duration;
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
 use macula_core::sim::{Address, Faults, MachineAdapter, NodeStart, NodeTime, OutputEffect, Sim};
+use test_needs::needs;
 
 use super::super::super::event::Event;
 use super::super::super::update::{RecordVersion, Update};
@@ -171,6 +172,7 @@ fn check(swim: &Swim, nodes: u32) -> Result<(), String> {
     Ok(())
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn membership_admits_newcomers_while_member_invents_nodes() {
     let (seeds, mixed_seeds) = if full() { (200, 50) } else { (2, 1) };

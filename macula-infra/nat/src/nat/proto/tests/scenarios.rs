@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use macula_core::settings::{HOUR, MINUTE, secs};
 use macula_infra_transport::SocketId;
+use test_needs::needs;
 
 use super::super::{Input, TraversalDefect, UdpPath};
 use super::network::{Kind, MAPPING_TTL};
@@ -141,6 +142,7 @@ fn pairs_of_nats_become_direct() {
     passes(all_pairs);
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn pair_becomes_direct_after_outage() {
     passes(outage);

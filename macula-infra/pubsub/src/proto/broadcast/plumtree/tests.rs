@@ -1,6 +1,6 @@
 //! A large audience on a network that loses messages, while nodes come and go.
 //!
-//! `MACULA_PUBSUB_FULL=1 cargo test --release -p macula-infra-pubsub proto::broadcast::plumtree`
+//! `MACULA_SLOW=1 MACULA_PUBSUB_FULL=1 cargo test --release -p macula-infra-pubsub proto::broadcast::plumtree`
 //! runs it with more messages and more seeds. `-- --nocapture` shows the results.
 
 mod buffer;
@@ -16,6 +16,7 @@ use macula_core::identity::{Keypair, NodeId};
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 use macula_core::sim::{self, Address, Faults, NodeStart, NodeTime, OutputEffect, Sim};
+use test_needs::needs;
 
 use super::super::hyparview::ACTIVE_MAX;
 use super::progress::{STORED_LEN_MAX, STORED_MAX};
@@ -195,6 +196,7 @@ fn is_full() -> bool {
 }
 
 /// Loses 5 % of the datagrams, and restarts 10 % of the subscribers.
+#[needs(MACULA_SLOW)]
 #[test]
 fn subscribers_miss_no_message_under_loss_and_churn() {
     let (subscribers, messages, seeds) = if is_full() { (1_000, 200, 5) } else { (300, 20, 1) };
@@ -210,6 +212,7 @@ fn subscribers_miss_no_message_under_loss_and_churn() {
     }
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn simulation_detects_missing_graft_requests() {
     let misses = |never| broadcast(3, 200, 20, never).whole < 1_000;
@@ -217,6 +220,7 @@ fn simulation_detects_missing_graft_requests() {
     assert!(!misses(false));
 }
 
+#[needs(MACULA_SLOW)]
 #[test]
 fn late_member_starts_with_oldest_message_stored_by_publisher() {
     let mut sim = begin(4, 20, Faults { loss: 0.05, ..Faults::NONE }, false);

@@ -16,8 +16,8 @@ use serde::de::DeserializeOwned;
 use crate::mesh::Mesh;
 use crate::port::RemotePortClient;
 
+#[doc(hidden)]
 impl Mesh {
-    #[doc(hidden)]
     #[deprecated(note = "use `Node::register(..).scoped()`")]
     pub fn serve<M, Q, R>(
         &self,
@@ -33,14 +33,12 @@ impl Mesh {
         self.register(name, handle, message).scoped()
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `port_client`")]
     #[must_use]
     pub fn asking(&self, name: &str) -> RemotePortClient {
         self.port_client(name)
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `serve_port`")]
     pub fn answering(
         &self,
@@ -50,31 +48,26 @@ impl Mesh {
         self.serve_port(name, serve)
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `Node::resolve`")]
     pub async fn locate(&self, name: &str) -> Result<Remote, LocateError> {
         self.resolve(name).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `add_address`")]
     pub fn introduce(&self, node: NodeId, addresses: impl IntoIterator<Item = SocketAddr>) {
         self.add_address(node, addresses);
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `known_peers`")]
     pub fn known(&self) -> BTreeMap<NodeId, Vec<SocketAddr>> {
         self.known_peers()
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `unprotect`")]
     pub fn release(&self, node: NodeId, class: ProtectReason) {
         self.unprotect(node, class);
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `relay_of`")]
     pub fn via(&self, node: NodeId) -> Option<NodeId> {
         self.relay_of(node)

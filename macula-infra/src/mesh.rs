@@ -44,7 +44,8 @@ pub use register::RegisterBuilder;
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Mesh {{ node: {:?}, .. }}", self.node())]
 pub struct Mesh {
     pub(crate) calling: CallContext,
     pub(crate) credentials: Credentials,
@@ -56,12 +57,6 @@ pub struct Mesh {
     pub(crate) relay: Relay,
     pub(crate) rpc: Rpc,
     pub(crate) pubsub: PubSub,
-}
-
-impl Debug for Mesh {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Mesh").field("node", &self.node()).finish_non_exhaustive()
-    }
 }
 
 /// Guard that breaks the reference cycles between the parts of a node. Drop it when the node has

@@ -24,7 +24,8 @@ use macula_infra_peers::access::{Authorizer, ServiceRights};
 use crate::mesh::Mesh;
 
 /// Client of a named port on other nodes.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("RemotePortClient {{ name: {name:?}, .. }}")]
 pub struct RemotePortClient {
     calling: CallContext,
     /// Name of the port in the registry.
@@ -33,15 +34,9 @@ pub struct RemotePortClient {
     path: Arc<str>,
 }
 
-impl Debug for RemotePortClient {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RemotePortClient").field("name", &self.name).finish_non_exhaustive()
-    }
-}
-
+#[doc(hidden)]
 impl Mesh {
     /// Returns a client of a named port on other nodes.
-    #[doc(hidden)]
     #[must_use]
     pub fn port_client(&self, name: &str) -> RemotePortClient {
         RemotePortClient { calling: self.calling.clone(), name: port(name), path: name.into() }
@@ -52,7 +47,6 @@ impl Mesh {
     /// # Errors
     ///
     /// [`ServeError`] if the name is invalid or taken; nothing changed.
-    #[doc(hidden)]
     pub fn serve_port(
         &self,
         name: &str,

@@ -20,28 +20,26 @@ impl Config {
     }
 }
 
+#[doc(hidden)]
 impl EphemeralRealm {
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `issue`")]
     pub fn member(&self) -> Result<Credentials, identity::Error> {
         self.issue()
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `issue_with_roles`")]
     pub fn member_as(&self, roles: &[&str]) -> Result<Credentials, identity::Error> {
         self.issue_with_roles(roles)
     }
 }
 
+#[doc(hidden)]
 impl Node {
-    #[doc(hidden)]
     #[deprecated(note = "use `shutdown`")]
     pub async fn stop(self) -> Result<ExitReason, StopError> {
         self.shutdown().await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `register`, with `scoped` for a name that ends with the result")]
     pub fn serve<M, Q, R>(
         &self,
@@ -57,7 +55,6 @@ impl Node {
         self.register(name, handle, message).scoped()
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `resolve`")]
     pub async fn locate(&self, name: &str) -> Result<Remote, LocateError> {
         self.resolve(name).await

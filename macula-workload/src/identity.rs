@@ -248,13 +248,13 @@ fn credentials(
     Credentials::new(identity, trust, enforcement, || TokioClock.since_epoch())
 }
 
+#[doc(hidden)]
 impl Tls {
     /// Reads the node's identity and its trust in peers from their files.
     ///
     /// # Errors
     ///
     /// [`Error`].
-    #[doc(hidden)]
     pub fn credentials(&self) -> Result<Credentials, Error> {
         if self.directory.is_none() && self.trust == TrustMode::Realm {
             return ephemeral();
@@ -274,7 +274,6 @@ impl Tls {
     /// # Errors
     ///
     /// [`Error`]; the credentials in use are unchanged.
-    #[doc(hidden)]
     pub fn reload(&self, credentials: &Credentials) -> Result<(), Error> {
         if let Some(folder) = &self.directory {
             let identity = read_identity(folder)?;
@@ -291,7 +290,6 @@ impl Tls {
     /// # Errors
     ///
     /// [`Error::InUse`].
-    #[doc(hidden)]
     pub fn lock(&self) -> Result<Option<Lock>, Error> {
         let Some(folder) = &self.directory else { return Ok(None) };
         let mut locked = Lock { files: Vec::new() };
@@ -327,7 +325,6 @@ impl Tls {
     /// # Errors
     ///
     /// [`Error`].
-    #[doc(hidden)]
     pub fn realm_name(&self) -> Result<Option<String>, Error> {
         let Some(folder) = &self.directory else { return Ok(None) };
         let path = folder.join(REALM_CERTIFICATES);

@@ -35,26 +35,23 @@ impl<A: Actor> Worker<A> {
     }
 }
 
+#[doc(hidden)]
 impl<M: Send + 'static> Handle<M> {
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `wait_capacity`")]
     pub async fn room(&self) {
         self.wait_capacity().await;
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `wait_restarted`")]
     pub async fn next_life(&self, incarnation: u64) -> Option<u64> {
         self.wait_restarted(incarnation).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `wait_exit`")]
     pub async fn ended(&self, incarnation: u64) -> Option<ExitReason> {
         self.wait_exit(incarnation).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `timeout(..).call(..)`")]
     pub async fn call_within<R: Send + 'static>(
         &self,

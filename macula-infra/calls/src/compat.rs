@@ -23,20 +23,18 @@ impl Advertisement {
     pub fn unadvertise(self) {}
 }
 
+#[doc(hidden)]
 impl<Q: Serialize, R: DeserializeOwned> RemoteHandle<Q, R> {
-    #[doc(hidden)]
     #[deprecated(note = "use `timeout(..).call(..)`")]
     pub async fn call_within(&self, within: Duration, request: &Q) -> Result<R, CallError> {
         self.timeout(within).call(request).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `timeout(..).call(..)`")]
     pub async fn call_timeout(&self, within: Duration, request: &Q) -> Result<R, CallError> {
         self.timeout(within).call(request).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `timeout(..).try_call(..)`")]
     pub async fn try_call_within(&self, within: Duration, request: &Q) -> Result<R, CallError> {
         self.timeout(within).try_call(request).await
@@ -59,14 +57,13 @@ impl<R> RequestBuilder<'_, R> {
     }
 }
 
+#[doc(hidden)]
 impl Rpc {
-    #[doc(hidden)]
     #[deprecated(note = "use `list_providers`")]
     pub async fn providers(&self, topic: &Topic) -> Result<Vec<ProcedureProvider>, LocateError> {
         self.list_providers(topic).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `list_known_providers`")]
     pub async fn known_providers(
         &self,
@@ -75,7 +72,6 @@ impl Rpc {
         self.list_known_providers(topic).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `serve`")]
     pub fn advertise<Q, R, E, F>(
         &self,
@@ -92,7 +88,6 @@ impl Rpc {
         self.serve_with_context(topic, handler).options(options.clone()).scoped()
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `serve_actor`")]
     pub fn advertise_actor<M, Q, R>(
         &self,
@@ -109,7 +104,6 @@ impl Rpc {
         self.serve_actor(topic, handle, message).options(options.clone()).scoped()
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `serve_stream`")]
     pub fn advertise_stream<Q, R, E, F>(
         &self,
@@ -126,7 +120,6 @@ impl Rpc {
         self.serve_stream_with_context(topic, function).options(options.clone()).scoped()
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `request`")]
     pub async fn call<Q, R>(&self, topic: &Topic, request: &Q) -> Result<R, CallError>
     where
@@ -136,7 +129,6 @@ impl Rpc {
         self.exchange(topic, &self.encode(request)?, &CallOptions::default()).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `request`, with its options")]
     pub async fn call_with<Q, R>(
         &self,
@@ -151,7 +143,6 @@ impl Rpc {
         self.exchange(topic, &self.encode(request)?, options).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `request(..).broadcast()`")]
     pub async fn broadcast<Q, R>(
         &self,
@@ -165,7 +156,6 @@ impl Rpc {
         self.start_broadcast(topic, &self.encode(request)?, options).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `stream`")]
     pub async fn open<Q, R>(
         &self,

@@ -56,7 +56,8 @@ const PUBLICATION_WAIT_MAX: Duration = Duration::from_secs(3);
 const STALL_DURATION: Duration = Duration::from_secs(30);
 
 /// Finds the nodes that serve a name. Clones share the cache.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Resolver {{ node: {:?}, .. }}", self.0.calling.node())]
 pub struct Resolver(Arc<Shared>);
 
 struct Shared {
@@ -77,12 +78,6 @@ pub(crate) struct NamedRequest<'a> {
     pub(crate) headers: &'a Headers,
     pub(crate) body: &'a Bytes,
     pub(crate) deadline: Instant,
-}
-
-impl Debug for Resolver {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Resolver").field("node", &self.0.calling.node()).finish_non_exhaustive()
-    }
 }
 
 impl Resolver {

@@ -8,8 +8,8 @@ use crate::dht::proto::node::{GetProvidersOk, GetRecordOk, ProviderList, PutReco
 use crate::dht::proto::records::RecordCondition;
 use crate::dht::{self, Dht};
 
+#[doc(hidden)]
 impl Dht {
-    #[doc(hidden)]
     #[deprecated(note = "use `entry(..).get()`")]
     pub async fn get(
         &self,
@@ -21,7 +21,6 @@ impl Dht {
         if fresh { entry.fresh() } else { entry }.get().await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `entry(..).put(..)`")]
     pub async fn put(
         &self,
@@ -34,7 +33,6 @@ impl Dht {
         self.entry(space, name).ttl(ttl).condition(condition).quorum(quorum).put(value).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `entry(..).provide(..)`")]
     pub async fn start_providing(
         &self,
@@ -46,7 +44,6 @@ impl Dht {
         self.entry(space, name).ttl(ttl).quorum(quorum).provide(metadata).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `entry(..).provide(..)`")]
     pub async fn provide(
         &self,
@@ -58,7 +55,6 @@ impl Dht {
         self.entry(space, name).ttl(ttl).quorum(quorum).provide(metadata).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `entry(..).withdraw()`")]
     pub async fn stop_providing(
         &self,
@@ -68,7 +64,6 @@ impl Dht {
         self.entry(space, name).quorum(quorum).withdraw().await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `entry(..).withdraw()`")]
     pub async fn withdraw(
         &self,
@@ -78,7 +73,6 @@ impl Dht {
         self.entry(space, name).quorum(quorum).withdraw().await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `entry(..).providers(..)`")]
     pub async fn get_providers(
         &self,
@@ -89,7 +83,6 @@ impl Dht {
         self.entry(space, name).providers(max).await.map(without_completeness)
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `entry(..).providers(..)`")]
     pub async fn find(
         &self,

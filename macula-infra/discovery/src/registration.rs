@@ -30,7 +30,8 @@ type ServedNamesFn = Box<dyn Fn() -> BTreeSet<Arc<str>> + Send + Sync>;
 type Metadata = Box<dyn Fn(&str) -> Bytes + Send + Sync>;
 
 /// Names of one kind. Clones are the same.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("RegisteredNames {{ gauge: {:?}, .. }}", self.0.gauge)]
 pub struct RegisteredNames(Arc<Shared>);
 
 struct Shared {
@@ -59,12 +60,6 @@ struct Progress {
     changes: u64,
     /// Served names that are not published yet, in ascending order.
     unannounced: Vec<Arc<str>>,
-}
-
-impl Debug for RegisteredNames {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RegisteredNames").field("gauge", &self.0.gauge).finish_non_exhaustive()
-    }
 }
 
 impl RegisteredNames {

@@ -10,6 +10,8 @@ use macula_core::driver::InputQueue;
 use parking_lot::RwLock;
 
 /// Sender of inputs to the current incarnation of an actor. Clones share the inbox.
+#[derive(derive_more::Debug)]
+#[debug("ActorSender({:?})", self.0.read().is_some())]
 pub struct ActorSender<I>(Arc<RwLock<Option<InputQueue<I>>>>);
 
 impl<I> Clone for ActorSender<I> {
@@ -21,12 +23,6 @@ impl<I> Clone for ActorSender<I> {
 impl<I> Default for ActorSender<I> {
     fn default() -> Self {
         Self(Arc::default())
-    }
-}
-
-impl<I> Debug for ActorSender<I> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("ActorSender").field(&self.0.read().is_some()).finish()
     }
 }
 

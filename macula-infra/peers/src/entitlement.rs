@@ -43,16 +43,12 @@ pub async fn may_provide(
 }
 
 /// Directory that returns only providers that the access rules allow.
+#[derive(derive_more::Debug)]
+#[debug("EntitledDirectory({directory:?})")]
 pub struct EntitledDirectory {
     pub directory: Arc<dyn NameStore>,
     pub access: Authorizer,
     pub pool: Pool,
-}
-
-impl Debug for EntitledDirectory {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("EntitledDirectory").field(&self.directory).finish()
-    }
 }
 
 impl NameStore for EntitledDirectory {

@@ -44,6 +44,8 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A frame for a peer.
+#[derive(derive_more::Debug)]
+#[debug("OutgoingFrame {{ kind: {kind:?}, id: {id:?} }}")]
 pub struct OutgoingFrame {
     /// Lane of the frame.
     pub lane: Lane,
@@ -55,12 +57,6 @@ pub struct OutgoingFrame {
     pub body: Bytes,
     /// Called if the frame was not sent.
     pub unsent: Box<dyn FnOnce() + Send>,
-}
-
-impl Debug for OutgoingFrame {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("OutgoingFrame").field("kind", &self.kind).field("id", &self.id).finish()
-    }
 }
 
 /// Header of a body that is too long for a frame, sent ahead of it.

@@ -59,9 +59,9 @@ pub(super) const ORPHANS_HOLD: &str = "jobs of a stopped publisher";
 pub struct PubSub(pub(super) Arc<Shared>);
 
 /// Methods for the node's own components.
+#[doc(hidden)]
 impl PubSub {
     /// Creates the pub/sub of a node. Subscriptions are announced and found in `directory`.
-    #[doc(hidden)]
     pub fn new(
         node: NodeId,
         realm: [u8; 32],
@@ -75,7 +75,6 @@ impl PubSub {
 
     /// Prepares the stop of the node, for two seconds at most. The node leaves its queue groups,
     /// gives back their queued messages, and sends all that it has published.
-    #[doc(hidden)]
     pub async fn leave(&self) {
         let Shared { actor, publishers, has_handed_over, host, .. } = &*self.0;
         // A later call waits for what has happened since the first one.
@@ -115,38 +114,32 @@ impl PubSub {
     }
 
     /// Returns the announced prefixes of subscriptions.
-    #[doc(hidden)]
     pub fn announced_prefixes(&self) -> &RegisteredNames {
         &self.0.announced
     }
 
     /// Ends all subscriptions, because the node has ended.
-    #[doc(hidden)]
     pub fn end(&self) {
         self.0.subscribers.lock().values().for_each(|subscriber| subscriber.close());
     }
 
     /// Removes a node that is gone from the mesh, with its subscriptions.
-    #[doc(hidden)]
     pub fn gone(&self, node: NodeId) {
         self.0.actor.send_unbounded(Input::Gone { node });
     }
 
     /// Continues as a later incarnation of this node that other nodes know.
-    #[doc(hidden)]
     pub fn exceeded(&self, incarnation: u64) {
         self.0.exceeded.store(incarnation, Ordering::Relaxed);
         self.0.actor.send_unbounded(Input::Exceeded { incarnation });
     }
 
     /// Adds a removed node that is a member again.
-    #[doc(hidden)]
     pub fn returned(&self, node: NodeId) {
         self.0.actor.send_unbounded(Input::Returned { node });
     }
 
     /// Reports that a node has left the mesh gracefully.
-    #[doc(hidden)]
     pub fn left(&self, node: NodeId) {
         self.0.actor.send_unbounded(Input::Left { node });
     }

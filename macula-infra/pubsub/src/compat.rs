@@ -20,40 +20,35 @@ impl DropReason {
     }
 }
 
+#[doc(hidden)]
 impl PubSub {
-    #[doc(hidden)]
     #[deprecated(note = "use `flush_topic`")]
     pub async fn settled(&self, topic: &Topic) -> DeliveryReport {
         self.flush_topic(topic).await.unwrap_or_default()
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `flush_topic`")]
     pub async fn flush(&self, topic: &Topic) -> DeliveryReport {
         self.flush_topic(topic).await.unwrap_or_default()
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `subscriber_count`")]
     pub async fn subscribers(&self, topic: &Topic) -> Result<usize, PublishError> {
         self.subscriber_count(topic).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `delivery_report_of`")]
     #[must_use]
     pub fn delivery_report(&self, topic: &Topic) -> DeliveryReport {
         self.delivery_report_of(topic).unwrap_or_default()
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `uncertainty`")]
     #[must_use]
     pub fn doubt(&self, topic: &Topic) -> Option<SubscriberUncertainty> {
         self.uncertainty(topic)
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `send_bytes(..).outcome()`")]
     pub async fn publish(
         &self,
@@ -64,7 +59,6 @@ impl PubSub {
         self.send_bytes(topic, payload).options(options).outcome().await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `send_bytes(..).try_send()`")]
     pub fn try_publish(
         &self,
@@ -75,7 +69,6 @@ impl PubSub {
         self.send_bytes(topic, payload).options(options).try_send()
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `receive`, with `acknowledge_on_arrival` for the same guarantee")]
     pub fn subscribe(
         &self,
@@ -85,7 +78,6 @@ impl PubSub {
         self.receive(pattern.as_str()).options(options.clone()).acknowledge_on_arrival().subscribe()
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `receive(..).to_actor(..)`")]
     pub fn subscribe_actor<M: Send + 'static>(
         &self,

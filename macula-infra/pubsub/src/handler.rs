@@ -165,17 +165,13 @@ impl HandlerSubscription {
 }
 
 /// Handler with its options.
+#[derive(derive_more::Debug)]
+#[debug("MessageHandler {{ attempts: {attempts:?}, .. }}")]
 struct MessageHandler {
     run: Arc<MessageHandlerFn>,
     on_gap: Option<Arc<GapHandlerFn>>,
     attempts: u32,
     timeout: Duration,
-}
-
-impl Debug for MessageHandler {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("MessageHandler").field("attempts", &self.attempts).finish_non_exhaustive()
-    }
 }
 
 impl MessageHandler {

@@ -67,6 +67,8 @@ struct Announcement {
 }
 
 /// State that outlives the actor.
+#[derive(derive_more::Debug)]
+#[debug("PubSub {{ node: {node:?}, .. }}")]
 pub(super) struct Shared {
     pub(super) node: NodeId,
     pub(super) realm: [u8; 32],
@@ -99,12 +101,6 @@ pub(super) struct Shared {
     pub(super) has_handed_over: AtomicBool,
     /// Payload sizes. The histogram is created once, and not for each message.
     pub(super) payloads: ::metrics::Histogram,
-}
-
-impl Debug for Shared {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PubSub").field("node", &self.node).finish_non_exhaustive()
-    }
 }
 
 impl Shared {

@@ -66,6 +66,8 @@ pub(super) struct TakenEvent {
 }
 
 /// State of a subscription.
+#[derive(derive_more::Debug)]
+#[debug("SubscriberState {{ pattern: {pattern:?}, .. }}")]
 pub(super) struct SubscriberState {
     pub(super) id: SubId,
     pub(super) pattern: Pattern,
@@ -83,12 +85,6 @@ pub(super) struct SubscriberState {
     delivers_duplicates: bool,
     /// Notified of new events, and of the end.
     pub(super) changed: Notify,
-}
-
-impl Debug for SubscriberState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SubscriberState").field("pattern", &self.pattern).finish_non_exhaustive()
-    }
 }
 
 impl SubscriberState {

@@ -12,17 +12,13 @@ use macula_infra_calls::remote::{CallHandler, ServeError, ServiceRegistration};
 ///
 /// The name then lasts as long as the node. The future ends when other nodes can find the name, or after three seconds if
 /// the directory is not available. The name is then published later.
+#[derive(derive_more::Debug)]
+#[debug("RegisterBuilder {{ name: {name:?}, .. }}")]
 #[must_use = "the name is served when this is awaited"]
 pub struct RegisterBuilder<'a> {
     pub(super) names: &'a Resolver,
     pub(super) name: Arc<str>,
     pub(super) handler: Arc<dyn CallHandler>,
-}
-
-impl Debug for RegisterBuilder<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RegisterBuilder").field("name", &self.name).finish_non_exhaustive()
-    }
 }
 
 impl RegisterBuilder<'_> {

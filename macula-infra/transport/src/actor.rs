@@ -28,7 +28,8 @@ const CLOSE_DELAY: Duration = Duration::from_millis(200);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
 
 /// Slot with the current endpoint. Empty while the endpoint restarts. Clones share the slot.
-#[derive(Clone, Default)]
+#[derive(derive_more::Debug, Clone, Default)]
+#[debug("EndpointSlot {{ is_up: {:?} }}", self.0.live.load().is_some())]
 pub struct EndpointSlot(Arc<EndpointSlotState>);
 
 #[derive(Default)]
@@ -50,12 +51,6 @@ struct WatchedPeers {
 struct LiveEndpoint {
     endpoint: Endpoint,
     gone: CancellationToken,
-}
-
-impl Debug for EndpointSlot {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("EndpointSlot").field("is_up", &self.0.live.load().is_some()).finish()
-    }
 }
 
 impl EndpointSlot {
@@ -95,7 +90,8 @@ impl EndpointSlot {
 pub type IncomingHandler = Arc<dyn Fn(Connection, CancellationToken) + Send + Sync>;
 
 /// Dependencies of an endpoint, which each of its incarnations gets again.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("EndpointParts {{ me: {me:?}, .. }}")]
 pub struct EndpointParts {
     /// Configuration of the endpoint.
     pub config: Config,
@@ -107,12 +103,6 @@ pub struct EndpointParts {
     pub current: EndpointSlot,
     /// Handler of incoming connections.
     pub sink: IncomingHandler,
-}
-
-impl Debug for EndpointParts {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("EndpointParts").field("me", &self.me).finish_non_exhaustive()
-    }
 }
 
 /// Returns the worker that holds the endpoint.

@@ -11,8 +11,8 @@ impl Contact {
     }
 }
 
+#[doc(hidden)]
 impl Credentials {
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `set_trust`")]
     pub fn believe(
         &self,
@@ -22,7 +22,6 @@ impl Credentials {
         self.set_trust(trust, enforcement)
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `check_own_certificate`")]
     pub fn own_fault(&self) -> Option<PeerVerifyError> {
         self.check_own_certificate()

@@ -46,7 +46,8 @@ const INCOMING_MAX: usize = 256;
 pub type IncomingConnection = Connection;
 
 /// Endpoint of a node. Dropping the last clone closes all its connections.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Endpoint {{ listen: {:?}, .. }}", self.0.shared.me.listen)]
 pub struct Endpoint(Arc<Bindings>);
 
 /// The QUIC endpoints on all sockets.
@@ -58,12 +59,6 @@ struct Bindings {
     temporary: Mutex<BTreeMap<SocketId, Arc<Binding>>>,
     overlay: Option<Arc<Binding>>,
     tcp: Option<(Tunnels, Arc<Binding>)>,
-}
-
-impl Debug for Endpoint {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Endpoint").field("listen", &self.0.shared.me.listen).finish_non_exhaustive()
-    }
 }
 
 impl Endpoint {

@@ -55,7 +55,8 @@ pub struct MemoryBudget(Arc<Mutex<Budget<Peer>>>);
 type Peer = Option<NodeId>;
 
 /// Budget for the peer of one connection. Clones share it.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("PeerMemory {{ peer: {:?}, .. }}", self.0.peer)]
 pub struct PeerMemory(Arc<ConnectionMemory>);
 
 struct ConnectionMemory {
@@ -97,12 +98,6 @@ impl MemoryBudget {
     pub fn of_peer(&self, peer: Option<NodeId>) -> PeerMemory {
         let (budget, released) = (self.clone(), Notify::new());
         PeerMemory(Arc::new(ConnectionMemory { budget, peer, released, receiving: Arc::default() }))
-    }
-}
-
-impl Debug for PeerMemory {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PeerMemory").field("peer", &self.0.peer).finish_non_exhaustive()
     }
 }
 

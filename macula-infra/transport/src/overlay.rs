@@ -50,7 +50,8 @@ pub struct Datagram {
 pub type PacketSink = Box<dyn Fn(Datagram) + Send + Sync>;
 
 /// Overlay, as one node uses it. Clones share the state.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Overlay {{ own: {:?}, .. }}", self.0.own)]
 pub struct Overlay(Arc<Shared>);
 
 struct Shared {
@@ -59,12 +60,6 @@ struct Shared {
     sink: OnceLock<PacketSink>,
     listen: DatagramQueue,
     dial: DatagramQueue,
-}
-
-impl Debug for Overlay {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Overlay").field("own", &self.0.own).finish_non_exhaustive()
-    }
 }
 
 /// Returns true if an address belongs to the overlay.

@@ -18,6 +18,8 @@ use super::sockets::canonical;
 use super::tls::{CertificateChain, Credentials, JoinToken, PeerVerifyError};
 
 /// Shared handle of a connection, with the properties of its peer.
+#[derive(derive_more::Debug)]
+#[debug("PeerHandle {{ node: {node:?}, side: {side:?}, address: {address:?}, .. }}")]
 pub struct PeerHandle {
     pub(super) handle: Handle,
     /// Node id of the peer.
@@ -52,16 +54,6 @@ pub struct PeerHandle {
     pub(super) join_token: Option<JoinToken>,
     pub(super) chain: CertificateChain,
     pub(super) _permit: Option<ConnectionPermit>,
-}
-
-impl Debug for PeerHandle {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PeerHandle")
-            .field("node", &self.node)
-            .field("side", &self.side)
-            .field("address", &self.address)
-            .finish_non_exhaustive()
-    }
 }
 
 impl PeerHandle {

@@ -32,7 +32,8 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(1);
 pub(crate) type OnProbe = Box<dyn Fn(SocketId, Option<IpAddr>, SocketAddr, &[u8]) + Send + Sync>;
 
 /// Sockets of a node: listening ones, and one for each address family that dials where these cannot.
-#[derive(Default)]
+#[derive(derive_more::Debug, Default)]
+#[debug("Sockets {{ listening: {:?}, .. }}", self.listening())]
 pub struct Sockets {
     listeners: Vec<SocketRole>,
     /// Sockets of the system, the listening ones first.
@@ -47,12 +48,6 @@ pub struct Sockets {
     /// Network of the simulated socket, if that is not turmoil's.
     #[cfg(feature = "turmoil")]
     network: Option<super::memory_network::MemoryNetwork>,
-}
-
-impl std::fmt::Debug for Sockets {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Sockets").field("listening", &self.listening()).finish_non_exhaustive()
-    }
 }
 
 /// Address and purpose of a socket.

@@ -51,7 +51,8 @@ pub struct ReplicaOrigin {
 /// An actor that is killed or panics restarts with the same store, so no written data is lost.
 /// Requests that concern only this node complete at once, whether the actor runs or not. Clones are
 /// the same store.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("BucketStore {{ buckets: {:?}, .. }}", self.buckets())]
 pub(super) struct BucketStore(Arc<Shared>);
 
 type Buckets = BTreeMap<Arc<str>, Arc<OpenBucket>>;
@@ -86,12 +87,6 @@ struct Shared {
     is_stopping: AtomicBool,
     rng: Mutex<SeededRng>,
     own_rights: OwnRights,
-}
-
-impl Debug for BucketStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BucketStore").field("buckets", &self.buckets()).finish_non_exhaustive()
-    }
 }
 
 /// Returns the number of a node in buckets: the first 8 bytes of its id.

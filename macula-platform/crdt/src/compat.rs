@@ -9,14 +9,13 @@ use crate::proto::UpdateOutcome;
 use crate::types::{GSet, LwwElementSet, OrSet, PnCounter};
 use crate::{ConsistencyLevel, Crdt, Crdts, ReplicatedKey};
 
+#[doc(hidden)]
 impl Crdts {
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `open`")]
     pub async fn hold(&self, bucket: &str) -> Result<(), crate::Error> {
         self.open(bucket).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `leave_bucket`")]
     pub async fn release(
         &self,
@@ -27,21 +26,19 @@ impl Crdts {
         self.leave_bucket(bucket, level, within).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `evict_member`")]
     pub async fn retire(&self, bucket: &str, member: u64) -> Result<(), crate::Error> {
         self.evict_member(bucket, member).await
     }
 }
 
+#[doc(hidden)]
 impl<C: Crdt, T> ReplicatedKey<C, T> {
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `with_level`")]
     pub fn at(self, level: ConsistencyLevel) -> Self {
         self.with_level(level)
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `timeout`")]
     #[must_use]
     pub fn within(self, within: Duration) -> Self {
@@ -49,28 +46,26 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     }
 }
 
+#[doc(hidden)]
 impl<T: Serialize + DeserializeOwned> ReplicatedKey<OrSet, T> {
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `insert`")]
     pub async fn add(&self, element: &T) -> Result<UpdateOutcome, crate::Error> {
         self.insert(element).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `remove_element`")]
     pub async fn take(&self, element: &T) -> Result<UpdateOutcome, crate::Error> {
         self.remove_element(element).await
     }
 }
 
+#[doc(hidden)]
 impl<T: Serialize + DeserializeOwned> ReplicatedKey<LwwElementSet, T> {
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `insert`")]
     pub async fn add(&self, element: &T) -> Result<UpdateOutcome, crate::Error> {
         self.insert(element).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `remove_element`")]
     pub async fn take(&self, element: &T) -> Result<UpdateOutcome, crate::Error> {
         self.remove_element(element).await

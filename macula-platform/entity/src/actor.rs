@@ -40,13 +40,13 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit of a notification. A sweep finds the messages of one that is lost.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
+#[doc(hidden)]
 impl EntityRuntime {
     /// Returns the worker that owns shards for this node. Its `version` tells new hosts from old ones in a deploy.
     ///
     /// # Errors
     ///
     /// Never: [`HOST_ID`] is an id.
-    #[doc(hidden)]
     pub fn host_worker(&self, version: String) -> Result<ChildSpec, InvalidId> {
         let runtime = self.clone();
         let worker = Worker::new(HOST_ID, move || {
@@ -68,7 +68,6 @@ impl EntityRuntime {
     /// # Errors
     ///
     /// [`Error::Invalid`] for an invalid or reserved name.
-    #[doc(hidden)]
     pub fn check_kind(kind: &str) -> Result<(), Error> {
         if kind == HOST_ID {
             return Err(Error::Invalid(format!("the kind {HOST_ID:?} is reserved")));
@@ -77,7 +76,6 @@ impl EntityRuntime {
     }
 
     /// Hosts a kind, whose actors are children of a dynamic supervisor. Once that is gone, the kind's shards move on.
-    #[doc(hidden)]
     pub fn host_kind(
         &self,
         kind: &str,

@@ -70,10 +70,10 @@ pub(super) struct Shared {
     pub(super) bug: Mutex<Option<super::bug::EntityDefect>>,
 }
 
+#[doc(hidden)]
 impl EntityRuntime {
     /// Returns the runtime of a node.
     #[must_use]
-    #[doc(hidden)]
     pub fn new(parts: EntityRuntimeParts) -> Self {
         Self(Arc::new(Shared {
             rights: parts.port.own_rights(),
@@ -94,7 +94,6 @@ impl EntityRuntime {
     /// # Errors
     ///
     /// [`Error::Forbidden`].
-    #[doc(hidden)]
     pub fn check_access(&self, address: &EntityAddress) -> Result<(), Error> {
         self.check_part(|| address.access_name())
     }
@@ -105,7 +104,6 @@ impl EntityRuntime {
     }
 
     /// Returns the path of the supervisor of an entity's actor; `None` for the path of any other actor.
-    #[doc(hidden)]
     #[must_use]
     pub fn supervisor_of<'a>(&self, actor: &'a Path) -> Option<&'a str> {
         let (supervisor, _) = actor.as_str().rsplit_once('/')?;
@@ -114,7 +112,6 @@ impl EntityRuntime {
     }
 
     /// Releases the handlers and the tasks of a node that has ended. Later calls fail.
-    #[doc(hidden)]
     pub fn close(&self) {
         self.0.directory.close();
         drop(std::mem::take(&mut *self.0.kinds.write()));

@@ -7,15 +7,14 @@ use crate::bootstrap::RaftCounters;
 use crate::types::MemberId;
 use crate::{ConsensusNode, ProposeError, ReplicatedState};
 
+#[doc(hidden)]
 impl<R: ReplicatedState> ConsensusNode<R> {
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `is_healthy`")]
     #[must_use]
     pub fn is_in_touch(&self) -> bool {
         self.is_healthy()
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `read_index`")]
     pub async fn read_point(&self) -> Result<(), ProposeError> {
         self.read_index().await

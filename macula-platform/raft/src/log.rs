@@ -70,7 +70,8 @@ use writer::{OnWritten, PendingLogWrite, WRITES_MAX};
 const READ_LEN: usize = 1 << 20;
 
 /// Handle of a log. Clones share it.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("LogStore {{ member: {:?}, .. }}", self.member())]
 pub(super) struct LogStore {
     shared: Arc<SharedLog>,
     writes: mpsc::Sender<PendingLogWrite>,
@@ -83,12 +84,6 @@ impl Deref for LogStore {
 
     fn deref(&self) -> &SharedLog {
         &self.shared
-    }
-}
-
-impl Debug for LogStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LogStore").field("member", &self.member()).finish_non_exhaustive()
     }
 }
 

@@ -71,6 +71,8 @@ pub struct ConsensusNodeParts {
 }
 
 /// Running member. Ends when dropped.
+#[derive(derive_more::Debug)]
+#[debug("ConsensusNode {{ own: {:?}, .. }}", self.network.own)]
 pub struct ConsensusNode<R> {
     pub(super) raft: Raft<Types>,
     pub(super) network: RaftPeerClientFactory,
@@ -82,12 +84,6 @@ pub struct ConsensusNode<R> {
     /// Target of a transfer of leadership. Proposals are refused meanwhile.
     pub(super) transfer_to: Mutex<Option<MemberId>>,
     _tasks: JoinSet<()>,
-}
-
-impl<R> Debug for ConsensusNode<R> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ConsensusNode").field("own", &self.network.own).finish_non_exhaustive()
-    }
 }
 
 impl<R: ReplicatedState> ConsensusNode<R> {

@@ -31,7 +31,8 @@ use super::wire::{self, PromiseReport, RaftRequest, RaftRequestBody, RaftRespons
 const LOGGED_CHUNKS_MIN: u64 = 32;
 
 /// Request handler of one member. Clones share it.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("RaftServer {{ member: {:?}, .. }}", self.network.own)]
 pub(super) struct RaftServer {
     raft: Raft<Types>,
     network: RaftPeerClientFactory,
@@ -44,12 +45,6 @@ pub(super) struct RaftServer {
     lag: Arc<Mutex<FollowerLag>>,
     /// Percentage of an incomplete snapshot that has arrived.
     copy_percent: Arc<Mutex<Option<u64>>>,
-}
-
-impl Debug for RaftServer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftServer").field("member", &self.network.own).finish_non_exhaustive()
-    }
 }
 
 /// Reason why a member does not respond to a Raft request. The sender gets the text.

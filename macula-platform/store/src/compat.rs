@@ -15,14 +15,13 @@ use crate::election::{Leadership, LossReason};
 use crate::kv::command::{KeyValue, LeaseId, Revision};
 use crate::kv::{self, ClusterAdmin, ClusterMemberStatus, Consistency, Kv};
 
+#[doc(hidden)]
 impl Leadership {
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `lost`")]
     pub async fn over(&self) -> LossReason {
         self.lost().await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `wait_expiring`")]
     pub async fn ends_within(&self, left: Duration) {
         self.wait_expiring(left).await;
@@ -38,8 +37,8 @@ impl LossReason {
     }
 }
 
+#[doc(hidden)]
 impl Kv {
-    #[doc(hidden)]
     #[deprecated(note = "use `get(..).consistency(..)`")]
     pub async fn get_at(
         &self,
@@ -49,7 +48,6 @@ impl Kv {
         self.get(key).consistency(level).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `put(..).lease(..)`")]
     pub async fn put_with_lease(
         &self,
@@ -60,7 +58,6 @@ impl Kv {
         self.put(key, value).lease(lease).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "use `put(..).lease(..)`")]
     pub async fn put_on(
         &self,
@@ -71,14 +68,12 @@ impl Kv {
         self.put(key, value).lease(lease).await
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `timeout`")]
     #[must_use]
     pub fn within(&self, within: Duration) -> Self {
         self.timeout(within)
     }
 
-    #[doc(hidden)]
     #[deprecated(note = "renamed to `timeout`")]
     #[must_use]
     pub fn with_timeout(&self, within: Duration) -> Self {

@@ -60,7 +60,8 @@ type ElectedChildFactory = dyn Fn(Leadership) -> Result<ChildSpec, InvalidId> + 
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Singleton {{ id: {id:?}, election: {election:?}, options: {options:?}, .. }}")]
 pub struct Singleton {
     id: String,
     elections: Elections,
@@ -69,16 +70,6 @@ pub struct Singleton {
     shutdown: Option<Duration>,
     intensity: (u32, Duration),
     make: Arc<ElectedChildFactory>,
-}
-
-impl std::fmt::Debug for Singleton {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Singleton")
-            .field("id", &self.id)
-            .field("election", &self.election)
-            .field("options", &self.options)
-            .finish_non_exhaustive()
-    }
 }
 
 /// Error of declaring a singleton. Nothing was started.

@@ -10,11 +10,11 @@ use super::table::{WIDTH, comment};
 /// The reference, with marks for generated text.
 const TEMPLATE: &str = include_str!("reference.toml");
 
+#[doc(hidden)]
 impl Config {
     /// Returns the whole configuration as TOML: each key with its default, description and range.
     ///
     /// A node with this configuration runs exactly as a node without one.
-    #[doc(hidden)]
     #[must_use]
     pub fn reference() -> String {
         let child_keys = comment(&child_keys().reference("", WIDTH - 2), WIDTH);
@@ -25,7 +25,6 @@ impl Config {
     }
 
     /// Returns the JSON schema of the configuration (draft 2020-12), for editors.
-    #[doc(hidden)]
     #[must_use]
     pub fn schema() -> Value {
         let mut schema = CONFIG.to_schema();

@@ -1,6 +1,5 @@
 //! Calls to entities.
 
-use std::fmt;
 use std::marker::PhantomData;
 use std::time::Duration;
 
@@ -15,6 +14,8 @@ use super::request::{self, Entity, Request};
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reference to an entity, wherever it runs. It is cheap to make, and stays valid.
+#[derive(derive_more::Debug)]
+#[debug("EntityRef({address:?})")]
 pub struct EntityRef<E> {
     runtime: EntityRuntime,
     address: Result<EntityAddress, Error>,
@@ -24,12 +25,6 @@ pub struct EntityRef<E> {
 impl<E> Clone for EntityRef<E> {
     fn clone(&self) -> Self {
         Self { runtime: self.runtime.clone(), address: self.address.clone(), kind: PhantomData }
-    }
-}
-
-impl<E> fmt::Debug for EntityRef<E> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("EntityRef").field(&self.address).finish()
     }
 }
 
@@ -63,17 +58,13 @@ impl<E: Entity> EntityRef<E> {
 }
 
 /// Call to an entity with a reply of type `T`, which begins when it is awaited.
+#[derive(derive_more::Debug)]
+#[debug("EntityCall({:?})", self.request)]
 #[must_use = "a call does nothing unless it is awaited"]
 pub struct EntityCall<T> {
     runtime: EntityRuntime,
     request: Result<EntityRequest, Error>,
     reply: PhantomData<fn() -> T>,
-}
-
-impl<T> fmt::Debug for EntityCall<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("EntityCall").field(&self.request).finish()
-    }
 }
 
 impl<T> EntityCall<T> {

@@ -1,7 +1,6 @@
 //! Context of a handler: reminders, messages, expiry, and calls to other entities.
 
 use std::any::{Any, type_name};
-use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -23,6 +22,8 @@ pub(super) type ProvidedValues = Arc<[Box<dyn Any + Send + Sync>]>;
 /// Context of one request to an entity of kind `E`.
 ///
 /// Reminders, messages and the expiry take effect with the commit of the request, and not at all if its handler fails.
+#[derive(derive_more::Debug)]
+#[debug("EntityContext {{ address: {address:?}, .. }}")]
 pub struct EntityContext<E> {
     runtime: EntityRuntime,
     address: EntityAddress,
@@ -30,12 +31,6 @@ pub struct EntityContext<E> {
     /// Behind a lock, so that `cx.tell(cx.tenant(), …)` compiles.
     pub(super) actions: Mutex<JobActions>,
     kind: PhantomData<fn() -> E>,
-}
-
-impl<E> fmt::Debug for EntityContext<E> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("EntityContext").field("address", &self.address).finish_non_exhaustive()
-    }
 }
 
 fn from_now(delay: Duration) -> Duration {

@@ -26,15 +26,11 @@ const RELOAD: &str = "reload";
 const RELOADED: &str = "identity and access rules";
 
 /// Function that reads the configuration again.
+#[derive(derive_more::Debug)]
+#[debug("ConfigReader {{ .. }}")]
 pub(super) struct ConfigReader(
     pub(super) Box<dyn Fn() -> Result<Config, config::Error> + Send + Sync>,
 );
-
-impl Debug for ConfigReader {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConfigReader").finish_non_exhaustive()
-    }
-}
 
 /// Versions of some files, each `None` if the file is missing.
 type FileVersions = Vec<Option<FileVersion>>;

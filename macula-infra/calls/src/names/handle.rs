@@ -28,6 +28,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// # Ok(())
 /// # }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("NamedHandle {{ name: {name:?}, .. }}")]
 pub struct NamedHandle<Q, R> {
     names: Resolver,
     name: Arc<str>,
@@ -41,12 +43,6 @@ pub struct NamedHandle<Q, R> {
 impl<Q, R> Clone for NamedHandle<Q, R> {
     fn clone(&self) -> Self {
         self.with_types()
-    }
-}
-
-impl<Q, R> Debug for NamedHandle<Q, R> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("NamedHandle").field("name", &self.name).finish_non_exhaustive()
     }
 }
 

@@ -31,20 +31,13 @@ pub trait ServiceRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
 type ToMessage<M> = Arc<dyn Fn(InboundRequest) -> Result<M, CallError> + Send + Sync>;
 
 /// Name in the mesh, with the requests that an actor with messages of type `M` takes under it.
+#[derive(derive_more::Debug)]
+#[debug("ActorService {{ name: {name:?}, requests: {:?}, .. }}", self.requests.keys())]
 #[must_use = "the name is served once a worker is attached and started"]
 pub struct ActorService<M> {
     registry: ServiceRegistry,
     name: Arc<str>,
     requests: BTreeMap<&'static str, ToMessage<M>>,
-}
-
-impl<M> Debug for ActorService<M> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ActorService")
-            .field("name", &self.name)
-            .field("requests", &self.requests.keys())
-            .finish_non_exhaustive()
-    }
 }
 
 impl<M: Send + 'static> ActorService<M> {

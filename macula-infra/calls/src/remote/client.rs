@@ -44,6 +44,8 @@ impl Remote {
 /// # Ok(())
 /// # }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("RemoteHandle {{ node: {:?}, name: {name:?} }}", self.remote.node)]
 pub struct RemoteHandle<Q, R> {
     remote: Remote,
     name: Arc<str>,
@@ -72,15 +74,6 @@ impl<Q, R> Clone for RemoteHandle<Q, R> {
     fn clone(&self) -> Self {
         let (remote, name) = (self.remote.clone(), Arc::clone(&self.name));
         Self { remote, name, waits: self.waits, timeout: self.timeout, _types: PhantomData }
-    }
-}
-
-impl<Q, R> Debug for RemoteHandle<Q, R> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RemoteHandle")
-            .field("node", &self.remote.node)
-            .field("name", &self.name)
-            .finish()
     }
 }
 

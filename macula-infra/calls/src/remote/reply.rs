@@ -278,18 +278,14 @@ impl Drop for EncodePanicGuard<'_> {
 ///     }
 /// }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("ReplyTo {{ caller: {:?} }}", self.caller())]
 pub struct ReplyTo<R>(ResponseTarget<R>);
 
 enum ResponseTarget<R> {
     Local(RpcReplyPort<R>),
     Remote(Arc<InboundCall>),
     Done,
-}
-
-impl<R> Debug for ReplyTo<R> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ReplyTo").field("caller", &self.caller()).finish()
-    }
 }
 
 impl<R> From<RpcReplyPort<R>> for ReplyTo<R> {

@@ -284,7 +284,8 @@ pub struct ServedName {
 }
 
 /// Names that a node serves, and the rules for calling them. Clones share the same table.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("ServiceRegistry {{ names: {:?} }}", self.0.entries.len())]
 pub struct ServiceRegistry(Arc<ServiceTable>);
 
 struct ServiceTable {
@@ -309,12 +310,6 @@ impl ServiceTable {
         if let Some(listener) = self.listener.get().filter(|_| is_announced(name)) {
             listener(change);
         }
-    }
-}
-
-impl Debug for ServiceRegistry {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ServiceRegistry").field("names", &self.0.entries.len()).finish()
     }
 }
 

@@ -14,17 +14,13 @@ use crate::remote::{CallError, Unavailability, decode};
 
 /// Responses of all providers of a procedure, in the order of their arrival. Dropping it cancels
 /// the requests without a response.
+#[derive(derive_more::Debug)]
+#[debug("Broadcast {{ outstanding: {:?} }}", self.outstanding())]
 pub struct Broadcast<R> {
     responses: FuturesUnordered<BoxFuture<'static, (NodeId, Result<Bytes, CallError>)>>,
     lookup_error: Option<LocateError>,
     len_max: usize,
     _response: PhantomData<fn() -> R>,
-}
-
-impl<R> Debug for Broadcast<R> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Broadcast").field("outstanding", &self.outstanding()).finish()
-    }
 }
 
 impl<R> Broadcast<R> {

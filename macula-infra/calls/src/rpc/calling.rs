@@ -67,21 +67,14 @@ impl Rpc {
 }
 
 /// Request that is sent when this is awaited, with the response `R`. See [`Rpc::request`].
+#[derive(derive_more::Debug)]
+#[debug("RequestBuilder {{ request: {:?}, options: {options:?}, .. }}", self.request)]
 #[must_use = "a request is sent when this is awaited"]
 pub struct RequestBuilder<'a, R> {
     rpc: &'a Rpc,
     request: Result<(Topic, Bytes), CallError>,
     options: CallOptions,
     response: PhantomData<fn() -> R>,
-}
-
-impl<R> Debug for RequestBuilder<'_, R> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RequestBuilder")
-            .field("request", &self.request)
-            .field("options", &self.options)
-            .finish_non_exhaustive()
-    }
 }
 
 impl<R> RequestBuilder<'_, R> {
@@ -164,21 +157,14 @@ impl<'a, R: DeserializeOwned + 'a> IntoFuture for RequestBuilder<'a, R> {
 }
 
 /// Stream that is opened when this is awaited. See [`Rpc::stream`].
+#[derive(derive_more::Debug)]
+#[debug("StreamBuilder {{ name: {name:?}, options: {options:?}, .. }}")]
 #[must_use = "a stream is opened when this is awaited"]
 pub struct StreamBuilder<'a, Q, R> {
     rpc: &'a Rpc,
     name: Result<Topic, CallError>,
     options: CallOptions,
     items: PhantomData<fn(Q) -> R>,
-}
-
-impl<Q, R> Debug for StreamBuilder<'_, Q, R> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("StreamBuilder")
-            .field("name", &self.name)
-            .field("options", &self.options)
-            .finish_non_exhaustive()
-    }
 }
 
 impl<Q, R> StreamBuilder<'_, Q, R> {

@@ -40,7 +40,8 @@ pub const TASKS_MAX: usize = 65_536;
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Rpc {{ node: {:?}, .. }}", self.0.names.calling().node())]
 pub struct Rpc(Arc<Shared>);
 
 struct Shared {
@@ -84,12 +85,6 @@ impl Advertisement {
     /// Advertises the procedure for as long as the node runs.
     pub fn keep(self) {
         self.0.keep();
-    }
-}
-
-impl Debug for Rpc {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Rpc").field("node", &self.0.names.calling().node()).finish_non_exhaustive()
     }
 }
 

@@ -138,6 +138,8 @@ impl Rpc {
 }
 
 /// Procedure that is provided once this is awaited. See [`Rpc::serve`].
+#[derive(derive_more::Debug)]
+#[debug("ProcedureBuilder {{ name: {name:?}, options: {options:?}, .. }}")]
 #[must_use = "a procedure is provided when this is awaited"]
 pub struct ProcedureBuilder<'a> {
     rpc: &'a Rpc,
@@ -147,15 +149,6 @@ pub struct ProcedureBuilder<'a> {
 }
 
 type HandlerFactory = dyn FnOnce(Tasks, &Options) -> Arc<dyn CallHandler> + Send;
-
-impl Debug for ProcedureBuilder<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ProcedureBuilder")
-            .field("name", &self.name)
-            .field("options", &self.options)
-            .finish_non_exhaustive()
-    }
-}
 
 impl ProcedureBuilder<'_> {
     /// Declares that a request may be handled more than once. Callers then retry after a failure.

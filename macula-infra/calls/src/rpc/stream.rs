@@ -126,6 +126,8 @@ impl Drop for Half {
 /// # Ok(())
 /// # }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("StreamSender({:?})", self.half.endpoint)]
 #[must_use = "dropping the sender before `finish` aborts the stream"]
 pub struct StreamSender<T> {
     half: Half,
@@ -146,24 +148,14 @@ pub struct StreamSender<T> {
 /// # Ok(())
 /// # }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("StreamReceiver({:?})", self.half.endpoint)]
 #[must_use = "dropping the receiver aborts the stream"]
 pub struct StreamReceiver<T> {
     half: Half,
     /// Items that were taken together with the last one.
     ahead: VecDeque<Bytes>,
     _items: PhantomData<fn() -> T>,
-}
-
-impl<T> Debug for StreamSender<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("StreamSender").field(&self.half.endpoint).finish()
-    }
-}
-
-impl<T> Debug for StreamReceiver<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("StreamReceiver").field(&self.half.endpoint).finish()
-    }
 }
 
 impl<T: Serialize + Sync> StreamSender<T> {

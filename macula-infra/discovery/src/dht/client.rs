@@ -52,7 +52,8 @@ const LEAVE_MAX: Duration = Duration::from_secs(5);
 /// Handle to the DHT, and key space of its names as a name store. Clones share the DHT.
 ///
 /// [`entry`](Self::entry) reads and writes the record and the providers of a name.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Dht {{ own: {:?}, .. }}", self.0.own)]
 pub struct Dht(Arc<Shared>, &'static str);
 
 struct Shared {
@@ -81,15 +82,9 @@ struct Shared {
     quota: ProviderQuota,
 }
 
-impl Debug for Dht {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Dht").field("own", &self.0.own).finish_non_exhaustive()
-    }
-}
-
 /// Methods for the node's own components.
+#[doc(hidden)]
 impl Dht {
-    #[doc(hidden)]
     pub fn new(
         credentials: Credentials,
         own: Contact,
@@ -120,14 +115,12 @@ impl Dht {
     }
 
     /// Returns the quota of the providers of this node.
-    #[doc(hidden)]
     pub fn quota(&self) -> &ProviderQuota {
         &self.0.quota
     }
 
     /// Returns a handle whose names as a [name store](macula_core::network::NameStore) are those of
     /// another key space.
-    #[doc(hidden)]
     pub fn in_space(&self, space: &'static str) -> Self {
         Self(Arc::clone(&self.0), space)
     }
@@ -139,7 +132,6 @@ impl Dht {
 
     /// Makes puts with a quorum of most or all nodes wait until this node knows its mesh. A node
     /// that has just started would else count only itself.
-    #[doc(hidden)]
     pub fn wait_for_mesh(&self, knows_mesh: watch::Receiver<bool>) {
         // A process has one membership.
         drop(self.0.knows_mesh.set(knows_mesh));
@@ -158,12 +150,10 @@ impl Dht {
         &self.0.published
     }
 
-    #[doc(hidden)]
     pub fn actor(&self) -> &ActorSender<Input> {
         &self.0.actor
     }
 
-    #[doc(hidden)]
     pub fn rules(&self) -> &Arc<RecordPolicy> {
         &self.0.rules
     }
@@ -202,7 +192,6 @@ impl Dht {
     }
 
     /// Reports members of the mesh that are new, or have new addresses.
-    #[doc(hidden)]
     pub fn add_members(&self, mut contacts: Vec<Contact>) {
         let mut peers = self.0.peers.lock();
         contacts.retain(|contact| !peers.is_foreign(contact.node));
@@ -212,7 +201,6 @@ impl Dht {
     }
 
     /// Reports that a peer has left the mesh.
-    #[doc(hidden)]
     pub fn gone(&self, node: NodeId) {
         self.0.skew.retain(&|other| other != node);
         self.0.actor.send(Input::Gone(node));
@@ -279,23 +267,21 @@ impl Dht {
     }
 }
 
+#[doc(hidden)]
 impl Dht {
     /// Returns a recent snapshot of the routing table, to save in a file.
-    #[doc(hidden)]
     #[must_use]
     pub fn saved(&self) -> RoutingSnapshot {
         self.0.saved.lock().clone()
     }
 
     /// Returns the current statistics.
-    #[doc(hidden)]
     #[must_use]
     pub fn stats(&self) -> Stats {
         *self.0.stats.lock()
     }
 
     /// Returns the key of a name.
-    #[doc(hidden)]
     #[must_use]
     pub fn key(&self, space: &str, name: &[u8]) -> KademliaId {
         KademliaId::of_name(self.0.rules.realm, space, name)
@@ -306,7 +292,6 @@ impl Dht {
     /// # Errors
     ///
     /// [`Error::TooLong`] and [`Error::UnknownSpace`].
-    #[doc(hidden)]
     pub fn checked_key(&self, space: &str, name: &[u8]) -> Result<KademliaId, Error> {
         let RecordPolicy { limits, validators, .. } = &*self.0.rules;
         Oversized::check(Part::Space, space.len(), limits.space_len_max)
@@ -329,7 +314,6 @@ impl Dht {
     ///
     /// If the future is dropped, the command is abandoned. Steps that have begun may still
     /// complete.
-    #[doc(hidden)]
     pub async fn ask(&self, timeout: Duration, command: Command) -> Result<DhtQueryResult, Error> {
         let (label, began) = (label(&command), TokioClock.now());
         let response = self.execute(began, timeout, command).await;
@@ -364,7 +348,6 @@ impl Dht {
     }
 
     /// Returns a warning for each node whose wall clock differs by more than records may.
-    #[doc(hidden)]
     #[must_use]
     pub fn clock_warnings(&self) -> Vec<String> {
         self.0.skew.warnings()
@@ -375,7 +358,6 @@ impl Dht {
     /// # Errors
     ///
     /// [`Error`].
-    #[doc(hidden)]
     pub async fn lookup(&self, key: KademliaId) -> Result<lookup::DhtLookupOutcome, Error> {
         match self.ask(self.0.timeout, Command::Lookup { key }).await? {
             DhtQueryResult::Nodes(outcome) => Ok(outcome),
@@ -389,7 +371,6 @@ impl Dht {
     /// # Errors
     ///
     /// [`Error`].
-    #[doc(hidden)]
     pub async fn get_any(&self, space: &str, name: &[u8]) -> Result<GetRecordOk, Error> {
         let key = self.checked_key(space, name)?;
         match self.ask(self.0.timeout, Command::GetAny { key }).await? {
@@ -403,7 +384,6 @@ impl Dht {
     /// # Errors
     ///
     /// [`Error`].
-    #[doc(hidden)]
     pub async fn put_signed(
         &self,
         record: record::SignedRecordEnvelope,
@@ -441,7 +421,6 @@ impl Dht {
 
     /// Withdraws all providers of this node, and hands the stored entries to other nodes, for at most five
     /// seconds. The node provides nothing afterwards. Its orderly stop calls this.
-    #[doc(hidden)]
     pub async fn leave(&self) {
         self.0.published.lock().close();
         match self.ask(LEAVE_MAX, Command::Leave).await {

@@ -18,7 +18,8 @@ pub const BITS: usize = 256;
 
 /// Identifier of a realm: the hash of its name. Every key includes it, so that the names of one
 /// realm are unknown in another.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(derive_more::Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[debug("RealmId({})", HEXLOWER.encode(&self.0))]
 pub struct RealmId(#[serde(with = "serde_bytes")] [u8; 32]);
 
 impl RealmId {
@@ -35,14 +36,9 @@ impl RealmId {
     }
 }
 
-impl Debug for RealmId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "RealmId({})", HEXLOWER.encode(&self.0))
-    }
-}
-
 /// Position of a node or record in the key space.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(derive_more::Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[debug("{self}")]
 pub struct KademliaId(#[serde(with = "serde_bytes")] [u8; 32]);
 
 /// XOR distance of two keys, as one number in two halves.
@@ -135,12 +131,6 @@ impl Distance {
 impl Display for KademliaId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&HEXLOWER.encode(&self.0))
-    }
-}
-
-impl Debug for KademliaId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        Display::fmt(self, f)
     }
 }
 

@@ -62,7 +62,8 @@ pub struct Member {
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Membership {{ members: {:?} }}", self.0.members.len())]
 pub struct Membership(pub(super) Arc<Shared>);
 
 /// State that outlives the incarnations of the actor.
@@ -93,12 +94,6 @@ pub(super) struct Shared {
     pub(super) is_founder: AtomicBool,
     /// True once this node knows the members.
     pub(super) is_known: watch::Sender<bool>,
-}
-
-impl Debug for Membership {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Membership").field("members", &self.0.members.len()).finish()
-    }
 }
 
 impl Membership {

@@ -43,7 +43,8 @@ impl FailedDials {
 }
 
 /// Handle to the NAT traversal of one node. Clones share it.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Nat({:?})", self.reachability().nat)]
 pub struct Nat(pub(super) Arc<Shared>);
 
 /// State that outlives the incarnations of the actor.
@@ -64,12 +65,6 @@ pub(super) struct Shared {
     pub(super) relays: Mutex<BTreeMap<ConnId, NodeId>>,
     /// Time at which relays were last asked to notify each member.
     pub(super) introduced: Mutex<BTreeMap<NodeId, Instant>>,
-}
-
-impl Debug for Nat {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Nat").field(&self.reachability().nat).finish()
-    }
 }
 
 impl Nat {

@@ -49,7 +49,8 @@ const FOUND_MAX: usize = 64;
 pub(super) const SERVICE: ProtectedResource<'static> = ProtectedResource::Dotted(RELAY);
 
 /// Handle to relaying, from one node. Clones share it.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Relay {{ relays: {:?}, .. }}", self.0.relays.lock().len())]
 pub struct Relay(pub(super) Arc<Shared>);
 
 /// State that outlives the incarnations of the actor.
@@ -72,12 +73,6 @@ pub(super) struct Shared {
     is_needed: AtomicBool,
     /// Datagrams for nodes whose records are being read.
     waiting: Mutex<BTreeMap<NodeId, Vec<Datagram>>>,
-}
-
-impl Debug for Relay {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Relay").field("relays", &self.0.relays.lock().len()).finish_non_exhaustive()
-    }
 }
 
 /// Load of a relay.

@@ -26,7 +26,8 @@ pub struct Forbidden {
 }
 
 /// Current access rules, and the audit of denials. Clones share them.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Authorizer {{ rules: {:?}, .. }}", self.rules())]
 pub struct Authorizer(pub(super) Arc<Shared>);
 
 pub(super) struct Shared {
@@ -37,12 +38,6 @@ pub(super) struct Shared {
     /// Patterns of the rules that can name a part of a service.
     part_patterns: ArcSwap<Vec<Pattern>>,
     pub(super) cache: NodeCache,
-}
-
-impl Debug for Authorizer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Authorizer").field("rules", &self.rules()).finish_non_exhaustive()
-    }
 }
 
 impl Authorizer {

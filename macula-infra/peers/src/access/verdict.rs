@@ -47,9 +47,9 @@ pub(super) struct NodeCache {
     reported: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
+#[doc(hidden)]
 impl Authorizer {
     /// Remembers the roles of a connected peer.
-    #[doc(hidden)]
     pub fn remember(&self, peer: &PeerHandle) {
         // A peer that failed verification and was only reported has no roles.
         let roles = if peer.trusted { peer.roles.as_slice() } else { &[] };
@@ -61,7 +61,6 @@ impl Authorizer {
     }
 
     /// Forgets the roles of unknown nodes, and returns the number of the remaining nodes.
-    #[doc(hidden)]
     pub fn retain_roles(&self, is_known: &dyn Fn(NodeId) -> bool) -> usize {
         let mut roles = self.0.cache.roles.lock();
         roles.retain(|node, _| is_known(*node));
@@ -69,7 +68,6 @@ impl Authorizer {
     }
 
     /// Decides on an action of any node of this realm. Denials are not audited.
-    #[doc(hidden)]
     pub fn verdict(&self, node: NodeId, action: Action, name: ProtectedResource<'_>) -> Verdict {
         let rules = self.rules();
         if rules.rules.is_empty() {
@@ -84,7 +82,6 @@ impl Authorizer {
     }
 
     /// Adds a denial to the audit, unless there was an entry about the same node lately.
-    #[doc(hidden)]
     pub fn report(&self, node: NodeId, action: Action, name: ProtectedResource<'_>, reason: &str) {
         let (now, mut reported) = (TokioClock.now(), self.0.cache.reported.lock());
         reported.retain(|_, at| now.saturating_duration_since(*at) < REPORT_INTERVAL);

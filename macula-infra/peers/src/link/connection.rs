@@ -27,6 +27,11 @@ use super::session::{ConnectionHandler, ConnectionHandlers, ProtocolHandlers};
 pub struct ConnId(pub u64);
 
 /// A live connection.
+#[derive(derive_more::Debug)]
+#[debug(
+    "PeerConnection {{ id: {id:?}, node: {:?}, side: {:?}, .. }}",
+    self.peer.node, self.peer.side
+)]
 pub struct PeerConnection {
     /// Connection id on this node.
     pub id: ConnId,
@@ -63,16 +68,6 @@ pub(crate) struct ReadLoopEnded;
 pub struct ConnectionReceivers {
     pub(super) streams: IncomingStreams,
     pub(super) control: FrameReader,
-}
-
-impl Debug for PeerConnection {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PeerConnection")
-            .field("id", &self.id)
-            .field("node", &self.peer.node)
-            .field("side", &self.peer.side)
-            .finish_non_exhaustive()
-    }
 }
 
 /// Operation on a link. A draining link is not closed before this is dropped.

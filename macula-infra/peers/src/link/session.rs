@@ -71,16 +71,11 @@ pub trait ConnectionHandler: Any + Send + Sync {
 }
 
 /// The services of a node, and their budget for the memory that data of peers takes.
-#[derive(Clone, Default)]
+#[derive(derive_more::Debug, Clone, Default)]
+#[debug("ProtocolHandlers({:?})", self.services.len())]
 pub struct ProtocolHandlers {
     services: Vec<Arc<dyn ProtocolHandler>>,
     pub(super) memory: MemoryBudget,
-}
-
-impl Debug for ProtocolHandlers {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("ProtocolHandlers").field(&self.services.len()).finish()
-    }
 }
 
 impl ProtocolHandlers {

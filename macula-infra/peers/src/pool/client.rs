@@ -30,7 +30,8 @@ const REQUESTS_MAX: u32 = 16;
 const DIAL_ERRORS_MAX: usize = 4_096;
 
 /// The node's connections. Clones share them.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Pool {{ node: {:?}, .. }}", self.0.node)]
 pub struct Pool(pub(super) Arc<Shared>);
 
 /// State that outlives the incarnations of the policy.
@@ -60,12 +61,6 @@ pub(super) struct FailedDial {
     pub(super) text: String,
     /// Trusted node that responded in place of the peer.
     pub(super) other: Option<NodeId>,
-}
-
-impl Debug for Pool {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Pool").field("node", &self.0.node).finish_non_exhaustive()
-    }
 }
 
 /// Dependencies of a pool.

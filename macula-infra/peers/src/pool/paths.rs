@@ -16,9 +16,9 @@ use crate::link::PeerConnection;
 /// Time after which the services learn that a dial has had no response.
 const LATE_DIAL_DELAY: Duration = Duration::from_secs(1);
 
+#[doc(hidden)]
 impl Pool {
     /// Returns the endpoint, and a token that is cancelled when it has ended. `None` while it restarts.
-    #[doc(hidden)]
     pub fn endpoint(&self) -> Option<(Endpoint, CancellationToken)> {
         self.0.endpoint.get()
     }
@@ -67,7 +67,6 @@ impl Pool {
     }
 
     /// Dials the peer of a connection again. The connection stays in use until the new one replaces it.
-    #[doc(hidden)]
     pub fn redial(&self, peer: NodeId, address: SocketAddr) {
         let (Some((endpoint, endpoint_gone)), pool) = (self.endpoint(), self.clone()) else {
             return;
@@ -83,7 +82,6 @@ impl Pool {
     }
 
     /// Drains a connection whose path has failed, and connects to its peer in any way.
-    #[doc(hidden)]
     pub fn abandon(&self, link: &PeerConnection) {
         tracing::debug!(peer = link.node().short(), "left a path that carries no data");
         link.drain("stalled");
@@ -93,7 +91,6 @@ impl Pool {
     }
 
     /// Reports that the network of this node has changed.
-    #[doc(hidden)]
     pub fn network_changed(&self) {
         self.0.registry.send(Input::NetworkChanged);
     }

@@ -53,7 +53,8 @@ pub enum SendFrameError {
 }
 
 /// The sending end of a lane. Clones share the queue.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("FrameWriter {{ lane: {:?}, .. }}", self.0.lane)]
 pub struct FrameWriter(Arc<Shared>);
 
 struct Shared {
@@ -83,12 +84,6 @@ enum State {
     Busy,
     /// Ended.
     Closed(Closed),
-}
-
-impl Debug for FrameWriter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FrameWriter").field("lane", &self.0.lane).finish_non_exhaustive()
-    }
 }
 
 impl FrameWriter {

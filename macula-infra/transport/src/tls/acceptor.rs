@@ -15,16 +15,11 @@ use tokio_rustls::server::TlsStream;
 use super::credentials::earliest_end;
 
 /// Server side of TLS 1.2 and 1.3 over TCP, without client certificates.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("TcpAcceptor {{ .. }}")]
 pub struct TcpAcceptor {
     acceptor: tokio_rustls::TlsAcceptor,
     valid_until: Duration,
-}
-
-impl Debug for TcpAcceptor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TcpAcceptor").finish_non_exhaustive()
-    }
 }
 
 impl TcpAcceptor {

@@ -112,7 +112,11 @@ impl State {
 }
 
 /// Key, certificate and trust of a node, shared by all its connections. Clones share the state.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug(
+    "Credentials {{ node: {:?}, trust: {:?}, .. }}",
+    self.0.node, self.0.state.load().trust.mode()
+)]
 pub struct Credentials(Arc<Shared>);
 
 struct Shared {
@@ -129,15 +133,6 @@ struct Shared {
     refusals: metrics::Refusals,
     audit: Audit,
     reminder: Mutex<Reminder>,
-}
-
-impl Debug for Credentials {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Credentials")
-            .field("node", &self.0.node)
-            .field("trust", &self.0.state.load().trust.mode())
-            .finish_non_exhaustive()
-    }
 }
 
 impl Credentials {

@@ -18,6 +18,8 @@ use crate::traits::{Crdt, Delta};
 use crate::write::MutationContext;
 
 /// Mutation of one key, which the replica applies.
+#[derive(derive_more::Debug)]
+#[debug("Change")]
 pub struct KeyMutation(pub(super) Box<MutationFn>);
 
 type MutationFn =
@@ -40,12 +42,6 @@ impl KeyMutation {
     #[must_use]
     pub fn removal() -> Self {
         Self(Box::new(|bucket, key, _wall| bucket.remove(key)))
-    }
-}
-
-impl Debug for KeyMutation {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Change")
     }
 }
 

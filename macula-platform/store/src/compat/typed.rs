@@ -11,16 +11,12 @@ use crate::kv::command::{Compare, KeyValue, Revision};
 use crate::kv::{Error, Kv, encode_value};
 
 /// Keys whose values have one type.
+#[derive(derive_more::Debug)]
+#[debug("TypedStore {{ kv: {:?}, .. }}", self.kv)]
 #[doc(hidden)]
 pub struct TypedStore<T> {
     kv: Kv,
     of: PhantomData<fn() -> T>,
-}
-
-impl<T> Debug for TypedStore<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TypedStore").field("kv", &self.kv).finish_non_exhaustive()
-    }
 }
 
 impl<T> Clone for TypedStore<T> {

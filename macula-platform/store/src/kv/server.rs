@@ -70,7 +70,8 @@ const _: () = assert!(SESSIONS_MAX == 8 * 1_250, "a node opens an eighth of all 
 
 /// Key-value service of this node's member. Clones share their state. The service survives restarts
 /// of the member, and rejects requests while no member runs.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("StoreServer {{ group: {:?}, .. }}", self.0.slot)]
 pub struct StoreServer(pub(super) Arc<Inner>);
 
 pub(super) struct Inner {
@@ -92,12 +93,6 @@ pub(super) struct Inner {
     pub(super) mesh_members: OnceLock<watch::Receiver<BTreeSet<NodeId>>>,
     intent: VoterIntent,
     size: OnceLock<StoreSize>,
-}
-
-impl Debug for StoreServer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("StoreServer").field("group", &self.0.slot).finish_non_exhaustive()
-    }
 }
 
 type KvMember = Arc<ConsensusNode<State>>;

@@ -11,7 +11,8 @@ use macula_infra_transport::contact::{ADDRESSES_MAX, Contact};
 use crate::dht::key::KademliaId;
 
 /// Contact with its key, which is hashed only once. A clone costs one reference count.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("{:?}@{:?}", self.0.contact.node, self.address())]
 pub struct KeyedContact(Arc<Inner>);
 
 struct Inner {
@@ -101,11 +102,5 @@ impl Hash for KeyedContact {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let (first, _rest) = self.0.key.as_bytes().split_first_chunk().unwrap_or((&[0; 8], &[]));
         u64::from_be_bytes(*first).hash(state);
-    }
-}
-
-impl Debug for KeyedContact {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:?}@{:?}", self.0.contact.node, self.address())
     }
 }

@@ -1,6 +1,5 @@
 //! Inputs and outputs of the host.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,13 +14,9 @@ use crate::store::{RowPage, StoreCommit};
 use crate::wire::{CallAttempt, EntityCallId, Response};
 
 /// Callback for the response to a call. The state machine only passes it to its driver.
+#[derive(derive_more::Debug)]
+#[debug("CallResponder")]
 pub(crate) struct CallResponder(pub(crate) Box<dyn FnOnce(Response) + Send>);
-
-impl fmt::Debug for CallResponder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CallResponder")
-    }
-}
 
 /// Identity of one activation of an entity.
 #[derive(Debug, Clone, PartialEq, Eq)]

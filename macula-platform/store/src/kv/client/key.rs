@@ -55,6 +55,8 @@ impl Kv {
 }
 
 /// Read of a key, which begins when this is awaited. See [`Kv::get`].
+#[derive(derive_more::Debug)]
+#[debug("GetBuilder {{ key: {key:?}, .. }}")]
 #[must_use = "a key is read when this is awaited"]
 pub struct GetBuilder<'a> {
     kv: Cow<'a, Kv>,
@@ -85,16 +87,12 @@ impl Future for GetBuilder<'_> {
     }
 }
 
-impl Debug for GetBuilder<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("GetBuilder").field("key", &self.key).finish_non_exhaustive()
-    }
-}
-
 /// Write of a key, which begins when this is awaited. See [`Kv::put`].
 ///
 /// A key has at most one lease, so only one of [`ttl`](Self::ttl) and [`lease`](Self::lease) can be called. A put without
 /// either detaches the key from its lease.
+#[derive(derive_more::Debug)]
+#[debug("PutBuilder {{ key: {key:?}, .. }}")]
 #[must_use = "a key is written when this is awaited"]
 pub struct PutBuilder<'a, const HAS_LEASE: bool = false> {
     kv: Cow<'a, Kv>,
@@ -145,12 +143,6 @@ impl<const HAS_LEASE: bool> Future for PutBuilder<'_, HAS_LEASE> {
         let Self { kv, key, value, lease, running } = self.get_mut();
         let start = || Box::pin(write_key(kv.clone(), key.clone(), value.clone(), *lease)) as _;
         running.get_or_insert_with(start).as_mut().poll(context)
-    }
-}
-
-impl<const HAS_LEASE: bool> Debug for PutBuilder<'_, HAS_LEASE> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PutBuilder").field("key", &self.key).finish_non_exhaustive()
     }
 }
 

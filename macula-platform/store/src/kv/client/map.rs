@@ -71,6 +71,8 @@ pub use live::LiveMap;
 /// # Ok(())
 /// # }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("Map {{ prefix: {:?}, .. }}", self.client.prefix)]
 pub struct Map<T> {
     client: Arc<MapClient>,
     of: PhantomData<fn() -> T>,
@@ -79,12 +81,6 @@ pub struct Map<T> {
 impl<T> Clone for Map<T> {
     fn clone(&self) -> Self {
         Self { client: Arc::clone(&self.client), of: PhantomData }
-    }
-}
-
-impl<T> Debug for Map<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Map").field("prefix", &self.client.prefix).finish_non_exhaustive()
     }
 }
 

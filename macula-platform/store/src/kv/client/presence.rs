@@ -56,13 +56,13 @@ fn prefix(name: &str) -> String {
     format!("{PRESENCE}{name}/")
 }
 
+#[doc(hidden)]
 impl Kv {
     /// Reads which nodes are present under a name, and keeps the set up to date from then on.
     ///
     /// # Errors
     ///
     /// [`Error`].
-    #[doc(hidden)]
     pub async fn presence(&self, name: &str) -> Result<Presence, Error> {
         Ok(Presence { keys: self.map(prefix(name)).live().await? })
     }
@@ -84,7 +84,6 @@ impl Kv {
     ///
     /// [`InvalidId`] if the name cannot be part of the worker's id, which is `presence:NAME` with a colon for each
     /// slash.
-    #[doc(hidden)]
     pub fn presence_worker(&self, name: &str, ttl: Duration) -> Result<ChildSpec, InvalidId> {
         let id = format!("presence:{}", name.replace('/', ":"));
         let node = self.inner.router.voters.parts.node;

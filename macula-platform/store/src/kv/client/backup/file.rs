@@ -40,7 +40,8 @@ const VERSION: &[u8] = b"1\n";
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("Backup {{ header: {header:?}, .. }}")]
 pub struct Backup {
     bytes: Bytes,
     header: BackupHeader,
@@ -207,12 +208,6 @@ impl Backup {
     #[must_use]
     pub fn checksum(&self) -> String {
         self.checksum.to_string()
-    }
-}
-
-impl Debug for Backup {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Backup").field("header", &self.header).finish_non_exhaustive()
     }
 }
 

@@ -31,16 +31,12 @@ use crate::kv::command::KeyValue;
 /// # Ok(())
 /// # }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("Entries {{ pages: {:?}, .. }}", self.pages)]
 pub struct Entries<T> {
     origin: MapOrigin<T>,
     pages: Pages,
     ready: VecDeque<(Bytes, KeyValue)>,
-}
-
-impl<T> Debug for Entries<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Entries").field("pages", &self.pages).finish_non_exhaustive()
-    }
 }
 
 impl<T: Serialize + DeserializeOwned> Entries<T> {

@@ -14,17 +14,13 @@ use super::handling::{HandlerError, HandlingOptions};
 /// Future that handles the matching entries of a map. See [`Map::for_each_live`](crate::kv::Map::for_each_live).
 ///
 /// Options apply if they are set before the first poll.
+#[derive(derive_more::Debug)]
+#[debug("ForEachLive {{ .. }}")]
 #[must_use = "no entry is handled unless the future is awaited"]
 pub struct ForEachLive<T, F> {
     /// Options, which the future takes at its first poll.
     pub(super) options: Arc<Mutex<HandlingOptions<T>>>,
     pub(super) future: Pin<Box<F>>,
-}
-
-impl<T, F> Debug for ForEachLive<T, F> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ForEachLive").finish_non_exhaustive()
-    }
 }
 
 impl<T, F> ForEachLive<T, F> {

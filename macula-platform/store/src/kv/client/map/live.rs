@@ -38,6 +38,8 @@ use crate::kv::client::error::Error;
 /// }
 /// # }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("LiveMap {{ prefix: {:?}, len: {:?}, .. }}", self.origin.client.prefix, self.len())]
 pub struct LiveMap<T> {
     origin: MapOrigin<T>,
     changes: watch::Receiver<MapView<T>>,
@@ -49,15 +51,6 @@ impl<T> Clone for LiveMap<T> {
     fn clone(&self) -> Self {
         let (changes, task) = (self.changes.clone(), Arc::clone(&self.task));
         Self { origin: self.origin.clone(), changes, task }
-    }
-}
-
-impl<T> Debug for LiveMap<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LiveMap")
-            .field("prefix", &self.origin.client.prefix)
-            .field("len", &self.len())
-            .finish_non_exhaustive()
     }
 }
 

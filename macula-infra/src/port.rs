@@ -3,7 +3,6 @@
 //! The access rules treat the name of a port as that of an actor. Ports are not published: the
 //! caller knows which node to call.
 
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 

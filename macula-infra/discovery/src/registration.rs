@@ -1,6 +1,6 @@
 //! Publication of this node's names in the directory, for as long as they are in use.
 //!
-//! [`RegistrationSync`](announcer::RegistrationSync) decides what to publish, and its actor does
+//! `RegistrationSync` decides what to publish, and its actor does
 //! so. Other components report served actors and subscriptions to [`RegisteredNames`].
 
 mod actor;

@@ -3,8 +3,7 @@
 //! Each request of a peer is checked against the [`RuleSet`] before it is served, and so is each
 //! operation of this node. The first matching rule decides; without a match, the default does. A
 //! denial is recorded in the [`Audit`] and reported. A call fails with an error. The publisher's
-//! report shows that a message was [dropped](macula_infra_pubsub::DropReason::Forbidden). A subscription gets
-//! an [event](macula_infra_pubsub::Event::Refused).
+//! report shows that a message was dropped as `Forbidden`. A subscription gets the event `Refused`.
 //!
 //! | action | checked at | applies to |
 //! |---|---|---|

@@ -4,7 +4,6 @@
 //! against the rules for `advertise` before it is used, as callers do for procedures. If the decision
 //! depends on the roles of a provider, this node connects to it, which proves them.
 
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 

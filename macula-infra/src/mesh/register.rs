@@ -1,6 +1,5 @@
 //! Serving an actor under a name.
 
-use std::fmt::Debug;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;

@@ -35,7 +35,7 @@ pub struct DenialRecord {
     pub at: Duration,
     /// Node that was denied the action, if known.
     pub node: Option<NodeId>,
-    /// Denied action: an [action](macula_infra_peers::access::Action), or `connect`, `store`, `find` or `relay`.
+    /// Denied action: an action of the access rules, or `connect`, `store`, `find` or `relay`.
     pub action: &'static str,
     /// Resource; or for a connection, the known identity and address of the peer.
     pub name: String,

@@ -1,6 +1,5 @@
 //! Peer of a connection: its identity, and the way to open streams to it.
 
-use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -40,7 +40,19 @@ pub type StorageError = openraft::StorageError<MemberId>;
 /// A vote, and an entry that was acknowledged, are promises of a log. A node that has lost its log
 /// cannot fulfil them, so it returns as another member. Raft assumes that no member forgets (Ongaro
 /// and Ousterhout, *In Search of an Understandable Consensus Algorithm*, 2014).
-#[derive(derive_more::Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[derive(
+    derive_more::Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Default,
+    Serialize,
+    Deserialize,
+)]
 #[debug("{self}")]
 pub struct MemberId {
     #[serde(with = "serde_bytes")]

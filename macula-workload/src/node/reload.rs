@@ -1,6 +1,6 @@
 //! Reload of certificates and access rules: on request, and when a certificate file has changed.
 
-use std::fmt::{self, Debug, Display};
+use std::fmt::{Debug, Display};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! Handle to an actor served under a name.
 
-use std::fmt::Debug;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;

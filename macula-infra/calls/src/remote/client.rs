@@ -1,6 +1,5 @@
 //! Typed handles to actors on other nodes.
 
-use std::fmt::Debug;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Responses of handlers to local and remote callers.
 
-use std::fmt::{Debug, Display};
+use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};

@@ -1,6 +1,5 @@
 //! Requests to all providers of a procedure.
 
-use std::fmt::Debug;
 use std::marker::PhantomData;
 
 use bytes::Bytes;

@@ -1,6 +1,5 @@
 //! Calling procedures, with the options as methods.
 
-use std::fmt::Debug;
 use std::marker::PhantomData;
 use std::time::Duration;
 

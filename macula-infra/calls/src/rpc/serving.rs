@@ -1,6 +1,6 @@
 //! Providing procedures, with the options as methods.
 
-use std::fmt::{Debug, Display};
+use std::fmt::Display;
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -22,7 +22,7 @@ pub mod wire;
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
-use std::fmt::{Debug, Display};
+use std::fmt::Display;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;

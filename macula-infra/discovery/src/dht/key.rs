@@ -18,7 +18,9 @@ pub const BITS: usize = 256;
 
 /// Identifier of a realm: the hash of its name. Every key includes it, so that the names of one
 /// realm are unknown in another.
-#[derive(derive_more::Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    derive_more::Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[debug("RealmId({})", HEXLOWER.encode(&self.0))]
 pub struct RealmId(#[serde(with = "serde_bytes")] [u8; 32]);
 
@@ -37,7 +39,9 @@ impl RealmId {
 }
 
 /// Position of a node or record in the key space.
-#[derive(derive_more::Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    derive_more::Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[debug("{self}")]
 pub struct KademliaId(#[serde(with = "serde_bytes")] [u8; 32]);
 

@@ -1,7 +1,6 @@
 //! Interface of the services that handle the frames of a link.
 
 use std::any::Any;
-use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;

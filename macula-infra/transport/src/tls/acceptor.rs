@@ -1,6 +1,5 @@
 //! The server side of TLS over TCP, for other protocols than the mesh's.
 
-use std::fmt::Debug;
 use std::io::{Error, Result};
 use std::path::Path;
 use std::sync::Arc;

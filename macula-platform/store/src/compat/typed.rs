@@ -1,6 +1,5 @@
 //! Typed keys of release 0.1.0, which maps have replaced.
 
-use std::fmt::Debug;
 use std::marker::PhantomData;
 
 use bytes::Bytes;

@@ -31,7 +31,7 @@ pub const DEPARTED_MAX: usize = 16;
 /// Key that exists from the beginning of a [restore](super::Kv::restore) until its end.
 pub const RESTORING: &str = "macula/restoring";
 
-/// Prefix of the keys that say which nodes own the shards of [entities](macula_platform_entity).
+/// Prefix of the keys that say which nodes own the shards of entities.
 pub const PLACEMENT: &str = "macula/placement/";
 
 /// Key that names the store of the entities.

@@ -1,6 +1,5 @@
 //! A peer: a contact with its key, shared by all parts that know of it.
 
-use std::fmt::Debug;
 use std::hash::{Hash, Hasher};
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -3,7 +3,6 @@
 //! `get` and `put` were released as async functions. So their builders are futures themselves.
 
 use std::borrow::Cow;
-use std::fmt::Debug;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;

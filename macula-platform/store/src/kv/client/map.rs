@@ -22,7 +22,6 @@ mod handling;
 mod live;
 mod view;
 
-use std::fmt::Debug;
 use std::marker::PhantomData;
 use std::sync::Arc;
 

@@ -1,7 +1,6 @@
 //! Entries of a map, read page by page.
 
 use std::collections::VecDeque;
-use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -1,6 +1,5 @@
 //! The future of [`Map::for_each_live`](super::Map::for_each_live), with its options.
 
-use std::fmt::Debug;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};

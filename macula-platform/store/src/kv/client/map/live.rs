@@ -1,6 +1,5 @@
 //! Maps that stay up to date.
 
-use std::fmt::Debug;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;

@@ -6,7 +6,8 @@
 use std::fmt::{self, Display};
 
 use serde::de::{
-    self, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor,
+    self, DeserializeSeed, Deserializer, EnumAccess, Expected, MapAccess, SeqAccess, VariantAccess,
+    Visitor,
 };
 use serde::forward_to_deserialize_any;
 
@@ -53,7 +54,19 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Exact<D> {
 
     // So a struct gets a blob as a blob, and not as a sequence of fields.
     forward_to_deserialize_any! {
-        bool u64 i64 char str string bytes byte_buf unit map struct identifier ignored_any
+        bool u64 i64 char str string bytes byte_buf unit map struct ignored_any
+    }
+
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        match self.0.deserialize_any(NameVisitor(&visitor))? {
+            Name::Text(text) => visitor.visit_borrowed_str(text),
+            Name::Bytes(bytes) => visitor.visit_borrowed_bytes(bytes),
+            Name::Index(index) => visitor.visit_u64(index),
+            Name::Signed(number) => visitor.visit_i64(number),
+            Name::Float(number) => visitor.visit_f64(number),
+            Name::Bool(value) => visitor.visit_bool(value),
+            Name::Nil => visitor.visit_unit(),
+        }
     }
 
     fn deserialize_i128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
@@ -168,7 +181,7 @@ impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for Exact<A> {
         self,
         seed: S,
     ) -> Result<(S::Value, Self::Variant), A::Error> {
-        self.0.variant_seed(seed).map(|(name, variant)| (name, Exact(variant)))
+        self.0.variant_seed(Exact(seed)).map(|(name, variant)| (name, Exact(variant)))
     }
 }
 
@@ -204,6 +217,47 @@ impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for StructSeed<V> {
 
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<V::Value, D::Error> {
         from.deserialize_any(Exact(self.0))
+    }
+}
+
+/// Name of a field or a variant. The keys of a flattened map can be any scalar.
+enum Name<'de> {
+    Text(&'de str),
+    Bytes(&'de [u8]),
+    Index(u64),
+    Signed(i64),
+    Float(f64),
+    Bool(bool),
+    Nil,
+}
+
+/// Visitor for all names. The reader is compiled again for each type of visitor, and each struct and enum has its own.
+struct NameVisitor<'a>(&'a dyn Expected);
+
+macro_rules! visit_names {
+    ($($method:ident($($value:ident: $type:ty)?) => $variant:ident;)*) => {$(
+        fn $method<E>(self $(, $value: $type)?) -> Result<Name<'de>, E> {
+            Ok(Name::$variant $(($value))?)
+        }
+    )*};
+}
+
+impl<'de> Visitor<'de> for NameVisitor<'_> {
+    type Value = Name<'de>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Expected::fmt(self.0, f)
+    }
+
+    // Bodies are read from a slice, so all strings and blobs are borrowed.
+    visit_names! {
+        visit_borrowed_str(text: &'de str) => Text;
+        visit_borrowed_bytes(bytes: &'de [u8]) => Bytes;
+        visit_u64(index: u64) => Index;
+        visit_i64(number: i64) => Signed;
+        visit_f64(number: f64) => Float;
+        visit_bool(value: bool) => Bool;
+        visit_unit() => Nil;
     }
 }
 

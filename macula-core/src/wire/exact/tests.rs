@@ -90,6 +90,27 @@ fn fields() -> Fields {
 }
 
 #[test]
+fn keys_of_flattened_map_can_be_any_scalar() {
+    #[derive(Debug, PartialEq, Deserialize)]
+    struct Flattened<K: Ord> {
+        #[serde(flatten)]
+        rest: BTreeMap<K, u8>,
+    }
+    fn round_trip<K: Ord + Debug + Serialize + DeserializeOwned>(key: K) {
+        let rest = BTreeMap::from([(key, 7)]);
+        let bytes = rmp_serde::to_vec(&rest).unwrap();
+        assert_eq!(decode::<Flattened<K>>(&bytes).unwrap(), Flattened { rest });
+    }
+
+    round_trip("text".to_owned());
+    round_trip(ByteBuf::from([0xff]));
+    round_trip(300_u64);
+    round_trip(-5_i64);
+    round_trip(true);
+    round_trip(());
+}
+
+#[test]
 fn deserializer_reads_what_rmp_serde_writes() {
     for bytes in
         [rmp_serde::to_vec_named(&fields()).unwrap(), rmp_serde::to_vec(&fields()).unwrap()]

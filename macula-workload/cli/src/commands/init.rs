@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 
 use super::passphrase::PassphraseArgs;
 use super::realm::{self, CONFIGURATION, issued};
-use super::report::{aligned, report};
+use super::report::listing;
 use super::{CommandFailure, print, print_json, print_stderr};
 
 /// Minimum validity of a realm's own certificate, in days.
@@ -125,13 +125,11 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
         });
         print_json(&summary)?;
     } else {
-        let detail = |name: &str, value: &str| (name.to_owned(), escape::line(value).into_owned());
-        let mut details =
-            vec![detail("node", &node.to_string()), detail("realm", plan.authority.realm())];
-        details.extend(files.iter().map(|file| detail("file", &file.to_string_lossy())));
-        let folder = args.directory.to_string_lossy();
-        let verdict = format!("created the node {} in {}", plan.name, escape::line(&folder));
-        print(&report(&verdict, &aligned(&details), ""))?;
+        let realm = plan.authority.realm().to_owned();
+        let mut details = vec![("node", node.to_string()), ("realm", realm)];
+        details.extend(files.iter().map(|file| ("file", file.display().to_string())));
+        let verdict = format!("created the node {} in {}", plan.name, args.directory.display());
+        print(&listing(&verdict, &details))?;
     }
     let configuration = args.directory.join(CONFIGURATION);
     if let Some(other) = &args.join {
@@ -215,7 +213,7 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
         None => {
             let valid = realm::days(args.days.max(REALM_DAYS));
             let key = Keypair::generate()?;
-            let default_name = || format!("macula-{}", short(&key.node_id().to_string()));
+            let default_name = || format!("macula-{}", key.node_id().short());
             let name = args.realm.clone().unwrap_or_else(default_name);
             (Authority::with_reserved_operations(&name, key, valid)?, None, None)
         }
@@ -239,7 +237,7 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
         );
     }
     let name = args.name.clone().or_else(|| name_from_folder(&args.directory, peer.as_ref()));
-    let name = name.unwrap_or_else(|| format!("node-{}", short(&node.to_string())));
+    let name = name.unwrap_or_else(|| format!("node-{}", node.short()));
     let configuration = configuration(args, node, &name, listen, peer.as_ref());
     let seeds = peer.map(|peer| peer.addresses).unwrap_or_default();
     let realm_key = args.join.is_none().then(|| realm_key(&authority, args)).transpose()?;
@@ -327,11 +325,6 @@ fn name_from_folder(folder: &Path, other: Option<&ExistingNode>) -> Option<Strin
     let name = folder.file_name()?.to_str()?;
     let is_taken = GENERIC_NAMES.contains(&name) || other.is_some_and(|other| other.name == name);
     node_name(name).ok().filter(|_name| !is_taken)
-}
-
-/// Returns the first characters of a node id.
-fn short(id: &str) -> String {
-    id.chars().take(8).collect()
 }
 
 fn configuration(

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use macula_core::escape;
 
-use super::report::{aligned, report};
+use super::client::ensure;
+use super::report::listing;
 use super::{CommandFailure, init, print, print_json, print_stderr};
 use library::LibrarySource;
 
@@ -104,18 +105,13 @@ pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
         (None, None) => LibrarySource::of_this_build(),
     };
     let source = source.map_err(CommandFailure::Usage)?;
-    if args.folder.symlink_metadata().is_ok() {
-        let folder = args.folder.display();
-        return Err(CommandFailure::Runtime(anyhow::anyhow!(
-            "nothing was created: {folder} exists"
-        )));
-    }
+    let exists = format!("nothing was created: {} exists", args.folder.display());
+    ensure(args.folder.symlink_metadata().is_err(), exists)?;
     if let Err(error) = create(&args.folder, name, &source) {
         // The folder did not exist before.
         drop(std::fs::remove_dir_all(&args.folder));
         return Err(CommandFailure::Runtime(error.context("nothing was created")));
     }
-    let folder = args.folder.to_string_lossy();
     if args.json {
         let files: Vec<PathBuf> = FILES.iter().map(|(path, _)| args.folder.join(path)).collect();
         print_json(&serde_json::json!({
@@ -123,16 +119,16 @@ pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
             "library": source,
         }))?;
     } else {
-        let detail = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+        let dependency = format!("depends on Macula at {source}");
         let details = [
-            detail("Cargo.toml", &escape::line(&format!("depends on Macula at {source}"))),
-            detail("src/lib.rs", "the program: a pool of supervised workers, and a procedure"),
-            detail("src/main.rs", "runs the program on a node"),
-            detail("tests/mesh.rs", "tests the program on two nodes in one process"),
-            detail(NODE, "a node to run it on, the first one of a new realm"),
+            ("Cargo.toml", dependency.as_str()),
+            ("src/lib.rs", "the program: a pool of supervised workers, and a procedure"),
+            ("src/main.rs", "runs the program on a node"),
+            ("tests/mesh.rs", "tests the program on two nodes in one process"),
+            (NODE, "a node to run it on, the first one of a new realm"),
         ];
-        let verdict = format!("created the project {name} in {}", escape::line(&folder));
-        print(&report(&verdict, &aligned(&details), ""))?;
+        let verdict = format!("created the project {name} in {}", args.folder.display());
+        print(&listing(&verdict, &details))?;
     }
     let folder = escape::shell_path(&args.folder);
     print_stderr(&escape::line(&format!("continue with: cd {folder} && cargo test && cargo run")));

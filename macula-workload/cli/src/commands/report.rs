@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use macula_core::escape;
 use serde_json::Value;
 
 /// Maximum width of a column in characters. Longer cells overflow.
@@ -117,13 +118,18 @@ pub(in crate::commands) fn details(response: &Value, fields: &[&str]) -> String 
     let known = fields.iter().filter(|name| {
         response.get(**name).is_some_and(|value| !value.is_null() && *value != Value::Array(vec![]))
     });
-    let lines: Vec<(String, String)> =
-        known.map(|name| (title(name).to_owned(), field(response, name))).collect();
+    let lines: Vec<_> = known.map(|name| (title(name), field(response, name))).collect();
     aligned(&lines)
 }
 
+/// Formats a verdict, and names with their values below it. The verdict and the values are escaped.
+pub(in crate::commands) fn listing(verdict: &str, lines: &[(&str, impl AsRef<str>)]) -> String {
+    let lines = lines.iter().map(|(name, value)| (*name, escape::line(value.as_ref()).into()));
+    report(&escape::line(verdict), &aligned(&lines.collect::<Vec<_>>()), "")
+}
+
 /// Formats names with their values, one a line, below a verdict.
-pub(in crate::commands) fn aligned(lines: &[(String, String)]) -> String {
+fn aligned(lines: &[(&str, String)]) -> String {
     let width = lines.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
     let lines = lines.iter().map(|(name, value)| format!("  {name:<width$}  {value}"));
     lines.collect::<Vec<_>>().join("\n")

@@ -1,6 +1,5 @@
 //! `macula identity move-authority`: takes the realm's key out of the folder of a node.
 
-use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
@@ -14,7 +13,7 @@ use zeroize::Zeroizing;
 
 use super::realm::{self, issued};
 use crate::commands::passphrase::PassphraseArgs;
-use crate::commands::report::{aligned, report};
+use crate::commands::report::listing;
 use crate::commands::{print, print_json, print_stderr};
 
 #[derive(Debug, clap::Args)]
@@ -102,10 +101,8 @@ fn print_result(args: &MoveArgs, files: &[PathBuf]) -> anyhow::Result<()> {
     if args.json {
         print_json(&serde_json::json!({ "directory": to, "files": files }))?;
     } else {
-        let line = |file: Cow<'_, str>| ("file".to_owned(), escape::line(&file).into_owned());
-        let lines: Vec<(String, String)> = files.into_iter().map(line).collect();
-        let verdict = format!("moved the realm's key to {}", escape::line(&to));
-        print(&report(&verdict, &aligned(&lines), ""))?;
+        let lines: Vec<_> = files.into_iter().map(|file| ("file", file)).collect();
+        print(&listing(&format!("moved the realm's key to {to}"), &lines))?;
     }
     let (from, to) = (args.dir.display(), args.authority.display());
     print_stderr(&escape::line(&format!(

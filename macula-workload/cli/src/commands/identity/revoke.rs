@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use macula_core::escape;
 use macula_core::identity::file::{read_public, write_public};
 use macula_core::identity::{Authority, NodeId, Revocation, crl_from_pem, crl_to_pem};
 use macula_workload::admin::op::mesh::PeerList;
@@ -16,7 +15,7 @@ use macula_workload::identity::REVOKED;
 use super::realm::{self, issued};
 use crate::commands::client::read;
 use crate::commands::passphrase::PassphraseArgs;
-use crate::commands::report::{aligned, count, report};
+use crate::commands::report::{count, listing};
 use crate::commands::{print, print_json, print_stderr};
 
 /// Validity of a revocation list, in days. A realm that revokes nothing issues no new one.
@@ -151,15 +150,10 @@ fn print_result(
         print_json(&summary)?;
     } else {
         let certificates = count(new.len(), "certificate", "certificates");
-        let lines = |name: &str, values: &[String]| {
-            let value = |value: &String| (name.to_owned(), escape::line(value).into_owned());
-            values.iter().map(value).collect::<Vec<_>>()
-        };
-        let total = ("revoked in total".to_owned(), revoked.to_string());
-        let details = [lines("serial", &serials), vec![total], lines("file", &files)].concat();
-        let verdict = format!("revoked {certificates} of node {node}");
-        let summary = report(&verdict, &aligned(&details), "");
-        print(&summary)?;
+        let mut details: Vec<_> = serials.into_iter().map(|serial| ("serial", serial)).collect();
+        details.push(("revoked in total", revoked.to_string()));
+        details.extend(files.map(|file| ("file", file)));
+        print(&listing(&format!("revoked {certificates} of node {node}"), &details))?;
     }
     let advice = format!(
         "copy {REVOKED} into the folders of the other nodes, and send SIGHUP to these nodes, which then disconnect and refuse the revoked node; keep {} in this folder",

@@ -51,6 +51,7 @@ use crate::log::log;
 use crate::output::{escaped, print, print_bytes, print_json, print_stderr, print_styled};
 use crate::process::{CommandFailure, error_text, exit_code, input, input_bytes, runtime};
 use crate::term::{AnsiStyle, Color};
+use client::TargetArgs;
 
 /// Create, run and operate nodes of a Macula mesh.
 #[derive(Debug, Parser)]
@@ -126,7 +127,7 @@ enum Command {
     Call(call::CallArgs),
     /// Show whether a running node is ready. Exits with 1 if it is not.
     #[command(after_help = "Example:\n  macula status --config mesh/one")]
-    Status(operate::StatusArgs),
+    Status(TargetArgs),
     /// Show the supervision tree of a running node: each actor, its state and its restarts.
     #[command(after_help = "Examples:\n  macula tree\n  macula tree --watch")]
     Tree(operate::TreeArgs),
@@ -134,7 +135,7 @@ enum Command {
     ///
     /// The key `q` ends the command.
     #[command(after_help = "Example:\n  macula top --config mesh/one")]
-    Top(top::TopArgs),
+    Top(TargetArgs),
     /// Show the latest events of a running node: crashes, restarts, members, actions of operators.
     #[command(
         after_help = "Examples:\n  macula events --follow\n  macula events workload --failures"
@@ -168,13 +169,13 @@ enum Command {
     LogLevel(operate::LogLevelArgs),
     /// Print the address of a running node's web console, with the token that changes need.
     #[command(after_help = "Example:\n  macula console")]
-    Console(operate::ConsoleArgs),
+    Console(TargetArgs),
     /// List the other nodes of the mesh.
     #[command(visible_alias = "members", after_help = "Example:\n  macula peers")]
-    Peers(mesh::PeersArgs),
+    Peers(TargetArgs),
     /// List the requests that a running node has refused lately, and changes that were requested.
     #[command(after_help = "Example:\n  macula audit")]
-    Audit(mesh::AuditArgs),
+    Audit(TargetArgs),
     /// Call procedures, and list their providers.
     #[command(subcommand)]
     Rpc(rpc::RpcCommand),

@@ -76,6 +76,6 @@ fn system() -> Value {
 
 /// Returns the text of the configuration. Keys and tokens are in files of their own.
 fn configuration(target: &TargetArgs) -> Value {
-    let path = target.configuration().ok().flatten();
+    let path = target.configuration().ok();
     path.and_then(|path| std::fs::read_to_string(path).ok()).map_or(Value::Null, Value::String)
 }

@@ -15,9 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::report::{details, table};
-use super::{
-    CommandFailure, escaped, home, load, positive_duration, print, print_json, realm, typed,
-};
+use super::{CommandFailure, escaped, home, load, positive_duration, print, print_json, typed};
 pub(super) use lenient::read;
 pub(super) use macula_workload::admin::op::fields::millis;
 
@@ -37,11 +35,8 @@ pub(super) struct TargetArgs {
 
 impl TargetArgs {
     /// Returns the path of the node's configuration.
-    pub(super) fn configuration(&self) -> Result<Option<PathBuf>, CommandFailure> {
-        match &self.config {
-            Some(path) => Ok(Some(realm::configuration_in(path))),
-            None => home::configuration().map(Some),
-        }
+    pub(super) fn configuration(&self) -> Result<PathBuf, CommandFailure> {
+        home::configuration(self.config.as_deref())
     }
 }
 
@@ -185,7 +180,7 @@ pub(super) fn socket(target: &TargetArgs) -> Result<PathBuf, CommandFailure> {
     if let Some(socket) = &target.socket {
         return Ok(socket.clone());
     }
-    let config = load(target.configuration()?.as_deref(), &[])?;
+    let config = load(Some(&target.configuration()?), &[])?;
     let none = "the configuration has no admin socket: set admin.socket";
     config.admin_socket().context(none).map_err(CommandFailure::Usage)
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::client::{TargetArgs, print_response, send};
 use super::report::string;
-use super::{CommandFailure, home, load, print, print_json, realm, run};
+use super::{CommandFailure, home, load, print, print_json, run};
 
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -88,10 +88,7 @@ fn show(target: &TargetArgs) -> Result<(), CommandFailure> {
 
 /// Prints whether a configuration is valid. Fails if it is not.
 fn check(args: &CheckArgs) -> Result<(), CommandFailure> {
-    let file = match &args.file {
-        Some(path) => realm::configuration_in(path),
-        None => home::configuration()?,
-    };
+    let file = home::configuration(args.file.as_deref())?;
     let checked = load(Some(&file), &args.sets).and_then(|config| {
         run::validate(&config)?;
         Ok(config)

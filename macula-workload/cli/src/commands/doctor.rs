@@ -106,10 +106,7 @@ const CHECKS: &[(&str, Check)] = &[
 ];
 
 pub(super) fn run(args: &DoctorArgs) -> Result<(), CommandFailure> {
-    let path = match &args.config {
-        Some(path) => path.clone(),
-        None => home::configuration()?,
-    };
+    let path = home::configuration(args.config.as_deref())?;
     // A wrong configuration is reported with all its errors, as in other commands.
     let config = load(Some(&path), &args.sets)?;
     let socket = config.admin_socket();

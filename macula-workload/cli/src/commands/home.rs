@@ -1,11 +1,11 @@
 //! The default node, for commands without `--config`. Its first run creates its folder.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use super::realm::CONFIGURATION;
+use super::realm::{CONFIGURATION, configuration_in};
 use super::{CommandFailure, init};
 use crate::os::process::state_folder;
 
@@ -19,12 +19,15 @@ fn folder(variable: impl Fn(&str) -> Option<OsString>) -> Option<PathBuf> {
     at(HOME).or_else(|| state_folder(at).map(|state| state.join("macula")))
 }
 
-/// Returns the path of the default node's configuration.
+/// Returns the configuration at a file or folder that the user has named, or else that of the default node.
 ///
 /// # Errors
 ///
-/// If the default node has never run.
-pub(super) fn configuration() -> Result<PathBuf, CommandFailure> {
+/// If none is named, and the default node has never run.
+pub(super) fn configuration(named: Option<&Path>) -> Result<PathBuf, CommandFailure> {
+    if let Some(path) = named {
+        return Ok(configuration_in(path));
+    }
     let none = "there is no default node: name a node with --config DIR, or start the default one with `macula run`";
     let path = folder(|name| std::env::var_os(name)).map(|folder| folder.join(CONFIGURATION));
     path.filter(|path| path.exists()).context(none).map_err(CommandFailure::Usage)
@@ -57,7 +60,7 @@ pub(super) fn open_or_create() -> Result<Option<(PathBuf, bool)>, CommandFailure
 mod tests {
     use super::folder;
     use std::collections::BTreeMap;
-    use std::path::PathBuf;
+    use std::path::{Path, PathBuf};
 
     #[cfg(windows)]
     #[test]

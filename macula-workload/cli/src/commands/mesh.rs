@@ -10,10 +10,6 @@ use super::report::{count, details, report};
 use super::typed::add_json;
 use super::{CommandFailure, duration, print_stderr};
 
-pub(super) type PeersArgs = TargetArgs;
-
-pub(super) type AuditArgs = TargetArgs;
-
 /// A name in a key space.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct DhtNameArgs {
@@ -90,7 +86,7 @@ fn seconds(text: &str) -> anyhow::Result<Duration> {
     Ok(span)
 }
 
-pub(super) fn peers(target: &PeersArgs) -> Result<(), CommandFailure> {
+pub(super) fn peers(target: &TargetArgs) -> Result<(), CommandFailure> {
     let found = query(target, op::Peers {})?;
     found.print(target, |found| {
         let connected = found.peers.iter().filter(|peer| peer.connected).count();
@@ -116,7 +112,7 @@ pub(super) fn peers(target: &PeersArgs) -> Result<(), CommandFailure> {
     Ok(())
 }
 
-pub(super) fn audit(target: &AuditArgs) -> Result<(), CommandFailure> {
+pub(super) fn audit(target: &TargetArgs) -> Result<(), CommandFailure> {
     query(target, op::NodeAudit {})?.print(target, |page| {
         let refused = count(page.refused.len(), "refused request", "refused requests");
         let changes = count(page.changes.len(), "requested change", "requested changes");

@@ -23,8 +23,6 @@ use super::{
 };
 use crate::output::{clear, is_terminal};
 
-pub(super) type StatusArgs = TargetArgs;
-
 #[derive(Debug, clap::Args)]
 pub(super) struct TreeArgs {
     /// Path of the actor to show, with those below it [default: root].
@@ -78,8 +76,6 @@ pub(super) struct LogLevelArgs {
     target: TargetArgs,
 }
 
-pub(super) type ConsoleArgs = TargetArgs;
-
 /// Formats the problems and the warnings of a status, each with its remedy.
 fn findings(status: &NodeStatus, has_loss: bool) -> String {
     let line = |level: &str, FindingFields { subsystem, reason, remedy, .. }: &FindingFields| {
@@ -127,7 +123,7 @@ fn format_status(status: &Response<NodeStatus>) -> String {
 }
 
 /// Fails if the node is not ready, so that scripts need only the exit code.
-pub(super) fn status(target: &StatusArgs) -> Result<(), CommandFailure> {
+pub(super) fn status(target: &TargetArgs) -> Result<(), CommandFailure> {
     let status = query(target, op::Status {})?;
     status.print(target, format_status)?;
     let problems = status.findings.iter().map(|it| format!("{}: {}", it.subsystem, it.reason));
@@ -208,15 +204,14 @@ pub(super) fn log_level(args: &LogLevelArgs) -> Result<(), CommandFailure> {
 }
 
 /// Prints the address of the console, with the token that actions need.
-pub(super) fn console(target: &ConsoleArgs) -> Result<(), CommandFailure> {
+pub(super) fn console(target: &TargetArgs) -> Result<(), CommandFailure> {
     let status = query(target, op::Status {})?;
     let missing = "this node has no admin endpoint: set admin.listen, and restart the node";
     let endpoint = status.endpoint.as_deref().context(missing)?;
     let plain = endpoint.strip_prefix("http://").and_then(|address| address.parse().ok());
     let reason = "the admin endpoint of this node serves only metrics and probes: set admin.certificate and admin.key, or a loopback address as admin.listen";
     ensure(plain.is_none_or(|address: SocketAddr| address.ip().is_loopback()), reason)?;
-    let home = target.configuration()?;
-    let config = load(home.as_deref(), &[])?;
+    let config = load(Some(&target.configuration()?), &[])?;
     let token = config.admin_token_file().and_then(|path| std::fs::read_to_string(path).ok());
     let token = token.map(|token| format!("#token={}", token.trim())).unwrap_or_default();
     Ok(print(&escape::line(&format!("{endpoint}/console{token}")))?)

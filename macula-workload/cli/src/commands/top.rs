@@ -32,8 +32,6 @@ const SERIES_HEIGHT: usize = 5;
 /// Maximum number of siblings in the same state that have a row each.
 const SIBLINGS_SHOWN_MAX: usize = 3;
 
-pub(super) type TopArgs = TargetArgs;
-
 /// A rate, made of a metric that only grows.
 struct CounterRate {
     title: &'static str,
@@ -86,7 +84,7 @@ struct LastResponses {
     tree: Option<TreeNode>,
 }
 
-pub(super) fn run(target: &TopArgs) -> Result<(), CommandFailure> {
+pub(super) fn run(target: &TargetArgs) -> Result<(), CommandFailure> {
     let mut rates = [
         CounterRate::new("outgoing calls", ("macula_remote_calls_total", "")),
         CounterRate::new("incoming calls", ("macula_remote_questions_total", "")),
@@ -110,7 +108,10 @@ pub(super) fn run(target: &TopArgs) -> Result<(), CommandFailure> {
     }
 }
 
-fn poll_node(target: &TopArgs, rates: &mut [CounterRate]) -> Result<LastResponses, CommandFailure> {
+fn poll_node(
+    target: &TargetArgs,
+    rates: &mut [CounterRate],
+) -> Result<LastResponses, CommandFailure> {
     let send = |request: AdminRequest| send(target, request).map(|response| escaped(&response));
     let MetricsText { text } = read(&send(op::Metrics {}.into())?)?;
     let now = TokioClock.now();
@@ -249,7 +250,7 @@ fn draw_members(responses: &LastResponses, width: usize, height: usize) -> Vec<S
 
 /// Returns what the command draws first, on a terminal that is large enough for all of it.
 #[cfg(test)]
-pub(super) fn drawn(target: &TopArgs) -> String {
+pub(super) fn drawn(target: &TargetArgs) -> String {
     let responses = poll_node(target, &mut []).unwrap();
     screen::plain(&draw((400, 60), &responses, &[]))
 }

@@ -76,9 +76,7 @@ pub fn input_bytes(max: usize) -> Result<Vec<u8>, CommandFailure> {
     }
     let mut bytes = Vec::new();
     let enough = u64::try_from(max).unwrap_or(u64::MAX).saturating_add(1);
-    std::io::stdin().take(enough).read_to_end(&mut bytes).map_err(|error| {
-        CommandFailure::Runtime(anyhow::Error::new(error).context("cannot read standard input"))
-    })?;
+    std::io::stdin().take(enough).read_to_end(&mut bytes).context("cannot read standard input")?;
     if bytes.len() > max {
         let text = format!("standard input is longer than {max} bytes");
         return Err(CommandFailure::Usage(anyhow::anyhow!(text)));

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::anyhow;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::{InvalidId, Path};
 use macula_workload::admin::AnyValue;
@@ -14,6 +13,7 @@ use macula_workload::remote::{CallError, Unavailability};
 use macula_workload::{Config, Node, NodeId};
 use serde_json::Value;
 
+use super::client::ensure_usage;
 use super::typed::argument;
 use super::{CommandFailure, load, log, positive_duration, print_json, runtime};
 
@@ -73,10 +73,7 @@ pub(super) fn run(args: &CallArgs) -> Result<(), CommandFailure> {
 async fn call(args: &CallArgs, config: Config, input: &AnyValue) -> Result<(), CommandFailure> {
     let needs_discovery = args.addresses.is_empty() || args.node.parse::<NodeId>().is_err();
     let joins = needs_discovery && !config.mesh.bootstrap.seeds.is_empty();
-    let node = match Node::builder().config(config).start().await {
-        Ok(node) => node,
-        Err(error) => return Err(super::start_failure(error)),
-    };
+    let node = Node::builder().config(config).start().await.map_err(super::start_failure)?;
     let response = call_actor(&node, args, input, joins).await;
     // A response counts, whether the node stops cleanly or not.
     let stopped = node.shutdown().await;
@@ -93,11 +90,9 @@ async fn call_actor(
 ) -> Result<Value, CommandFailure> {
     let deadline = TokioClock.now() + args.within;
     let callee = resolve_node(node, &args.node, joins.then_some(deadline)).await?;
-    if node.id() == callee {
-        let text =
-            "this configuration belongs to the called node: use the configuration of another node";
-        return Err(CommandFailure::Usage(anyhow!(text)));
-    }
+    let reason =
+        "this configuration belongs to the called node: use the configuration of another node";
+    ensure_usage(node.id() != callee, reason)?;
     node.mesh().add_address(callee, args.addresses.iter().copied());
     let actor = node.remote(callee).handle::<AnyValue, AnyValue>(&args.name);
     if !joins {

@@ -106,6 +106,11 @@ pub(super) fn ensure(holds: bool, reason: impl Display) -> Result<(), CommandFai
     if holds { Ok(()) } else { Err(anyhow!("{reason}").into()) }
 }
 
+/// As [`ensure`], for a wrong usage.
+pub(super) fn ensure_usage(holds: bool, reason: impl Display) -> Result<(), CommandFailure> {
+    if holds { Ok(()) } else { Err(CommandFailure::Usage(anyhow!("{reason}"))) }
+}
+
 /// Sends a request to the node, and returns its typed response.
 pub(super) fn query<O: UnaryOperation<Response: DeserializeOwned>>(
     target: &TargetArgs,

@@ -126,14 +126,8 @@ pub(super) fn audit(target: &TargetArgs) -> Result<(), CommandFailure> {
 pub(super) fn dht(command: &DhtCommand) -> Result<(), CommandFailure> {
     match command.clone() {
         DhtCommand::Get { record, target } => dht_get(record, &target),
-        DhtCommand::Put {
-            record: DhtNameArgs { name, space },
-            value,
-            ttl,
-            expected,
-            quorum,
-            target,
-        } => {
+        DhtCommand::Put { record, value, ttl, expected, quorum, target } => {
+            let DhtNameArgs { name, space } = record;
             let put = op::DhtPut { space, name, value, ttl_s: ttl.as_secs(), expected, quorum };
             let stored = query(&target, put)?;
             stored.print(&target, |stored| {

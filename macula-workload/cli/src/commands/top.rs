@@ -13,7 +13,7 @@ use macula_workload::admin::{AdminRequest, op};
 use macula_workload::supervision::{ChildState, TreeNode};
 use serde_json::Value;
 
-use super::client::{TargetArgs, list, read, send};
+use super::client::{TargetArgs, ensure_usage, list, read, send};
 use super::events::line;
 use super::report::{node_name, span};
 use super::{CommandFailure, escaped};
@@ -93,11 +93,8 @@ pub(super) fn run(target: &TargetArgs) -> Result<(), CommandFailure> {
     ];
     // Before the terminal is taken: an error is printed as everywhere.
     let mut responses = poll_node(target, &mut rates)?;
-    if !is_terminal() || !std::io::stdin().is_terminal() {
-        return Err(CommandFailure::Usage(anyhow::anyhow!(
-            "`macula top` needs a terminal: use `macula status`, `macula tree` and `macula events` in scripts"
-        )));
-    }
+    let reason = "`macula top` needs a terminal: use `macula status`, `macula tree` and `macula events` in scripts";
+    ensure_usage(is_terminal() && std::io::stdin().is_terminal(), reason)?;
     let terminal = Terminal::take()?;
     loop {
         terminal.draw(&draw(terminal.size(), &responses, &rates))?;

@@ -7,7 +7,7 @@ use macula_workload::pubsub::PAYLOAD_LEN_MAX;
 use macula_workload::topic::pattern_here;
 use serde_json::Value;
 
-use super::client::{Response, TargetArgs, exchange, send, text};
+use super::client::{Response, TargetArgs, ensure_usage, exchange, send, text};
 use super::follow::{EventDisposition, Resume, StreamRequest, follow};
 use super::report::{count, report};
 use super::{CommandFailure, input, print_stderr, typed};
@@ -140,11 +140,8 @@ fn unambiguous(text: &str) -> String {
 /// message.
 fn read_stdin(retain: bool) -> Result<String, CommandFailure> {
     let value = input(PAYLOAD_LEN_MAX)?;
-    if retain && value.is_empty() {
-        return Err(CommandFailure::Usage(anyhow::anyhow!(
-            "standard input is empty, and an empty message deletes the retained value: pass '' to delete the value"
-        )));
-    }
+    let reason = "standard input is empty, and an empty message deletes the retained value: pass '' to delete the value";
+    ensure_usage(!(retain && value.is_empty()), reason)?;
     Ok(value)
 }
 

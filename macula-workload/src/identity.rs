@@ -300,12 +300,8 @@ impl Tls {
             let path = folder.join(name);
             let mut options = File::options();
             options.read(true).write(is_ours).create(is_ours).truncate(false);
-            match create_file(&options, &path, PRIVATE_MODE).map_err(TryLockError::Error).and_then(
-                |file| {
-                    file.try_lock()?;
-                    Ok(file)
-                },
-            ) {
+            let file = create_file(&options, &path, PRIVATE_MODE).map_err(TryLockError::Error);
+            match file.and_then(|file| file.try_lock().map(|()| file)) {
                 Ok(file) => locked.files.push(file),
                 Err(TryLockError::WouldBlock) => return Err(Error::InUse { path }),
                 Err(TryLockError::Error(error)) => refused = Some((path, error)),

@@ -15,6 +15,8 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 
+use crate::error::describe;
+
 /// Maximum number of connections of a node.
 const CONNECTIONS_MAX: usize = 12;
 
@@ -74,15 +76,6 @@ impl Drop for BusyConnection {
     fn drop(&mut self) {
         drop(self.0.take().map(Object::take));
     }
-}
-
-/// Returns the text of an error with its causes.
-fn describe(error: &dyn std::error::Error) -> String {
-    let causes =
-        std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string);
-    causes.fold(error.to_string(), |text, cause| {
-        if text.contains(&cause) { text } else { format!("{text}: {cause}") }
-    })
 }
 
 fn store_error(error: tokio_postgres::Error) -> EntityStoreError {

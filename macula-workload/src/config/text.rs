@@ -79,11 +79,8 @@ impl<'a> Text<'a> {
             // Later errors of a line are mostly consequences of the first.
             let line = self.lines.partition_point(|start| *start <= span.start);
             if last.replace(line) != Some(line) {
-                let location = self.location(span.start);
-                faults.push(Diagnostic {
-                    place: location,
-                    problem: self.syntax(error.message(), span),
-                });
+                let place = self.location(span.start);
+                faults.push(Diagnostic { place, problem: self.syntax(error.message(), span) });
             }
         }
         faults.or(table)

@@ -107,16 +107,21 @@ async fn start_with_signals(
         Error::Interrupted { signal: signal.name() }
     };
     let node = tokio::select! {
-        Some(started) = starting.join_next() => match started.map_err(JoinError::try_into_panic) {
-            Ok(started) => started?,
-            Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            // The runtime shuts down.
-            Err(Err(_cancelled)) => pending().await,
-        },
+        Some(started) = starting.join_next() => task_output(started).await?,
         error = interrupted => return Err(error),
     };
     node.0.runtime.handle().spawn(node.clone().stop_if_unattended(UnattendedStop::new()));
     Ok(node)
+}
+
+/// Returns the output of a task that has ended, or passes on its panic.
+async fn task_output<T>(ended: Result<T, JoinError>) -> T {
+    match ended.map_err(JoinError::try_into_panic) {
+        Ok(output) => output,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime shuts down.
+        Err(Err(_cancelled)) => pending().await,
+    }
 }
 
 impl Node {
@@ -182,12 +187,7 @@ impl Node {
             // The stop has a task of its own, since its caller may be part of the workload, which ends first.
             let stopped =
                 self.0.runtime.handle().spawn(async move { node.stop_in_order().await }).await;
-            match stopped.map_err(JoinError::try_into_panic) {
-                Ok(stopped) => stopped,
-                Err(Ok(panic)) => std::panic::resume_unwind(panic),
-                // The runtime shuts down.
-                Err(Err(_cancelled)) => pending().await,
-            }
+            task_output(stopped).await
         })
     }
 

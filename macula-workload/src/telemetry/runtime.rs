@@ -1,5 +1,6 @@
 //! The metrics of the tokio runtime.
 
+use macula_core::metrics::gauge_value;
 use tokio::runtime::Handle;
 
 macula_core::metrics! {
@@ -19,10 +20,9 @@ macula_core::metrics! {
 pub(super) fn record() {
     let runtime = Handle::current().metrics();
     let workers = runtime.num_workers();
-    let to_f64 = |count: usize| f64::from(u32::try_from(count).unwrap_or(u32::MAX));
-    metrics::gauge!(WORKERS).set(to_f64(workers));
-    metrics::gauge!(TASKS).set(to_f64(runtime.num_alive_tasks()));
-    metrics::gauge!(QUEUE).set(to_f64(runtime.global_queue_depth()));
+    metrics::gauge!(WORKERS).set(gauge_value(workers));
+    metrics::gauge!(TASKS).set(gauge_value(runtime.num_alive_tasks()));
+    metrics::gauge!(QUEUE).set(gauge_value(runtime.global_queue_depth()));
     let busy = (0..workers)
         .map(|worker| runtime.worker_total_busy_duration(worker))
         .sum::<std::time::Duration>();

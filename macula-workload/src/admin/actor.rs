@@ -53,15 +53,11 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Actor that listens at the admin socket.
-#[derive(Debug)]
-pub(crate) struct AdminSocket;
-
-/// Path of the socket, and the node that it gives access to, which is set once the node has been
-/// built.
 #[derive(Debug, Clone)]
-pub(crate) struct AdminSocketParts {
-    pub(crate) path: PathBuf,
-    pub(crate) context: Arc<OnceLock<NodeContext>>,
+pub(crate) struct AdminSocket {
+    path: PathBuf,
+    /// Node that the socket gives access to, which is set once the node has been built.
+    context: Arc<OnceLock<NodeContext>>,
 }
 
 /// Returns the worker of the admin socket, with the id `admin`.
@@ -73,9 +69,8 @@ pub(crate) fn worker(
     path: PathBuf,
     context: Arc<OnceLock<NodeContext>>,
 ) -> Result<Worker<AdminSocket>, InvalidId> {
-    Worker::new("admin", move || {
-        (AdminSocket, AdminSocketParts { path: path.clone(), context: Arc::clone(&context) })
-    })
+    let actor = AdminSocket { path, context };
+    Worker::new("admin", move || (actor.clone(), ()))
 }
 
 /// State of one incarnation. Drop removes the socket.
@@ -96,13 +91,10 @@ impl Drop for State {
 impl Actor for AdminSocket {
     type Msg = ();
     type State = State;
-    type Arguments = AdminSocketParts;
+    type Arguments = ();
 
-    async fn pre_start(
-        &self,
-        _myself: ActorRef<()>,
-        AdminSocketParts { path, context }: AdminSocketParts,
-    ) -> Result<State, ActorProcessingErr> {
+    async fn pre_start(&self, _myself: ActorRef<()>, (): ()) -> Result<State, ActorProcessingErr> {
+        let Self { path, context } = self.clone();
         let mut listening = JoinSet::new();
         match Listener::bind(&path) {
             Ok(listener) => {
@@ -238,8 +230,10 @@ async fn serve(
     match request {
         ParsedRequest::Single(request) => {
             call.upload = Some(Box::new(read));
-            respond(&mut write, request.respond(&mut call).await.map(|response| response.json))
-                .await?;
+            match request.respond(&mut call).await {
+                Ok(response) => respond(&mut write, response.json).await?,
+                Err(failure) => return fail(&mut write, failure).await,
+            }
             match call.download {
                 Some(download) => download.send(&mut write).await,
                 None => Ok(()),
@@ -268,13 +262,13 @@ async fn follow(
     first: Value,
     mut events: EventStream,
 ) -> std::io::Result<()> {
-    respond(&mut write, Ok(first)).await?;
+    respond(&mut write, first).await?;
     let mut rest = [0];
     loop {
         tokio::select! {
             event = events.next() => match event {
                 None => return Ok(()),
-                Some(Ok(event)) => respond(&mut write, Ok(event)).await?,
+                Some(Ok(event)) => respond(&mut write, event).await?,
                 Some(Err(failure)) => return fail(&mut write, failure).await,
             },
             // The client sends nothing more, so a read returns only when it disconnects.
@@ -283,19 +277,12 @@ async fn follow(
     }
 }
 
-async fn respond(
-    write: &mut WriteHalf,
-    result: Result<Value, RequestFailure>,
-) -> std::io::Result<()> {
-    write
-        .write_all(&encode(
-            result.map_or_else(RequestFailure::lines, |json| vec![SocketResponse::Ok(json)]),
-        ))
-        .await
+async fn respond(write: &mut WriteHalf, json: Value) -> std::io::Result<()> {
+    write.write_all(&encode(vec![SocketResponse::Ok(json)])).await
 }
 
 async fn fail(write: &mut WriteHalf, failure: RequestFailure) -> std::io::Result<()> {
-    respond(write, Err(failure)).await
+    write.write_all(&encode(failure.lines())).await
 }
 
 fn encode(lines: Vec<SocketResponse>) -> Vec<u8> {

@@ -20,8 +20,8 @@ pub mod topics;
 pub mod tree;
 
 use fields::{
-    NodeReference, ValueText, count, is_false, majority, millis, number, parse_node, timeout,
-    value_bytes, variant_name,
+    NodeReference, ValueText, count, majority, millis, number, parse_node, timeout, value_bytes,
+    variant_name,
 };
 
 pub use crdt::{CrdtChange, CrdtGet, CrdtKeys, CrdtRelease, CrdtRetire, CrdtUpdate, CrdtWatch};

@@ -90,7 +90,3 @@ pub(super) const fn count<const N: usize>() -> usize {
 pub(super) fn majority() -> String {
     "majority".to_owned()
 }
-
-pub(super) const fn is_false(flag: &bool) -> bool {
-    !*flag
-}

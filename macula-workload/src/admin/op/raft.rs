@@ -10,7 +10,7 @@ use macula_platform::raft::types::MemberId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{is_false, millis, parse_node};
+use super::{millis, parse_node};
 use crate::admin::context::NodeContext;
 use crate::admin::dispatch::AdminCall;
 use crate::admin::failure::RequestFailure;
@@ -218,7 +218,7 @@ pub struct RaftAddVoter {
     /// Node id, a unique prefix of one, or a node name.
     pub node: String,
     /// Continue even if that costs the quorum, or favours a drained node.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
 
@@ -237,7 +237,7 @@ pub struct RaftRemove {
     /// Node id, a unique prefix of one, or a node name.
     pub node: String,
     /// Continue even if that costs the quorum, or favours a drained node.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
 
@@ -248,7 +248,7 @@ pub struct RaftTransfer {
     /// Node id, a unique prefix of one, or a node name.
     pub node: String,
     /// Continue even if that costs the quorum, or favours a drained node.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
 
@@ -261,7 +261,7 @@ pub struct RaftReplace {
     /// The node that replaces the old voter: the same one, if its files were lost.
     pub new: String,
     /// Continue even if that costs the quorum, or favours a drained node.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
 

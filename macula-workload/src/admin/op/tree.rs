@@ -11,7 +11,7 @@ use macula_core::supervision::{AdminError, ChildState, SupervisorHandle, TreeNod
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{is_false, number, timeout};
+use super::{number, timeout};
 use crate::admin::context::NodeContext;
 use crate::admin::dispatch::AdminCall;
 use crate::admin::failure::RequestFailure;
@@ -172,7 +172,7 @@ pub struct Drain {
     #[serde(default = "number::<10_000>")]
     pub within_ms: u64,
     /// Continue even if that costs the quorum, or favours a drained node.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
 

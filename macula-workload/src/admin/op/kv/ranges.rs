@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{KeyFields, client, linearizable, parse_consistency};
 use crate::admin::dispatch::AdminCall;
 use crate::admin::failure::RequestFailure;
-use crate::admin::op::{count, is_false};
+use crate::admin::op::count;
 use crate::admin::operation::Handler;
 use crate::admin::scope::{AdminScope, DataResource};
 
@@ -26,7 +26,7 @@ pub struct KvRange {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<String>,
     /// Leave out the values.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keys_only: bool,
     /// Maximum number of keys.
     #[serde(default = "count::<100>")]

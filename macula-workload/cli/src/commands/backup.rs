@@ -11,7 +11,7 @@ use macula_workload::admin::op::{self, kv::backup::RestoreResult};
 use macula_workload::kv::Backup;
 use serde_json::{Value, json};
 
-use super::client::{Response, TargetArgs, ensure_usage, exchange};
+use super::client::{Response, TargetArgs, exchange};
 use super::report::{count, details, report};
 use super::{CommandFailure, input_bytes, print, print_bytes, print_json, print_stderr};
 use crate::output::is_terminal;
@@ -75,9 +75,10 @@ pub(super) fn run(command: &BackupCommand) -> Result<(), CommandFailure> {
 
 fn save(file: &Path, target: &TargetArgs) -> Result<(), CommandFailure> {
     let is_piped = file == Path::new(STDIO);
-    let reason =
-        "with - the backup goes to standard output, which must be a file or a pipe, without --json";
-    ensure_usage(!is_piped || !(target.json || is_terminal()), reason)?;
+    if is_piped && (target.json || is_terminal()) {
+        let reason = "with - the backup goes to standard output, which must be a file or a pipe, without --json";
+        return Err(CommandFailure::Usage(anyhow!(reason)));
+    }
     let (_response, bytes) = exchange(target, op::KvBackup {}, &[])?;
     let backup = Backup::from_bytes(bytes).context("the node has sent an invalid backup")?;
     if is_piped {

@@ -60,7 +60,7 @@ pub(super) fn open_or_create() -> Result<Option<(PathBuf, bool)>, CommandFailure
 mod tests {
     use super::folder;
     use std::collections::BTreeMap;
-    use std::path::{Path, PathBuf};
+    use std::path::PathBuf;
 
     #[cfg(windows)]
     #[test]

@@ -213,7 +213,7 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
         None => {
             let valid = realm::days(args.days.max(REALM_DAYS));
             let key = Keypair::generate()?;
-            let default_name = || format!("macula-{}", key.node_id().short());
+            let default_name = || format!("macula-{}", short(&key.node_id().to_string()));
             let name = args.realm.clone().unwrap_or_else(default_name);
             (Authority::with_reserved_operations(&name, key, valid)?, None, None)
         }
@@ -237,7 +237,7 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
         );
     }
     let name = args.name.clone().or_else(|| name_from_folder(&args.directory, peer.as_ref()));
-    let name = name.unwrap_or_else(|| format!("node-{}", node.short()));
+    let name = name.unwrap_or_else(|| format!("node-{}", short(&node.to_string())));
     let configuration = configuration(args, node, &name, listen, peer.as_ref());
     let seeds = peer.map(|peer| peer.addresses).unwrap_or_default();
     let realm_key = args.join.is_none().then(|| realm_key(&authority, args)).transpose()?;
@@ -325,6 +325,11 @@ fn name_from_folder(folder: &Path, other: Option<&ExistingNode>) -> Option<Strin
     let name = folder.file_name()?.to_str()?;
     let is_taken = GENERIC_NAMES.contains(&name) || other.is_some_and(|other| other.name == name);
     node_name(name).ok().filter(|_name| !is_taken)
+}
+
+/// Returns the first characters of a node id.
+fn short(id: &str) -> String {
+    id.chars().take(8).collect()
 }
 
 fn configuration(

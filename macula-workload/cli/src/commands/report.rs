@@ -124,7 +124,7 @@ pub(in crate::commands) fn details(response: &Value, fields: &[&str]) -> String 
 
 /// Formats a verdict, and names with their values below it. The verdict and the values are escaped.
 pub(in crate::commands) fn listing(verdict: &str, lines: &[(&str, impl AsRef<str>)]) -> String {
-    let lines = lines.iter().map(|(name, value)| (*name, escape::line(value.as_ref()).into()));
+    let lines = lines.iter().map(|(name, text)| (*name, escape::line(text.as_ref()).into_owned()));
     report(&escape::line(verdict), &aligned(&lines.collect::<Vec<_>>()), "")
 }
 

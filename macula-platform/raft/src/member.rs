@@ -139,22 +139,16 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         tasks.spawn(compaction::run(raft.clone(), log.clone(), machine.clone(), config));
         tasks.spawn(machine.snapshots().clone().reclaim_when_released());
         tasks.spawn(step_down::run(raft.clone(), network.clone()));
-        tasks.spawn(report_metrics(raft.clone(), log.clone(), server.clone()));
+        tasks.spawn(report_metrics(raft.clone(), log, server.clone()));
         tasks.spawn(election_driver::drive(
             Arc::clone(&driver),
             raft.clone(),
-            log,
             network.clone(),
             restored.clone(),
             elections.ask_within,
         ));
-        tasks.spawn(restored.clone().resume(raft.clone(), network.clone(), elections.ask_within));
-        tasks.spawn(exchange::run(
-            restored.clone(),
-            raft.clone(),
-            network.clone(),
-            machine.applied(),
-        ));
+        tasks.spawn(restored.clone().resume(raft.clone(), elections.ask_within));
+        tasks.spawn(exchange::run(restored.clone(), raft.clone(), machine.applied()));
         let read_index = ReadIndexBatch::new(raft.clone(), Arc::clone(&network.acks));
         let transfer_to = Mutex::default();
         Ok(Self {

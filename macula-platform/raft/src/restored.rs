@@ -69,9 +69,8 @@ enum RestoreStage {
 /// Decides what a member may do whose files may be a copy. Clones share it.
 #[derive(Clone)]
 pub(super) struct RestoredVoter {
-    log: LogStore,
+    network: Arc<RaftPeerClientFactory>,
     copy_detector: Option<Arc<dyn CopyDetector>>,
-    generations: Generations,
     stage: Arc<watch::Sender<RestoreStage>>,
     started_at: Instant,
     /// True once the other voters know of this start, or had the time for it.
@@ -104,9 +103,8 @@ impl RestoredVoter {
     ) -> Self {
         let stage = if is_copy { RestoreStage::Querying } else { RestoreStage::Complete };
         Self {
-            log: network.log.clone(),
+            network: Arc::new(network.clone()),
             copy_detector,
-            generations: network.generations.clone(),
             stage: Arc::new(watch::Sender::new(stage)),
             started_at: timer::now(),
             is_start_reported: Arc::default(),
@@ -117,14 +115,14 @@ impl RestoredVoter {
 
     /// Compares the generation of this member's files with the one that another voter has seen.
     pub(super) async fn compare(&self, peer: MemberId, seen: u64) {
-        if seen <= self.generations.with(peer).own {
+        if seen <= self.network.generations.with(peer).own {
             return;
         }
         if self.advance(RestoreStage::Complete, RestoreStage::Querying) {
             tracing::warn!(%peer, "the files of this voter are a copy: another voter has seen a later state of them");
         }
         // After an error, the next request of the other voter shows the copy again.
-        drop(self.generations.begin_restore(peer, seen).await);
+        drop(self.network.generations.begin_restore(peer, seen).await);
     }
 
     /// Changes the stage if it is `from`, and returns whether it was.
@@ -151,7 +149,7 @@ impl RestoredVoter {
     /// Returns true if the member may accept entries from a leader.
     pub(super) fn may_follow(&self) -> bool {
         *self.stage.borrow() != RestoreStage::Querying
-            || planted!(self.log.bug(), super::bug::RaftDefect::TrustsCopies)
+            || planted!(self.network.log.bug(), super::bug::RaftDefect::TrustsCopies)
     }
 
     /// Returns true if the member may vote for a candidate whose log ends with `last`.
@@ -162,12 +160,12 @@ impl RestoredVoter {
             RestoreStage::Behind(least) => last >= least,
             RestoreStage::Complete => true,
         };
-        has_last || planted!(self.log.bug(), super::bug::RaftDefect::TrustsCopies)
+        has_last || planted!(self.network.log.bug(), super::bug::RaftDefect::TrustsCopies)
     }
 
     /// Returns true if the member may start an election.
     pub(super) fn may_campaign(&self) -> bool {
-        self.may_vote_for(self.log.last())
+        self.may_vote_for(self.network.log.last())
     }
 
     /// Records a member of the same cluster that this one does not know, and the generation that it has seen.
@@ -185,12 +183,7 @@ impl RestoredVoter {
 
     /// Finds out what the member has promised, and waits until its log has that, whenever the files
     /// turn out to be a copy. Ends with openraft.
-    pub(super) async fn resume(
-        self,
-        raft: Raft<Types>,
-        network: RaftPeerClientFactory,
-        request_timeout: Duration,
-    ) {
+    pub(super) async fn resume(self, raft: Raft<Types>, request_timeout: Duration) {
         let mut stage = self.stage.subscribe();
         loop {
             let completed = async {
@@ -199,7 +192,7 @@ impl RestoredVoter {
             tokio::select! {
                 biased;
                 () = completed => {}
-                has_all = self.catch_up(&raft, &network, request_timeout) => match has_all {
+                has_all = self.catch_up(&raft, request_timeout) => match has_all {
                     Some(()) => {
                         self.complete();
                         tracing::info!("this voter has all again that it lacked after its files were restored");
@@ -214,36 +207,31 @@ impl RestoredVoter {
 
     /// Records that the files are no copy any more. After a failure, the next start checks them again.
     async fn accept_files(&self) {
-        if self.log.flushed().await.is_err() || self.is_incomplete() {
+        if self.network.log.flushed().await.is_err() || self.is_incomplete() {
             return;
         }
-        drop(self.generations.end_restore().await);
+        drop(self.network.generations.end_restore().await);
         if let Some(copy_detector) = self.copy_detector.clone() {
             drop(tokio::task::spawn_blocking(move || copy_detector.accept()).await);
         }
     }
 
     /// Returns `None` if openraft has ended.
-    async fn catch_up(
-        &self,
-        raft: &Raft<Types>,
-        network: &RaftPeerClientFactory,
-        request_timeout: Duration,
-    ) -> Option<()> {
+    async fn catch_up(&self, raft: &Raft<Types>, request_timeout: Duration) -> Option<()> {
         let membership = Arc::clone(&raft.server_metrics().borrow().membership_config);
-        let own = PromiseReport::new(&self.log, &membership);
-        if own.voters.iter().eq([&network.own]) {
+        let own = PromiseReport::new(&self.network.log, &membership);
+        if own.voters.iter().eq([&self.network.own]) {
             self.wait_alone().await;
             return Some(());
         }
-        let reports = self.reports(network, own, request_timeout).await;
+        let reports = self.reports(own, request_timeout).await;
         let last = reports.iter().filter_map(|report| report.last).max();
         for vote in reports.iter().filter_map(|report| report.vote) {
             self.adopt(raft, vote, last).await?;
         }
         self.advance(RestoreStage::Querying, RestoreStage::Behind(last));
         let mut changes = raft.data_metrics();
-        while self.log.last() < last {
+        while self.network.log.last() < last {
             changes.changed().await.ok()?;
         }
         Some(())
@@ -261,12 +249,8 @@ impl RestoredVoter {
     }
 
     /// Returns the reports of all voters, once each of the newest configuration has responded.
-    async fn reports(
-        &self,
-        network: &RaftPeerClientFactory,
-        own: PromiseReport,
-        request_timeout: Duration,
-    ) -> Vec<PromiseReport> {
+    async fn reports(&self, own: PromiseReport, request_timeout: Duration) -> Vec<PromiseReport> {
+        let network = &self.network;
         let (mut reports, mut reported) = (BTreeMap::from([(network.own, own)]), BTreeSet::new());
         loop {
             let newest = reports.values().max_by_key(|report| report.configured_at);
@@ -305,17 +289,16 @@ impl RestoredVoter {
 
     /// Gives openraft the vote of another voter, so that it accepts no earlier leader or candidate.
     /// Returns `None` if openraft has ended.
-    async fn adopt(&self, raft: &Raft<Types>, vote: Vote, last: Option<LogId>) -> Option<()> {
-        let mut vote = vote;
-        if vote.leader_id().voted_for() == Some(self.log.member()) {
-            if self.log.vote().is_some_and(|own| own.leader_id() >= vote.leader_id()) {
+    async fn adopt(&self, raft: &Raft<Types>, mut vote: Vote, last: Option<LogId>) -> Option<()> {
+        if vote.leader_id().voted_for() == Some(self.network.log.member()) {
+            if self.network.log.vote().is_some_and(|own| own.leader_id() >= vote.leader_id()) {
                 return Some(());
             }
             // This member has led in that term, and must not do so again. The default id belongs to
             // no member.
             vote = Vote::new(vote.leader_id().term + 1, MemberId::default());
         }
-        while self.log.vote() < Some(vote) {
+        while self.network.log.vote() < Some(vote) {
             if vote.is_committed() {
                 // As by a heartbeat of that leader.
                 raft.append_entries(wire::heartbeat(vote)).await.ok()?;

@@ -12,7 +12,6 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::election_timer::{ElectionTimer, Input, Output, RoleAndConfig};
-use crate::log::LogStore;
 use crate::metrics;
 use crate::network::RaftPeerClientFactory;
 use crate::restored::RestoredVoter;
@@ -111,7 +110,6 @@ fn role_and_config(
 pub(crate) async fn drive(
     driver: Arc<ElectionDriver>,
     raft: Raft<Types>,
-    log: LogStore,
     network: RaftPeerClientFactory,
     restored: RestoredVoter,
     request_timeout: Duration,
@@ -145,7 +143,7 @@ pub(crate) async fn drive(
                     }
                 }
                 Output::Ask { round, member } => {
-                    let (client, last) = (network.client_for(member), log.last());
+                    let (client, last) = (network.client_for(member), network.log.last());
                     pre_votes.spawn(async move {
                         let response =
                             client.request(RaftRequestBody::PreVote(last), request_timeout).await;

@@ -58,9 +58,7 @@ impl ReadIndexBatch {
             // A separate task ensures that a cancelled caller does not abandon the others.
             self.runtime.spawn(self.clone().run());
         }
-        outcome
-            .await
-            .unwrap_or_else(|_ended| Err(ProposeError::Failed("Raft has stopped".to_owned())))
+        outcome.await.unwrap_or_else(|_ended| Err(ProposeError::failed("Raft has stopped")))
     }
 
     async fn run(self) {

@@ -90,7 +90,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         vote: Vote,
         timeout: Duration,
     ) -> Result<(), ProposeError> {
-        let ended = |_| ProposeError::Failed("Raft has stopped".to_owned());
+        let ended = |_| ProposeError::failed("Raft has stopped");
         let (began, until) = (self.now(), timer::now() + timeout);
         loop {
             if self.vote() != vote {
@@ -158,7 +158,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             }
             let next = request_at.min(timer::now() + POLL_INTERVAL);
             if let Ok(Err(_ended)) = tokio::time::timeout_at(next.into(), metrics.changed()).await {
-                return Err(ProposeError::Failed("Raft has stopped".to_owned()));
+                return Err(ProposeError::failed("Raft has stopped"));
             }
         }
         Err(ProposeError::Membership(format!("{to} did not become leader in time")))

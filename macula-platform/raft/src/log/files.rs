@@ -152,7 +152,7 @@ impl LogFiles {
                 })?;
                 // The sync of the last batch may have failed. Programs still read its data then, though it is
                 // not on disk, and no further sync would write it.
-                open.end = (newest, file.write(began, batch.body())?);
+                open.end = (newest, file.write(began, &batch.body)?);
             } else if !has_next {
                 unfinished.push((*number, at));
             }

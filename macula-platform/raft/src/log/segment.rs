@@ -103,7 +103,7 @@ impl Drop for LogSegment {
 
 /// A batch, and the position after it.
 pub(super) struct LogBatch {
-    body: Vec<u8>,
+    pub(super) body: Vec<u8>,
     pub(super) end: u64,
 }
 
@@ -259,10 +259,6 @@ impl LogBatch {
             records.push(record.map_err(|error| invalid(what, error))?);
         }
         Ok(records)
-    }
-
-    pub(super) fn body(&self) -> &[u8] {
-        &self.body
     }
 }
 

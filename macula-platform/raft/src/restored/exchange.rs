@@ -10,7 +10,6 @@ use tokio::sync::watch;
 
 use super::RestoredVoter;
 use crate::generations::PEERS_MAX;
-use crate::network::RaftPeerClientFactory;
 use crate::timer;
 use crate::types::{LogId, MemberId, Types, Vote};
 use crate::wire::{RaftRequestBody, RaftResponse};
@@ -34,14 +33,9 @@ struct PeerExchange {
 }
 
 /// Reports the start of a member and the changes of its log to the other voters, for as long as it is polled.
-pub(crate) async fn run(
-    voter: RestoredVoter,
-    raft: Raft<Types>,
-    network: RaftPeerClientFactory,
-    applied: watch::Receiver<u64>,
-) {
+pub(crate) async fn run(voter: RestoredVoter, raft: Raft<Types>, applied: watch::Receiver<u64>) {
     let mut peers = BTreeMap::<MemberId, PeerExchange>::new();
-    let generations = &network.generations;
+    let (network, generations) = (&voter.network, &voter.network.generations);
     let is_confirmed =
         |peer: MemberId, state: &PeerExchange| state.confirmed == Some(generations.with(peer).own);
     loop {
@@ -62,7 +56,7 @@ pub(crate) async fn run(
             raised.for_each(|(_, state)| state.raised_at = position);
         }
         let unconfirmed = peers.iter_mut().filter(|(peer, state)| !is_confirmed(**peer, state));
-        let reports = unconfirmed.map(|(peer, state)| report(&voter, &network, *peer, state));
+        let reports = unconfirmed.map(|(peer, state)| report(&voter, *peer, state));
         join_all(reports).await;
         let is_starting = timer::now() < voter.started_at + START_TIMEOUT
             && peers
@@ -84,14 +78,9 @@ fn other_voters(raft: &Raft<Types>, own: MemberId) -> BTreeSet<MemberId> {
 }
 
 /// Sends the current generation to another voter, and compares it with the one that the voter has seen.
-async fn report(
-    voter: &RestoredVoter,
-    network: &RaftPeerClientFactory,
-    peer: MemberId,
-    state: &mut PeerExchange,
-) {
+async fn report(voter: &RestoredVoter, peer: MemberId, state: &mut PeerExchange) {
     let response =
-        network.client_for(peer).request(RaftRequestBody::Generation, RAISE_INTERVAL).await;
+        voter.network.client_for(peer).request(RaftRequestBody::Generation, RAISE_INTERVAL).await;
     if let Ok(RaftResponse::Generation(seen)) = response {
         voter.compare(peer, seen).await;
         state.confirmed = Some(seen);

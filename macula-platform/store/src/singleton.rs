@@ -187,21 +187,21 @@ impl Singleton {
     ///
     /// [`ElectedChildError`].
     pub fn spec(self) -> Result<ChildSpec, ElectedChildError> {
-        let ttl = self.options.ttl();
-        let shutdown = self.shutdown.unwrap_or(ttl / 4);
+        let (ttl, shutdown) = (self.options.ttl(), self.shutdown_timeout());
         self.elections.check(&self.election, self.options)?;
         if shutdown > ttl / 2 {
             return Err(Error::Shutdown { shutdown, ttl }.into());
         }
-        controller::spec(controller::SingletonSpec { shutdown, singleton: self })
+        controller::spec(self)
+    }
+
+    /// Returns the shutdown timeout of the child.
+    fn shutdown_timeout(&self) -> Duration {
+        self.shutdown.unwrap_or_else(|| self.options.ttl() / 4)
     }
 
     /// Returns the supervisor of the child for one leadership.
-    fn instance(
-        &self,
-        leadership: Leadership,
-        shutdown: Duration,
-    ) -> Result<Supervisor, InvalidId> {
+    fn instance(&self, leadership: Leadership) -> Result<Supervisor, InvalidId> {
         let (intensity, period) = self.intensity;
         let holder = leadership.clone();
         let child = (self.make)(leadership)?;
@@ -219,7 +219,7 @@ impl Singleton {
             .intensity(intensity, period)
             .auto_shutdown(AutoShutdown::AnySignificant)
             .restart(Restart::Temporary)
-            .shutdown(Shutdown::Timeout(shutdown))
+            .shutdown(Shutdown::Timeout(self.shutdown_timeout()))
             // The leadership is held until all descendants have ended, even if no task waits for
             // them any more.
             .on_exit(move |_| drop(holder.clone()))

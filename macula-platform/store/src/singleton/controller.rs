@@ -26,21 +26,14 @@ const PERIOD: Duration = Duration::from_secs(60);
 /// Maximum time of a stop for the cluster to confirm the resignation.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Singleton, with the shutdown timeout of its child.
-#[derive(Debug, Clone)]
-pub(super) struct SingletonSpec {
-    pub(super) singleton: Singleton,
-    pub(super) shutdown: Duration,
-}
-
 /// Returns the supervisor of a singleton on one node.
-pub(super) fn spec(spec: SingletonSpec) -> Result<ChildSpec, ElectedChildError> {
-    let supervisor = Supervisor::new(spec.singleton.id.clone())?;
-    let (instances, instances_handle) = Supervisor::dynamic("reigns", 1)?.split();
-    let controller = SingletonController { spec: Arc::new(spec), instances: instances_handle };
+pub(super) fn spec(singleton: Singleton) -> Result<ChildSpec, ElectedChildError> {
+    let supervisor = Supervisor::new(singleton.id.clone())?;
+    let (instances, handle) = Supervisor::dynamic("reigns", 1)?.split();
+    let controller = SingletonController { singleton: Arc::new(singleton), instances: handle };
     let reason = "the candidacy has ended";
     let worker = background::stoppable("keeper", reason, RESIGN_TIMEOUT, move |stop| {
-        let Singleton { elections, election, options, .. } = &controller.spec.singleton;
+        let Singleton { elections, election, options, .. } = &*controller.singleton;
         let candidacy = elections.campaign(election, *options);
         let candidacy = candidacy.map_err(|error| ExitReason::from_error(&error))?;
         Ok(elections.suspendable(controller.clone().run(candidacy, stop)))
@@ -53,7 +46,7 @@ pub(super) fn spec(spec: SingletonSpec) -> Result<ChildSpec, ElectedChildError> 
 /// Takes part in the election, and runs the child while this node leads.
 #[derive(Debug, Clone)]
 struct SingletonController {
-    spec: Arc<SingletonSpec>,
+    singleton: Arc<Singleton>,
     /// Supervisor for the current leadership, if there is one.
     instances: SupervisorHandle,
 }
@@ -79,9 +72,9 @@ impl SingletonController {
 
     /// Runs the child until it ends, or until the leadership is about to end.
     async fn instance(&self, leadership: Leadership) {
-        let SingletonSpec { singleton, shutdown } = &*self.spec;
+        let (singleton, shutdown) = (&self.singleton, self.singleton.shutdown_timeout());
         let (name, token) = (leadership.name().to_owned(), leadership.token());
-        let (spec, handle) = match singleton.instance(leadership.clone(), *shutdown) {
+        let (spec, handle) = match singleton.instance(leadership.clone()) {
             Ok(instance) => instance.split(),
             Err(error) => {
                 tracing::error!(election = %name, %token, %error, "failed to create a singleton");
@@ -89,10 +82,10 @@ impl SingletonController {
             }
         };
         tracing::info!(election = %name, %token, "this node was elected");
-        let _guard = StopChildOnDrop { instance: handle.clone(), shutdown: *shutdown };
+        let _guard = StopChildOnDrop { instance: handle.clone(), shutdown };
         // The child has to begin its stop at that time: the shutdown bound, and a margin for a kill
         // to take effect.
-        let left = *shutdown + singleton.options.ttl() / 20;
+        let left = shutdown + singleton.options.ttl() / 20;
         tokio::select! {
             biased;
             () = leadership.wait_expiring(left) => {}

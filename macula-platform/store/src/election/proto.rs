@@ -30,10 +30,10 @@ const KEEP_ALIVES: u32 = 6;
 const KEEP_ALIVES_MAX: u32 = 3;
 
 /// Fraction of the TTL that limits the random delay before a free key is claimed.
-const JITTER_DIVISOR: u32 = 32;
+pub(super) const JITTER_DIVISOR: u32 = 32;
 
 /// Fraction of the TTL that passes before a retry.
-const RETRY_DIVISOR: u32 = 16;
+pub(super) const RETRY_DIVISOR: u32 = 16;
 
 /// Configuration of the state machine.
 #[derive(Debug, Clone, Copy)]

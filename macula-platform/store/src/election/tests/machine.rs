@@ -12,7 +12,8 @@ use crate::election::LeaderDeposed;
 use crate::election::bug::ElectionDefect;
 use crate::election::leadership::{FencingToken, LossReason, Replaced};
 use crate::election::proto::{
-    ClaimOutcome, Config, ElectionCandidate, Holder, Input, LeaseKeepAliveOutcome, Output,
+    ClaimOutcome, Config, ElectionCandidate, Holder, Input, JITTER_DIVISOR, LeaseKeepAliveOutcome,
+    Output, RETRY_DIVISOR,
 };
 use crate::kv::command::LeaseId;
 
@@ -445,7 +446,8 @@ fn candidate_repeats_failed_grant_after_delay_with_jitter() {
         assert_eq!(one.wait(), [Output::Grant { serial: serial + 1 }]);
         delays.push(one.at - failed);
     }
-    assert!(delays.iter().all(|delay| (TTL / 16..=TTL * 3 / 32).contains(delay)), "{delays:?}");
+    let expected = TTL / RETRY_DIVISOR..=TTL / RETRY_DIVISOR + TTL / JITTER_DIVISOR;
+    assert!(delays.iter().all(|delay| expected.contains(delay)), "{delays:?}");
     assert_ne!(delays.iter().min(), delays.iter().max());
 }
 

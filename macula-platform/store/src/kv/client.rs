@@ -290,7 +290,7 @@ impl Kv {
         is_for_key: bool,
     ) -> Result<LeaseGrant, Error> {
         let requested_at = timer::now();
-        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        let ttl_ms = validate::millis(ttl);
         let ttl = Duration::from_millis(ttl_ms);
         let result = self.apply_marked(Command::Grant { ttl_ms }, is_for_key).await?;
         expected!(result, KvCommandResult::Granted(lease) => LeaseGrant { lease, ttl, until: requested_at + ttl })

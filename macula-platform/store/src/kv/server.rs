@@ -274,11 +274,7 @@ impl StoreServer {
         match request {
             KvRequest::Apply(apply) => self.apply(member, caller, apply).await,
             KvRequest::Get { key, level, .. } => {
-                read(member, level, |state| KvResponse::Got {
-                    item: state.get(&key).cloned(),
-                    revision: state.revision(),
-                })
-                .await
+                read(member, level, |state| read_key(state, &key)).await
             }
             KvRequest::Range { from, to, max, level, .. } => {
                 let max = usize::try_from(max).unwrap_or(PAGE_MAX);
@@ -338,8 +334,7 @@ fn rate_limiter(rate: TokenRate) -> Mutex<PeerRateLimiter<NodeId>> {
 }
 
 fn rate_limited(retry_after: Duration) -> KvErrorResponse {
-    let retry_after_ms = u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX).max(1);
-    KvErrorResponse::RateLimited { retry_after_ms }
+    KvErrorResponse::RateLimited { retry_after_ms: validate::millis(retry_after).max(1) }
 }
 
 /// Reads the state with the requested consistency.
@@ -365,6 +360,11 @@ pub(super) async fn read<T>(
     }
     member.read_index().await?;
     Ok(query())
+}
+
+/// Returns the response to the read of one key.
+fn read_key(state: &State, key: &[u8]) -> KvResponse {
+    KvResponse::Got { item: state.get(key).cloned(), revision: state.revision() }
 }
 
 /// Time for which a watch waits for an event.

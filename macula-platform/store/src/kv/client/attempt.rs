@@ -90,13 +90,9 @@ impl AttemptSender {
         let StoreClientParts { node, local, change, call, .. } = &voters.parts;
         // Administration requests always pass the access rules, even on this node.
         let client = if request.is_admin() { &**change } else { &**call };
-        let (receiver, forward) = match via {
-            Some(via) => (
-                via,
-                Some(KvRequest::Forward { to: to.into(), request: Box::new(request.clone()) }),
-            ),
-            None => (to, None),
-        };
+        let receiver = via.unwrap_or(to);
+        let forward =
+            via.map(|_| KvRequest::Forward { to: to.into(), request: Box::new(request.clone()) });
         let sent = forward.as_ref().unwrap_or(request);
         if let Some(local) = local.as_ref().filter(|_| receiver == *node && !request.is_admin()) {
             let timeout = left.min(timeout + transfer_time(body_len(sent).unwrap_or(0)));

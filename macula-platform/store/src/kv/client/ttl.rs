@@ -13,7 +13,7 @@ use super::{Kv, TxnResponse};
 use crate::kv::command::{
     Compare, KeyValue, KvRejection, LeaseId, Revision, Txn, TxnCondition, TxnOp,
 };
-use crate::kv::validate;
+use crate::kv::validate::{self, millis};
 use crate::kv::wire::{Consistency, LeaseQuery};
 
 /// Maximum number of attempts to put a key with its present lease, while other clients change the key.
@@ -57,7 +57,7 @@ impl Kv {
 
 impl TtlPut<'_> {
     async fn run(self) -> Result<TtlPutResponse, Error> {
-        validate::ttl(self.ttl_ms())?;
+        validate::ttl(millis(self.ttl))?;
         validate::txn(&self.txn(0, None))?;
         if let Some(item) = self.kv.get(self.key.clone()).await?
             && let Some(response) = self.refresh(item).await?
@@ -72,10 +72,6 @@ impl TtlPut<'_> {
         }
         let done = done?;
         Ok(TtlPutResponse { lease: done.held.then_some(lease), done })
-    }
-
-    fn ttl_ms(&self) -> u64 {
-        u64::try_from(self.ttl.as_millis()).unwrap_or(u64::MAX)
     }
 
     fn txn(&self, lease: LeaseId, expected: Option<Revision>) -> Txn {
@@ -129,7 +125,7 @@ impl TtlPut<'_> {
         let own = Some(self.kv.inner.router.voters.parts.node.into());
         let fits = listed.first().is_some_and(|listed| {
             let is_alone = listed.is_for_key && listed.key_count == 1;
-            is_alone && (listed.id, listed.ttl_ms, listed.owner) == (lease, self.ttl_ms(), own)
+            is_alone && (listed.id, listed.ttl_ms, listed.owner) == (lease, millis(self.ttl), own)
         });
         if !fits {
             return Ok(false);

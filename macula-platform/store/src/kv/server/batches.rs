@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use macula_core::network::Caller;
 
-use super::{KvMember, len_of, permissions, read};
+use super::{KvMember, len_of, permissions, read, read_key};
 use crate::kv::limits::PAGE_LEN_MAX;
 use crate::kv::state::State;
 use crate::kv::validate;
@@ -27,13 +27,7 @@ pub(super) async fn read_all(
     keys: &[Bytes],
     level: Consistency,
 ) -> Result<Vec<KvResponse>, KvErrorResponse> {
-    let query = |state: &State| {
-        let got = |key: &Bytes| KvResponse::Got {
-            item: state.get(key).cloned(),
-            revision: state.revision(),
-        };
-        keys.iter().map(got).collect()
-    };
+    let query = |state: &State| keys.iter().map(|key| read_key(state, key)).collect();
     let mut responses: Vec<KvResponse> = read(member, level, query).await?;
     for (key, response) in keys.iter().zip(&mut responses) {
         if let Err(denial) = permissions::check_key(caller, key) {

@@ -24,6 +24,7 @@ use macula_core::machine::Machine;
 use macula_platform_raft::DRIFT;
 
 use crate::kv::command::{LeaseCheckpoint, LeaseId};
+use crate::kv::validate::millis;
 
 /// Maximum number of concurrent revocations.
 const REVOKING_MAX: usize = 64;
@@ -92,10 +93,6 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of leases in a checkpoint.
 const CHECKPOINT_LEASES_MAX: usize = 4_096;
-
-fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
-}
 
 /// Returns how long the leader waits before it revokes a lease.
 fn expiry_delay(ttl_ms: u64) -> Duration {

@@ -79,12 +79,8 @@ pub(super) async fn propose(
     let request =
         KvSessionRequest { session: NO_SESSION, opened: 0, serial: 0, done_below: 0, command };
     let command = wire::write(&request).map_err(|error| ProposeError::Failed(error.to_string()))?;
-    match tokio::time::timeout(APPLY_TIMEOUT, member.propose(command)).await {
-        Ok(proposed) => proposed.map(drop),
-        Err(_elapsed) => {
-            Err(ProposeError::Failed("the entry was not committed in time".to_owned()))
-        }
-    }
+    let late = |_elapsed| ProposeError::Failed("the entry was not committed in time".to_owned());
+    tokio::time::timeout(APPLY_TIMEOUT, member.propose(command)).await.map_err(late)?.map(drop)
 }
 
 impl LeaseManager {

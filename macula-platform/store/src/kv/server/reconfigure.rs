@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::network::{RequestClient, RequestClientError};
+use macula_platform_raft::timer;
 use macula_platform_raft::types::MemberId;
-use macula_platform_raft::{ConsensusNode, timer};
 
+use super::KvMember;
 use super::availability::AvailabilityCheck;
-use crate::kv::state::State;
 use crate::kv::voters::{NO_MEMBER, status_of};
 use crate::kv::wire::{
     self, ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId, VoterReport,
@@ -58,7 +58,7 @@ impl ClusterChanger {
     /// waiting. `own` is the report of this member.
     pub(in crate::kv) async fn change(
         &self,
-        member: &Arc<ConsensusNode<State>>,
+        member: &KvMember,
         change: ClusterChange,
         own: VoterReport,
     ) -> Result<KvResponse, KvErrorResponse> {
@@ -83,14 +83,14 @@ impl ClusterChanger {
 
     /// Completes a change that an earlier leader has begun. After a failure, the next leader or the next change
     /// does it.
-    pub(in crate::kv) async fn resume(self, member: Arc<ConsensusNode<State>>) {
+    pub(in crate::kv) async fn resume(self, member: KvMember) {
         let _guard = self.lock.lock().await;
         drop(self.finish(&member).await);
     }
 
     fn voters<'a>(
         &'a self,
-        member: &Arc<ConsensusNode<State>>,
+        member: &KvMember,
         own: Option<&'a VoterReport>,
     ) -> AvailabilityCheck<'a> {
         AvailabilityCheck { call: &*self.call, own, voters: member.members().voters }
@@ -98,7 +98,7 @@ impl ClusterChanger {
 
     async fn make(
         &self,
-        member: &Arc<ConsensusNode<State>>,
+        member: &KvMember,
         change: ClusterChange,
         own: &VoterReport,
     ) -> Result<(), KvErrorResponse> {
@@ -140,7 +140,7 @@ impl ClusterChanger {
     /// of the node is a voter, that one has to be replaced instead.
     async fn add_learner(
         &self,
-        member: &Arc<ConsensusNode<State>>,
+        member: &KvMember,
         node: RawNodeId,
         replaced: Option<RawNodeId>,
     ) -> Result<MemberId, KvErrorResponse> {
@@ -191,7 +191,7 @@ impl ClusterChanger {
 
     async fn replace(
         &self,
-        member: &Arc<ConsensusNode<State>>,
+        member: &KvMember,
         old: RawNodeId,
         id: MemberId,
     ) -> Result<(), KvErrorResponse> {
@@ -211,7 +211,7 @@ impl ClusterChanger {
     /// Returns the current member id of a node, and its cluster.
     async fn member_of(
         &self,
-        member: &Arc<ConsensusNode<State>>,
+        member: &KvMember,
         node: RawNodeId,
     ) -> Result<(MemberId, Option<MemberId>), KvErrorResponse> {
         let node = node.node().map_err(no_change)?;
@@ -242,7 +242,7 @@ impl ClusterChanger {
     }
 
     /// Completes a change that an earlier leader has begun.
-    async fn finish(&self, member: &Arc<ConsensusNode<State>>) -> Result<(), KvErrorResponse> {
+    async fn finish(&self, member: &KvMember) -> Result<(), KvErrorResponse> {
         let members = member.members();
         if members.is_changing {
             // openraft has a leader that is not a voter lead on until its next tick, which never comes.
@@ -254,11 +254,7 @@ impl ClusterChanger {
         Ok(())
     }
 
-    async fn remove(
-        &self,
-        member: &Arc<ConsensusNode<State>>,
-        node: RawNodeId,
-    ) -> Result<(), KvErrorResponse> {
+    async fn remove(&self, member: &KvMember, node: RawNodeId) -> Result<(), KvErrorResponse> {
         let mut members = member.members();
         let is_node = |other: &MemberId| RawNodeId::from(*other) == node;
         for learner in members.learners.iter().filter(|learner| is_node(learner)) {
@@ -279,10 +275,7 @@ impl ClusterChanger {
 
     /// Transfers leadership to another voter, which can then make the change. Returns the redirect for
     /// the client.
-    async fn hand_over(
-        &self,
-        member: &Arc<ConsensusNode<State>>,
-    ) -> Result<KvErrorResponse, KvErrorResponse> {
+    async fn hand_over(&self, member: &KvMember) -> Result<KvErrorResponse, KvErrorResponse> {
         let successor = self.voters(member, None).successor(member.id()).await;
         let successor = successor
             .ok_or_else(|| no_change("the node leads, and no other voter responds to take over"))?
@@ -295,7 +288,7 @@ impl ClusterChanger {
 
 /// Checks that a cluster without data keeps its expected voters. With fewer it would accept no request.
 fn check_expected(
-    member: &Arc<ConsensusNode<State>>,
+    member: &KvMember,
     change: &ClusterChange,
     expected: usize,
 ) -> Result<(), KvErrorResponse> {

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use macula_core::identity::NodeId;
 use macula_platform_raft::ConsensusNode;
-use macula_platform_raft::types::MemberId;
 use tokio::sync::watch;
 
 use super::StoreServer;
 use crate::kv::state::State;
+use crate::kv::validate::millis;
 use crate::kv::wire::{ClusterMemberStatus, LostVoter, VoterReport};
 
 /// Plans of a voter's node, which its log does not show.
@@ -73,10 +72,7 @@ impl StoreServer {
     pub(super) fn status_of(&self, member: &ConsensusNode<State>) -> ClusterMemberStatus {
         let revision = member.state().revision();
         let (last_index, last_term) = member.last_entry().unzip();
-        let lost = |(member, silent): (MemberId, Duration)| {
-            let silent_ms = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
-            LostVoter { member, silent_ms }
-        };
+        let lost = |(member, silent)| LostVoter { member, silent_ms: millis(silent) };
         ClusterMemberStatus {
             member: member.id(),
             group: member.group(),

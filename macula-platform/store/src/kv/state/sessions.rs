@@ -68,12 +68,8 @@ impl KvSessionTable {
         if request.session == NO_SESSION {
             return;
         }
-        if !self.by_id.contains_key(&request.session) {
-            let (opened, last_index) = (index, index);
-            let new = ReplicatedSession { opened, last_index, ..ReplicatedSession::default() };
-            self.by_id.insert(request.session, new);
-        }
-        let Some(session) = self.by_id.get_mut(&request.session) else { return };
+        let new = || ReplicatedSession { opened: index, last_index: index, ..Default::default() };
+        let session = self.by_id.entry(request.session).or_insert_with(new);
         self.by_index.remove(&session.last_index);
         self.by_index.insert(index, request.session);
         session.last_index = index;

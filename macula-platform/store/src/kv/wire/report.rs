@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use macula_core::identity::NodeId;
 use macula_core::network::{RequestClient, RequestClientError};
+use macula_platform_raft::round_trips;
 
 pub(crate) use super::VoterReport;
 use super::{KvErrorResponse, KvRequest, KvResponse, read, write};
@@ -36,12 +37,8 @@ pub(crate) async fn report_of(
     let send = async |request| {
         let encoded =
             write(&request).map_err(|error| RequestClientError::Refused(error.to_string()))?;
-        Ok(read(
-            &call
-                .call(node, encoded, timeout + macula_platform_raft::round_trips(call, node))
-                .await?,
-        )
-        .ok())
+        let response = call.call(node, encoded, timeout + round_trips(call, node)).await?;
+        Ok(read(&response).ok())
     };
     let response = match send(KvRequest::Report).await {
         Err(RequestClientError::Refused(_unknown_request)) => send(KvRequest::Status).await,

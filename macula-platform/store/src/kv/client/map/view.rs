@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::OrdMap;
-use macula_core::wire::is_all_of;
+use macula_core::wire::{decode, is_all_of};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -67,15 +67,12 @@ impl<T: Serialize + DeserializeOwned> ReadEntry<T> {
                     why: "the key is not valid UTF-8".to_owned(),
                 });
             }
-            let value = item.decode().map_err(|error| match error {
-                Error::Decode { revision, why: reason } => {
-                    let key = format!("{prefix}{text}");
-                    let reason = format!(
-                        "{reason} (key {key:?}; `macula kv put --typed` writes values for typed maps)"
-                    );
-                    Error::Decode { revision, why: reason }
-                }
-                error => error,
+            let value = decode::<T>(&item.value).map_err(|reason| {
+                let key = format!("{prefix}{text}");
+                let reason = format!(
+                    "{reason} (key {key:?}; `macula kv put --typed` writes values for typed maps)"
+                );
+                Error::Decode { revision: item.modified, why: reason }
             });
             let value = Arc::new(value?);
             // A copy does not keep a whole page in memory.

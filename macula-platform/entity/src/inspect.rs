@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::wire;
+use macula_platform_store::kv::limits::PAGE_MAX;
 
 use super::address::{EntityAddress, check_kind};
 use super::directory;
@@ -210,13 +211,7 @@ impl EntityRuntime {
             .map(|id| rows::after(&format!("{states}{id}")))
             .unwrap_or_default()
             .max(first.clone());
-        let page = store
-            .range(
-                from,
-                rows::end_of(&first),
-                max.clamp(1, macula_platform_store::kv::limits::PAGE_MAX),
-            )
-            .await?;
+        let page = store.range(from, rows::end_of(&first), max.clamp(1, PAGE_MAX)).await?;
         let id = |(key, _): &(String, Bytes)| key.strip_prefix(&states).map(str::to_owned);
         // An entity that has expired keeps its replies for some minutes.
         let exists = |(_, value): &&(String, Bytes)| {

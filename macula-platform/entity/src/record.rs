@@ -10,7 +10,7 @@ use super::limits::{SESSION_TTL, millis};
 use super::wire::{CallAttempt, EntityMessage};
 
 /// Upper bound of the bytes that the encoding adds to an entry of a record.
-const ENTRY_OVERHEAD: usize = 96;
+pub(super) const ENTRY_OVERHEAD: usize = 96;
 
 /// Value of an entity's row. Times are milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

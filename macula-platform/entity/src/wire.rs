@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::address::EntityAddress;
+use super::address::{EntityAddress, check_name};
 use super::error::Error;
 use super::limits::REQUEST_LEN_MAX;
 
@@ -22,7 +22,7 @@ impl EntityMessage {
     }
 
     pub(super) fn check(&self) -> Result<(), Error> {
-        super::address::check_name("the name of a request", &self.name)?;
+        check_name("the name of a request", &self.name)?;
         let (name, len) = (&self.name, self.body.len());
         if len > REQUEST_LEN_MAX {
             return Err(Error::Invalid(format!(
@@ -60,9 +60,7 @@ pub(super) struct CallAttempt {
 impl CallAttempt {
     pub(super) fn check(&self) -> Result<(), Error> {
         self.message.check()?;
-        self.once
-            .as_ref()
-            .map_or(Ok(()), |key| super::address::check_name("the key of `once`", key))
+        self.once.as_ref().map_or(Ok(()), |key| check_name("the key of `once`", key))
     }
 }
 

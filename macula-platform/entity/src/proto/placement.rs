@@ -295,7 +295,7 @@ impl ShardPlacement {
             self.follow_claims(&step, state, serves && self.usable_store.is_some());
             let is_deploying = state.deploy_until.is_some();
             let plan = balance::plan(step.table, lease, is_deploying, self.config.moves_max);
-            self.close_shards(kind, state, if serves { plan.release } else { usize::MAX });
+            self.close_shards(&step, state, if serves { plan.release } else { usize::MAX });
             next = next
                 .or_else(|| self.offer_txn(&step, state))
                 .or_else(|| step.release_txn(state))
@@ -335,13 +335,12 @@ impl ShardPlacement {
     }
 
     /// Closes shards until `count` of them are closing or closed.
-    fn close_shards(&mut self, kind: &Arc<str>, state: &mut KindPlacement, count: usize) {
+    fn close_shards(&mut self, step: &KindStep<'_>, state: &mut KindPlacement, count: usize) {
         let closing = state.shards.values().filter(|(_, state)| *state != Ownership::Open).count();
         let open = state.shards.iter_mut().filter(|(_, (_, state))| *state == Ownership::Open);
         for (number, (_, ownership)) in open.take(count.saturating_sub(closing)) {
             *ownership = Ownership::Closing;
-            self.orders
-                .push_back(ShardOrder::Close(ShardId { number: *number, kind: Arc::clone(kind) }));
+            self.orders.push_back(ShardOrder::Close(step.shard(*number)));
         }
     }
 

@@ -5,11 +5,9 @@ use macula_core::settings::ms;
 use super::driver::{HostDriver, KIND, START_MS, address, message, read, record, with, write};
 use crate::limits::{RECORD_LEN_MAX, REMINDERS_MAX};
 use crate::proto::host::{ActorEvent, Input};
+use crate::record::ENTRY_OVERHEAD;
 use crate::wire::Response;
 use crate::{Error, JobOutcome, KindOptions};
-
-/// Bytes that a record counts for each reminder, reply and session.
-const OVERHEAD_LEN: usize = 96;
 
 fn with_reminders(mut outcome: JobOutcome, count: usize) -> JobOutcome {
     for name in 0..count {
@@ -78,7 +76,7 @@ fn record_limits_number_of_reminders() {
 
 #[test]
 fn record_limit_counts_state_reminders_and_each_copy_of_reply() {
-    let free_len = RECORD_LEN_MAX - "0tick".len() - OVERHEAD_LEN;
+    let free_len = RECORD_LEN_MAX - "0tick".len() - ENTRY_OVERHEAD;
     for (once, state_len, expected) in [
         (None, free_len - 5, "commit"),
         (None, free_len - 4, "Full"),
@@ -101,7 +99,7 @@ fn record_limit_counts_sessions_of_earlier_calls() {
     host.committed(Ok(()));
     for (excess, expected) in [(1, "Overloaded"), (0, "commit")] {
         host.call("a");
-        assert_eq!(host.finish("a", write(RECORD_LEN_MAX - OVERHEAD_LEN + excess)), expected);
+        assert_eq!(host.finish("a", write(RECORD_LEN_MAX - ENTRY_OVERHEAD + excess)), expected);
     }
 }
 

@@ -78,16 +78,26 @@ impl ChildSpec {
         self,
         condition: impl Fn() -> Result<(), ExitReason> + Send + Sync + 'static,
     ) -> Self {
-        let launcher =
-            ConditionalLaunch { launcher: self.launcher, condition: Box::new(condition) };
-        Self { launcher: Arc::new(launcher), ..self }
+        self.wrap_start(move |launcher, request| match call_user("start condition", &condition) {
+            Ok(()) => launcher.start(request),
+            Err(reason) => Box::pin(std::future::ready(Err(reason))),
+        })
     }
 
     /// Runs the child and its descendants on the runtime of the program, if the tree has another one.
     #[doc(hidden)]
     #[must_use]
     pub fn on_program_runtime(self) -> Self {
-        Self { launcher: Arc::new(ProgramLaunch(self.launcher)), ..self }
+        self.wrap_start(start_on_program_runtime)
+    }
+
+    /// Passes each start to `start`, together with the child's own launcher.
+    fn wrap_start(
+        self,
+        start: impl Fn(&Launcher, StartRequest) -> StartFuture + Send + Sync + 'static,
+    ) -> Self {
+        let launcher = WrappedLaunch { launcher: self.launcher, start: Box::new(start) };
+        Self { launcher: Arc::new(launcher), ..self }
     }
 
     /// Returns the specs of the children, if this is a supervisor with a list.
@@ -122,8 +132,11 @@ impl ChildSpec {
 /// Starts a child, any number of times.
 pub(super) type Launcher = Arc<dyn StartChild>;
 
+/// Start of a child that is in progress.
+pub(super) type StartFuture = BoxFuture<'static, StartResult>;
+
 pub(super) trait StartChild: Send + Sync {
-    fn start(&self, request: StartRequest) -> BoxFuture<'static, StartResult>;
+    fn start(&self, request: StartRequest) -> StartFuture;
 
     fn record(&self) -> Arc<dyn ChildRecord>;
 
@@ -182,18 +195,17 @@ pub(super) fn call_user<T>(
         .unwrap_or_else(|_panic| Err(ExitReason::panic(format!("the {name} panicked"), None)))
 }
 
-/// Child that is started on a condition.
-struct ConditionalLaunch {
+/// Child whose start passes through a function.
+struct WrappedLaunch {
     launcher: Launcher,
-    condition: Box<dyn Fn() -> Result<(), ExitReason> + Send + Sync>,
+    start: Box<WrappedStartFn>,
 }
 
-impl StartChild for ConditionalLaunch {
-    fn start(&self, request: StartRequest) -> BoxFuture<'static, StartResult> {
-        match call_user("start condition", &self.condition) {
-            Ok(()) => self.launcher.start(request),
-            Err(reason) => Box::pin(std::future::ready(Err(reason))),
-        }
+type WrappedStartFn = dyn Fn(&Launcher, StartRequest) -> StartFuture + Send + Sync;
+
+impl StartChild for WrappedLaunch {
+    fn start(&self, request: StartRequest) -> StartFuture {
+        (self.start)(&self.launcher, request)
     }
 
     fn record(&self) -> Arc<dyn ChildRecord> {
@@ -209,45 +221,28 @@ impl StartChild for ConditionalLaunch {
     }
 }
 
-/// Child that is started on the runtime of the program.
+/// Starts a child on the runtime of the program.
 ///
 /// The end of that runtime ends the runtime of the tree a moment later. The supervisor does not learn of the child's
 /// end then, so that it reports no failure and attempts no restart.
-struct ProgramLaunch(Launcher);
-
-impl StartChild for ProgramLaunch {
-    fn start(&self, request: StartRequest) -> BoxFuture<'static, StartResult> {
-        let Some(program) = request.tree.environment.program.clone() else {
-            return self.0.start(request);
-        };
-        let (launcher, runtime, listener) =
-            (Arc::clone(&self.0), program.clone(), request.listener);
-        let listener: ExitListener = Box::new(move |reason, started| {
-            // A runtime that ends cancels each new task at once.
-            if !matches!(runtime.spawn(async {}).now_or_never(), Some(Err(_))) {
-                listener(reason, started);
-            }
-        });
-        let request = StartRequest { listener, ..request };
-        let start = program.spawn(async move { launcher.start(request).await });
-        Box::pin(async move {
-            match start.await {
-                Ok(result) => result,
-                Err(error) if error.is_cancelled() => std::future::pending().await,
-                Err(panic) => Err(ExitReason::from_error(&panic)),
-            }
-        })
-    }
-
-    fn record(&self) -> Arc<dyn ChildRecord> {
-        self.0.record()
-    }
-
-    fn children(&self) -> &[ChildSpec] {
-        self.0.children()
-    }
-
-    fn supervisor(&self) -> Option<(SupervisorFlags, bool)> {
-        self.0.supervisor()
-    }
+fn start_on_program_runtime(launcher: &Launcher, request: StartRequest) -> StartFuture {
+    let Some(program) = request.tree.environment.program.clone() else {
+        return launcher.start(request);
+    };
+    let (launcher, runtime, listener) = (Arc::clone(launcher), program.clone(), request.listener);
+    let listener: ExitListener = Box::new(move |reason, started| {
+        // A runtime that ends cancels each new task at once.
+        if !matches!(runtime.spawn(async {}).now_or_never(), Some(Err(_))) {
+            listener(reason, started);
+        }
+    });
+    let request = StartRequest { listener, ..request };
+    let start = program.spawn(async move { launcher.start(request).await });
+    Box::pin(async move {
+        match start.await {
+            Ok(result) => result,
+            Err(error) if error.is_cancelled() => std::future::pending().await,
+            Err(panic) => Err(ExitReason::from_error(&panic)),
+        }
+    })
 }

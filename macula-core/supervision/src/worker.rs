@@ -11,14 +11,13 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use ractor::{Actor, SpawnErr};
 
 use crate::path::{ChildId, InvalidId};
 
 use super::child::{
-    ChildSpec, Launcher, RunningChild, StartChild, StartContext, StartRequest, StartResult,
+    ChildSpec, Launcher, RunningChild, StartChild, StartContext, StartFuture, StartRequest,
     call_user,
 };
 use super::exit::{ExitReason, Ignore};
@@ -248,7 +247,7 @@ struct WorkerLaunch<A: Actor> {
 }
 
 impl<A: Actor> StartChild for WorkerLaunch<A> {
-    fn start(&self, request: StartRequest) -> BoxFuture<'static, StartResult> {
+    fn start(&self, request: StartRequest) -> StartFuture {
         let StartRequest { path, incarnation, listener, parent, tree, cancel } = request;
         let (make, hook) = (Arc::clone(&self.make), self.hook.clone());
         let record = Arc::clone(&self.record);

@@ -9,7 +9,7 @@ use ractor::Actor;
 use tokio::sync::{oneshot, watch};
 
 use crate::child::{
-    ChildSpec, Launcher, RunningChild, StartChild, StartContext, StartRequest, StartResult,
+    ChildSpec, Launcher, RunningChild, StartChild, StartContext, StartFuture, StartRequest,
     call_user,
 };
 use crate::clock::TokioClock;
@@ -159,7 +159,7 @@ impl SupervisorLaunch {
 }
 
 impl StartChild for SupervisorLaunch {
-    fn start(&self, request: StartRequest) -> BoxFuture<'static, StartResult> {
+    fn start(&self, request: StartRequest) -> StartFuture {
         let StartRequest { path, incarnation, listener, parent, tree, cancel } = request;
         let context = StartContext { path, incarnation };
         let machine = match self.machine(&context, &tree) {

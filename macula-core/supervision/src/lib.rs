@@ -95,6 +95,7 @@ mod partition;
 pub mod path;
 pub mod policy;
 mod pool;
+mod promise;
 pub mod proto;
 mod ractor_features;
 pub mod random;

@@ -16,6 +16,7 @@ use crate::stopping::DrainHold;
 use super::child::ChildSpec;
 use super::exit::ExitReason;
 use super::policy::{Backoff, Restart};
+use super::promise::Promise;
 use super::record::wait_for;
 use super::supervisor::{Init, Supervisor, SupervisorHandle};
 use super::worker::{TaskWorker, Worker, catch_panic};
@@ -230,59 +231,32 @@ fn worker<Q: Send + 'static, R: Send + 'static>(
     id: ChildId,
     pool: &Arc<PoolShared<Q, R>>,
 ) -> Worker<TaskWorker> {
-    let (pool, reply) = (Arc::clone(pool), CurrentReply::default());
+    let (pool, reply) = (Arc::clone(pool), Promise::new(None));
     let current = reply.clone();
     Worker::task_with_id(id, move || run_jobs(Arc::clone(&pool), current.clone()))
         .restart(Restart::Permanent)
-        .on_exit(move |reason| reply.send(Err(PoolError::WorkerExited(reason.clone()))))
+        .on_exit(move |reason| reply.resolve(Err(PoolError::WorkerExited(reason.clone()))))
 }
 
-/// Runs one job after the other.
+/// Runs one job after the other. `current` holds the reply to the job that runs.
 async fn run_jobs<Q, R>(
     pool: Arc<PoolShared<Q, R>>,
-    current: CurrentReply<R>,
+    current: Promise<Result<R, PoolError>>,
 ) -> Result<(), ExitReason> {
     loop {
         let (job, _running) = wait_for(&pool.change, || pool.take()).await;
         let PoolJob { input, reply, cancelled, hold } = job;
-        *current.0.lock() = Some(reply);
+        current.set(reply);
         match &pool.run {
             JobFn::Async(run) => tokio::select! {
                 biased;
-                output = run(input) => current.send(Ok(output)),
+                output = run(input) => current.resolve(Ok(output)),
                 // The reply has no receiver any more. The next job replaces it.
                 _ = cancelled => {}
             },
-            JobFn::Blocking(run) => current.send(Ok(run(input).await?)),
+            JobFn::Blocking(run) => current.resolve(Ok(run(input).await?)),
         }
         drop(hold);
-    }
-}
-
-/// Reply to the job that a worker runs. Only the first result is sent.
-struct CurrentReply<R>(Arc<Mutex<Option<JobReplySender<R>>>>);
-
-type JobReplySender<R> = oneshot::Sender<Result<R, PoolError>>;
-
-impl<R> Default for CurrentReply<R> {
-    fn default() -> Self {
-        Self(Arc::default())
-    }
-}
-
-impl<R> Clone for CurrentReply<R> {
-    fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
-    }
-}
-
-impl<R> CurrentReply<R> {
-    fn send(&self, result: Result<R, PoolError>) {
-        let reply = self.0.lock().take();
-        if let Some(reply) = reply {
-            // The caller may have stopped waiting.
-            drop(reply.send(result));
-        }
     }
 }
 
@@ -292,7 +266,7 @@ type JobHold = Option<Arc<DrainHold>>;
 /// Job that waits for a worker.
 struct PoolJob<Q, R> {
     input: Q,
-    reply: JobReplySender<R>,
+    reply: oneshot::Sender<Result<R, PoolError>>,
     /// Completes when the caller no longer waits.
     cancelled: oneshot::Receiver<Infallible>,
     hold: JobHold,

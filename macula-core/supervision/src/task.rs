@@ -3,10 +3,8 @@
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::marker::PhantomData;
-use std::sync::Arc;
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::oneshot;
 
@@ -17,6 +15,7 @@ use super::child::ChildSpec;
 use super::error::AdminError;
 use super::exit::ExitReason;
 use super::policy::Shutdown;
+use super::promise::Promise;
 use super::supervisor::{Supervisor, SupervisorHandle};
 use super::worker::{Handle, Worker};
 
@@ -120,7 +119,7 @@ impl Tasks {
         F: Future<Output: Send + 'static> + Send + 'static,
     {
         let (sender, result) = oneshot::channel();
-        let promise = Promise(Arc::new(Mutex::new(Some(sender))));
+        let promise = Promise::new(Some(sender));
         let on_exit = promise.clone();
         let computation = Computation { future, promise, hold: self.0.hold_drain() };
         let worker = Worker::temporary(TaskActor(PhantomData), computation)
@@ -223,31 +222,10 @@ where
     }
 }
 
-/// Sender of the result. Only the first result is sent.
-struct Promise<T>(Arc<Mutex<Option<ExitResultSender<T>>>>);
-
-type ExitResultSender<T> = oneshot::Sender<Result<T, ExitReason>>;
-
-impl<T> Clone for Promise<T> {
-    fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
-    }
-}
-
-impl<T> Promise<T> {
-    fn resolve(&self, result: Result<T, ExitReason>) {
-        let sender = self.0.lock().take();
-        if let Some(sender) = sender {
-            // The receiver may have been dropped.
-            drop(sender.send(result));
-        }
-    }
-}
-
 /// Work of a task.
 struct Computation<F: Future> {
     future: F,
-    promise: Promise<F::Output>,
+    promise: Promise<Result<F::Output, ExitReason>>,
     hold: Option<DrainHold>,
 }
 

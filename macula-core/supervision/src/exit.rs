@@ -148,6 +148,11 @@ impl ExitReason {
         Self::Panic { message: truncate(message.into()), location: location.map(truncate) }
     }
 
+    /// Creates the reason for an error without causes. The text is cut at [`REASON_LEN_MAX`].
+    pub(crate) fn error(message: &str) -> Self {
+        Self::Error { message: truncate(message.to_owned()), causes: Vec::new() }
+    }
+
     /// Converts an error with all its causes. An error that is an exit reason is returned as it is.
     ///
     /// At most [`CAUSES_MAX`] causes are kept, each cut at [`REASON_LEN_MAX`].
@@ -176,10 +181,9 @@ impl ExitReason {
             Some("shutdown") => Self::Shutdown,
             Some("killed") => Self::Killed,
             Some("actor_task_cancelled") => Self::Cancelled,
-            Some(text) => text.strip_prefix("shutdown: ").map_or_else(
-                || Self::Error { message: truncate(text.to_owned()), causes: Vec::new() },
-                Self::shutdown_with,
-            ),
+            Some(text) => text
+                .strip_prefix("shutdown: ")
+                .map_or_else(|| Self::error(text), Self::shutdown_with),
         }
     }
 }
@@ -197,8 +201,7 @@ pub(crate) type SharedReason = Arc<ExitReason>;
 
 fn truncate(mut text: String) -> String {
     if text.len() > REASON_LEN_MAX {
-        let end = (0..=REASON_LEN_MAX).rev().find(|&at| text.is_char_boundary(at)).unwrap_or(0);
-        text.truncate(end);
+        text.truncate(text.floor_char_boundary(REASON_LEN_MAX));
         text.push('…');
     }
     text

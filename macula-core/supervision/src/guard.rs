@@ -40,6 +40,7 @@ pub(super) fn add_hook(
 pub(super) type ExitListener = Box<dyn FnOnce(ExitReason, bool) + Send>;
 
 /// Information about an exit, collected until the notification.
+#[derive(Default)]
 struct ExitRecord {
     reason: Option<ExitReason>,
     started: bool,
@@ -163,14 +164,8 @@ impl ExitGuard {
         listener: ExitListener,
         parent: Option<Arc<Self>>,
     ) -> Arc<Self> {
-        let exit = Mutex::new(ExitRecord {
-            reason: None,
-            started: false,
-            text_pending: false,
-            ended: false,
-            listener: Some(listener),
-            parent,
-        });
+        let exit =
+            Mutex::new(ExitRecord { listener: Some(listener), parent, ..Default::default() });
         let end = ExitState { path, incarnation, record, hook, exit, notified: Notify::new() };
         Arc::new(Self { end: Arc::new(end), cell: OnceLock::new() })
     }

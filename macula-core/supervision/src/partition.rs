@@ -132,11 +132,7 @@ impl<A: Actor> PartitionSupervisor<A> {
 
 fn partition<A: Actor>(make: &WorkerFactory<A>, index: usize) -> (ChildSpec, Handle<A::Msg>) {
     // Every number is a valid id.
-    let worker = make(index);
-    match ChildId::new(index.to_string()) {
-        Ok(id) => worker.id(id).split(),
-        Err(_) => worker.split(),
-    }
+    make(index).id(ChildId::unchecked(&index.to_string())).split()
 }
 
 const fn check(count: usize) -> Result<(), PartitionError> {

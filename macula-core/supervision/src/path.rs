@@ -48,7 +48,7 @@ impl ChildId {
         }
     }
 
-    /// Returns a text as the id of a child that is searched for.
+    /// Returns a text as an id without a check: the text is known to be valid, or is only searched for.
     pub(crate) fn unchecked(text: &str) -> Self {
         Self(text.into())
     }

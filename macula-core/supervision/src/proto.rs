@@ -229,10 +229,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.outputs.push_back(Output::Start { key, incarnation, id, payload });
             }
             None => {
-                let reason = ExitReason::Error {
-                    message: "a temporary child is started only once".to_owned(),
-                    causes: Vec::new(),
-                };
+                let reason = ExitReason::error("a temporary child is started only once");
                 self.on_start_failed(now, key, reason);
             }
         }

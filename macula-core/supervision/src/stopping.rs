@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::record::wait_for;
+
 /// Tells whether a node drains, and counts the work for which a drain waits. Clones share both.
 ///
 /// ```
@@ -82,14 +84,7 @@ impl DrainSignal {
     }
 
     async fn wait_for(&self, is_draining: bool) {
-        loop {
-            // The future gets all notifications from its creation on.
-            let changed = self.0.changed.notified();
-            if self.is_draining() == is_draining {
-                return;
-            }
-            changed.await;
-        }
+        wait_for(&self.0.changed, || (self.is_draining() == is_draining).then_some(())).await;
     }
 }
 

@@ -101,10 +101,7 @@ impl<A: Actor> Worker<A> {
         id: impl Into<String>,
         make: impl Fn() -> (A, A::Arguments) + Send + Sync + 'static,
     ) -> Result<Self, InvalidId> {
-        Self::with(id, move |_context| {
-            let (actor, arguments) = make();
-            Ok(Start::Run(actor, arguments))
-        })
+        Ok(Self::unnamed(make).id(ChildId::new(id.into())?))
     }
 
     /// Creates a permanent worker whose start function gets its path and incarnation, and may
@@ -141,10 +138,7 @@ impl<A: Actor> Worker<A> {
         let make = move |_context: &StartContext| {
             let parts = parts.lock().take();
             parts.map(|(actor, arguments)| Start::Run(actor, arguments)).ok_or_else(|| {
-                ExitReason::Error {
-                    message: "a worker made with `temporary` cannot be restarted".to_owned(),
-                    causes: Vec::new(),
-                }
+                ExitReason::error("a worker made with `temporary` cannot be restarted")
             })
         };
         Self::build(None, make, launcher).restart(Restart::Temporary)

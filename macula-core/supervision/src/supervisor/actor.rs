@@ -64,9 +64,8 @@ impl SupervisorEffects {
         let record = launcher.record();
         if record.status().presence == Availability::Up {
             // The record belongs to the running child, so the other one gets no entry.
-            let message =
-                "a child with this spec already runs: create one spec for each child".to_owned();
-            let reason = ExitReason::Error { message, causes: Vec::new() };
+            let message = "a child with this spec already runs: create one spec for each child";
+            let reason = ExitReason::error(message);
             inputs.push_unbounded(Input::StartFailed { key, incarnation, reason });
             return;
         }

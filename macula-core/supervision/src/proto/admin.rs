@@ -21,11 +21,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.reply(ticket, AdminReply::Children(children));
             }
             Request::WhichOne(target) => match self.find(&target) {
-                Ok(key) => {
-                    if let Some(child) = self.children.get(&key) {
-                        let info = Box::new(child.info(now, key));
-                        self.reply(ticket, AdminReply::Child(info));
-                    }
+                Ok((key, child)) => {
+                    let info = Box::new(child.info(now, key));
+                    self.reply(ticket, AdminReply::Child(info));
                 }
                 Err(error) => self.refuse(ticket, error),
             },
@@ -66,7 +64,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.reply(ticket, AdminReply::Done);
             }
             Request::Terminate(target) => {
-                let key = self.find(&target)?;
+                let (key, _) = self.find(&target)?;
                 self.terminate(now, ticket, key);
             }
             Request::Restart(target) => {
@@ -79,12 +77,12 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.reply(ticket, AdminReply::Done);
             }
             Request::Retry(target) => {
-                let key = self.find(&target)?;
+                let (key, _) = self.find(&target)?;
                 self.retry(now, key);
                 self.reply(ticket, AdminReply::Done);
             }
             Request::RestartRunning(target) => {
-                let key = self.find(&target)?;
+                let (key, _) = self.find(&target)?;
                 self.restart_running(now, ticket, key)?;
             }
             Request::Reconfigure { flags, specs } => {
@@ -112,12 +110,15 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         })
     }
 
-    fn find(&self, target: &Target) -> Result<ChildKey, AdminError> {
-        match target {
-            Target::Id(id) => self.key_of(id).ok_or_else(|| AdminError::NotFound(id.to_string())),
-            Target::Key(key) if self.children.contains_key(key) => Ok(*key),
-            Target::Key(key) => Err(AdminError::NotFound(format!("with key {}", key.0))),
-        }
+    fn find(&self, target: &Target) -> Result<(ChildKey, &Child<P>), AdminError> {
+        let key = match target {
+            Target::Id(id) => {
+                self.key_of(id).ok_or_else(|| AdminError::NotFound(id.to_string()))?
+            }
+            Target::Key(key) => *key,
+        };
+        let not_found = || AdminError::NotFound(format!("with key {}", key.0));
+        Ok((key, self.children.get(&key).ok_or_else(not_found)?))
     }
 
     /// Returns `true` if a child had this key and is no longer listed. OTP also reports success
@@ -132,10 +133,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         if self.dynamic {
             return Err(AdminError::Dynamic);
         }
-        let key = self.find(target)?;
-        let Some(child) = self.children.get(&key) else {
-            return Err(AdminError::NotFound(format!("with key {}", key.0)));
-        };
+        let (key, child) = self.find(target)?;
         if child.state == State::Down && child.payload.is_none() {
             // A temporary child has one incarnation, and leaves the list as soon as its end is
             // decided.

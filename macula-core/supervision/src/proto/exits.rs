@@ -73,6 +73,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
     pub(super) fn on_start_failed(&mut self, now: Instant, key: ChildKey, reason: ExitReason) {
         let Some(child) = self.children.get_mut(&key) else { return };
+        let id = child.id.clone();
         let (cause, aborted) = match child.state {
             State::Starting { cause, .. } => (cause, false),
             // A start that was cancelled because it hung has failed; one that was cancelled on
@@ -92,10 +93,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         match cause {
             StartCause::Boot if self.can_boot_without(key) => self.boot_without(now, key),
             StartCause::Boot => {
-                let Some(child) = self.children.get(&key).map(|child| child.id.clone()) else {
-                    return;
-                };
-                self.end(now, ExitReason::StartFailed { child, reason: Box::new(reason) });
+                self.end(now, ExitReason::StartFailed { child: id, reason: Box::new(reason) });
                 self.advance_shutdown(now);
             }
             StartCause::Admin { ticket, fresh } => {
@@ -437,7 +435,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     /// Removes a child that is down from the list, unless its spec is kept.
-    fn release_child(&mut self, key: ChildKey, next: ChildFate) {
+    pub(super) fn release_child(&mut self, key: ChildKey, next: ChildFate) {
         let temporary =
             self.children.get(&key).is_some_and(|child| child.policy.restart == Restart::Temporary);
         if temporary || self.dynamic {

@@ -27,28 +27,16 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             }
             State::Up { .. } => {
                 child.reset_failures_if_stable(now, self.child_backoff);
-                let killed = child.policy.shutdown == Shutdown::Brutal;
-                child.state = State::Stopping { killed };
-                let output = match child.policy.shutdown {
-                    Shutdown::Brutal => {
-                        self.timers.set(key, child, now + KILL_GRACE, ChildDeadline::Stuck);
-                        Output::Kill { key }
-                    }
+                child.state = State::Stopping { killed: false };
+                match child.policy.shutdown {
+                    Shutdown::Brutal => return self.kill(now, key),
                     Shutdown::Timeout(bound) => {
-                        self.timers.set(
-                            key,
-                            child,
-                            deadline_after(now, bound),
-                            ChildDeadline::Kill,
-                        );
-                        Output::Stop { key }
+                        let at = deadline_after(now, bound);
+                        self.timers.set(key, child, at, ChildDeadline::Kill);
                     }
-                    Shutdown::Infinity => {
-                        self.timers.clear(key, child);
-                        Output::Stop { key }
-                    }
-                };
-                self.outputs.push_back(output);
+                    Shutdown::Infinity => self.timers.clear(key, child),
+                }
+                self.outputs.push_back(Output::Stop { key });
             }
             State::Aborting { .. } | State::Stopping { killed: true } => {
                 child.clear_hang();
@@ -62,7 +50,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
     }
 
-    /// Kills a child that did not stop in time.
+    /// Kills a stopping child whose policy allows no further time.
     pub(super) fn kill(&mut self, now: Instant, key: ChildKey) {
         if let Some(child) = self.children.get_mut(&key)
             && let State::Stopping { killed } = &mut child.state
@@ -191,12 +179,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             State::Down | State::Waiting => {
                 let waited = child.state == State::Waiting;
                 child.become_down(key, &mut self.timers, &mut self.live);
-                let gone = self.dynamic || child.policy.restart == Restart::Temporary;
-                if gone {
-                    self.remove(key);
-                } else {
-                    self.set_next_state(key, ChildFate::Down);
-                }
+                self.release_child(key, ChildFate::Down);
                 self.reply(ticket, AdminReply::Done);
                 if waited {
                     self.abandon_group_of(now, key);

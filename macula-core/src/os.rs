@@ -8,10 +8,9 @@ mod unix;
 #[cfg(windows)]
 mod windows;
 
-use std::fs::{File, Metadata, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::Path;
-use std::time::SystemTime;
 
 #[cfg(unix)]
 use unix as native;
@@ -29,49 +28,28 @@ pub fn create_file(options: &OpenOptions, path: &Path, mode: u32) -> io::Result<
 }
 
 /// Gives a mode to a file, which is open at `path`.
-pub fn set_mode(file: &File, path: &Path, mode: u32) -> io::Result<()> {
-    native::set_mode(file, path, mode)
-}
+pub use native::set_mode;
 
 /// Returns the mode of the file with this path and metadata.
-pub fn mode(path: &Path, metadata: &Metadata) -> io::Result<u32> {
-    native::mode(path, metadata)
-}
+pub use native::mode;
 
 /// Returns the shell command that makes a file private.
-pub fn restrict_command(path: &Path) -> String {
-    native::restrict_command(path)
-}
+pub use native::restrict_command;
 
 /// Creates a folder that only its owner may list.
-pub fn create_private_dir(path: &Path) -> io::Result<()> {
-    native::create_private_dir(path)
-}
+pub use native::create_private_dir;
 
 /// Creates such a folder and its parents, unless they exist.
-pub fn create_private_dir_all(path: &Path) -> io::Result<()> {
-    native::create_private_dir_all(path)
-}
+pub use native::create_private_dir_all;
 
 /// Creates a folder and its parents, unless they exist. Other users may list them, but not change them.
-pub(crate) fn create_public_dir_all(path: &Path) -> io::Result<()> {
-    native::create_public_dir_all(path)
-}
+pub(crate) use native::create_public_dir_all;
 
-/// Renames a file, which is open for writing, and keeps the time at which it was `created`.
-pub fn rename_keeping_creation_time(
-    file: &File,
-    from: &Path,
-    to: &Path,
-    created: SystemTime,
-) -> io::Result<()> {
-    native::rename_keeping_creation_time(file, from, to, created)
-}
+/// Renames a file, which is open for writing, and keeps the time at which it was created.
+pub use native::rename_keeping_creation_time;
 
 /// Returns the number of the device with a file or folder.
-pub fn device(path: &Path) -> io::Result<u64> {
-    native::device(path)
-}
+pub use native::device;
 
 /// Folder that is open for a sync.
 #[derive(Debug)]

@@ -349,10 +349,8 @@ fn leaf(node: NodeId, valid: Validity, roles: &[&str]) -> Result<CertificatePara
 fn params(common_name: &str, valid: Validity) -> Result<CertificateParams, IssueError> {
     let mut serial = [0_u8; 16];
     getrandom::fill(&mut serial).map_err(|error| NoEntropy(error.to_string()))?;
-    if let Some(first) = serial.first_mut() {
-        // Every serial number is positive, and has the same length.
-        *first = 0x40 | (*first & 0x3f);
-    }
+    // Every serial number is positive, and has the same length.
+    serial[0] = 0x40 | (serial[0] & 0x3f);
     let mut subject = DistinguishedName::new();
     subject.push(DnType::CommonName, common_name);
     let mut params = CertificateParams::default();

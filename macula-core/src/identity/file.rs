@@ -116,7 +116,7 @@ fn write_error(path: &Path, what: &'static str) -> impl FnOnce(std::io::Error) -
 ///
 /// [`FileError`]; an existing file is not overwritten.
 pub fn write_key(path: &Path, key: &Keypair) -> Result<(), FileError> {
-    write_new(path, key.to_pem().as_bytes())
+    write_secret(path, &key.to_pem())
 }
 
 /// Writes a secret text, such as an encrypted key, into a new file that only its owner may read.
@@ -125,10 +125,7 @@ pub fn write_key(path: &Path, key: &Keypair) -> Result<(), FileError> {
 ///
 /// [`FileError`]; an existing file is not overwritten.
 pub fn write_secret(path: &Path, text: &str) -> Result<(), FileError> {
-    write_new(path, text.as_bytes())
-}
-
-fn write_new(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
+    let bytes = text.as_bytes();
     let temporary = write_temporary(path, bytes, KEY_MODE)?;
     // Unlike a rename, a link never replaces an existing file.
     let linked = std::fs::hard_link(&temporary.0, path);

@@ -20,31 +20,31 @@ pub(super) fn create_file(mut options: OpenOptions, path: &Path, mode: u32) -> i
     options.mode(mode).open(path)
 }
 
-pub(super) fn set_mode(file: &File, _path: &Path, mode: u32) -> io::Result<()> {
+pub fn set_mode(file: &File, _path: &Path, mode: u32) -> io::Result<()> {
     file.set_permissions(Permissions::from_mode(mode))
 }
 
-pub(super) fn mode(_path: &Path, metadata: &Metadata) -> io::Result<u32> {
+pub fn mode(_path: &Path, metadata: &Metadata) -> io::Result<u32> {
     Ok(metadata.mode() & 0o7777)
 }
 
-pub(super) fn restrict_command(path: &Path) -> String {
+pub fn restrict_command(path: &Path) -> String {
     format!("chmod 600 {}", escape::shell_path(path))
 }
 
-pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(FOLDER_MODE).create(path)
 }
 
-pub(super) fn create_private_dir_all(path: &Path) -> io::Result<()> {
+pub fn create_private_dir_all(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(FOLDER_MODE).recursive(true).create(path)
 }
 
-pub(super) fn create_public_dir_all(path: &Path) -> io::Result<()> {
+pub(crate) fn create_public_dir_all(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(PUBLIC_FOLDER_MODE).recursive(true).create(path)
 }
 
-pub(super) fn rename_keeping_creation_time(
+pub fn rename_keeping_creation_time(
     _file: &File,
     from: &Path,
     to: &Path,
@@ -53,7 +53,7 @@ pub(super) fn rename_keeping_creation_time(
     std::fs::rename(from, to)
 }
 
-pub(super) fn device(path: &Path) -> io::Result<u64> {
+pub fn device(path: &Path) -> io::Result<u64> {
     Ok(path.metadata()?.dev())
 }
 

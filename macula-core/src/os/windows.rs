@@ -65,11 +65,11 @@ pub(super) fn create_file(mut options: OpenOptions, path: &Path, mode: u32) -> i
 }
 
 /// Restricts a private file. Other files keep the list that they have inherited.
-pub(super) fn set_mode(_file: &File, path: &Path, mode: u32) -> io::Result<()> {
+pub fn set_mode(_file: &File, path: &Path, mode: u32) -> io::Result<()> {
     if mode & 0o077 == 0 { restrict(path, NOT_INHERITED) } else { Ok(()) }
 }
 
-pub(super) fn mode(path: &Path, metadata: &Metadata) -> io::Result<u32> {
+pub fn mode(path: &Path, metadata: &Metadata) -> io::Result<u32> {
     let descriptor =
         GetNamedSecurityInfo(&path.canonicalize()?, SE_FILE_OBJECT, SecurityInformation::Dacl)?;
     // A file without a list is open to all.
@@ -81,19 +81,19 @@ pub(super) fn mode(path: &Path, metadata: &Metadata) -> io::Result<u32> {
     Ok(if metadata.is_dir() { mode | ((mode & 0o444) >> 2) } else { mode })
 }
 
-pub(super) fn restrict_command(path: &Path) -> String {
+pub fn restrict_command(path: &Path) -> String {
     let user = current_process_sid()
         .map_or_else(|_unknown| "%USERNAME%".to_owned(), |user| format!("*{user}"));
     let (path, groups) = (path.display(), PUBLIC_GROUPS.join(" *"));
     format!("icacls \"{path}\" /inheritance:r /grant:r {user}:F /remove:g *{groups}")
 }
 
-pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
     std::fs::create_dir(path)?;
     restrict(path, INHERITED).inspect_err(|_error| drop(std::fs::remove_dir(path)))
 }
 
-pub(super) fn create_private_dir_all(path: &Path) -> io::Result<()> {
+pub fn create_private_dir_all(path: &Path) -> io::Result<()> {
     if path.as_os_str().is_empty() || path.is_dir() {
         return Ok(());
     }
@@ -103,12 +103,12 @@ pub(super) fn create_private_dir_all(path: &Path) -> io::Result<()> {
 }
 
 /// Creates folders that inherit the list of their parent.
-pub(super) fn create_public_dir_all(path: &Path) -> io::Result<()> {
+pub(crate) fn create_public_dir_all(path: &Path) -> io::Result<()> {
     std::fs::create_dir_all(path)
 }
 
 /// Undoes the tunnelling of NTFS, by which a file gets the creation time of the last file with its new name.
-pub(super) fn rename_keeping_creation_time(
+pub fn rename_keeping_creation_time(
     file: &File,
     from: &Path,
     to: &Path,
@@ -123,7 +123,7 @@ pub(super) fn rename_keeping_creation_time(
     file.sync_all()
 }
 
-pub(super) fn device(path: &Path) -> io::Result<u64> {
+pub fn device(path: &Path) -> io::Result<u64> {
     Ok(information(Handle::from_path_any(path)?)?.volume_serial_number())
 }
 

@@ -72,10 +72,7 @@ fn join_all<C: Crdt>(
     mut deltas: impl Iterator<Item = Result<Delta<C>, UpdateRefused>>,
 ) -> Result<Delta<C>, UpdateRefused> {
     let first = deltas.next().transpose()?.unwrap_or_default();
-    deltas.try_fold(first, |mut all, delta| {
-        all.join(&delta?);
-        Ok(all)
-    })
+    deltas.try_fold(first, |all, delta| Ok(all.merged(delta?)))
 }
 
 /// Implements the common methods of sets.

@@ -396,7 +396,7 @@ impl Bucket {
         let (mut removed, mut write) = (Vec::new(), self.mutation(Duration::ZERO));
         for (key, slot) in self.slots.range::<str, _>(keys) {
             for entry in slot {
-                let mut context = dots_where(entry, &is_removed);
+                let mut context = entry.state.dots_where(&is_removed);
                 if !context.is_empty() {
                     context.insert(write.dot()?);
                     let delta = Delta { state: entry.state.bottom(), context };
@@ -623,17 +623,6 @@ fn other_kind(key: &Arc<str>, slot: &[CrdtEntry], requested: Kind) -> UpdateRefu
         }
         Some(_) | None => UpdateRefused::UnknownKind(requested),
     }
-}
-
-/// Returns the live dots of an entry for which `is_wanted` is true.
-fn dots_where(entry: &CrdtEntry, is_wanted: &impl Fn(Dot) -> bool) -> DotSet {
-    let mut dots = DotSet::default();
-    entry.state.visit(&mut |dot| {
-        if is_wanted(dot) {
-            dots.insert(dot);
-        }
-    });
-    dots
 }
 
 #[cfg(test)]

@@ -53,11 +53,8 @@ impl DotSet {
     /// Returns the replicas of which something has been seen, in order.
     pub fn replicas(&self) -> impl Iterator<Item = ReplicaId> {
         let mut last = None;
-        self.spans.keys().map(|dot| dot.replica).filter(move |&replica| {
-            let new = last != Some(replica);
-            last = Some(replica);
-            new
-        })
+        let replicas = self.spans.keys().map(|dot| dot.replica);
+        replicas.filter(move |&replica| last.replace(replica) != Some(replica))
     }
 
     /// Returns the greatest counter seen of a replica, or 0 if there is none.

@@ -67,9 +67,16 @@ impl State {
     /// Returns the live dots.
     #[must_use]
     pub fn dots(&self) -> DotSet {
+        self.dots_where(|_| true)
+    }
+
+    /// Returns the live dots for which `is_wanted` is true.
+    pub(crate) fn dots_where(&self, is_wanted: impl Fn(Dot) -> bool) -> DotSet {
         let mut dots = DotSet::default();
         self.visit(&mut |dot| {
-            dots.insert(dot);
+            if is_wanted(dot) {
+                dots.insert(dot);
+            }
         });
         dots
     }

@@ -157,6 +157,12 @@ impl<C: Crdt> Delta<C> {
         let changed = self.state.join(&self.context, &later.state, &later.context);
         self.context.join(&later.context) || changed
     }
+
+    /// Returns this delta with a later one merged into it.
+    pub(crate) fn merged(mut self, later: Self) -> Self {
+        self.join(&later);
+        self
+    }
 }
 
 /// Knowledge about the whole group, which [`Crdt::tidy`] uses.

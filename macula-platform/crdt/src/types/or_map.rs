@@ -386,17 +386,9 @@ impl<V: Crdt> Crdt for OrMap<V> {
     }
 
     fn tidy(&self, tidy: &Tidy<'_>, write: &mut MutationContext<'_>) -> Option<Delta<Self>> {
-        let mut all: Option<Delta<Self>> = None;
-        for (key, value) in &self.entries {
-            let Some(delta) = value.tidy(tidy, write) else { continue };
-            let part = Self::part(Arc::clone(key), delta);
-            match &mut all {
-                Some(all) => {
-                    all.join(&part);
-                }
-                None => all = Some(part),
-            }
-        }
-        all
+        let parts = self.entries.iter().filter_map(|(key, value)| {
+            value.tidy(tidy, write).map(|delta| Self::part(Arc::clone(key), delta))
+        });
+        parts.reduce(Delta::merged)
     }
 }

@@ -185,13 +185,7 @@ impl<A: Crdt, B: Crdt> Crdt for Pair<A, B> {
     fn tidy(&self, tidy: &Tidy<'_>, write: &mut MutationContext<'_>) -> Option<Delta<Self>> {
         let first = self.first.tidy(tidy, write).map(Self::of_first);
         let second = self.second.tidy(tidy, write).map(Self::of_second);
-        match (first, second) {
-            (Some(mut both), Some(second)) => {
-                both.join(&second);
-                Some(both)
-            }
-            (one, other) => one.or(other),
-        }
+        first.into_iter().chain(second).reduce(Delta::merged)
     }
 }
 

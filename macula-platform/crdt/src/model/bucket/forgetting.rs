@@ -5,7 +5,7 @@ use std::sync::Arc;
 use macula_core::replica::ReplicaId;
 
 use super::entry::Slots;
-use super::{Bucket, dots_where, weight_of};
+use super::{Bucket, weight_of};
 use crate::context::DotSet;
 use crate::dot::Dot;
 
@@ -42,7 +42,7 @@ impl Bucket {
         let (mut live, mut dropped, mut own) = (DotSet::default(), DotSet::default(), self.clone());
         for entry in self.slots.values().flatten() {
             live.join(&entry.state.dots());
-            dropped.join(&dots_where(entry, &|dot| !stays(dot)));
+            dropped.join(&entry.state.dots_where(|dot| !stays(dot)));
         }
         own.retain_dots(stays);
         let of_node = self.context.of_node(node);
@@ -74,7 +74,7 @@ impl Bucket {
         self.weight = 0;
         for (key, mut slot) in std::mem::take(&mut self.slots) {
             for entry in &mut slot {
-                let gone = dots_where(entry, &|dot| !stays(dot));
+                let gone = entry.state.dots_where(|dot| !stays(dot));
                 if gone.is_empty() {
                     continue;
                 }

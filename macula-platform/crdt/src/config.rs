@@ -1,7 +1,6 @@
 //! Settings of a node and of its buckets for replicated types.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use macula_core::settings::{GIB, InvalidValue, KIB, MIB, Settings as _};
 use serde::{Deserialize, Serialize};
@@ -106,10 +105,6 @@ impl Config {
             return Err(BucketConfigError::TooSmall { key, value, min });
         }
         Ok(())
-    }
-
-    pub(crate) const fn ms(number: u64) -> Duration {
-        Duration::from_millis(number)
     }
 }
 

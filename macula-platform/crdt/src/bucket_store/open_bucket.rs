@@ -155,8 +155,7 @@ impl OpenBucket {
 
     /// Passes an event to the replica.
     pub(crate) fn send_event(self: &Arc<Self>, event: Event) {
-        let input = Input { wall: TokioClock.since_epoch(), event };
-        self.handle(TokioClock.now(), input, None);
+        self.handle(event, None);
     }
 
     /// Passes a request to the replica, and waits for the result.
@@ -171,8 +170,7 @@ impl OpenBucket {
             return Err(full);
         }
         let (done, mut waiting) = oneshot::channel();
-        let input = Input { wall: TokioClock.since_epoch(), event };
-        self.handle(TokioClock.now(), input, Some((ticket, done)));
+        self.handle(event, Some((ticket, done)));
         let closed = || self.with_replica(|_| ()).err().unwrap_or(Error::NoAnswer);
         match waiting.try_recv() {
             Ok(result) => return Ok(result?),
@@ -189,22 +187,22 @@ impl OpenBucket {
         }
     }
 
-    /// Passes an input to the replica. The caller with the ticket gets the result.
+    /// Passes an event to the replica. The caller with the ticket gets the result.
     fn handle(
         self: &Arc<Self>,
-        now: Instant,
-        input: Input,
+        event: Event,
         caller: Option<(u64, oneshot::Sender<OperationResult>)>,
     ) {
+        let (wall, now) = (TokioClock.since_epoch(), TokioClock.now());
         let mut state = self.state.lock();
         if state.closed.is_some() {
             return;
         }
-        if let Event::Cancel(ticket) = input.event {
+        if let Event::Cancel(ticket) = event {
             state.waiting.remove(&ticket);
         }
         state.waiting.extend(caller);
-        state.replica.handle(now, input);
+        state.replica.handle(now, Input { wall, event });
         self.apply_outputs(&mut state);
     }
 

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use macula_core::backoff::exponential_delay;
+use macula_core::settings::ms;
 
 use super::api::{Output, Skew};
 use super::buffer::SeqSet;
@@ -20,7 +21,6 @@ use super::message::Message;
 use super::peer::CrdtPeerState;
 use super::replica::{Replica, Timer};
 use crate::bucket::KeyDelta;
-use crate::config::Config;
 
 /// Maximum number of messages with changes that wait for the end of an anti-entropy session.
 pub(super) const DEFERRED_MAX: usize = 256;
@@ -53,7 +53,7 @@ impl Replica {
             return;
         }
         peer.in_flight = numbers.clone();
-        let retry = Config::ms(self.config.push_retry_ms);
+        let retry = ms(self.config.push_retry_ms);
         let wait = exponential_delay(retry, Duration::MAX, peer.tries + 1);
         self.timers.set(Timer::Push(to), now + wait);
         self.send(to, &Message::Push { changes, numbers });

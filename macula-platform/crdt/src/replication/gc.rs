@@ -27,11 +27,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use macula_core::replica::ReplicaId;
+use macula_core::settings::ms;
 
 use super::message::Message;
 use super::replica::{Replica, Timer};
 use crate::codec::count;
-use crate::config::Config;
 use crate::traits::Tidy;
 use epoch::GcRound;
 use stability::{Stability, SurveyReport, SurveyRound};
@@ -70,13 +70,13 @@ impl Replica {
         if !self.runs_surveys() && !self.runs_evictions() {
             self.timers.clear(Timer::Survey);
         } else if self.timers.get(Timer::Survey).is_none() {
-            self.timers.set(Timer::Survey, now + Config::ms(self.config.collect_ms));
+            self.timers.set(Timer::Survey, now + ms(self.config.collect_ms));
         }
     }
 
     /// Schedules the next survey soon. Otherwise a node that restarts often would never run one.
     pub(crate) fn survey_soon(&mut self, now: Instant) {
-        let soon = now + Config::ms(self.config.step_ms);
+        let soon = now + ms(self.config.step_ms);
         if self.timers.get(Timer::Survey).is_none_or(|at| at > soon) && self.runs_surveys() {
             self.timers.set(Timer::Survey, soon);
         }
@@ -89,7 +89,7 @@ impl Replica {
     }
 
     pub(crate) fn survey(&mut self, now: Instant) {
-        let interval = Config::ms(self.config.collect_ms);
+        let interval = ms(self.config.collect_ms);
         if self.runs_evictions() {
             self.evict_unreachable(now);
         }
@@ -106,7 +106,7 @@ impl Replica {
         };
         let (departed, missing) = (round.departed.clone(), self.missing_reports());
         let all_reachable = missing.iter().all(|member| self.reachable.contains(member));
-        let wait = if all_reachable { Config::ms(self.config.step_ms) } else { interval };
+        let wait = if all_reachable { ms(self.config.step_ms) } else { interval };
         self.timers.set(Timer::Survey, now + wait);
         let round = self.stability.rounds;
         // The survey has no result while a member is unreachable.
@@ -180,7 +180,7 @@ impl Replica {
             is_complete && round.members == members && round.is_covered_by(self.bucket.context())
         });
         let Some(round) = round else { return };
-        self.timers.set(Timer::Survey, now + Config::ms(self.config.collect_ms));
+        self.timers.set(Timer::Survey, now + ms(self.config.collect_ms));
         let departed = round.collectable();
         if departed.is_empty() {
             self.stability.compaction = Some(round.into_compaction(&self.group.members));
@@ -218,7 +218,7 @@ impl Replica {
         compaction.after = keys.last().cloned();
         if keys.len() == KEYS_MAX {
             self.stability.compaction = Some(compaction);
-            self.timers.set(Timer::Compact, now + Config::ms(SCAN_PAUSE_MS));
+            self.timers.set(Timer::Compact, now + ms(SCAN_PAUSE_MS));
         } else if compaction.is_settled {
             self.stability.compacted = Some((compaction.members, compaction.surveyed));
         }

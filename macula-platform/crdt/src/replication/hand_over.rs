@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use macula_core::settings::ms;
+
 use super::api::Output;
 use super::consistency::{ConsistencyLevel, HandOverProgress, QuorumGoal};
 use super::replica::Replica;
-use crate::config::Config;
 
 /// Number of other members that a bucket keeps, if it had as many members.
 const COPIES: usize = 2;
@@ -81,7 +82,7 @@ impl Replica {
         if now < progress.retry_at && progress.invited.last().is_some_and(is_open) {
             return;
         }
-        progress.retry_at = now + Config::ms(self.config.step_ms);
+        progress.retry_at = now + ms(self.config.step_ms);
         if self.active_peers().len() >= progress.copies {
             return;
         }

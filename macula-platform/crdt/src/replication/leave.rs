@@ -10,13 +10,13 @@
 use std::time::{Duration, Instant};
 
 use macula_core::clock::deadline_after;
+use macula_core::settings::ms;
 
 use super::buffer::SeqSet;
 use super::consistency::{CausalToken, ConsistencyLevel, UpdateFailure, UpdateOutcome};
 use super::members::known_of_member;
 use super::message::Message;
 use super::replica::{LeaveStep, Leaving, Replica, Timer};
-use crate::config::Config;
 
 impl Replica {
     pub(super) fn leave(
@@ -55,7 +55,7 @@ impl Replica {
         // member.
         let is_alone = self.active_peers().is_empty();
         let level = if is_alone { ConsistencyLevel::Local } else { ConsistencyLevel::N(2) };
-        let timeout = Config::ms(self.config.step_ms) * self.config.step_tries_max;
+        let timeout = ms(self.config.step_ms) * self.config.step_tries_max;
         self.leave(now, ticket, level, timeout);
     }
 
@@ -73,9 +73,7 @@ impl Replica {
     /// Returns `true` if a member has all data of this replica, with the local changes up to a number.
     pub(super) fn is_up_to_date(&self, node: u64, number: u64) -> bool {
         let mut all = SeqSet::default();
-        if number > 0 {
-            all.insert_to(number);
-        }
+        all.insert_to(number);
         let peer = self.peers.get(&node);
         peer.is_some_and(|peer| peer.active && !peer.needs_sync && peer.acked.includes(&all))
     }
@@ -120,7 +118,7 @@ impl Replica {
         if step == LeaveStep::HandingOver && knows_members && reached >= wanted {
             self.announce_leaving(now, level);
         } else if self.timers.get(Timer::Leave).is_none() {
-            self.timers.set(Timer::Leave, until.min(now + Config::ms(self.config.step_ms)));
+            self.timers.set(Timer::Leave, until.min(now + ms(self.config.step_ms)));
         }
     }
 
@@ -154,7 +152,7 @@ impl Replica {
             self.send(node, &message);
             self.send_hello(node, true);
         }
-        self.timers.set(Timer::Leave, now + Config::ms(self.config.step_ms));
+        self.timers.set(Timer::Leave, now + ms(self.config.step_ms));
     }
 
     /// Repeats the notification if necessary, and checks the progress.

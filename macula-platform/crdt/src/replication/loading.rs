@@ -6,10 +6,11 @@
 
 use std::time::Instant;
 
+use macula_core::settings::ms;
+
 use super::consistency::LoadState;
 use super::peer::HELLOS_MAX;
 use super::replica::Replica;
-use crate::config::Config;
 
 /// Time for which a replica waits for all reachable nodes, in steps of anti-entropy.
 const LOAD_WAIT_STEPS: u32 = 2;
@@ -39,7 +40,7 @@ impl Replica {
     /// Checks whether the replica is loaded by now.
     pub(super) fn update_loading(&mut self, now: Instant) {
         let LoadState::Waiting(until) = &mut self.loading else { return };
-        let until = *until.get_or_insert(now + Config::ms(self.config.step_ms) * LOAD_WAIT_STEPS);
+        let until = *until.get_or_insert(now + ms(self.config.step_ms) * LOAD_WAIT_STEPS);
         let is_settled = |node: &u64| {
             self.peers.get(node).is_some_and(|peer| {
                 peer.has_synced || peer.lacks_bucket || (!peer.active && peer.hellos >= HELLOS_MAX)

@@ -17,10 +17,11 @@ pub(super) mod reports;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use macula_core::settings::ms;
+
 use super::members::{BucketMemberEntry, BucketMemberStatus, BucketMemberTable};
 use super::message::Message;
 use super::replica::Replica;
-use crate::config::Config;
 use reports::share;
 
 /// Maximum increase of an entry's version by the report of another member. Versions grow by one,
@@ -81,7 +82,7 @@ impl Replica {
 
     /// Tells a connected member that another one reports its eviction.
     fn report_eviction(&mut self, now: Instant, node: u64, entry: &BucketMemberEntry) {
-        let interval = Config::ms(self.config.step_ms);
+        let interval = ms(self.config.step_ms);
         let Some(peer) = self.peers.get_mut(&node) else { return };
         if peer.members_sent_at.is_none_or(|at| now >= at + interval) {
             peer.members_sent_at = Some(now);
@@ -98,7 +99,7 @@ impl Replica {
         let Some(peer) = self.peers.get_mut(&to) else { return };
         let is_repeated = peer.members_difference == difference;
         let interval = if is_repeated { self.config.collect_ms } else { self.config.step_ms };
-        if peer.members_sent_at.is_none_or(|at| now >= at + Config::ms(interval)) {
+        if peer.members_sent_at.is_none_or(|at| now >= at + ms(interval)) {
             (peer.members_difference, peer.members_sent_at) = (difference, Some(now));
             let table = self.group.members.clone();
             self.send(to, &Message::Members { table });

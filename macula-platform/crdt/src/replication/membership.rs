@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use macula_core::backoff::exponential_delay;
+use macula_core::settings::ms;
 
 use super::api::MemberEviction;
 use super::gc::epoch::GroupAncestry;
@@ -15,7 +16,6 @@ use super::message::{CrdtHeader, Message};
 use super::peer::{CrdtPeerState, HELLOS_MAX};
 use super::replica::{Replica, Timer};
 use crate::codec::{Encoder, hash};
-use crate::config::Config;
 
 /// Maximum delay of the anti-entropy session with a member that has just connected.
 const SYNC_SOON_MS: u64 = 30;
@@ -86,8 +86,8 @@ impl Replica {
 
     /// Returns true if a request for a hello message is due, and counts it.
     fn begin_hello_request(&mut self, now: Instant, to: u64) -> bool {
-        let interval = Config::ms(self.config.greet_ms);
-        let interval_max = Config::ms(self.config.greet_ms_max);
+        let interval = ms(self.config.greet_ms);
+        let interval_max = ms(self.config.greet_ms_max);
         let peer = self.peers.entry(to).or_default();
         if peer.hello_at.is_some_and(|at| at > now) {
             return false;
@@ -183,22 +183,20 @@ impl Replica {
     /// node in the member table, even an evicted one, is asked again as if it had not answered. A
     /// member that keeps denying it has restarted without the bucket, and is evicted.
     pub(super) fn on_not_member(&mut self, now: Instant, from: u64) {
-        let pause = Config::ms(self.config.greet_ms_max) * NOT_MEMBER_PAUSE;
+        let pause = ms(self.config.greet_ms_max) * NOT_MEMBER_PAUSE;
         let peer = self.peers.entry(from).or_default();
         let was_active = std::mem::replace(&mut peer.active, false);
-        (peer.has_reported, peer.lacks_bucket) = (true, true);
         if self.group.members.entry(from).is_none() {
             peer.hello_at = Some(now + pause);
         }
         let keeps_denying = peer.hellos >= HELLOS_MAX;
-        self.forget_remembered(from);
+        self.on_declined(from);
         if keeps_denying {
             self.evict(now, from);
         }
         if was_active {
             self.set_hello_timer(now);
         }
-        self.pending.stale = true;
     }
 
     /// Records that a node accepts no frames, so that it is no member.
@@ -269,7 +267,7 @@ impl Replica {
         // An evicted node joins again once it has learned of its eviction, and is a member then.
         peer.has_reported = !is_evicted;
         if is_evicted {
-            peer.hello_at = Some(now + Config::ms(self.config.step_ms) / REJOIN_PAUSE_PART);
+            peer.hello_at = Some(now + ms(self.config.step_ms) / REJOIN_PAUSE_PART);
         } else if !peer.active && holds {
             peer.connect(now, last);
         }
@@ -297,7 +295,7 @@ impl Replica {
 
     /// Sends the member table to a member, at a limited rate.
     pub(super) fn send_members(&mut self, now: Instant, to: u64) {
-        let interval = Config::ms(self.config.step_ms);
+        let interval = ms(self.config.step_ms);
         let Some(peer) = self.peers.get_mut(&to) else { return };
         if peer.members_sent_at.is_none_or(|at| now >= at + interval) {
             peer.members_sent_at = Some(now);
@@ -383,7 +381,7 @@ impl Replica {
 
     /// Returns `true` if all members are connected for so long that they know of earlier departures.
     fn is_table_known_to_all(&self, now: Instant) -> bool {
-        let time = Config::ms(self.config.collect_ms) * TABLE_KNOWN_AFTER;
+        let time = ms(self.config.collect_ms) * TABLE_KNOWN_AFTER;
         let knows = |peer: &CrdtPeerState| {
             peer.active && peer.connected_at.is_some_and(|at| now >= at + time)
         };
@@ -407,7 +405,7 @@ impl Replica {
         }
         // One member evicts after the other, so that usually only the first one does. The first one may not
         // know a member that was away when it joined.
-        let timeout = Config::ms(self.config.retire_ms);
+        let timeout = ms(self.config.retire_ms);
         let timeout = if self.is_first_reachable() { timeout } else { timeout * 9 / 8 };
         let is_lost = |node: &u64| {
             let since = self.peers.get(node).and_then(|peer| peer.unreachable_since);

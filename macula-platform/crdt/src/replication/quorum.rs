@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::clock::deadline_after;
 use macula_core::replica::ReplicaId;
+use macula_core::settings::ms;
 
 use super::api::Output;
 use super::consistency::{
@@ -15,7 +16,6 @@ use super::message::{KeyStates, Message};
 use super::replica::{Replica, Timer};
 use crate::bucket::CrdtEntry;
 use crate::codec::StateDigest;
-use crate::config::Config;
 use crate::context::DotSet;
 
 impl Replica {
@@ -170,7 +170,7 @@ impl Replica {
         if now < *retry_at {
             return;
         }
-        *retry_at = now + Config::ms(self.config.step_ms);
+        *retry_at = now + ms(self.config.step_ms);
         let digests: Vec<StateDigest> =
             self.bucket.slot(key).iter().map(CrdtEntry::digest).collect();
         for node in self.active_peers().into_iter().filter(|node| !answered.contains(node)) {

@@ -9,6 +9,7 @@ use macula_core::deadlines::TimerQueue;
 use macula_core::machine::Machine;
 use macula_core::random::SeededRng;
 use macula_core::replica::ReplicaId;
+use macula_core::settings::ms;
 
 use super::anti_entropy::session::{SyncInitiator, SyncResponder, SyncSessionId};
 use super::api::{
@@ -181,7 +182,7 @@ impl Replica {
     pub fn new(parts: ReplicaParts) -> Result<Self, ReplicaStartError> {
         let ReplicaParts { config, kinds, node, life: start, seed, saved } = parts;
         config.check()?;
-        let stamps = WriteClock::new(Config::ms(config.skew_ms_max));
+        let stamps = WriteClock::new(ms(config.skew_ms_max));
         let mut journal = Journal::new(saved.is_some());
         let saved = saved.unwrap_or_default();
         let group = saved.group.as_deref().map(ReplicaMetadata::decode).transpose()?;

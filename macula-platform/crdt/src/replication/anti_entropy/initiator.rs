@@ -4,11 +4,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Instant;
 
+use macula_core::settings::ms;
+
 use super::key_hashes::KeyHashIndex;
 use super::riblt::SymbolDecoder;
 use super::session::{SyncInitiator, SyncStep, WantedKeys};
 use crate::codec::count;
-use crate::config::Config;
 use crate::context::DotSet;
 use crate::replication::message::{KeyStates, Message, SymbolRange};
 use crate::replication::peer::CrdtPeerState;
@@ -34,7 +35,7 @@ fn dot_count(context: &DotSet) -> u64 {
 impl Replica {
     /// Schedules an anti-entropy session after a random delay of at most `delay_ms_max`.
     pub(crate) fn sync_soon(&mut self, now: Instant, delay_ms_max: u64) {
-        let soon = now + Config::ms(self.rng.gen_range(delay_ms_max + 1));
+        let soon = now + ms(self.rng.gen_range(delay_ms_max + 1));
         if self.timers.get(Timer::Sync).is_none_or(|at| at > soon) {
             self.timers.set(Timer::Sync, soon);
         }
@@ -62,7 +63,7 @@ impl Replica {
         if is_due {
             let half = self.config.sync_ms / 2;
             let wait = half + self.rng.gen_range(self.config.sync_ms.max(1)) + 1;
-            self.sync_at = Some(now + Config::ms(wait));
+            self.sync_at = Some(now + ms(wait));
         }
         let Some(peer) = peer else {
             return self.plan_sync();
@@ -90,7 +91,7 @@ impl Replica {
         let Some(session) = &self.initiated else { return };
         let (peer, request) = (session.peer, session.request(count(self.bucket.len()), summary));
         self.send(peer, &request);
-        self.timers.set(Timer::SyncStep, now + Config::ms(self.config.step_ms));
+        self.timers.set(Timer::SyncStep, now + ms(self.config.step_ms));
     }
 
     /// Repeats the request of the current step, or aborts the session after too many attempts.
@@ -145,7 +146,7 @@ impl Replica {
     /// Aborts the session because one side has no capacity for the other's data. Retries become
     /// less and less frequent.
     fn on_sync_refused(&mut self, now: Instant) {
-        let pause_max = Config::ms(self.config.sync_ms);
+        let pause_max = ms(self.config.sync_ms);
         let peer = self.initiated.as_ref().map(|session| session.peer);
         if let Some(peer) = peer.and_then(|peer| self.peers.get_mut(&peer)) {
             peer.refuse(now, pause_max);
@@ -323,7 +324,7 @@ impl Replica {
         if let (Some(keys), Some(&first)) = (keys, ids.first()) {
             let slots = self.states_of(keys.into_iter());
             self.send(peer, &Message::Slots { session, first, slots });
-            self.timers.set(Timer::SyncStep, now + Config::ms(self.config.step_ms));
+            self.timers.set(Timer::SyncStep, now + ms(self.config.step_ms));
         }
     }
 

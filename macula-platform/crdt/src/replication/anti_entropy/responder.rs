@@ -5,10 +5,11 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use macula_core::settings::ms;
+
 use super::key_hashes::KeyHashIndex;
 use super::session::{SyncOffer, SyncResponder, SyncSessionId, WantedKeys};
 use crate::codec::count;
-use crate::config::Config;
 use crate::context::DotSet;
 use crate::replication::message::{KeyStates, Message, SymbolRange};
 use crate::replication::replica::{Replica, Timer};
@@ -105,7 +106,7 @@ impl Replica {
 
     /// Returns the timeout of an idle session.
     fn idle_timeout(&self) -> Duration {
-        Config::ms(self.config.step_ms) * (self.config.step_tries_max + 1)
+        ms(self.config.step_ms) * (self.config.step_tries_max + 1)
     }
 
     fn abort(&mut self, now: Instant, id: SyncSessionId, refused: bool) {

@@ -20,10 +20,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use macula_core::replica::ReplicaId;
+use macula_core::settings::ms;
 
 use super::epoch::{GcGeneration, GcRound, GroupAncestry};
 use crate::bucket::Bucket;
-use crate::config::Config;
 use crate::context::DotSet;
 use crate::replication::buffer::Buffer;
 use crate::replication::consistency::LoadState;
@@ -59,7 +59,7 @@ impl Replica {
     /// Records that the states of this epoch are still missing. The other members may be gone, so
     /// this ends after a timeout.
     fn catch_up(&mut self, now: Instant) {
-        self.catches_up_until = Some(now + Config::ms(self.config.collect_ms));
+        self.catches_up_until = Some(now + ms(self.config.collect_ms));
     }
 
     /// Sends a node that is in an earlier epoch what it has missed.

@@ -1,6 +1,7 @@
 //! The exchange of member tables, and the members that a restarted node remembers.
 
 use macula_core::replica::ReplicaId;
+use macula_core::settings::ms;
 
 use super::probe::{
     COLLECT_MS, NODE, Probe, START, STEP_MS, evicted, holds, increment, left, settings, table,
@@ -129,7 +130,7 @@ fn old_departures_are_dropped_once_all_members_are_connected_for_long() {
         probe.reach(&[2]);
         probe.hello(2);
         probe.push(2, increment(&mut writer(10, 2), "a"));
-        probe.now += Config::ms(connected_ms);
+        probe.now += ms(connected_ms);
         probe.reach(&[reachable]);
         probe.report_members(2, &Vec::from_iter((10..28).map(left)));
         // Writers stay, and so do the latest sixteen departures.

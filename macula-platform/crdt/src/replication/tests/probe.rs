@@ -35,7 +35,7 @@ pub(super) const START: u64 = 10;
 pub(super) const STEP_MS: u64 = 200;
 pub(super) const COLLECT_MS: u64 = 1_000;
 pub(super) const WITHIN_MS: u64 = 6_000;
-pub(super) const WITHIN: Duration = Config::ms(WITHIN_MS);
+pub(super) const WITHIN: Duration = Duration::from_millis(WITHIN_MS);
 pub(super) const WALL: Duration = Duration::from_secs(1_000);
 
 /// Returns settings under which no regular anti-entropy session interferes with a test.
@@ -258,7 +258,7 @@ impl Probe {
     }
 
     pub(super) fn pass(&mut self, ms: u64) {
-        let end = self.now + Config::ms(ms);
+        let end = self.now + Duration::from_millis(ms);
         while let Some((at, _)) = self.replica.poll_timeout().filter(|(at, _)| *at <= end) {
             self.now = self.now.max(at);
             self.replica.handle_timeout(self.now);

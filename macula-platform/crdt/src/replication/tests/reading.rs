@@ -1,8 +1,9 @@
 //! Operations that wait for members: the first load, reads, and writes that change nothing.
 
+use macula_core::settings::ms;
+
 use super::probe::{NODE, Probe, STEP_MS, WITHIN, dots, increment, settings, writer};
 use crate::bucket::Bucket;
-use crate::config::Config;
 use crate::replication::message::{KeyStates, Message};
 use crate::replication::{ConsistencyLevel, Event, RememberedMembers, UpdateFailure};
 
@@ -34,7 +35,7 @@ fn load_stops_waiting_for_silent_node_only_with_data_of_synced_member() {
         if has_synced {
             probe.confirm(2);
         }
-        probe.event(Event::Load { ticket: 1, within: Config::ms(900) });
+        probe.event(Event::Load { ticket: 1, within: ms(900) });
         assert_eq!(probe.result_after(ms), result);
     }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::machine::Machine as _;
 use macula_core::replica::ReplicaId;
+use macula_core::settings::ms;
 
 use crate::bucket::put_state;
 use crate::codec::{Decoder, Encoder, VERSION};
@@ -279,7 +280,7 @@ fn leaving_replica_repeats_its_notice_and_answers_no_reads() {
     let session = pair.initiate();
     pair.say(&Message::Equal { session });
     assert_eq!(pair.say(&Message::Read { read: 1, key: "a".into(), digests: Vec::new() }), []);
-    pair.own.handle_timeout(pair.now + Config::ms(Config::default().step_ms));
+    pair.own.handle_timeout(pair.now + ms(Config::default().step_ms));
     assert!(pair.sent().iter().any(|message| matches!(message, Message::Members { .. })));
 }
 

@@ -13,10 +13,10 @@ use x509_parser::time::ASN1Time;
 use super::node_id::{NodeId, Signature};
 
 /// The longest certificate, in bytes.
-const DER_LEN_MAX: usize = 64 * 1024;
+pub(super) const DER_LEN_MAX: usize = 64 * 1024;
 
 /// Maximum number of certificates in a bundle.
-const BUNDLE_LEN_MAX: usize = 64;
+pub(super) const BUNDLE_LEN_MAX: usize = 64;
 
 /// PEM label of a certificate.
 const LABEL: &str = "CERTIFICATE";

@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 const SHORT_LEN: usize = 10;
 
 /// Number of characters in a node id.
-const TEXT_LEN: usize = 52;
+pub(super) const TEXT_LEN: usize = 52;
 
 /// Base32 (RFC 4648) in lower case and without padding.
 static BASE32: LazyLock<Encoding> = LazyLock::new(|| {

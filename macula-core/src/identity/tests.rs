@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
+use super::certificate::{BUNDLE_LEN_MAX, DER_LEN_MAX};
 use super::file::{
     FileError, create_private_folder, read_key, read_public, write_public, write_secret,
 };
 #[cfg(unix)]
 use super::file::{replace_key, write_key, write_private};
+use super::node_id::TEXT_LEN;
 use super::*;
 use crate::wire::{Limits, from_body, to_body};
 
@@ -51,7 +53,7 @@ impl Drop for Folder {
 fn node_id_round_trips_through_text_json_and_binary() {
     let node = key(1).node_id();
     let text = node.to_string();
-    assert_eq!(text.len(), 52);
+    assert_eq!(text.len(), TEXT_LEN);
     assert_eq!(text.parse(), Ok(node));
     assert!(text.starts_with(&node.short()) && node.short().len() == 10);
     assert_eq!(
@@ -67,7 +69,7 @@ fn node_id_round_trips_through_text_json_and_binary() {
 fn node_id_refuses_invalid_text_and_weak_keys() {
     let parse = |text: &str| text.parse::<NodeId>().unwrap_err();
     assert_eq!(parse("abc"), InvalidNodeId::Length(3));
-    assert_eq!(parse(&"A".repeat(52)), InvalidNodeId::Character { position: 1 });
+    assert_eq!(parse(&"A".repeat(TEXT_LEN)), InvalidNodeId::Character { position: 1 });
     // The neutral element: every signature of it is good.
     assert_eq!(NodeId::from_bytes([0; 32]).unwrap_err(), InvalidNodeId::Key);
     let mut one = [0; 32];
@@ -221,7 +223,7 @@ fn pem_bundle_accepts_only_certificates_up_to_limit() {
     );
     let with_key = format!("{one}{}", *key(1).to_pem());
     assert!(matches!(Certificate::read_pem_bundle(&with_key), Err(MalformedCertificate::Pem(_))));
-    let many = one.repeat(65);
+    let many = one.repeat(BUNDLE_LEN_MAX + 1);
     let refused = Certificate::read_pem_bundle(&many).unwrap_err();
     assert_eq!(refused.to_string(), "65 certificates exceed the limit of 64");
 }
@@ -450,8 +452,8 @@ fn identity_errors_keep_reason_of_library() {
 
 #[test]
 fn certificate_is_refused_above_maximum_length() {
-    assert_eq!(Certificate::from_der(vec![0; 65_536]).unwrap().der().len(), 65_536);
-    let refused = Certificate::from_der(vec![0; 65_537]).unwrap_err();
+    assert_eq!(Certificate::from_der(vec![0; DER_LEN_MAX]).unwrap().der().len(), DER_LEN_MAX);
+    let refused = Certificate::from_der(vec![0; DER_LEN_MAX + 1]).unwrap_err();
     assert_eq!(refused.to_string(), "65537 bytes exceed the limit of 65536");
 }
 

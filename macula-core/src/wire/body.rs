@@ -17,7 +17,7 @@ use crate::escape::is_hidden;
 const BODY_LEN_USUAL: usize = 256;
 
 /// Maximum length of the text of a decoding error, in characters.
-const REASON_CHARS_MAX: usize = 256;
+pub(super) const REASON_CHARS_MAX: usize = 256;
 
 /// Destination of encoded bytes.
 ///

@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_bytes::ByteBuf;
 
+use super::body::REASON_CHARS_MAX;
 use super::*;
 
 /// A type before it gained a field.
@@ -212,9 +213,9 @@ fn decode_error_limits_length_and_escapes_control_characters() {
             (from_body::<Old>(&body, &limits), from_body::<Choice>(&body, &limits));
         for refused in [escaped.map(drop), plain.map(drop)] {
             let Err(BodyError::Invalid(why)) = refused else { panic!("{refused:?}") };
-            assert_eq!(why.chars().count(), 256, "{} bytes", why.len());
+            assert_eq!(why.chars().count(), REASON_CHARS_MAX, "{} bytes", why.len());
             assert!(!why.contains(char::is_control), "{why:?}");
-            assert!(why.capacity() <= 1024, "{} bytes", why.capacity());
+            assert!(why.capacity() <= 4 * REASON_CHARS_MAX, "{} bytes", why.capacity());
         }
     }
     let refused = from_body::<Choice>(b"\xa3Odd", &limits).unwrap_err();

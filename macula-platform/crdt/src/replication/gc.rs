@@ -40,7 +40,7 @@ use stability::{Stability, SurveyReport, SurveyRound};
 pub(super) const KEYS_MAX: usize = 512;
 
 /// Pause between two scans, in milliseconds.
-const SCAN_PAUSE_MS: u64 = 5;
+pub(super) const SCAN_PAUSE_MS: u64 = 5;
 
 impl Replica {
     /// Returns `true` if this member runs the surveys.

@@ -26,7 +26,7 @@ use reports::share;
 
 /// Maximum increase of an entry's version by the report of another member. Versions grow by one,
 /// and could be exhausted otherwise.
-const VERSION_STEP_MAX: u64 = 1 << 32;
+pub(super) const VERSION_STEP_MAX: u64 = 1 << 32;
 
 impl Replica {
     /// Returns the entries of a member's table that this replica accepts.

@@ -18,7 +18,7 @@ use super::replica::{Replica, Timer};
 use crate::codec::{Encoder, hash};
 
 /// Maximum delay of the anti-entropy session with a member that has just connected.
-const SYNC_SOON_MS: u64 = 30;
+pub(super) const SYNC_SOON_MS: u64 = 30;
 
 /// Pause before the next hello message to a node that does not hold the bucket, as a multiple of
 /// the maximum interval.

@@ -9,6 +9,7 @@ use crate::config::Config;
 use crate::context::DotSet;
 use crate::replication::Event;
 use crate::replication::anti_entropy::riblt::{Sketch, Symbol};
+use crate::replication::membership::SYNC_SOON_MS;
 use crate::replication::message::{KeyStates, Message, SymbolRange};
 use crate::replication::replica::Timer;
 
@@ -39,10 +40,10 @@ fn differing_hello_starts_session_soon_unless_difference_is_gone() {
     let mut probe = Probe::connected(&[2]);
     probe.hello_with(2, false, 0);
     probe.confirm(2);
-    probe.pass(30);
+    probe.pass(SYNC_SOON_MS);
     probe.expect("Open", &[]);
     probe.hello_with(2, false, 0);
-    probe.pass(30);
+    probe.pass(SYNC_SOON_MS);
     probe.expect("Open", &[2]);
 }
 
@@ -213,7 +214,7 @@ fn repeated_refusals_pause_sessions_until_member_reconnects() {
     assert_eq!(probe.replica.peers[&2].pause_end(), None);
     probe.reach(&[2]);
     probe.hello(2);
-    probe.pass(30);
+    probe.pass(SYNC_SOON_MS);
     probe.expect("Open", &[2]);
 }
 

@@ -8,6 +8,7 @@ use super::probe::{
     writer,
 };
 use crate::config::Config;
+use crate::replication::member_reports::VERSION_STEP_MAX;
 use crate::replication::message::Message;
 use crate::replication::{Event, MemberEviction, RememberedMembers};
 
@@ -85,7 +86,7 @@ fn restricted_member_may_leave_and_report_eviction_of_disconnected_member() {
 #[test]
 fn reported_version_is_accepted_up_to_maximum_step() {
     let mut probe = Probe::connected(&[2, 3]);
-    for (step, members) in [((1 << 32) + 1, 3), (1 << 32, 2)] {
+    for (step, members) in [(VERSION_STEP_MAX + 1, 3), (VERSION_STEP_MAX, 2)] {
         probe.report_members(2, &[(3, evicted(1 + step))]);
         assert_eq!(probe.replica.members().len(), members);
     }

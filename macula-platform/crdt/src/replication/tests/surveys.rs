@@ -8,6 +8,7 @@ use super::probe::{
 use crate::context::DotSet;
 use crate::replication::Event;
 use crate::replication::gc::epoch::{GcGeneration, GcRound};
+use crate::replication::gc::{KEYS_MAX, SCAN_PAUSE_MS};
 use crate::replication::message::Message;
 use crate::replication::replica::Timer;
 
@@ -155,9 +156,9 @@ fn compaction_folds_counts_of_restarted_and_departed_nodes_but_not_of_evicted_on
 #[test]
 fn compaction_pauses_after_full_batch_and_ends_when_another_member_is_first() {
     let mut probe = Probe::connected(&[]);
-    (0..512).for_each(|key| probe.write(&key.to_string()));
+    (0..KEYS_MAX).for_each(|key| probe.write(&key.to_string()));
     probe.fire(Timer::Survey);
-    assert_eq!(probe.due(Timer::Compact), Some(5));
+    assert_eq!(probe.due(Timer::Compact), Some(SCAN_PAUSE_MS));
     probe.hello(2);
     assert_eq!(probe.due(Timer::Compact), None);
 }

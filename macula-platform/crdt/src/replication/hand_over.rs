@@ -7,7 +7,6 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-
 use macula_core::settings::ms;
 
 use super::api::Output;

@@ -1,6 +1,6 @@
 //! Operations that wait for members: the first load, reads, and writes that change nothing.
 
-use macula_core::settings::ms;
+use std::time::Duration;
 
 use super::probe::{NODE, Probe, STEP_MS, WITHIN, dots, increment, settings, writer};
 use crate::bucket::Bucket;
@@ -35,7 +35,7 @@ fn load_stops_waiting_for_silent_node_only_with_data_of_synced_member() {
         if has_synced {
             probe.confirm(2);
         }
-        probe.event(Event::Load { ticket: 1, within: ms(900) });
+        probe.event(Event::Load { ticket: 1, within: Duration::from_millis(900) });
         assert_eq!(probe.result_after(ms), result);
     }
 }

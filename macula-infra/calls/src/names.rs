@@ -23,7 +23,6 @@ pub use error::{LocateError, NODES_MAX};
 pub use handle::NamedHandle;
 pub use proto::balance::Balance;
 
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -39,8 +38,8 @@ use macula_infra_discovery::registration::RegisteredNames;
 use parking_lot::Mutex;
 
 use crate::remote::{
-    CallContext, CallError, DEFAULT_TIMEOUT, Headers, OutboundCall, Remote, Unavailability,
-    as_procedure, is_peer_draining,
+    CallContext, CallError, DEFAULT_TIMEOUT, OutboundCall, Remote, Unavailability, as_procedure,
+    is_peer_draining,
 };
 use caller::{ProviderSearch, ProviderShortage};
 use found::{CachedNodes, FoundNodes, FoundReceiver, Freshness, NameLookup, ResolverCache};
@@ -69,15 +68,6 @@ struct Shared {
     found: Mutex<ResolverCache>,
     /// Last name for whose publication a provider has waited in vain, and the end of that wait.
     stalled: Mutex<Option<(Arc<str>, Instant)>>,
-}
-
-/// Request to a node that serves a name.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct NamedRequest<'a> {
-    pub(crate) name: &'a Arc<str>,
-    pub(crate) headers: &'a Headers,
-    pub(crate) body: &'a Bytes,
-    pub(crate) deadline: Instant,
 }
 
 impl Resolver {
@@ -286,17 +276,16 @@ impl Resolver {
         &self,
         node: NodeId,
         left: usize,
-        request: &NamedRequest<'_>,
+        target: &CallTarget,
+        body: &Bytes,
     ) -> Result<Bytes, CallError> {
         let call = async {
-            self.connected(node, left, request.name, request.deadline).await?;
-            let timeout = request.deadline.saturating_duration_since(TokioClock.now());
-            let call = OutboundCall::new(self.remote(node), Arc::clone(request.name), timeout);
-            OutboundCall { headers: request.headers.clone(), ..call }
-                .send(request.body.clone())
-                .await
+            self.connected(node, left, target).await?;
+            let timeout = target.deadline.saturating_duration_since(TokioClock.now());
+            let call = OutboundCall::new(self.remote(node), Arc::clone(&target.name), timeout);
+            OutboundCall { headers: target.headers.clone(), ..call }.send(body.clone()).await
         };
-        call.await.inspect_err(|error| self.invalidate_on(request.name, node, error))
+        call.await.inspect_err(|error| self.invalidate_on(&target.name, node, error))
     }
 
     /// Connects to a node that may serve a name, of `left` that can be tried. Each gets an equal
@@ -305,24 +294,23 @@ impl Resolver {
         &self,
         node: NodeId,
         left: usize,
-        name: &str,
-        deadline: Instant,
+        target: &CallTarget,
     ) -> Result<(), CallError> {
         let calling = &self.0.calling;
         if node == calling.node() {
             return Ok(());
         }
         let parts = u32::try_from(left.max(1)).unwrap_or(u32::MAX);
-        let timeout = deadline.saturating_duration_since(TokioClock.now()) / parts;
+        let timeout = target.deadline.saturating_duration_since(TokioClock.now()) / parts;
         let Ok(connected) = tokio::time::timeout(timeout, calling.link(node)).await else {
             let reason =
                 format!("no connection to {} within {}", node.short(), format_duration(timeout));
             return Err(CallError::Unavailable(Unavailability::Unreachable(reason)));
         };
         let connected = connected?;
-        calling.served.may_serve(connected.link().peer(), name)?;
+        calling.served.may_serve(connected.link().peer(), &target.name)?;
         if is_peer_draining(connected.link()) {
-            return Err(CallError::Unavailable(Unavailability::NotServed(name.to_owned())));
+            return Err(CallError::Unavailable(Unavailability::NotServed(target.name.to_string())));
         }
         Ok(())
     }

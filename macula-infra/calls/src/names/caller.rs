@@ -17,10 +17,11 @@ use super::found::{Freshness, TTL};
 use super::proto::attempts::{AttemptResult, CallAttempts, CallPlan, CallStep};
 use super::proto::balance::Balance;
 use super::proto::load_balancer::{CandidateProvider, LoadBalancer, SelectError};
-use super::{NamedRequest, RECENT, Resolver, allows_failover, metrics, slow_directory};
+use super::{RECENT, Resolver, allows_failover, metrics, slow_directory};
 use crate::remote::{CallError, Headers, Interruption, Unavailability, as_procedure, inherited};
 
 /// Name and deadline of a call.
+#[derive(Clone)]
 pub(crate) struct CallTarget {
     pub(crate) name: Arc<str>,
     pub(crate) headers: Headers,
@@ -81,9 +82,8 @@ impl<'a> NamedCall<'a> {
     pub(crate) fn request(self, body: &'a Bytes) -> BoxFuture<'a, Result<Bytes, CallError>> {
         // Boxed, so that programs do not compile it again.
         Box::pin(async move {
-            let CallTarget { name, headers, deadline, .. } = self.target;
-            let request = NamedRequest { name, headers, body, deadline: *deadline };
-            self.run(|node, left| Box::pin(self.names.call_node(node, left, &request))).await
+            self.run(|node, left| Box::pin(self.names.call_node(node, left, self.target, body)))
+                .await
         })
     }
 

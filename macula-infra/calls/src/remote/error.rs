@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use macula_core::identity::NodeId;
 use macula_core::topic::InvalidTopic;
 use macula_infra_peers::pool::ConnectError;
 use macula_infra_transport::lane::SendFrameError;
@@ -213,6 +214,12 @@ impl CallError {
     pub fn too_large(what: &'static str, len: usize, max: usize) -> Self {
         let wide = |of| u64::try_from(of).unwrap_or(u64::MAX);
         Self::TooLarge { what, len: wide(len), max: wide(max) }
+    }
+
+    /// Returns the error for a connection without capacity. Nothing was sent.
+    pub(crate) fn queue_full(node: NodeId) -> Self {
+        let reason = format!("the send queue to {} is full, and nothing was sent", node.short());
+        Self::Refused(CallRefusal::Busy(reason))
     }
 
     /// Returns the error for a request that was not sent, because its connection had ended.

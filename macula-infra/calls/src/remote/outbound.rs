@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::context::{inherited, nested_depth};
-use super::error::{CallError, CallRefusal, Interruption, Unavailability};
+use super::error::{CallError, Interruption, Unavailability};
 use super::headers::{Headers, TRACEPARENT};
 use super::node::Remote;
 use super::reply::{CallResponseSink, Encodes, InboundCall, InboundCallParts, encode_response};
@@ -236,7 +236,7 @@ impl PendingRemoteRequest<'_> {
             None
         } else {
             let sent = tokio::time::timeout_at(deadline, Box::pin(self.send(&body))).await;
-            sent.unwrap_or_else(|_elapsed| Err(self.busy()))?
+            sent.map_err(|_elapsed| CallError::queue_full(self.guard.link().node()))??
         };
         self.is_open = true;
         let response =
@@ -268,13 +268,13 @@ impl PendingRemoteRequest<'_> {
                 Err(SendFrameError::Full { .. }) if waits_for_capacity => {
                     link.lane(Lane::Rpc).room().await;
                 }
-                Err(SendFrameError::Full { .. }) => return Err(self.busy()),
+                Err(SendFrameError::Full { .. }) => return Err(CallError::queue_full(link.node())),
                 Err(SendFrameError::Encode(EncodeError::TooLong { .. })) => break,
                 Err(error) => return Err(error.into()),
             }
         }
         if !waits_for_capacity && !link.bulks().is_free() {
-            return Err(self.busy());
+            return Err(CallError::queue_full(link.node()));
         }
         link.bulks().open().await.map(Some).map_err(|closed| CallError::unsent(&closed))
     }
@@ -316,13 +316,6 @@ impl PendingRemoteRequest<'_> {
             }
         }
         response.await.unwrap_or_else(|_closed| Err(lost(link)))
-    }
-
-    /// Returns the error for a connection without capacity. Nothing was sent.
-    fn busy(&self) -> CallError {
-        let node = self.guard.link().node().short();
-        let reason = format!("the send queue to {node} is full, and nothing was sent");
-        CallError::Refused(CallRefusal::Busy(reason))
     }
 }
 

@@ -8,7 +8,7 @@ use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt as _};
 use macula_core::identity::NodeId;
 use serde::de::DeserializeOwned;
 
-use crate::names::{CallTarget, LocateError, NamedRequest, Resolver};
+use crate::names::{CallTarget, LocateError, Resolver};
 use crate::remote::{CallError, Unavailability, decode};
 
 /// Responses of all providers of a procedure, in the order of their arrival. Dropping it cancels
@@ -37,15 +37,9 @@ impl<R> Broadcast<R> {
             let not_found = lookup_error.map(|error| Unavailability::NotFound(error.to_string()));
             return Err(CallError::Unavailable(not_found.unwrap_or_else(|| target.no_provider())));
         }
-        let CallTarget { name, headers, deadline, .. } = target;
         let call = |node: NodeId| -> BoxFuture<'static, _> {
-            let (names, body) = (names.clone(), body.clone());
-            let (name, headers) = (name.clone(), headers.clone());
-            Box::pin(async move {
-                let request =
-                    NamedRequest { name: &name, headers: &headers, body: &body, deadline };
-                (node, names.call_node(node, 1, &request).await)
-            })
+            let (names, target, body) = (names.clone(), target.clone(), body.clone());
+            Box::pin(async move { (node, names.call_node(node, 1, &target, &body).await) })
         };
         let responses = providers.into_iter().map(|provider| call(provider.node)).collect();
         let lookup_error = lookup_error.filter(|_| !names.is_alone());

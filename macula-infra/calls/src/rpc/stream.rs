@@ -42,9 +42,7 @@ use super::options::{CallOptions, Options};
 #[doc(hidden)]
 pub use super::proto::flow::{CreditGrant, WINDOW};
 use crate::names::{CallPolicy, CallTarget, NamedCall, Resolver};
-use crate::remote::{
-    CallError, CallHandler, CallRefusal, Context, decode, nested_depth, respond, send_frame,
-};
+use crate::remote::{CallError, CallHandler, Context, decode, nested_depth, respond, send_frame};
 use endpoint::{ItemSendError, StreamEndpoint, StreamTimeouts, StreamTransport};
 pub use session::StreamService;
 use session::{ConnectionStreams, InboundStreamRequest, OutboundStreamGuard};
@@ -275,11 +273,7 @@ async fn open_at(
     let opening = async {
         let requesting = request(names, target, node, left);
         let requested = tokio::time::timeout_at(target.deadline.into(), requesting).await;
-        let (sender, receiver) = requested.unwrap_or_else(|_elapsed| {
-            let reason =
-                format!("the send queue to {} is full, and nothing was sent", node.short());
-            Err(CallError::Refused(CallRefusal::Busy(reason)))
-        })?;
+        let (sender, receiver) = requested.map_err(|_elapsed| CallError::queue_full(node))??;
         let endpoint = &sender.half.endpoint;
         let accepted = tokio::time::timeout_at(target.deadline.into(), endpoint.accepted()).await;
         accepted.unwrap_or(Err(CallError::TimedOut { within: target.timeout }))?;
@@ -308,7 +302,7 @@ async fn request(
             .submit(&context.served, &target.name);
         return Ok(halves(&opener, None));
     }
-    names.connected(node, left, &target.name, target.deadline).await?;
+    names.connected(node, left, target).await?;
     let guard = context.link(node).await?;
     let link = Arc::clone(guard.link());
     let unsupported = || CallError::Unsupported("streams".to_owned());

@@ -73,15 +73,13 @@ impl Breaker {
 
     /// A probe begins.
     pub(crate) const fn probe(&mut self) {
-        *self = match *self {
+        match self {
             Self::Open { openings, .. } => {
-                Self::HalfOpen { is_probing: true, successes: 0, openings }
+                *self = Self::HalfOpen { is_probing: true, successes: 0, openings: *openings };
             }
-            Self::HalfOpen { successes, openings, .. } => {
-                Self::HalfOpen { is_probing: true, successes, openings }
-            }
-            Self::Closed { failures } => Self::Closed { failures },
-        };
+            Self::HalfOpen { is_probing, .. } => *is_probing = true,
+            Self::Closed { .. } => {}
+        }
     }
 
     /// A call has succeeded. What began before the circuit was opened does not count.

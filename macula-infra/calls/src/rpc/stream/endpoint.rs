@@ -451,8 +451,6 @@ impl StreamEndpoint {
         }
         loop {
             let changed = self.changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
             let result = poll(&mut self.side.lock());
             if let Some(result) = result {
                 return result;

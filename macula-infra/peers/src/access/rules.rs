@@ -230,10 +230,7 @@ impl RuleSet {
     /// Returns true if some nodes may not call a name.
     pub(super) fn restricts_calls_of(&self, name: ProtectedResource<'_>) -> bool {
         let denies = |rule: &PermissionRule| {
-            rule.effect == RuleEffect::Deny
-                && rule.matches_calls()
-                && (rule.names.is_empty()
-                    || rule.names.iter().any(|pattern| pattern.meets(name.segments())))
+            rule.effect == RuleEffect::Deny && rule.matches_request(Action::Call, name)
         };
         self.default == RuleEffect::Deny || self.rules.iter().any(denies)
     }

@@ -148,8 +148,6 @@ impl ConnectionRegistry {
             let mut input = Some(input);
             loop {
                 let attached = self.attached.notified();
-                tokio::pin!(attached);
-                attached.as_mut().enable();
                 if let Some(requested) = self.try_request(id, &mut input) {
                     return requested;
                 }

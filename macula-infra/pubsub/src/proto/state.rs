@@ -49,7 +49,7 @@ pub(crate) const OTHER_REALM: &str = "the node belongs to another realm";
 const SESSIONS_MAX: usize = 8_192;
 
 /// Timer of the state machine.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
     /// Next hello or interest request to a node.
     Retry(NodeId),
@@ -239,6 +239,13 @@ impl PubSubState {
 
     fn send(&mut self, to: NodeId, session: SessionId, message: SessionMessage) {
         self.out.push_back(Output::Send { to, session, message });
+    }
+
+    /// Sets a timer, unless it is running.
+    fn start_timer(&mut self, timer: Timer, at: Instant) {
+        if self.timers.get(timer).is_none() {
+            self.timers.set(timer, at);
+        }
     }
 
     /// Schedules a flush once all current inputs are processed.

@@ -533,14 +533,8 @@ impl LocalSubscription {
             return Some(DeliveryFailure::Slow);
         }
         let event = Event::Message(Message {
-            topic: message.topic,
-            payload: message.payload,
-            publisher: origin.publisher,
-            life: origin.incarnation.node,
-            sequence: message.sequence,
-            qos: origin.flow.qos(),
-            priority: origin.flow.priority(),
             is_replayed: message.target.only.is_some(),
+            ..origin.message(message.topic, message.payload, message.sequence)
         });
         self.emit(EventRun::from(event).with_ticket(ticket), events);
         None

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
 
-use super::super::super::message::{DeadLetter, DeliveryOutcome, DropReason, Message};
+use super::super::super::message::{DeadLetter, DeliveryOutcome, DropReason};
 use super::super::api::Output;
 use super::super::flow::QueuedDelivery;
 use super::super::message::{DeliveryFailure, DeliveryTarget, InterestKey};
@@ -145,16 +145,9 @@ impl PubSubState {
     fn give_up(&mut self, delivery: QueuedDelivery, outcome: DeliveryOutcome) {
         if let DeliveryOutcome::Dropped(reason) = outcome {
             let stored = &delivery.run.stored;
-            let message = Message {
-                topic: stored.topic.clone(),
-                payload: stored.payload.clone(),
-                publisher: self.identity.node,
-                life: self.incarnation.node,
-                sequence: stored.sequence,
-                qos: stored.qos,
-                priority: stored.priority,
-                is_replayed: false,
-            };
+            let origin = self.local_origin(stored.flow());
+            let message =
+                origin.message(stored.topic.clone(), stored.payload.clone(), stored.sequence);
             let group = delivery.target.groups.first().map(|group| group.to_string());
             self.out.push_back(Output::DeadLetter(Box::new(DeadLetter { message, group, reason })));
         }

@@ -89,9 +89,7 @@ impl PubSubState {
             return;
         }
         self.is_drained = self.receivers.values().all(|of| !of.is_unconfirmed() && !of.has_more());
-        if self.timers.get(Timer::Drained).is_none() {
-            self.timers.set(Timer::Drained, now + CONFIRM_TIMEOUT);
-        }
+        self.start_timer(Timer::Drained, now + CONFIRM_TIMEOUT);
     }
 
     /// Returns `true` once a node that stops has nothing more to hand over.

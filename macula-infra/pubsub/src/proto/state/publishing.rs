@@ -200,9 +200,7 @@ impl PubSubState {
 
     /// Schedules the search for expired messages.
     pub(super) fn expire_soon(&mut self, now: Instant) {
-        if self.timers.get(Timer::Expire).is_none() {
-            self.timers.set(Timer::Expire, now + EXPIRE_INTERVAL);
-        }
+        self.start_timer(Timer::Expire, now + EXPIRE_INTERVAL);
     }
 
     /// Ends waiting messages that have expired.

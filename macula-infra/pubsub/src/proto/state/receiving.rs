@@ -236,13 +236,7 @@ impl PubSubState {
         if at_once || unreported >= REPORT_AT {
             self.report_at_once(now, node);
         } else {
-            self.report_after(now, node, REPORT_DELAY);
-        }
-    }
-
-    fn report_after(&mut self, now: Instant, node: NodeId, delay: Duration) {
-        if self.timers.get(Timer::Report(node)).is_none() {
-            self.timers.set(Timer::Report(node), now + delay);
+            self.start_timer(Timer::Report(node), now + REPORT_DELAY);
         }
     }
 
@@ -275,7 +269,7 @@ impl PubSubState {
         let receiver = self.receivers.get_mut(&to);
         if let Some(receiver) = receiver.filter(|receiver| receiver.session == session) {
             receiver.resend_report();
-            self.report_after(now, to, REPORT_RETRY_DELAY);
+            self.start_timer(Timer::Report(to), now + REPORT_RETRY_DELAY);
         }
     }
 
@@ -286,7 +280,7 @@ impl PubSubState {
         let receiver = self.receivers.get_mut(&to);
         if let Some(receiver) = receiver.filter(|receiver| receiver.session == session) {
             receiver.has_unsent = true;
-            self.report_after(now, to, REPORT_RETRY_DELAY);
+            self.start_timer(Timer::Report(to), now + REPORT_RETRY_DELAY);
         }
     }
 

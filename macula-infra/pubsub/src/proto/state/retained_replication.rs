@@ -57,9 +57,7 @@ impl PubSubState {
 
     fn value_changed(&mut self, now: Instant, topic: Topic, version: Version) {
         self.replicas.changed.insert(topic, version);
-        if self.timers.get(Timer::AnnounceValues).is_none() {
-            self.timers.set(Timer::AnnounceValues, now + ANNOUNCE_DELAY);
-        }
+        self.start_timer(Timer::AnnounceValues, now + ANNOUNCE_DELAY);
     }
 
     /// Notifies the other replicas of changed values.
@@ -280,8 +278,8 @@ impl PubSubState {
 
     /// Schedules the delivery of collected retained values.
     pub(super) fn deliver_collected_soon(&mut self, now: Instant) {
-        if self.subscribers.is_collecting() && self.timers.get(Timer::DeliverCollected).is_none() {
-            self.timers.set(Timer::DeliverCollected, now + DELIVER_INTERVAL);
+        if self.subscribers.is_collecting() {
+            self.start_timer(Timer::DeliverCollected, now + DELIVER_INTERVAL);
         }
     }
 }

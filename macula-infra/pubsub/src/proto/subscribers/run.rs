@@ -1,6 +1,5 @@
 //! Delivery of runs of messages. All messages of a run have the same recipients.
 
-use super::super::super::message::Message;
 use super::super::event_run::EventRun;
 use super::super::ids::{SubId, Ticket};
 use super::super::message::{DeliveryTarget, RoutedMessage};
@@ -63,18 +62,8 @@ impl LocalSubscription {
         ticket: Option<Ticket>,
         events: &mut SubscriberEvents,
     ) {
-        let first = Message {
-            topic: run.topic.clone(),
-            payload: run.payload.clone(),
-            publisher: origin.publisher,
-            life: origin.incarnation.node,
-            sequence: run.sequence,
-            qos: origin.flow.qos(),
-            priority: origin.flow.priority(),
-            is_replayed: false,
-        };
+        let first = origin.message(run.topic.clone(), run.payload.clone(), run.sequence);
         let run = EventRun::new(first, run.more.front(count.saturating_sub(1))).with_ticket(ticket);
-        self.spec.free = self.spec.free.saturating_sub(SubscriberCapacity::of_run(&run));
-        events.entry(self.id).or_default().push(run);
+        self.emit(run, events);
     }
 }

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use macula_core::identity::NodeId;
+use macula_core::topic::Topic;
 
-use super::super::super::message::{Event, Gap, Qos, Replay};
+use super::super::super::message::{Event, Gap, Message, Qos, Replay};
 use super::super::event_run::EventRun;
 use super::super::ids::{FLOWS, FlowId, PublisherIncarnation, SubId, Ticket};
 use super::super::message::{DeliveryFailure, InterestKey, ReplayRequest, RoutedMessage};
@@ -133,6 +135,15 @@ pub(crate) struct MessageOrigin {
     pub(crate) publisher: NodeId,
     pub(crate) incarnation: PublisherIncarnation,
     pub(crate) flow: FlowId,
+}
+
+impl MessageOrigin {
+    /// Returns a live message of this publisher and flow, as a subscriber reads it.
+    pub(crate) fn message(self, topic: Topic, payload: Bytes, sequence: u64) -> Message {
+        let Self { publisher, incarnation, flow } = self;
+        let (life, qos, priority) = (incarnation.node, flow.qos(), flow.priority());
+        Message { topic, payload, publisher, life, sequence, qos, priority, is_replayed: false }
+    }
 }
 
 /// Result of delivering a message.

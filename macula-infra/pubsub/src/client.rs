@@ -7,12 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
-use macula_core::network::NameStore;
 use macula_core::topic::{InvalidTopic, Pattern, Topic};
 use macula_infra_calls::remote::{Context, TRACEPARENT};
 use macula_infra_calls::trace;
 use macula_infra_discovery::registration::RegisteredNames;
-use macula_infra_peers::access::{Action, Authorizer, Forbidden, ProtectedResource};
+use macula_infra_peers::access::{Action, Forbidden, ProtectedResource};
 use tracing::{Instrument as _, Span};
 
 use super::error::{PublishError, SubscribeError};
@@ -20,11 +19,10 @@ use super::message::{
     DeadLetter, DeliveryReport, GROUP_LEN_MAX, PAYLOAD_LEN_MAX, PublishOptions, PublishOutcome,
     Qos, SubscribeOptions, SubscriberUncertainty,
 };
-use super::proto::Config;
 use super::proto::api::{Input, PublishRequest, ReceivedJob};
 use super::proto::ids::SubId;
 use super::publisher::{TOPICS_MAX, TopicPublisher, TryPublishError};
-use super::shared::{Shared, SubscriberHost};
+use super::shared::Shared;
 use super::subscriber::SubscriberState;
 use super::subscription::Subscription;
 
@@ -61,18 +59,6 @@ pub struct PubSub(pub(super) Arc<Shared>);
 /// Methods for the node's own components.
 #[doc(hidden)]
 impl PubSub {
-    /// Creates the pub/sub of a node. Subscriptions are announced and found in `directory`.
-    pub fn new(
-        node: NodeId,
-        realm: [u8; 32],
-        access: Authorizer,
-        directory: Arc<dyn NameStore>,
-        config: Config,
-        host: SubscriberHost,
-    ) -> Self {
-        Self(Arc::new(Shared::new(node, realm, access, directory, config, host)))
-    }
-
     /// Prepares the stop of the node, for two seconds at most. The node leaves its queue groups,
     /// gives back their queued messages, and sends all that it has published.
     pub async fn leave(&self) {

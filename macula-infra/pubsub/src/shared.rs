@@ -18,6 +18,7 @@ use macula_infra_peers::access::Authorizer;
 use macula_infra_peers::actor_inbox::ActorSender;
 use parking_lot::Mutex;
 
+use super::client::PubSub;
 use super::message::DeadLetter;
 use super::metrics;
 use super::proto::Config;
@@ -103,8 +104,10 @@ pub(super) struct Shared {
     pub(super) payloads: ::metrics::Histogram,
 }
 
-impl Shared {
-    pub(super) fn new(
+#[doc(hidden)]
+impl PubSub {
+    /// Creates the pub/sub of a node. Subscriptions are announced and found in `directory`.
+    pub fn new(
         node: NodeId,
         realm: [u8; 32],
         access: Authorizer,
@@ -131,7 +134,7 @@ impl Shared {
             current,
             |_| Bytes::new(),
         );
-        Self {
+        Self(Arc::new(Shared {
             node,
             realm,
             access,
@@ -154,9 +157,11 @@ impl Shared {
             dead_letters: Mutex::default(),
             has_handed_over: AtomicBool::new(false),
             payloads: ::metrics::histogram!(metrics::PAYLOAD),
-        }
+        }))
     }
+}
 
+impl Shared {
     /// Passes a receipt to the actor.
     pub(super) fn receipt(&self, receipt: ReaderReceipt) {
         let notify = || self.actor.send_unbounded(Input::Receipts { queue: self.receipts.clone() });

@@ -32,7 +32,7 @@ const BATCH_LEN: usize = 24 * 1024;
 const LONG_LEN: usize = 32 * 1024;
 
 /// Maximum number of topics with a pending gap notification: as many as a node publishes to.
-const MISSING_MAX: usize = 65_536;
+pub(crate) const MISSING_MAX: usize = 65_536;
 
 /// Maximum length of the unsettled messages of a flow: 64 MiB. Further messages wait.
 const UNSETTLED_LEN_MAX: usize = 64 << 20;

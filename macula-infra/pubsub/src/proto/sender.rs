@@ -28,7 +28,7 @@ const REPLAYS_MAX: usize = 65_536;
 
 /// Maximum number of replays that wait for capacity. Further ones are dropped. A hello then makes
 /// the other end repeat them.
-const REPLAYS_WAITING_MAX: usize = 1_024;
+pub(crate) const REPLAYS_WAITING_MAX: usize = 1_024;
 
 /// Initial delay before a hello is repeated.
 const RETRY_INITIAL: Duration = Duration::from_millis(100);

@@ -37,10 +37,15 @@ use super::sharding::PrefixShards;
 use super::subscribers::Subscribers;
 use super::topics::TopicTable;
 
-#[cfg(test)]
-pub(crate) use assigning::MOVES_MAX;
 pub(crate) use assigning::{RETRY_INITIAL, RETRY_MAX};
 use gaps::{AbsentSubscriber, KnownPublisher};
+#[cfg(test)]
+pub(crate) use {
+    assigning::{MOVES_MAX, VACANCIES_MAX},
+    gaps::TOPICS_MAX,
+    peers::{CRASHED_MAX, DEPARTED_MAX, REMOVED_MAX},
+    receiving::REPORT_AT,
+};
 
 /// Reason for refusing a node of another realm, for the node and for the audit log.
 pub(crate) const OTHER_REALM: &str = "the node belongs to another realm";

@@ -39,7 +39,7 @@ pub(crate) use spec::{
 };
 
 /// Number of interests in a prefix from which publishers get one pattern that covers new ones.
-const COVER_AT: usize = 1_024;
+pub(crate) const COVER_AT: usize = 1_024;
 
 /// Number of free quarters of a queue below which its subscription is short of capacity. With
 /// default limits, the rest holds all that one publisher's node may have queued and in flight when

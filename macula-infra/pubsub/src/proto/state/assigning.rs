@@ -42,7 +42,7 @@ pub(super) const VACANT_AFTER_NODE: Duration = Duration::from_secs(60);
 pub(super) const VACANT_AFTER_DROP: Duration = Duration::from_secs(10);
 
 /// Maximum number of patterns of vacant groups. Beyond it, the next vacancy ends early.
-const VACANCIES_MAX: usize = 4_096;
+pub(crate) const VACANCIES_MAX: usize = 4_096;
 
 impl PubSubState {
     /// Ends deliveries that their subscribers are done with. Failed jobs get another attempt.

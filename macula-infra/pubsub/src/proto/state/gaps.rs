@@ -23,7 +23,7 @@ use super::PubSubState;
 const NODES_MAX: usize = 8_192;
 
 /// Maximum number of remembered topics of a publisher.
-const TOPICS_MAX: usize = 1_024;
+pub(crate) const TOPICS_MAX: usize = 1_024;
 
 /// Subscriber's node whose session has ended although it has not left.
 #[derive(Debug, Default)]

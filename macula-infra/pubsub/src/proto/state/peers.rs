@@ -15,14 +15,14 @@ use super::{PubSubState, Timer};
 const CONNECTED_MAX: usize = 65_536;
 
 /// Maximum number of removed nodes whose subscriptions are remembered.
-const REMOVED_MAX: usize = 1_024;
+pub(crate) const REMOVED_MAX: usize = 1_024;
 
 /// Maximum number of remembered departed nodes. The directory names a departed node for some
 /// minutes.
-const DEPARTED_MAX: usize = 4_096;
+pub(crate) const DEPARTED_MAX: usize = 4_096;
 
 /// Maximum number of crashed nodes whose subscriptions are remembered.
-const CRASHED_MAX: usize = 256;
+pub(crate) const CRASHED_MAX: usize = 256;
 
 /// Maximum number of remembered patterns of each crashed node.
 const CRASHED_PATTERNS_MAX: usize = 1_024;

@@ -28,7 +28,7 @@ const REPORT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const PORTION_DELAY: Duration = Duration::from_millis(20);
 
 /// Number of processed entries after which a report is sent at once.
-const REPORT_AT: usize = 512;
+pub(crate) const REPORT_AT: usize = 512;
 
 /// Time without any message after which a publisher's session ends. Publishers probe far more often.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);

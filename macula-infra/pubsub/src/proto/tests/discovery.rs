@@ -5,6 +5,7 @@ use macula_core::identity::NodeId;
 use super::super::api::{Input, Output, TopicAudience};
 use super::super::ids::TopicId;
 use super::super::message::{InterestEntry, InterestState, SessionMessage};
+use super::super::state::{CRASHED_MAX, REMOVED_MAX};
 use super::scripted::{FEED, FIRST, Scripted, ask, hello, interest, many_nodes, peer};
 use super::world::ms;
 use crate::message::{PublishOptions, Replay, SubscriberUncertainty};
@@ -142,13 +143,13 @@ fn crashed_node_is_forgotten_after_one_hour() {
 
 #[test]
 fn node_limits_remembered_subscriptions_of_crashed_nodes() {
-    let (departed, removed_max, crashed_max) = (1_025, 1_024, 256);
+    let departed = REMOVED_MAX + 1;
     let mut node = Scripted::new();
     for crashed in many_nodes(departed) {
         node.handle(Input::Found { prefix: "feed".into(), nodes: Some(vec![crashed]) });
         node.handle(Input::Gone { node: crashed });
     }
-    assert_eq!(node.state.peer_entries(), departed + removed_max + crashed_max);
+    assert_eq!(node.state.peer_entries(), departed + REMOVED_MAX + CRASHED_MAX);
 }
 
 #[test]

@@ -6,6 +6,7 @@ use super::super::ids::{SubId, TopicId};
 use super::super::message::{
     DeliveryFailure, FlowReport, GROUPS_MAX, InterestEntry, InterestState, SessionMessage,
 };
+use super::super::state::VACANCIES_MAX;
 use super::super::subscribers::SubscriberCapacity;
 use super::scripted::{FEED, FIRST, SECOND, Scripted, flow_report, interest, peer};
 use super::world::ms;
@@ -164,7 +165,7 @@ fn publisher_limits_vacant_groups() {
     node.interests(peer(1), 2, (0..4_100).map(entry).collect());
     node.input(Input::Gone { node: peer(1) });
     node.open(TopicId(2), "jobs");
-    assert_eq!(node.audience.unwrap().vacant, 4_096);
+    assert_eq!(node.audience.unwrap().vacant, VACANCIES_MAX);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use macula_core::identity::NodeId;
 use super::super::api::{Input, UnsentMessage};
 use super::super::ids::{FlowId, SessionId, SubId};
 use super::super::message::{DeliveryTarget, FlowBatch, FlowEntry, SessionMessage};
+use super::super::state::REPORT_AT;
 use super::scripted::{
     FIRST, LAST, SECOND, Scripted, WORKERS, ask, flow, for_workers, hello, interest, peer, routed,
 };
@@ -41,7 +42,8 @@ fn gap_reasons(node: &Scripted) -> Vec<GapReason> {
 
 #[test]
 fn report_is_delayed_except_for_single_message_or_full_batch() {
-    for (messages, is_delayed) in [(1, false), (2, true), (511, true), (512, false)] {
+    let full = u64::try_from(REPORT_AT).unwrap();
+    for (messages, is_delayed) in [(1, false), (2, true), (full - 1, true), (full, false)] {
         let mut node = receiving(2_000, messages);
         if is_delayed {
             node.wait_silently(peer(1), 2);

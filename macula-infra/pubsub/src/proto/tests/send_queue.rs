@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use macula_core::clock::{Clock as _, TokioClock};
 
-use super::super::flow::{QueuedDelivery, SessionSendQueue};
+use super::super::flow::{MISSING_MAX, QueuedDelivery, SessionSendQueue};
 use super::super::message::{
     DeliveryFailure, DeliveryTarget, FlowEntry, FlowReceipt, FlowReceipts, FlowReport,
     MissingMessages, Window,
@@ -184,12 +184,12 @@ fn send_queue_merges_gaps_of_topic_with_latest_reason() {
 #[test]
 fn send_queue_drops_gap_of_last_topic_at_limit() {
     let mut queue = SessionSendQueue::new(flow());
-    for number in 0..=65_536 {
+    for number in 0..=MISSING_MAX {
         queue.add_missing(expired(&format!("t{number:05}"), 1));
     }
     let gaps = queue.take_missing();
-    assert_eq!(gaps.len(), 65_536);
-    assert_eq!(gaps.values().next_back(), Some(&expired("t65535", 1)));
+    assert_eq!(gaps.len(), MISSING_MAX);
+    assert_eq!(gaps.values().next_back(), Some(&expired(&format!("t{:05}", MISSING_MAX - 1), 1)));
 }
 
 #[test]

@@ -10,7 +10,7 @@ use super::super::message::InterestState::{Gone, Open, Paused};
 use super::super::message::{
     FlowReceipt, InterestEntry, InterestState, InterestUpdate, ReplayRequest, Window,
 };
-use super::super::sender::{SenderSession, SessionState};
+use super::super::sender::{REPLAYS_WAITING_MAX, SenderSession, SessionState};
 use super::scripted::{FIRST, flow, flow_report, interest};
 use super::send_queue::{BATCH_LEN, UNLIMITED, delivery, with_receipts};
 use super::world::ms;
@@ -162,11 +162,12 @@ fn sender_requests_interests_again_for_replay_of_unknown_pattern() {
 #[test]
 fn sender_serves_only_dropped_replay_when_requests_are_repeated() {
     let mut sender = session();
-    assert!((0..=1_024).all(|sub| !sender.queue_replay(replay(sub))));
+    let max = u64::try_from(REPLAYS_WAITING_MAX).unwrap();
+    assert!((0..=max).all(|sub| !sender.queue_replay(replay(sub))));
     assert!(!sender.take_dropped_replays());
-    assert_eq!(std::iter::from_fn(|| sender.next_replay()).count(), 1_024);
+    assert_eq!(std::iter::from_fn(|| sender.next_replay()).count(), REPLAYS_WAITING_MAX);
     assert_eq!([sender.take_dropped_replays(), sender.take_dropped_replays()], [true, false]);
     sender.queue_replay(replay(0));
-    sender.queue_replay(replay(1_024));
-    assert_eq!([sender.next_replay(), sender.next_replay()], [Some(replay(1_024)), None]);
+    sender.queue_replay(replay(max));
+    assert_eq!([sender.next_replay(), sender.next_replay()], [Some(replay(max)), None]);
 }

@@ -7,6 +7,7 @@ use super::super::message::{
     ReplayRequest, SessionMessage,
 };
 use super::super::retained::ReplicaMessage;
+use super::super::sender::REPLAYS_WAITING_MAX;
 use super::scripted::{
     FIRST, LAST, SECOND, Scripted, WORKERS, flow, flow_report, hello, interest, missing, peer,
 };
@@ -219,7 +220,8 @@ fn replay_sends_kept_messages_and_ends_in_each_flow() {
 
 #[test]
 fn publisher_greets_again_after_dropping_replay_requests() {
-    for (requests, greets) in [(1_024, false), (1_025, true)] {
+    let max = u64::try_from(REPLAYS_WAITING_MAX).unwrap();
+    for (requests, greets) in [(max, false), (max + 1, true)] {
         let mut node = Scripted::with_subscriber(None, 0);
         node.interests(peer(1), 2, Vec::new());
         let from = peer(1);

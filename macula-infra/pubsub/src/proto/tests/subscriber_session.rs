@@ -6,6 +6,7 @@ use super::super::config::ArchiveLimits;
 use super::super::ids::{SessionId, SubId};
 use super::super::message::{BATCH_ENTRIES_MAX, DeliveryTarget, SessionMessage};
 use super::super::retained::{ReplicaMessage, RetainedValue};
+use super::super::state::{DEPARTED_MAX, TOPICS_MAX};
 use super::scripted::{FIRST, LAST, SECOND, Scripted, interest, many_nodes, peer, routed};
 use super::world::ms;
 use crate::message::{DropReason, Event, PAYLOAD_LEN_MAX, PublishOptions, Replay};
@@ -53,7 +54,7 @@ fn subscriber_at_session_limit_welcomes_publisher_after_bye_of_another() {
 fn node_limits_remembered_departures() {
     let mut node = Scripted::new();
     many_nodes(4_100).for_each(|left| node.input(Input::Left { node: left }));
-    assert_eq!(node.state.peer_entries(), 4_096);
+    assert_eq!(node.state.peer_entries(), DEPARTED_MAX);
 }
 
 #[test]
@@ -64,7 +65,10 @@ fn subscriber_reports_restart_of_publisher_for_limited_topics() {
     let entry = |number| routed(&format!("t.{number}"), number, DeliveryTarget::PLAIN);
     node.batch(peer(1), (1..1_100).map(entry).collect());
     node.hello(peer(1), SECOND);
-    assert_eq!(node.events.iter().filter(|event| matches!(event, Event::Gap(_))).count(), 1_024);
+    assert_eq!(
+        node.events.iter().filter(|event| matches!(event, Event::Gap(_))).count(),
+        TOPICS_MAX
+    );
 }
 
 #[test]

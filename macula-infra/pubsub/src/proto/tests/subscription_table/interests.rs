@@ -11,7 +11,7 @@ use super::{ONE, SubscriptionTable, TWO, capacity, publishers, spec, with_free};
 use crate::proto::ids::SubId;
 use crate::proto::message::InterestEntry;
 use crate::proto::message::InterestState::{Gone, Open, Paused};
-use crate::proto::subscribers::SubscriptionSpec;
+use crate::proto::subscribers::{COVER_AT, SubscriptionSpec};
 
 #[test]
 fn interest_lasts_from_first_to_last_subscription() {
@@ -92,9 +92,9 @@ fn drain_pauses_only_groups_and_hides_their_members() {
 
 #[test]
 fn new_patterns_of_crowded_prefix_are_covered_until_publisher_refuses_cover() {
-    let specs = (0..1_024).map(|number| spec(&format!("a.*.{number}"), None));
+    let specs = (0..COVER_AT).map(|number| spec(&format!("a.*.{number}"), None));
     let (mut table, cover) = (SubscriptionTable::new(specs.collect()), interest("a.**", None));
-    assert_eq!(table.changes().len(), 1_024);
+    assert_eq!(table.changes().len(), COVER_AT);
     let subs = &mut table.subs;
     subs.add(SubId(2_000), spec("a.*.7", None));
     assert_eq!(subs.poll_change(), None);

@@ -20,7 +20,7 @@ use super::proto::{ADOPTED, AcquireError, AcquireId, AttemptId, ConnId, Input, P
 use crate::link::PeerConnection;
 
 /// Maximum number of callers that wait for a connection.
-const WAITING_MAX: usize = 65_536;
+pub(super) const WAITING_MAX: usize = 65_536;
 
 /// Maximum time that a caller waits for the policy to start.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(30);

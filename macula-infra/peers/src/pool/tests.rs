@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::ConnectError;
 use super::client::FailedDial;
 use super::proto::{AcquireError, AcquireId, Input, ProtectReason};
+use super::registry::WAITING_MAX;
 use crate::harness::{Counts, pool};
 
 const NOW: Duration = Duration::from_secs(1_800_000_000);
@@ -174,7 +175,7 @@ async fn acquire_explains_denial_of_policy() {
 async fn acquire_fails_at_once_when_too_many_wait() {
     for (queue_len, accepted, text) in [
         (2, 2, "the queue of the connection pool is full"),
-        (70_000, 65_536, "too many callers wait for connections"),
+        (70_000, WAITING_MAX, "too many callers wait for connections"),
     ] {
         let (pool, peer) = (pool(node(1), &Counts::default()), node(2));
         pool.0.registry.attach(&InputQueue::new(queue_len));

@@ -38,11 +38,9 @@ pub(super) struct DatagramIo {
 
 impl DatagramIo {
     pub(super) fn new(socket: Arc<dyn DatagramSocket>, mtu_max: u16) -> io::Result<Self> {
-        let invalid = |error: &dyn std::fmt::Display| {
-            io::Error::new(io::ErrorKind::InvalidInput, error.to_string())
-        };
-        let mtu = MtuConfig::builder().with_max_mtu(mtu_max).map_err(|error| invalid(&error))?;
-        let mtu = mtu.build().map_err(|error| invalid(&error))?;
+        let mtu = MtuConfig::builder().with_max_mtu(mtu_max).and_then(|mtu| mtu.build());
+        let mtu =
+            mtu.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string()))?;
         Ok(Self { socket, mtu, event_loop: EventLoopHandle::default() })
     }
 

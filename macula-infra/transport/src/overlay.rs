@@ -15,6 +15,7 @@ use bytes::Bytes;
 use dashmap::DashMap;
 use macula_core::identity::{NodeId, keyed_digest};
 
+use super::close::Side;
 use super::datagram_queue::DatagramQueue;
 use super::datagrams::{DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 
@@ -129,12 +130,10 @@ impl Overlay {
         queue.wake();
     }
 
-    pub(super) fn listener(&self) -> VirtualSocket {
-        VirtualSocket { overlay: self.clone(), port: LISTEN }
-    }
-
-    pub(super) fn dialler(&self) -> VirtualSocket {
-        VirtualSocket { overlay: self.clone(), port: DIAL }
+    /// Returns the socket of one side.
+    pub(super) fn side(&self, side: Side) -> VirtualSocket {
+        let port = if side == Side::Acceptor { LISTEN } else { DIAL };
+        VirtualSocket { overlay: self.clone(), port }
     }
 }
 

@@ -77,18 +77,14 @@ impl PeerHandle {
     /// Returns the smoothed round-trip time to the peer. `None` before the first measurement.
     #[must_use]
     pub fn round_trip(&self) -> Option<Duration> {
-        self.handle
-            .query_event_context(|properties: &ConnectionProperties| properties.round_trip)
-            .ok()
-            .flatten()
+        let read = |properties: &ConnectionProperties| properties.round_trip;
+        self.handle.query_event_context(read).ok()?
     }
 
     /// Returns the time at which the last packet of the peer has arrived.
     pub fn received_at(&self) -> Option<Instant> {
-        self.handle
-            .query_event_context(|properties: &ConnectionProperties| properties.received_at)
-            .ok()
-            .flatten()
+        let read = |properties: &ConnectionProperties| properties.received_at;
+        self.handle.query_event_context(read).ok()?
     }
 
     /// Returns the current address of the peer, which differs from the first one after a migration.

@@ -213,7 +213,7 @@ mod tests {
     use macula_core::identity::Keypair;
     use proptest::prelude::*;
 
-    use super::{DatagramClass, IdKey, Side, classify};
+    use super::{DatagramClass, ID_LEN, IdKey, Side, classify};
 
     fn key(seed: u8) -> IdKey {
         IdKey::new(&Keypair::from_seed([seed; 32]))
@@ -222,12 +222,13 @@ mod tests {
     #[test]
     fn datagrams_are_classified_by_first_byte_and_connection_id() {
         let mut last = None;
-        let mut class = |head: &[u8], id: [u8; 16]| {
+        let mut class = |head: &[u8], id: [u8; ID_LEN]| {
             classify(&[head, &id, &[0; 30]].concat(), &key(1), &mut last)
         };
         let (short, long, negotiation) = ([0x41], [0xc0, 0, 0, 0, 1, 16], [0x80, 0, 0, 0, 0, 16]);
         for side in [Side::Dialler, Side::Acceptor] {
-            let (own, foreign) = (key(1).tagged([7; 16], side), key(2).tagged([7; 16], side));
+            let (own, foreign) =
+                (key(1).tagged([7; ID_LEN], side), key(2).tagged([7; ID_LEN], side));
             for head in [&short[..], &long, &negotiation] {
                 assert_eq!(class(head, own), DatagramClass::Packet(side));
             }

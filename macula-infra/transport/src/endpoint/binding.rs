@@ -62,7 +62,7 @@ impl Binding {
         overlay: Overlay,
         listens: bool,
     ) -> Result<Arc<Self>, quic::QuicStartError> {
-        let role = SocketRole::new(overlay.listener().local()?, listens);
+        let role = SocketRole::new(overlay.side(Side::Acceptor).local()?, listens);
         Self::start(shared, BoundNetwork::Overlay(overlay), role)
     }
 
@@ -161,16 +161,13 @@ impl Binding {
 
     /// Returns the IO provider of one side.
     pub(super) fn io(&self, side: Side) -> std::io::Result<DatagramIo> {
-        match (&self.network, side) {
-            (BoundNetwork::Udp(socket), _) => {
+        match &self.network {
+            BoundNetwork::Udp(socket) => {
                 DatagramIo::new(socket.side(side), self.shared.config.mtu_max)
             }
-            (BoundNetwork::Tcp(socket, _), _) => DatagramIo::new(socket.side(side), STREAM_MTU),
-            (BoundNetwork::Overlay(overlay), Side::Dialler) => {
-                DatagramIo::new(Arc::new(overlay.dialler()), STREAM_MTU)
-            }
-            (BoundNetwork::Overlay(overlay), Side::Acceptor) => {
-                DatagramIo::new(Arc::new(overlay.listener()), STREAM_MTU)
+            BoundNetwork::Tcp(socket, _) => DatagramIo::new(socket.side(side), STREAM_MTU),
+            BoundNetwork::Overlay(overlay) => {
+                DatagramIo::new(Arc::new(overlay.side(side)), STREAM_MTU)
             }
         }
     }

@@ -7,7 +7,8 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::Keypair;
 
 use super::{
-    IDLE_WAIT_MAX, MemoryBudget, MemoryPurpose, OverBudget, PeerMemory, RETRY_INTERVAL, decoded_len,
+    ALLOCATION_LEN, IDLE_WAIT_MAX, MemoryBudget, MemoryPurpose, OverBudget, PeerMemory,
+    RETRY_INTERVAL, decoded_len,
 };
 
 const MIB: usize = 1 << 20;
@@ -84,7 +85,7 @@ async fn body_waits_for_memory_and_is_refused_after_its_time() {
 fn decoded_length_has_overhead_of_small_elements() {
     assert_eq!(decoded_len(&[0xa0; 100]), 100);
     let texts = [&[0xdc, 0x10, 0x00][..], &[0xa0; 4_096]].concat();
-    assert!(decoded_len(&texts) > 24 * 4_096);
+    assert!(decoded_len(&texts) > ALLOCATION_LEN * 4_096);
     let numbers = [&[0xdc, 0x10, 0x00][..], &[0x07; 4_096]].concat();
     assert!(decoded_len(&numbers) < 4_200);
 }

@@ -32,10 +32,10 @@ fn overlay_carries_datagrams_to_known_nodes_in_order() {
     let log = Arc::clone(&carried);
     one.carry(Box::new(move |datagram| log.lock().unwrap().push(datagram)));
     let to = DatagramAddresses::of(Overlay::address_of(node(2)));
-    one.dialler().send_one(to, b"nobody");
+    one.side(Side::Dialler).send_one(to, b"nobody");
     one.know(node(2));
-    one.dialler().send_one(to, b"first");
-    one.dialler().send_one(to, b"second");
+    one.side(Side::Dialler).send_one(to, b"first");
+    one.side(Side::Dialler).send_one(to, b"second");
     let carried = std::mem::take(&mut *carried.lock().unwrap());
     assert_eq!(carried.len(), 2);
     for datagram in carried {
@@ -49,12 +49,12 @@ fn overlay_carries_datagrams_to_known_nodes_in_order() {
         payload: Bytes::from("no such port"),
     });
     let mut received = Vec::new();
-    two.listener().receive(&mut Vec::new(), &mut |envelope, payload| {
+    two.side(Side::Acceptor).receive(&mut Vec::new(), &mut |envelope, payload| {
         received.push((envelope.remote, payload.to_vec()));
     });
     let from = (Overlay::address_of(node(1)).ip(), DIAL).into();
     assert_eq!(received, [(from, b"first".to_vec()), (from, b"second".to_vec())]);
-    assert!(!two.dialler().receive(&mut Vec::new(), &mut |_, _| {}));
+    assert!(!two.side(Side::Dialler).receive(&mut Vec::new(), &mut |_, _| {}));
 }
 
 /// An endpoint that is on the overlay alone, and what arrives there.

@@ -363,13 +363,12 @@ impl Credentials {
         refusal: PeerVerifyError,
         peer: impl Display,
     ) -> Result<(), PeerVerifyError> {
-        let enforced = self.enforces();
-        self.0.refusals.add(&refusal, enforced);
-        let (kind, here) = (refusal.kind(), self.0.node.short());
-        if enforced {
-            self.audit_refusal(&refusal, &peer);
+        if self.enforces() {
+            self.refuse_always(&refusal, peer);
             return Err(refusal);
         }
+        self.0.refusals.add(&refusal, false);
+        let (kind, here) = (refusal.kind(), self.0.node.short());
         tracing::warn!(%here, %peer, kind, "accepted a peer that enforcement would refuse: {refusal}");
         Ok(())
     }
@@ -377,10 +376,6 @@ impl Credentials {
     /// Counts and logs a refusal that took effect, whatever the enforcement.
     pub(crate) fn refuse_always(&self, refusal: &PeerVerifyError, peer: impl Display) {
         self.0.refusals.add(refusal, true);
-        self.audit_refusal(refusal, &peer);
-    }
-
-    fn audit_refusal(&self, refusal: &PeerVerifyError, peer: &impl Display) {
         let reason = format!("{}: {refusal}", refusal.kind());
         self.audit_denial(None, "connect", &peer.to_string(), &reason);
     }
@@ -393,14 +388,8 @@ impl Credentials {
         name: &str,
         reason: &str,
     ) {
-        let (name, reason) = (name.to_owned(), reason.to_owned());
-        self.0.audit.record_denial(DenialRecord {
-            at: self.now(),
-            node,
-            action,
-            name,
-            why: reason,
-        });
+        let (name, why) = (name.to_owned(), reason.to_owned());
+        self.0.audit.record_denial(DenialRecord { at: self.now(), node, action, name, why });
     }
 
     pub(crate) fn next_dial(&self) -> u64 {

@@ -8,7 +8,6 @@
 //! (ALPN) that they agree to, before it sends its hello.
 
 use std::collections::BTreeSet;
-use std::fmt::Debug;
 
 use macula_core::identity::{NodeId, derive_key, digest, keyed_digest};
 use zeroize::Zeroizing;
@@ -17,7 +16,8 @@ use zeroize::Zeroizing;
 const PROOF: &str = "macula 2026-12-24 proof of a join token";
 
 /// Secret that admits an unknown node. Its text is never logged, and is wiped from memory on drop.
-#[derive(Clone)]
+#[derive(derive_more::Debug, Clone)]
+#[debug("JoinToken(..)")]
 pub struct JoinToken {
     text: Zeroizing<String>,
     is_revealed: bool,
@@ -113,12 +113,6 @@ impl PartialEq for JoinToken {
 }
 
 impl Eq for JoinToken {}
-
-impl Debug for JoinToken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("JoinToken(..)")
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -68,17 +68,12 @@ pub fn verify_peer(
     }
     let mut token_due = false;
     match trust {
-        Trust::Realm(realm) => {
-            check_issuer(realm, side, leaf.as_ref(), intermediates, &fields, now)?;
-        }
-        Trust::Pin { pins, realm } => {
+        Trust::Realm(_) => {}
+        Trust::Pin { pins, .. } => {
             let pin =
                 certificate.spki_sha256().map_err(|e| PeerVerifyError::Malformed(e.to_string()))?;
             if !pins.contains(&pin) {
                 return Err(PeerVerifyError::NotPinned);
-            }
-            if let Some(realm) = realm {
-                check_issuer(realm, side, leaf.as_ref(), intermediates, &fields, now)?;
             }
         }
         Trust::NodeId { allow, token } => match side {
@@ -88,6 +83,9 @@ pub fn verify_peer(
             Side::Acceptor if token.is_some() => token_due = true,
             Side::Acceptor => return Err(PeerVerifyError::NotAllowed(fields.node_id)),
         },
+    }
+    if let Some(realm) = trust.realm() {
+        check_issuer(realm, side, leaf.as_ref(), intermediates, &fields, now)?;
     }
     let found = fields.node_id;
     match expected {

@@ -31,6 +31,7 @@ pub(super) struct LinkState {
 pub(super) struct LinkTable {
     pub(super) links: BTreeMap<ConnId, LinkState>,
     pub(super) by_peer: BTreeSet<(NodeId, ConnId)>,
+    /// Connection of each check, by its token. A token is accepted once.
     pub(super) checks: BTreeMap<Token, ConnId>,
     /// Connections over UDP to public addresses. Those within a LAN show nothing about its firewall.
     pub(super) udp: BTreeSet<ConnId>,
@@ -80,11 +81,6 @@ impl LinkTable {
             .rfind(|address| address.is_ipv4() && is_public(*address))
             .as_ref()
             .map(SocketAddr::ip)
-    }
-
-    /// Returns the connection of the check with a token, once.
-    pub(super) fn take_check(&mut self, token: Token) -> Option<ConnId> {
-        self.checks.remove(&token)
     }
 
     pub(super) fn insert(&mut self, now: Instant, conn: ConnId, link: Link) {

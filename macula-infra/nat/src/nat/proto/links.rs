@@ -139,7 +139,8 @@ impl Traversal {
         if leaves {
             self.out.push_back(Output::Leave(conn));
             self.on_closed(now, conn);
-            self.on_direct_path_lost(now, link.peer);
+            // Makes an attempt soon, after the direct path to the peer was left.
+            self.schedule_if_idle(now, link.peer);
         }
     }
 }

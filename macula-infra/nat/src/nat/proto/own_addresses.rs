@@ -171,6 +171,11 @@ impl OwnAddresses {
         self.dialled.iter().any(|address| self.local().contains(address))
     }
 
+    /// Returns true while a reachability check runs.
+    pub(super) fn is_checking(&self) -> bool {
+        self.checks.values().any(ReachabilityCheck::is_running)
+    }
+
     pub(super) fn check_with(&mut self, token: Token) -> Option<&mut ReachabilityCheck> {
         self.checks.values_mut().find(|check| check.token == token)
     }

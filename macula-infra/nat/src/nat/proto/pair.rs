@@ -31,6 +31,11 @@ const POSTPONED_MAX: Duration = Duration::from_secs(60);
 const PATH_LIFETIME_MIN: Duration = Duration::from_secs(30);
 
 impl Traversal {
+    /// Returns the running attempt with a peer.
+    pub(super) fn attempt(&self, peer: NodeId) -> Option<&PunchAttempt> {
+        self.pairs.get(&peer)?.attempt.as_ref()
+    }
+
     fn set_reason(&mut self, peer: NodeId, reason: RelayReason) {
         self.out.push_back(Output::Reason { peer, reason: Some(reason) });
     }
@@ -46,9 +51,7 @@ impl Traversal {
             self.observe_ipv4(now);
         }
         let wait = if self.me.node < peer { Duration::ZERO } else { SIGNAL_TIMEOUT };
-        if self.pairs.get(&peer).is_some_and(|pair| pair.attempt.is_none()) {
-            self.schedule(now + wait, peer);
-        }
+        self.schedule_if_idle(now + wait, peer);
     }
 
     pub(super) fn on_direct_connection(&mut self, now: Instant, peer: NodeId) {
@@ -58,10 +61,10 @@ impl Traversal {
         self.schedule(now + SIGNAL_TIMEOUT, peer);
     }
 
-    /// Makes an attempt soon, after the direct path to a peer was left.
-    pub(super) fn on_direct_path_lost(&mut self, now: Instant, peer: NodeId) {
-        if self.pairs.get(&peer).is_some_and(|pair| pair.attempt.is_none()) {
-            self.schedule(now, peer);
+    /// Schedules an attempt with a peer, unless one is running.
+    pub(super) fn schedule_if_idle(&mut self, at: Instant, peer: NodeId) {
+        if self.attempt(peer).is_none() {
+            self.schedule(at, peer);
         }
     }
 
@@ -111,12 +114,7 @@ impl Traversal {
             return self.signal(peer, Signal::Retry);
         }
         // The peer pings in any case, and must not reach a NAT that this side has yet to open.
-        if self
-            .pairs
-            .get(&peer)
-            .and_then(|pair| pair.attempt.as_ref())
-            .is_some_and(PunchAttempt::is_opening)
-        {
+        if self.attempt(peer).is_some_and(PunchAttempt::is_opening) {
             return self.schedule(now + ATTEMPT_INTERVAL, peer);
         }
         self.end_attempt(peer);
@@ -216,9 +214,7 @@ impl Traversal {
     }
 
     pub(super) fn deadline_due(&mut self, now: Instant, peer: NodeId) {
-        let Some(attempt) = self.pairs.get(&peer).and_then(|pair| pair.attempt.as_ref()) else {
-            return;
-        };
+        let Some(attempt) = self.attempt(peer) else { return };
         let kinds = [attempt.own.nat, attempt.theirs.nat];
         let reason = match attempt.stage {
             AttemptStage::Dialling => RelayReason::HandshakeFailed,

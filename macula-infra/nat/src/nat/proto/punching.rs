@@ -89,8 +89,7 @@ impl Traversal {
             .chain(&presumed)
             .chain(self.own.local());
         // Behind a symmetric NAT, each peer that gets the address begins to probe.
-        let mut running =
-            self.attempts.values().filter_map(|peer| self.pairs.get(peer)?.attempt.as_ref());
+        let mut running = self.attempts.values().filter_map(|peer| self.attempt(*peer));
         let is_promised = own.nat == NatKind::Symmetric
             && running.any(|attempt| {
                 attempt.stage == AttemptStage::Offered && attempt.own.probed.is_some()

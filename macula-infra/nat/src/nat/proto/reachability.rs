@@ -20,10 +20,10 @@ use super::traversal::{Timer, Traversal};
 const OBSERVERS_MAX: usize = 8;
 
 /// Time limit for the response to a check.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval of the steps of a check after the response: first the wait for the dial-back, then the probes.
-const CHECK_STEP: Duration = Duration::from_millis(100);
+pub(super) const CHECK_STEP: Duration = Duration::from_millis(100);
 
 /// Number of probes to the peer's second port. Their intervals double.
 const REFLECTS_MAX: u32 = 4;
@@ -35,7 +35,7 @@ const CHANGES: TokenRate = TokenRate { per_s: 1, burst: 8 };
 const CONFIRMATION_WINDOW: Duration = Duration::from_secs(5);
 
 /// Delay before a failed check is repeated.
-const RECHECK_DELAY: Duration = Duration::from_secs(300);
+pub(super) const RECHECK_DELAY: Duration = Duration::from_secs(300);
 
 /// Time for which the node uses relays after a member could not dial it.
 const RELAY_WANTED_TTL: Duration = Duration::from_secs(3_600);
@@ -92,9 +92,8 @@ impl Traversal {
             |link: &Link| matches!(link.route, Route::Udp { .. }) || link.is_own_tunnel();
         let mut links: Vec<_> = self.links.all().filter(|(_, link)| observes(link)).collect();
         links.sort_by_key(|(_, link)| link.side);
-        let conns: Vec<ConnId> =
-            links.into_iter().map(|(conn, _)| conn).take(OBSERVERS_MAX).collect();
-        conns.into_iter().for_each(|conn| self.report(conn, Report::Observe));
+        let observe = |(conn, _)| Output::Report { conn, report: Report::Observe };
+        self.out.extend(links.into_iter().take(OBSERVERS_MAX).map(observe));
     }
 
     /// Requests a connection over IPv4 if peers see this node only over IPv6. The addresses of IPv6 are known from the
@@ -178,10 +177,7 @@ impl Traversal {
     /// Starts the check of an observed address that has none, unless one is running.
     fn start_check(&mut self, now: Instant) {
         let own = &self.own;
-        if own.local.is_none()
-            || own.checks.len() >= OBSERVERS_MAX
-            || own.checks.values().any(ReachabilityCheck::is_running)
-        {
+        if own.local.is_none() || own.checks.len() >= OBSERVERS_MAX || own.is_checking() {
             return;
         }
         let is_due = |(_, observation): &(&ConnId, &ObservedAddress)| {
@@ -312,18 +308,14 @@ impl Traversal {
             _ if self.links.is_udp_blocked() => NatKind::UdpBlocked,
             NatKind::Unknown => own.current.nat,
             // The check after a change of the network has not ended.
-            NatKind::Unclassified
-                if own.current.nat.translates()
-                    && own.checks.values().any(ReachabilityCheck::is_running) =>
-            {
+            NatKind::Unclassified if own.current.nat.translates() && own.is_checking() => {
                 own.current.nat
             }
             nat => nat,
         };
         let is_hidden =
             nat == NatKind::UdpBlocked || nat.translates() && self.me.advertised.is_empty();
-        let is_undecided =
-            own.observations.is_empty() || own.checks.values().any(ReachabilityCheck::is_running);
+        let is_undecided = own.observations.is_empty() || own.is_checking();
         let needs_relay = is_hidden
             || own.is_wanted
             || own.checks.values().any(ReachabilityCheck::has_failed)

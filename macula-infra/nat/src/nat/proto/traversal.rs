@@ -138,7 +138,7 @@ impl Traversal {
             ProbeKind::Pong => self.on_pong(now, path, probe),
             ProbeKind::DialBack => self.on_dial_back(probe.token),
             ProbeKind::Reflect => {
-                if let Some(conn) = self.links.take_check(probe.token) {
+                if let Some(conn) = self.links.checks.remove(&probe.token) {
                     self.report(
                         conn,
                         Report::Reflected { token: probe.token, address: path.remote },

@@ -8,6 +8,7 @@ use macula_infra_transport::Side::{Acceptor, Dialler};
 use macula_infra_transport::SocketId;
 use macula_infra_transport::overlay::Overlay;
 
+use super::super::reachability::{CHECK_STEP, CHECK_TIMEOUT, RECHECK_DELAY};
 use super::super::{Input, Link, Output, Route, UdpPath};
 use super::node::{DrivenNode, UDP, address, check_in, id, is_probe, link, local};
 use crate::nat::wire::{Probe, ProbeKind, Report};
@@ -161,7 +162,7 @@ fn checks_run_one_at_a_time_for_eight_addresses() {
         assert_eq!(check.is_some(), peer == 1);
     }
     for peer in 2..=9 {
-        assert_eq!(check_in(&node.pass(secs(10))).is_some(), peer < 9, "peer {peer}");
+        assert_eq!(check_in(&node.pass(CHECK_TIMEOUT)).is_some(), peer < 9, "peer {peer}");
     }
 }
 
@@ -210,9 +211,9 @@ fn check_probes_second_port_four_times_only_behind_nat() {
 fn unanswered_check_is_no_failure_and_is_repeated_after_five_minutes() {
     let mut node = DrivenNode::initiator();
     node.add_observer(1, local());
-    assert_eq!(node.pass(ms(299_999)), []);
+    assert_eq!(node.pass(RECHECK_DELAY - ms(1)), []);
     assert!(check_in(&node.pass(ms(1))).is_some());
-    assert_eq!(DrivenNode::initiator().behind(NatKind::None).pass(secs(300)), []);
+    assert_eq!(DrivenNode::initiator().behind(NatKind::None).pass(RECHECK_DELAY), []);
 }
 
 #[test]
@@ -220,13 +221,13 @@ fn node_keeps_relays_after_failed_check_until_another_succeeds() {
     let mut node = DrivenNode::initiator();
     let token = check_in(&node.add_observer(1, local())).unwrap();
     node.report(1, Report::Checked { token, port: Some(2) });
-    node.pass(ms(100));
+    node.pass(CHECK_STEP);
     node.tell(Input::Resumed);
     let token = check_in(&node.seen_at(1, local())).unwrap();
     assert!(node.reachability().needs_relay);
     node.dial_back(token);
     node.report(1, Report::Checked { token, port: Some(2) });
-    node.pass(ms(100));
+    node.pass(CHECK_STEP);
     assert!(!node.reachability().needs_relay);
 }
 

@@ -373,10 +373,7 @@ impl Dht {
     /// [`Error`].
     pub async fn get_any(&self, space: &str, name: &[u8]) -> Result<GetRecordOk, Error> {
         let key = self.checked_key(space, name)?;
-        match self.ask(self.0.timeout, Command::GetAny { key }).await? {
-            DhtQueryResult::Value(got) => Ok(got),
-            other => Err(unexpected(&other)),
-        }
+        self.fetch(self.0.timeout, Command::GetAny { key }).await
     }
 
     /// Stores a record that is already signed.
@@ -410,6 +407,13 @@ impl Dht {
             self.0.published.lock().add_record(self.since_epoch(), &verified);
         }
         Ok(stored)
+    }
+
+    async fn fetch(&self, timeout: Duration, command: Command) -> Result<GetRecordOk, Error> {
+        match self.ask(timeout, command).await? {
+            DhtQueryResult::Value(got) => Ok(got),
+            other => Err(unexpected(&other)),
+        }
     }
 
     async fn store(&self, timeout: Duration, command: Command) -> Result<PutRecordOk, Error> {

@@ -1,6 +1,6 @@
 //! Keys, and the distance between them.
 
-use std::fmt::{Debug, Display};
+use std::fmt::Display;
 
 use data_encoding::HEXLOWER;
 use macula_core::identity::{NodeId, digest};
@@ -46,7 +46,8 @@ impl RealmId {
 pub struct KademliaId(#[serde(with = "serde_bytes")] [u8; 32]);
 
 /// XOR distance of two keys, as one number in two halves.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(derive_more::Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[debug("{:032x}{:032x}", self.0[0], self.0[1])]
 pub struct Distance([u128; 2]);
 
 impl KademliaId {
@@ -135,13 +136,6 @@ impl Distance {
 impl Display for KademliaId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&HEXLOWER.encode(&self.0))
-    }
-}
-
-impl Debug for Distance {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self([high, low]) = self;
-        write!(f, "{high:032x}{low:032x}")
     }
 }
 

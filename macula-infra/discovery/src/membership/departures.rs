@@ -43,11 +43,8 @@ impl DepartureWaiters {
     /// Cancels the tokens of an incarnation of a node, and of all earlier ones.
     pub(super) fn cancel(&self, node: NodeId, incarnation: u64) {
         let mut tokens = self.0.lock();
-        let gone =
-            tokens.by_incarnation.range((node, 0)..=(node, incarnation)).map(|(key, _)| *key);
-        let gone: Vec<_> = gone.collect();
-        let cancelled: Vec<_> =
-            gone.iter().filter_map(|key| tokens.by_incarnation.remove(key)).collect();
+        let gone = tokens.by_incarnation.extract_if((node, 0)..=(node, incarnation), |_, _| true);
+        let cancelled: Vec<_> = gone.map(|(_, token)| token).collect();
         drop(tokens);
         cancelled.iter().filter_map(Weak::upgrade).for_each(|token| token.cancel());
     }

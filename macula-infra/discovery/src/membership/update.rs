@@ -1,7 +1,6 @@
 //! State of a node, and the rule by which two states merge.
 
 use std::cmp::Ordering;
-use std::fmt::Debug;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
@@ -75,7 +74,8 @@ impl NodeRecord {
 }
 
 /// Node record with the signature of its node. The encoding is that of the signed envelope.
-#[derive(Clone, Serialize)]
+#[derive(derive_more::Debug, Clone, Serialize)]
+#[debug("{record:?}")]
 #[serde(transparent)]
 pub struct SignedNodeRecord {
     #[serde(skip)]
@@ -201,12 +201,6 @@ impl PartialEq for SignedNodeRecord {
 }
 
 impl Eq for SignedNodeRecord {}
-
-impl Debug for SignedNodeRecord {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        Debug::fmt(&self.record, f)
-    }
-}
 
 impl Hash for SignedNodeRecord {
     fn hash<H: Hasher>(&self, state: &mut H) {

@@ -154,26 +154,16 @@ fn is_release(release: &str) -> bool {
 pub fn open(envelope: Envelope) -> Result<SignedNodeRecord, InvalidPresence> {
     let limits = Limits { frame_len_max: PRESENCE_LEN_MAX, ..Limits::default() };
     let signed: NodeRecordPayload = from_body(envelope.verify(CONTEXT)?, &limits)?;
-    let NodeRecordPayload {
-        incarnation,
-        version,
-        role,
-        leaving,
-        addresses,
-        name,
-        release,
-        features,
-    } = signed;
-    if addresses.len() > ADDRESSES_MAX {
-        return Err(InvalidPresence::Addresses { found: addresses.len() });
+    if signed.addresses.len() > ADDRESSES_MAX {
+        return Err(InvalidPresence::Addresses { found: signed.addresses.len() });
     }
-    let contact = Contact::new(envelope.author(), addresses);
-    let record =
-        NodeRecord { contact, stamp: RecordVersion::new(incarnation, version), role, leaving };
-    let name = name.filter(|name| is_name(name)).map(Arc::from);
-    let release = release.as_deref().unwrap_or(FIRST_RELEASE);
+    let contact = Contact::new(envelope.author(), signed.addresses);
+    let stamp = RecordVersion::new(signed.incarnation, signed.version);
+    let record = NodeRecord { contact, stamp, role: signed.role, leaving: signed.leaving };
+    let name = signed.name.filter(|name| is_name(name)).map(Arc::from);
+    let release = signed.release.as_deref().unwrap_or(FIRST_RELEASE);
     let release = is_release(release).then(|| Arc::from(release));
-    Ok(SignedNodeRecord::new(record, envelope, name, release).with_features(features))
+    Ok(SignedNodeRecord::new(record, envelope, name, release).with_features(signed.features))
 }
 
 /// Signer of the records of a state machine's node.

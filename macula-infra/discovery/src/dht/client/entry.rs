@@ -104,14 +104,7 @@ impl DhtEntry<'_> {
     /// [`Error`].
     pub async fn get(self) -> Result<GetRecordOk, Error> {
         let key = self.dht.checked_key(self.space, self.name)?;
-        match self
-            .dht
-            .ask(self.step_timeout(), Command::Get { key, fresh: self.bypasses_cache })
-            .await?
-        {
-            DhtQueryResult::Value(found) => Ok(found),
-            other => Err(unexpected(&other)),
-        }
+        self.dht.fetch(self.step_timeout(), Command::Get { key, fresh: self.bypasses_cache }).await
     }
 
     /// Stores a value, signed by this node. Returns its sequence number, and the result at each node.

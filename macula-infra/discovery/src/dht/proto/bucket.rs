@@ -37,7 +37,7 @@ impl KBucketState {
     }
 
     pub(super) fn position(&self, peer: &KeyedContact) -> Option<usize> {
-        position(&self.entries, peer)
+        self.entries.iter().position(|entry| entry.peer.node() == peer.node())
     }
 
     pub(super) fn entry_mut(&mut self, peer: &KeyedContact) -> Option<&mut RoutingEntry> {
@@ -62,9 +62,7 @@ impl KBucketState {
 
     /// Removes a peer from the replacement cache.
     pub(super) fn uncache(&mut self, peer: &KeyedContact) {
-        if let Some(at) = position(&self.cache, peer) {
-            self.cache.remove(at);
-        }
+        self.cache.retain(|entry| entry.peer.node() != peer.node());
     }
 
     /// Adds a peer to the replacement cache, and evicts the least recently seen one if necessary.
@@ -114,10 +112,6 @@ impl KBucketState {
     pub(super) const fn heap_len(&self) -> usize {
         (self.entries.capacity() + self.cache.capacity()) * size_of::<RoutingEntry>()
     }
-}
-
-fn position(entries: &[RoutingEntry], peer: &KeyedContact) -> Option<usize> {
-    entries.iter().position(|entry| entry.peer.node() == peer.node())
 }
 
 fn count(entries: &[RoutingEntry], prefix: NetworkPrefix) -> usize {

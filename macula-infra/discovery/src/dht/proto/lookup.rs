@@ -278,7 +278,8 @@ impl Lookup {
     /// Changes the state of a queried node. Returns its path and hop, or `None` if a response of
     /// the node is not accepted any more.
     fn set_state(&mut self, node: NodeId, state: State) -> Option<(usize, usize)> {
-        let queried = self.queried.get_mut(&node).filter(|queried| queried.is_open())?;
+        let is_open = |state| matches!(state, State::Waiting | State::Slow);
+        let queried = self.queried.get_mut(&node).filter(|queried| is_open(queried.state))?;
         let was = std::mem::replace(&mut queried.state, state);
         if let Some(path) = self.paths.get_mut(queried.path) {
             path.waiting -= usize::from(was == State::Waiting);
@@ -404,9 +405,6 @@ impl Lookup {
     }
 
     fn finish(&mut self, end: DhtStopReason) {
-        if self.is_done {
-            return;
-        }
         self.is_done = true;
         self.out.clear();
         let closest = self.closest();
@@ -424,13 +422,6 @@ impl Lookup {
             density: self.density(),
             end,
         }));
-    }
-}
-
-impl QueriedPeer {
-    /// Returns true if a response is still accepted.
-    const fn is_open(&self) -> bool {
-        matches!(self.state, State::Waiting | State::Slow)
     }
 }
 

@@ -2,8 +2,7 @@
 
 use std::borrow::Cow;
 
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::result::OpKind;
 use super::{CONTACTS_MAX, PROVIDERS_MAX, encoded_len};
@@ -18,7 +17,8 @@ const BYTES_PER_COST: usize = 4096;
 pub(super) const KEYWORD_CHARS_MAX: usize = 64;
 
 /// Operation requested from a node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "WireOp<'_>")]
 pub enum KademliaRpc {
     /// Check that the node is alive.
     Ping,
@@ -138,12 +138,6 @@ struct WireOp<'a> {
 impl Serialize for KademliaRpc {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         WireOp::from(self).serialize(to)
-    }
-}
-
-impl<'de> Deserialize<'de> for KademliaRpc {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        WireOp::deserialize(from)?.try_into().map_err(D::Error::custom)
     }
 }
 

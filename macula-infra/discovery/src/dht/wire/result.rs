@@ -3,8 +3,7 @@
 use std::borrow::Cow;
 
 use macula_infra_transport::contact::{ADDRESSES_MAX, Contact};
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::op::KEYWORD_CHARS_MAX;
 use super::refusal::{DhtRejectReason, WireRefusal};
@@ -31,7 +30,8 @@ pub enum OpKind {
 }
 
 /// Result of an operation.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "WireResult<'_>")]
 pub enum OpResult {
     /// The node is alive.
     Pong,
@@ -160,12 +160,6 @@ struct WireResult<'a> {
 impl Serialize for OpResult {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         WireResult::from(self).serialize(to)
-    }
-}
-
-impl<'de> Deserialize<'de> for OpResult {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        WireResult::deserialize(from)?.try_into().map_err(D::Error::custom)
     }
 }
 

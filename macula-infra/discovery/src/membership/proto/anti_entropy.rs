@@ -23,7 +23,7 @@ use super::api::{
     ViewPage,
 };
 use super::probe_list::below;
-use super::swim::{Stage, Swim, Timer};
+use super::swim::{Swim, Timer};
 use super::table::{DepartedMember, bucket};
 
 /// Maximum number of pages in response to one digest.
@@ -41,7 +41,7 @@ const CERTIFICATES_LEN_MAX: usize = 32 * 1_024;
 const REPORTED_DOWN_MAX: usize = 64;
 
 /// Delay of the next comparison after one that brought updates to either side.
-const SYNC_SHORT_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const SYNC_SHORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of such comparisons in a row that bring nothing new to this node. Two views may
 /// differ for long, if one node counts members that the other does not.
@@ -267,12 +267,6 @@ impl Swim {
         self.merge_record(now, from, record, !(is_unknown && self.is_newcomer));
         if let Some(accusation) = accusation {
             self.merge(now, from, accusation);
-        }
-    }
-
-    pub(super) fn begin_sync(&mut self, now: Instant) {
-        if self.stage == Stage::Active {
-            self.set_randomized(Timer::Sync, now, SYNC_SHORT_INTERVAL);
         }
     }
 }

@@ -13,6 +13,7 @@ use super::super::config::Config;
 use super::super::update::{
     MemberRole, MemberStatus, NodeRecord, RecordVersion, SignedNodeRecord, Update,
 };
+use super::anti_entropy::SYNC_SHORT_INTERVAL;
 use super::api::{GossipBody, Output, SEEDS_MAX};
 use super::probe_list::below;
 use super::swim::{Stage, Swim, Timer};
@@ -57,7 +58,7 @@ impl Swim {
 
     fn start_timers(&mut self, now: Instant) {
         self.set_randomized(Timer::Tick, now, self.config.probe_interval);
-        self.begin_sync(now);
+        self.set_randomized(Timer::Sync, now, SYNC_SHORT_INTERVAL);
         self.set_randomized(Timer::Reconnect, now, self.config.reconnect_interval);
     }
 

@@ -11,7 +11,7 @@ use super::swim::{IndirectPing, MemberProbe, Stage, Swim, Timer};
 const RTT_UNKNOWN: Duration = Duration::from_millis(300);
 
 /// Maximum number of concurrent probes.
-const PROBES_MAX: usize = 64;
+pub(super) const PROBES_MAX: usize = 64;
 
 /// Maximum number of concurrent pings for other nodes.
 const INDIRECT_PINGS_MAX: usize = 256;

@@ -119,7 +119,7 @@ impl Departed {
         let mut removed = None;
         if self.len() >= max {
             let from = if self.left.is_empty() { &mut self.down } else { &mut self.left };
-            removed = nth(from, below(entropy, from.len()));
+            removed = from.keys().nth(below(entropy, from.len())).copied();
             removed.and_then(|node| from.remove(&node));
         }
         let has_left = gone.state.status == MemberStatus::Left;
@@ -149,12 +149,8 @@ impl Departed {
 
     /// Returns the down member at a position.
     pub(super) fn nth_down(&self, position: usize) -> Option<NodeId> {
-        nth(&self.down, position)
+        self.down.keys().nth(position).copied()
     }
-}
-
-fn nth(nodes: &BTreeMap<NodeId, DepartedMember>, position: usize) -> Option<NodeId> {
-    nodes.keys().nth(position).copied()
 }
 
 /// Checksums over all nodes that are considered present, in buckets of neighbouring node ids. Two

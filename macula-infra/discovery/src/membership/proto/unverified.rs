@@ -22,7 +22,7 @@ const REPORTER_SHARE: usize = 8;
 
 /// Number of concurrent requests, at the beginning and at most.
 const REQUESTS_INITIAL: usize = 4;
-const REQUESTS_MAX: usize = 16;
+pub(super) const REQUESTS_MAX: usize = 16;
 
 /// Time in which a node has to respond, with the time to connect to it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);

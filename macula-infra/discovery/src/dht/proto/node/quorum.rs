@@ -94,12 +94,8 @@ impl QuorumTally {
 
     /// Returns the record that counts.
     pub(super) fn result(&self) -> GetRecordOk {
-        let best = self.best();
-        GetRecordOk {
-            record: best.map(|(record, _)| Arc::clone(record)),
-            agreed: best.map_or(0, |(_, nodes)| nodes.len()),
-            answered: self.answered,
-        }
+        let record = self.best().map(|(record, _)| Arc::clone(record));
+        GetRecordOk { record, agreed: self.agreed(), answered: self.answered }
     }
 
     /// Returns the nodes with an older record than the one that counts.

@@ -21,7 +21,7 @@ pub(super) const QUEUED_MAX: usize = 524_288;
 const WINDOW: usize = OPS_MAX;
 
 /// Pause after a node was busy or unreachable.
-const PAUSE: Duration = Duration::from_millis(250);
+pub(super) const PAUSE: Duration = Duration::from_millis(250);
 
 /// Maximum number of consecutive pauses, after which the entries for a node are dropped.
 const PAUSES_MAX: u32 = 4;

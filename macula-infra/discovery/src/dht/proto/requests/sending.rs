@@ -187,15 +187,11 @@ impl RequestTracker {
         self.timers.clear(Timer::Late(id));
         self.late.remove(&id);
         if request.open {
-            self.leave_window(now, request.peer);
+            if let Some(peer) = self.peers.get_mut(&request.peer) {
+                peer.in_flight = peer.in_flight.saturating_sub(1);
+            }
+            self.mark_idle(now, request.peer);
         }
         Some(request)
-    }
-
-    pub(super) fn leave_window(&mut self, now: Instant, id: NodeId) {
-        if let Some(peer) = self.peers.get_mut(&id) {
-            peer.in_flight = peer.in_flight.saturating_sub(1);
-        }
-        self.mark_idle(now, id);
     }
 }

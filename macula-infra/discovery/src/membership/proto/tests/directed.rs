@@ -12,6 +12,7 @@ use super::super::super::event::{DepartureKind, Event};
 use super::super::super::update::{
     Accusation, AccusedStatus, MemberState, MemberStatus, RecordVersion, Update,
 };
+use super::super::probing::PROBES_MAX;
 use super::super::table::{Departed, DepartedMember};
 use super::super::{BUCKETS, DigestEntry, GossipBody, Message, ViewPage};
 use super::{
@@ -344,7 +345,7 @@ fn memory_stays_constant_under_churn() {
     let stats = swim.stats();
     assert!(stats.departed <= 256 && stats.members <= 4, "{stats:?}");
     assert!(stats.broadcasts <= 262, "{stats:?}");
-    assert!(swim.probes.len() <= 64 && swim.indirect_pings.is_empty());
+    assert!(swim.probes.len() <= PROBES_MAX && swim.indirect_pings.is_empty());
 }
 
 #[test]

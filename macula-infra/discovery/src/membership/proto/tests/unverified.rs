@@ -11,6 +11,7 @@ use test_needs::needs;
 use super::super::super::event::Event;
 use super::super::super::update::{RecordVersion, Update};
 use super::super::table::bucket;
+use super::super::unverified::REQUESTS_MAX;
 use super::super::{DigestEntry, GossipBody, ViewPage};
 use super::directed::{events, message_from, sent, swim, tell, wake};
 use super::mesh::full;
@@ -166,7 +167,10 @@ fn check(swim: &Swim, nodes: u32) -> Result<(), String> {
     let is_real = |node: NodeId| place(node).0 < nodes;
     let departed = swim.departed().map(|(record, _)| record.node());
     let mut counted = swim.members().map(|(record, _)| record.node()).chain(departed);
-    if counted.any(|node| !is_real(node)) || stats.broadcasts > 64 || stats.unverified > 256 + 16 {
+    if counted.any(|node| !is_real(node))
+        || stats.broadcasts > 64
+        || stats.unverified > 256 + REQUESTS_MAX
+    {
         return Err(format!("invented nodes count: {stats:?}"));
     }
     Ok(())

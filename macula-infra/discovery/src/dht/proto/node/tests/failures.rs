@@ -5,9 +5,10 @@ use macula_core::settings::{HOUR, ms, secs};
 use macula_infra_transport::contact::Contact;
 
 use super::super::harness::{contact, key, keypair};
+use super::super::transfers::PAUSE;
 use super::super::{
     Command, DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus, Input, OUTPUTS_MAX, Output,
-    QUERIES_MAX, Quorum,
+    QUERIES_MAX, Quorum, RETRY_DELAY_MAX,
 };
 use super::scripted::{KEPT, OWN, PEER, ScriptedNode, provide, record, signed};
 use crate::dht::key::KademliaId;
@@ -46,7 +47,7 @@ fn node_at_query_limit_fails_commands_and_postpones_renewal() {
     assert_eq!(node.answers, vec![Err(DhtQueryError::Busy("too many concurrent lookups")); 2]);
     assert_eq!(node.dht.stats().searches, QUERIES_MAX);
     assert_eq!(node.respond(&KEPT), []);
-    node.wait(secs(15));
+    node.wait(RETRY_DELAY_MAX);
     assert_eq!(node.respond(&KEPT), [KademliaRpc::store(signed("a"))]);
 }
 
@@ -163,7 +164,7 @@ fn every_leave_command_counts_records_that_peer_has_not_confirmed() {
         node.command(Command::Leave);
         for _ in 0..5 {
             node.respond(&OpResult::Refused(refusal.clone()));
-            node.wait(ms(250));
+            node.wait(PAUSE);
         }
         assert_eq!(node.answers, vec![Ok(DhtQueryResult::Left { unconfirmed }); 2], "{refusal}");
     }

@@ -8,6 +8,7 @@ use super::super::harness::{COMMAND_TIMEOUT, address_of, contact, key};
 use super::super::queries::OVERLOADED;
 use super::super::{
     Command, CommandId, DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus, Input, PutRecordOk,
+    REPLICATE_DELAY_MAX, RETRY_DELAY_MAX,
 };
 use super::scripted::{BUSY, EPOCH, KEPT, OTHER, OWN, PEER, ScriptedNode, provide, put, signed};
 use crate::dht::key::KademliaId;
@@ -109,8 +110,8 @@ fn put_is_renewed_if_any_node_stores_it_and_soon_if_quorum_is_missed() {
         let mut node = client_after(put("a"), &results);
         let stored = stored(&mut node);
         assert_eq!((stored.is_reached(), stored.is_renewed), (is_reached, is_renewed));
-        assert_eq!(node.republishes_within(secs(15)), is_repeated, "{results:?}");
-        assert!(!node.republishes_within(secs(150)), "{results:?}");
+        assert_eq!(node.republishes_within(RETRY_DELAY_MAX), is_repeated, "{results:?}");
+        assert!(!node.republishes_within(REPLICATE_DELAY_MAX), "{results:?}");
     }
 }
 
@@ -170,7 +171,7 @@ fn provider_is_reissued_when_a_node_that_stores_it_departs() {
         node.input(Input::MembersAdded(vec![contact(departed)]));
         node.respond(&KEPT);
         node.input(Input::Gone(contact(departed).node));
-        assert_eq!(node.republishes_within(secs(150)), is_reissued);
+        assert_eq!(node.republishes_within(REPLICATE_DELAY_MAX), is_reissued);
     }
 }
 

@@ -4,7 +4,7 @@ use macula_core::settings::ms;
 use macula_core::sim::Address;
 
 use super::super::harness::contact;
-use super::{KademliaId, KeyedContact, QUEUED_MAX, TransferItem, Transfers};
+use super::{KademliaId, KeyedContact, PAUSE, PAUSES_MAX, QUEUED_MAX, TransferItem, Transfers};
 use crate::dht::record::tests::begin;
 
 fn peer() -> KeyedContact {
@@ -41,9 +41,9 @@ fn transfer_pauses_four_times_for_busy_node_and_then_gives_up() {
     let (mut transfers, node, mut now) = (Transfers::default(), peer().node(), begin().now);
     push(&mut transfers, 1);
     assert_eq!(take(&mut transfers), [item(0)]);
-    for _ in 0..4 {
+    for _ in 0..PAUSES_MAX {
         transfers.retry(now, node, item(0));
-        now += ms(250);
+        now += PAUSE;
         assert_eq!(transfers.poll_timeout(), Some((now, "handoff")));
         assert_eq!((transfers.next_resumed(now - ms(1)), take(&mut transfers)), (None, vec![]));
         assert_eq!(

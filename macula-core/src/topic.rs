@@ -156,7 +156,6 @@ impl Pattern {
 
     /// Returns the common prefix of all matching topics: the segments before the first wildcard.
     #[doc(hidden)]
-    #[must_use]
     pub fn prefix(&self) -> &str {
         match self.0.find('*') {
             Some(at) => self.0.get(..at.saturating_sub(1)).unwrap_or_default(),
@@ -166,7 +165,6 @@ impl Pattern {
 
     /// Returns `true` if the pattern is a single topic.
     #[doc(hidden)]
-    #[must_use]
     pub fn is_exact(&self) -> bool {
         !self.0.contains('*')
     }
@@ -179,7 +177,6 @@ impl Pattern {
 
     /// Returns `true` if the pattern matches each topic that `other` matches.
     #[doc(hidden)]
-    #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         self.covers_all(other.segments())
     }

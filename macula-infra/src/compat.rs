@@ -34,7 +34,6 @@ impl Mesh {
     }
 
     #[deprecated(note = "renamed to `port_client`")]
-    #[must_use]
     pub fn asking(&self, name: &str) -> RemotePortClient {
         self.port_client(name)
     }

@@ -74,14 +74,12 @@ impl Drop for ShutdownGuard {
 impl Mesh {
     /// Returns the guard to drop when the node has ended.
     #[doc(hidden)]
-    #[must_use]
     pub fn ending(&self) -> ShutdownGuard {
         ShutdownGuard(self.clone())
     }
 
     /// Returns the id of this node.
     #[doc(hidden)]
-    #[must_use]
     pub fn node(&self) -> NodeId {
         self.calling.pool.node()
     }
@@ -94,7 +92,6 @@ impl Mesh {
 
     /// Returns a handle to the actors of another node, which need not be connected, or even run.
     #[doc(hidden)]
-    #[must_use]
     pub fn remote(&self, node: NodeId) -> Remote {
         Remote { calling: self.calling.clone(), node }
     }
@@ -144,7 +141,6 @@ impl Mesh {
     /// Returns a typed handle to the actor that any node serves under a name. The handle is valid
     /// before the actor exists.
     #[doc(hidden)]
-    #[must_use]
     pub fn named<Q, R>(&self, name: &str) -> NamedHandle<Q, R> {
         self.names.handle(name)
     }
@@ -157,14 +153,12 @@ impl Mesh {
 
     /// Returns the client of the [service](Self::service) with a name.
     #[doc(hidden)]
-    #[must_use]
     pub fn client(&self, name: &str) -> ServiceClient {
         ServiceClient::new(&self.names, name)
     }
 
     /// Returns the names of served actors and procedures, with the numbers of their calls.
     #[doc(hidden)]
-    #[must_use]
     pub fn served(&self) -> Vec<ServedName> {
         self.calling.served.counted()
     }
@@ -184,35 +178,30 @@ impl Mesh {
 
     /// Returns the signal by which the subsystems of the node take part in a drain.
     #[doc(hidden)]
-    #[must_use]
     pub fn drain_signal(&self) -> &DrainSignal {
         self.calling.served.drain_signal()
     }
 
     /// Returns true while the node is [drained](Self::drain).
     #[doc(hidden)]
-    #[must_use]
     pub fn is_draining(&self) -> bool {
         self.calling.served.is_draining()
     }
 
     /// Returns the number of unfinished calls and streams of this node's actors and procedures.
     #[doc(hidden)]
-    #[must_use]
     pub fn open_calls(&self) -> u64 {
         self.calling.served.open_calls()
     }
 
     /// Returns the number of calls of other nodes that this node has refused for lack of capacity.
     #[doc(hidden)]
-    #[must_use]
     pub fn overloaded_calls(&self) -> u64 {
         self.calling.served.overloaded_calls()
     }
 
     /// Returns the number of served names and subscribed prefixes that are not in the directory yet.
     #[doc(hidden)]
-    #[must_use]
     pub fn unannounced(&self) -> usize {
         self.names.announced_names().unannounced() + self.pubsub.announced_prefixes().unannounced()
     }
@@ -225,7 +214,6 @@ impl Mesh {
 
     /// Returns the procedures of the mesh, on all nodes.
     #[doc(hidden)]
-    #[must_use]
     pub const fn rpc(&self) -> &Rpc {
         &self.rpc
     }
@@ -277,7 +265,6 @@ impl Mesh {
     /// Returns the directory of the mesh's own services. It names only nodes that may `advertise` a
     /// service by the access rules of this node.
     #[doc(hidden)]
-    #[must_use]
     pub fn directory(&self) -> Arc<dyn NameStore> {
         Arc::new(EntitledDirectory {
             directory: Arc::new(self.dht.clone()),
@@ -288,7 +275,6 @@ impl Mesh {
 
     /// Returns the relays of this node, and its load as a relay.
     #[doc(hidden)]
-    #[must_use]
     pub const fn relay(&self) -> &Relay {
         &self.relay
     }
@@ -322,14 +308,12 @@ impl Mesh {
 
     /// Returns publish and subscribe.
     #[doc(hidden)]
-    #[must_use]
     pub const fn pubsub(&self) -> &PubSub {
         &self.pubsub
     }
 
     /// Returns the live connections.
     #[doc(hidden)]
-    #[must_use]
     pub fn links(&self) -> Vec<Arc<PeerConnection>> {
         self.calling.pool.links()
     }

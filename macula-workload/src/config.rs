@@ -66,22 +66,8 @@ pub use sections::{
 
 // Names of release 546fc10.
 #[doc(hidden)]
-pub use self::AdminSection as Admin;
-#[doc(hidden)]
-pub use self::ConsensusSection as Consensus;
-#[doc(hidden)]
-pub use self::CrdtSection as Crdt;
-#[doc(hidden)]
-pub use self::DataPath as Spot;
-#[doc(hidden)]
-pub use self::DhtSection as Dht;
-#[doc(hidden)]
-pub use self::Diagnostic as Fault;
-#[doc(hidden)]
-pub use self::MeshSection as Mesh;
-#[doc(hidden)]
-pub use self::NoChildrenReason as Childless;
-#[doc(hidden)]
-pub use self::NodeSection as Node;
-#[doc(hidden)]
-pub use self::SourceLocation as Place;
+pub use self::{
+    AdminSection as Admin, ConsensusSection as Consensus, CrdtSection as Crdt, DataPath as Spot,
+    DhtSection as Dht, Diagnostic as Fault, MeshSection as Mesh, NoChildrenReason as Childless,
+    NodeSection as Node, SourceLocation as Place,
+};

@@ -411,7 +411,6 @@ impl Node {
 
     /// Returns the parts of the infrastructure tier, for inspection and fault injection.
     #[doc(hidden)]
-    #[must_use]
     pub fn infrastructure(&self) -> &Infrastructure {
         &self.0.infrastructure
     }
@@ -582,14 +581,12 @@ impl Node {
 
     /// Returns the actor that exchanges messages between replicas, for fault injection.
     #[doc(hidden)]
-    #[must_use]
     pub fn replicator(&self) -> &crdt::Replicator {
         &self.0.platform.types
     }
 
     /// Returns the consensus handles of this node.
     #[doc(hidden)]
-    #[must_use]
     pub fn consensus(&self) -> &Consensus {
         &self.0.platform.consensus
     }

@@ -309,7 +309,11 @@ fn since_epoch(time: ASN1Time) -> Duration {
 pub struct InvalidPin(String);
 
 /// The SHA-256 hash of a certified key with its algorithm (`SubjectPublicKeyInfo`), as in RFC 7469.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display, derive_more::Debug,
+)]
+#[debug("{self}")]
+#[display("sha256/{}", BASE64.encode(&self.0))]
 pub struct SpkiPin([u8; 32]);
 
 /// The `SubjectPublicKeyInfo` of an Ed25519 key in DER, up to the key (RFC 8410, section 4).
@@ -319,18 +323,6 @@ pub(super) const ED25519_SPKI: [u8; 12] =
 impl From<NodeId> for SpkiPin {
     fn from(node: NodeId) -> Self {
         Self(Sha256::new_with_prefix(ED25519_SPKI).chain_update(node.as_bytes()).finalize().into())
-    }
-}
-
-impl Display for SpkiPin {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "sha256/{}", BASE64.encode(&self.0))
-    }
-}
-
-impl Debug for SpkiPin {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        Display::fmt(self, f)
     }
 }
 

@@ -58,14 +58,9 @@ pub enum InvalidKey {
 /// assert!(key.node_id().verify(b"hello", &signature).is_ok());
 /// # Ok::<(), macula_core::identity::NoEntropy>(())
 /// ```
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Keypair({:?})", self.node_id())]
 pub struct Keypair(Arc<SigningKey>);
-
-impl Debug for Keypair {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Keypair").field(&self.node_id()).finish()
-    }
-}
 
 impl Keypair {
     /// Generates a key from the system's randomness.

@@ -121,7 +121,6 @@ impl NodeId {
 
     /// Returns the [short](Self::short) form of an id of which only the first bytes are known.
     #[doc(hidden)]
-    #[must_use]
     pub fn short_of(first: [u8; 8]) -> String {
         BASE32.encode(&first).chars().take(SHORT_LEN).collect()
     }
@@ -217,14 +216,9 @@ impl<'de> Visitor<'de> for NodeIdVisitor {
 pub struct BadSignature;
 
 /// An Ed25519 signature.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
+#[debug("Signature")]
 pub struct Signature(pub(super) [u8; 64]);
-
-impl Debug for Signature {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Signature")
-    }
-}
 
 impl Signature {
     /// Wraps the bytes of a signature, without verifying them.

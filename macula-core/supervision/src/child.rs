@@ -58,14 +58,12 @@ impl ChildSpec {
 
     /// Returns the policy, before overrides from the configuration.
     #[doc(hidden)]
-    #[must_use]
     pub const fn policy(&self) -> &ChildPolicy {
         &self.policy
     }
 
     /// Sets the policy.
     #[doc(hidden)]
-    #[must_use]
     pub fn with_policy(self, policy: ChildPolicy) -> Self {
         Self { policy, ..self }
     }
@@ -73,7 +71,6 @@ impl ChildSpec {
     /// Adds a condition that is checked before each start and restart. An error of `condition` is the
     /// reason of a failed start. `condition` must not block.
     #[doc(hidden)]
-    #[must_use]
     pub fn start_if(
         self,
         condition: impl Fn() -> Result<(), ExitReason> + Send + Sync + 'static,
@@ -86,7 +83,6 @@ impl ChildSpec {
 
     /// Runs the child and its descendants on the runtime of the program, if the tree has another one.
     #[doc(hidden)]
-    #[must_use]
     pub fn on_program_runtime(self) -> Self {
         self.wrap_start(start_on_program_runtime)
     }
@@ -102,14 +98,12 @@ impl ChildSpec {
 
     /// Returns the specs of the children, if this is a supervisor with a list.
     #[doc(hidden)]
-    #[must_use]
     pub fn children(&self) -> &[Self] {
         self.launcher.children()
     }
 
     /// Returns the flags of a supervisor, and whether it is a dynamic one. `None` for a worker.
     #[doc(hidden)]
-    #[must_use]
     pub fn supervisor(&self) -> Option<(SupervisorFlags, bool)> {
         self.launcher.supervisor()
     }

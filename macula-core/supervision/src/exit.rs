@@ -120,7 +120,6 @@ impl ExitReason {
 
     /// Returns a short name for the kind of reason: a label that has few values.
     #[doc(hidden)]
-    #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Normal => "normal",
@@ -174,7 +173,6 @@ impl ExitReason {
     /// for a drained and for a cancelled actor are recognized. Any other text is an error, because
     /// OTP counts every other term as abnormal.
     #[doc(hidden)]
-    #[must_use]
     pub fn from_stop(text: Option<&str>) -> Self {
         match text {
             None | Some("Drained" | "normal") => Self::Normal,

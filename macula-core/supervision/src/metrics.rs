@@ -39,7 +39,6 @@ pub fn gauge_value(count: usize) -> f64 {
 /// Returns a count of 64 bits as the value of a gauge or histogram.
 #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
 #[doc(hidden)]
-#[must_use]
 pub const fn real(count: u64) -> f64 {
     count as f64
 }

@@ -55,7 +55,6 @@ impl ChildId {
 
     /// Returns the id that a dynamic supervisor gives to a child without one.
     #[doc(hidden)]
-    #[must_use]
     pub fn numbered(number: u64) -> Self {
         Self(format!("#{number}").into())
     }
@@ -123,7 +122,6 @@ pub struct Path(Arc<str>);
 impl Path {
     /// Returns the root of a tree.
     #[doc(hidden)]
-    #[must_use]
     pub fn root() -> Self {
         Self::default()
     }
@@ -160,14 +158,12 @@ impl Path {
 
     /// Returns the number of `*` in a [pattern](Self::parse_pattern).
     #[doc(hidden)]
-    #[must_use]
     pub fn wildcards(&self) -> usize {
         self.0.matches(ANY).count()
     }
 
     /// Returns `true` if `path` is the same, or fits this [pattern](Self::parse_pattern).
     #[doc(hidden)]
-    #[must_use]
     pub fn matches(&self, path: &Self) -> bool {
         let mut ids = path.0.split('/');
         self.0
@@ -194,7 +190,6 @@ impl Path {
 
     /// Returns `true` if `other` is the same path or below it.
     #[doc(hidden)]
-    #[must_use]
     pub fn contains(&self, other: &Self) -> bool {
         self.0.is_empty()
             || other

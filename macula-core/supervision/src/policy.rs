@@ -127,7 +127,6 @@ impl Backoff {
 
     /// Returns the delay before the `failures`-th restart in a row, from 1.
     #[doc(hidden)]
-    #[must_use]
     pub fn delay(&self, failures: u32, entropy: &mut SeededRng) -> Duration {
         let plain = exponential_delay(self.initial, self.max, failures);
         if plain.is_zero() {

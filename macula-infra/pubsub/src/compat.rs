@@ -14,7 +14,6 @@ use crate::{
 impl DropReason {
     #[doc(hidden)]
     #[deprecated(note = "renamed to `name`")]
-    #[must_use]
     pub const fn word(self) -> &'static str {
         self.name()
     }
@@ -38,13 +37,11 @@ impl PubSub {
     }
 
     #[deprecated(note = "use `delivery_report_of`")]
-    #[must_use]
     pub fn delivery_report(&self, topic: &Topic) -> DeliveryReport {
         self.delivery_report_of(topic).unwrap_or_default()
     }
 
     #[deprecated(note = "renamed to `uncertainty`")]
-    #[must_use]
     pub fn doubt(&self, topic: &Topic) -> Option<SubscriberUncertainty> {
         self.uncertainty(topic)
     }

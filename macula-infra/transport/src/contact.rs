@@ -78,7 +78,6 @@ impl Contact {
 
     /// Returns the contact without relayed addresses.
     #[doc(hidden)]
-    #[must_use]
     pub fn without_relayed(&self) -> Self {
         let direct = self.addresses.iter().copied().filter(|address| !is_overlay(*address));
         Self::new(self.node, direct)

@@ -135,7 +135,6 @@ impl Sockets {
     /// Returns a simulated socket on a network in memory. With port 0 the node only dials.
     #[cfg(feature = "turmoil")]
     #[doc(hidden)]
-    #[must_use]
     pub fn in_memory(network: super::memory_network::MemoryNetwork, address: SocketAddr) -> Self {
         let listeners =
             Vec::from_iter((address.port() != 0).then_some(SocketRole::new(address, true)));

@@ -171,7 +171,6 @@ impl Crdts {
     /// Returns the buckets that no other node has taken over within the time limit, although there are others. The
     /// drain of a node calls this method.
     #[doc(hidden)]
-    #[must_use]
     pub fn hand_over(&self, timeout: Duration) -> BoxFuture<'_, Vec<Arc<str>>> {
         Box::pin(self.0.hand_over(timeout))
     }
@@ -180,7 +179,6 @@ impl Crdts {
     ///
     /// Returns as [`hand_over`](Self::hand_over) does. The node remains a member where it reaches no majority.
     #[doc(hidden)]
-    #[must_use]
     pub fn leave_all(&self, timeout: Duration) -> BoxFuture<'_, Vec<Arc<str>>> {
         Box::pin(self.0.leave_all(timeout))
     }
@@ -291,7 +289,6 @@ impl Crdts {
     /// Returns the number of outgoing frames that were lost, including those that the receiver did
     /// not accept.
     #[doc(hidden)]
-    #[must_use]
     pub fn lost_frames(&self) -> u64 {
         self.0.outputs().lost()
     }

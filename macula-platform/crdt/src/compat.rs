@@ -40,7 +40,6 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     }
 
     #[deprecated(note = "renamed to `timeout`")]
-    #[must_use]
     pub fn within(self, within: Duration) -> Self {
         self.timeout(within)
     }

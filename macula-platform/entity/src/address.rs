@@ -1,6 +1,5 @@
 //! Addresses of entities, and the function that maps them to shards.
 
-use std::fmt;
 use std::sync::Arc;
 
 use macula_core::path::{self, ChildId};
@@ -10,7 +9,10 @@ use super::error::Error;
 use super::limits::{ID_LEN_MAX, KIND_LEN_MAX, SHARDS};
 
 /// Kind and id of an entity. Its text is `KIND/ID`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display,
+)]
+#[display("{}/{}", self.kind(), self.id)]
 #[serde(try_from = "String", into = "String")]
 pub struct EntityAddress {
     // In this order, the entities of a shard are neighbours in a map.
@@ -65,14 +67,12 @@ impl EntityAddress {
 
     /// Returns the name of the entity in access rules: `match.acme.7` for `match/acme/7`.
     #[doc(hidden)]
-    #[must_use]
     pub fn access_name(&self) -> String {
         dotted(self.kind(), &self.id)
     }
 
     /// Returns the pattern in access rules of all entities whose ids have a prefix. It has whole segments, so it may match more.
     #[doc(hidden)]
-    #[must_use]
     pub fn access_pattern(kind: &str, prefix: &str) -> String {
         prefix.rsplit_once('/').map_or_else(|| kind.to_owned(), |(above, _)| dotted(kind, above))
             + ".**"
@@ -156,12 +156,6 @@ pub(super) fn check_name(what: &str, name: &str) -> Result<(), Error> {
         return Err(Error::Invalid(format!("{what} has a control character: {name:?}")));
     }
     Ok(())
-}
-
-impl fmt::Display for EntityAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.kind(), self.id)
-    }
 }
 
 impl From<EntityAddress> for String {

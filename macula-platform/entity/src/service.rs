@@ -19,7 +19,6 @@ use super::wire::{Request, Response};
 
 impl EntityRuntime {
     /// Returns the handler of the requests of other nodes.
-    #[must_use]
     #[doc(hidden)]
     pub fn service(&self) -> Arc<dyn RequestHandler> {
         Arc::new(self.clone())

@@ -10,7 +10,6 @@ use crate::{ConsensusNode, ProposeError, ReplicatedState};
 #[doc(hidden)]
 impl<R: ReplicatedState> ConsensusNode<R> {
     #[deprecated(note = "renamed to `is_healthy`")]
-    #[must_use]
     pub fn is_in_touch(&self) -> bool {
         self.is_healthy()
     }
@@ -24,7 +23,6 @@ impl<R: ReplicatedState> ConsensusNode<R> {
 impl<R> RaftSlot<R> {
     #[doc(hidden)]
     #[deprecated(note = "renamed to `status`")]
-    #[must_use]
     pub fn standing(&self) -> Arc<RaftNodeStatus<R>> {
         self.status()
     }
@@ -33,7 +31,6 @@ impl<R> RaftSlot<R> {
 impl MemberId {
     #[doc(hidden)]
     #[deprecated(note = "renamed to `incarnation`")]
-    #[must_use]
     pub const fn life(&self) -> u64 {
         self.incarnation()
     }
@@ -42,7 +39,6 @@ impl MemberId {
 impl RaftCounters {
     #[doc(hidden)]
     #[deprecated(note = "renamed to `next_incarnation`")]
-    #[must_use]
     pub fn life(&self) -> u64 {
         self.next_incarnation()
     }

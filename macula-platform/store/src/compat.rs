@@ -31,7 +31,6 @@ impl Leadership {
 impl LossReason {
     #[doc(hidden)]
     #[deprecated(note = "renamed to `name`")]
-    #[must_use]
     pub const fn word(self) -> &'static str {
         self.name()
     }
@@ -69,13 +68,11 @@ impl Kv {
     }
 
     #[deprecated(note = "renamed to `timeout`")]
-    #[must_use]
     pub fn within(&self, within: Duration) -> Self {
         self.timeout(within)
     }
 
     #[deprecated(note = "renamed to `timeout`")]
-    #[must_use]
     pub fn with_timeout(&self, within: Duration) -> Self {
         self.timeout(within)
     }
@@ -95,7 +92,6 @@ impl ClusterAdmin {
 impl kv::Error {
     #[doc(hidden)]
     #[deprecated(note = "renamed to `may_have_run`")]
-    #[must_use]
     pub const fn may_be_done(&self) -> bool {
         self.may_have_run()
     }

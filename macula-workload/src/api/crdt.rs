@@ -26,10 +26,9 @@ pub use macula_platform::crdt::{
     ReplicatedKey, Session,
 };
 #[doc(no_inline)]
-pub use macula_platform::crdt::{Crdt, ReplicationConfig, UpdateFailure};
-#[doc(no_inline)]
 pub use macula_platform::crdt::{
-    DeltaBuilder, proto::UpdateOutcome, traits::Delta, write::MutationContext,
+    Crdt, DeltaBuilder, ReplicationConfig, UpdateFailure, proto::UpdateOutcome, traits::Delta,
+    write::MutationContext,
 };
 
 // Internals, which programs could reach in release 546fc10.
@@ -47,38 +46,30 @@ pub use macula_platform::crdt::{
 #[doc(hidden)]
 pub mod codec {
     pub use macula_platform::crdt::codec::{
-        ByteCursor, Decoder, Encoder, InvalidEncoding, RewindPoint, StateDigest, VERSION,
-        put_number, put_ordered,
-    };
-    #[doc(hidden)]
-    pub use macula_platform::crdt::codec::{
-        ByteCursor as Reader, InvalidEncoding as DecodeError, RewindPoint as Mark,
-        StateDigest as Digest,
+        ByteCursor, ByteCursor as Reader, Decoder, Encoder, InvalidEncoding,
+        InvalidEncoding as DecodeError, RewindPoint, RewindPoint as Mark, StateDigest,
+        StateDigest as Digest, VERSION, put_number, put_ordered,
     };
 }
 
 #[doc(hidden)]
 pub mod config {
-    #[doc(hidden)]
-    pub use macula_platform::crdt::config::BucketConfigError as Invalid;
     pub use macula_platform::crdt::config::{
-        BUCKET_LEN_MAX, BucketConfigError, Config, CrdtConfigError, FRAME_LEN_MIN,
-        ReplicationConfig,
+        BUCKET_LEN_MAX, BucketConfigError as Invalid, BucketConfigError, Config, CrdtConfigError,
+        FRAME_LEN_MIN, ReplicationConfig,
     };
 }
 
 #[doc(hidden)]
 pub mod context {
-    #[doc(hidden)]
-    pub use macula_platform::crdt::context::DotSet as Context;
-    pub use macula_platform::crdt::context::DotSet;
+    pub use macula_platform::crdt::context::{DotSet as Context, DotSet};
 }
 
 #[doc(hidden)]
 pub mod contract {
-    pub use macula_platform::crdt::traits::{Crdt, Delta, StateChunk, StatePath, Tidy};
-    #[doc(hidden)]
-    pub use macula_platform::crdt::traits::{StateChunk as Piece, StatePath as Place};
+    pub use macula_platform::crdt::traits::{
+        Crdt, Delta, StateChunk, StateChunk as Piece, StatePath, StatePath as Place, Tidy,
+    };
 }
 
 /// Limits of replicated types.
@@ -89,63 +80,48 @@ pub mod limits {
     };
 
     #[doc(hidden)]
-    pub use macula_platform::crdt::limits::Limits;
-    #[doc(hidden)]
-    pub use macula_platform::crdt::limits::UpdateRefused as Refused;
+    pub use macula_platform::crdt::limits::{Limits, UpdateRefused as Refused};
 }
 
 #[doc(hidden)]
 pub mod proto {
     pub use macula_platform::crdt::proto::{
-        BucketWriteBatch, CausalToken, Checkpoint, ConsistencyLevel, Event, Input, KeyMutation,
-        MemberEviction, Output, Replica, ReplicaParts, ReplicaStartError, SavedBucket, Skew, Stats,
-        UpdateFailure, UpdateOutcome,
+        BucketWriteBatch, CausalToken, CausalToken as Token, Checkpoint, ConsistencyLevel, Event,
+        Input, KeyMutation, MemberEviction, Output, Replica, ReplicaParts, ReplicaStartError,
+        SavedBucket, Skew, Stats, UpdateFailure, UpdateOutcome, UpdateOutcome as Done,
     };
-    #[doc(hidden)]
-    pub use macula_platform::crdt::proto::{CausalToken as Token, UpdateOutcome as Done};
 }
 
 #[doc(hidden)]
 pub mod settings {
     pub use macula_platform::crdt::settings::{
-        BUCKET_LEN_MAX, BucketConfigError, Config, CrdtConfigError, FRAME_LEN_MIN,
-        ReplicationConfig,
-    };
-    #[doc(hidden)]
-    pub use macula_platform::crdt::settings::{
-        CrdtConfigError as Invalid, ReplicationConfig as Settings,
+        BUCKET_LEN_MAX, BucketConfigError, Config, CrdtConfigError, CrdtConfigError as Invalid,
+        FRAME_LEN_MIN, ReplicationConfig, ReplicationConfig as Settings,
     };
 }
 
 #[doc(hidden)]
 pub mod stamps {
-    #[doc(hidden)]
-    pub use macula_platform::crdt::stamps::WriteClock as Stamps;
-    pub use macula_platform::crdt::stamps::WriteClock;
+    pub use macula_platform::crdt::stamps::{WriteClock as Stamps, WriteClock};
 }
 
 #[doc(hidden)]
 pub mod write {
-    #[doc(hidden)]
-    pub use macula_platform::crdt::write::MutationContext as Write;
-    pub use macula_platform::crdt::write::MutationContext;
+    pub use macula_platform::crdt::write::{MutationContext as Write, MutationContext};
 }
 
 #[doc(hidden)]
 pub mod bucket {
-    #[doc(hidden)]
-    pub use macula_platform::crdt::bucket::CrdtEntry as Entry;
-    pub use macula_platform::crdt::bucket::{Bucket, CrdtEntry, KeyDelta, put_state, take_state};
+    pub use macula_platform::crdt::bucket::{
+        Bucket, CrdtEntry as Entry, CrdtEntry, KeyDelta, put_state, take_state,
+    };
 }
 
 #[doc(hidden)]
 pub mod tree {
     pub use macula_platform::crdt::tree::{
-        BuildError, ReplicaOrigin, ReplicationTransport, Replicator, ReplicatorParts, number_of,
-        worker,
-    };
-    #[doc(hidden)]
-    pub use macula_platform::crdt::tree::{
-        ReplicaOrigin as Origin, ReplicationTransport as Wiring, ReplicatorParts as Parts,
+        BuildError, ReplicaOrigin, ReplicaOrigin as Origin, ReplicationTransport,
+        ReplicationTransport as Wiring, Replicator, ReplicatorParts, ReplicatorParts as Parts,
+        number_of, worker,
     };
 }

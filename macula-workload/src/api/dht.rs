@@ -32,9 +32,7 @@ pub use macula_infra::dht::validation;
 
 #[doc(hidden)]
 pub mod key {
-    #[doc(hidden)]
-    pub use macula_infra::dht::key::KademliaId as Key;
-    pub use macula_infra::dht::key::{BITS, Distance, KademliaId, RealmId};
+    pub use macula_infra::dht::key::{BITS, Distance, KademliaId as Key, KademliaId, RealmId};
 }
 
 #[doc(hidden)]
@@ -45,25 +43,20 @@ pub mod proto {
         cache, density, limits, providers, published, requests, time,
     };
 
-    #[doc(hidden)]
     pub mod diversity {
-        #[doc(hidden)]
         pub use macula_infra::dht::proto::diversity::NetworkPrefix as Prefix;
         pub use macula_infra::dht::proto::diversity::{Limits, NetworkPrefix};
     }
 
-    #[doc(hidden)]
     pub mod lookup {
         pub use macula_infra::dht::proto::lookup::{
             Config, DhtLookupOutcome, DhtStopReason, Input, Lookup, Output, PEERS_MAX,
         };
-        #[doc(hidden)]
         pub use macula_infra::dht::proto::lookup::{
             DhtLookupOutcome as Outcome, DhtStopReason as End,
         };
     }
 
-    #[doc(hidden)]
     pub mod node {
         #[cfg(feature = "test-util")]
         pub use macula_infra::dht::proto::node::DhtDefect;
@@ -72,36 +65,29 @@ pub mod proto {
             GetProvidersOk, GetRecordOk, Input, Kademlia, Output, ProviderList, PutRecordOk,
             Quorum, RecordRole, Stats,
         };
-        #[doc(hidden)]
         pub use macula_infra::dht::proto::node::{
             DhtQueryError as Failure, DhtQueryResult as Answer, DhtStoreStatus as Told,
             GetProvidersOk as Providing, GetRecordOk as Got, PutRecordOk as Stored,
         };
     }
 
-    #[doc(hidden)]
     pub mod peer {
-        #[doc(hidden)]
         pub use macula_infra::dht::proto::peer::KeyedContact as Peer;
         pub use macula_infra::dht::proto::peer::KeyedContact;
     }
 
-    #[doc(hidden)]
     pub mod records {
-        #[doc(hidden)]
         pub use macula_infra::dht::proto::records::RecordCondition as Condition;
         pub use macula_infra::dht::proto::records::{
             Bound, Config, Output, PutOutcome, RecordCondition, Records,
         };
     }
 
-    #[doc(hidden)]
     pub mod table {
         pub use macula_infra::dht::proto::table::{
             Config, KBuckets, OUTPUTS_MAX, Output, PeerInsertResult, RoutingSnapshot, SavedPeer,
             Stats,
         };
-        #[doc(hidden)]
         pub use macula_infra::dht::proto::table::{
             RoutingSnapshot as Snapshot, SavedPeer as Saved,
         };
@@ -111,55 +97,42 @@ pub mod proto {
 #[doc(hidden)]
 pub mod provider {
     pub use macula_infra::dht::provider::{
-        ContentRejected, DhtProviderRecord, SignedProviderEnvelope, VerifiedProviderEntry,
+        ContentRejected, DhtProviderRecord, DhtProviderRecord as Provider, SignedProviderEnvelope,
+        SignedProviderEnvelope as Signed, VerifiedProviderEntry, VerifiedProviderEntry as Verified,
     };
-    #[doc(hidden)]
-    pub use macula_infra::dht::provider::{
-        DhtProviderRecord as Provider, SignedProviderEnvelope as Signed,
-        VerifiedProviderEntry as Verified,
-    };
-    #[doc(hidden)]
     pub use macula_infra::dht::signed::ContentRejected as Refusal;
 }
 
 #[doc(hidden)]
 pub mod record {
     pub use macula_infra::dht::record::{
-        ContentRejected, Record, SignedRecordEnvelope, VerifiedRecordEntry,
+        ContentRejected, Record, SignedRecordEnvelope, SignedRecordEnvelope as Signed,
+        VerifiedRecordEntry, VerifiedRecordEntry as Verified,
     };
-    #[doc(hidden)]
-    pub use macula_infra::dht::record::{
-        SignedRecordEnvelope as Signed, VerifiedRecordEntry as Verified,
-    };
-    #[doc(hidden)]
     pub use macula_infra::dht::signed::ContentRejected as Refusal;
 }
 
 #[doc(hidden)]
 pub mod rules {
     pub use macula_infra::dht::validation::{
-        BuiltinValidator, Content, Limits, Oversized, Part, RecordPolicy, SignError, Validator,
-        ValidatorInput, Validators, own_name, space,
-    };
-    #[doc(hidden)]
-    pub use macula_infra::dht::validation::{
-        BuiltinValidator as Writers, RecordPolicy as Rules, ValidatorInput as Entry,
+        BuiltinValidator, BuiltinValidator as Writers, Content, Limits, Oversized, Part,
+        RecordPolicy, RecordPolicy as Rules, SignError, Validator, ValidatorInput,
+        ValidatorInput as Entry, Validators, own_name, space,
     };
 }
 
 #[doc(hidden)]
 pub mod signed {
-    #[doc(hidden)]
-    pub use macula_infra::dht::signed::{ContentRejected as Refusal, SignableContent as Statement};
-    pub use macula_infra::dht::signed::{ContentRejected, SignableContent, Signed, Verified};
+    pub use macula_infra::dht::signed::{
+        ContentRejected as Refusal, ContentRejected, SignableContent as Statement, SignableContent,
+        Signed, Verified,
+    };
 }
 
 #[doc(hidden)]
 pub mod wire {
-    #[doc(hidden)]
-    pub use macula_infra::dht::wire::DhtRejectReason as Refusal;
     pub use macula_infra::dht::wire::{
-        BODY_LEN_MAX, CONTACTS_MAX, DhtDecodeError, DhtRejectReason, DhtReply, KademliaRpc,
-        OPS_MAX, OpKind, OpResult, PROVIDERS_MAX, Request,
+        BODY_LEN_MAX, CONTACTS_MAX, DhtDecodeError, DhtRejectReason as Refusal, DhtRejectReason,
+        DhtReply, KademliaRpc, OPS_MAX, OpKind, OpResult, PROVIDERS_MAX, Request,
     };
 }

@@ -45,9 +45,7 @@ pub use macula_platform::election::{
 
 #[doc(hidden)]
 pub mod observation {
-    #[doc(hidden)]
-    pub use macula_platform::election::observation::ElectionPage as Page;
     pub use macula_platform::election::observation::{
-        ElectionPage, Leader, LeaderUpdate, Observation, Observed,
+        ElectionPage as Page, ElectionPage, Leader, LeaderUpdate, Observation, Observed,
     };
 }

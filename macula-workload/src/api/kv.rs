@@ -82,25 +82,22 @@ pub mod command {
 
     #[doc(hidden)]
     pub use macula_platform::kv::command::{
-        Command, KvCommandResult, KvSessionRequest, LeaseCheckpoint, NOBODY,
-    };
-    #[doc(hidden)]
-    pub use macula_platform::kv::command::{
-        Compare as Holds, KeyValue as Item, KvCommandResult as Answer, KvRejection as Refusal,
-        KvSessionRequest as Once, TxnCondition as Condition, TxnOp as Op,
+        Command, Compare as Holds, KeyValue as Item, KvCommandResult, KvCommandResult as Answer,
+        KvRejection as Refusal, KvSessionRequest, KvSessionRequest as Once, LeaseCheckpoint,
+        NOBODY, TxnCondition as Condition, TxnOp as Op,
     };
 }
 
 #[doc(hidden)]
 pub mod expiry {
-    #[doc(hidden)]
-    pub use macula_platform::kv::lease_timers::LeaseTimers as Expiry;
-    pub use macula_platform::kv::lease_timers::{Input, LeaseTimers, Output};
+    pub use macula_platform::kv::lease_timers::{
+        Input, LeaseTimers as Expiry, LeaseTimers, Output,
+    };
 }
 
 #[doc(hidden)]
 pub mod state {
-    #[doc(hidden)]
-    pub use macula_platform::kv::state::KeyPage as Page;
-    pub use macula_platform::kv::state::{Events, KeyPage, Lease, State, after_prefix};
+    pub use macula_platform::kv::state::{
+        Events, KeyPage as Page, KeyPage, Lease, State, after_prefix,
+    };
 }

@@ -23,9 +23,7 @@ pub use macula_infra::membership::{DepartureKind as Parting, RejectedMessages as
 
 #[doc(hidden)]
 pub mod event {
-    #[doc(hidden)]
-    pub use macula_infra::membership::event::DepartureKind as Parting;
-    pub use macula_infra::membership::event::{DepartureKind, Event};
+    pub use macula_infra::membership::event::{DepartureKind as Parting, DepartureKind, Event};
 }
 
 /// Role and status of members.
@@ -35,12 +33,9 @@ pub mod update {
 
     #[doc(hidden)]
     pub use macula_infra::membership::update::{
-        Accusation as Claim, AccusedStatus as Verdict, MemberRole as Role, MemberState as Belief,
-        MemberStatus as Status, NodeRecord as Presence, RecordVersion as Stamp,
-        SignedNodeRecord as Seen,
-    };
-    #[doc(hidden)]
-    pub use macula_infra::membership::update::{
-        Accusation, AccusedStatus, MemberState, NodeRecord, RecordVersion, SignedNodeRecord, Update,
+        Accusation as Claim, Accusation, AccusedStatus as Verdict, AccusedStatus,
+        MemberRole as Role, MemberState as Belief, MemberState, MemberStatus as Status,
+        NodeRecord as Presence, NodeRecord, RecordVersion as Stamp, RecordVersion,
+        SignedNodeRecord as Seen, SignedNodeRecord, Update,
     };
 }

@@ -19,23 +19,19 @@ pub use macula_platform::raft::{
 
 #[doc(hidden)]
 pub mod actor {
-    #[doc(hidden)]
     pub use macula_platform::raft::actor::{
-        RaftMsg as Told, RaftNodeStatus as Standing, RaftRunner as Keeper, RaftRunnerState as Life,
-        RaftSlot as Group, Rebuild as Anew,
-    };
-    pub use macula_platform::raft::actor::{
-        RaftMsg, RaftNodeStatus, RaftRunner, RaftRunnerState, RaftSlot, Rebuild, worker,
+        RaftMsg as Told, RaftMsg, RaftNodeStatus as Standing, RaftNodeStatus, RaftRunner as Keeper,
+        RaftRunner, RaftRunnerState as Life, RaftRunnerState, RaftSlot as Group, RaftSlot,
+        Rebuild as Anew, Rebuild, worker,
     };
 }
 
 #[doc(hidden)]
 pub mod media {
     pub use macula_platform::raft::media::{
-        CopyDetector, FileStorage, Folder, Memory, SimulatedLatency, StoreError,
+        CopyDetector, FileStorage, FileStorage as Medium, Folder, Memory, SimulatedLatency,
+        SimulatedLatency as Lag, StoreError,
     };
-    #[doc(hidden)]
-    pub use macula_platform::raft::media::{FileStorage as Medium, SimulatedLatency as Lag};
 }
 
 #[doc(hidden)]
@@ -44,29 +40,23 @@ pub use macula_platform::raft::checksummed as sealed;
 #[doc(hidden)]
 pub mod elector {
     pub use macula_platform::raft::election_timer::{
-        Config, ElectionTimer, Input, Output, RoleAndConfig,
-    };
-    #[doc(hidden)]
-    pub use macula_platform::raft::election_timer::{
-        ElectionTimer as Elector, RoleAndConfig as Standing,
+        Config, ElectionTimer, ElectionTimer as Elector, Input, Output, RoleAndConfig,
+        RoleAndConfig as Standing,
     };
 }
 
 #[doc(hidden)]
 pub mod snapshots {
     pub use macula_platform::raft::snapshots::{
-        CHUNK_LEN_MAX, SnapshotReader, SnapshotWriter, Snapshots,
+        CHUNK_LEN_MAX, SnapshotReader, SnapshotReader as Image, SnapshotWriter,
+        SnapshotWriter as Draft, Snapshots,
     };
-    #[doc(hidden)]
-    pub use macula_platform::raft::snapshots::{SnapshotReader as Image, SnapshotWriter as Draft};
 }
 
 #[doc(hidden)]
 pub mod types {
     pub use macula_platform::raft::types::{
-        Command, LogId, MemberId, RaftEntry, SnapshotMeta, StorageError, StoredMembership, Types,
-        Vote,
+        Command, LogId, MemberId, RaftEntry, RaftEntry as Entry, SnapshotMeta, StorageError,
+        StoredMembership, StoredMembership as Membership, Types, Vote,
     };
-    #[doc(hidden)]
-    pub use macula_platform::raft::types::{RaftEntry as Entry, StoredMembership as Membership};
 }

@@ -19,26 +19,22 @@ pub use macula_infra::relay::{
 #[doc(hidden)]
 pub mod ledger {
     pub use macula_infra::relay::server::{
-        Config, ForwardError, GRACE, KIB_PER_S_MAX, RelayTenant, ReservationRefused,
-        ReservationTable,
-    };
-    #[doc(hidden)]
-    pub use macula_infra::relay::server::{
-        ForwardError as NotCarried, RelayTenant as Realm, ReservationRefused as Denial,
+        Config, ForwardError, ForwardError as NotCarried, GRACE, KIB_PER_S_MAX, RelayTenant,
+        RelayTenant as Realm, ReservationRefused, ReservationRefused as Denial, ReservationTable,
         ReservationTable as Ledger,
     };
 }
 
 #[doc(hidden)]
 pub mod paths {
-    pub use macula_infra::relay::routes::{RelayRoute, RouteTable};
-    #[doc(hidden)]
-    pub use macula_infra::relay::routes::{RelayRoute as Way, RouteTable as Paths};
+    pub use macula_infra::relay::routes::{
+        RelayRoute, RelayRoute as Way, RouteTable, RouteTable as Paths,
+    };
 }
 
 #[doc(hidden)]
 pub mod reserver {
-    #[doc(hidden)]
-    pub use macula_infra::relay::client::ReservationManager as Reserver;
-    pub use macula_infra::relay::client::{Input, Output, ReservationManager};
+    pub use macula_infra::relay::client::{
+        Input, Output, ReservationManager as Reserver, ReservationManager,
+    };
 }

@@ -99,21 +99,16 @@ pub use macula_core::supervision::{
 #[doc(hidden)]
 pub mod event {
     pub use macula_core::supervision::event::{
-        CrashReport, DeadLetterReason, Event, Offender, TreeEventKind,
-    };
-    #[doc(hidden)]
-    pub use macula_core::supervision::event::{
-        CrashReport as Report, DeadLetterReason as DeadReason, TreeEventKind as What,
+        CrashReport, CrashReport as Report, DeadLetterReason, DeadLetterReason as DeadReason,
+        Event, Offender, TreeEventKind, TreeEventKind as What,
     };
 }
 
 #[doc(hidden)]
 pub mod policy {
-    #[doc(hidden)]
-    pub use macula_core::supervision::policy::SupervisorFlags as Flags;
     pub use macula_core::supervision::policy::{
         AutoShutdown, Backoff, ChildKind, ChildPolicy, IllegalPolicy, LIVENESS_MIN, Restart,
-        Shutdown, Strategy, SupervisorFlags,
+        Shutdown, Strategy, SupervisorFlags as Flags, SupervisorFlags,
     };
 }
 
@@ -121,11 +116,8 @@ pub mod policy {
 pub mod proto {
     pub use macula_core::supervision::proto::{
         AdminReply, AdminRequestId, ChildCounts, ChildFate, ChildInfo, ChildKey, ChildState,
-        FailureRow, HELD_MAX, Input, KILL_GRACE, LifecycleChange, Output, ReportContext, Request,
-        STOP_WAVE_MAX, Spec, SupervisorMachine, Target,
-    };
-    #[doc(hidden)]
-    pub use macula_core::supervision::proto::{
-        LifecycleChange as Change, ReportContext as Context,
+        FailureRow, HELD_MAX, Input, KILL_GRACE, LifecycleChange, LifecycleChange as Change,
+        Output, ReportContext, ReportContext as Context, Request, STOP_WAVE_MAX, Spec,
+        SupervisorMachine, Target,
     };
 }

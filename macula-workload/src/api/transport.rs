@@ -32,13 +32,10 @@ pub use macula_infra::transport::{
 #[doc(hidden)]
 pub mod lane {
     pub use macula_infra::transport::lane::{
-        BULK, BULKS_MAX, BodyReader, BodyStreams, BulkError, BulkReader, BulkSender, FrameReader,
-        FrameWriter, Lane, ReadError, SendFrameError, TypedStream,
-    };
-    #[doc(hidden)]
-    pub use macula_infra::transport::lane::{
-        BodyReader as Body, BodyStreams as Bulks, FrameReader as Reader, FrameWriter as Sender,
-        SendFrameError as SendError, TypedStream as Incoming,
+        BULK, BULKS_MAX, BodyReader, BodyReader as Body, BodyStreams, BodyStreams as Bulks,
+        BulkError, BulkReader, BulkSender, FrameReader, FrameReader as Reader, FrameWriter,
+        FrameWriter as Sender, Lane, ReadError, SendFrameError, SendFrameError as SendError,
+        TypedStream, TypedStream as Incoming,
     };
 }
 
@@ -52,18 +49,15 @@ pub mod tls {
 
     #[doc(hidden)]
     pub use macula_infra::transport::tls::{
-        ALPN, ALPN_JOIN_PROOF, TcpAcceptor, UnusableList, VerifiedPeer, verify_peer,
-    };
-    #[doc(hidden)]
-    pub use macula_infra::transport::tls::{
-        KeyAndChain as Showing, PeerVerifyError as Refusal, RealmAuthorities as Realm,
-        VerifiedPeer as Judged, verify_peer as judge,
+        ALPN, ALPN_JOIN_PROOF, KeyAndChain as Showing, PeerVerifyError as Refusal,
+        RealmAuthorities as Realm, TcpAcceptor, UnusableList, VerifiedPeer, VerifiedPeer as Judged,
+        verify_peer, verify_peer as judge,
     };
 }
 
 #[doc(hidden)]
 pub mod overlay {
-    #[doc(hidden)]
-    pub use macula_infra::transport::overlay::PacketSink as Carrier;
-    pub use macula_infra::transport::overlay::{Datagram, Overlay, PacketSink, is_overlay};
+    pub use macula_infra::transport::overlay::{
+        Datagram, Overlay, PacketSink as Carrier, PacketSink, is_overlay,
+    };
 }

@@ -323,7 +323,6 @@ pub enum DataPath {
 impl Config {
     /// Returns true if both have the same values, whatever their source locations.
     #[doc(hidden)]
-    #[must_use]
     pub fn same_values(&self, other: &Self) -> bool {
         let without_sources = |config: &Self| Self {
             sources: Sources::default(),
@@ -335,7 +334,6 @@ impl Config {
 
     /// Returns the keys that are set, without those that have their defaults.
     #[doc(hidden)]
-    #[must_use]
     pub const fn settings(&self) -> &BTreeMap<String, Setting> {
         &self.sources.settings
     }
@@ -349,7 +347,6 @@ impl Config {
 
     /// Returns the folder of the files whose keys are "auto", if there is one.
     #[doc(hidden)]
-    #[must_use]
     pub fn data_folder(&self) -> Option<PathBuf> {
         match &self.data_folder {
             DataPath::Auto => self.tls.directory.clone(),
@@ -360,14 +357,12 @@ impl Config {
 
     /// Returns the file that stores the routing table across restarts, if there is one.
     #[doc(hidden)]
-    #[must_use]
     pub fn table_file(&self) -> Option<PathBuf> {
         self.at(&self.mesh.table_file, TABLE)
     }
 
     /// Returns the file of the numbers that grow across restarts, if they are stored.
     #[doc(hidden)]
-    #[must_use]
     pub fn counters_file(&self) -> Option<PathBuf> {
         self.at(&self.node.counters_file, COUNTERS)
     }
@@ -379,21 +374,18 @@ impl Config {
 
     /// Returns the path of the admin socket, if there is one.
     #[doc(hidden)]
-    #[must_use]
     pub fn admin_socket(&self) -> Option<PathBuf> {
         self.at(&self.admin.socket, SOCKET)
     }
 
     /// Returns the file of the token that changes over HTTP require, if there is one.
     #[doc(hidden)]
-    #[must_use]
     pub fn admin_token_file(&self) -> Option<PathBuf> {
         self.at(&self.admin.token_file, http::TOKEN)
     }
 
     /// Returns the folder of the audit files, if there are any.
     #[doc(hidden)]
-    #[must_use]
     pub fn audit_folder(&self) -> Option<PathBuf> {
         self.at(&self.admin.audit_folder, AUDIT)
     }

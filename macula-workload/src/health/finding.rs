@@ -18,7 +18,8 @@ const CERTIFICATE_FIRST: &str =
     "correct the certificate of this node first: other nodes refuse its connections";
 
 /// Condition of a node that makes requests fail, or soon will.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema, derive_more::Display)]
+#[display("{subsystem}: {reason}")]
 #[non_exhaustive]
 pub struct NodeFinding {
     /// Kind of the condition.
@@ -37,12 +38,6 @@ impl NodeFinding {
     pub(crate) fn new(kind: FindingKind, reason: impl Into<String>) -> Self {
         let (subsystem, remedy) = (kind.subsystem().to_owned(), kind.remedy().to_owned());
         Self { kind, subsystem, reason: reason.into(), remedy }
-    }
-}
-
-impl Display for NodeFinding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.subsystem, self.reason)
     }
 }
 

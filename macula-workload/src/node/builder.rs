@@ -84,7 +84,6 @@ impl Builder {
     /// Runs the node in a simulation: with these sockets, with an RNG that `seed` makes
     /// reproducible, and with this incarnation.
     #[doc(hidden)]
-    #[must_use]
     pub fn simulated(self, sockets: Option<Sockets>, seed: u64, incarnation: u64) -> Self {
         Self { simulation: Some(Simulation { sockets, seed, incarnation }), ..self }
     }

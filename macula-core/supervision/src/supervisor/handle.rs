@@ -78,21 +78,18 @@ impl SupervisorHandle {
 
     /// Returns the flags, with overrides from the configuration.
     #[doc(hidden)]
-    #[must_use]
     pub fn flags(&self) -> SupervisorFlags {
         self.0.state.lock().flags
     }
 
     /// Returns `true` for a dynamic supervisor.
     #[doc(hidden)]
-    #[must_use]
     pub fn is_dynamic(&self) -> bool {
         self.0.dynamic
     }
 
     /// Returns the actor of the current incarnation.
     #[doc(hidden)]
-    #[must_use]
     pub fn cell(&self) -> Option<ActorCell> {
         self.0.state.lock().running.as_ref().map(|running| running.cell.clone())
     }

@@ -261,14 +261,12 @@ impl TreeNode {
 
     /// Returns the number of actors in this subtree, the actor itself included.
     #[doc(hidden)]
-    #[must_use]
     pub fn len(&self) -> usize {
         1 + self.children.iter().map(Self::len).sum::<usize>()
     }
 
     /// Returns `false`, because a node always counts itself.
     #[doc(hidden)]
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         false
     }

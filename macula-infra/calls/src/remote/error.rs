@@ -186,7 +186,6 @@ impl CallError {
 
     /// Returns the kind of error in one word, for the labels of counters.
     #[doc(hidden)]
-    #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Refused(CallRefusal::Overloaded(_)) => "overloaded",

@@ -147,7 +147,6 @@ impl Membership {
     /// Returns the names of this node, of the members, and of some departed ones. Two nodes may use
     /// one name.
     #[doc(hidden)]
-    #[must_use]
     pub fn names(&self) -> BTreeMap<NodeId, Arc<str>> {
         self.0.names.iter().map(|entry| (*entry.key(), Arc::clone(entry.value()))).collect()
     }
@@ -172,7 +171,6 @@ impl Membership {
 
     /// Returns the features that a member or this node announces. `None` for a node that is no member.
     #[doc(hidden)]
-    #[must_use]
     pub fn features_of(&self, node: NodeId) -> Option<FeatureSet> {
         if node == self.0.credentials.node() {
             return Some(*self.0.features.lock());
@@ -210,7 +208,6 @@ impl Membership {
 
     /// Subscribes to the set of members that run workloads, without this node.
     #[doc(hidden)]
-    #[must_use]
     pub fn peers(&self) -> watch::Receiver<BTreeSet<NodeId>> {
         self.0.peers.subscribe()
     }
@@ -220,7 +217,6 @@ impl Membership {
     /// A node that has just started does not know them until a member has sent its view. A node
     /// that has no other node as a seed is the first member.
     #[doc(hidden)]
-    #[must_use]
     pub fn is_known(&self) -> watch::Receiver<bool> {
         self.0.is_known.subscribe()
     }
@@ -290,7 +286,6 @@ impl Membership {
 
     /// Returns the numbers of rejected messages.
     #[doc(hidden)]
-    #[must_use]
     pub fn refused(&self) -> RejectedMessages {
         self.0.limits.lock().rejected()
     }

@@ -46,14 +46,12 @@ impl Config {
     }
 
     /// Returns true if the node relays for others, or may use relays.
-    #[must_use]
     #[doc(hidden)]
     pub fn is_on(&self) -> bool {
         self.gives.serve || self.uses != ClientMode::Never
     }
 
     /// Returns the number of relays at which the node should have a reservation.
-    #[must_use]
     #[doc(hidden)]
     pub const fn reservations_wanted(&self, can_be_dialled: bool) -> usize {
         match self.uses {

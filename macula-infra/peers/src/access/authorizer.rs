@@ -71,7 +71,6 @@ impl Authorizer {
     /// Returns true if an access rule or the realm restricts a [reserved operation](crate::access#reserved-operations).
     /// Otherwise any node may do it.
     #[doc(hidden)]
-    #[must_use]
     pub fn restricts(&self, operation: &str) -> bool {
         self.0.credentials.reserves_operations()
             || self.0.rules.load().restricts_calls_of(ProtectedResource::Dotted(operation))
@@ -91,7 +90,6 @@ impl Authorizer {
 
     /// Returns true if a rule names a [part of a service](crate::access#parts-of-a-service), such as `macula.kv`.
     #[doc(hidden)]
-    #[must_use]
     pub fn has_part_rules(&self, service: &str) -> bool {
         self.names_part_of(ProtectedResource::Dotted(service))
     }
@@ -102,7 +100,6 @@ impl Authorizer {
 
     /// Returns true if only authenticated peers can connect. With `tls.enforcement = "report"` any node can.
     #[doc(hidden)]
-    #[must_use]
     pub fn requires_authentication(&self) -> bool {
         self.0.credentials.enforces()
     }

@@ -8,16 +8,13 @@ use macula_core::replica::ReplicaId;
 /// dot.
 ///
 /// Dots are ordered by replica, then by counter. The display form is `node.incarnation:counter`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, derive_more::Display,
+)]
+#[display("{replica}:{counter}")]
 pub struct Dot {
     /// Replica that made the update.
     pub replica: ReplicaId,
     /// Sequence number of the update at that replica, from 1.
     pub counter: u64,
-}
-
-impl Display for Dot {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}:{}", self.replica, self.counter)
-    }
 }

@@ -33,7 +33,6 @@ impl ConsistencyLevel {
 
     /// Returns how many of `members` the level needs.
     #[doc(hidden)]
-    #[must_use]
     pub const fn wanted(self, members: usize) -> usize {
         match self {
             Self::Local => 1,

@@ -27,7 +27,6 @@ impl<T> Clone for TypedStore<T> {
 impl Kv {
     #[doc(hidden)]
     #[deprecated(note = "use `map`")]
-    #[must_use]
     pub fn typed<T>(&self) -> TypedStore<T> {
         TypedStore { kv: self.clone(), of: PhantomData }
     }

@@ -80,7 +80,6 @@ pub(super) struct Inner {
 impl Elections {
     /// Creates the client of all elections.
     #[doc(hidden)]
-    #[must_use]
     pub fn new(parts: CandidateParts) -> Self {
         // Alerts need the series before a candidate is blocked.
         ::metrics::gauge!(metrics::BLOCKED).increment(0.0);

@@ -172,7 +172,6 @@ impl Kv {
     /// Returns the same client for a new user, who relies on nothing that was read or written before. So the first
     /// call does not return [`Error::ClusterReplaced`].
     #[doc(hidden)]
-    #[must_use]
     pub fn for_new_user(&self) -> Self {
         Self { used_cluster: Arc::default(), ..self.clone() }
     }

@@ -131,7 +131,6 @@ pub enum TxnOp {
 impl TxnOp {
     /// Returns the key of the operation.
     #[doc(hidden)]
-    #[must_use]
     pub const fn key(&self) -> &Bytes {
         match self {
             Self::Get(key) | Self::Put { key, .. } | Self::Delete(key) => key,

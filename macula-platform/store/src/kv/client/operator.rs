@@ -117,7 +117,6 @@ impl ClusterAdmin {
 
     /// Returns whether this node uses a feature of the store, or which voters it waits for. Sends no request.
     #[doc(hidden)]
-    #[must_use]
     pub fn rollout(&self, feature: Feature) -> Rollout {
         self.voters().rollout(feature)
     }

@@ -91,7 +91,6 @@ pub(super) fn check_command_keys(
 
 /// Returns the name of a key in access rules.
 #[doc(hidden)]
-#[must_use]
 pub fn access_name(key: &[u8]) -> String {
     String::from_utf8_lossy(key).replace('/', ".")
 }
@@ -99,7 +98,6 @@ pub fn access_name(key: &[u8]) -> String {
 /// Returns the pattern of all keys with a prefix in access rules. Patterns have whole segments, so the
 /// pattern may match more keys.
 #[doc(hidden)]
-#[must_use]
 pub fn access_pattern(prefix: &[u8]) -> String {
     let is_separator = |byte: &u8| [b'/', b'.'].contains(byte);
     let end = prefix.iter().rposition(is_separator);

@@ -45,7 +45,6 @@ pub enum Quorum {
 impl Quorum {
     /// Returns the number of nodes required out of `nodes`; at least one.
     #[doc(hidden)]
-    #[must_use]
     pub fn of(self, nodes: usize) -> usize {
         match self {
             Self::One => 1,

@@ -30,8 +30,8 @@ pub mod topic;
 pub mod wire;
 
 pub use macula_supervision as supervision;
-#[doc(hidden)]
-pub use macula_supervision::error_codes;
 pub use macula_supervision::{
     backoff, clock, driver, error_code, machine, metrics, path, random, stopping,
 };
+#[doc(hidden)]
+pub use macula_supervision::{error_codes, renamed};

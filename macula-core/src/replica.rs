@@ -1,7 +1,5 @@
 //! The author of replicated data: a replica is one incarnation of a node's state.
 
-use std::fmt::Display;
-
 use serde::{Deserialize, Serialize};
 
 /// Incarnation of a node's replicated state.
@@ -16,6 +14,8 @@ use serde::{Deserialize, Serialize};
     clippy::module_name_repetitions,
     reason = "it is imported by name, where `Id` says nothing"
 )]
+#[derive(derive_more::Display)]
+#[display("{node}.{incarnation}")]
 pub struct ReplicaId {
     /// The node, unique in its mesh.
     pub node: u64,
@@ -28,12 +28,6 @@ impl ReplicaId {
     #[must_use]
     pub const fn next_incarnation(self) -> Self {
         Self { node: self.node, incarnation: self.incarnation.saturating_add(1) }
-    }
-}
-
-impl Display for ReplicaId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}.{}", self.node, self.incarnation)
     }
 }
 

@@ -18,6 +18,15 @@ use crate::port::RemotePortClient;
 
 #[doc(hidden)]
 impl Mesh {
+    macula_core::renamed! {
+        fn asking(&self, name: &str) -> RemotePortClient = port_client;
+        fn answering(&self, name: &str, serve: Arc<dyn RequestHandler>) -> Result<ServiceRegistration, ServeError> = serve_port;
+        fn introduce(&self, node: NodeId, addresses: impl IntoIterator<Item = SocketAddr>) = add_address;
+        fn known(&self) -> BTreeMap<NodeId, Vec<SocketAddr>> = known_peers;
+        fn release(&self, node: NodeId, class: ProtectReason) = unprotect;
+        fn via(&self, node: NodeId) -> Option<NodeId> = relay_of;
+    }
+
     #[deprecated(note = "use `Node::register(..).scoped()`")]
     pub fn serve<M, Q, R>(
         &self,
@@ -33,42 +42,8 @@ impl Mesh {
         self.register(name, handle, message).scoped()
     }
 
-    #[deprecated(note = "renamed to `port_client`")]
-    pub fn asking(&self, name: &str) -> RemotePortClient {
-        self.port_client(name)
-    }
-
-    #[deprecated(note = "renamed to `serve_port`")]
-    pub fn answering(
-        &self,
-        name: &str,
-        serve: Arc<dyn RequestHandler>,
-    ) -> Result<ServiceRegistration, ServeError> {
-        self.serve_port(name, serve)
-    }
-
     #[deprecated(note = "use `Node::resolve`")]
     pub async fn locate(&self, name: &str) -> Result<Remote, LocateError> {
         self.resolve(name).await
-    }
-
-    #[deprecated(note = "renamed to `add_address`")]
-    pub fn introduce(&self, node: NodeId, addresses: impl IntoIterator<Item = SocketAddr>) {
-        self.add_address(node, addresses);
-    }
-
-    #[deprecated(note = "renamed to `known_peers`")]
-    pub fn known(&self) -> BTreeMap<NodeId, Vec<SocketAddr>> {
-        self.known_peers()
-    }
-
-    #[deprecated(note = "renamed to `unprotect`")]
-    pub fn release(&self, node: NodeId, class: ProtectReason) {
-        self.unprotect(node, class);
-    }
-
-    #[deprecated(note = "renamed to `relay_of`")]
-    pub fn via(&self, node: NodeId) -> Option<NodeId> {
-        self.relay_of(node)
     }
 }

@@ -13,28 +13,22 @@ use crate::transport::tls::Credentials;
 use crate::{Config, Node};
 
 impl Config {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `same_values`")]
-    pub fn says_the_same(&self, other: &Self) -> bool {
-        self.same_values(other)
-    }
+    macula_core::renamed! { fn says_the_same(&self, other: &Self) -> bool = same_values; }
 }
 
-#[doc(hidden)]
 impl EphemeralRealm {
-    #[deprecated(note = "renamed to `issue`")]
-    pub fn member(&self) -> Result<Credentials, identity::Error> {
-        self.issue()
-    }
-
-    #[deprecated(note = "renamed to `issue_with_roles`")]
-    pub fn member_as(&self, roles: &[&str]) -> Result<Credentials, identity::Error> {
-        self.issue_with_roles(roles)
+    macula_core::renamed! {
+        fn member(&self) -> Result<Credentials, identity::Error> = issue;
+        fn member_as(&self, roles: &[&str]) -> Result<Credentials, identity::Error> = issue_with_roles;
     }
 }
 
 #[doc(hidden)]
 impl Node {
+    macula_core::renamed! {
+        async fn locate(&self, name: &str) -> Result<Remote, LocateError> = resolve;
+    }
+
     #[deprecated(note = "use `shutdown`")]
     pub async fn stop(self) -> Result<ExitReason, StopError> {
         self.shutdown().await
@@ -53,11 +47,6 @@ impl Node {
         R: Serialize + Send + 'static,
     {
         self.register(name, handle, message).scoped()
-    }
-
-    #[deprecated(note = "renamed to `resolve`")]
-    pub async fn locate(&self, name: &str) -> Result<Remote, LocateError> {
-        self.resolve(name).await
     }
 }
 

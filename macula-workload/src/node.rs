@@ -28,7 +28,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use macula_core::audit::ChangeRecorder;
-use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::clock::{Clock as _, TokioClock, millis};
 use macula_core::counters::{Counters, INCARNATION};
 use macula_core::identity::NodeId;
 use macula_core::path::Path;
@@ -242,7 +242,7 @@ fn address_book(config: &Config) -> AddressBook {
 
 /// Returns the incarnation of this start: greater than all earlier ones, even if the clock was set back.
 fn next_incarnation(counters: &Counters, credentials: &Credentials) -> u64 {
-    let now_ms = u64::try_from(credentials.now().as_millis()).unwrap_or(u64::MAX);
+    let now_ms = millis(credentials.now());
     counters.next(INCARNATION, now_ms)
 }
 

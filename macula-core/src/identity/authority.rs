@@ -80,16 +80,12 @@ pub struct Revocation {
 }
 
 /// Certificate authority of a realm, which issues and revokes the certificates of its nodes.
+#[derive(derive_more::Debug)]
+#[debug("Authority({realm:?})")]
 pub struct Authority {
     realm: String,
     key: Keypair,
     certificate: Certificate,
-}
-
-impl Debug for Authority {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Authority").field(&self.realm).finish()
-    }
 }
 
 impl Authority {

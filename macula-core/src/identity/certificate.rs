@@ -1,6 +1,6 @@
 //! Certificates, their fields, and the pins of their keys.
 
-use std::fmt::{Debug, Display};
+use std::fmt::Debug;
 use std::str::FromStr;
 use std::time::Duration;
 

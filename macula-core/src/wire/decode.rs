@@ -1,7 +1,5 @@
 //! Decoding of frames from a stream of chunks.
 
-use std::fmt::Debug;
-
 use bytes::{Buf as _, Bytes, BytesMut};
 
 use super::error::MalformedFrame;
@@ -21,6 +19,8 @@ use super::limits::Limits;
 ///
 /// The start of the next frame is unknown. The decoder releases its memory, ignores further chunks,
 /// and always returns the same error.
+#[derive(derive_more::Debug)]
+#[debug("FrameDecoder {{ buffered: {}, failed: {failed:?}, .. }}", chunk.len() + partial.len())]
 pub struct FrameDecoder {
     limits: Limits,
     /// Rest of the newest chunk.
@@ -28,15 +28,6 @@ pub struct FrameDecoder {
     /// The beginning of a frame that goes on in the chunk.
     pub(super) partial: BytesMut,
     failed: Option<MalformedFrame>,
-}
-
-impl Debug for FrameDecoder {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("FrameDecoder")
-            .field("buffered", &(self.chunk.len() + self.partial.len()))
-            .field("failed", &self.failed)
-            .finish_non_exhaustive()
-    }
 }
 
 impl FrameDecoder {

@@ -28,10 +28,16 @@ pub fn deadline_after(now: Instant, wait: Duration) -> Instant {
     now + wait.min(WAIT_MAX)
 }
 
+/// Returns the whole milliseconds of a duration, or `u64::MAX` if there are more.
+#[must_use]
+pub fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// Formats a duration for people: whole milliseconds, unless it is less than one.
 #[must_use]
 pub fn format_duration(time: Duration) -> humantime::FormattedDuration {
-    let whole = Duration::from_millis(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    let whole = Duration::from_millis(millis(time));
     humantime::format_duration(if whole.is_zero() { time } else { whole })
 }
 

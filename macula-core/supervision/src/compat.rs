@@ -7,20 +7,37 @@ use ractor::{Actor, RpcReplyPort};
 use crate::path::Path;
 use crate::{ActorCallError, ExitReason, Handle, Supervisor, Worker};
 
+/// Defines hidden, deprecated methods that call their successors: `fn old(&self, key: u8) = new;`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! renamed {
+    () => {};
+    (async fn $old:ident(&self $(, $name:ident: $type:ty)*) $(-> $output:ty)? = $new:ident; $($rest:tt)*) => {
+        #[doc(hidden)]
+        #[deprecated = concat!("renamed to `", stringify!($new), "`")]
+        pub async fn $old(&self $(, $name: $type)*) $(-> $output)? { self.$new($($name),*).await }
+        $crate::renamed!($($rest)*);
+    };
+    ($($old:ident)+(&self $(, $name:ident: $type:ty)*) $(-> $output:ty)? = $new:ident; $($rest:tt)*) => {
+        #[doc(hidden)]
+        #[deprecated = concat!("renamed to `", stringify!($new), "`")]
+        pub $($old)+(&self $(, $name: $type)*) $(-> $output)? { self.$new($($name),*) }
+        $crate::renamed!($($rest)*);
+    };
+    ($($old:ident)+(self $(, $name:ident: $type:ty)*) -> $output:ty = $new:ident; $($rest:tt)*) => {
+        #[doc(hidden)]
+        #[deprecated = concat!("renamed to `", stringify!($new), "`")]
+        pub $($old)+(self $(, $name: $type)*) -> $output { self.$new($($name),*) }
+        $crate::renamed!($($rest)*);
+    };
+}
+
 impl Path {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `contains`")]
-    pub fn holds(&self, other: &Self) -> bool {
-        self.contains(other)
-    }
+    renamed! { fn holds(&self, other: &Self) -> bool = contains; }
 }
 
 impl Supervisor {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `restart_dynamic_children`")]
-    pub fn durable(self) -> Self {
-        self.restart_dynamic_children()
-    }
+    renamed! { fn durable(self) -> Self = restart_dynamic_children; }
 }
 
 impl<A: Actor> Worker<A> {
@@ -37,19 +54,10 @@ impl<A: Actor> Worker<A> {
 
 #[doc(hidden)]
 impl<M: Send + 'static> Handle<M> {
-    #[deprecated(note = "renamed to `wait_capacity`")]
-    pub async fn room(&self) {
-        self.wait_capacity().await;
-    }
-
-    #[deprecated(note = "renamed to `wait_restarted`")]
-    pub async fn next_life(&self, incarnation: u64) -> Option<u64> {
-        self.wait_restarted(incarnation).await
-    }
-
-    #[deprecated(note = "renamed to `wait_exit`")]
-    pub async fn ended(&self, incarnation: u64) -> Option<ExitReason> {
-        self.wait_exit(incarnation).await
+    renamed! {
+        async fn room(&self) = wait_capacity;
+        async fn next_life(&self, incarnation: u64) -> Option<u64> = wait_restarted;
+        async fn ended(&self, incarnation: u64) -> Option<ExitReason> = wait_exit;
     }
 
     #[deprecated(note = "use `timeout(..).call(..)`")]

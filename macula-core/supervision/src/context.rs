@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::broadcast;
 
-use crate::clock::{Clock, TokioClock};
+use crate::clock::{Clock, TokioClock, millis};
 use crate::path::Path;
 use crate::random::SeededRng;
 use crate::stopping::{DrainHold, DrainSignal};
@@ -148,7 +148,7 @@ impl SharedTreeContext {
     pub(super) fn publish(&self, path: Path, incarnation: u64, what: TreeEventKind) {
         let events = self.events.read();
         if let Some(events) = events.as_ref().filter(|events| events.receiver_count() > 0) {
-            let at_ms = u64::try_from(TokioClock.since_epoch().as_millis()).unwrap_or(u64::MAX);
+            let at_ms = millis(TokioClock.since_epoch());
             // All receivers may have been dropped.
             drop(events.send(Event { at_ms, path, incarnation, what }));
         }

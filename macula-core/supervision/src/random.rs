@@ -1,6 +1,8 @@
 //! Seeded randomness. Each machine gets a generator when it is created, so that a seed replays a
 //! run.
 
+use std::time::Duration;
+
 use chacha20::ChaCha8Rng;
 use chacha20::rand_core::{Rng, SeedableRng};
 
@@ -63,11 +65,26 @@ impl SeededRng {
         self.gen_f64() < probability
     }
 
+    /// Returns `wait`, changed at random by up to `fraction` of it in either direction.
+    #[doc(hidden)]
+    pub fn jitter(&mut self, wait: Duration, fraction: f64) -> Duration {
+        wait.mul_f64(1.0 + fraction.clamp(0.0, 1.0) * (2.0 * self.gen_f64() - 1.0))
+    }
+
     /// Derives an independent stream, so that one component's draws do not affect those of another.
     #[must_use]
     pub fn split(&mut self) -> Self {
         Self::from_seed(self.next_u64())
     }
+}
+
+/// Returns the output of `SplitMix64` for a state. Checksums that nodes compare depend on it.
+#[doc(hidden)]
+pub const fn mix(state: u64) -> u64 {
+    let bits = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    bits ^ (bits >> 31)
 }
 
 #[cfg(test)]

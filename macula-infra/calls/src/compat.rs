@@ -50,26 +50,14 @@ impl<Q: Serialize, R: DeserializeOwned> NamedHandle<Q, R> {
 }
 
 impl<R> RequestBuilder<'_, R> {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `timeout`")]
-    pub const fn within(self, timeout: Duration) -> Self {
-        self.timeout(timeout)
-    }
+    macula_core::renamed! { const fn within(self, timeout: Duration) -> Self = timeout; }
 }
 
 #[doc(hidden)]
 impl Rpc {
-    #[deprecated(note = "use `list_providers`")]
-    pub async fn providers(&self, topic: &Topic) -> Result<Vec<ProcedureProvider>, LocateError> {
-        self.list_providers(topic).await
-    }
-
-    #[deprecated(note = "use `list_known_providers`")]
-    pub async fn known_providers(
-        &self,
-        topic: &Topic,
-    ) -> (Vec<ProcedureProvider>, Option<LocateError>) {
-        self.list_known_providers(topic).await
+    macula_core::renamed! {
+        async fn providers(&self, topic: &Topic) -> Result<Vec<ProcedureProvider>, LocateError> = list_providers;
+        async fn known_providers(&self, topic: &Topic) -> (Vec<ProcedureProvider>, Option<LocateError>) = list_known_providers;
     }
 
     #[deprecated(note = "use `serve`")]

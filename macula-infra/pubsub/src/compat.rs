@@ -12,15 +12,16 @@ use crate::{
 };
 
 impl DropReason {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `name`")]
-    pub const fn word(self) -> &'static str {
-        self.name()
-    }
+    macula_core::renamed! { const fn word(self) -> &'static str = name; }
 }
 
 #[doc(hidden)]
 impl PubSub {
+    macula_core::renamed! {
+        async fn subscribers(&self, topic: &Topic) -> Result<usize, PublishError> = subscriber_count;
+        fn doubt(&self, topic: &Topic) -> Option<SubscriberUncertainty> = uncertainty;
+    }
+
     #[deprecated(note = "use `flush_topic`")]
     pub async fn settled(&self, topic: &Topic) -> DeliveryReport {
         self.flush_topic(topic).await.unwrap_or_default()
@@ -31,19 +32,9 @@ impl PubSub {
         self.flush_topic(topic).await.unwrap_or_default()
     }
 
-    #[deprecated(note = "use `subscriber_count`")]
-    pub async fn subscribers(&self, topic: &Topic) -> Result<usize, PublishError> {
-        self.subscriber_count(topic).await
-    }
-
     #[deprecated(note = "use `delivery_report_of`")]
     pub fn delivery_report(&self, topic: &Topic) -> DeliveryReport {
         self.delivery_report_of(topic).unwrap_or_default()
-    }
-
-    #[deprecated(note = "renamed to `uncertainty`")]
-    pub fn doubt(&self, topic: &Topic) -> Option<SubscriberUncertainty> {
-        self.uncertainty(topic)
     }
 
     #[deprecated(note = "use `send_bytes(..).outcome()`")]

@@ -21,13 +21,12 @@ use parking_lot::Mutex;
 use super::client::PubSub;
 use super::message::DeadLetter;
 use super::metrics;
-use super::proto::Config;
 use super::proto::api::Input;
 use super::proto::archive::Archive;
 use super::proto::broadcast::TreeId;
 use super::proto::ids::SubId;
 use super::proto::receipt::{ReaderReceipt, ReceiptQueue};
-use super::proto::sharding;
+use super::proto::{Config, sharding};
 use super::publisher::TopicPublishers;
 use super::subscriber::SubscriberState;
 

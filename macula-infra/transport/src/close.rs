@@ -1,7 +1,5 @@
 //! Sides of a connection, and the reasons why a connection ends.
 
-use std::fmt::Display;
-
 use s2n_quic::application;
 use s2n_quic::connection::Error as QuicError;
 use s2n_quic::provider::event::Location;
@@ -93,20 +91,26 @@ impl CloseCode {
 }
 
 /// Reason why a connection ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Closed {
     /// Closed by this node.
+    #[error("closed here ({})", .0.as_str())]
     Here(CloseCode),
     /// The peer closed it.
+    #[error("closed by the peer ({})", .0.as_str())]
     There(CloseCode),
     /// The idle timeout expired.
+    #[error("idle timeout: no packet from the peer")]
     Silent,
     /// The peer is alive and does not know the connection any more.
+    #[error("the peer no longer knows the connection")]
     Reset,
     /// A side refused in the TLS handshake, with this alert (RFC 8446, section 6).
+    #[error("TLS alert {0}: {meaning}", meaning = meaning_of(*.0))]
     Alert(u8),
     /// Any other reason, as text.
+    #[error("{0}")]
     Other(String),
 }
 
@@ -166,29 +170,13 @@ impl Closed {
     }
 }
 
-impl Display for Closed {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Here(code) => write!(f, "closed here ({})", code.as_str()),
-            Self::There(code) => write!(f, "closed by the peer ({})", code.as_str()),
-            Self::Silent => f.write_str("idle timeout: no packet from the peer"),
-            Self::Reset => f.write_str("the peer no longer knows the connection"),
-            Self::Alert(alert) => {
-                let meaning = match alert {
-                    42..=46 | 48 | 49 => {
-                        "the peer does not trust this node; see the log of the peer"
-                    }
-                    40 | 80 => "the handshake failed at the peer; see the log of the peer",
-                    70 => "the peer does not support TLS 1.3",
-                    116 => "the peer requires a certificate",
-                    120 => "the peer does not support macula/1",
-                    _ => "see RFC 8446, section 6",
-                };
-                write!(f, "TLS alert {alert}: {meaning}")
-            }
-            Self::Other(text) => f.write_str(text),
-        }
+const fn meaning_of(alert: u8) -> &'static str {
+    match alert {
+        42..=46 | 48 | 49 => "the peer does not trust this node; see the log of the peer",
+        40 | 80 => "the handshake failed at the peer; see the log of the peer",
+        70 => "the peer does not support TLS 1.3",
+        116 => "the peer requires a certificate",
+        120 => "the peer does not support macula/1",
+        _ => "see RFC 8446, section 6",
     }
 }
-
-impl std::error::Error for Closed {}

@@ -8,8 +8,7 @@ use futures_util::future::OptionFuture;
 use macula_core::identity::NodeId;
 use macula_core::network::{RequestClient, RequestClientError};
 use macula_core::path::InvalidId;
-use macula_core::supervision::Worker;
-use macula_core::supervision::{TaskWorker, background};
+use macula_core::supervision::{TaskWorker, Worker, background};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 

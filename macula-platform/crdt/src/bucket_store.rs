@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::clock::{Clock as _, TokioClock, millis};
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
 use macula_platform_storage::media::{FileStorage, Folder, StoreError};
@@ -377,7 +377,7 @@ impl BucketStore {
         bucket.close("this node is leaving the bucket".to_owned());
         bucket.erase().await?;
         // If the bucket is joined again, the replica must not write as the same incarnation.
-        let wall_ms = u64::try_from(TokioClock.since_epoch().as_millis()).unwrap_or(u64::MAX);
+        let wall_ms = millis(TokioClock.since_epoch());
         let before = self.0.start.fetch_add(1, Ordering::Relaxed);
         self.0.start.fetch_max(wall_ms.max(before.saturating_add(1)), Ordering::Relaxed);
         if self.0.initial.contains(name) {

@@ -306,6 +306,8 @@ impl Crdts {
 /// # Ok(())
 /// # }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("ReplicatedKey {{ bucket: {:?}, key: {:?} }}", untyped.bucket, untyped.key)]
 pub struct ReplicatedKey<C, T> {
     pub(super) untyped: UntypedKey,
     of: PhantomData<fn() -> (C, T)>,
@@ -325,13 +327,6 @@ pub(super) struct UntypedKey {
 impl<C, T> Clone for ReplicatedKey<C, T> {
     fn clone(&self) -> Self {
         Self { untyped: self.untyped.clone(), of: PhantomData }
-    }
-}
-
-impl<C, T> Debug for ReplicatedKey<C, T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let UntypedKey { bucket, key, .. } = &self.untyped;
-        f.debug_struct("ReplicatedKey").field("bucket", bucket).field("key", key).finish()
     }
 }
 

@@ -7,39 +7,21 @@ use crate::bootstrap::RaftCounters;
 use crate::types::MemberId;
 use crate::{ConsensusNode, ProposeError, ReplicatedState};
 
-#[doc(hidden)]
 impl<R: ReplicatedState> ConsensusNode<R> {
-    #[deprecated(note = "renamed to `is_healthy`")]
-    pub fn is_in_touch(&self) -> bool {
-        self.is_healthy()
-    }
-
-    #[deprecated(note = "renamed to `read_index`")]
-    pub async fn read_point(&self) -> Result<(), ProposeError> {
-        self.read_index().await
+    macula_core::renamed! {
+        fn is_in_touch(&self) -> bool = is_healthy;
+        async fn read_point(&self) -> Result<(), ProposeError> = read_index;
     }
 }
 
 impl<R> RaftSlot<R> {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `status`")]
-    pub fn standing(&self) -> Arc<RaftNodeStatus<R>> {
-        self.status()
-    }
+    macula_core::renamed! { fn standing(&self) -> Arc<RaftNodeStatus<R>> = status; }
 }
 
 impl MemberId {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `incarnation`")]
-    pub const fn life(&self) -> u64 {
-        self.incarnation()
-    }
+    macula_core::renamed! { const fn life(&self) -> u64 = incarnation; }
 }
 
 impl RaftCounters {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `next_incarnation`")]
-    pub fn life(&self) -> u64 {
-        self.next_incarnation()
-    }
+    macula_core::renamed! { fn life(&self) -> u64 = next_incarnation; }
 }

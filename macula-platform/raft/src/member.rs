@@ -21,7 +21,6 @@ use tokio::task::JoinSet;
 
 use super::admission::RaftSenderFilter;
 use super::bootstrap::RaftCounters;
-use super::compaction;
 use super::config::{Config, openraft_config};
 use super::election::election_driver::{self, ElectionDriver};
 use super::election::election_timer::ElectionTimer;
@@ -31,12 +30,12 @@ use super::election::step_down;
 use super::error::{ConsensusStartError, ProposeError};
 use super::log::LogStore;
 use super::machine::{ReplicatedState, StateMachineStore};
-use super::metrics;
 use super::network::RaftPeerClientFactory;
 use super::restored::{RestoredVoter, exchange};
 use super::service::RaftServer;
 use super::timer::{self, Timer};
 use super::types::{MemberId, Types, Vote};
+use super::{compaction, metrics};
 
 use files::MemberFiles;
 pub use membership::ClusterMembers;

@@ -15,29 +15,24 @@ use crate::election::{Leadership, LossReason};
 use crate::kv::command::{KeyValue, LeaseId, Revision};
 use crate::kv::{self, ClusterAdmin, ClusterMemberStatus, Consistency, Kv};
 
-#[doc(hidden)]
 impl Leadership {
-    #[deprecated(note = "renamed to `lost`")]
-    pub async fn over(&self) -> LossReason {
-        self.lost().await
-    }
-
-    #[deprecated(note = "renamed to `wait_expiring`")]
-    pub async fn ends_within(&self, left: Duration) {
-        self.wait_expiring(left).await;
+    macula_core::renamed! {
+        async fn over(&self) -> LossReason = lost;
+        async fn ends_within(&self, left: Duration) = wait_expiring;
     }
 }
 
 impl LossReason {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `name`")]
-    pub const fn word(self) -> &'static str {
-        self.name()
-    }
+    macula_core::renamed! { const fn word(self) -> &'static str = name; }
 }
 
 #[doc(hidden)]
 impl Kv {
+    macula_core::renamed! {
+        fn within(&self, within: Duration) -> Self = timeout;
+        fn with_timeout(&self, within: Duration) -> Self = timeout;
+    }
+
     #[deprecated(note = "use `get(..).consistency(..)`")]
     pub async fn get_at(
         &self,
@@ -66,35 +61,16 @@ impl Kv {
     ) -> Result<Revision, kv::Error> {
         self.put(key, value).lease(lease).await
     }
-
-    #[deprecated(note = "renamed to `timeout`")]
-    pub fn within(&self, within: Duration) -> Self {
-        self.timeout(within)
-    }
-
-    #[deprecated(note = "renamed to `timeout`")]
-    pub fn with_timeout(&self, within: Duration) -> Self {
-        self.timeout(within)
-    }
 }
 
 impl ClusterAdmin {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `status_all`")]
-    pub async fn survey(
-        &self,
-        members: &ClusterMembers,
-    ) -> BTreeMap<MemberId, Option<ClusterMemberStatus>> {
-        self.status_all(members).await
+    macula_core::renamed! {
+        async fn survey(&self, members: &ClusterMembers) -> BTreeMap<MemberId, Option<ClusterMemberStatus>> = status_all;
     }
 }
 
 impl kv::Error {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `may_have_run`")]
-    pub const fn may_be_done(&self) -> bool {
-        self.may_have_run()
-    }
+    macula_core::renamed! { const fn may_be_done(&self) -> bool = may_have_run; }
 }
 
 #[cfg(test)]

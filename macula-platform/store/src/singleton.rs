@@ -32,6 +32,7 @@ mod controller;
 use std::sync::Arc;
 use std::time::Duration;
 
+use macula_core::clock::millis;
 use macula_core::path::InvalidId;
 use macula_core::supervision::{
     AutoShutdown, ChildPolicy, ChildSpec, ExitReason, Restart, Shutdown, Strategy, Supervisor,
@@ -157,7 +158,7 @@ impl Singleton {
     /// ```
     #[must_use]
     pub fn ttl(self, ttl: Duration) -> Self {
-        self.options(Options { ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) })
+        self.options(Options { ttl_ms: millis(ttl) })
     }
 
     /// Sets the options of the election.

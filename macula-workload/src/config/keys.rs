@@ -18,10 +18,9 @@ use serde_json::json;
 use super::access::{access_keys, endpoint_keys};
 use super::entry::{ConfigEntry, node_id, pin, seed, set};
 use super::error::{Error, Problem};
-use super::sections::RuntimeSection;
 use super::sections::{
     AdminSection, Config, ConsensusSection, CrdtSection, DataPath, DhtSection, EntitiesSection,
-    Listen, MeshSection, NodeSection,
+    Listen, MeshSection, NodeSection, RuntimeSection,
 };
 use super::supervision::{SECTION, parse as parse_section};
 use super::table::{Table, doc, duration_schema};

@@ -1,7 +1,6 @@
 //! Findings, and the health of a node that follows from them.
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Display};
 use std::sync::Arc;
 
 use parking_lot::Mutex;

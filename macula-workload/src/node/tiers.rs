@@ -12,11 +12,10 @@ use macula_core::supervision::{Backoff, ChildSpec, Supervisor, SupervisorHandle}
 use macula_infra::membership::update::MemberRole;
 use macula_infra::mesh::Mesh;
 use macula_infra::stack::Infrastructure;
-use macula_platform::consensus;
-use macula_platform::crdt;
 use macula_platform::crdt::state::Kinds;
 use macula_platform::entity::EntityRuntime;
 use macula_platform::tier::Platform;
+use macula_platform::{consensus, crdt};
 
 use super::error::Error;
 use super::{entities, voter};

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::clock::{Clock as _, TokioClock, millis};
 use macula_core::path::Path;
 use macula_core::supervision::proto::LifecycleChange;
 use macula_core::supervision::{Event, ExitReason, TreeEventKind};
@@ -176,7 +176,7 @@ impl EventLog {
 }
 
 fn now_ms() -> u64 {
-    u64::try_from(TokioClock.since_epoch().as_millis()).unwrap_or(u64::MAX)
+    millis(TokioClock.since_epoch())
 }
 
 /// Returns true for the start and the normal end of a task that handles a call. Under load they would displace all

@@ -2,9 +2,9 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use crate::clock::deadline_after;
+use crate::clock::{deadline_after, millis};
 use crate::error::AdminError;
 use crate::exit::ExitReason;
 use crate::policy::{AutoShutdown, Backoff, Restart, Shutdown, SupervisorFlags};
@@ -450,8 +450,4 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 /// itself, so `normal` is no valid response to a stop.
 fn is_shutdown_error(reason: &ExitReason, permanent: bool) -> bool {
     reason.is_abnormal() || (permanent && reason.is_normal())
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

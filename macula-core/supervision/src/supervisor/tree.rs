@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{broadcast, watch};
 
-use crate::clock::{Clock as _, TokioClock};
+use crate::clock::{Clock as _, TokioClock, millis};
 use crate::context::SharedTreeContext;
 use crate::error::{AdminError, TreeRunError};
 use crate::event::Event;
@@ -310,7 +310,7 @@ impl TreeNode {
                     incarnation: info.incarnation,
                     restarts: info.restarts,
                     last_exit: info.last_exit.as_deref().cloned(),
-                    up_ms: info.up_for.map(|up| u64::try_from(up.as_millis()).unwrap_or(u64::MAX)),
+                    up_ms: info.up_for.map(millis),
                     children: Vec::new(),
                 };
                 children.push(match child.kind {

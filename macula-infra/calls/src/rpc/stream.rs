@@ -25,12 +25,11 @@ use std::collections::VecDeque;
 use std::fmt::Display;
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use macula_core::clock::{Clock as _, TokioClock, WAIT_MAX};
+use macula_core::clock::{Clock as _, TokioClock, WAIT_MAX, millis};
 use macula_core::identity::NodeId;
 use macula_core::supervision::Tasks;
 use macula_core::topic::Topic;
@@ -310,7 +309,6 @@ async fn request(
     let (id, transport) = (streams.next_id(), StreamTransport::Link(guard));
     let endpoint = StreamEndpoint::new(id, None, transport, timeouts);
     let halves = halves(&endpoint, Some(streams.add(&link, &endpoint)?));
-    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let request = StreamOpenRequest {
         to: &target.name,
         within_ms: millis(deadline.saturating_duration_since(TokioClock.now())),

@@ -1,6 +1,6 @@
 //! Seeds, as configuration writes them.
 
-use std::fmt::{Debug, Display};
+use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
@@ -20,12 +20,13 @@ const LABEL_LEN_MAX: usize = 63;
 /// let by_name: Seed = "mesh.example.org:7000".parse()?;
 /// # Ok::<(), macula_infra_discovery::bootstrap::InvalidSeed>(())
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 #[non_exhaustive]
 pub enum Seed {
     /// Node at this address.
     Address(SocketAddr),
     /// Node at any of the addresses that the name has (A and AAAA records).
+    #[display("{name}:{port}")]
     Host {
         /// The name.
         name: String,
@@ -38,6 +39,7 @@ pub enum Seed {
         name: String,
     },
     /// Node with this id at a location. Required where nodes are trusted by their ids.
+    #[display("{node}@{place}")]
     Node {
         /// The node.
         node: NodeId,
@@ -112,17 +114,6 @@ fn is_name(text: &str) -> bool {
     };
     let labels = text.strip_suffix('.').unwrap_or(text);
     text.len() <= HOST_LEN_MAX && labels.split('.').all(is_label)
-}
-
-impl Display for Seed {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Address(address) => Display::fmt(address, f),
-            Self::Host { name, port } => write!(f, "{name}:{port}"),
-            Self::Service { name } => f.write_str(name),
-            Self::Node { node, place } => write!(f, "{node}@{place}"),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -19,7 +19,6 @@ use tokio::sync::{oneshot, watch};
 
 use super::error::Error;
 use super::key::KademliaId;
-use super::metrics;
 use super::peers::DhtPeers;
 use super::proto::lookup;
 use super::proto::node::{
@@ -31,10 +30,10 @@ use super::proto::requests::RequestId;
 use super::proto::table::RoutingSnapshot;
 use super::provider::{self, DhtProviderRecord};
 use super::publications::Publications;
-use super::record;
 use super::skew::SkewWatch;
 use super::validation::{Oversized, Part, RecordPolicy, SignError, space};
 use super::wire::DhtRejectReason;
+use super::{metrics, record};
 use crate::registration::ProviderQuota;
 
 pub use entry::DhtEntry;

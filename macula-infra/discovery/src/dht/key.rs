@@ -1,7 +1,5 @@
 //! Keys, and the distance between them.
 
-use std::fmt::Display;
-
 use data_encoding::HEXLOWER;
 use macula_core::identity::{NodeId, digest};
 use macula_core::random::SeededRng;
@@ -43,6 +41,8 @@ impl RealmId {
     derive_more::Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[debug("{self}")]
+#[derive(derive_more::Display)]
+#[display("{}", HEXLOWER.encode(&self.0))]
 pub struct KademliaId(#[serde(with = "serde_bytes")] [u8; 32]);
 
 /// XOR distance of two keys, as one number in two halves.
@@ -130,12 +130,6 @@ impl Distance {
         let Self([high, low]) = self;
         let zeros = if *high == 0 { 128 + low.leading_zeros() } else { high.leading_zeros() };
         usize::try_from(zeros).unwrap_or(BITS)
-    }
-}
-
-impl Display for KademliaId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&HEXLOWER.encode(&self.0))
     }
 }
 

@@ -9,6 +9,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(super) use macula_core::clock::millis;
 use macula_core::identity::NodeId;
 use macula_core::settings::{DAY, HOUR, InvalidValue, MINUTE, Settings as _, secs};
 use macula_core::wire::EncodeError;
@@ -229,27 +230,20 @@ impl RecordPolicy {
 }
 
 /// Part of a record or provider that is too long.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub enum Part {
     /// Whole record or provider.
+    #[display("whole")]
     Whole,
     /// The value or the metadata.
+    #[display("value")]
     Value,
     /// The name.
+    #[display("name")]
     Name,
     /// The name of the key space.
+    #[display("key space")]
     Space,
-}
-
-impl std::fmt::Display for Part {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Whole => "whole",
-            Self::Value => "value",
-            Self::Name => "name",
-            Self::Space => "key space",
-        })
-    }
 }
 
 /// Part that exceeds its limit.
@@ -285,9 +279,4 @@ pub enum SignError {
     /// The content is too long.
     #[error(transparent)]
     Encode(#[from] EncodeError),
-}
-
-/// Returns the milliseconds of a time since the Unix epoch.
-pub(super) fn millis(since_epoch: Duration) -> u64 {
-    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::clock::{Clock as _, TokioClock, millis};
 use macula_core::identity::NodeId;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
 use macula_core::wire::{Frame, HeaderFlags, MessageKind, from_body};
@@ -96,7 +96,7 @@ impl RelayConnection {
         self.relay.carried();
         match reserved {
             Ok(lifetime) => {
-                let lifetime_ms = u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX);
+                let lifetime_ms = millis(lifetime);
                 send(link, RESERVED, id, &Reserved { lifetime_ms });
             }
             Err(reason) => send(link, DENIED, id, &Denied { reason }),

@@ -1,7 +1,5 @@
 //! Access rules, and the decision that follows from them.
 
-use std::fmt::Display;
-
 use macula_core::identity::NodeId;
 use macula_core::settings::{InvalidValue, check_range};
 use macula_core::topic::{Pattern, Segment};
@@ -12,7 +10,8 @@ use super::principal::{Principal, ProtectedResource};
 pub const RULES_MAX: usize = 1_024;
 
 /// Action that a node requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, derive_more::Display)]
+#[display("{}", self.as_str())]
 pub enum Action {
     /// Call a procedure or an actor, open a stream to it, or watch it.
     Call,
@@ -48,12 +47,6 @@ impl Action {
 impl From<Action> for &'static str {
     fn from(action: Action) -> Self {
         action.as_str()
-    }
-}
-
-impl Display for Action {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use macula_core::clock::millis;
 use macula_core::topic::{Pattern, Topic};
 use serde::{Deserialize, Serialize};
 
@@ -373,7 +374,6 @@ pub(crate) struct ReplayRequest {
 
 impl ReplayRequest {
     pub(crate) fn new(sub: SubId, pattern: Pattern, replay: Replay, max: usize) -> Self {
-        let millis = |age: std::time::Duration| u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         Self {
             sub,
             pattern,

@@ -1,7 +1,5 @@
 //! Identifiers of updates.
 
-use std::fmt::Display;
-
 use macula_core::replica::ReplicaId;
 
 /// Identifier of one update of one replica in one bucket. No two updates of a bucket have the same

@@ -1,7 +1,6 @@
 //! Name of a type, which is stored with each key.
 
 use std::cmp::Ordering;
-use std::fmt::{Debug, Display};
 use std::sync::Arc;
 
 /// The longest name of a kind, in bytes.
@@ -11,7 +10,9 @@ pub(crate) const KIND_LEN_CAP: usize = 128;
 ///
 /// All nodes must use a name for the same type. So a user-defined type needs a unique name, and a
 /// new one when its encoding changes: `shop.cart/2`. Clones are cheap.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug, derive_more::Display)]
+#[debug("{self}")]
+#[display("{}", self.as_str())]
 pub struct Kind(NameRepr);
 
 #[derive(Clone)]
@@ -74,17 +75,5 @@ impl PartialOrd for Kind {
 impl Ord for Kind {
     fn cmp(&self, other: &Self) -> Ordering {
         self.as_str().cmp(other.as_str())
-    }
-}
-
-impl Display for Kind {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-impl Debug for Kind {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.as_str())
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use macula_core::clock::millis;
 use macula_core::deadlines::TimerQueue;
 use macula_core::machine::Machine;
 use macula_core::random::SeededRng;
@@ -396,7 +397,7 @@ impl Replica {
     }
 
     pub(super) fn wall_ms(&self, now: Instant) -> u64 {
-        u64::try_from(self.wall(now).as_millis()).unwrap_or(u64::MAX)
+        millis(self.wall(now))
     }
 
     /// Sets a timer, or clears it.

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use macula_core::path::InvalidId;
-use macula_core::supervision::Worker;
-use macula_core::supervision::{TaskWorker, background};
+use macula_core::supervision::{TaskWorker, Worker, background};
 
 use super::client::Elections;
 

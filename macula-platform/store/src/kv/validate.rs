@@ -1,9 +1,8 @@
 //! Validation of commands that needs no state. Clients, voters and the state machine all use the
 //! same checks.
 
-use std::time::Duration;
-
 use bytes::Bytes;
+pub(super) use macula_core::clock::millis;
 
 use super::command::{Command, Compare, Event, KeyValue, KvRejection, LeaseId, Txn, TxnOp};
 use super::limits::{CLAIMS, KEY_LEN_MAX, LEASE_TTL_MS, OPS_MAX, TXN_LEN_MAX, VALUE_LEN_MAX};
@@ -11,11 +10,6 @@ use super::limits::{CLAIMS, KEY_LEN_MAX, LEASE_TTL_MS, OPS_MAX, TXN_LEN_MAX, VAL
 /// Converts a length in bytes.
 pub(super) fn size(len: usize) -> u64 {
     u64::try_from(len).unwrap_or(u64::MAX)
-}
-
-/// Converts a duration to whole milliseconds.
-pub(super) fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Returns the size of a key with its value, in bytes.

@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::escape;
 use macula_core::identity::Certificate;
-use macula_core::os;
+use macula_core::{escape, os};
 use macula_workload::Config;
 use macula_workload::admin::op::node::NodeStatus;
 use macula_workload::admin::{AdminRequest, op};

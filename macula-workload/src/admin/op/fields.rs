@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+pub use macula_core::clock::millis;
 use macula_core::identity::NodeId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -59,12 +60,6 @@ pub(super) fn timeout(within_ms: u64) -> Result<Duration, RequestFailure> {
     timeout.ok_or_else(|| {
         RequestFailure::invalid(format!("the timeout must be at most {WITHIN_MAX:?}"))
     })
-}
-
-/// Converts a duration to milliseconds.
-#[must_use]
-pub fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(super) fn parse_node(text: &str) -> Result<NodeId, RequestFailure> {

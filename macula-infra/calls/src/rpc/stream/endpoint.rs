@@ -1,7 +1,6 @@
 //! Endpoint of a stream, and its transport to the other one.
 
 use std::collections::VecDeque;
-use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -67,6 +66,8 @@ pub(super) struct StreamTimeouts {
 }
 
 /// Endpoint of a stream.
+#[derive(derive_more::Debug)]
+#[debug("StreamEndpoint {{ id: {id:?}, end: {:?} }}", side.lock().end())]
 pub(super) struct StreamEndpoint {
     pub(super) id: u64,
     /// True if this endpoint has opened the stream.
@@ -84,13 +85,6 @@ pub(super) struct StreamEndpoint {
     ended: CancellationToken,
     /// Cancelled when the caller cancels the stream.
     pub(super) cancelled: CancellationToken,
-}
-
-impl Debug for StreamEndpoint {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let side = self.side.lock();
-        f.debug_struct("StreamEndpoint").field("id", &self.id).field("end", &side.end()).finish()
-    }
 }
 
 impl StreamEndpoint {

@@ -14,7 +14,7 @@ use macula_core::random::SeededRng;
 use macula_core::settings::{DAY, HOUR, InvalidValue, Settings as _, secs};
 
 use super::peer::KeyedContact;
-use super::time::{ClockReading, jittered};
+use super::time::ClockReading;
 use crate::dht::key::KademliaId;
 use crate::dht::provider::{self, DhtProviderRecord};
 use crate::dht::record::{SignedRecordEnvelope, VerifiedRecordEntry};
@@ -135,7 +135,7 @@ impl Republisher {
         Self {
             config,
             skew_max,
-            overlap_max: jittered(OVERLAP_MAX, config.jitter, &mut entropy).max(skew_max * 2),
+            overlap_max: entropy.jitter(OVERLAP_MAX, config.jitter).max(skew_max * 2),
             entropy,
             ttl_max: Duration::MAX,
             items: BTreeMap::new(),
@@ -411,7 +411,7 @@ impl Republisher {
             }
             None => return,
         };
-        let wait = jittered(wait, self.config.jitter, &mut self.entropy).max(wait_min);
+        let wait = self.entropy.jitter(wait, self.config.jitter).max(wait_min);
         let mut due = now + wait.max(Duration::from_millis(1));
         if let Some(RepublishItem::Record { until, .. }) = self.items.get(&item_key) {
             // The record is removed when it expires.

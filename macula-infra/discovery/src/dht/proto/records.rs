@@ -26,7 +26,7 @@ use macula_core::settings::{
     DAY, GIB, HOUR, InvalidValue, KIB, MIB, Settings as _, check_range, secs,
 };
 
-use super::time::{ClockReading, jittered};
+use super::time::ClockReading;
 use super::usage::{EntryOrigin, EvictionRank, SharedUsage, StoreCapacity, StoreUsage};
 use crate::dht::key::KademliaId;
 use crate::dht::record::{SignedRecordEnvelope, VerifiedRecordEntry};
@@ -454,7 +454,7 @@ impl Records {
 
     fn schedule_replication(&mut self, now: Instant, key: KademliaId) {
         let Config { replicate_every, replicate_jitter, .. } = self.config;
-        let wait = jittered(replicate_every, replicate_jitter, &mut self.entropy);
+        let wait = self.entropy.jitter(replicate_every, replicate_jitter);
         self.timers.set(Timer::Replicate(key), now + wait);
     }
 

@@ -31,7 +31,6 @@ use serde::{Deserialize, Serialize};
 use super::bucket::{KBucketState, RoutingEntry};
 use super::diversity::{Limits, NetworkPrefix};
 use super::peer::KeyedContact;
-use super::time::jittered;
 use crate::dht::key::{BITS, Distance, KademliaId};
 
 /// Maximum number of queued outputs. Further ones are dropped until they are due again.
@@ -554,7 +553,7 @@ impl KBuckets {
     }
 
     fn next(&mut self, now: Instant, after: Duration) -> Instant {
-        now + jittered(after, REFRESH_JITTER, &mut self.entropy)
+        now + self.entropy.jitter(after, REFRESH_JITTER)
     }
 
     /// Returns the deepest bucket that is refreshed separately: those beyond have fewer than k

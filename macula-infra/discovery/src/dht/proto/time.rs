@@ -2,8 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use macula_core::random::SeededRng;
-
 /// Reading of both clocks. Messages carry wall-clock times, which may jump. Local deadlines use the
 /// monotonic clock, which does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,10 +19,4 @@ impl ClockReading {
         let left = at.saturating_sub(self.since_epoch);
         if left.is_zero() { None } else { self.now.checked_add(left) }
     }
-}
-
-/// Returns `wait`, randomly longer or shorter by at most the fraction `part` (0.0 to 1.0).
-pub(super) fn jittered(wait: Duration, part: f64, entropy: &mut SeededRng) -> Duration {
-    let factor = 1.0 + part.clamp(0.0, 1.0) * (2.0 * entropy.gen_f64() - 1.0);
-    wait.mul_f64(factor)
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
-use macula_core::random::SeededRng;
+use macula_core::random::{SeededRng, mix};
 
 use super::super::update::{Accusation, AccusedStatus, MemberState, MemberStatus, RecordVersion};
 use super::api::BUCKETS;
@@ -191,12 +191,4 @@ fn checksum(node: NodeId, stamp: RecordVersion) -> u64 {
 pub(super) fn hash(node: NodeId, further: &[u64]) -> u64 {
     let words = node.as_bytes().as_chunks::<8>().0.iter().map(|word| u64::from_be_bytes(*word));
     words.chain(further.iter().copied()).fold(0, |sum, word| mix(sum ^ word))
-}
-
-/// Splitmix64's finalizer (Steele, Lea and Flood, OOPSLA 2014).
-const fn mix(word: u64) -> u64 {
-    let word = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    word ^ (word >> 31)
 }

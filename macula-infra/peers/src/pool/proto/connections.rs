@@ -7,7 +7,7 @@ use macula_core::identity::NodeId;
 use super::super::config::Config;
 use super::api::{CloseReason, Output};
 use super::capacity::BUSY_GRACE;
-use super::peer::{Conn, PooledNode, State, jittered};
+use super::peer::{Conn, PooledNode, State};
 use super::policy::{CapacityWaiter, Policy, Timer};
 use crate::link::ConnId;
 
@@ -120,7 +120,7 @@ impl Policy {
         let is_dialled = self.conns.get(&id).is_some_and(|conn| conn.dialled);
         let factor = if is_dialled { 1.0 } else { ACCEPTED_LIFETIME };
         let lifetime = self.config.lifetime.mul_f64(factor);
-        let lifetime = jittered(lifetime, LIFETIME_JITTER, &mut self.entropy);
+        let lifetime = self.entropy.jitter(lifetime, LIFETIME_JITTER);
         let Some(conn) = self.conns.get_mut(&id) else { return };
         if !matches!(conn.state, State::Pending | State::Up) {
             return;
@@ -327,7 +327,7 @@ impl Policy {
         if !is_dialled {
             self.dial(now, node);
         }
-        let lifetime = jittered(self.config.lifetime, LIFETIME_JITTER, &mut self.entropy);
+        let lifetime = self.entropy.jitter(self.config.lifetime, LIFETIME_JITTER);
         self.timers.set(Timer::Expire(id), now + lifetime);
     }
 }

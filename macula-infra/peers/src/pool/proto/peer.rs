@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
@@ -100,7 +100,7 @@ impl PooledNode {
         self.failures = self.failures.saturating_add(1);
         self.record(false);
         let wait = exponential_delay(config.backoff_initial, config.backoff_max, self.failures);
-        self.retry_at = Some(now + jittered(wait, config.jitter, entropy));
+        self.retry_at = Some(now + entropy.jitter(wait, config.jitter));
     }
 
     /// Records the early loss of a connection. The peer is reachable, so the first redial is
@@ -109,16 +109,10 @@ impl PooledNode {
         if self.losses > 0 {
             let max = (config.backoff_initial * LOSS_BACKOFFS_MAX).min(config.backoff_max);
             let wait = exponential_delay(config.backoff_initial, max, self.losses);
-            self.retry_at = Some(now + jittered(wait, config.jitter, entropy));
+            self.retry_at = Some(now + entropy.jitter(wait, config.jitter));
         }
         self.losses = self.losses.saturating_add(1);
     }
-}
-
-/// Varies a delay in both directions, by at most this fraction.
-pub(super) fn jittered(delay: Duration, fraction: f64, entropy: &mut SeededRng) -> Duration {
-    let factor = 1.0 + fraction * (2.0 * entropy.gen_f64() - 1.0);
-    delay.mul_f64(factor.max(0.0))
 }
 
 /// Dial of a peer, at one or more of its addresses.

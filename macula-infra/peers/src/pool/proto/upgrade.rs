@@ -8,7 +8,7 @@ use macula_core::identity::NodeId;
 use macula_infra_transport::overlay::is_overlay;
 
 use super::api::{CloseReason, Output};
-use super::peer::{Conn, jittered};
+use super::peer::Conn;
 use super::policy::{Policy, Timer};
 use crate::link::ConnId;
 
@@ -49,7 +49,7 @@ impl Policy {
             }
         } else if self.timers.get(timer).is_none() {
             let wait = exponential_delay(UPGRADE_MIN, UPGRADE_MAX, peer.upgrades.saturating_add(1));
-            let wait = jittered(wait, self.config.jitter, &mut self.entropy);
+            let wait = self.entropy.jitter(wait, self.config.jitter);
             self.timers.set(timer, now + wait);
         }
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use macula_core::clock::millis;
 use macula_core::hlc::Timestamp;
 use macula_core::identity::NodeId;
 use macula_core::topic::Topic;
@@ -175,7 +176,7 @@ impl PubSubState {
                 payload,
                 qos: stored.qos,
                 priority: stored.priority,
-                left_ms: left.map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
+                left_ms: left.map(millis),
                 withheld,
                 is_forbidden: false,
             };

@@ -12,6 +12,8 @@
 
 use std::ops::Range;
 
+use macula_core::random::mix;
+
 /// Sum of some numbers, from which a single remaining one can be recovered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Symbol {
@@ -39,14 +41,6 @@ impl Symbol {
     fn is_empty(&self) -> bool {
         *self == Self::default()
     }
-}
-
-/// Mixes the bits of a number.
-const fn mix(number: u64) -> u64 {
-    let mut bits = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    bits ^ (bits >> 31)
 }
 
 const fn check(number: u64) -> u32 {

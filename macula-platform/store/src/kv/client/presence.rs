@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use macula_core::identity::NodeId;
 use macula_core::path::InvalidId;
-use macula_core::supervision::background;
-use macula_core::supervision::{Backoff, ChildSpec};
+use macula_core::supervision::{Backoff, ChildSpec, background};
 use serde::{Deserialize, Serialize};
 
 use super::Kv;

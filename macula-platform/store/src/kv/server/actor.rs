@@ -8,9 +8,8 @@ use macula_core::backoff::exponential_delay;
 use macula_core::metrics::real;
 use macula_core::network::{AnnouncedProvider, NameStore};
 use macula_core::path::InvalidId;
-use macula_core::supervision::TaskWorker;
-use macula_core::supervision::Worker;
 use macula_core::supervision::background::{self, stopped};
+use macula_core::supervision::{TaskWorker, Worker};
 use macula_platform_raft::ConsensusNode;
 
 use super::{KvMember, StoreServer, quorum};

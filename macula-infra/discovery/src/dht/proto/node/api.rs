@@ -312,13 +312,16 @@ impl PutRecordOk {
 }
 
 /// Result of storing a record at one node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub enum DhtStoreStatus {
     /// The node stores it.
+    #[display("kept")]
     Kept,
     /// The node stored it before.
+    #[display("already kept")]
     Already,
     /// The node does not take it.
+    #[display("refused: {_0}")]
     Refused(wire::DhtRejectReason),
     /// The node was not reached, or has not answered.
     Failed(&'static str),
@@ -329,17 +332,6 @@ impl DhtStoreStatus {
     #[must_use]
     pub const fn is_kept(&self) -> bool {
         matches!(self, Self::Kept | Self::Already)
-    }
-}
-
-impl std::fmt::Display for DhtStoreStatus {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Kept => f.write_str("kept"),
-            Self::Already => f.write_str("already kept"),
-            Self::Refused(refusal) => write!(f, "refused: {refusal}"),
-            Self::Failed(reason) => f.write_str(reason),
-        }
     }
 }
 

@@ -4,10 +4,10 @@
 //! is a crate in a folder of this one, and [`tier::spec`] assembles them as one child of a root. State that needs
 //! consensus is below `consensus`. State that any node may write at any time, and that converges, is below `replicator`.
 
-pub mod crdt;
 pub mod metrics;
 pub mod tier;
 
+pub use macula_platform_crdt as crdt;
 pub use macula_platform_crdt::{crdt_type, registers};
 pub use macula_platform_entity as entity;
 pub use macula_platform_raft as raft;

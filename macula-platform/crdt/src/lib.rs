@@ -24,7 +24,7 @@
 //! that nodes can join without knowing the type. A type never drops live data: the reader decides
 //! which of several values counts.
 //!
-//! `macula_platform::crdt::guide` describes when to use a CRDT, and when not.
+//! The [`guide`] describes when to use a CRDT, and when not.
 //!
 //! # Modules
 //!
@@ -68,6 +68,7 @@ pub mod config;
 mod elements;
 mod error;
 mod error_codes;
+pub mod guide;
 #[cfg(test)]
 mod laws;
 pub mod limits;

@@ -5,7 +5,7 @@
 //! available everywhere, returns what is known locally, and converges later. So ask of each piece
 //! of state:
 //!
-//! | question | CRDT | [store](crate::kv) |
+//! | question | CRDT | store |
 //! |---|---|---|
 //! | Can it be written where no majority is reachable? | yes | no |
 //! | How long does a write take? | as long as it takes locally | a round trip to a majority, and its disks |
@@ -27,8 +27,8 @@
 //!
 //! ```
 //! # use macula_core::replica::ReplicaId;
-//! # use macula_platform::crdt::bucket::Bucket;
-//! use macula_platform::crdt::types::OrSet;
+//! # use macula_platform_crdt::bucket::Bucket;
+//! use macula_platform_crdt::types::OrSet;
 //! # let now = std::time::Duration::from_secs(1_700_000_000);
 //! # let bucket = |node| Bucket::new(ReplicaId { node, incarnation: 1 }, Default::default());
 //! # let (mut east, mut west) = (bucket(1)?, bucket(2)?);
@@ -62,9 +62,9 @@
 //!
 //! ```
 //! # use macula_core::replica::ReplicaId;
-//! # use macula_platform::crdt::bucket::{Bucket, KeyDelta};
-//! # use macula_platform::crdt::limits::UpdateRefused;
-//! use macula_platform::crdt::types::PnCounter;
+//! # use macula_platform_crdt::bucket::{Bucket, KeyDelta};
+//! # use macula_platform_crdt::limits::UpdateRefused;
+//! use macula_platform_crdt::types::PnCounter;
 //! # const NOW: std::time::Duration = std::time::Duration::from_secs(1_700_000_000);
 //! # let bucket = |node| Bucket::new(ReplicaId { node, incarnation: 1 }, Default::default());
 //! # let (mut east, mut west) = (bucket(1)?, bucket(2)?);
@@ -89,23 +89,7 @@
 //!
 //! In the store, the second withdrawal learns that the balance has changed, reads it again, and
 //! refuses. On the side of a partition without a majority no withdrawal is possible, which is what
-//! a balance needs.
-//!
-//! ```
-//! use macula_platform::kv::{Error, Kv};
-//!
-//! async fn withdraw(kv: &Kv, amount: u64) -> Result<bool, Error> {
-//!     let balances = kv.map::<u64>("balances/");
-//!     loop {
-//!         let Some(mut balance) = balances.get("ada").await? else { return Ok(false) };
-//!         let Some(left) = balance.checked_sub(amount) else { return Ok(false) };
-//!         *balance = left;
-//!         if balance.save().await? {
-//!             return Ok(true);
-//!         }
-//!     }
-//! }
-//! ```
+//! a balance needs. `kv::Entry` has an example.
 //!
 //! # Which type
 //!

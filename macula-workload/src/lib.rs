@@ -106,6 +106,7 @@ pub mod config;
 mod drain;
 pub mod entity;
 mod error;
+mod error_text;
 pub mod health;
 pub mod identity;
 #[cfg(doctest)]

@@ -15,7 +15,7 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 
-use crate::error::describe;
+use crate::error_text::describe;
 
 /// Maximum number of connections of a node.
 const CONNECTIONS_MAX: usize = 12;

@@ -91,28 +91,29 @@ impl CloseCode {
 }
 
 /// Reason why a connection ended.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 #[non_exhaustive]
 pub enum Closed {
     /// Closed by this node.
-    #[error("closed here ({})", .0.as_str())]
+    #[display("closed here ({})", _0.as_str())]
     Here(CloseCode),
     /// The peer closed it.
-    #[error("closed by the peer ({})", .0.as_str())]
+    #[display("closed by the peer ({})", _0.as_str())]
     There(CloseCode),
     /// The idle timeout expired.
-    #[error("idle timeout: no packet from the peer")]
+    #[display("idle timeout: no packet from the peer")]
     Silent,
     /// The peer is alive and does not know the connection any more.
-    #[error("the peer no longer knows the connection")]
+    #[display("the peer no longer knows the connection")]
     Reset,
     /// A side refused in the TLS handshake, with this alert (RFC 8446, section 6).
-    #[error("TLS alert {0}: {meaning}", meaning = meaning_of(*.0))]
+    #[display("TLS alert {_0}: {}", meaning_of(*_0))]
     Alert(u8),
     /// Any other reason, as text.
-    #[error("{0}")]
     Other(String),
 }
+
+impl std::error::Error for Closed {}
 
 impl Closed {
     pub(super) fn from_quic(error: &QuicError) -> Self {

@@ -1,6 +1,7 @@
 //! Typed handlers behind the byte interface of the runtime.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -45,9 +46,13 @@ pub(super) struct KindHandlers<E> {
     pub(super) provided: ProvidedValues,
 }
 
-#[derive(derive_more::Debug)]
-#[debug("TypedBehavior({:?})", self.0.handlers.keys())]
 pub(super) struct TypedBehavior<E>(pub(super) Arc<KindHandlers<E>>);
+
+impl<E> fmt::Debug for TypedBehavior<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.handlers.keys()).finish()
+    }
+}
 
 impl<E: Entity> EntityBehavior for TypedBehavior<E> {
     fn instantiate(&self) -> Box<dyn EntityInstance> {

@@ -1,12 +1,12 @@
 //! State machine of a node's pub/sub, which combines all components.
 
-mod assigning;
+pub(super) mod assigning;
 mod discovery;
 mod draining;
-mod gaps;
-mod peers;
+pub(super) mod gaps;
+pub(super) mod peers;
 mod publishing;
-mod receiving;
+pub(super) mod receiving;
 mod retained_replication;
 mod sending;
 mod subscribing;
@@ -39,13 +39,6 @@ use super::topics::TopicTable;
 
 pub(crate) use assigning::{RETRY_INITIAL, RETRY_MAX};
 use gaps::{AbsentSubscriber, KnownPublisher};
-#[cfg(test)]
-pub(crate) use {
-    assigning::{MOVES_MAX, VACANCIES_MAX},
-    gaps::TOPICS_MAX,
-    peers::{CRASHED_MAX, DEPARTED_MAX, REMOVED_MAX},
-    receiving::REPORT_AT,
-};
 
 /// Reason for refusing a node of another realm, for the node and for the audit log.
 pub(crate) const OTHER_REALM: &str = "the node belongs to another realm";

@@ -27,15 +27,15 @@ use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, Caller, RequestClient, RequestHandler, RequestRefusal};
 use macula_core::rate_limit::{FullTablePolicy, PeerRateLimiter, TokenRate};
 use macula_platform_raft::actor::{RaftNodeStatus, RaftSlot};
+use macula_platform_raft::timer;
 use macula_platform_raft::types::MemberId;
-use macula_platform_raft::{ConsensusNode, timer};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::config::{Config, InvalidStoreConfig};
 use super::limits::{PAGE_MAX, SESSIONS_MAX};
 use super::metrics;
-use super::state::{Events, State};
+use super::state::{Events, KvMember, State};
 use super::validate::{self, event_len, item_len};
 use super::wire::{
     self, ClusterMemberStatus, Consistency, ForeignVoter, KvErrorResponse, KvRequest, KvResponse,
@@ -94,8 +94,6 @@ pub(super) struct Inner {
     intent: VoterIntent,
     size: OnceLock<StoreSize>,
 }
-
-type KvMember = Arc<ConsensusNode<State>>;
 
 impl StoreServer {
     /// Creates the service of a node's member. `call` is the client for the services of other nodes.

@@ -20,6 +20,9 @@ use super::validate::event_len;
 use crate::kv::wire::RawNodeId;
 use sessions::KvSessionTable;
 
+/// Raft member that replicates this state.
+pub(super) type KvMember = std::sync::Arc<macula_platform_raft::ConsensusNode<State>>;
+
 /// Replicated state. Clones share their data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {

@@ -5,7 +5,7 @@ use macula_core::identity::NodeId;
 use super::super::api::{Input, Output, TopicAudience};
 use super::super::ids::TopicId;
 use super::super::message::{InterestEntry, InterestState, SessionMessage};
-use super::super::state::{CRASHED_MAX, REMOVED_MAX};
+use super::super::state::peers::{CRASHED_MAX, REMOVED_MAX};
 use super::scripted::{FEED, FIRST, Scripted, ask, hello, interest, many_nodes, peer};
 use super::world::ms;
 use crate::message::{PublishOptions, Replay, SubscriberUncertainty};

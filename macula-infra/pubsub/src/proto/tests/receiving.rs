@@ -5,7 +5,7 @@ use macula_core::identity::NodeId;
 use super::super::api::{Input, UnsentMessage};
 use super::super::ids::{FlowId, SessionId, SubId};
 use super::super::message::{DeliveryTarget, FlowBatch, FlowEntry, SessionMessage};
-use super::super::state::REPORT_AT;
+use super::super::state::receiving::REPORT_AT;
 use super::scripted::{
     FIRST, LAST, SECOND, Scripted, WORKERS, ask, flow, for_workers, hello, interest, peer, routed,
 };

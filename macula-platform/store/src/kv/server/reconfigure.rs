@@ -8,8 +8,8 @@ use macula_core::network::{RequestClient, RequestClientError};
 use macula_platform_raft::timer;
 use macula_platform_raft::types::MemberId;
 
-use super::KvMember;
 use super::availability::AvailabilityCheck;
+use crate::kv::state::KvMember;
 use crate::kv::voters::{NO_MEMBER, status_of};
 use crate::kv::wire::{
     self, ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId, VoterReport,

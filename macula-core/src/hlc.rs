@@ -22,6 +22,7 @@
 //! assert_eq!(refused.ahead_ms, 3_600_000);
 //! ```
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -39,20 +40,8 @@ const WALL_MS_MAX: u64 = u64::MAX >> 1;
 
 /// Timestamp of a hybrid logical clock. The order is by `wall_ms`, then by `counter`.
 #[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Default,
-    Serialize,
-    Deserialize,
-    derive_more::Display,
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
-#[display("{wall_ms}+{counter}")]
 pub struct Timestamp {
     /// Milliseconds since the Unix epoch.
     pub wall_ms: u64,
@@ -71,29 +60,29 @@ impl Timestamp {
     }
 }
 
+impl Display for Timestamp {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}+{}", self.wall_ms, self.counter)
+    }
+}
+
 /// Timestamp with the replica that created it, unique in a mesh.
 ///
 /// The order is by timestamp, then by replica. It prints as `wall_ms+counter@node.incarnation`.
 #[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Default,
-    Serialize,
-    Deserialize,
-    derive_more::Display,
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
-#[display("{at}@{replica}")]
 pub struct ReplicaTimestamp {
     /// Time of the event.
     pub at: Timestamp,
     /// Replica that created the timestamp. Breaks ties between equal times.
     pub replica: ReplicaId,
+}
+
+impl Display for ReplicaTimestamp {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}@{}", self.at, self.replica)
+    }
 }
 
 /// Error for a timestamp too far ahead of the local wall clock. The clock is unchanged.

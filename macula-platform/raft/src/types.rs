@@ -40,20 +40,7 @@ pub type StorageError = openraft::StorageError<MemberId>;
 /// A vote, and an entry that was acknowledged, are promises of a log. A node that has lost its log
 /// cannot fulfil them, so it returns as another member. Raft assumes that no member forgets (Ongaro
 /// and Ousterhout, *In Search of an Understandable Consensus Algorithm*, 2014).
-#[derive(
-    derive_more::Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Default,
-    Serialize,
-    Deserialize,
-)]
-#[debug("{self}")]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct MemberId {
     #[serde(with = "serde_bytes")]
     node: [u8; 32],
@@ -98,6 +85,12 @@ impl Display for MemberId {
     }
 }
 
+impl Debug for MemberId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        Display::fmt(self, f)
+    }
+}
+
 /// openraft's own tests number members.
 #[cfg(any(test, feature = "harness"))]
 impl From<u64> for MemberId {
@@ -107,6 +100,11 @@ impl From<u64> for MemberId {
 }
 
 /// Command of an entry: bytes that the state machine decodes.
-#[derive(derive_more::Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[debug("Command({} bytes)", self.0.len())]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command(pub Bytes);
+
+impl Debug for Command {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Command({} bytes)", self.0.len())
+    }
+}

@@ -2,22 +2,18 @@
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
-use std::marker::PhantomData;
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::oneshot;
 
 use crate::path::InvalidId;
-use crate::stopping::DrainHold;
 
 use super::child::ChildSpec;
 use super::error::AdminError;
 use super::exit::ExitReason;
-use super::policy::Shutdown;
 use super::promise::Promise;
 use super::supervisor::{Supervisor, SupervisorHandle};
-use super::worker::{Handle, Worker};
+use super::worker::{Handle, RunTask, Worker};
 
 /// Supervisor of tasks: a dynamic supervisor whose children are temporary computations.
 ///
@@ -121,10 +117,13 @@ impl Tasks {
         let (sender, result) = oneshot::channel();
         let promise = Promise::new(Some(sender));
         let on_exit = promise.clone();
-        let computation = Computation { future, promise, hold: self.0.hold_drain() };
-        let worker = Worker::temporary(TaskActor(PhantomData), computation)
-            .shutdown(Shutdown::Brutal)
-            .on_exit(move |reason| on_exit.resolve(Err(reason.clone())));
+        let hold = self.0.hold_drain();
+        let worker = Worker::one_off(Box::pin(async move {
+            promise.resolve(Ok(future.await));
+            drop(hold);
+            Ok(())
+        }));
+        let worker = worker.on_exit(move |reason| on_exit.resolve(Err(reason.clone())));
         let (spec, handle) = worker.split();
         self.0.start_child(spec).await?;
         Ok(Task { result, handle, linked })
@@ -135,7 +134,7 @@ impl Tasks {
 #[derive(Debug)]
 pub struct Task<T> {
     result: oneshot::Receiver<Result<T, ExitReason>>,
-    handle: Handle<StartComputation>,
+    handle: Handle<RunTask>,
     /// True if the task is killed when this value is dropped.
     linked: bool,
 }
@@ -219,51 +218,5 @@ where
         W: Send + 'static,
     {
         Box::pin(stream::unfold(self, |mut all| async { Some((all.next().await?, all)) }).fuse())
-    }
-}
-
-/// Work of a task.
-struct Computation<F: Future> {
-    future: F,
-    promise: Promise<Result<F::Output, ExitReason>>,
-    hold: Option<DrainHold>,
-}
-
-/// The actor behind a task.
-struct TaskActor<F>(PhantomData<fn() -> F>);
-
-/// Message that starts the computation. The computation is a handler, which a kill interrupts.
-#[derive(Debug)]
-struct StartComputation;
-
-impl<F> Actor for TaskActor<F>
-where
-    F: Future<Output: Send + 'static> + Send + 'static,
-{
-    type Msg = StartComputation;
-    type State = Option<Computation<F>>;
-    type Arguments = Computation<F>;
-
-    async fn pre_start(
-        &self,
-        myself: ActorRef<StartComputation>,
-        work: Self::Arguments,
-    ) -> Result<Self::State, ActorProcessingErr> {
-        myself.send_message(StartComputation)?;
-        Ok(Some(work))
-    }
-
-    async fn handle(
-        &self,
-        myself: ActorRef<StartComputation>,
-        StartComputation: StartComputation,
-        work: &mut Self::State,
-    ) -> Result<(), ActorProcessingErr> {
-        if let Some(Computation { future, promise, hold }) = work.take() {
-            promise.resolve(Ok(future.await));
-            drop(hold);
-        }
-        myself.stop(None);
-        Ok(())
     }
 }

@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use crate::child::{Launcher, StartContext};
@@ -13,12 +14,12 @@ use crate::policy::{Restart, Shutdown};
 use super::background::BackgroundTask;
 use super::{Start, Worker, WorkerLaunch, launcher};
 
-type TaskFn = dyn Fn() -> BoxFuture<'static, Result<(), ActorProcessingErr>> + Send + Sync;
+type TaskFuture = BoxFuture<'static, Result<(), ActorProcessingErr>>;
 
 /// Context in which the function of a [`TaskWorker`] runs.
 pub(super) enum TaskMode {
     /// In the handler of [`RunTask`], which a stop has to kill.
-    Handler(Arc<TaskFn>),
+    Handler(Mutex<Option<TaskFuture>>),
     /// In a task beside the actor. [`RunTask`] reports the end of that task.
     Background(BackgroundTask),
 }
@@ -89,16 +90,26 @@ impl Worker<TaskWorker> {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<ActorProcessingErr> + 'static,
     {
-        let run: Arc<TaskFn> = Arc::new(move || {
-            let task = run();
-            Box::pin(async move { task.await.map_err(Into::<ActorProcessingErr>::into) })
-        });
+        let run = Arc::new(run);
         let make = move |_context: &StartContext| {
-            Ok(Start::Run(TaskWorker(TaskMode::Handler(Arc::clone(&run))), ()))
+            let run = Arc::clone(&run);
+            let task = Box::pin(async move { run().await.map_err(Into::into) });
+            Ok(Start::Run(TaskWorker::in_handler(task), ()))
         };
         Self::build(Some(id), make, task_launcher)
             .restart(Restart::Transient)
             .shutdown(Shutdown::Brutal)
+    }
+
+    /// Creates a temporary worker that runs one future.
+    pub(crate) fn one_off(task: TaskFuture) -> Self {
+        Self::temporary(TaskWorker::in_handler(task), ()).shutdown(Shutdown::Brutal)
+    }
+}
+
+impl TaskWorker {
+    fn in_handler(task: TaskFuture) -> Self {
+        Self(TaskMode::Handler(Mutex::new(Some(task))))
     }
 }
 
@@ -128,7 +139,10 @@ impl Actor for TaskWorker {
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
         match &self.0 {
-            TaskMode::Handler(run) => run().await?,
+            TaskMode::Handler(task) => {
+                let task = task.lock().take();
+                task.ok_or("the task has run already")?.await?;
+            }
             TaskMode::Background(task) => return Err(task.reason.into()),
         }
         myself.stop(None);
@@ -204,9 +218,7 @@ mod tests {
 
     #[test]
     fn debug_of_task_worker_omits_function() {
-        let worker = super::TaskWorker(super::TaskMode::Handler(Arc::new(|| {
-            Box::pin(std::future::pending())
-        })));
+        let worker = super::TaskWorker::in_handler(Box::pin(std::future::pending()));
         assert_eq!(format!("{worker:?}"), "TaskWorker");
     }
 }

@@ -25,57 +25,12 @@ const FILES: [(&str, &str); 6] = [
     ("tests/mesh.rs", include_str!("../../templates/project/mesh.rs")),
 ];
 
-/// Names of crates that the project uses, and words that are no names in Rust.
-const RESERVED: [&str; 48] = [
-    "abstract",
-    "alloc",
-    "as",
-    "async",
-    "await",
-    "become",
-    "box",
-    "break",
-    "const",
-    "continue",
-    "core",
-    "crate",
-    "do",
-    "dyn",
-    "else",
-    "enum",
-    "extern",
-    "false",
-    "final",
-    "fn",
-    "for",
-    "gen",
-    "if",
-    "impl",
-    "in",
-    "let",
-    "loop",
-    "macro",
-    "macula_workload",
-    "match",
-    "mod",
-    "move",
-    "mut",
-    "pub",
-    "ref",
-    "return",
-    "self",
-    "serde",
-    "static",
-    "std",
-    "struct",
-    "super",
-    "test",
-    "tokio",
-    "tracing",
-    "true",
-    "type",
-    "use",
-];
+/// Names of crates that the project uses, names of cargo's own folders, and the keywords of Rust.
+const RESERVED: &str = "alloc core macula_workload serde std test tokio tracing \
+    build deps examples incremental \
+    Self abstract as async await become box break const continue crate do dyn else enum extern false final fn for gen if \
+    impl in let loop macro match mod move mut override priv pub ref return self static struct super trait true try type \
+    typeof unsafe unsized use virtual where while yield";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct NewArgs {
@@ -144,7 +99,7 @@ fn project_name(folder: &Path) -> anyhow::Result<&str> {
             "{name:?} is not a name for a cargo project: use a letter, and then letters, digits, - and _"
         );
     }
-    if RESERVED.contains(&crate_name(name).as_str()) {
+    if RESERVED.split(' ').any(|word| word == crate_name(name)) {
         bail!("{name:?} has a meaning of its own in a cargo project: use another name");
     }
     Ok(name)
@@ -155,11 +110,18 @@ fn crate_name(name: &str) -> String {
     name.replace('-', "_")
 }
 
+/// Replaces the placeholders of a template. A name or a source may contain a placeholder, which stays.
+fn fill(template: &str, name: &str, source: &str) -> String {
+    let with_crate = |part: &str| part.replace("project_name", &crate_name(name));
+    let with_name =
+        |part: &str| part.split("PROJECT").map(with_crate).collect::<Vec<_>>().join(name);
+    template.split("SOURCE").map(with_name).collect::<Vec<_>>().join(source)
+}
+
 /// Writes the files of a project and its node.
 fn create(folder: &Path, name: &str, source: &LibrarySource) -> anyhow::Result<()> {
     for (path, template) in FILES {
-        let text = template.replace("project_name", &crate_name(name));
-        let text = text.replace("PROJECT", name).replace("SOURCE", &source.to_toml());
+        let text = fill(template, name, &source.to_toml());
         let path = folder.join(path);
         let parent = path.parent().unwrap_or(folder);
         let written = std::fs::create_dir_all(parent).and_then(|()| std::fs::write(&path, text));
@@ -182,5 +144,18 @@ mod tests {
         for bad in ["", "7words", "a b", "wörter", "..", "tokio", "macula-workload", "async"] {
             assert!(name(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn name_is_neither_keyword_nor_folder_of_cargo() {
+        for name in ["try", "while", "Self", "yield", "build", "examples"] {
+            assert!(project_name(name.as_ref()).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn placeholder_in_name_or_source_stays() {
+        let filled = super::fill("PROJECT project_name SOURCE", "a-SOURCE-PROJECT", "/PROJECT");
+        assert_eq!(filled, "a-SOURCE-PROJECT a_SOURCE_PROJECT /PROJECT");
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
 
+use super::{Metric, MetricKind};
 use crate::event::DeadLetterReason;
 use crate::path::{ChildId, Path};
 use crate::proto::LifecycleChange;
@@ -55,6 +56,13 @@ impl RunningTree {
     /// The values go to the program's recorder of the crate `metrics`. Children of a dynamic supervisor have the path of
     /// that supervisor as their label. Events are not counted while the future is 4,096 events behind.
     pub fn record_metrics(&self) -> impl Future<Output = ()> + Send + use<> {
+        for &Metric { name, kind, help } in METRICS {
+            match kind {
+                MetricKind::Counter => metrics::describe_counter!(name, help.trim()),
+                MetricKind::Gauge => metrics::describe_gauge!(name, help.trim()),
+                MetricKind::Histogram => metrics::describe_histogram!(name, help.trim()),
+            }
+        }
         let (observer, mut events) = (self.observer(), self.events());
         async move {
             let (mut counter, mut samples) =
@@ -192,6 +200,7 @@ mod tests {
         tokio::time::sleep(SAMPLE_INTERVAL * 2).await;
         let text = recorder.handle().render();
         for line in [
+            "# HELP macula_supervision_actors Actors, by tier and state.",
             r#"macula_supervision_restarts_total{path="rooms",child="rooms"} 1"#,
             r#"macula_supervision_starts_total{path="rooms"} 2"#,
             r#"macula_supervision_actors{tier="root",state="running"} 3"#,

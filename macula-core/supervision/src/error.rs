@@ -1,6 +1,6 @@
 //! Errors of requests to supervisors, and of their starts.
 
-use crate::path::{ChildId, InvalidId};
+use crate::path::{ChildId, InvalidId, Path};
 
 use super::exit::ExitReason;
 use super::policy::IllegalPolicy;
@@ -85,13 +85,26 @@ pub enum StartError {
     Failed(ExitReason),
 }
 
-/// Path with a policy that fits no child of the tree.
+/// Policy that would have no effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "a policy is set for {0}, but the tree has no such child: correct the path, or remove its table"
-)]
 #[non_exhaustive]
-pub struct UnknownPath(pub crate::path::Path);
+pub enum UnusedPolicy {
+    /// The path fits no child.
+    #[error(
+        "a policy is set for {0}, but the tree has no such child: correct the path, or remove its table"
+    )]
+    UnknownPath(Path),
+    /// The table of a worker has a key of supervisors.
+    #[error(
+        "{0} is a worker: move `strategy`, `intensity`, `period` and `auto_shutdown` to the table of its supervisor"
+    )]
+    WorkerFlag(Path),
+    /// The table of the root has a key of children.
+    #[error(
+        "the root has no supervisor: its table takes only `strategy`, `intensity`, `period` and `auto_shutdown`"
+    )]
+    RootPolicy,
+}
 
 /// Reason why a tree has not run until a signal and then stopped in order.
 #[derive(Debug, thiserror::Error)]

@@ -141,7 +141,7 @@ mod table {
             Self::Ended(_) | Self::Aborted => Failed,
             Self::Signals(_) => Unavailable,
         }
-        crate::UnknownPath { _ => Invalid }
+        crate::UnusedPolicy { _ => Invalid }
         StartError {
             Self::Illegal { .. } => Invalid,
             Self::Ignored | Self::Failed(_) => Failed,

@@ -107,7 +107,7 @@ mod worker;
 
 pub use child::{ChildSpec, StartContext};
 pub use context::TreeOptions;
-pub use error::{AdminError, StartError, TreeRunError, UnknownPath};
+pub use error::{AdminError, StartError, TreeRunError, UnusedPolicy};
 pub use event::{CrashReport, Event, TreeEventKind};
 pub use exit::{ExitReason, Ignore};
 pub use guard::path_of;

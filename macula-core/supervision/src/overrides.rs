@@ -172,6 +172,20 @@ impl Overrides {
         }
     }
 
+    /// Returns `true` if this very path or pattern has a key that only supervisors have.
+    pub(super) fn sets_flags(&self, path: &Path) -> bool {
+        self.policies.get(path).is_some_and(Override::speaks_of_flags)
+    }
+
+    /// Returns `true` if this very path or pattern has a key that only children have.
+    pub(super) fn sets_policy(&self, path: &Path) -> bool {
+        let own = self.policies.get(path).copied().unwrap_or_default();
+        let own =
+            Override { strategy: None, intensity: None, period: None, auto_shutdown: None, ..own };
+        own != Override::default()
+            || self.backoffs.get(path).is_some_and(|it| *it != BackoffOverride::default())
+    }
+
     /// Returns all paths and patterns that have overrides.
     pub(super) fn paths(&self) -> impl Iterator<Item = &Path> {
         self.policies.keys().chain(self.backoffs.keys())

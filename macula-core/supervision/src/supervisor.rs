@@ -14,7 +14,7 @@ use crate::path::{ANY, ChildId, InvalidId, Path};
 use crate::random::SeededRng;
 
 use super::child::{ChildSpec, Launcher, StartContext};
-use super::error::{AdminError, UnknownPath};
+use super::error::{AdminError, UnusedPolicy};
 use super::exit::ExitReason;
 use super::guard::{ExitHook, add_hook};
 use super::overrides::Overrides;
@@ -232,19 +232,27 @@ impl Supervisor {
         self.machine(self.flags, specs, SeededRng::from_seed(0)).map(drop)
     }
 
-    /// Checks that each path of `overrides` fits a child of this root, so that a mistyped path is noticed.
+    /// Checks that each path of `overrides` fits a child of this root, and that its keys apply to that child.
     ///
     /// Any path below a dynamic supervisor fits, because those children start later.
     ///
     /// # Errors
     ///
-    /// [`UnknownPath`] with the first path that fits no child.
-    pub fn check_overrides(&self, overrides: &Overrides) -> Result<(), UnknownPath> {
-        let is_unknown = |path: &&Path| {
+    /// [`UnusedPolicy`] for the first such path.
+    pub fn check_overrides(&self, overrides: &Overrides) -> Result<(), UnusedPolicy> {
+        if overrides.sets_policy(&Path::root()) {
+            return Err(UnusedPolicy::RootPolicy);
+        }
+        for path in overrides.paths().filter(|_| self.dynamic.is_none()) {
             let ids: Vec<&str> = path.as_str().split_terminator('/').collect();
-            self.dynamic.is_none() && !fits_child(&ids, &self.list)
-        };
-        overrides.paths().find(is_unknown).map_or(Ok(()), |path| Err(UnknownPath(path.clone())))
+            if !fits_child(&ids, &self.list, false) {
+                return Err(UnusedPolicy::UnknownPath(path.clone()));
+            }
+            if !fits_child(&ids, &self.list, overrides.sets_flags(path)) {
+                return Err(UnusedPolicy::WorkerFlag(path.clone()));
+            }
+        }
+        Ok(())
     }
 
     fn machine(
@@ -262,12 +270,13 @@ impl Supervisor {
 }
 
 /// Returns true if the ids of a path or pattern lead to one of these children, or below a dynamic one.
-fn fits_child(ids: &[&str], children: &[ChildSpec]) -> bool {
+fn fits_child(ids: &[&str], children: &[ChildSpec], needs_supervisor: bool) -> bool {
     let Some((first, rest)) = ids.split_first() else { return true };
     children.iter().any(|child| {
         let is_dynamic = child.supervisor().is_some_and(|(_flags, is_dynamic)| is_dynamic);
         child.id().is_some_and(|id| [id.as_str(), ANY].contains(first))
-            && (is_dynamic || fits_child(rest, child.children()))
+            && (child.supervisor().is_some() || !needs_supervisor)
+            && (is_dynamic || fits_child(rest, child.children(), needs_supervisor))
     })
 }
 

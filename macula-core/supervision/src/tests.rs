@@ -17,7 +17,7 @@ use crate::path::{ChildId, Path};
 use super::guard::records_below;
 use super::{
     Availability, Backoff, ChildSpec, ExitReason, Init, Mailbox, RunningTree, Shutdown, Strategy,
-    Supervisor, TaskSupervisor, TreeOptions, WhileRestarting, Worker, WorkerPool,
+    Supervisor, TaskSupervisor, TreeOptions, UnusedPolicy, WhileRestarting, Worker, WorkerPool,
 };
 
 /// Runs the other tasks until a condition holds. Paused time does not advance meanwhile.
@@ -335,7 +335,7 @@ async fn ended_dynamic_children_leave_nothing_behind() {
 }
 
 #[test]
-fn check_of_overrides_refuses_only_paths_that_fit_no_child() {
+fn check_of_overrides_refuses_only_paths_and_keys_without_effect() {
     let task = |id| Worker::task(id, pending::<std::io::Result<()>>).unwrap();
     let root = Supervisor::new("top")
         .unwrap()
@@ -347,6 +347,16 @@ fn check_of_overrides_refuses_only_paths_that_fit_no_child() {
     }
     for path in ["job", "jobs/mails", "jobs/mail/*", "mail"] {
         let error = check(path).unwrap_err();
-        assert_eq!((error.0.as_str(), error.code()), (path, crate::error_code::ErrorCode::Invalid));
+        assert_eq!(error.code(), crate::error_code::ErrorCode::Invalid);
+        assert_eq!(error, UnusedPolicy::UnknownPath(Path::parse_pattern(path).unwrap()));
+    }
+    let worker = UnusedPolicy::WorkerFlag(Path::parse("jobs/mail").unwrap());
+    for (table, expected) in [
+        ("root.intensity = 9\n'*'.period = '1s'\n'rooms/7'.intensity = 9", Ok(())),
+        ("'jobs/mail'.strategy = 'one_for_all'", Err(worker)),
+        ("root.restart = 'transient'", Err(UnusedPolicy::RootPolicy)),
+        ("root.backoff.max = '1s'", Err(UnusedPolicy::RootPolicy)),
+    ] {
+        assert_eq!(root.check_overrides(&toml::from_str(table).unwrap()), expected, "{table}");
     }
 }

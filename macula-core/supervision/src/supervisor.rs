@@ -238,7 +238,7 @@ impl Supervisor {
     ///
     /// # Errors
     ///
-    /// [`UnusedPolicy`] for the first such path.
+    /// [`UnusedPolicy`] for the first unknown path or misplaced key.
     pub fn check_overrides(&self, overrides: &Overrides) -> Result<(), UnusedPolicy> {
         if overrides.sets_policy(&Path::root()) {
             return Err(UnusedPolicy::RootPolicy);

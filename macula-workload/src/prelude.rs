@@ -5,8 +5,8 @@
 
 #[doc(no_inline)]
 pub use macula_core::supervision::{
-    Backoff, ExitReason, Handle, Mailbox, PoolHandle, Restart, Shutdown, Strategy, Supervisor,
-    Worker, WorkerPool,
+    ActorRefExt, Backoff, ExitReason, Handle, IntoStream, Mailbox, PoolHandle, Restart, Shutdown,
+    Strategy, Supervisor, Worker, WorkerPool, ractor, with_state,
 };
 
 #[doc(no_inline)]

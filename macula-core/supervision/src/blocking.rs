@@ -6,7 +6,7 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -94,6 +94,49 @@ pub(super) fn as_actor<F: Future + Unpin>(
     })
 }
 
+/// Returns the number in ractor of the supervised actor whose code calls this function.
+pub(super) fn current_actor() -> Option<u64> {
+    ACTIVITY.try_with(|thread| thread.actor.load(Relaxed)).ok().filter(|pid| *pid != NO_ACTOR)
+}
+
+/// Runs a function that may block its thread without a report, as the job `name`.
+pub(super) fn as_blocking_job<T>(name: &Arc<str>, function: impl FnOnce() -> T) -> T {
+    let _job = JobPoll(ACTIVITY.with(|thread| {
+        thread.may_block.store(true, Relaxed);
+        thread.begin_job(name)
+    }));
+    function()
+}
+
+/// Supervised code that a thread has begun, and not left since.
+pub(super) struct RunningCode {
+    thread: Arc<ThreadActivity>,
+    poll: u64,
+    name: String,
+}
+
+impl RunningCode {
+    /// Returns the code that the threads of the process run at the moment.
+    pub(super) fn all() -> Vec<Self> {
+        let threads: Vec<_> = THREADS.lock().iter().filter_map(Weak::upgrade).collect();
+        let running = threads.into_iter().filter(|thread| thread.is_polling()).map(|thread| {
+            let path = path_of(thread.actor.load(Relaxed)).map(|path| path.to_string());
+            let name = path.or_else(|| thread.job.lock().as_deref().map(str::to_owned));
+            Self { poll: thread.polls.load(Relaxed), name: name.unwrap_or_default(), thread }
+        });
+        running.collect()
+    }
+
+    pub(super) fn still_runs(&self) -> bool {
+        self.thread.is_polling() && self.thread.polls.load(Relaxed) == self.poll
+    }
+
+    /// Returns the path of the actor, or the name of the job.
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+}
+
 /// Poll of an actor, with the actor within whose poll it runs.
 struct ActorPoll(u64);
 
@@ -109,7 +152,11 @@ struct JobPoll(Option<Arc<str>>);
 
 impl Drop for JobPoll {
     fn drop(&mut self) {
-        ACTIVITY.try_with(|thread| *thread.job.lock() = self.0.take()).ok();
+        let end = |thread: &Arc<ThreadActivity>| {
+            *thread.job.lock() = self.0.take();
+            thread.may_block.store(false, Relaxed);
+        };
+        ACTIVITY.try_with(end).ok();
     }
 }
 
@@ -121,6 +168,8 @@ struct ThreadActivity {
     /// Number of the actor in ractor, or [`NO_ACTOR`].
     actor: AtomicU64,
     job: Mutex<Option<Arc<str>>>,
+    /// True while the job has a thread of its own.
+    may_block: AtomicBool,
     /// Poll that the last sample has found.
     sampled: Mutex<Option<SampledPoll>>,
 }
@@ -139,12 +188,17 @@ impl ThreadActivity {
             polls: AtomicU64::new(0),
             actor: AtomicU64::new(NO_ACTOR),
             job: Mutex::default(),
+            may_block: AtomicBool::new(false),
             sampled: Mutex::default(),
         });
         let mut threads = THREADS.lock();
         threads.retain(|thread| thread.strong_count() > 0);
         threads.push(Arc::downgrade(&activity));
         activity
+    }
+
+    fn is_polling(&self) -> bool {
+        self.actor.load(Relaxed) != NO_ACTOR || self.job.lock().is_some()
     }
 
     fn count_poll(&self) {
@@ -170,7 +224,7 @@ impl ThreadActivity {
     fn sample(&self) {
         let (number, actor) = (self.polls.load(Relaxed), self.actor.load(Relaxed));
         let job = self.job.lock().clone();
-        let is_polling = actor != NO_ACTOR || job.is_some();
+        let is_polling = self.is_polling() && !self.may_block.load(Relaxed);
         let mut sampled = self.sampled.lock();
         if let Some(poll) = sampled.as_mut().filter(|poll| is_polling && poll.number == number) {
             poll.intervals = poll.intervals.saturating_add(1);

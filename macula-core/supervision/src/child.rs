@@ -1,8 +1,7 @@
 //! Specs of children, and how a child of any kind is started.
 
 use std::fmt::Debug;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -11,12 +10,12 @@ use tokio::sync::oneshot;
 
 use crate::driver::InputQueue;
 use crate::path::{ChildId, Path};
+use crate::worker::catch_panic;
 
 use super::context::SharedTreeContext;
 use super::exit::ExitReason;
 use super::guard::{ExitGuard, ExitListener};
-use super::overrides::Overrides;
-use super::policy::{ChildPolicy, SupervisorFlags};
+use super::policy::{ChildPolicy, Intensity, SupervisorFlags};
 use super::proto::{Input, Spec};
 use super::record::ChildRecord;
 
@@ -75,7 +74,7 @@ impl ChildSpec {
         self,
         condition: impl Fn() -> Result<(), ExitReason> + Send + Sync + 'static,
     ) -> Self {
-        self.wrap_start(move |launcher, request| match call_user("start condition", &condition) {
+        self.wrap_start(move |launcher, request| match call_user(&condition) {
             Ok(()) => launcher.start(request),
             Err(reason) => Box::pin(std::future::ready(Err(reason))),
         })
@@ -108,14 +107,18 @@ impl ChildSpec {
         self.launcher.supervisor()
     }
 
-    /// Returns the spec for the state machine of the supervisor at a path, with the overrides
-    /// applied.
-    pub(super) fn resolve(&self, supervisor: &Path, overrides: &Overrides) -> Spec<Launcher> {
-        let own = self.id.as_ref().map(|id| supervisor.join(id));
+    /// Returns true if the code gives a worker an intensity of its own.
+    #[doc(hidden)]
+    pub fn has_intensity(&self) -> bool {
+        self.launcher.intensity().is_some()
+    }
+
+    /// Returns the spec for the state machine of a supervisor.
+    pub(super) fn for_machine(&self) -> Spec<Launcher> {
         let status = self.launcher.record().status();
         Spec {
             id: self.id.clone(),
-            policy: own.map_or(self.policy, |path| overrides.apply(&path, self.policy)),
+            policy: self.policy,
             last_incarnation: status.incarnation,
             failures: status.failures,
             payload: Arc::clone(&self.launcher),
@@ -133,6 +136,11 @@ pub(super) trait StartChild: Send + Sync {
     fn start(&self, request: StartRequest) -> StartFuture;
 
     fn record(&self) -> Arc<dyn ChildRecord>;
+
+    /// Returns the intensity after which the child is given up.
+    fn intensity(&self) -> Option<Intensity> {
+        None
+    }
 
     fn children(&self) -> &[ChildSpec] {
         &[]
@@ -156,8 +164,8 @@ pub(super) struct StartRequest {
     pub(super) listener: ExitListener,
     pub(super) parent: Option<Arc<ExitGuard>>,
     pub(super) tree: Arc<SharedTreeContext>,
-    /// Signal that the start is cancelled.
-    pub(super) cancel: oneshot::Receiver<()>,
+    /// Signal that the start is cancelled, with the exit reason.
+    pub(super) cancel: oneshot::Receiver<ExitReason>,
 }
 
 /// Result of a start: the child with information for the caller, or `None` if the child declined.
@@ -166,6 +174,7 @@ pub(super) type StartResult = Result<Option<(RunningChild, Option<String>)>, Exi
 /// Running incarnation of a child.
 pub(super) struct RunningChild {
     pub(super) cell: ActorCell,
+    pub(super) guard: Weak<ExitGuard>,
     /// Present for a supervisor. Supervisors are stopped by an input, so that they still handle the
     /// exits of their children.
     pub(super) inputs: Option<InputQueue<Input<Launcher>>>,
@@ -178,15 +187,22 @@ impl RunningChild {
             None => self.cell.stop(Some("shutdown".to_owned())),
         }
     }
+
+    /// Kills the child. Without a `reason`, the exit reason is the kill.
+    pub(super) fn kill(&self, reason: Option<ExitReason>) {
+        if let Some(guard) = self.guard.upgrade() {
+            reason.into_iter().for_each(|reason| guard.end.record(reason));
+            guard.note_last_links();
+        }
+        self.cell.kill();
+    }
 }
 
 /// Calls a user's function for a start. A panic is a failed start.
 pub(super) fn call_user<T>(
-    name: &str,
     function: impl FnOnce() -> Result<T, ExitReason>,
 ) -> Result<T, ExitReason> {
-    catch_unwind(AssertUnwindSafe(function))
-        .unwrap_or_else(|_panic| Err(ExitReason::panic(format!("the {name} panicked"), None)))
+    catch_panic(function)?
 }
 
 /// Child whose start passes through a function.
@@ -204,6 +220,10 @@ impl StartChild for WrappedLaunch {
 
     fn record(&self) -> Arc<dyn ChildRecord> {
         self.launcher.record()
+    }
+
+    fn intensity(&self) -> Option<Intensity> {
+        self.launcher.intensity()
     }
 
     fn children(&self) -> &[ChildSpec] {

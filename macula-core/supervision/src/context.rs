@@ -55,7 +55,7 @@ pub(super) struct SharedTreeContext {
     pub(super) stop_reasons: StopReasonMonitor,
     /// `None` after the end of the tree, which closes all receivers.
     events: RwLock<Option<broadcast::Sender<Event>>>,
-    pub(super) overrides: Overrides,
+    pub(super) overrides: RwLock<Arc<Overrides>>,
     entropy: Mutex<SeededRng>,
     supervisors: Mutex<BTreeMap<Path, Arc<SupervisorRecord>>>,
     /// True once all children of the root have started.
@@ -88,7 +88,7 @@ impl SharedTreeContext {
             environment,
             stop_reasons: StopReasonMonitor::start().await?,
             events: RwLock::new(Some(broadcast::Sender::new(EVENTS_LEN_MAX))),
-            overrides: options.overrides,
+            overrides: RwLock::new(Arc::new(options.overrides)),
             entropy: Mutex::new(options.entropy.unwrap_or_else(SeededRng::from_process)),
             supervisors: Mutex::new(BTreeMap::new()),
             is_started: AtomicBool::new(false),
@@ -115,13 +115,25 @@ impl SharedTreeContext {
         self.is_workload(path).then(|| self.environment.drain.hold(path.as_str()))
     }
 
-    /// Publishes messages that were accepted and never handled, and logs those that the stop costs the workload.
-    pub(super) fn report_dead_letters(&self, path: Path, count: u64, reason: DeadLetterReason) {
-        let is_stop = reason == DeadLetterReason::Ended && self.is_stopping.load(Ordering::Relaxed);
-        if is_stop && self.is_workload(&path) {
-            tracing::warn!(%path, count, "dropped queued messages of an actor at the stop");
+    /// Logs messages that were accepted and never handled. Those of a node's own actors are only events.
+    pub(super) fn log_dead_letters(&self, path: &Path, count: u64, reason: DeadLetterReason) {
+        if self.environment.workload.is_some() && !self.is_workload(path) {
+            return;
         }
-        self.publish(path, 0, TreeEventKind::DeadLetters { count, reason });
+        match reason {
+            DeadLetterReason::Overflow => tracing::warn!(
+                %path,
+                "dropped the oldest message of a full mailbox; further ones of this incarnation are only counted"
+            ),
+            DeadLetterReason::Ended if self.is_stopping.load(Ordering::Relaxed) => {
+                tracing::warn!(%path, count, "dropped queued messages of an actor at the stop");
+            }
+            DeadLetterReason::Ended => tracing::warn!(
+                %path,
+                count,
+                "dropped queued messages of an actor that has ended; `WhileRestarting::Stash` keeps them over a restart"
+            ),
+        }
     }
 
     /// Returns true for a failure that ends the start of the tree. The caller of the start gets the reason.
@@ -171,6 +183,10 @@ impl SharedTreeContext {
                 reason = %report.reason,
                 "child failed"
             );
+            // The panic hook has printed a panic.
+            if !matches!(report.reason, ExitReason::Panic { .. }) {
+                print_without_log(format_args!("{report}"));
+            }
         }
         let (path, incarnation) = (report.offender.path.clone(), report.offender.incarnation);
         self.publish(path, incarnation, TreeEventKind::Report(report));
@@ -195,6 +211,10 @@ impl SharedTreeContext {
         self.supervisors.lock().remove(path);
     }
 
+    pub(super) fn supervisors(&self) -> Vec<Arc<SupervisorRecord>> {
+        self.supervisors.lock().values().cloned().collect()
+    }
+
     #[cfg(test)]
     pub(super) fn supervisor_paths(&self) -> Vec<Path> {
         self.supervisors.lock().keys().cloned().collect()
@@ -202,6 +222,15 @@ impl SharedTreeContext {
 
     pub(super) fn supervisor(&self, path: &Path) -> Option<Arc<SupervisorRecord>> {
         self.supervisors.lock().get(path).cloned()
+    }
+}
+
+/// Prints a failure to standard error if the program has no log that could show it.
+#[expect(clippy::print_stderr, reason = "tests capture the output of this macro")]
+fn print_without_log(failure: std::fmt::Arguments<'_>) {
+    if !tracing::dispatcher::has_been_set() {
+        // The macro panics if standard error is closed.
+        drop(std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| eprintln!("{failure}"))));
     }
 }
 

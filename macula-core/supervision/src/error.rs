@@ -40,6 +40,14 @@ pub enum AdminError {
     /// The spec is invalid.
     #[error(transparent)]
     Illegal(#[from] IllegalPolicy),
+    /// New overrides do not fit a running child.
+    #[error("the policy of {path} cannot change: {reason}")]
+    Policy {
+        /// Path of the child.
+        path: Path,
+        /// Conflict with the child.
+        reason: Box<Self>,
+    },
     /// Two specs have one id.
     #[error("duplicate child id {0}")]
     DuplicateId(ChildId),
@@ -95,9 +103,7 @@ pub enum UnusedPolicy {
     )]
     UnknownPath(Path),
     /// The table of a worker has a key of supervisors.
-    #[error(
-        "{0} is a worker: move `strategy`, `intensity`, `period` and `auto_shutdown` to the table of its supervisor"
-    )]
+    #[error("{0} is a worker: move `strategy` and `auto_shutdown` to the table of its supervisor")]
     WorkerFlag(Path),
     /// The table of the root has a key of children.
     #[error(

@@ -116,7 +116,7 @@ mod table {
         AdminError + may_have_run {
             Self::AlreadyPresent(_) | Self::AlreadyStarted(_) | Self::Running(_) | Self::Restarting(_) => Conflict,
             Self::Temporary(_) | Self::Dynamic | Self::Illegal(_) | Self::DuplicateId(_) | Self::MissingId
-            | Self::InvalidId(_) | Self::Refused(_) => Invalid,
+            | Self::InvalidId(_) | Self::Refused(_) | Self::Policy { .. } => Invalid,
             Self::NotFound(_) => NotFound,
             Self::StartFailed(_) => Failed,
             Self::ChildrenMax(_) => Full,

@@ -3,7 +3,10 @@
 //! ractor reports a failure before the failed actor's state is dropped. It reports the reason of a
 //! graceful stop only in its event. Here the actor and the state of an incarnation both hold an
 //! [`ExitGuard`], and the last drop is the actual end. A child's guard holds its supervisor's
-//! guard, so that a supervisor has ended only when its whole subtree has.
+//! guard, so that a supervisor has ended only when its whole subtree has. Likewise an actor has ended only
+//! when the actors that were linked to it have.
+
+mod links;
 
 use std::collections::{BTreeMap, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -17,8 +20,12 @@ use tokio::sync::Notify;
 
 use crate::path::Path;
 
+use super::blocking::current_actor;
 use super::exit::ExitReason;
 use super::record::ChildRecord;
+
+use links::LinkedActors;
+pub(super) use links::LinkedTaskGuard;
 
 /// Hook that runs after every end of an incarnation, whatever the reason.
 pub(super) type ExitHook = Arc<dyn Fn(&ExitReason) + Send + Sync>;
@@ -70,6 +77,18 @@ impl ExitState {
 
     pub(super) fn mark_started(&self) {
         self.exit.lock().started = true;
+    }
+
+    pub(super) fn has_started(&self) -> bool {
+        self.exit.lock().started
+    }
+
+    pub(super) fn child(&self) -> Arc<dyn ChildRecord> {
+        Arc::clone(&self.record)
+    }
+
+    pub(super) const fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Returns the reason that is recorded so far.
@@ -131,28 +150,35 @@ impl ExitState {
 static ACTORS: LazyLock<RwLock<HashMap<u64, RunningActor>>> = LazyLock::new(RwLock::default);
 
 struct RunningActor {
-    path: Path,
-    record: Weak<dyn ChildRecord>,
+    end: Arc<ExitState>,
+    guard: Weak<ExitGuard>,
 }
 
 /// Returns the path of a running actor by its number in ractor, `ActorId::pid`. Logs have only
 /// that.
 #[must_use]
 pub fn path_of(pid: u64) -> Option<Path> {
-    ACTORS.read().get(&pid).map(|actor| actor.path.clone())
+    ACTORS.read().get(&pid).map(|actor| actor.end.path.clone())
+}
+
+/// Returns the path of the worker whose code calls this function.
+#[must_use]
+pub fn current_path() -> Option<Path> {
+    current_actor().and_then(path_of)
 }
 
 /// Returns the records of the running actors at and below a path, in all trees and in no order.
 pub(super) fn records_below(path: &Path) -> Vec<Arc<dyn ChildRecord>> {
     let actors = ACTORS.read();
-    let below = actors.values().filter(|actor| path.contains(&actor.path));
-    below.filter_map(|actor| actor.record.upgrade()).collect()
+    let below = actors.values().filter(|actor| path.contains(&actor.end.path));
+    below.map(|actor| actor.end.child()).collect()
 }
 
 /// Guard that all parts of one incarnation share. The incarnation ends when the guard is dropped.
 pub(super) struct ExitGuard {
     pub(super) end: Arc<ExitState>,
     cell: OnceLock<ActorCell>,
+    linked: Mutex<LinkedActors>,
 }
 
 impl ExitGuard {
@@ -167,12 +193,37 @@ impl ExitGuard {
         let exit =
             Mutex::new(ExitRecord { listener: Some(listener), parent, ..Default::default() });
         let end = ExitState { path, incarnation, record, hook, exit, notified: Notify::new() };
-        Arc::new(Self { end: Arc::new(end), cell: OnceLock::new() })
+        Arc::new(Self { end: Arc::new(end), cell: OnceLock::new(), linked: Mutex::default() })
     }
 
-    pub(super) fn watch(&self, cell: ActorCell) {
-        let (path, record) = (self.end.path.clone(), Arc::downgrade(&self.end.record));
-        ACTORS.write().insert(cell.get_id().pid(), RunningActor { path, record });
+    /// Returns the guard of a running actor by its number in ractor.
+    pub(super) fn of(pid: u64) -> Option<Arc<Self>> {
+        ACTORS.read().get(&pid)?.guard.upgrade()
+    }
+
+    /// Notes the actors that are linked to this one. Call this before ractor removes the links.
+    pub(super) fn note_links(&self) {
+        if let Some(cell) = self.cell.get() {
+            self.linked.lock().read(cell);
+        }
+    }
+
+    /// Notes the links of an actor that has failed, or is about to be killed. No later call removes any of them.
+    pub(super) fn note_last_links(&self) {
+        self.note_links();
+        self.linked.lock().is_final = true;
+    }
+
+    /// Notes an actor whose start ractor has reported to this one.
+    pub(super) fn note_started(&self, actor: &ActorCell) {
+        if let Some(cell) = self.cell.get() {
+            self.linked.lock().note_started(cell, actor);
+        }
+    }
+
+    pub(super) fn watch(self: &Arc<Self>, cell: ActorCell) {
+        let actor = RunningActor { end: Arc::clone(&self.end), guard: Arc::downgrade(self) };
+        ACTORS.write().insert(cell.get_id().pid(), actor);
         drop(self.cell.set(cell));
     }
 
@@ -193,7 +244,26 @@ impl Drop for ExitGuard {
         if let Some(cell) = self.cell.get() {
             ACTORS.write().remove(&cell.get_id().pid());
         }
-        self.end.record_end(self.presumed_reason());
+        let end = EndOnDrop(Arc::clone(&self.end), self.presumed_reason());
+        let linked = self.linked.get_mut().take_running();
+        if !linked.is_empty()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            self.end.record.close(self.end.incarnation);
+            runtime.spawn(async move {
+                links::wait_for_end(&end.0.path, linked).await;
+                drop(end);
+            });
+        }
+    }
+}
+
+/// End of an incarnation with its presumed reason. The end is also recorded if a runtime drops the task that waits.
+struct EndOnDrop(Arc<ExitState>, ExitReason);
+
+impl Drop for EndOnDrop {
+    fn drop(&mut self) {
+        self.0.record_end(self.1.clone());
     }
 }
 

@@ -85,6 +85,7 @@ pub mod error;
 pub mod error_code;
 pub mod event;
 pub mod exit;
+mod forward;
 mod guard;
 pub mod machine;
 mod mailbox;
@@ -100,19 +101,24 @@ pub mod proto;
 mod ractor_features;
 pub mod random;
 mod record;
+mod state;
 pub mod stopping;
 mod supervisor;
 mod task;
+mod watchdog;
 mod worker;
+
+pub use ractor;
 
 pub use child::{ChildSpec, StartContext};
 pub use context::TreeOptions;
 pub use error::{AdminError, StartError, TreeRunError, UnusedPolicy};
 pub use event::{CrashReport, Event, TreeEventKind};
 pub use exit::{ExitReason, Ignore};
-pub use guard::path_of;
+pub use forward::{ActorRefExt, IntoStream};
+pub use guard::{current_path, path_of};
 pub use mailbox::{Mailbox, MailboxStats, Overflow, SendError, WhileRestarting};
-pub use overrides::{BackoffOverride, Override, Overrides};
+pub use overrides::{BackoffOverride, Override, Overrides, PolicySource, PolicyValue};
 pub use partition::{PARTITIONS_MAX, PartitionError, PartitionSupervisor, Partitions};
 pub use policy::{
     AutoShutdown, Backoff, ChildKind, ChildPolicy, Restart, Shutdown, Strategy, SupervisorFlags,
@@ -120,6 +126,7 @@ pub use policy::{
 pub use pool::{POOL_WORKERS_MAX, PoolError, PoolHandle, WorkerPool};
 pub use proto::{ChildCounts, ChildInfo, ChildKey, ChildState, Target};
 pub use record::Availability;
+pub use state::{StateFn, with_state};
 pub use supervisor::{
     Init, Observer, RunningTree, StartedChild, Supervisor, SupervisorHandle, TreeNode,
 };
@@ -131,6 +138,7 @@ pub use worker::{ActorCallError, Handle, RunTask, Start, TaskWorker, Worker};
 pub use {
     blocking::{BlockingDetector, named_job},
     context::TreeEnvironment,
+    watchdog::StopWatchdog,
     worker::{background, catch_panic, watched},
 };
 

@@ -1,9 +1,9 @@
 //! The bounded mailbox of a supervised actor: which messages it accepts, and what happens to them
 //! while the child is not running.
 //!
-//! ractor's own mailboxes have no bound, and end with the actor. This one belongs to the child's
-//! record in the tree. It has a capacity, can outlive a crash, and accounts for every message that
-//! was accepted and never handled.
+//! ractor's own mailboxes have no bound, and end with the actor. The child's record in the tree adds
+//! a capacity, can keep messages over a crash, and accounts for every message that was accepted and
+//! never handled.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -37,6 +37,21 @@ pub enum WhileRestarting {
 }
 
 /// Configuration of a mailbox.
+///
+/// By default a crash drops the queued messages, and calls fail until the actor runs again. Here calls wait for the
+/// restart, and senders for a free place:
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use macula_supervision::{Mailbox, Overflow, WhileRestarting};
+///
+/// let mailbox = Mailbox::default()
+///     .capacity(64)
+///     .overflow(Overflow::Wait)
+///     .while_restarting(WhileRestarting::Wait(Duration::from_secs(2)))
+///     .timeout(Duration::from_secs(10));
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mailbox {
     /// Maximum number of queued messages. At least 1; 0 counts as 1.
@@ -52,6 +67,36 @@ pub struct Mailbox {
 impl Mailbox {
     /// Default capacity of a mailbox.
     pub const CAPACITY_DEFAULT: usize = 4096;
+
+    /// Sets the maximum number of queued messages. Default: 4,096.
+    #[must_use]
+    pub const fn capacity(self, capacity: usize) -> Self {
+        Self { capacity, ..self }
+    }
+
+    /// Sets the policy for further messages. Default: refuse them.
+    #[must_use]
+    pub const fn overflow(self, overflow: Overflow) -> Self {
+        Self { overflow, ..self }
+    }
+
+    /// Sets the policy while the child is being restarted. Default: refuse messages.
+    #[must_use]
+    pub const fn while_restarting(self, absence: WhileRestarting) -> Self {
+        Self { absence, ..self }
+    }
+
+    /// Sets the time limit of calls. Default: 5 seconds.
+    #[must_use]
+    pub const fn timeout(self, call_timeout: Duration) -> Self {
+        Self { call_timeout, ..self }
+    }
+
+    /// Returns true if queued messages are taken back: to drop them, or for the next incarnation.
+    pub(super) const fn takes_back(&self) -> bool {
+        matches!(self.overflow, Overflow::DropOldest)
+            || matches!(self.absence, WhileRestarting::Stash(_))
+    }
 }
 
 impl Default for Mailbox {

@@ -1,6 +1,7 @@
 //! Policy overrides from the configuration, by path in the tree.
 
 mod table;
+mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,8 +9,11 @@ use std::time::Duration;
 use crate::path::Path;
 
 use super::policy::{
-    AutoShutdown, Backoff, ChildPolicy, Restart, Shutdown, Strategy, SupervisorFlags,
+    AutoShutdown, Backoff, ChildPolicy, Intensity, Restart, Shutdown, Strategy, SupervisorFlags,
 };
+
+pub(crate) use values::PolicyValues;
+pub use values::{PolicySource, PolicyValue};
 
 /// Overrides for one path. Unset fields keep the values from the code.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
@@ -160,6 +164,27 @@ impl Overrides {
         })
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.policies.is_empty() && self.backoffs.is_empty()
+    }
+
+    /// Applies the overrides of a path to the intensity of the worker there.
+    ///
+    /// A pattern may be meant for the supervisors that it fits. So it only changes an intensity that the code or the
+    /// worker's own path has set.
+    pub(crate) fn worker_intensity(
+        &self,
+        path: &Path,
+        declared: Option<Intensity>,
+    ) -> Option<Intensity> {
+        let own = self.policies.get(path).and_then(|own| own.intensity);
+        let period = SupervisorFlags::default().period;
+        let declared = declared.or_else(|| Some(Intensity { restarts: own?, period }))?;
+        let Override { intensity, period, .. } = self.get(path);
+        let restarts = intensity.unwrap_or(declared.restarts);
+        Some(Intensity { restarts, period: period.unwrap_or(declared.period) })
+    }
+
     /// Returns the keys that fit a path, the most general first, and the path itself last.
     fn matching_keys<'a>(&'a self, path: &'a Path) -> Vec<&'a Path> {
         let patterns = self.patterns.iter().rev().map(|(_wildcards, pattern)| pattern);
@@ -174,7 +199,9 @@ impl Overrides {
 
     /// Returns `true` if this very path or pattern has a key that only supervisors have.
     pub(super) fn sets_flags(&self, path: &Path) -> bool {
-        self.policies.get(path).is_some_and(Override::speaks_of_flags)
+        self.policies
+            .get(path)
+            .is_some_and(|own| own.strategy.is_some() || own.auto_shutdown.is_some())
     }
 
     /// Returns `true` if this very path or pattern has a key that only children have.

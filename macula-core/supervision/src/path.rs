@@ -182,6 +182,12 @@ impl Path {
         }
     }
 
+    /// Returns the path of the supervisor, or `None` for the root.
+    pub(crate) fn parent(&self) -> Option<Self> {
+        let parent = self.0.rsplit_once('/').map_or("", |(parent, _id)| parent);
+        (!self.0.is_empty()).then(|| Self(parent.into()))
+    }
+
     /// Returns the path as text; empty for the root.
     #[must_use]
     pub fn as_str(&self) -> &str {

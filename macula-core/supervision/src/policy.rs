@@ -167,6 +167,19 @@ impl Default for SupervisorFlags {
     }
 }
 
+/// Number of restarts that a single worker may need in a sliding period.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Intensity {
+    pub(crate) restarts: u32,
+    pub(crate) period: Duration,
+}
+
+impl Intensity {
+    pub(crate) fn check(self) -> Result<(), IllegalPolicy> {
+        SupervisorFlags { period: self.period, ..SupervisorFlags::default() }.check(false)
+    }
+}
+
 /// Policy of a child. OTP's child spec without its start function, with extensions.
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[expect(clippy::module_name_repetitions, reason = "it is used by its name alone")]

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::path::{ChildId, InvalidId};
 use crate::stopping::DrainHold;
 
+use super::blocking::as_blocking_job;
 use super::child::ChildSpec;
 use super::exit::ExitReason;
 use super::policy::{Backoff, Restart};
@@ -155,13 +156,15 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
         workers: usize,
         run: impl Fn(Q) -> R + Send + Sync + 'static,
     ) -> Result<Self, InvalidId> {
-        let run = Arc::new(run);
+        let id = id.into();
+        let (run, name) = (Arc::new(run), Arc::<str>::from(format!("a job of the pool {id}")));
         let start = move |job| -> BoxFuture<'static, _> {
-            let run = Arc::clone(&run);
-            let ended = tokio::task::spawn_blocking(move || catch_panic(|| run(job)));
+            let (run, name) = (Arc::clone(&run), Arc::clone(&name));
+            let run = move || as_blocking_job(&name, || catch_panic(|| run(job)));
+            let ended = tokio::task::spawn_blocking(run);
             Box::pin(async move { ended.await.unwrap_or(Err(ExitReason::Cancelled)) })
         };
-        Self::with_function(id.into(), workers, JobFn::Blocking(Box::new(start)))
+        Self::with_function(id, workers, JobFn::Blocking(Box::new(start)))
     }
 
     fn with_function(id: String, workers: usize, run: JobFn<Q, R>) -> Result<Self, InvalidId> {

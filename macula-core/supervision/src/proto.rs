@@ -13,8 +13,11 @@ mod admin;
 mod child;
 mod exits;
 mod group;
+mod liveness;
 mod messages;
+mod policies;
 mod restart_intensity;
+mod settings;
 mod shutdown;
 mod timer;
 
@@ -36,10 +39,12 @@ use group::RestartSequence;
 use restart_intensity::RestartWindow;
 use timer::{ChildDeadline, Timers};
 
+pub(crate) use child::START_SLOW;
 pub use messages::{
     AdminReply, AdminRequestId, ChildCounts, ChildFate, ChildInfo, ChildKey, ChildState,
     FailureRow, Input, LifecycleChange, Output, ReportContext, Request, Spec, Target,
 };
+pub(crate) use settings::{GiveUpAction, SupervisorSettings};
 
 /// Time after a kill until a child is reported as stuck. A kill takes effect at the next await;
 /// only code that never awaits outlives it.
@@ -67,6 +72,8 @@ enum Phase {
 /// child.
 #[derive(Debug)]
 pub struct SupervisorMachine<P> {
+    settings: SupervisorSettings<P>,
+    /// Flags in effect.
     flags: SupervisorFlags,
     dynamic: bool,
     children_max: usize,
@@ -86,7 +93,7 @@ pub struct SupervisorMachine<P> {
     /// Back-off of children that exceed the intensity and have none of their own. `None`: the
     /// supervisor shuts down.
     child_backoff: Option<Backoff>,
-    /// Recent restarts of such children.
+    /// Recent restarts of such children, and of those with an intensity of their own.
     child_restart_windows: BTreeMap<ChildKey, RestartWindow>,
     phase: Phase,
     group: Option<RestartSequence>,
@@ -111,7 +118,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         specs: Vec<Spec<P>>,
         entropy: SeededRng,
     ) -> Result<Self, AdminError> {
-        Self::new(flags, None, specs, entropy)
+        Self::new(SupervisorSettings::new(flags), None, specs, entropy)
     }
 
     /// Creates a dynamic supervisor that refuses more than `children_max` children. It starts with
@@ -126,24 +133,26 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         specs: Vec<Spec<P>>,
         entropy: SeededRng,
     ) -> Result<Self, AdminError> {
-        Self::new(flags, Some(children_max), specs, entropy)
+        Self::new(SupervisorSettings::new(flags), Some(children_max), specs, entropy)
     }
 
     /// Applies the restart intensity to each child alone. A child that exceeds it waits before
     /// further restarts, and the supervisor never shuts down for it. A back-off without delay
     /// changes nothing.
     #[must_use]
-    pub fn with_intensity_per_child(self, backoff: Backoff) -> Self {
-        Self { child_backoff: Some(backoff).filter(|backoff| !backoff.is_none()), ..self }
+    pub fn with_intensity_per_child(mut self, backoff: Backoff) -> Self {
+        self.settings.child_backoff = Some(backoff);
+        Self { child_backoff: self.settings.child_backoff_in_effect(), ..self }
     }
 
-    fn new(
-        flags: SupervisorFlags,
+    pub(crate) fn new(
+        settings: SupervisorSettings<P>,
         children_max: Option<usize>,
         specs: Vec<Spec<P>>,
         mut entropy: SeededRng,
     ) -> Result<Self, AdminError> {
         let dynamic = children_max.is_some();
+        let flags = settings.flags_with(&settings.overrides);
         flags.check(dynamic)?;
         // Half of the range, so that no count of children runs over.
         let key_base = entropy.next_u64() >> 1;
@@ -158,7 +167,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             next_key: 0,
             live: 0,
             restart_window: RestartWindow::default(),
-            child_backoff: None,
+            child_backoff: settings.child_backoff_in_effect(),
+            settings,
             child_restart_windows: BTreeMap::new(),
             phase: Phase::NotStarted,
             group: None,
@@ -201,6 +211,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     fn start(&mut self, now: Instant, key: ChildKey, cause: StartCause) {
         let Some(child) = self.children.get_mut(&key) else { return };
         child.incarnation += 1;
+        (child.start_began, child.extended) = (Some(now), None);
         let backoff = child.backoff(self.child_backoff);
         child.failures.take_if(|row| row.is_over(now, &backoff));
         if let Some(failures) = child.failures.as_mut().filter(|row| row.retry_at > now) {
@@ -316,7 +327,9 @@ impl<P: Clone + Debug> Machine for SupervisorMachine<P> {
     fn handle_timeout(&mut self, now: Instant) {
         // Timers that are set for this very moment wait for the next call.
         for _ in 0..self.timers.due(now, STOP_WAVE_MAX) {
-            if let Some((key, due)) = self.timers.pop(now) {
+            if let Some((key, due)) = self.timers.pop(now)
+                && !self.excuse_pause(now, key)
+            {
                 self.on_timer(now, key, due);
             }
         }

@@ -1,5 +1,6 @@
 //! Records of children in the tree, which outlive the children's incarnations.
 
+use std::any::Any;
 use std::pin::pin;
 
 use tokio::sync::Notify;
@@ -86,7 +87,7 @@ impl ChildStatus {
 }
 
 /// Record of a child in the tree, independent of the child's type.
-pub(super) trait ChildRecord: Send + Sync {
+pub(crate) trait ChildRecord: Any + Send + Sync {
     fn status(&self) -> ChildStatus;
 
     /// Stores the consecutive failures for the next incarnation of the supervisor.

@@ -3,6 +3,7 @@
 mod actor;
 mod handle;
 mod launch;
+mod machine;
 mod record;
 mod tree;
 
@@ -21,7 +22,7 @@ use super::overrides::Overrides;
 use super::policy::{
     AutoShutdown, Backoff, ChildPolicy, Restart, Shutdown, Strategy, SupervisorFlags,
 };
-use super::proto::{Request, Spec, SupervisorMachine};
+use super::proto::{GiveUpAction, Request, Spec, SupervisorMachine, SupervisorSettings};
 
 pub use handle::{StartedChild, SupervisorHandle};
 pub(super) use record::SupervisorRecord;
@@ -72,6 +73,7 @@ pub struct Supervisor {
     /// True if children that were started at run time are restarted with the supervisor.
     restarts_dynamic: bool,
     intensity_per_child: bool,
+    give_up: GiveUpAction,
     hook: Option<ExitHook>,
     init: Option<InitHook>,
 }
@@ -102,6 +104,7 @@ impl Supervisor {
             list: Vec::new(),
             restarts_dynamic: false,
             intensity_per_child: false,
+            give_up: GiveUpAction::Release,
             hook: None,
             init: None,
         })
@@ -209,7 +212,14 @@ impl Supervisor {
     /// may begin with a list of children.
     #[must_use]
     pub fn restart_dynamic_children(self) -> Self {
-        Self { restarts_dynamic: true, ..self }
+        Self { restarts_dynamic: true, give_up: GiveUpAction::Keep, ..self }
+    }
+
+    /// Makes the supervisor end when a worker exceeds its own intensity.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn escalate_give_up(self) -> Self {
+        Self { give_up: GiveUpAction::Escalate, ..self }
     }
 
     /// Applies the intensity to each child alone: a child without a back-off of its own that
@@ -227,9 +237,8 @@ impl Supervisor {
     /// The first error in the flags or the specs.
     #[doc(hidden)]
     pub fn check(&self) -> Result<(), AdminError> {
-        let (root, overrides) = (Path::root(), Overrides::default());
-        let specs = self.list.iter().map(|child| child.resolve(&root, &overrides)).collect();
-        self.machine(self.flags, specs, SeededRng::from_seed(0)).map(drop)
+        let specs = self.list.iter().map(ChildSpec::for_machine).collect();
+        self.machine(SupervisorSettings::new(self.flags), specs, SeededRng::from_seed(0)).map(drop)
     }
 
     /// Checks that each path of `overrides` fits a child of this root, and that its keys apply to that child.
@@ -257,15 +266,14 @@ impl Supervisor {
 
     fn machine(
         &self,
-        flags: SupervisorFlags,
+        settings: SupervisorSettings<Launcher>,
         specs: Vec<Spec<Launcher>>,
         entropy: SeededRng,
     ) -> Result<SupervisorMachine<Launcher>, AdminError> {
-        match self.dynamic {
-            None => SupervisorMachine::with_list(flags, specs, entropy),
-            Some(_) if !self.restarts_dynamic && !specs.is_empty() => Err(AdminError::Dynamic),
-            Some(max) => SupervisorMachine::dynamic(flags, max, specs, entropy),
+        if self.dynamic.is_some() && !self.restarts_dynamic && !specs.is_empty() {
+            return Err(AdminError::Dynamic);
         }
+        SupervisorMachine::new(settings, self.dynamic, specs, entropy)
     }
 }
 
@@ -292,13 +300,7 @@ impl SupervisorHandle {
     ///
     /// [`AdminError`] for the first error found; nothing changed.
     pub async fn reconfigure(&self, supervisor: Supervisor) -> Result<(), AdminError> {
-        let (path, tree) = self.0.position.with_tree().ok_or(AdminError::Unavailable)?;
-        let flags = tree.overrides.get(&path).apply_flags(supervisor.flags);
-        let specs = supervisor.list.iter().map(|child| child.resolve(&path, &tree.overrides));
-        let request = Request::Reconfigure { flags, specs: specs.collect() };
-        drop(tree);
-        self.request(request).await?;
-        self.0.state.lock().flags = flags;
-        Ok(())
+        let specs = supervisor.list.iter().map(ChildSpec::for_machine).collect();
+        self.request(Request::Reconfigure { flags: supervisor.flags, specs }).await.map(drop)
     }
 }

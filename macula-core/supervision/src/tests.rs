@@ -2,6 +2,11 @@
 
 mod compat;
 mod debug;
+mod differential;
+mod forwarding;
+mod linked;
+mod pauses;
+mod policies;
 mod supervisors;
 mod workers;
 

@@ -3,7 +3,9 @@
 mod actor;
 pub mod background;
 mod handle;
+mod held;
 mod record;
+mod sent;
 mod task;
 mod watch;
 
@@ -23,13 +25,14 @@ use super::child::{
 use super::exit::{ExitReason, Ignore};
 use super::guard::{ExitGuard, ExitHook, add_hook};
 use super::mailbox::Mailbox;
-use super::policy::{Backoff, ChildPolicy, Restart, Shutdown};
+use super::policy::{Backoff, ChildPolicy, Intensity, Restart, Shutdown};
 use super::record::ChildRecord;
 
 use actor::Supervised;
 use record::WorkerRecord;
 
 pub use handle::{ActorCallError, Handle};
+pub(crate) use record::send_and_wait;
 pub use task::{RunTask, TaskWorker};
 pub use watch::{catch_panic, watched};
 
@@ -72,6 +75,8 @@ type ActorStartFn<A> = dyn Fn(&StartContext) -> Result<Start<A>, ExitReason> + S
 pub struct Worker<A: Actor> {
     id: Option<ChildId>,
     policy: ChildPolicy,
+    intensity: Option<Intensity>,
+    name: Option<String>,
     mailbox: Mailbox,
     hook: Option<ExitHook>,
     make: Arc<ActorStartFn<A>>,
@@ -150,7 +155,8 @@ impl<A: Actor> Worker<A> {
         launcher: LauncherFn<A>,
     ) -> Self {
         let (policy, mailbox) = (ChildPolicy::worker(), Mailbox::default());
-        Self { id, policy, mailbox, hook: None, make: Arc::new(make), launcher }
+        let (intensity, name, make) = (None, None, Arc::new(make));
+        Self { id, policy, intensity, name, mailbox, hook: None, make, launcher }
     }
 
     /// Sets the id.
@@ -164,6 +170,24 @@ impl<A: Actor> Worker<A> {
     pub fn restart(mut self, restart: Restart) -> Self {
         self.policy.restart = restart;
         self
+    }
+
+    /// Gives the worker up if it needs more than `intensity` restarts in `period`. Default: no limit of its own.
+    ///
+    /// The worker then stays down, and its supervisor and siblings continue. Its restarts do not count for the intensity
+    /// of the supervisor. Restarts after a [back-off](Self::backoff) count too.
+    #[must_use]
+    #[doc(alias = "restart_limit", alias = "max_restarts")]
+    pub fn intensity(self, intensity: u32, period: Duration) -> Self {
+        Self { intensity: Some(Intensity { restarts: intensity, period }), ..self }
+    }
+
+    /// Registers each incarnation under a name in ractor's registry, which the whole process shares.
+    ///
+    /// A start fails while another actor has the name.
+    #[must_use]
+    pub fn name(self, name: impl Into<String>) -> Self {
+        Self { name: Some(name.into()), ..self }
     }
 
     /// Sets the method of stopping the worker.
@@ -218,7 +242,8 @@ impl<A: Actor> Worker<A> {
     #[must_use]
     pub fn split(self) -> (ChildSpec, Handle<A::Msg>) {
         let record = Arc::new(WorkerRecord::new(self.mailbox));
-        let launch = WorkerLaunch { make: self.make, hook: self.hook, record: Arc::clone(&record) };
+        let Self { intensity, name, hook, make, .. } = self;
+        let launch = WorkerLaunch { make, intensity, name, hook, record: Arc::clone(&record) };
         let launcher = (self.launcher)(launch);
         (ChildSpec { id: self.id, policy: self.policy, launcher }, Handle(record, None))
     }
@@ -236,6 +261,8 @@ impl<A: Actor> From<Worker<A>> for ChildSpec {
 
 struct WorkerLaunch<A: Actor> {
     make: Arc<ActorStartFn<A>>,
+    intensity: Option<Intensity>,
+    name: Option<String>,
     hook: Option<ExitHook>,
     record: Arc<WorkerRecord<A::Msg>>,
 }
@@ -243,12 +270,12 @@ struct WorkerLaunch<A: Actor> {
 impl<A: Actor> StartChild for WorkerLaunch<A> {
     fn start(&self, request: StartRequest) -> StartFuture {
         let StartRequest { path, incarnation, listener, parent, tree, cancel } = request;
-        let (make, hook) = (Arc::clone(&self.make), self.hook.clone());
+        let (make, name, hook) = (Arc::clone(&self.make), self.name.clone(), self.hook.clone());
         let record = Arc::clone(&self.record);
         Box::pin(async move {
             record.prepare(&path, &tree);
             let context = StartContext { path, incarnation };
-            let (actor, arguments, info) = match call_user("start function", || make(&context))? {
+            let (actor, arguments, info) = match call_user(|| make(&context))? {
                 Start::Run(actor, arguments) => (actor, arguments, None),
                 Start::RunWithInfo(actor, arguments, info) => (actor, arguments, Some(info)),
                 Start::Ignore => return Ok(None),
@@ -256,30 +283,38 @@ impl<A: Actor> StartChild for WorkerLaunch<A> {
             drop(make);
             let child = Arc::clone(&record) as Arc<dyn ChildRecord>;
             let guard = ExitGuard::new(context.path, incarnation, child, hook, listener, parent);
-            let end = Arc::clone(&guard.end);
+            let (end, weak_guard) = (Arc::clone(&guard.end), Arc::downgrade(&guard));
             let stop_reasons = tree.stop_reasons.clone();
             let actor = Supervised { actor, stop_reasons, incarnation, record, guard };
-            let spawned = tokio::select! {
-                biased;
-                spawned = Actor::spawn(None, actor, arguments) => spawned,
-                _ = cancel => {
-                    end.record(ExitReason::Cancelled);
-                    return Err(ExitReason::Cancelled);
-                }
+            let cancelled = async {
+                let reason = cancel.await.unwrap_or(ExitReason::Cancelled);
+                end.record(reason.clone());
+                reason
             };
-            match spawned {
-                Ok((actor, task)) => {
-                    drop(task);
-                    Ok(Some((RunningChild { cell: actor.get_cell(), inputs: None }, info)))
-                }
-                Err(SpawnErr::StartupFailed(error)) if error.is::<Ignore>() => Ok(None),
-                Err(SpawnErr::StartupFailed(error)) => Err(ExitReason::from_error(&*error)),
-                Err(error) => Err(ExitReason::from_error(&error)),
-            }
+            let failure = tokio::select! {
+                biased;
+                spawned = Actor::spawn(name, actor, arguments) => match spawned {
+                    Ok((actor, _task)) => {
+                        let child = RunningChild { cell: actor.get_cell(), guard: weak_guard, inputs: None };
+                        return Ok(Some((child, info)));
+                    }
+                    Err(SpawnErr::StartupFailed(error)) if error.is::<Ignore>() => Ok(None),
+                    Err(SpawnErr::StartupFailed(_)) => Err(end.reason().unwrap_or(ExitReason::Killed)),
+                    Err(error) => Err(ExitReason::from_error(&error)),
+                },
+                reason = cancelled => Err(reason),
+            };
+            // The start has failed only when everything that it started has ended.
+            end.wait().await;
+            failure
         })
     }
 
     fn record(&self) -> Arc<dyn ChildRecord> {
         Arc::clone(&self.record) as Arc<dyn ChildRecord>
+    }
+
+    fn intensity(&self) -> Option<Intensity> {
+        self.intensity
     }
 }

@@ -4,18 +4,12 @@
 //! over.
 //!
 //! ```
-//! # use macula_workload::Node;
+//! # use macula_workload::prelude::*;
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> macula_workload::Result<()> {
 //! let node = Node::start().await?;
-//! let clean = {
-//!     let node = node.clone();
-//!     move |_leadership| {
-//!         let node = node.clone();
-//!         async move { node.kv().put("cleaned", "yes").await.map(drop) }
-//!     }
-//! };
-//! node.spawn_singleton_task("cleaner", clean).await?;
+//! let clean = async |node: Node, _: Leadership| node.kv().put("cleaned", "yes").await.map(drop);
+//! node.spawn_singleton_task("cleaner", with_state(&node, clean)).await?;
 //! # while node.kv().get("cleaned").await?.is_none() {
 //! #     tokio::time::sleep(std::time::Duration::from_millis(10)).await;
 //! # }

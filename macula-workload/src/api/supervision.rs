@@ -8,37 +8,25 @@
 //!
 //! ```
 //! use macula_workload::prelude::*;
-//! use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
+//! use ractor::{ActorProcessingErr, ActorRef};
 //!
 //! struct Greeter;
 //!
-//! enum GreeterMessage {
-//!     Greet(String, RpcReplyPort<String>),
-//!     Fail,
-//! }
-//!
-//! impl Actor for Greeter {
-//!     type Msg = GreeterMessage;
-//!     type State = u32;
-//!     type Arguments = ();
-//!
-//!     async fn pre_start(
-//!         &self, _: ActorRef<GreeterMessage>, (): (),
-//!     ) -> Result<u32, ActorProcessingErr> {
+//! #[ractor::actor(message = enum Msg, state = u32, crate_path = ractor)]
+//! impl Greeter {
+//!     async fn pre_start(&self, _: ActorRef<Msg>, _: ()) -> Result<u32, ActorProcessingErr> {
 //!         Ok(0)
 //!     }
 //!
-//!     async fn handle(
-//!         &self, _: ActorRef<GreeterMessage>, message: GreeterMessage, greeted: &mut u32,
-//!     ) -> Result<(), ActorProcessingErr> {
-//!         match message {
-//!             GreeterMessage::Greet(name, reply) => {
-//!                 *greeted += 1;
-//!                 reply.send(format!("hello {name}, you are number {greeted}"))?;
-//!             }
-//!             GreeterMessage::Fail => return Err("asked to fail".into()),
-//!         }
-//!         Ok(())
+//!     #[ractor::rpc(Greet(name, reply))]
+//!     fn greet(&self, name: &'static str, greeted: &mut u32) -> String {
+//!         *greeted += 1;
+//!         format!("hello {name}, you are number {greeted}")
+//!     }
+//!
+//!     #[ractor::message(Fail)]
+//!     fn fail(&self) -> Result<(), ActorProcessingErr> {
+//!         Err("asked to fail".into())
 //!     }
 //! }
 //!
@@ -46,11 +34,11 @@
 //! # async fn main() -> macula_workload::Result<()> {
 //! let node = Node::start().await?;
 //! let greeter = node.spawn(Worker::new("greeter", || (Greeter, ()))?).await?;
-//! let greet = |reply| GreeterMessage::Greet("ada".to_owned(), reply);
+//! let greet = |reply| Msg::Greet("ada", reply);
 //! assert_eq!(greeter.call(greet).await?, "hello ada, you are number 1");
 //!
 //! // The actor fails, and its supervisor starts it again, with a new state.
-//! greeter.cast(GreeterMessage::Fail)?;
+//! greeter.cast(Msg::Fail)?;
 //! assert_eq!(greeter.wait_restarted(1).await, Some(2));
 //! assert_eq!(greeter.call(greet).await?, "hello ada, you are number 1");
 //! # node.shutdown().await?;
@@ -69,17 +57,18 @@
 
 #[doc(inline)]
 pub use macula_core::supervision::{
-    ActorCallError, AdminError, AutoShutdown, Availability, Backoff, ChildCounts, ChildInfo,
-    ChildKind, ChildSpec, ChildState, Event, ExitReason, Handle, Ignore, Init, Mailbox,
-    MailboxStats, Overflow, PartitionError, PartitionSupervisor, Partitions, PoolError, PoolHandle,
-    Restart, SendError, Shutdown, Start, StartContext, StartError, StartedChild, Strategy,
-    Supervisor, SupervisorHandle, Target, Task, TaskStream, TaskSupervisor, Tasks, TreeEventKind,
-    TreeNode, WhileRestarting, Worker, WorkerPool,
+    ActorCallError, ActorRefExt, AdminError, AutoShutdown, Availability, Backoff, ChildCounts,
+    ChildInfo, ChildKind, ChildSpec, ChildState, Event, ExitReason, Handle, Ignore, Init,
+    IntoStream, Mailbox, MailboxStats, Overflow, PartitionError, PartitionSupervisor, Partitions,
+    PoolError, PoolHandle, Restart, SendError, Shutdown, Start, StartContext, StartError,
+    StartedChild, Strategy, Supervisor, SupervisorHandle, Target, Task, TaskStream, TaskSupervisor,
+    Tasks, TreeEventKind, TreeNode, WhileRestarting, Worker, WorkerPool, with_state,
 };
 #[doc(no_inline)]
 pub use macula_core::supervision::{
     BackoffOverride, ChildPolicy, CrashReport, Observer, Override, Overrides, PARTITIONS_MAX,
-    POOL_WORKERS_MAX, RunTask, RunningTree, SupervisorFlags, TaskWorker, TreeOptions,
+    POOL_WORKERS_MAX, PolicySource, PolicyValue, RunTask, RunningTree, StateFn, SupervisorFlags,
+    TaskWorker, TreeOptions,
 };
 
 // Internals, which programs could reach in release 546fc10.

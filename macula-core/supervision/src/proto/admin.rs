@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use crate::error::AdminError;
 use crate::path::ChildId;
-use crate::policy::SupervisorFlags;
+use crate::policy::{ChildPolicy, Intensity, SupervisorFlags};
 
 use super::child::{Child, StartCause, State};
 use super::{
@@ -34,18 +34,28 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 }
                 self.reply(ticket, AdminReply::Counts(counts));
             }
-            change => match self.phase {
-                Phase::NotStarted | Phase::Booting if self.held.len() < HELD_MAX => {
-                    self.held.push_back((ticket, change));
-                }
-                Phase::NotStarted | Phase::Booting => self.refuse(ticket, AdminError::Busy),
-                Phase::Ending(_) | Phase::Ended => self.refuse(ticket, AdminError::ShuttingDown),
-                Phase::Running => {
-                    if let Err(error) = self.change(now, ticket, change) {
-                        self.refuse(ticket, error);
-                    }
-                }
+            change if self.holds(&change) => match self.held.len() < HELD_MAX {
+                true => self.held.push_back((ticket, change)),
+                false => self.refuse(ticket, AdminError::Busy),
             },
+            _ if matches!(self.phase, Phase::Ending(_) | Phase::Ended) => {
+                self.refuse(ticket, AdminError::ShuttingDown);
+            }
+            change => {
+                if let Err(error) = self.change(now, ticket, change) {
+                    self.refuse(ticket, error);
+                }
+            }
+        }
+    }
+
+    /// Returns `true` if a request waits for the end of the first start. The children of a dynamic supervisor have no
+    /// order, so a new one does not wait.
+    pub(crate) const fn holds(&self, request: &Request<P>) -> bool {
+        match request {
+            Request::Which | Request::WhichOne(_) | Request::Count => false,
+            Request::Start(_) if self.dynamic => matches!(self.phase, Phase::NotStarted),
+            _ => matches!(self.phase, Phase::NotStarted | Phase::Booting),
         }
     }
 
@@ -57,6 +67,14 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     ) -> Result<(), AdminError> {
         match request {
             Request::Start(spec) => {
+                let listed =
+                    spec.id.as_ref().and_then(|id| self.key_of(id)).filter(|_| self.dynamic);
+                if let Some(key) = listed.filter(|key| {
+                    self.children.get(key).is_some_and(|it| it.is_given_up && !it.is_live())
+                }) {
+                    self.check_policy(&spec)?;
+                    self.remove(key);
+                }
                 let key = self.add_child(spec)?;
                 self.start(now, key, StartCause::Admin { ticket, fresh: true });
             }
@@ -86,7 +104,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.restart_running(now, ticket, key)?;
             }
             Request::Reconfigure { flags, specs } => {
-                self.reconfigure(flags, specs)?;
+                self.reconfigure(now, flags, specs)?;
                 self.reply(ticket, AdminReply::Done);
             }
             Request::Which | Request::WhichOne(_) | Request::Count => {}
@@ -103,7 +121,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     /// Returns the key of the child with this id.
-    fn key_of(&self, id: &ChildId) -> Option<ChildKey> {
+    pub(super) fn key_of(&self, id: &ChildId) -> Option<ChildKey> {
         self.ids.get(id).copied().or_else(|| {
             let key = ChildKey(self.key_base.checked_add(id.number()?)?);
             self.children.get(&key).filter(|child| child.id == *id).map(|_child| key)
@@ -151,9 +169,21 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
     }
 
+    /// Returns the policy of a new child with its overrides, if it is valid.
+    fn check_policy(&self, spec: &Spec<P>) -> Result<ChildPolicy, AdminError> {
+        let settings = &self.settings;
+        let policy = settings.policy_with(&settings.overrides, spec.id.as_ref(), spec.policy);
+        policy.check(self.flags.auto_shutdown)?;
+        let declared = (settings.intensity_of)(&spec.payload);
+        let intensity =
+            settings.intensity_with(&settings.overrides, spec.id.as_ref(), policy, declared);
+        intensity.map(Intensity::check).transpose()?;
+        Ok(policy)
+    }
+
     /// Checks a spec and puts it at the end of the list, down.
     pub(super) fn add_child(&mut self, spec: Spec<P>) -> Result<ChildKey, AdminError> {
-        spec.policy.check(self.flags.auto_shutdown)?;
+        let (declared, policy) = (spec.policy, self.check_policy(&spec)?);
         if let Some(id) = &spec.id
             && let Some(child) = self.key_of(id).and_then(|key| self.children.get(&key))
         {
@@ -191,7 +221,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         if let Some(id) = named {
             self.ids.insert(id, key);
         }
-        let child = Child::new(id, number, spec);
+        let mut child = Child::new(id, number, spec);
+        child.set_policy(declared, policy);
         self.children.insert(key, child);
         Ok(key)
     }
@@ -199,9 +230,12 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Replaces the flags and the specs. Nothing changes unless all of them are valid.
     fn reconfigure(
         &mut self,
-        flags: SupervisorFlags,
+        now: Instant,
+        declared: SupervisorFlags,
         specs: Vec<Spec<P>>,
     ) -> Result<(), AdminError> {
+        let (settings, overrides) = (&self.settings, &self.settings.overrides);
+        let flags = overrides.get(&settings.path).apply_flags(declared);
         flags.check(self.dynamic)?;
         if self.dynamic && !specs.is_empty() {
             return Err(AdminError::Dynamic);
@@ -209,7 +243,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let mut seen = std::collections::BTreeSet::new();
         for spec in &specs {
             let id = spec.id.clone().ok_or(AdminError::MissingId)?;
-            spec.policy.check(flags.auto_shutdown)?;
+            settings.policy_with(overrides, Some(&id), spec.policy).check(flags.auto_shutdown)?;
             if !seen.insert(id.clone()) {
                 return Err(AdminError::DuplicateId(id));
             }
@@ -217,7 +251,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         for child in self.children.values().filter(|child| !seen.contains(&child.id)) {
             child.policy.check(flags.auto_shutdown)?;
         }
-        self.flags = flags;
+        (self.flags, self.settings.flags) = (flags, declared);
         let mut ranked: Vec<ChildKey> = self
             .order
             .values()
@@ -229,9 +263,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             let key = match listed {
                 Some(key) => {
                     if let Some(child) = self.children.get_mut(&key) {
-                        child.policy = spec.policy;
                         child.payload = Some(spec.payload);
                     }
+                    self.set_policy(now, key, spec.policy);
                     key
                 }
                 None => self.add_child(spec)?,

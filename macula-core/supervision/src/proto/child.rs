@@ -9,6 +9,9 @@ use crate::policy::{Backoff, ChildPolicy, Restart};
 use super::timer::{ChildDeadline, Timers};
 use super::{AdminRequestId, ChildInfo, ChildKey, ChildState, FailureRow, Spec};
 
+/// Time after which a start that has not ended is reported.
+pub(crate) const START_SLOW: Duration = Duration::from_secs(10);
+
 /// Cause of a start, which determines the receiver of its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StartCause {
@@ -52,7 +55,10 @@ pub(super) struct Child<P> {
     pub(super) id: ChildId,
     /// Position in the start order.
     pub(super) rank: u64,
+    /// Policy in effect.
     pub(super) policy: ChildPolicy,
+    /// Policy from the code, if overrides have changed it.
+    declared: Option<Box<ChildPolicy>>,
     pub(super) payload: Option<P>,
     pub(super) state: State,
     pub(super) incarnation: u64,
@@ -70,6 +76,12 @@ pub(super) struct Child<P> {
     pub(super) waiters: Vec<AdminRequestId>,
     /// True if the supervisor restarts the child after its stop, as an operator requested.
     pub(super) restart_requested: bool,
+    /// Begin of the last start.
+    pub(super) start_began: Option<Instant>,
+    /// Time limit of this incarnation that has begun again after a pause of the process.
+    pub(super) extended: Option<ChildDeadline>,
+    /// True if the child has exceeded its own intensity. It stays so until a requested start succeeds.
+    pub(super) is_given_up: bool,
 }
 
 impl<P> Child<P> {
@@ -89,7 +101,21 @@ impl<P> Child<P> {
             hung: None,
             waiters: Vec::new(),
             restart_requested: false,
+            declared: None,
+            start_began: None,
+            extended: None,
+            is_given_up: false,
         }
+    }
+
+    /// Returns the policy from the code.
+    pub(super) fn declared(&self) -> ChildPolicy {
+        self.declared.as_deref().copied().unwrap_or(self.policy)
+    }
+
+    pub(super) fn set_policy(&mut self, declared: ChildPolicy, policy: ChildPolicy) {
+        self.declared = (declared != policy).then(|| Box::new(declared));
+        self.policy = policy;
     }
 
     /// Returns `true` unless the child is down or waiting: part of it exists or is about to.
@@ -125,8 +151,10 @@ impl<P> Child<P> {
     /// Returns `true` if a group starts the child. A temporary child is started once, and may still
     /// wait for that.
     pub(super) fn may_start(&self) -> bool {
-        self.policy.restart != Restart::Temporary
-            || (self.state == State::Down && self.payload.is_some())
+        match self.policy.restart {
+            Restart::Temporary => self.state == State::Down && self.payload.is_some(),
+            Restart::Permanent | Restart::Transient => !self.is_given_up,
+        }
     }
 
     pub(super) fn is_restarted_after(&self, reason: &ExitReason) -> bool {
@@ -173,11 +201,11 @@ impl<P> Child<P> {
     pub(super) fn info(&self, now: Instant, key: ChildKey) -> ChildInfo {
         let up_for = match self.state {
             State::Up { since } => Some(now.saturating_duration_since(since)),
-            State::Down
-            | State::Waiting
-            | State::Starting { .. }
-            | State::Aborting { .. }
-            | State::Stopping { .. } => None,
+            State::Starting { .. } => {
+                let starting_for = self.start_began.map(|at| now.saturating_duration_since(at));
+                starting_for.filter(|time| *time >= START_SLOW)
+            }
+            State::Down | State::Waiting | State::Aborting { .. } | State::Stopping { .. } => None,
         };
         ChildInfo {
             key,

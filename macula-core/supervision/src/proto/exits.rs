@@ -7,22 +7,20 @@ use std::time::Instant;
 use crate::clock::{deadline_after, millis};
 use crate::error::AdminError;
 use crate::exit::ExitReason;
-use crate::policy::{AutoShutdown, Backoff, Restart, Shutdown, SupervisorFlags};
+use crate::policy::{AutoShutdown, Backoff, Intensity, Restart, Shutdown, SupervisorFlags};
 
 use super::child::{StartCause, State};
 use super::timer::ChildDeadline;
 use super::{
-    AdminReply, AdminRequestId, ChildFate, ChildKey, FailureRow, KILL_GRACE, LifecycleChange,
+    AdminReply, AdminRequestId, ChildFate, ChildKey, FailureRow, GiveUpAction, LifecycleChange,
     Output, Phase, ReportContext, SupervisorMachine,
 };
-
-/// A liveness bound is probed this many times, so that a hang is seen in 1.25 of it.
-const PROBES_PER_BOUND: u32 = 4;
 
 impl<P: Clone + Debug> SupervisorMachine<P> {
     pub(super) fn on_started(&mut self, now: Instant, key: ChildKey, info: Option<String>) {
         let Some(child) = self.children.get_mut(&key) else { return };
         let id = child.id.clone();
+        child.is_given_up = false;
         let (cause, early_exit) =
             match std::mem::replace(&mut child.state, State::Up { since: now }) {
                 State::Starting { cause, early_exit } => (cause, early_exit),
@@ -83,7 +81,10 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         };
         let reason = child.hung.map_or(reason, |bound| ExitReason::Hung { bound });
         child.become_down(key, &mut self.timers, &mut self.live);
-        child.last_exit = Some(Arc::new(reason.clone()));
+        let stays_listed = child.is_given_up;
+        if !stays_listed {
+            child.last_exit = Some(Arc::new(reason.clone()));
+        }
         if aborted {
             self.on_start_cancelled(now, key, cause, &reason);
             return;
@@ -100,6 +101,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.refuse(ticket, AdminError::StartFailed(reason));
                 if fresh {
                     self.remove(key);
+                } else if stays_listed {
+                    self.set_next_state(key, ChildFate::Down);
                 } else {
                     self.release_child(key, ChildFate::Down);
                 }
@@ -281,13 +284,24 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Without a back-off, the first attempt follows a failure at once. Later attempts always go
     /// through the timers, so that a start that keeps failing does not block other inputs.
     pub(super) fn restart(&mut self, now: Instant, key: ChildKey, first: bool) {
-        let is_within_intensity = self.is_within_own_intensity(now, key);
+        let own = self.children.get(&key).and_then(|child| self.intensity_of(child));
+        if let Some(own) = own
+            && !self.child_restart_windows.entry(key).or_default().record(
+                now,
+                own.restarts,
+                own.period,
+            )
+        {
+            self.give_up(now, key, own, first);
+            return;
+        }
+        let is_within_intensity = own.is_none() && self.is_within_intensity_per_child(now, key);
         let Some(child) = self.children.get_mut(&key) else { return };
         let count = child.failures.map_or(0, |row| row.count).saturating_add(1);
-        let backoff =
-            if is_within_intensity { Backoff::NONE } else { child.backoff(self.child_backoff) };
+        let default = self.child_backoff.filter(|_| own.is_none());
+        let backoff = if is_within_intensity { Backoff::NONE } else { child.backoff(default) };
         let delay = backoff.delay(count, &mut self.entropy);
-        let counts = delay.is_zero() && self.child_backoff.is_none();
+        let counts = delay.is_zero() && self.child_backoff.is_none() && own.is_none();
         if counts && !self.restart_window.record(now, self.flags.intensity, self.flags.period) {
             let SupervisorFlags { intensity, period, .. } = self.flags;
             let reason = ExitReason::Meltdown { intensity, period };
@@ -319,9 +333,38 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
     }
 
-    /// Counts a restart of a child with an intensity of its own, and returns `true` if it happens
-    /// at once. A child that exceeded its intensity is delayed until it has been up long enough.
-    fn is_within_own_intensity(&mut self, now: Instant, key: ChildKey) -> bool {
+    /// Leaves a child down that has exceeded its own intensity. Unless the failure is the `first`, a start has failed,
+    /// and the group that was starting the child continues.
+    fn give_up(&mut self, now: Instant, key: ChildKey, intensity: Intensity, first: bool) {
+        let Some(child) = self.children.get_mut(&key) else { return };
+        let reason =
+            ExitReason::Meltdown { intensity: intensity.restarts, period: intensity.period };
+        (child.is_given_up, child.last_exit) = (true, Some(Arc::new(reason.clone())));
+        let significant = child.policy.significant;
+        self.child_restart_windows.remove(&key);
+        self.event(key, LifecycleChange::GivenUp);
+        self.report(now, key, ReportContext::Meltdown, reason.clone());
+        if let Some(group) = &mut self.group {
+            group.cancel_start(key);
+        }
+        match self.settings.give_up {
+            GiveUpAction::Release => self.release_child(key, ChildFate::Down),
+            GiveUpAction::Keep => self.set_next_state(key, ChildFate::Down),
+            GiveUpAction::Escalate => return self.end(now, reason),
+        }
+        if significant && self.ends_with_significant() {
+            self.own_event(LifecycleChange::AutoShutdown);
+            self.end(now, ExitReason::Shutdown);
+        } else if !first && self.group.is_none() && self.phase == Phase::Booting {
+            self.form_group(now, key);
+        } else if !first {
+            self.continue_group_without(now, key);
+        }
+    }
+
+    /// Counts a restart for the intensity that applies to each child alone, and returns `true` if it
+    /// happens at once. A child that exceeded it is delayed until it has been up long enough.
+    fn is_within_intensity_per_child(&mut self, now: Instant, key: ChildKey) -> bool {
         let Some(child) = self.children.get(&key) else { return false };
         if self.child_backoff.is_none() || !child.policy.backoff.is_none() {
             return false;
@@ -378,35 +421,6 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             self.advance_group(now);
         } else {
             self.start(now, key, StartCause::Restart);
-        }
-    }
-
-    fn schedule_probe(&mut self, now: Instant, key: ChildKey) {
-        if let Some(child) = self.children.get_mut(&key)
-            && let Some(bound) = child.policy.liveness
-        {
-            let at = deadline_after(now, bound / PROBES_PER_BOUND);
-            self.timers.set(key, child, at, ChildDeadline::Probe);
-        }
-    }
-
-    /// Handles a child's liveness count. An odd count that does not change means that one handler
-    /// is still running.
-    pub(super) fn on_pulse(&mut self, now: Instant, key: ChildKey, liveness_count: u64) {
-        let Some(child) = self.children.get_mut(&key) else { return };
-        let (State::Up { .. }, Some(bound)) = (&child.state, child.policy.liveness) else { return };
-        let since = match child.busy {
-            Some((seen, since)) if seen == liveness_count => since,
-            Some(_) | None => now,
-        };
-        child.busy = (liveness_count % 2 == 1).then_some((liveness_count, since));
-        if child.busy.is_some() && now.saturating_duration_since(since) >= bound {
-            child.hung = Some(bound);
-            self.timers.set(key, child, now + KILL_GRACE, ChildDeadline::Stuck);
-            self.event(key, LifecycleChange::Hung { bound_ms: millis(bound) });
-            self.outputs.push_back(Output::Kill { key });
-        } else {
-            self.schedule_probe(now, key);
         }
     }
 

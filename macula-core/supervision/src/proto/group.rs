@@ -190,6 +190,15 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
     }
 
+    /// Continues the group that was halted for a child that is now given up.
+    pub(super) fn continue_group_without(&mut self, now: Instant, failed: ChildKey) {
+        if let Some(group) = self.group.as_mut().filter(|_| self.phase == Phase::Running) {
+            // A group without a cause would be the first start.
+            group.cause.get_or_insert(failed);
+        }
+        self.advance_group(now);
+    }
+
     /// Stores an exit until the active group has finished, unless that group will start the child
     /// anyway.
     pub(super) fn defer(&mut self, now: Instant, key: ChildKey, reason: ExitReason) {
@@ -272,7 +281,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let Some(child) = self.children.get_mut(&key) else { return false };
         match child.state {
             State::Down => {
-                if !child.may_start() {
+                if !child.may_start() && !child.is_given_up {
                     self.remove(key);
                 }
                 false

@@ -341,6 +341,8 @@ pub enum LifecycleChange {
     Stuck,
     /// The supervisor exceeded its restart intensity, and shuts down.
     Meltdown,
+    /// The worker exceeded its own restart intensity, and stays down.
+    GivenUp,
     /// The supervisor ends because of its significant children.
     AutoShutdown,
 }
@@ -378,7 +380,7 @@ pub struct ChildInfo {
     pub restarts: u64,
     /// Exit reason of the last incarnation.
     pub last_exit: Option<SharedReason>,
-    /// Time since the start of the current incarnation.
+    /// Time since the start of the current incarnation. A child that is starting has it after ten seconds.
     pub up_for: Option<Duration>,
 }
 

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tracing::Instrument as _;
 
 use crate::child::{ChildSpec, Launcher, RunningChild, StartRequest, StartResult};
-use crate::clock::TokioClock;
+use crate::clock::{TokioClock, format_duration};
 use crate::context::SharedTreeContext;
 use crate::driver::{Effects, InputQueue, MachineActor};
 use crate::event::{CrashReport, Offender, TreeEventKind};
@@ -18,15 +18,15 @@ use crate::guard::{ExitGuard, ExitListener};
 use crate::path::{ChildId, Path};
 use crate::proto::{
     AdminReply, AdminRequestId, ChildFate, ChildInfo, ChildKey, Input, LifecycleChange, Output,
-    ReportContext, SupervisorMachine,
+    ReportContext, START_SLOW,
 };
 use crate::record::{Availability, ChildRecord};
 
+use super::machine::SharedMachine;
 use super::record::{PendingAdminRequests, SupervisorRecord};
 
 /// Actor that runs the state machine of a supervisor.
-pub(super) type SupervisorActor =
-    MachineActor<SupervisorMachine<Launcher>, SupervisorEffects, TokioClock>;
+pub(super) type SupervisorActor = MachineActor<SharedMachine, SupervisorEffects, TokioClock>;
 
 /// Child of a running supervisor.
 pub(super) struct ChildEntry {
@@ -35,13 +35,14 @@ pub(super) struct ChildEntry {
     /// Set once the start has succeeded, perhaps by a task of its own.
     running: Arc<OnceLock<RunningChild>>,
     /// Sender that cancels a pending start when it is dropped.
-    cancel: Option<oneshot::Sender<()>>,
+    cancel: Option<oneshot::Sender<ExitReason>>,
 }
 
 /// Output handler of a supervisor.
 pub(super) struct SupervisorEffects {
     pub(super) path: Path,
     pub(super) tree: Arc<SharedTreeContext>,
+    pub(super) machine: SharedMachine,
     pub(super) guard: Arc<ExitGuard>,
     pub(super) record: Arc<SupervisorRecord>,
     pub(super) requests: Arc<PendingAdminRequests>,
@@ -97,13 +98,13 @@ impl SupervisorEffects {
             None
         } else {
             let (running, inputs) = (Arc::clone(&running), inputs.clone());
-            let requests = Arc::clone(&self.requests);
+            let (requests, path) = (Arc::clone(&self.requests), self.path.join(&id));
             drop(tokio::spawn(async move {
-                let result = start.await;
+                let result = report_slow_start(&path, start).await;
                 inputs.push_unbounded(start_input(result, &running, key, incarnation));
                 // A supervisor that was killed meanwhile may have missed the child.
                 if let Some(child) = running.get().filter(|_| requests.is_closed()) {
-                    child.cell.kill();
+                    child.kill(None);
                 }
             }));
             Some(cancel)
@@ -113,6 +114,11 @@ impl SupervisorEffects {
 
     fn running(&self, key: ChildKey) -> Option<&RunningChild> {
         self.children.get(&key)?.running.get()
+    }
+
+    /// Returns the exit reason of a child that has exceeded its liveness bound.
+    fn hang_of(&self, key: ChildKey) -> Option<ExitReason> {
+        self.machine.0.lock().exceeded_bound(key).map(|bound| ExitReason::Hung { bound })
     }
 
     /// Sets the next state of a stopped child. A child that ends with its supervisor is restarted with
@@ -187,6 +193,22 @@ impl SupervisorEffects {
     }
 }
 
+/// Waits for a start, and logs it if it takes long.
+async fn report_slow_start(
+    path: &Path,
+    mut start: impl Future<Output = StartResult> + Unpin,
+) -> StartResult {
+    if let Ok(result) = tokio::time::timeout(START_SLOW, &mut start).await {
+        return result;
+    }
+    tracing::warn!(
+        %path,
+        waited = %format_duration(START_SLOW),
+        "the start of a child has not ended, and delays the children after it; `liveness` limits the time of a start"
+    );
+    start.await
+}
+
 /// Returns the input for the result of a start, and stores the child if it runs.
 fn start_input(
     result: StartResult,
@@ -204,7 +226,7 @@ fn start_input(
     }
 }
 
-impl Effects<SupervisorMachine<Launcher>> for SupervisorEffects {
+impl Effects<SharedMachine> for SupervisorEffects {
     fn apply(
         &mut self,
         _now: Instant,
@@ -225,8 +247,10 @@ impl Effects<SupervisorMachine<Launcher>> for SupervisorEffects {
                 }
             }
             Output::AbortStart { key } => {
-                if let Some(child) = self.children.get_mut(&key) {
-                    child.cancel = None;
+                let reason = self.hang_of(key).unwrap_or(ExitReason::Cancelled);
+                if let Some(cancel) = self.children.get_mut(&key).and_then(|it| it.cancel.take()) {
+                    // The start may have ended meanwhile.
+                    drop(cancel.send(reason));
                 }
             }
             Output::Stop { key } => {
@@ -236,7 +260,7 @@ impl Effects<SupervisorMachine<Launcher>> for SupervisorEffects {
             }
             Output::Kill { key } => {
                 if let Some(child) = self.running(key) {
-                    child.cell.kill();
+                    child.kill(self.hang_of(key));
                 }
             }
             Output::Probe { key, incarnation } => {
@@ -276,7 +300,7 @@ impl Drop for SupervisorEffects {
         for child in self.children.values() {
             child.record.set_next_state(self.state_after_end(child));
             if let Some(running) = child.running.get() {
-                running.cell.kill();
+                running.kill(None);
             }
         }
     }

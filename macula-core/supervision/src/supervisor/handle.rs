@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use ractor::ActorCell;
 
+use crate::blocking::current_actor;
 use crate::child::{ChildSpec, Launcher};
 use crate::error::AdminError;
 use crate::exit::ExitReason;
+use crate::guard::ExitGuard;
 use crate::path::{ChildId, Path};
 use crate::policy::{Restart, SupervisorFlags};
 use crate::proto::{AdminReply, ChildCounts, ChildInfo, ChildKey, Input, Request, Target};
@@ -79,7 +81,7 @@ impl SupervisorHandle {
     /// Returns the flags, with overrides from the configuration.
     #[doc(hidden)]
     pub fn flags(&self) -> SupervisorFlags {
-        self.0.state.lock().flags
+        self.0.machine().map_or(self.0.flags, |machine| machine.lock().flags())
     }
 
     /// Returns `true` for a dynamic supervisor.
@@ -135,6 +137,11 @@ impl SupervisorHandle {
         new_child: Option<ChildSpec>,
     ) -> Result<AdminReply, AdminError> {
         let running = self.0.state.lock().running.clone().ok_or(AdminError::Unavailable)?;
+        if self.would_wait_for_caller(&request) {
+            return Err(AdminError::Refused(
+                "the supervisor takes this request after its children have started, and the caller is part of that start: send the request from `post_start`",
+            ));
+        }
         let reply = running.request(request, new_child)?;
         drop(running);
         match reply.await {
@@ -142,6 +149,15 @@ impl SupervisorHandle {
             Ok(reply) => Ok(reply),
             Err(_closed) => Err(AdminError::Unavailable),
         }
+    }
+
+    /// Returns true if a request waits for the start of the supervisor, and that start waits for the calling actor.
+    fn would_wait_for_caller(&self, request: &Request<Launcher>) -> bool {
+        let caller = current_actor().and_then(ExitGuard::of).filter(|it| !it.end.has_started());
+        caller.is_some_and(|caller| {
+            self.path().is_some_and(|path| path.contains(caller.end.path()))
+                && self.0.machine().is_some_and(|machine| machine.lock().holds(request))
+        })
     }
 
     /// OTP's `start_child`: puts a child on the list and starts it.
@@ -159,9 +175,12 @@ impl SupervisorHandle {
     ) -> Result<StartedChild, AdminError> {
         let child = child.into();
         let (path, tree) = self.0.position.with_tree().ok_or(AdminError::Unavailable)?;
-        let spec = child.resolve(&path, &tree.overrides);
+        let restart =
+            child.id.as_ref().and_then(|id| tree.overrides.read().get(&path.join(id)).restart);
         drop(tree);
-        let new_child = (spec.policy.restart != Restart::Temporary).then_some(child);
+        let spec = child.for_machine();
+        let new_child =
+            (restart.unwrap_or(spec.policy.restart) != Restart::Temporary).then_some(child);
         self.request_with_child(Request::Start(spec), new_child).await.map(started_child)
     }
 

@@ -5,6 +5,7 @@ use std::future::ready;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use ractor::Actor;
 use tokio::sync::{oneshot, watch};
 
@@ -20,10 +21,11 @@ use crate::exit::ExitReason;
 use crate::guard::{ExitGuard, ExitListener};
 use crate::path::Path;
 use crate::policy::SupervisorFlags;
-use crate::proto::{ChildFate, Input, SupervisorMachine};
+use crate::proto::{ChildFate, Input, SupervisorSettings};
 use crate::record::ChildRecord;
 
 use super::actor::{SupervisorActor, SupervisorEffects};
+use super::machine::SharedMachine;
 use super::record::{ChildSpecs, PendingAdminRequests, RunningSupervisor, SupervisorRecord};
 use super::{Init, RunningTree, Supervisor, SupervisorHandle};
 
@@ -130,31 +132,36 @@ struct SupervisorLaunch {
 }
 
 impl SupervisorLaunch {
-    /// Returns the state machine of a new incarnation, or `None` if the supervisor declines to run.
+    /// Adds the state machine of a new incarnation to the tree. Returns `None` if the supervisor declines to run.
     fn machine(
         &self,
         context: &StartContext,
-        tree: &SharedTreeContext,
-    ) -> Result<Option<SupervisorMachine<Launcher>>, ExitReason> {
-        let Supervisor { init, flags, policy, .. } = &self.supervisor;
+        tree: &Arc<SharedTreeContext>,
+    ) -> Result<Option<SharedMachine>, ExitReason> {
+        let Supervisor { init, flags, policy, intensity_per_child, .. } = &self.supervisor;
         if let Some(init) = init
-            && call_user("init function", || init(context))? == Init::Ignore
+            && call_user(|| init(context))? == Init::Ignore
         {
             return Ok(None);
         }
-        let flags = tree.overrides.get(&context.path).apply_flags(*flags);
-        self.record.state.lock().flags = flags;
-        let specs = self.record.children.in_order();
-        let specs = specs.iter().map(|child| child.resolve(&context.path, &tree.overrides));
-        let machine = self
-            .supervisor
-            .machine(flags, specs.collect(), tree.split_entropy())
-            .map_err(|error| ExitReason::from_error(&error))?;
-        Ok(Some(if self.supervisor.intensity_per_child {
-            machine.with_intensity_per_child(tree.overrides.apply(&context.path, *policy).backoff)
-        } else {
-            machine
-        }))
+        // A reload either precedes this start, or finds the machine.
+        let overrides = tree.overrides.read();
+        let settings = SupervisorSettings {
+            path: context.path.clone(),
+            overrides: Arc::clone(&overrides),
+            flags: *flags,
+            child_backoff: intensity_per_child.then_some(policy.backoff),
+            intensity_of: |launcher: &Launcher| launcher.intensity(),
+            give_up: self.supervisor.give_up,
+        };
+        let specs = self.record.children.in_order().iter().map(ChildSpec::for_machine).collect();
+        let machine = self.supervisor.machine(settings, specs, tree.split_entropy());
+        let machine =
+            Arc::new(Mutex::new(machine.map_err(|error| ExitReason::from_error(&error))?));
+        self.record.state.lock().machine = Arc::downgrade(&machine);
+        self.record.position.set(&context.path, tree);
+        tree.add_supervisor(context.path.clone(), Arc::clone(&self.record));
+        Ok(Some(SharedMachine(machine)))
     }
 }
 
@@ -168,8 +175,6 @@ impl StartChild for SupervisorLaunch {
         };
         let path = context.path;
         let record = Arc::clone(&self.record);
-        record.position.set(&path, &tree);
-        tree.add_supervisor(path.clone(), Arc::clone(&record));
         let (hook, has_parent) = (self.supervisor.hook.clone(), parent.is_some());
         let guard =
             ExitGuard::new(path.clone(), incarnation, self.record(), hook, listener, parent);
@@ -180,6 +185,7 @@ impl StartChild for SupervisorLaunch {
         let effects = SupervisorEffects {
             path,
             tree,
+            machine: machine.clone(),
             guard: Arc::clone(&guard),
             record: Arc::clone(&record),
             requests: Arc::clone(&requests),
@@ -200,7 +206,7 @@ impl StartChild for SupervisorLaunch {
                 RunningSupervisor { inputs: inputs.clone(), requests, cell: cell.clone() };
             let mut unfinished = StopOnDrop(Some(inputs.clone()));
             record.open(&Arc::new(running), incarnation);
-            let end = Arc::clone(&guard.end);
+            let (end, weak_guard) = (Arc::clone(&guard.end), Arc::downgrade(&guard));
             // The guard would keep the supervisor from ending, and so its record from being closed.
             drop(guard);
             let result = tokio::select! {
@@ -215,7 +221,12 @@ impl StartChild for SupervisorLaunch {
             };
             unfinished.0 = None;
             let reason = match result {
-                Ok(Ok(())) => return Ok(Some((RunningChild { cell, inputs: Some(inputs) }, None))),
+                Ok(Ok(())) => {
+                    return Ok(Some((
+                        RunningChild { cell, guard: weak_guard, inputs: Some(inputs) },
+                        None,
+                    )));
+                }
                 Ok(Err(reason)) => reason,
                 Err(_killed) => ExitReason::Killed,
             };

@@ -1,8 +1,8 @@
 //! The record of a supervisor in the tree, and the requests to its running incarnation.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use ractor::ActorCell;
@@ -14,7 +14,9 @@ use crate::driver::InputQueue;
 use crate::error::AdminError;
 use crate::path::ChildId;
 use crate::policy::SupervisorFlags;
-use crate::proto::{AdminReply, AdminRequestId, ChildFate, FailureRow, Input, Request};
+use crate::proto::{
+    AdminReply, AdminRequestId, ChildFate, FailureRow, Input, Request, SupervisorMachine,
+};
 use crate::record::{ChildRecord, ChildStatus};
 
 pub(super) struct SupervisorRecordState {
@@ -22,12 +24,15 @@ pub(super) struct SupervisorRecordState {
     pub(super) running: Option<Arc<RunningSupervisor>>,
     /// True once the parent has decided what follows the end of this incarnation.
     pub(super) decided: bool,
-    pub(super) flags: SupervisorFlags,
+    /// State machine of the current incarnation.
+    pub(super) machine: Weak<Mutex<SupervisorMachine<Launcher>>>,
 }
 
 /// Record of a supervisor in the tree, which outlives its incarnations.
 pub(crate) struct SupervisorRecord {
     pub(super) position: TreePosition,
+    /// Flags from the code.
+    pub(super) flags: SupervisorFlags,
     pub(super) dynamic: bool,
     pub(super) children: ChildSpecs,
     pub(super) state: Mutex<SupervisorRecordState>,
@@ -37,14 +42,26 @@ pub(crate) struct SupervisorRecord {
 impl SupervisorRecord {
     pub(super) fn new(flags: SupervisorFlags, dynamic: bool, children: ChildSpecs) -> Self {
         let status = ChildStatus::new();
-        let state = SupervisorRecordState { status, running: None, decided: true, flags };
+        let state =
+            SupervisorRecordState { status, running: None, decided: true, machine: Weak::new() };
         Self {
             position: TreePosition::default(),
+            flags,
             dynamic,
             children,
             state: Mutex::new(state),
             change: Notify::new(),
         }
+    }
+
+    pub(super) fn machine(&self) -> Option<Arc<Mutex<SupervisorMachine<Launcher>>>> {
+        self.state.lock().machine.upgrade()
+    }
+
+    /// Makes the running incarnation look at its state machine.
+    pub(super) fn wake(&self) {
+        let running = self.state.lock().running.clone();
+        running.inspect(|running| running.inputs.wake());
     }
 
     /// Marks the supervisor as ready for requests.

@@ -5,21 +5,25 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
+use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 
 use crate::clock::{Clock as _, TokioClock, millis};
 use crate::context::SharedTreeContext;
 use crate::error::{AdminError, TreeRunError};
-use crate::event::Event;
+use crate::event::{Event, TreeEventKind};
 use crate::exit::ExitReason;
 use crate::guard::records_below;
 use crate::os::StopSignals;
+use crate::overrides::{Overrides, PolicyValue};
 use crate::path::Path;
 use crate::policy::{ChildKind, Restart, Strategy};
-use crate::proto::ChildState;
+use crate::proto::{ChildState, LifecycleChange};
 use crate::record::Availability;
+use crate::watchdog::StopWatchdog;
 
 use super::handle::SupervisorHandle;
+use super::machine;
 
 /// Timeout for the response of one supervisor to a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,6 +36,9 @@ const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Time in which further signals count as the same request. `timeout` signals both a process and its group.
 const SIGNAL_REPEAT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time for which code may still block a thread after the end of the tree, or after its child was reported as stuck.
+const BLOCKED_EXIT_DELAY: Duration = Duration::from_secs(10);
 
 /// Running supervision tree. The tree runs until it is [stopped](Self::stop), even if this value is
 /// dropped.
@@ -98,6 +105,9 @@ impl RunningTree {
     /// The process handles these signals from this call on, even before the future is awaited. The future also completes
     /// when another task stops the tree, or when the root shuts down with its significant children.
     ///
+    /// The process exits with code 1 if any supervised code blocks a thread for ten seconds after the end of the tree, or
+    /// after a child was reported as stuck during the stop. That needs one thread of the runtime that is not blocked.
+    ///
     /// # Errors
     ///
     /// [`TreeRunError`]. A second signal kills the tree, unless it follows the first within 0.5 s.
@@ -113,11 +123,12 @@ impl RunningTree {
         let signals = StopSignals::new();
         async move {
             let mut signals = signals.map_err(TreeRunError::Signals)?;
-            let reason = tokio::select! {
-                reason = self.wait() => reason,
-                () = signals.next() => self.stop_unless_signalled(signals).await?,
+            let ended = tokio::select! {
+                reason = self.wait() => Ok(reason),
+                () = signals.next() => self.stop_unless_signalled(signals).await,
             };
-            match reason {
+            drop(StopWatchdog::start(BLOCKED_EXIT_DELAY));
+            match ended? {
                 ExitReason::Normal | ExitReason::Shutdown | ExitReason::ShutdownWith { .. } => {
                     Ok(())
                 }
@@ -136,8 +147,17 @@ impl RunningTree {
                 signals.next().await;
             }
         };
+        // A child that outlives its kill keeps the tree from ending.
+        let mut events = self.events();
+        let stuck = async {
+            while let Ok(_) | Err(RecvError::Lagged(_)) =
+                events.recv().await.inspect(watch_if_stuck)
+            {}
+            std::future::pending().await
+        };
         tokio::select! {
             reason = self.stop() => Ok(reason),
+            never = stuck => never,
             () = second => {
                 self.kill();
                 Err(TreeRunError::Aborted)
@@ -181,6 +201,12 @@ impl RunningTree {
     }
 }
 
+fn watch_if_stuck(event: &Event) {
+    if event.what == TreeEventKind::Life(LifecycleChange::Stuck) {
+        drop(StopWatchdog::start(BLOCKED_EXIT_DELAY));
+    }
+}
+
 /// View of a running tree for tools. A view does not keep the tree in memory, so an actor of the
 /// tree can have one.
 #[derive(Debug, Clone)]
@@ -198,6 +224,34 @@ impl Observer {
     #[must_use]
     pub fn supervisor(&self, path: &Path) -> Option<SupervisorHandle> {
         self.0.upgrade()?.supervisor(path).map(SupervisorHandle)
+    }
+
+    /// Returns the policy in effect for the child at a path, with the source of each value.
+    ///
+    /// Returns `None` if no running supervisor lists such a child.
+    #[must_use]
+    pub fn policy(&self, path: &Path) -> Option<Vec<PolicyValue>> {
+        machine::policy(&*self.0.upgrade()?, path)
+    }
+
+    /// Returns true if a running supervisor lists a child that a path or a pattern fits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lists(&self, pattern: &Path) -> bool {
+        let supervisors = self.0.upgrade().map(|tree| tree.supervisors()).unwrap_or_default();
+        supervisors.iter().filter_map(|it| it.machine()).any(|it| it.lock().lists(pattern))
+    }
+
+    /// Replaces the overrides of the tree. Running children continue under their new policies, without a restart.
+    ///
+    /// A back-off, a start or a stop that has begun keeps its time.
+    ///
+    /// # Errors
+    ///
+    /// [`AdminError::Policy`] with the first child that the overrides do not fit, or an error after the end of the tree.
+    /// Nothing changed.
+    pub fn set_overrides(&self, overrides: Overrides) -> Result<(), AdminError> {
+        machine::set_overrides(&*self.0.upgrade().ok_or(AdminError::ShuttingDown)?, overrides)
     }
 
     /// Returns the state of all actors, or `None` after the end of the tree.
@@ -235,7 +289,8 @@ pub struct TreeNode {
     /// Exit reason of the last incarnation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_exit: Option<ExitReason>,
-    /// Time since the start of the current incarnation, in milliseconds.
+    /// Time since the start of the current incarnation, in milliseconds. An actor that is starting has it after ten
+    /// seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub up_ms: Option<u64>,
     /// Children, in start order.

@@ -124,3 +124,40 @@ async fn task_stream_reports_refused_task_at_position_of_its_item() {
     assert_eq!(stream.next().await, None);
     root.stop().await;
 }
+
+/// Actor whose start uses so many units of its task's budget.
+struct Spending(u32);
+
+impl Actor for Spending {
+    type Msg = ractor::RpcReplyPort<()>;
+    type State = ();
+    type Arguments = ();
+
+    async fn pre_start(&self, _: ActorRef<Self::Msg>, (): ()) -> Result<(), ActorProcessingErr> {
+        for _ in 0..self.0 {
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok(())
+    }
+
+    async fn handle(
+        &self,
+        _: ActorRef<Self::Msg>,
+        reply: Self::Msg,
+        (): &mut (),
+    ) -> Result<(), ActorProcessingErr> {
+        Ok(reply.send(())?)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn held_messages_arrive_whatever_budget_the_start_has_left() {
+    for units in 0..=130 {
+        let mailbox = Mailbox::default().while_restarting(WhileRestarting::Stash(1));
+        let (spec, worker) =
+            Worker::new("a", move || (Spending(units), ())).unwrap().mailbox(mailbox).split();
+        let root = start(spec).await;
+        assert_eq!(worker.call(|reply| reply).await, Ok(()), "{units} units");
+        root.stop().await;
+    }
+}

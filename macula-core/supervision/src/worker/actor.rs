@@ -1,8 +1,8 @@
 //! A user's ractor actor under supervision.
 //!
 //! The wrapper has the actor's own message type, so the actor sees plain ractor: the same `myself`,
-//! the same calls in the same order. The wrapper records the exit reason, delivers messages from
-//! the handle's mailbox, and updates the liveness count around each handler. The actor is not
+//! the same calls in the same order. The wrapper records the exit reason, counts the messages of
+//! handles, and updates the liveness count around each handler. The actor is not
 //! linked to its supervisor in ractor's tree. Links share one lock in the process, and the exit
 //! guard reports more, after all state is dropped, and more accurately.
 
@@ -16,7 +16,9 @@ use crate::exit::{ExitReason, Ignore};
 use crate::guard::{ExitGuard, StopReasonMonitor};
 use crate::record::ChildRecord;
 
-use super::record::{WorkerRecord, is_wake_up};
+use super::held::is_wake_up;
+use super::record::WorkerRecord;
+use super::sent::SentMessages;
 use super::watch::watched;
 
 /// The wrapper. Fields drop in order: the guard last.
@@ -29,47 +31,89 @@ pub(super) struct Supervised<A: Actor> {
 }
 
 /// The actor's state, and the guard after it.
-pub(super) struct GuardedState<S> {
-    state: S,
+pub(super) struct GuardedState<A: Actor> {
+    state: A::State,
+    /// Oldest messages of handles and sequences that wait in the mailbox.
+    batch: SentMessages<A::Msg>,
     _guard: Arc<ExitGuard>,
 }
 
-impl<A: Actor> Supervised<A> {
-    fn failed(&self, reason: ExitReason) -> ActorProcessingErr {
-        self.guard.end.record(reason.clone());
-        reason.into()
-    }
+/// Code of the actor that has not succeeded yet. After a failure or a kill, ractor removes the actor's links.
+struct Unfinished<'a>(&'a ExitGuard);
 
-    /// Runs a handler. The result can end the actor: in good order with a reason, or as failed.
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        self.0.note_last_links();
+    }
+}
+
+impl<A: Actor> Supervised<A> {
+    /// Runs code of the actor, and records the exit reason if the code fails.
     ///
     /// Callers pass a pinned reference: each call that takes a future by value would reserve memory
     /// for it again, in every idle actor.
-    async fn run(
+    async fn run<T>(
+        &self,
+        myself: &ActorRef<A::Msg>,
+        code: impl Future<Output = Result<T, ActorProcessingErr>> + Unpin,
+    ) -> Result<T, ActorProcessingErr> {
+        let unfinished = Unfinished(&self.guard);
+        self.record.tick_liveness();
+        let result = watched(as_actor(myself.get_id(), code)).await;
+        self.record.tick_liveness();
+        let failure = match result {
+            Ok(Ok(output)) => {
+                std::mem::forget(unfinished);
+                return Ok(output);
+            }
+            Ok(Err(error)) => Ok(error),
+            Err(panic) => Err(panic),
+        };
+        let error = record_failure(&self.guard, failure);
+        self.record.close(self.incarnation);
+        Err(error)
+    }
+
+    /// Runs a handler. The result can end the actor: in good order with a reason, or as failed.
+    async fn run_handler(
         &self,
         myself: &ActorRef<A::Msg>,
         handler: impl Future<Output = Result<(), ActorProcessingErr>> + Unpin,
     ) -> Result<(), ActorProcessingErr> {
-        self.record.tick_liveness();
-        let result = watched(as_actor(myself.get_id(), handler)).await;
-        self.record.tick_liveness();
-        let reason = match result {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(error)) => ExitReason::from_error(&*error),
-            Err(panic) => panic,
-        };
-        if reason.is_abnormal() {
-            return Err(self.failed(reason));
+        match self.run(myself, handler).await {
+            Ok(()) => self.record.continue_turn().await,
+            // An actor that ends itself in good order gets its `post_stop`.
+            Err(error) if error.downcast_ref().is_some_and(|end| !ExitReason::is_abnormal(end)) => {
+                myself.stop(None);
+            }
+            Err(error) => return Err(error),
         }
-        self.guard.end.record(reason);
-        // An actor that ends itself in good order gets its `post_stop`.
-        myself.stop(None);
         Ok(())
     }
 }
 
+/// Records an error or a panic as the exit reason. Returns the error that ractor would report for it.
+fn record_failure(
+    guard: &ExitGuard,
+    failure: Result<ActorProcessingErr, ExitReason>,
+) -> ActorProcessingErr {
+    let (reason, error) = match failure {
+        Ok(error) if error.is::<Ignore>() && !guard.end.has_started() => {
+            (ExitReason::Normal, error)
+        }
+        Ok(error) => (ExitReason::from_error(&*error), error),
+        Err(panic) => match &panic {
+            ExitReason::Panic { message, .. } => (panic.clone(), message.as_str().into()),
+            _ => (panic.clone(), panic.into()),
+        },
+    };
+    guard.end.record(reason);
+    error
+}
+
 impl<A: Actor> Actor for Supervised<A> {
     type Msg = A::Msg;
-    type State = GuardedState<A::State>;
+    type State = GuardedState<A>;
     type Arguments = A::Arguments;
 
     async fn pre_start(
@@ -79,18 +123,11 @@ impl<A: Actor> Actor for Supervised<A> {
     ) -> Result<Self::State, ActorProcessingErr> {
         self.guard.watch(myself.get_cell());
         let start = pin!(self.actor.pre_start(myself.clone(), arguments));
-        let state = match watched(as_actor(myself.get_id(), start)).await {
-            Ok(Ok(state)) => state,
-            Ok(Err(error)) if error.is::<Ignore>() => {
-                self.guard.end.record(ExitReason::Normal);
-                return Err(error);
-            }
-            Ok(Err(error)) => return Err(self.failed(ExitReason::from_error(&*error))),
-            Err(panic) => return Err(self.failed(panic)),
-        };
+        let state = self.run(&myself, start).await?;
+        self.guard.note_links();
         self.guard.end.mark_started();
-        self.record.open(&myself.get_cell(), self.incarnation);
-        Ok(GuardedState { state, _guard: Arc::clone(&self.guard) })
+        self.record.open(&myself, self.incarnation);
+        Ok(GuardedState { state, batch: SentMessages::default(), _guard: Arc::clone(&self.guard) })
     }
 
     async fn post_start(
@@ -99,7 +136,7 @@ impl<A: Actor> Actor for Supervised<A> {
         guarded: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         let handler = pin!(self.actor.post_start(myself.clone(), &mut guarded.state));
-        self.run(&myself, handler).await
+        self.run_handler(&myself, handler).await
     }
 
     async fn handle(
@@ -108,8 +145,11 @@ impl<A: Actor> Actor for Supervised<A> {
         message: A::Msg,
         guarded: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
+        let sequence = self.record.note_taken(&mut guarded.batch, &message);
         let handler = pin!(self.actor.handle(myself.clone(), message, &mut guarded.state));
-        self.run(&myself, handler).await
+        self.run_handler(&myself, handler).await?;
+        sequence.map(|handled| handled.send(()));
+        Ok(())
     }
 
     async fn handle_supervisor_evt(
@@ -119,18 +159,20 @@ impl<A: Actor> Actor for Supervised<A> {
         guarded: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         if is_wake_up(&event) {
-            return match self.record.take() {
-                Some(message) => self.handle(myself, message, guarded).await,
-                None => Ok(()),
+            let Some(message) = self.record.take_held(&guarded.batch) else {
+                self.record.continue_turn().await;
+                return Ok(());
             };
+            let handler = pin!(self.actor.handle(myself.clone(), message, &mut guarded.state));
+            return self.run_handler(&myself, handler).await;
         }
-        // ractor reports the actor's own start to it if the actor monitors itself by then.
-        if event.actor_id() == Some(myself.get_id()) {
-            return Ok(());
+        if let SupervisionEvent::ActorStarted(child) = &event {
+            self.guard.note_started(child);
         }
+        self.record.note_direct_message(false);
         let handler =
             pin!(self.actor.handle_supervisor_evt(myself.clone(), event, &mut guarded.state));
-        self.run(&myself, handler).await
+        self.run_handler(&myself, handler).await
     }
 
     async fn post_stop(
@@ -143,14 +185,9 @@ impl<A: Actor> Actor for Supervised<A> {
         if self.guard.end.reason().is_none() {
             self.stop_reasons.await_text(&myself.get_cell(), &self.guard.end);
         }
-        self.record.tick_liveness();
         let stop = pin!(self.actor.post_stop(myself.clone(), &mut guarded.state));
-        let result = watched(as_actor(myself.get_id(), stop)).await;
-        self.record.tick_liveness();
-        match result {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(self.failed(ExitReason::from_error(&*error))),
-            Err(panic) => Err(self.failed(panic)),
-        }
+        self.run(&myself, stop).await?;
+        self.guard.note_links();
+        Ok(())
     }
 }

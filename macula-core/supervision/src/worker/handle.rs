@@ -64,7 +64,8 @@ pub enum ActorCallError {
 ///         &self, _: ActorRef<Self::Msg>, reply: Self::Msg, count: &mut u32,
 ///     ) -> Result<(), ActorProcessingErr> {
 ///         *count += 1;
-///         Ok(reply.send(*count)?)
+///         reply.send(*count).ok(); // the caller may have gone
+///         Ok(())
 ///     }
 /// }
 ///
@@ -231,9 +232,7 @@ impl<M: Send + 'static> Handle<M> {
 
     /// Returns the actor of the current incarnation, for code that needs a plain ractor reference.
     ///
-    /// Messages sent to it directly bypass the mailbox, its capacity and its statistics. Do not
-    /// monitor it with ractor's `monitor`: its wake-ups are events for its monitors, so each
-    /// message through a handle would be one. Subscribe to the tree's events instead.
+    /// Messages sent to it directly bypass the capacity and the statistics of the mailbox.
     #[must_use]
     pub fn actor_ref(&self) -> Option<ActorRef<M>> {
         self.0.cell().map(ActorRef::from)

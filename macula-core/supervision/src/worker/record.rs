@@ -1,67 +1,64 @@
 //! The record of a worker in the tree, with its mailbox.
 //!
-//! Messages sent through a handle are queued here and not in ractor's mailbox. From the first
-//! message on, the actor monitors itself, so that wake-ups arrive on its own supervision port. Each
-//! wake-up handles one message, so that ractor's priorities (kill, stop, supervision, messages)
-//! hold between any two.
+//! Messages of handles go straight into ractor's mailbox, so they keep their order with all other
+//! messages, and the record only counts them. Only a mailbox that has to take messages back holds
+//! them itself.
 
-use std::collections::VecDeque;
+use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use ractor::pg::GroupChangeMessage;
-use ractor::{ActorCell, SupervisionEvent};
-use tokio::sync::Notify;
+use ractor::{ActorCell, ActorRef, ActorStatus};
+use tokio::sync::{Notify, oneshot};
 
 use crate::context::{SharedTreeContext, TreePosition};
-use crate::event::DeadLetterReason;
+use crate::event::{DeadLetterReason, TreeEventKind};
 use crate::exit::ExitReason;
 use crate::mailbox::{Mailbox, MailboxStats, Overflow, SendError, WhileRestarting, admit};
 use crate::path::Path;
 use crate::proto::{ChildFate, FailureRow};
 use crate::record::{Availability, ChildRecord, ChildStatus, wait_for};
 
-/// After this many messages from the handle, ractor's own mailbox gets a turn.
-const FAIR_SHARE: u32 = 32;
+use super::held::{HeldQueue, after_poll};
+use super::sent::{CountedSender, SentMessages};
 
 struct WorkerRecordState<M> {
     status: ChildStatus,
-    queue: VecDeque<M>,
+    /// Messages that are not in the actor's batch yet.
+    sent: SentMessages<M>,
+    /// Value of [`ActorCounts::taken`] when it was last read.
+    taken_seen: u64,
+    held: Option<Box<HeldQueue<M>>>,
     cell: Option<ActorCell>,
-    /// True if the running actor monitors itself. An actor without messages does not need to.
-    is_monitored: bool,
-    /// True while a wake-up is on its way. It leads to the handling of all queued messages.
-    wake_pending: bool,
-    handled_in_row: u32,
-    waiting_senders: usize,
+    /// True once the log has a message about an overflow in this incarnation.
+    has_overflowed: bool,
     /// Last incarnation that has ended with everything that it owned, and its exit reason.
     last_exit: Option<(u64, ExitReason)>,
     stats: MailboxStats,
 }
 
 impl<M> WorkerRecordState<M> {
-    /// Returns the actor if it runs and no wake-up is on its way. The caller then sends one.
-    fn begin_wake(&mut self) -> Option<ActorCell> {
-        if self.wake_pending {
-            return None;
-        }
-        let cell = self.cell.clone()?;
-        self.wake_pending = true;
-        if !self.is_monitored {
-            self.is_monitored = true;
-            cell.monitor(cell.clone());
-        }
-        Some(cell)
+    /// Returns true if the actor takes no further messages, although it may still handle earlier ones.
+    fn is_ending(&self) -> bool {
+        self.cell.as_ref().is_some_and(|cell| cell.get_status() >= ActorStatus::Draining)
     }
 
-    /// Removes all but the oldest `kept` messages, and counts them as dead letters.
-    fn truncate_queue(&mut self, retained: usize) -> VecDeque<M> {
-        let dead = self.queue.split_off(retained.min(self.queue.len()));
-        self.stats.dead_letters += dead.len() as u64;
-        dead
+    const fn refuse_as_unavailable(&mut self, message: M) -> SendError<M> {
+        self.stats.unavailable += 1;
+        SendError::Unavailable { message, presence: self.status.presence }
     }
+}
+
+/// Counts that the actor updates for each message, in a cache line apart from the state that senders update.
+#[derive(Default)]
+#[repr(align(64))]
+struct ActorCounts {
+    /// Accepted messages that have left ractor's mailbox, in all incarnations.
+    taken: AtomicU64,
+    liveness: AtomicU64,
+    waiting_senders: AtomicUsize,
 }
 
 pub(super) struct WorkerRecord<M> {
@@ -70,7 +67,7 @@ pub(super) struct WorkerRecord<M> {
     state: Mutex<WorkerRecordState<M>>,
     space: Notify,
     change: Notify,
-    liveness: AtomicU64,
+    counts: ActorCounts,
 }
 
 impl<M> WorkerRecord<M> {
@@ -80,18 +77,17 @@ impl<M> WorkerRecord<M> {
             position: TreePosition::default(),
             state: Mutex::new(WorkerRecordState {
                 status: ChildStatus::new(),
-                queue: VecDeque::new(),
+                sent: SentMessages::default(),
+                held: mailbox.takes_back().then(|| Box::new(HeldQueue::new())),
                 cell: None,
-                is_monitored: false,
-                wake_pending: false,
-                handled_in_row: 0,
-                waiting_senders: 0,
+                taken_seen: 0,
+                has_overflowed: false,
                 last_exit: None,
                 stats: MailboxStats::default(),
             }),
             space: Notify::new(),
             change: Notify::new(),
-            liveness: AtomicU64::new(0),
+            counts: ActorCounts::default(),
         }
     }
 
@@ -99,9 +95,18 @@ impl<M> WorkerRecord<M> {
         self.state.lock().status
     }
 
+    /// Returns the number of messages of handles that the actor has not taken.
+    fn waiting(&self, state: &WorkerRecordState<M>) -> usize {
+        let sent = || state.stats.accepted.saturating_sub(self.counts.taken.load(Ordering::SeqCst));
+        state
+            .held
+            .as_ref()
+            .map_or_else(|| usize::try_from(sent()).unwrap_or(usize::MAX), |held| held.queue.len())
+    }
+
     pub(super) fn stats(&self) -> MailboxStats {
         let state = self.state.lock();
-        MailboxStats { waiting: state.queue.len(), ..state.stats }
+        MailboxStats { waiting: self.waiting(&state), ..state.stats }
     }
 
     pub(super) fn cell(&self) -> Option<ActorCell> {
@@ -111,15 +116,18 @@ impl<M> WorkerRecord<M> {
     /// Marks the begin or the end of a handler: the count is odd while one runs.
     pub(super) fn tick_liveness(&self) {
         // Only one actor writes, so a plain addition loses nothing.
-        self.liveness
-            .store(self.liveness.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
+        self.counts
+            .liveness
+            .store(self.counts.liveness.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
     }
 
     /// Prepares the record for a start at a position in a tree.
     pub(super) fn prepare(&self, path: &Path, tree: &Arc<SharedTreeContext>) {
         self.position.set(path, tree);
+        // The sequences of the last incarnation may have sent messages after its end.
+        self.state.lock().sent = SentMessages::default();
         // The last incarnation may have ended in the middle of a handler.
-        if self.liveness.load(Ordering::Relaxed) % 2 == 1 {
+        if self.counts.liveness.load(Ordering::Relaxed) % 2 == 1 {
             self.tick_liveness();
         }
     }
@@ -136,28 +144,48 @@ impl<M> WorkerRecord<M> {
         }
     }
 
-    pub(super) fn send(&self, message: M) -> Result<(), SendError<M>> {
-        let mut state = self.state.lock();
-        let presence = state.status.presence;
-        let Some((capacity, overflow)) = self.capacity(presence) else {
-            state.stats.unavailable += 1;
-            return Err(SendError::Unavailable { message, presence });
+    pub(super) fn send(&self, message: M) -> Result<(), SendError<M>>
+    where
+        M: Send + 'static,
+    {
+        let mut locked = self.state.lock();
+        let state = &mut *locked;
+        if state.is_ending() {
+            state.status.close(state.status.incarnation);
+        }
+        let Some((capacity, overflow)) = self.capacity(state.status.presence) else {
+            return Err(state.refuse_as_unavailable(message));
         };
-        let displaced = match admit(&mut state.queue, message, capacity, overflow) {
-            Ok(displaced) => displaced,
-            Err(message) => {
-                state.stats.refused += 1;
-                return Err(SendError::Full { message, capacity });
+        let is_running = state.status.presence == Availability::Up;
+        let is_full = |state: &WorkerRecordState<M>| {
+            state.stats.accepted >= state.taken_seen.saturating_add(capacity as u64)
+        };
+        if is_full(state) {
+            state.taken_seen = self.counts.taken.load(Ordering::SeqCst);
+        }
+        let has_place = !is_full(state);
+        let admitted = match (&mut state.held, &state.cell) {
+            (Some(held), _) => admit(&mut held.queue, message, capacity, overflow)
+                .inspect(|_| held.deliver(is_running)),
+            (None, Some(actor)) if has_place => {
+                match state.sent.send(actor, message, CountedSender::Handle) {
+                    Ok(()) => Ok(None),
+                    Err(message) => {
+                        state.status.close(state.status.incarnation);
+                        return Err(state.refuse_as_unavailable(message));
+                    }
+                }
             }
+            (None, _) => Err(message),
         };
+        let displaced = admitted.map_err(|message| {
+            state.stats.refused += 1;
+            SendError::Full { message, capacity }
+        })?;
         state.stats.accepted += 1;
         state.stats.dead_letters += u64::from(displaced.is_some());
-        let sleeping = state.begin_wake();
-        drop(state);
-        if let Some(cell) = sleeping {
-            wake(&cell);
-        }
-        self.discard(displaced, DeadLetterReason::Overflow);
+        drop(locked);
+        self.discard(displaced, 0, DeadLetterReason::Overflow);
         Ok(())
     }
 
@@ -179,7 +207,7 @@ impl<M> WorkerRecord<M> {
     /// Returns `false` if the next message would be refused for lack of capacity.
     fn has_capacity(&self) -> bool {
         let state = self.state.lock();
-        self.capacity(state.status.presence).is_none_or(|(max, _)| state.queue.len() < max)
+        self.capacity(state.status.presence).is_none_or(|(max, _)| self.waiting(&state) < max)
     }
 
     /// Waits until the child runs in a later incarnation than `incarnation`, and returns that one,
@@ -214,12 +242,17 @@ impl<M> WorkerRecord<M> {
         .await
     }
 
-    /// Drops messages that were accepted and never handled, and publishes their number.
+    /// Drops messages that were accepted and never handled, and reports them with the `lost` ones that ractor drops.
     ///
     /// The caller holds no lock: a reply port in a message may wake its caller right here. A
     /// message that panics in its drop must not prevent the notification of the actor's end.
-    fn discard(&self, messages: impl IntoIterator<Item = M>, reason: DeadLetterReason) {
-        let mut count = 0;
+    fn discard(
+        &self,
+        messages: impl IntoIterator<Item = M>,
+        lost: usize,
+        reason: DeadLetterReason,
+    ) {
+        let mut count = lost as u64;
         for message in messages {
             count += 1;
             if catch_unwind(AssertUnwindSafe(|| drop(message))).is_err() {
@@ -229,7 +262,12 @@ impl<M> WorkerRecord<M> {
         if count > 0
             && let Some((path, tree)) = self.position.with_tree()
         {
-            tree.report_dead_letters(path, count, reason);
+            let is_first = reason != DeadLetterReason::Overflow
+                || !std::mem::replace(&mut self.state.lock().has_overflowed, true);
+            if is_first {
+                tree.log_dead_letters(&path, count, reason);
+            }
+            tree.publish(path, 0, TreeEventKind::DeadLetters { count, reason });
         }
     }
 
@@ -238,40 +276,101 @@ impl<M> WorkerRecord<M> {
         let mut state = self.state.lock();
         state.status.open(incarnation);
         state.cell = Some(cell.clone());
-        // Messages may have been kept for this incarnation.
-        let sleeping = if state.queue.is_empty() { None } else { state.begin_wake() };
-        drop(state);
-        if let Some(cell) = sleeping {
-            wake(&cell);
+        state.has_overflowed = false;
+        if let Some(held) = &mut state.held {
+            held.open(cell);
         }
+        drop(state);
         self.change.notify_waiters();
     }
 
-    /// Returns the next message for the actor, which has just been woken.
-    pub(super) fn take(&self) -> Option<M> {
-        let mut state = self.state.lock();
-        let message = state.queue.pop_front();
-        let has_waiting_senders = state.waiting_senders > 0;
-        let more = !state.queue.is_empty();
-        state.wake_pending = more;
-        state.handled_in_row = if more { state.handled_in_row + 1 } else { 0 };
-        let yields = state.handled_in_row >= FAIR_SHARE;
-        if yields {
-            state.handled_in_row = 0;
+    /// Notes that the actor has taken a message from ractor's mailbox. Returns the channel of a sequence that waits
+    /// for the end of the handler.
+    pub(super) fn note_taken(
+        &self,
+        batch: &mut SentMessages<M>,
+        message: &M,
+    ) -> Option<oneshot::Sender<()>> {
+        if batch.len() == 0 {
+            std::mem::swap(batch, &mut self.state.lock().sent);
         }
-        let cell = if more { state.cell.clone() } else { None };
-        drop(state);
-        match cell {
-            // A wake-up from another task leaves a gap in which ractor looks into its own mailbox.
-            Some(cell) if yields => drop(tokio::spawn(async move { wake(&cell) })),
-            Some(cell) => wake(&cell),
-            None => {}
+        let origin = batch.remove(message);
+        self.note_direct_message(origin.is_some());
+        if let CountedSender::Sequence(handled) = origin? {
+            return Some(handled);
         }
-        if has_waiting_senders {
+        self.counts.taken.fetch_add(1, Ordering::SeqCst);
+        self.wake_sender();
+        None
+    }
+
+    fn wake_sender(&self) {
+        if self.counts.waiting_senders.load(Ordering::SeqCst) > 0 {
             self.space.notify_one();
         }
-        message
     }
+
+    /// Notes that the actor has taken a supervision event, or a message that was not held.
+    pub(super) fn note_direct_message(&self, is_item: bool) {
+        if self.mailbox.takes_back()
+            && let Some(held) = &mut self.state.lock().held
+        {
+            held.note_direct_message(is_item);
+        }
+    }
+
+    /// Returns the held message for a wake-up, if one is due.
+    pub(super) fn take_held(&self, batch: &SentMessages<M>) -> Option<M> {
+        let mut state = self.state.lock();
+        let (is_draining, items) = (state.is_ending(), batch.len() + state.sent.len());
+        let message = state.held.as_mut()?.take(is_draining, items)?;
+        self.wake_sender();
+        Some(message)
+    }
+
+    /// Lets the turn of ractor's mailbox end when the actor finds that mailbox empty.
+    pub(super) async fn continue_turn(self: &Arc<Self>)
+    where
+        M: Send + 'static,
+    {
+        if !self.mailbox.takes_back() {
+            return;
+        }
+        // Without a budget, the task would not look into the mailbox.
+        if !tokio::task::coop::has_budget_remaining() {
+            tokio::task::yield_now().await;
+        }
+        let mut state = self.state.lock();
+        let is_draining = state.is_ending();
+        let position = state.held.as_mut().and_then(|held| held.continue_turn(is_draining));
+        drop(state);
+        if let Some(position) = position {
+            let record = Arc::clone(self);
+            after_poll(move || {
+                if let Some(held) = &mut record.state.lock().held {
+                    held.end_turn(position);
+                }
+            });
+        }
+    }
+}
+
+/// Sends a message past the limits of the handle, and waits until the actor has handled it. `record` is that of the
+/// actor, if it is supervised. Returns `false` if the actor is ending, or the handler has failed.
+pub(crate) async fn send_and_wait<M: Send + 'static>(
+    record: Option<&dyn ChildRecord>,
+    actor: &ActorRef<M>,
+    message: M,
+) -> bool {
+    let Some(record) = record.and_then(|it| (it as &dyn Any).downcast_ref::<WorkerRecord<M>>())
+    else {
+        tokio::task::coop::consume_budget().await;
+        return actor.send_message(message).is_ok();
+    };
+    let (sender, handled) = oneshot::channel();
+    let refused = record.state.lock().sent.send(actor, message, CountedSender::Sequence(sender));
+    drop(refused);
+    handled.await.is_ok()
 }
 
 /// Sender that waits for capacity, counted while it does.
@@ -279,31 +378,15 @@ struct WaitingSender<'a, M>(&'a WorkerRecord<M>);
 
 impl<'a, M> WaitingSender<'a, M> {
     fn new(record: &'a WorkerRecord<M>) -> Self {
-        record.state.lock().waiting_senders += 1;
+        record.counts.waiting_senders.fetch_add(1, Ordering::SeqCst);
         Self(record)
     }
 }
 
 impl<M> Drop for WaitingSender<'_, M> {
     fn drop(&mut self) {
-        self.0.state.lock().waiting_senders -= 1;
+        self.0.counts.waiting_senders.fetch_sub(1, Ordering::SeqCst);
     }
-}
-
-/// Wakes an actor that monitors itself, by an event about no group of actors.
-fn wake(cell: &ActorCell) {
-    let (scope, group) = (String::new(), String::new());
-    let change = GroupChangeMessage::Join(scope, group, Vec::new());
-    cell.notify_supervisor(SupervisionEvent::ProcessGroupChanged(change));
-}
-
-/// Returns `true` for the event that wakes an actor.
-pub(super) const fn is_wake_up(event: &SupervisionEvent) -> bool {
-    matches!(
-        event,
-        SupervisionEvent::ProcessGroupChanged(GroupChangeMessage::Join(scope, _, actors))
-            if scope.is_empty() && actors.is_empty()
-    )
 }
 
 impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
@@ -317,22 +400,21 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
 
     fn close(&self, incarnation: u64) {
         let mut state = self.state.lock();
-        if !state.status.close(incarnation) {
+        if state.status.incarnation != incarnation || state.cell.take().is_none() {
             return;
         }
-        let cell = state.cell.take().filter(|_| state.is_monitored);
-        state.is_monitored = false;
-        state.wake_pending = false;
-        let retained = match self.mailbox.absence {
+        state.status.close(incarnation);
+        let kept = match self.mailbox.absence {
             WhileRestarting::Stash(max) if state.status.presence == Availability::Restarting => max,
             WhileRestarting::Stash(_) | WhileRestarting::FailFast | WhileRestarting::Wait(_) => 0,
         };
-        let dead = state.truncate_queue(retained);
+        let dead = state.held.as_mut().map(|held| held.close(kept)).unwrap_or_default();
+        let lost = if state.held.is_some() { 0 } else { self.waiting(&state) };
+        state.sent = SentMessages::default();
+        self.counts.taken.store(state.stats.accepted, Ordering::SeqCst);
+        state.stats.dead_letters += (dead.len() + lost) as u64;
         drop(state);
-        if let Some(cell) = cell {
-            cell.unmonitor(cell.clone());
-        }
-        self.discard(dead, DeadLetterReason::Ended);
+        self.discard(dead, lost, DeadLetterReason::Ended);
         self.change.notify_waiters();
     }
 
@@ -351,14 +433,16 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
         if !state.status.set_next_state(next) {
             return;
         }
-        let dead = state.truncate_queue(if next == ChildFate::Restarting { usize::MAX } else { 0 });
+        let held = state.held.as_mut().filter(|_| next != ChildFate::Restarting);
+        let dead = held.map(|held| held.close(0)).unwrap_or_default();
+        state.stats.dead_letters += dead.len() as u64;
         drop(state);
-        self.discard(dead, DeadLetterReason::Ended);
+        self.discard(dead, 0, DeadLetterReason::Ended);
         self.change.notify_waiters();
     }
 
     fn liveness_count(&self) -> u64 {
-        self.liveness.load(Ordering::Relaxed)
+        self.counts.liveness.load(Ordering::Relaxed)
     }
 
     fn last_queued(&self, tree: u64) -> Option<u64> {
@@ -369,7 +453,7 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
 
     fn has_handled(&self, number: u64) -> bool {
         let state = self.state.lock();
-        let taken = state.stats.accepted - state.queue.len() as u64;
+        let taken = state.stats.accepted - self.waiting(&state) as u64;
         let is_busy = state.cell.is_some() && self.liveness_count() % 2 == 1;
         taken > number || (taken == number && !is_busy)
     }

@@ -17,8 +17,8 @@ thread_local! {
 
 /// Installs a panic hook that records the location of panics in watched code, once for the process.
 ///
-/// The previous hook is called for all other panics. It is also called for watched code while no
-/// `tracing` subscriber exists that could show the crash report.
+/// The previous hook runs for every panic. The process may abort before a supervisor reports the panic, and a filter
+/// may hide that report.
 fn install_hook() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
@@ -27,9 +27,6 @@ fn install_hook() {
             if WATCHING.get() {
                 let location = info.location().map(ToString::to_string);
                 LOCATION.with_borrow_mut(|last| *last = location);
-                if tracing::dispatcher::has_been_set() {
-                    return;
-                }
             }
             previous(info);
         }));
@@ -40,7 +37,7 @@ fn install_hook() {
 ///
 /// # Errors
 ///
-/// [`ExitReason::Panic`]. The caller reports it: the panic is not printed while a log exists.
+/// [`ExitReason::Panic`].
 pub fn catch_panic<T>(function: impl FnOnce() -> T) -> Result<T, ExitReason> {
     install_hook();
     let outer = WATCHING.replace(true);

@@ -35,7 +35,7 @@ async fn state_is_released_before_restart_after_error() {
 
 #[tokio::test(start_paused = true)]
 async fn state_is_released_before_restart_after_hang() {
-    replaced(ProbeMessage::Do(Step::Hang), "killed").await;
+    replaced(ProbeMessage::Do(Step::Hang), "hung").await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -140,7 +140,7 @@ async fn start_fails_when_actor_panics_in_pre_start() {
 async fn start_fails_when_start_function_panics_or_refuses() {
     let broken = Worker::<Probe>::with("a", |_| panic!("no such thing")).unwrap();
     let error = top().child(broken).start(TreeOptions::default()).await.unwrap_err();
-    assert!(error.to_string().contains("the start function panicked"), "{error}");
+    assert!(error.to_string().contains("panic: no such thing at "), "{error}");
     let refusing = Worker::<Probe>::with("a", |_| Err(ExitReason::shutdown_with("closed")));
     let refusing = top().child(refusing.unwrap());
     let error = refusing.start(TreeOptions::default()).await.unwrap_err();

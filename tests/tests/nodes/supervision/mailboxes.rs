@@ -112,13 +112,11 @@ async fn mailbox_limit_is_exact_when_actor_sends_to_itself() {
     assert_eq!(handle.stats().accepted, 4 + 2 + 1);
 }
 
-/// Direct messages get through while the mailbox is filled again and again.
 #[tokio::test(start_paused = true)]
-async fn direct_message_is_handled_while_mailbox_is_full() {
+async fn direct_message_keeps_its_position_among_those_of_handle() {
     for incarnation in 0..2 {
         let (_root, handle) = narrow(512, Overflow::Refuse).await;
         if incarnation == 1 {
-            // After a restart with messages waiting there is still only one chain of wakes.
             restart_with(&handle, ProbeMessage::Do(Step::Panic)).await;
         }
         for note in 0..500 {
@@ -128,7 +126,7 @@ async fn direct_message_is_handled_while_mailbox_is_full() {
         settle().await;
         let all = seen(&handle).await;
         let at = all.iter().position(|&note| note == 9999).unwrap();
-        assert!(at <= 64, "after {at} messages");
+        assert_eq!(at, 500);
     }
 }
 

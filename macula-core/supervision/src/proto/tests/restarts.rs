@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::exit::ExitReason;
+use crate::path::ChildId;
 use crate::policy::{Backoff, ChildPolicy, Strategy, SupervisorFlags};
 use crate::proto::{ChildKey, FailureRow, LifecycleChange, Output};
 
@@ -19,13 +20,22 @@ pub(super) struct Restarts {
     immediate: Vec<Instant>,
     /// Delays of all restarts, in milliseconds.
     delays: Vec<u64>,
+    /// Children with an intensity of their own: its limit, and their restarts since they were last given up.
+    limited: BTreeMap<ChildId, (u32, u32)>,
     kept: BTreeMap<ChildKey, FailureRow>,
     booted: bool,
 }
 
 impl Restarts {
-    pub(super) fn new(per_child: bool) -> Self {
-        Self { per_child, ..Self::default() }
+    pub(super) fn new(make: &Make) -> Self {
+        let limited = make.limits.iter().enumerate().filter_map(|(at, limit)| {
+            Some((ChildId::new(format!("c{at}")).unwrap(), ((*limit)?, 0)))
+        });
+        Self {
+            per_child: make.child_backoff.is_some(),
+            limited: limited.collect(),
+            ..Self::default()
+        }
     }
 
     /// Only restarts without a back-off count, and one more than the intensity ends the supervisor.
@@ -40,6 +50,16 @@ impl Restarts {
             restarts.immediate.iter().filter(counts).count()
         };
         let intensity = usize::try_from(flags.intensity).unwrap();
+        if let Output::Event { id: Some(id), change, .. } = output
+            && let Some((limit, restarts)) = self.limited.get_mut(id)
+        {
+            if matches!(change, LifecycleChange::GivenUp) {
+                assert_eq!(std::mem::take(restarts), *limit, "{id} was given up early");
+            }
+            *restarts += u32::from(matches!(change, LifecycleChange::Restarting { .. }));
+            assert!(restarts <= limit, "{id} has more restarts than its intensity allows");
+            return;
+        }
         match output {
             Output::Event { change: LifecycleChange::Restarting { delay_ms }, .. } => {
                 self.delays.push(*delay_ms);

@@ -19,12 +19,15 @@ pub(super) struct Make {
     pub(super) pasts: Vec<Option<(u32, u8)>>,
     /// The back-off of children that have an intensity of their own.
     pub(super) child_backoff: Option<Backoff>,
+    /// Restarts in an hour after which a child is given up. Missing for children without such a limit.
+    pub(super) limits: Vec<Option<u32>>,
 }
 
 impl Make {
     pub(super) fn plain(children: u8, strategy: Strategy) -> Self {
         let policies = vec![ChildPolicy::worker(); usize::from(children)];
-        Self { strategy, dynamic: false, policies, pasts: Vec::new(), child_backoff: None }
+        let (pasts, limits) = (Vec::new(), Vec::new());
+        Self { strategy, dynamic: false, policies, pasts, child_backoff: None, limits }
     }
 }
 
@@ -67,12 +70,13 @@ impl Arbitrary for Make {
             prop::collection::vec(policies(), 0..6),
             prop::collection::vec(prop::option::weighted(0.2, (1_u32..9, 0_u8..9)), 0..6),
             prop::bool::weighted(0.2),
+            prop::collection::vec(prop::option::weighted(0.3, 0_u32..3), 0..6),
         );
-        let make = parts.prop_map(|(strategy, dynamic, policies, pasts, per_child)| {
+        let make = parts.prop_map(|(strategy, dynamic, policies, pasts, per_child, limits)| {
             let strategy = if dynamic { Strategy::OneForOne } else { strategy };
             let second = Duration::from_secs(1);
             let child_backoff = per_child.then(|| Backoff::exponential(second, second * 4));
-            Self { strategy, dynamic, policies, pasts, child_backoff }
+            Self { strategy, dynamic, policies, pasts, child_backoff, limits }
         });
         make.boxed()
     }

@@ -1,6 +1,8 @@
 //! Simulated children that start, fail, hang and end by random numbers, and checks of everything
 //! that the supervisor orders.
 
+mod outcomes;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -10,11 +12,11 @@ use crate::clock::{Clock, TokioClock};
 use crate::exit::ExitReason;
 use crate::machine::Machine;
 use crate::path::ChildId;
-use crate::policy::{ChildPolicy, Restart, Strategy, SupervisorFlags};
+use crate::policy::{ChildPolicy, Intensity, Restart, Strategy, SupervisorFlags};
 use crate::proto::child::{StartCause, State};
 use crate::proto::{
-    AdminReply, AdminRequestId, ChildKey, FailureRow, Input, LifecycleChange, Output, Phase,
-    Request, Spec, SupervisorMachine, Target,
+    AdminReply, AdminRequestId, ChildKey, FailureRow, GiveUpAction, Input, LifecycleChange, Output,
+    Phase, Request, Spec, SupervisorMachine, SupervisorSettings, Target,
 };
 use crate::random::SeededRng;
 
@@ -51,6 +53,8 @@ pub(super) struct World {
     /// Children that may be down for good, because of a request or because they chose so.
     excused: BTreeSet<ChildKey>,
     stuck: BTreeSet<ChildId>,
+    /// Children that have exceeded their own intensity, and were not started since.
+    given_up: BTreeSet<ChildKey>,
     /// Requests to terminate, and the children that such a request has taken down.
     wishes: BTreeMap<AdminRequestId, ChildKey>,
     terminated: BTreeSet<ChildKey>,
@@ -71,18 +75,19 @@ impl World {
         let now = TokioClock.now();
         let specs: Vec<Spec<u32>> =
             (0..make.policies.len()).map(|at| listed(make, at, now)).collect();
-        let entropy = SeededRng::from_seed(7);
-        let plan = if make.dynamic {
-            SupervisorMachine::dynamic(flags, 20, specs, entropy)
-        } else {
-            SupervisorMachine::with_list(flags, specs, entropy)
+        let settings = SupervisorSettings {
+            intensity_of: own_intensity,
+            give_up: make.child_backoff.map_or(GiveUpAction::Release, |_| GiveUpAction::Keep),
+            ..SupervisorSettings::new(flags)
         };
+        let entropy = SeededRng::from_seed(7);
+        let plan = SupervisorMachine::new(settings, make.dynamic.then_some(20), specs, entropy);
         let plan = match make.child_backoff {
             Some(backoff) => plan.unwrap().with_intensity_per_child(backoff),
             None => plan.unwrap(),
         };
         let mut world = Self {
-            restarts: Restarts::new(make.child_backoff.is_some()),
+            restarts: Restarts::new(make),
             plan,
             dynamic: make.dynamic,
             now,
@@ -93,6 +98,7 @@ impl World {
             next: 100,
             excused: BTreeSet::new(),
             stuck: BTreeSet::new(),
+            given_up: BTreeSet::new(),
             wishes: BTreeMap::new(),
             terminated: BTreeSet::new(),
             held_wishes: BTreeSet::new(),
@@ -247,7 +253,10 @@ impl World {
     pub(super) fn move_to_end(&self, key: Option<ChildKey>) -> Request<u32> {
         let child = key.and_then(|key| self.plan.children.get(&key));
         let child = child.filter(|child| child.policy.restart != Restart::Temporary);
-        let moved = child.map(|child| Spec { id: Some(child.id.clone()), ..spec(0, child.policy) });
+        let moved = child.map(|child| {
+            let (id, payload) = (Some(child.id.clone()), child.payload.unwrap_or(0));
+            Spec { id, payload, ..spec(0, child.policy) }
+        });
         Request::Reconfigure { flags: self.plan.flags, specs: moved.into_iter().collect() }
     }
 
@@ -365,6 +374,11 @@ impl World {
             Output::Event { id: Some(id), change: LifecycleChange::Stuck, .. } => {
                 self.stuck.insert(id);
             }
+            Output::Event { id: Some(id), change: LifecycleChange::GivenUp, .. } => {
+                let key = self.plan.key_of(&id);
+                self.excused.extend(key);
+                self.given_up.extend(key);
+            }
             Output::Ending => self.ending = true,
             Output::Finish(_) => self.check_finish(),
             Output::Settle { .. }
@@ -382,6 +396,8 @@ impl World {
         let cause = self.plan.children.get(&key).map(|child| child.state.clone());
         let alone = matches!(cause, Some(State::Starting { cause: StartCause::Restart, .. }));
         assert!(!self.terminated.remove(&key) || !alone, "{key:?} comes back by itself");
+        let is_requested = self.admin_start(key);
+        assert!(!self.given_up.remove(&key) || is_requested, "{key:?} was given up");
         let birth = Birth { incarnation, ended: false, aborted: false };
         assert!(self.births.insert(key, birth).is_none(), "{key:?} is started twice");
         let last = self.last_life.insert(key, incarnation);
@@ -438,104 +454,6 @@ impl World {
             assert!(self.open.is_empty(), "never answered: {:?}", self.open);
         }
     }
-
-    /// Everything goes well for so long that nothing is left to happen.
-    pub(super) fn settle(&mut self) {
-        for _ in 0..2000 {
-            if !self.births.is_empty() {
-                self.bear(0, 0);
-            } else if let Some((&key, _)) = self.alive.iter().find(|(_, alive)| alive.called) {
-                self.exit(key, ExitReason::Shutdown);
-            } else if self.timers_matter() {
-                self.next_deadline();
-            } else {
-                return;
-            }
-        }
-        panic!("no rest: {:?}", self.plan);
-    }
-
-    /// Returns `true` if a deadline is set for anything but the next probe of a healthy child.
-    fn timers_matter(&self) -> bool {
-        self.plan.wave.is_some()
-            || self.plan.children.values().any(|child| {
-                use crate::proto::timer::ChildDeadline;
-                child.timer.is_some_and(|(_, due)| due != ChildDeadline::Probe)
-            })
-    }
-
-    /// After the faults: everyone is up who should be.
-    pub(super) fn heal(&mut self) {
-        for alive in self.alive.values_mut() {
-            alive.hung = false;
-        }
-        self.settle();
-        if self.ending {
-            return;
-        }
-        assert!(self.plan.group.is_none(), "a group never ends: {:?}", self.plan.group);
-        assert!(self.plan.deferred.is_empty(), "never decided: {:?}", self.plan.deferred);
-        assert!(self.open.is_empty(), "never answered: {:?}", self.open);
-        for (key, child) in &self.plan.children {
-            let wanted = child.policy.restart == Restart::Permanent && !self.excused.contains(key);
-            assert!(!wanted || child.is_up(), "{key:?} is lost: {child:?}");
-        }
-    }
-
-    /// Fails a running child. Exactly the siblings that the strategy selects restart or leave.
-    pub(super) fn fail_one(&mut self, whom: u8) {
-        let permanent = |key: &&ChildKey| {
-            self.plan.children.get(key).is_some_and(|c| c.policy.restart == Restart::Permanent)
-        };
-        let Some(failed) = pick(self.alive.keys().filter(permanent), whom) else { return };
-        let strategy = self.plan.flags.strategy;
-        let rank =
-            |world: &Self, key: &ChildKey| world.plan.children.get(key).map(|child| child.rank);
-        let before: Vec<(ChildKey, u64, bool)> = self
-            .alive
-            .iter()
-            .map(|(key, alive)| {
-                let taken = match strategy {
-                    Strategy::OneForOne => *key == failed,
-                    Strategy::OneForAll => true,
-                    Strategy::RestForOne => rank(self, key) >= rank(self, &failed),
-                };
-                (*key, alive.incarnation, taken)
-            })
-            .collect();
-        self.exit(failed, ExitReason::panic("x", None));
-        self.settle();
-        for (key, incarnation, taken) in before {
-            let same = self.alive.get(&key).is_some_and(|alive| alive.incarnation == incarnation);
-            assert_eq!(same, !taken, "{strategy:?}: {failed:?} failed, and {key:?}");
-        }
-    }
-
-    /// Stops the supervisor; every child whose bit is set in `stubborn` outlives its kill.
-    pub(super) fn stop(&mut self, stubborn: u8) {
-        if !self.plan.has_ended() {
-            self.tell(Input::Stop(ExitReason::Shutdown));
-        }
-        let refuses = |key: ChildKey| stubborn >> (key.0 % 8) & 1 == 1;
-        for _ in 0..2000 {
-            let birth = self.births.keys().copied().find(|&key| !refuses(key));
-            let called =
-                |(&key, alive): (&ChildKey, &Alive)| (alive.called && !refuses(key)).then_some(key);
-            if self.finished {
-                break;
-            } else if let Some(key) = birth {
-                let at = self.births.keys().position(|&other| other == key).unwrap();
-                self.bear(u8::try_from(at).unwrap(), u8::from(key.0 % 2 == 0));
-            } else if let Some(key) = self.alive.iter().find_map(called) {
-                self.exit(key, ExitReason::Shutdown);
-            } else {
-                assert!(self.plan.poll_timeout().is_some(), "stuck for ever: {:?}", self.plan);
-                self.next_deadline();
-            }
-        }
-        assert!(self.finished && self.plan.has_ended(), "no end: {:?}", self.plan);
-        self.request(Request::Count);
-    }
 }
 
 /// A child of the list, with its past.
@@ -546,7 +464,17 @@ fn listed(make: &Make, at: usize, now: Instant) -> Spec<u32> {
         retry_at: now + Duration::from_secs(u64::from(seconds)),
     });
     let last_incarnation = u64::from(past.is_some());
-    Spec { last_incarnation, failures, ..spec(at as u64, make.policies[at]) }
+    let payload = make.limits.get(at).copied().flatten().map_or(0, |limit| limit + 1);
+    Spec { last_incarnation, failures, payload, ..spec(at as u64, make.policies[at]) }
+}
+
+/// Returns the limit of a child. A payload above 0 is the number of the failure at which the child is given up.
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "the settings take a reference to any payload"
+)]
+fn own_intensity(payload: &u32) -> Option<Intensity> {
+    Some(Intensity { restarts: payload.checked_sub(1)?, period: Duration::from_secs(3600) })
 }
 
 fn spec(number: u64, policy: ChildPolicy) -> Spec<u32> {

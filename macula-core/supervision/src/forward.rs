@@ -1,0 +1,197 @@
+//! Results of futures and items of sequences, as messages of an actor.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use ractor::{ActorCell, ActorRef};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{broadcast, watch};
+use tokio::task::AbortHandle;
+
+use crate::blocking::as_actor;
+use crate::guard::{ExitGuard, LinkedTaskGuard};
+use crate::worker::{send_and_wait, watched};
+
+/// Methods that turn the results of calls and the items of sequences into messages of an actor.
+///
+/// The actor handles other messages while it waits. The work runs in a task that belongs to the current incarnation:
+/// the task is dropped before the next incarnation starts, and a panic in it is a failure of the actor.
+///
+/// ```
+/// use macula_supervision::ractor::{Actor, ActorProcessingErr, ActorRef};
+/// use macula_supervision::{ActorRefExt, IntoStream};
+/// use tokio::sync::watch;
+///
+/// struct Thermostat(watch::Receiver<f64>);
+///
+/// enum Msg {
+///     Loaded(f64),
+///     Measured(f64),
+/// }
+///
+/// # async fn load_target() -> f64 { 21.0 }
+/// impl Actor for Thermostat {
+///     type Msg = Msg;
+///     type State = ();
+///     type Arguments = ();
+///
+///     async fn pre_start(&self, myself: ActorRef<Msg>, (): ()) -> Result<(), ActorProcessingErr> {
+///         myself.pipe(load_target(), Msg::Loaded);
+///         myself.forward(self.0.clone().into_stream(), Msg::Measured);
+///         Ok(())
+///     }
+/// }
+/// ```
+pub trait ActorRefExt<M>: sealed::Sealed {
+    /// Runs a future, and sends its output to the actor. `message` converts the output.
+    ///
+    /// The returned handle cancels the future. Dropping the handle has no effect.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a Tokio runtime.
+    #[doc(alias = "pipe_to_self", alias = "pipeTo")]
+    fn pipe<F>(
+        &self,
+        future: F,
+        message: impl FnOnce(F::Output) -> M + Send + 'static,
+    ) -> AbortHandle
+    where
+        F: IntoFuture<IntoFuture: Send + 'static>;
+
+    /// Sends each item of a sequence to the actor. `message` converts an item.
+    ///
+    /// The next item is read when the actor has handled the previous one, and not after a crash. So a slow actor slows
+    /// the sequence down. An actor without a supervisor of this crate gets the items as they come. The end of the
+    /// sequence sends no message.
+    ///
+    /// The returned handle ends the sequence. Dropping the handle has no effect.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a Tokio runtime.
+    #[doc(alias = "attach_stream")]
+    fn forward<S>(
+        &self,
+        items: S,
+        message: impl FnMut(S::Item) -> M + Send + 'static,
+    ) -> AbortHandle
+    where
+        S: Stream + Send + 'static;
+}
+
+impl<M: Send + 'static> ActorRefExt<M> for ActorRef<M> {
+    fn pipe<F>(
+        &self,
+        future: F,
+        message: impl FnOnce(F::Output) -> M + Send + 'static,
+    ) -> AbortHandle
+    where
+        F: IntoFuture<IntoFuture: Send + 'static>,
+    {
+        deliver(self, future.into_future().map(message).into_stream().boxed())
+    }
+
+    fn forward<S>(
+        &self,
+        items: S,
+        message: impl FnMut(S::Item) -> M + Send + 'static,
+    ) -> AbortHandle
+    where
+        S: Stream + Send + 'static,
+    {
+        deliver(self, items.map(message).boxed())
+    }
+}
+
+fn deliver<M: Send + 'static>(
+    actor: &ActorRef<M>,
+    mut messages: BoxStream<'static, M>,
+) -> AbortHandle {
+    let guard = ExitGuard::of(actor.get_id().pid());
+    let (receiver, record) = (actor.clone(), guard.as_ref().map(|guard| guard.end.child()));
+    let sending = async move {
+        while let Some(message) = messages.next().await {
+            if !send_and_wait(record.as_deref(), &receiver, message).await {
+                return;
+            }
+        }
+    };
+    let _linked = guard.is_none().then(|| LinkedTaskGuard::new(actor.get_id()));
+    spawn_for(actor.get_cell(), ActorTask { work: Box::pin(sending), guard, _linked })
+}
+
+/// Work that belongs to an incarnation. Fields drop in order, so the incarnation ends after the work.
+struct ActorTask {
+    work: BoxFuture<'static, ()>,
+    guard: Option<Arc<ExitGuard>>,
+    _linked: Option<LinkedTaskGuard>,
+}
+
+fn spawn_for(actor: ActorCell, mut task: ActorTask) -> AbortHandle {
+    let run = async move {
+        let ActorTask { work, guard, .. } = &mut task;
+        let ended = tokio::select! {
+            biased;
+            _ = actor.wait(None) => Ok(()),
+            ended = watched(as_actor(actor.get_id(), work)) => ended,
+        };
+        if let Err(panic) = ended {
+            if let Some(guard) = guard {
+                guard.end.record(panic);
+                guard.note_last_links();
+            }
+            actor.kill();
+        }
+        drop(task);
+    };
+    tokio::spawn(run).abort_handle()
+}
+
+/// Conversion of Tokio's receivers into streams, as all other sequences of Macula have it.
+pub trait IntoStream: sealed::Sealed {
+    /// Item of the stream.
+    type Item;
+
+    /// Returns a stream that ends after the last sender is dropped.
+    fn into_stream(self) -> BoxStream<'static, Self::Item>;
+}
+
+/// Each value, or [`RecvError::Lagged`] with the number of values that a slow receiver has missed.
+impl<T: Clone + Send + 'static> IntoStream for broadcast::Receiver<T> {
+    type Item = Result<T, RecvError>;
+
+    fn into_stream(self) -> BoxStream<'static, Self::Item> {
+        let next = |mut receiver: Self| async move {
+            let item = receiver.recv().await;
+            (!matches!(item, Err(RecvError::Closed))).then_some((item, receiver))
+        };
+        stream::unfold(self, next).fuse().boxed()
+    }
+}
+
+/// The current value, and then the latest value after each change.
+impl<T: Clone + Send + Sync + 'static> IntoStream for watch::Receiver<T> {
+    type Item = T;
+
+    fn into_stream(mut self) -> BoxStream<'static, T> {
+        self.mark_changed();
+        let next = |mut receiver: Self| async move {
+            receiver.changed().await.ok()?;
+            let value = receiver.borrow_and_update().clone();
+            Some((value, receiver))
+        };
+        stream::unfold(self, next).fuse().boxed()
+    }
+}
+
+mod sealed {
+    #[expect(unnameable_types, reason = "the trait is sealed")]
+    pub trait Sealed {}
+
+    impl<M> Sealed for ractor::ActorRef<M> {}
+    impl<T> Sealed for tokio::sync::broadcast::Receiver<T> {}
+    impl<T> Sealed for tokio::sync::watch::Receiver<T> {}
+}

@@ -1,0 +1,111 @@
+//! Actors that are linked below a supervised actor, and end with it.
+//!
+//! ractor kills them and forgets them before the actor's state is dropped. So they are noted earlier: at each end that
+//! the actor's code sees, and as they start, for a kill of an idle actor.
+
+use std::collections::{BTreeMap, HashSet};
+
+use parking_lot::Mutex;
+use ractor::{ActorCell, ActorId, ActorStatus};
+use tokio::sync::watch;
+
+use crate::path::Path;
+use crate::proto::KILL_GRACE;
+
+/// Number of noted actors below which ended ones are not removed.
+const PRUNE_LEN_MIN: usize = 16;
+
+/// Actors without a supervisor of this crate that have tasks. Each task holds a receiver.
+static TASKS: Mutex<BTreeMap<ActorId, watch::Sender<()>>> = Mutex::new(BTreeMap::new());
+
+/// Guard of a task of an actor that may be linked. The end of that actor includes the drop of the guard.
+pub(crate) struct LinkedTaskGuard {
+    actor: ActorId,
+    receiver: Option<watch::Receiver<()>>,
+}
+
+impl LinkedTaskGuard {
+    pub(crate) fn new(actor: ActorId) -> Self {
+        Self { actor, receiver: Some(TASKS.lock().entry(actor).or_default().subscribe()) }
+    }
+}
+
+impl Drop for LinkedTaskGuard {
+    fn drop(&mut self) {
+        let mut tasks = TASKS.lock();
+        self.receiver = None;
+        if tasks.get(&self.actor).is_some_and(watch::Sender::is_closed) {
+            tasks.remove(&self.actor);
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct LinkedActors {
+    actors: Vec<ActorCell>,
+    /// Number of actors when they were last read from ractor.
+    read_len: usize,
+    /// True once the owner is about to be killed, or has failed.
+    pub(super) is_final: bool,
+}
+
+impl LinkedActors {
+    /// Replaces the actors by the current descendants of `owner`.
+    pub(super) fn read(&mut self, owner: &ActorCell) {
+        // ractor removes the links when it kills the owner, whose status shows that only later.
+        let is_ending = self.is_final || owner.get_status() >= ActorStatus::Stopped;
+        self.actors.retain(|_| is_ending);
+        self.add(owner.get_children());
+        self.read_len = self.actors.len();
+    }
+
+    /// Notes an actor that has started, if it is linked to `owner` and not only monitored.
+    pub(super) fn note_started(&mut self, owner: &ActorCell, actor: &ActorCell) {
+        if self.actors.len() >= PRUNE_LEN_MIN.max(self.read_len * 2) {
+            self.read(owner);
+        } else if actor.try_get_supervisor().as_ref() == Some(owner) {
+            self.add(vec![actor.clone()]);
+        }
+    }
+
+    fn add(&mut self, mut pending: Vec<ActorCell>) {
+        // ractor allows links in a circle, and each actor has one supervisor. So a circle leads to a first actor again.
+        let first: HashSet<ActorId> = pending.iter().map(ActorCell::get_id).collect();
+        while let Some(actor) = pending.pop() {
+            let children = actor.get_children().into_iter();
+            pending.extend(children.filter(|child| !first.contains(&child.get_id())));
+            self.actors.push(actor);
+        }
+    }
+
+    /// Removes the actors, and returns those that have not ended.
+    pub(super) fn take_running(&mut self) -> Vec<ActorCell> {
+        let mut actors = std::mem::take(&mut self.actors);
+        actors.retain(|actor| {
+            actor.get_status() != ActorStatus::Stopped || TASKS.lock().contains_key(&actor.get_id())
+        });
+        actors
+    }
+}
+
+/// Waits for the end of the actors that were linked to the child at a path, for at most [`KILL_GRACE`].
+pub(super) async fn wait_for_end(path: &Path, actors: Vec<ActorCell>) {
+    let mut left = actors.as_slice();
+    let ended = async {
+        while let Some((actor, rest)) = left.split_first() {
+            actor.wait(None).await.ok();
+            let tasks = TASKS.lock().get(&actor.get_id()).cloned();
+            if let Some(tasks) = tasks {
+                tasks.closed().await;
+            }
+            left = rest;
+        }
+    };
+    if tokio::time::timeout(KILL_GRACE, ended).await.is_err() {
+        tracing::warn!(
+            %path,
+            linked = ?left.first(),
+            "a linked actor outlives its owner, and may still hold names or ports that the next incarnation needs"
+        );
+    }
+}

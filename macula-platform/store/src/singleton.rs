@@ -218,6 +218,7 @@ impl Singleton {
         Ok(Supervisor::new(controller::INSTANCE)?
             .strategy(Strategy::OneForOne)
             .intensity(intensity, period)
+            .escalate_give_up()
             .auto_shutdown(AutoShutdown::AnySignificant)
             .restart(Restart::Temporary)
             .shutdown(Shutdown::Timeout(self.shutdown_timeout()))

@@ -60,7 +60,8 @@ fn documented_errors_have_codes_and_convert_into_program_error() {
 fn sequences_outside_of_the_transport_convert_into_streams() {
     let mut sequences = sources();
     sequences.retain(|source| {
-        code(source).contains("pub async fn next(") && !source.is_in("macula-infra/transport/src")
+        ["next(", "changed("].iter().any(|it| code(source).contains(&format!("pub async fn {it}")))
+            && !source.is_in("macula-infra/transport/src")
     });
     assert!(sequences.len() >= 11);
     let lacking = sequences.iter().filter(|source| !code(source).contains("pub fn into_stream("));

@@ -47,6 +47,17 @@ async fn repeated_child_crashes_move_singleton_to_another_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn child_that_is_given_up_yields_leadership_to_another_node() {
+    let mut stage = Stage::new(2, None).await;
+    stage.start(11, Habit { is_limited: true, ..Habit::default() }).await;
+    let first = stage.running().await;
+    stage.start(12, Habit::default()).await;
+    stage.crash(first.number);
+    until(|| stage.seen().is_some_and(|seen| seen.number == 12)).await;
+    stage.tidy();
+}
+
+#[tokio::test(start_paused = true)]
 async fn finished_child_yields_leadership_to_another_node() {
     let mut stage = Stage::new(3, None).await;
     let habit = Habit { restart: Restart::Transient, ..Habit::default() };

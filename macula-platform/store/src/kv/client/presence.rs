@@ -9,6 +9,7 @@ mod renewer;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{BoxStream, TryStreamExt as _};
 use macula_core::identity::NodeId;
 use macula_core::path::InvalidId;
 use macula_core::supervision::{Backoff, ChildSpec, background};
@@ -155,6 +156,12 @@ impl Presence {
     /// If the future is dropped, no change is lost.
     pub async fn changed(&mut self) -> Result<(), Error> {
         self.keys.changed().await
+    }
+
+    /// Returns a stream with a clone of the set now, and after each change, as [`LiveMap::into_stream`] does.
+    #[must_use]
+    pub fn into_stream(self) -> BoxStream<'static, Result<Self, Error>> {
+        Box::pin(self.keys.into_stream().map_ok(|keys| Self { keys }))
     }
 
     /// Waits until a condition holds.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use macula_core::supervision::{RunningTree, Supervisor, TreeOptions};
 use macula_platform_raft::harness::until;
 use macula_platform_raft::{self as raft, timer};
@@ -48,6 +49,16 @@ async fn presence_ends_at_once_with_stopped_node_and_with_lease_of_crashed_one()
     two.kill();
     let took = are_here(&mut here, &[]).await;
     assert!((TTL / 2..TTL * 3 / 2).contains(&took), "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_of_presence_has_current_set_and_then_each_change() {
+    let mut world = World::of(3, raft::Config::default()).await;
+    let mut sets = world.client().presence("pool").await.unwrap().into_stream();
+    assert!(sets.next().await.unwrap().unwrap().is_empty());
+    assert!(tokio::time::timeout(TTL, sets.next()).await.is_err());
+    let _node = start(&world, 50, "pool").await;
+    assert_eq!(sets.next().await.unwrap().unwrap().iter().collect::<Vec<_>>(), [node(50)]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -29,6 +29,8 @@ pub(super) struct Habit {
     /// For how long it starts.
     pub(super) starts_for: Duration,
     pub(super) restart: Restart,
+    /// True if its worker is given up at the first crash.
+    pub(super) is_limited: bool,
 }
 
 /// A child that is there.
@@ -200,7 +202,9 @@ impl Stage {
                     (leadership.clone(), Arc::clone(&runs), gate.clone());
                 (Child { number, token, leadership, runs, gate, habit }, ())
             };
-            let (spec, handle) = Worker::new("child", make)?.restart(habit.restart).split();
+            let worker = Worker::new("child", make)?.restart(habit.restart);
+            let worker = if habit.is_limited { worker.intensity(0, TTL) } else { worker };
+            let (spec, handle) = worker.split();
             *last.lock() = Some(handle);
             Ok::<ChildSpec, _>(spec)
         });

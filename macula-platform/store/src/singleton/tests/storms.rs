@@ -23,7 +23,7 @@ const HABITS: [Habit; 3] = [
 ];
 
 const fn habit(is_stubborn: bool, is_careless: bool, restart: Restart) -> Habit {
-    Habit { is_stubborn, is_careless, starts_for: Duration::ZERO, restart }
+    Habit { is_stubborn, is_careless, starts_for: Duration::ZERO, restart, is_limited: false }
 }
 
 /// Gives how many children have begun, or what is wrong.

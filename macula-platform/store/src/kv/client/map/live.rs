@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use imbl::OrdMap;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -136,6 +137,21 @@ impl<T> LiveMap<T> {
         // The map has a sender itself, so this does not fail.
         drop(self.changes.changed().await);
         self.check()
+    }
+
+    /// Returns a stream with a clone of the map now, and after each change. The stream ends after an error of
+    /// [`changed`](Self::changed).
+    #[must_use]
+    pub fn into_stream(mut self) -> BoxStream<'static, Result<Self, Error>>
+    where
+        T: Send + Sync + 'static,
+    {
+        self.changes.mark_changed();
+        let next = |mut map: Self| async move {
+            map.changed().await?;
+            Ok(Some((map.clone(), map)))
+        };
+        Box::pin(stream::try_unfold(self, next).fuse())
     }
 
     /// Waits until a condition holds.

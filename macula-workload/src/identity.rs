@@ -114,9 +114,9 @@ pub enum Error {
         /// Reason of the failure.
         source: InvalidJoinToken,
     },
-    /// Another process runs as the node.
+    /// Another node runs with this identity, in this process or in another one.
     #[error(
-        "{}: another process on this machine uses this node's identity, and each would close the other's connections: stop that process, or use the identity of another node (macula init --join)", path.display()
+        "{}: a node of this program or of another process on this machine uses this node's identity, and each would close the other's connections: stop that node, or use the identity of another node (macula init --join)", path.display()
     )]
     InUse {
         /// Path of the locked file.

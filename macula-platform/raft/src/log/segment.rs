@@ -138,7 +138,7 @@ impl LogSegment {
                 let len = file.len().map_err(io)?;
                 return Ok(Self { number, file, len });
             }
-            Ok(false) => "another process has the file open: stop that process first".to_owned(),
+            Ok(false) => "a node of this program or of another process has the file open: stop that node first".to_owned(),
             Err(error) => error.to_string(),
         };
         Err(StoreError::Io { file: FILE, why: reason })

@@ -115,7 +115,7 @@ impl<E: Into<redb::Error>> From<E> for StoreError {
             redb::Error::PreviousIo => Self::Failed { file },
             redb::Error::DatabaseAlreadyOpen => Self::Io {
                 file,
-                why: "another process has the file open: stop that process first".to_owned(),
+                why: "a node of this program or of another process has the file open: stop that node first".to_owned(),
             },
             other => Self::Io { file, why: other.to_string() },
         }

@@ -32,7 +32,7 @@ fn node_without_configuration_keeps_values_after_restart() {
     fails(&["kv", "put", "a", "2", "--expected", "0"], 1, "and was changed last at revision");
     fails(&["kv", "put", "a", "2", "--expected", "7"], 1, ", and not at 7: nothing changed");
     fails(&["kv", "delete", "b", "--expected", "7"], 1, "there is no key \"b\": nothing");
-    fails(&["run"], 2, "stop that process, or use the identity of another node");
+    fails(&["run"], 2, "stop that node, or use the identity of another node");
     // The value survives a kill, and an orderly stop.
     node.signal("KILL");
     drop(node);

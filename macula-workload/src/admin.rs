@@ -36,7 +36,7 @@ pub(crate) use actor::worker;
     reason = "`Request` is the name of its earlier form"
 )]
 pub use client::{AdminRequest, Error};
-pub(crate) use context::{AdminEndpointAddress, NodeContext};
+pub(crate) use context::{AdminEndpointAddress, NodeContext, NodeSettingsMap};
 #[doc(hidden)]
 pub use json_value::{AnyValue, ExactValue};
 pub(crate) use limits::{AdminLimits, CONNECTIONS_MIN};

@@ -24,8 +24,7 @@
 //! async fn main() -> Result<()> {
 //!     let node = Node::start().await?;
 //!     node.rpc().serve("greet", greet).await?;
-//!     let task = node.clone();
-//!     node.spawn_task("greeting", move || store_greeting(task.clone())).await?;
+//!     node.spawn_task("greeting", with_state(&node, store_greeting)).await?;
 //!     # while node.kv().get("greeting").await?.is_none() {
 //!     #     tokio::time::sleep(std::time::Duration::from_millis(10)).await;
 //!     # }
@@ -98,6 +97,7 @@
 //! The manual in the folder `docs` of the sources describes each subject on a page, and the `macula` command.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
+#![doc(test(attr(allow(unused), deny(deprecated))))]
 
 pub mod admin;
 mod api;
@@ -133,3 +133,4 @@ pub use error::{Error, Result};
 pub use macula_core::error_code::ErrorCode;
 pub use macula_core::identity::NodeId;
 pub use node::Node;
+pub use ractor;

@@ -74,7 +74,7 @@ use error::BOOTSTRAP;
 pub use error::{Error, RunError, SingletonError, StopError};
 pub use macula_core::stopping::{DrainHold, DrainSignal};
 use operation::AdminInterfaces;
-use reload::{CertificateFiles, Reloader};
+use reload::{CertificateFiles, ReloadedTree, Reloader};
 use runtime::{NodeRuntime, RuntimeLease};
 use saved::{CountersSaver, RoutingTableSaver};
 use signals::Hangups;
@@ -117,8 +117,7 @@ impl Builder {
         // After the lock: no other process uses the files.
         voter::check_files(&config)?;
         operation::prepare_data_folder(&config)?;
-        let stored = || config.counters_file().map_or_else(Counters::in_memory, Counters::open);
-        let counters = counters.unwrap_or_else(stored);
+        let counters = counters.unwrap_or_else(|| stored_counters(&config));
         let simulated = simulation.as_ref().map(|simulation| simulation.incarnation);
         let incarnation = simulated.unwrap_or_else(|| next_incarnation(&counters, &credentials));
         let seed = simulation.as_ref().map(|simulation| simulation.seed);
@@ -143,8 +142,8 @@ impl Builder {
         connect_audit(&config, mesh.access().audit(), &platform);
         let context = admin.connect(&config, mesh, &platform, &entities, started_at);
         // A node that does not vote has less in its tree, and one configuration may be for both.
-        let (overrides, awaited) =
-            config.overrides_here(&ChildSpec::from(root.clone()), tree_spec)??;
+        let declared = ChildSpec::from(root.clone());
+        let (overrides, awaited) = config.overrides_here(&declared, tree_spec)??;
         let entropy = seed.map(SeededRng::from_seed);
         let environment = tree_environment(mesh, lease.as_deref())?;
         let root = root.start_in(TreeOptions { overrides, entropy }, environment).await?;
@@ -155,7 +154,8 @@ impl Builder {
         AdminInterfaces::observe(&context, &root);
         notices::start(&config, mesh.access(), awaited, || root.events());
         let table = config.table_file().map(|path| RoutingTableSaver::start(path, mesh.clone()));
-        let reloader = Arc::new(admin.reloader(mesh, &config, reader, certificates));
+        let tree = reloaded_tree(declared, &root, &context);
+        let reloader = Arc::new(admin.reloader(mesh, &config, reader, certificates, tree));
         let (health, crdts) = (context.health, &context.crdts);
         // A simulated node has neither signals nor disks.
         let tasks = hangups.map(|hangups| admin.start_tasks(&reloader, hangups, &health, crdts));
@@ -229,6 +229,19 @@ struct NodeGuards {
 /// Ends a node once its tree has ended, or the runtime in which it is.
 async fn end(mut events: broadcast::Receiver<Event>, _guards: NodeGuards) {
     while !matches!(events.recv().await, Err(broadcast::error::RecvError::Closed)) {}
+}
+
+fn reloaded_tree(
+    declared: ChildSpec,
+    root: &RunningTree,
+    context: &admin::NodeContext,
+) -> ReloadedTree {
+    let settings = Arc::clone(&context.settings);
+    ReloadedTree { declared, of_any_node: tree_spec, running: root.observer(), settings }
+}
+
+fn stored_counters(config: &Config) -> Counters {
+    config.counters_file().map_or_else(Counters::in_memory, Counters::open)
 }
 
 /// Returns the configured addresses of nodes.
@@ -347,7 +360,8 @@ impl Node {
     /// `[supervision."workload/ID"]` of the configuration overrides the one in the code.
     ///
     /// A worker that fails again and again is delayed and disturbs no other: by its own back-off, or
-    /// else, after five restarts in ten seconds, by one from 1 to 30 seconds.
+    /// else, after five restarts in ten seconds, by one from 1 to 30 seconds. With an
+    /// [intensity](Worker::intensity) of its own, it is given up instead.
     ///
     /// # Errors
     ///

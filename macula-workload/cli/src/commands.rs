@@ -110,7 +110,7 @@ enum Command {
     Identity(identity::IdentityCommand),
     /// Run a node until SIGINT or SIGTERM, then shut it down gracefully.
     ///
-    /// A second signal ends the process at once, unless it repeats the first within 0.5 s. SIGHUP reloads `[tls]`, `[access]` and the files
+    /// A second signal ends the process at once, unless it repeats the first within 0.5 s. SIGHUP reloads `[tls]`, `[access]`, `[supervision]` and the files
     /// of the node's identity. The node serves an echo actor, `node/ping`, which is also the
     /// procedure `node.ping`. A bootstrap node serves neither.
     #[command(

@@ -23,11 +23,13 @@ pub(super) enum InjectedFailure {
 #[error("lost the connection to the game server")]
 struct Disconnected(#[source] std::io::Error);
 
+pub(super) const INJECTED_PANIC: &str = "divided a prize among zero players";
+
 /// Fails in the given way.
 #[expect(clippy::panic, reason = "the demo shows what a panic does")]
 pub(super) async fn fail(failure: InjectedFailure) -> Result<(), ActorProcessingErr> {
     match failure {
-        InjectedFailure::Panic => panic!("divided a prize among zero players"),
+        InjectedFailure::Panic => panic!("{INJECTED_PANIC}"),
         InjectedFailure::Error => {
             let cause = std::io::Error::new(std::io::ErrorKind::ConnectionReset, "reset by peer");
             Err(Disconnected(cause).into())

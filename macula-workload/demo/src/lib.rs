@@ -42,6 +42,14 @@ pub struct DemoArgs {
 /// Unless all trees are whole again, every failure that was made was seen, and each score is what the rounds that were
 /// played add up to.
 pub fn run(args: &DemoArgs) -> anyhow::Result<()> {
+    // The story tells each failure, so neither a crash report nor the panic of the game is printed.
+    drop(tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::default()));
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if panic.payload_as_str() != Some(game::INJECTED_PANIC) {
+            report(panic);
+        }
+    }));
     let narrator = Narrator::new(args.json, AnsiStyle::new(args.color));
     runtime()?.block_on(Story::play(narrator, args.seed, args.nodes))
 }

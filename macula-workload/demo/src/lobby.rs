@@ -71,7 +71,7 @@ impl Actor for Player {
                 let turn = usize::try_from(round)?;
                 let scoreboard = state.scoreboards.iter().cycle().nth(turn);
                 let scoreboard = scoreboard.ok_or("no scoreboard is available")?;
-                reply.send(call_remote(scoreboard, &win).await?)?;
+                reply.send(call_remote(scoreboard, &win).await?).ok();
                 Ok(())
             }
             PlayerMsg::InjectedFailure(failure) => fail(failure).await,

@@ -33,6 +33,9 @@ impl AdminEndpointAddress {
     }
 }
 
+/// Keys of the configuration that are set. A reload replaces those of policies.
+pub(crate) type NodeSettingsMap = Arc<Mutex<BTreeMap<String, Setting>>>;
+
 /// Parts of the node that admin requests can query.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeContext {
@@ -50,7 +53,7 @@ pub(crate) struct NodeContext {
     /// The address of the admin endpoint.
     pub(crate) endpoint: AdminEndpointAddress,
     /// The keys of the configuration that are set.
-    pub(crate) settings: BTreeMap<String, Setting>,
+    pub(crate) settings: NodeSettingsMap,
     /// The time at which the node began to start.
     pub(crate) started_at: Instant,
 }

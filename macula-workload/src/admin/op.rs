@@ -43,4 +43,4 @@ pub use raft::{
 };
 pub use rpc::{RpcCall, RpcList, RpcProviders};
 pub use topics::{Publish, Subscribe, Topics};
-pub use tree::{CancelDrain, Drain, RestartActor, StopActor, Tree};
+pub use tree::{ActorPolicy, CancelDrain, Drain, RestartActor, StopActor, Tree};

@@ -49,6 +49,7 @@ operations! {
     single NodeAudit        "audit"             Read    [GET "/audit"] -> node::AuditPage;
 
     single Tree             "tree"              Read    [GET "/tree"] reserve -> tree::TreeRoot;
+    single ActorPolicy      "actor_policy"      Read    [GET "/tree/policy/{*path}"] -> tree::PolicyInEffect;
     single RestartActor     "restart_actor"     Operate [POST "/tree/restart/{*path}"] -> tree::RestartedActor;
     single StopActor        "stop_actor"        Operate [POST "/tree/stop/{*path}"] -> tree::StoppedActor;
     single Drain            "drain"             Operate [POST "/drain"] reserve -> tree::DrainResult;

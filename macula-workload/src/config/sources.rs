@@ -8,7 +8,7 @@ use toml::de::{DeTable, DeValue};
 use super::error::SourceLocation;
 use super::table::{Table, join};
 use super::text::{Text, to_json};
-use crate::setting::Setting;
+use crate::setting::{Setting, quoted};
 
 /// Source locations and values, by the full path of each key.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -61,10 +61,4 @@ impl Sources {
             (None, None) => SourceLocation::WholeFile(format!("[{path}]").into()),
         }
     }
-}
-
-/// Returns a key as TOML: in quotes, if it has other characters than bare keys.
-pub(super) fn quoted(key: &str) -> String {
-    let is_bare = key.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    if is_bare { key.to_owned() } else { format!("{key:?}") }
 }

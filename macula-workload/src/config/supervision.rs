@@ -13,8 +13,7 @@ use serde_json::json;
 
 use super::entry::{ConfigEntry, set};
 use super::error::{Error, Problem};
-use super::sources::quoted;
-use super::table::{Table, duration_schema, join};
+use super::table::{Table, duration_schema};
 
 /// Default of `backoff`, as TOML.
 const BACKOFF: &str = "{ initial = \"0s\", max = \"0s\", jitter = 0.0, reset_after = \"1m\" }";
@@ -50,7 +49,7 @@ macula_core::settings! {
         strategy: Option<Strategy> = None;
         /// Maximum number of restarts of children within `period`: 0 to 10000. With one more, the supervisor
         /// shuts down, and its own supervisor handles that. Restarts that were delayed by a back-off do not
-        /// count.
+        /// count. For a worker: the maximum number of its own restarts, after which it stays down.
         intensity: Option<u32> = None;
         /// Sliding period of `intensity`: at least "1ms".
         period: Option<Duration> = None;
@@ -117,7 +116,7 @@ impl Section {
     }
 }
 
-/// Returns the keys that only supervisors have.
+/// Returns the keys of supervisors. A worker has only `intensity` and `period` of them.
 pub(super) fn supervisor_keys() -> Table<Section> {
     Table::<Section>::new()
         .word("strategy", "one_for_one", STRATEGIES, |section, word| section.strategy = Some(word))
@@ -187,12 +186,6 @@ fn backoff_keys() -> Table<PartialBackoff> {
             set(&mut backoff.reset_after, entry.duration().map(Some))
         })
         .schema(duration_schema(""))
-}
-
-/// Returns the full path of the section of a supervision path in the configuration.
-pub(super) fn section_path(path: &Path) -> String {
-    let name = path.to_string();
-    join("supervision", &quoted(&name))
 }
 
 /// Parses the section of one supervision path.

@@ -13,8 +13,9 @@ use super::error::{Diagnostic, Error, NoChildrenReason, Problem, SourceLocation}
 use super::sections::Config;
 use super::sources::Sources;
 use super::suggest::nearest;
-use super::supervision::{Section, child_keys, section_path, supervisor_keys};
+use super::supervision::{Section, child_keys, supervisor_keys};
 use super::table::join;
+use crate::setting::section_path;
 
 /// Id of the supervisor that has the children of the program.
 const WORKLOAD: &str = "workload";
@@ -39,6 +40,13 @@ impl Config {
     #[doc(hidden)]
     pub fn overrides(&self, root: &ChildSpec) -> Result<Overrides, Error> {
         overrides(&self.supervision, &self.sources, root, None)
+    }
+
+    /// Takes the sections that a reload applies from another configuration.
+    pub(crate) fn keep_reloaded_sections(&mut self, other: &Self) {
+        self.tls.clone_from(&other.tls);
+        self.access.clone_from(&other.access);
+        self.supervision.clone_from(&other.supervision);
     }
 
     /// Returns [`overrides`](Self::overrides), and accepts paths that only other nodes have. The
@@ -124,19 +132,22 @@ fn nearest_declared<'a, 'b>(
     above.max_by_key(|(above, _)| above.as_str().len())
 }
 
+fn is_in_workload(path: &Path) -> bool {
+    path.as_str().split('/').next() == Some(WORKLOAD)
+}
+
 /// Returns `true` if the path is not declared, and the program can start a child there.
 fn starts_at_run_time(path: &Path, declared: &DeclaredChildren<'_>) -> bool {
     nearest_declared(path, declared).is_some_and(|(above, child)| {
         above != path
-            && above.as_str().split('/').next() == Some(WORKLOAD)
+            && is_in_workload(above)
             && child.spec.supervisor().is_some_and(|(_, is_dynamic)| is_dynamic)
     })
 }
 
 /// Returns `true` if the path is a pattern below the workload that fits a declared child.
 fn fits_declared_workload(pattern: &Path, declared: &DeclaredChildren<'_>) -> bool {
-    pattern.as_str().split('/').next() == Some(WORKLOAD)
-        && declared.keys().any(|path| pattern.matches(path))
+    is_in_workload(pattern) && declared.keys().any(|path| pattern.matches(path))
 }
 
 /// Returns the errors for keys that have no meaning for the child at the path.
@@ -144,7 +155,16 @@ fn misplaced(path: &Path, sources: &Sources, child: &DeclaredChild<'_>) -> Vec<D
     let (of_supervisors, of_children) = (supervisor_keys().names(), child_keys().names());
     let is_worker = child.spec.supervisor().is_none();
     let (invalid, valid) = match (is_worker, child.parent.is_none()) {
-        (true, _) => (of_supervisors, of_children),
+        (true, _) => {
+            // A node does not work without its own workers, so none of them is given up.
+            let has_limit = child.spec.has_intensity()
+                || sources.get(&join(&section_path(path), "intensity")).is_some();
+            let is_shared = |key: &&str| {
+                is_in_workload(path) && (*key == "intensity" || *key == "period" && has_limit)
+            };
+            let (shared, invalid): (Vec<_>, _) = of_supervisors.into_iter().partition(is_shared);
+            (invalid, [of_children, shared].concat())
+        }
         (false, true) => (of_children, of_supervisors),
         (false, false) => return Vec::new(),
     };
@@ -194,10 +214,9 @@ fn illegal(
     declared: &DeclaredChildren<'_>,
 ) -> Vec<Diagnostic> {
     let (policy, parent) = (overrides.get(path), child.parent.as_ref());
-    let of_supervisor = child
-        .spec
-        .supervisor()
-        .and_then(|(flags, dynamic)| policy.apply_flags(flags).check(dynamic).err());
+    // A worker has an intensity and a period too.
+    let (flags, dynamic) = child.spec.supervisor().unwrap_or_default();
+    let of_supervisor = policy.apply_flags(flags).check(dynamic).err();
     let of_child = parent.and_then(|parent| {
         let auto_shutdown = auto_shutdown(parent, &overrides.get(parent), declared);
         overrides.apply(path, *child.spec.policy()).check(auto_shutdown).err()

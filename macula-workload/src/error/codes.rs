@@ -31,6 +31,7 @@ macula_core::error_codes! {
     node::CancelDrainError + may_have_run { _ => Conflict }
     node::Error {
         Self::Identity(error) => error.code(),
+        Self::Policies(error) => error.code(),
         Self::Config(_) | Self::InvalidId(_) | Self::Workloads(_) | Self::VoterFiles(_) | Self::EntityStore(_) => Invalid,
         _ => Failed,
     }

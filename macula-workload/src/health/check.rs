@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::supervision::{ChildState, Observer, TreeNode};
+use macula_core::supervision::{ChildKind, ChildState, ExitReason, Observer, TreeNode};
 use macula_infra::mesh::Mesh;
 use macula_platform::consensus::{Consensus, VoterHandles, VoterProblem};
 use macula_platform::entity::EntityRuntime;
@@ -76,7 +76,7 @@ impl HealthCheck {
         for tier in &tree.children {
             match REQUIRED_TIERS.contains(&tier.path.name()) {
                 true => add_stopped_actors(tier, is_draining, &mut findings),
-                false => findings.extend(failing_workload(tier)),
+                false => findings.extend(workload_findings(tier)),
             }
         }
         if !*self.mesh.membership().is_known().borrow() {
@@ -158,14 +158,36 @@ fn add_stopped_actors(node: &TreeNode, is_draining: bool, findings: &mut Vec<Nod
     }
 }
 
-/// Returns a finding for the first actor at or below a node of the tree that waits for its restart.
-fn failing_workload(node: &TreeNode) -> Option<NodeFinding> {
-    match node.state {
-        ChildState::Restarting => {
-            Some(NodeFinding::new(FindingKind::WorkloadFailing, state_of(node)))
-        }
-        _ => node.children.iter().find_map(failing_workload),
-    }
+/// Returns a finding for the first actor of each kind that needs an operator, at or below a node of the tree.
+fn workload_findings(tier: &TreeNode) -> impl Iterator<Item = NodeFinding> {
+    let failing = first(tier, |node| node.state == ChildState::Restarting)
+        .map(|node| NodeFinding::new(FindingKind::WorkloadFailing, state_of(node)));
+    let given_up = first(tier, |node| {
+        (node.kind, node.state) == (ChildKind::Worker, ChildState::Down)
+            && matches!(node.last_exit, Some(ExitReason::Meltdown { .. }))
+    });
+    let given_up =
+        given_up.map(|node| NodeFinding::new(FindingKind::WorkloadGivenUp, state_of(node)));
+    // A supervisor that is starting waits for one of its children.
+    let starting =
+        first(tier, |node| is_slow_start(node) && !node.children.iter().any(is_slow_start));
+    let starting = starting.map(|node| {
+        let reason =
+            format!("{} has been starting for {} s", node.path, node.up_ms.unwrap_or(0) / 1_000);
+        NodeFinding::new(FindingKind::WorkloadStarting, reason)
+    });
+    [failing, given_up, starting].into_iter().flatten()
+}
+
+fn is_slow_start(node: &TreeNode) -> bool {
+    node.state == ChildState::Starting && node.up_ms.is_some()
+}
+
+/// Returns the first actor at or below a node of the tree for which a condition holds.
+fn first(node: &TreeNode, holds: fn(&TreeNode) -> bool) -> Option<&TreeNode> {
+    holds(node)
+        .then_some(node)
+        .or_else(|| node.children.iter().find_map(|child| first(child, holds)))
 }
 
 fn state_of(node: &TreeNode) -> String {

@@ -139,6 +139,12 @@ kinds! {
         MessagesDropped = "messages_dropped", "pubsub", "speed up the subscribers, or give them longer queues; /api/v1/topics names the topics";
         /// An actor of the program fails again and again.
         WorkloadFailing = "workload_failing", "workload", "`macula events --failures` shows the cause";
+        /// An actor of the program has exceeded its own restart intensity, and stays down.
+        WorkloadGivenUp = "workload_given_up", "workload",
+            "`macula events --failures` shows the cause, and `macula restart PATH` starts the actor again";
+        /// The start of an actor of the program has not ended after ten seconds.
+        WorkloadStarting = "workload_starting", "workload",
+            "find out what its `pre_start` waits for; `liveness` in its policy limits the time of a start";
         /// An entity of this node has crashed, cannot be decoded, or repeats a message or a reminder.
         EntityFailing = "entity_failing", "entities", "`macula entity list` names all of them; deploy a version that handles them";
         /// The node hosts entities, and cannot use their store.

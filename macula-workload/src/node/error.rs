@@ -22,6 +22,9 @@ pub enum Error {
     /// The tree did not start.
     #[error("the node did not start: {}", StartFailureCause(.0))]
     Start(StartError),
+    /// The policies of a reload do not fit the running children.
+    #[error(transparent)]
+    Policies(AdminError),
     /// The platform tier cannot be built as it is configured. Nothing was started.
     #[error("platform: {0}")]
     Platform(#[from] macula_platform::tier::Error),

@@ -14,7 +14,7 @@ use macula_platform::tier::Platform;
 use tokio::task::JoinSet;
 
 use super::error::Error;
-use super::reload::{CertificateFiles, ConfigReader, Reloader};
+use super::reload::{CertificateFiles, ConfigReader, ReloadedTree, Reloader};
 use super::signals::Hangups;
 use crate::admin::{self, AdminEndpointAddress, AdminLimits, NodeContext, http};
 use crate::config::{Config, DataPath};
@@ -93,7 +93,7 @@ impl AdminInterfaces {
             limits: self.limits.clone(),
             events: EventLog::default(),
             endpoint: self.address.clone(),
-            settings: config.settings().clone(),
+            settings: Arc::new(config.settings().clone().into()),
             started_at,
         };
         self.context.get_or_init(|| context).clone()
@@ -105,10 +105,12 @@ impl AdminInterfaces {
         config: &Arc<Config>,
         reader: Option<ConfigReader>,
         files: CertificateFiles,
+        tree: ReloadedTree,
     ) -> Reloader {
         Reloader {
             mesh: mesh.clone(),
             started_with: Arc::clone(config),
+            tree,
             reader,
             endpoint: self.certificate.clone(),
             files: files.into(),

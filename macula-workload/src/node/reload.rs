@@ -1,4 +1,4 @@
-//! Reload of certificates and access rules: on request, and when a certificate file has changed.
+//! Reload of certificates, access rules and restart policies: on request, and when a certificate file has changed.
 
 use std::fmt::{Debug, Display};
 use std::path::PathBuf;
@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::os::FileVersion;
+use macula_core::supervision::{ChildSpec, Observer};
 use macula_infra::mesh::Mesh;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::error::Error;
 use super::signals::Hangups;
+use crate::admin::NodeSettingsMap;
 use crate::admin::http::EndpointCertificate;
 use crate::config::{self, Config, Tls};
 use crate::health::{self, FindingKind, NodeFinding, ReportedFindings};
@@ -24,6 +26,9 @@ const RELOAD: &str = "reload";
 
 /// Subject of a reload, in messages.
 const RELOADED: &str = "identity and access rules";
+
+/// Subject of the second step of a reload, which leaves the first step in effect if it fails.
+const POLICIES: &str = "restart policies";
 
 /// Function that reads the configuration again.
 #[derive(derive_more::Debug)]
@@ -124,12 +129,40 @@ fn identity_files(tls: Option<&Tls>) -> WatchedFiles {
     WatchedFiles::new("the node's identity", tls.map(Tls::files).unwrap_or_default())
 }
 
+/// Supervision tree whose policies a reload replaces.
+#[derive(Debug)]
+pub(super) struct ReloadedTree {
+    pub(super) declared: ChildSpec,
+    pub(super) of_any_node: fn() -> Result<ChildSpec, Error>,
+    pub(super) running: Observer,
+    pub(super) settings: NodeSettingsMap,
+}
+
+impl ReloadedTree {
+    fn apply(&self, config: &Config) -> Result<(), Error> {
+        let (overrides, awaited) = config.overrides_here(&self.declared, self.of_any_node)??;
+        self.running.set_overrides(overrides).map_err(Error::Policies)?;
+        for path in awaited.iter().filter(|path| !self.running.lists(path)) {
+            tracing::warn!(
+                %path,
+                "a policy in [supervision] has no effect yet: no child has its path. `macula tree` shows the paths of all children"
+            );
+        }
+        let is_policy = |key: &str| key.starts_with("supervision.");
+        let mut settings = self.settings.lock();
+        settings.retain(|key, _| !is_policy(key));
+        settings.extend(config.settings().clone().into_iter().filter(|(key, _)| is_policy(key)));
+        Ok(())
+    }
+}
+
 /// Loader of all that a running node can replace. Its methods wait for the disk.
 #[derive(Debug)]
 pub(super) struct Reloader {
     pub(super) mesh: Mesh,
     /// Configuration with which the node has started.
     pub(super) started_with: Arc<Config>,
+    pub(super) tree: ReloadedTree,
     pub(super) reader: Option<ConfigReader>,
     pub(super) endpoint: Option<EndpointCertificate>,
     pub(super) files: Mutex<CertificateFiles>,
@@ -137,8 +170,13 @@ pub(super) struct Reloader {
 }
 
 impl Reloader {
-    /// Loads all certificates, and the access rules of `config` or else of the node's reader.
+    /// Loads all certificates, and the access rules and policies of `config` or else of the node's reader.
     pub(super) fn reload(&self, config: Option<Config>) -> Result<(), Error> {
+        self.reload_in_steps(config).map_err(|(_subject, error)| error)
+    }
+
+    /// Reloads, and names the subject of an error.
+    fn reload_in_steps(&self, config: Option<Config>) -> Result<(), (&'static str, Error)> {
         let mut files = self.files.lock();
         // A failure here must not delay a revocation, so the two are independent.
         if let Some(endpoint) = &self.endpoint {
@@ -146,27 +184,32 @@ impl Reloader {
         }
         let config = config.map(Ok).or_else(|| self.reader.as_ref().map(|read| read.0()));
         let config = config.transpose().map_err(Error::from);
-        let done = config.and_then(|config| self.apply(&mut files, config));
-        let finding = done.as_ref().err().map(|error| failure(RELOADED, error));
+        let config =
+            config.and_then(|config| self.apply(&mut files, config.as_ref()).map(|()| config));
+        let done = config.map_err(|error| (RELOADED, error)).and_then(|config| {
+            config
+                .map_or(Ok(()), |config| self.tree.apply(&config))
+                .map_err(|error| (POLICIES, error))
+        });
+        let finding = done.as_ref().err().map(|(subject, error)| failure(subject, error));
         self.reported.set(RELOAD, finding);
         self.report(&files);
         done
     }
 
-    fn apply(&self, files: &mut CertificateFiles, config: Option<Config>) -> Result<(), Error> {
+    fn apply(&self, files: &mut CertificateFiles, config: Option<&Config>) -> Result<(), Error> {
         if let Some(current) = &mut files.tls {
-            let tls = config.as_ref().map_or(&*current, |config| &config.tls).clone();
+            let tls = config.map_or(&*current, |config| &config.tls).clone();
             let loaded = identity_files(Some(&tls));
             tls.reload(self.mesh.credentials())?;
             (*current, files.identity) = (tls, loaded);
         }
-        let Some(mut config) = config else { return Ok(()) };
+        let Some(mut config) = config.cloned() else { return Ok(()) };
         self.mesh.access().replace(std::mem::take(&mut config.access));
-        config.tls.clone_from(&self.started_with.tls);
-        config.access.clone_from(&self.started_with.access);
+        config.keep_reloaded_sections(&self.started_with);
         if !config.same_values(&self.started_with) {
             tracing::warn!(
-                "ignored configuration changes outside of [tls] and [access]: restart the node to apply them"
+                "ignored configuration changes outside of [tls], [access] and [supervision]: restart the node to apply them"
             );
         }
         Ok(())
@@ -207,18 +250,19 @@ impl Reloader {
         loop {
             hangups.next().await;
             let reloader = Arc::clone(&self);
-            let error = match spawn_blocking(move || reloader.reload(None)).await {
-                Ok(Ok(())) => {
-                    tracing::info!("reloaded {RELOADED}");
-                    continue;
-                }
-                Ok(Err(error)) => error.to_string(),
-                Err(panic) => {
-                    self.reported.set(RELOAD, Some(failure(RELOADED, &panic)));
-                    panic.to_string()
-                }
-            };
-            tracing::error!(%error, "failed to reload {RELOADED}; the previous ones stay in use");
+            let (subject, error) =
+                match spawn_blocking(move || reloader.reload_in_steps(None)).await {
+                    Ok(Ok(())) => {
+                        tracing::info!("reloaded {RELOADED}, and {POLICIES}");
+                        continue;
+                    }
+                    Ok(Err((subject, error))) => (subject, error.to_string()),
+                    Err(panic) => {
+                        self.reported.set(RELOAD, Some(failure(RELOADED, &panic)));
+                        (RELOADED, panic.to_string())
+                    }
+                };
+            tracing::error!(%error, "failed to reload {subject}; the previous ones stay in use");
         }
     }
 }

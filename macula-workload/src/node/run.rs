@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::supervision::ExitReason;
+use macula_core::supervision::{ExitReason, StopWatchdog};
 use tokio::task::{JoinError, JoinSet};
 
 use super::reload::ConfigReader;
@@ -26,7 +26,7 @@ const START_GRACE: Duration = Duration::from_secs(1);
 
 impl Builder {
     /// Sets the configuration of a folder, as [`Config::open`] reads it. [`Node::reload`] reads the
-    /// access rules again from there.
+    /// access rules and restart policies again from there.
     ///
     /// ```no_run
     /// # async fn example() -> macula_workload::Result<()> {
@@ -76,6 +76,7 @@ impl Builder {
     pub(super) fn boxed_start(self) -> BoxFuture<'static, Result<Node, Error>> {
         // Boxed, so that programs do not compile it again.
         let grace = self.handles_signals.then_some(self.config.node.drain);
+        signals::allow_for_stop(self.config.node.drain.saturating_add(self.config.node.shutdown));
         let start = Box::pin(self.start_on_runtime());
         match grace {
             Some(grace) => Box::pin(start_with_signals(start, grace)),
@@ -215,36 +216,41 @@ impl Node {
     }
 
     /// Reads the identity of the node, its trust in peers and the certificate of its admin endpoint again from their
-    /// files. The node of a [folder](Builder::folder) also reads its access rules again.
+    /// files. The node of a [folder](Builder::folder) also reads its access rules and restart policies again.
+    /// Running children continue under their new policies.
     ///
     /// A node also loads changed certificate files by itself, within three seconds.
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] or [`Error::Identity`]; identity and access rules are unchanged. A certificate of the admin
+    /// [`Error::Config`] or [`Error::Identity`] if a file is invalid; identity, access rules and policies are unchanged.
+    /// [`Error::Config`] or [`Error::Policies`] if the policies do not fit the tree; only they are unchanged. A certificate of the admin
     /// endpoint that cannot be loaded is logged, and is a [finding](Self::health).
     pub fn reload(&self) -> Result<(), Error> {
         self.0.reloader.reload(None)
     }
 
-    /// Applies the sections `tls` and `access` of a configuration that was read again. Other changes are
+    /// Applies the sections `tls`, `access` and `supervision` of a configuration that was read again. Other changes are
     /// logged, because they need a restart.
     ///
     /// # Errors
     ///
-    /// [`Error::Identity`]; nothing changed.
+    /// As [`reload`](Self::reload).
     pub fn reload_from(&self, read: Config) -> Result<(), Error> {
         self.0.reloader.reload(Some(read))
     }
 
     /// Runs the node until SIGINT or SIGTERM, and then stops it without errors for callers: the node
     /// [drains](Self::drain) for at most `node.drain`, or a second after SIGINT. SIGHUP
-    /// [reloads](Self::reload) identity and access rules. Meanwhile the node logs the members that join and
+    /// [reloads](Self::reload) identity, access rules and policies. Meanwhile the node logs the members that join and
     /// leave.
     ///
     /// Under systemd, the node reports its [health](Self::health) and its stop, and feeds the watchdog.
     ///
     /// The future also completes when another task stops the node.
+    ///
+    /// If any supervised code still blocks a thread when `node.drain` and `node.shutdown` have passed, the process exits with
+    /// code 1.
     ///
     /// # Errors
     ///
@@ -282,6 +288,7 @@ impl Node {
             biased;
             signal = signals.first() => signal,
             reason = self.wait() => {
+                let _watchdog = StopWatchdog::start(self.0.config.node.shutdown);
                 if reason != ExitReason::Shutdown {
                     return Err(RunError::Ended(reason));
                 }

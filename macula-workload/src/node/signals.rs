@@ -10,6 +10,7 @@ use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::supervision::StopWatchdog;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -71,6 +72,16 @@ struct SignalState {
     grace: Option<Duration>,
     /// True once that time has passed.
     is_overdue: bool,
+    /// Longest time that a node of the process may take to drain and stop.
+    stop_limit: Duration,
+}
+
+impl SignalState {
+    /// Returns the time after a stop signal by which all nodes have stopped.
+    fn time_to_exit(&self) -> Duration {
+        let grace = self.grace.filter(|_| self.handlers == 0).unwrap_or_default();
+        self.stop_limit.saturating_add(grace)
+    }
 }
 
 /// Waits until `get` returns a value for the state.
@@ -112,6 +123,11 @@ pub(super) fn listen(grace: Option<Duration>) -> io::Result<()> {
     result.recv().map_err(io::Error::other)??;
     *is_listening = true;
     Ok(())
+}
+
+/// Notes the time that a node may take to drain and stop. After the longest such time, blocked code ends the process.
+pub(super) fn allow_for_stop(limit: Duration) {
+    STATE.send_modify(|state| state.stop_limit = state.stop_limit.max(limit));
 }
 
 /// Waits for a stop signal, and leaves it pending.
@@ -218,6 +234,8 @@ impl SignalReceivers {
     async fn run(mut self) -> std::convert::Infallible {
         let code = loop {
             let first = self.next_stop().await;
+            let limit = STATE.borrow().time_to_exit();
+            let _watchdog = StopWatchdog::start(limit);
             STATE.send_modify(|state| state.first = Some(first));
             tokio::select! {
                 biased;

@@ -31,8 +31,7 @@ impl Node {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> macula_workload::Result<()> {
     /// let node = Node::start().await?;
-    /// let shared = node.clone();
-    /// node.spawn_task("measure", move || measure(shared.clone())).await?;
+    /// node.spawn_task("measure", with_state(&node, measure)).await?;
     /// # node.shutdown().await?;
     /// # Ok(())
     /// # }
@@ -77,8 +76,7 @@ impl Node {
     /// }
     ///
     /// # async fn example(node: Node) -> macula_workload::Result<()> {
-    /// let shared = node.clone();
-    /// node.spawn_singleton_task("counter", move |lead| count(shared.clone(), lead)).await?;
+    /// node.spawn_singleton_task("counter", with_state(&node, count)).await?;
     /// # Ok(())
     /// # }
     /// ```

@@ -74,7 +74,7 @@ pub(super) fn is_failure(event: &Value) -> bool {
     let reason = lifecycle.pointer("/reason/kind").and_then(Value::as_str).unwrap_or_default();
     match string(lifecycle, "change") {
         "exited" | "stopped" => !["normal", "shutdown", "shutdown_with"].contains(&reason),
-        change => ["start_failed", "hung", "stuck", "meltdown"].contains(&change),
+        change => ["start_failed", "hung", "stuck", "meltdown", "given_up"].contains(&change),
     }
 }
 

@@ -77,7 +77,7 @@ pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
         let dependency = format!("depends on Macula at {source}");
         let details = [
             ("Cargo.toml", dependency.as_str()),
-            ("src/lib.rs", "the program: a pool of supervised workers, and a procedure"),
+            ("src/lib.rs", "the program: supervised workers, an actor, and two procedures"),
             ("src/main.rs", "runs the program on a node"),
             ("tests/mesh.rs", "tests the program on two nodes in one process"),
             (NODE, "a node to run it on, the first one of a new realm"),

@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use macula_core::escape;
-use macula_workload::admin::op;
+use macula_workload::ErrorCode;
 use macula_workload::admin::op::node::{FeatureStatus, FindingFields, NodeStatus};
-use macula_workload::admin::op::tree::{CancelledDrain, DrainResult};
+use macula_workload::admin::op::tree::{CancelledDrain, DrainResult, PolicyInEffect};
+use macula_workload::admin::{AdminRequest, op};
 use macula_workload::path::{InvalidId, Path};
 use macula_workload::supervision::TreeNode;
 
 use super::client::{
-    Response, TargetArgs, ensure, exchange, millis, not_found, print_response, query, send,
-    send_optional,
+    Response, TargetArgs, ensure, exchange, legacy, millis, not_found, print_response, query,
+    request_failure, send, send_optional, socket,
 };
 use super::force::ForceArgs;
 use super::report::{count, details, node_name, report, span};
@@ -25,7 +26,7 @@ use crate::output::{clear, is_terminal};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct TreeArgs {
-    /// Path of the actor to show, with those below it [default: root].
+    /// Path of the actor to show, with its policy and the actors below it [default: root].
     #[arg(value_name = "PATH", value_parser = actor_path)]
     path: Option<Path>,
     /// Show all children of large supervisors, and not only the first and the failing ones.
@@ -143,18 +144,43 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
         let path = args.path.clone().unwrap_or_default();
         let missing = format!("no actor has the path {path}: `macula tree` lists the paths");
         let tree = root.find(&path).ok_or_else(|| not_found(&args.target, missing))?;
+        let policy =
+            args.path.as_ref().map(|path| policy(&args.target, path)).transpose()?.flatten();
         if args.target.json {
-            print_json(&serde_json::json!(tree))?;
+            let mut json = serde_json::json!(tree);
+            if let (Some(fields), Some(policy)) = (json.as_object_mut(), policy) {
+                fields.insert("policy".to_owned(), serde_json::json!(policy.policy));
+            }
+            print_json(&json)?;
         } else {
             if args.watch && is_terminal() {
                 clear()?;
             }
             print_styled(&style.tree(tree, args.all))?;
+            if let Some(policy) = policy {
+                let columns = ["key", "value", "source"];
+                policy.print(&args.target, |it| format!("\n{}", it.table("policy", &columns)))?;
+            }
         }
         if !args.watch {
             return Ok(());
         }
         std::thread::sleep(args.interval);
+    }
+}
+
+/// Returns the policy in effect for an actor, unless the actor has just ended or the node runs an earlier release.
+fn policy(
+    target: &TargetArgs,
+    path: &Path,
+) -> Result<Option<Response<PolicyInEffect>>, CommandFailure> {
+    let request = AdminRequest::from(op::ActorPolicy { path: path.to_string() });
+    match request.send(&socket(target)?).map_err(legacy::explain) {
+        Ok(response) => Response::new(response).map(Some),
+        Err(error) if matches!(error.code(), ErrorCode::NotFound | ErrorCode::Unsupported) => {
+            Ok(None)
+        }
+        Err(error) => Err(request_failure(target, error)),
     }
 }
 

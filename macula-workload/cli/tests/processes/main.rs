@@ -52,6 +52,7 @@ mod restore;
 mod seed_names;
 mod service;
 mod soak;
+mod supervision;
 mod tokens;
 mod topics;
 mod upgrade;

@@ -166,7 +166,7 @@ pub struct NodeSettings {
 
 impl Handler for Config {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        Ok(NodeSettings { settings: call.node.settings.clone() })
+        Ok(NodeSettings { settings: call.node.settings.lock().clone() })
     }
 }
 

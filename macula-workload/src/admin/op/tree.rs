@@ -7,7 +7,9 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::error_code::ErrorCode;
 use macula_core::path::{ChildId, Path};
-use macula_core::supervision::{AdminError, ChildState, SupervisorHandle, TreeNode};
+use macula_core::supervision::{
+    AdminError, ChildState, PolicySource, PolicyValue, SupervisorHandle, TreeNode,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +19,7 @@ use crate::admin::dispatch::AdminCall;
 use crate::admin::failure::RequestFailure;
 use crate::admin::operation::Handler;
 use crate::drain::OpenWork;
+use crate::setting::section_path;
 
 /// Time limit for a restarted actor to run again.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,6 +71,57 @@ impl Handler for Tree {
         let tree = call.node.health.snapshot().await;
         tree.map(TreeRoot)
             .ok_or_else(|| RequestFailure::unavailable("the node is starting or stopping"))
+    }
+}
+
+/// The restart policy in effect for an actor, with the source of each value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ActorPolicy {
+    /// The actor's path in the tree.
+    pub path: String,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct PolicyInEffect {
+    pub policy: Vec<PolicyFields>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct PolicyFields {
+    /// Key of `[supervision]`. Values of the actor's supervisor begin with `supervisor.`.
+    pub key: String,
+    pub value: String,
+    /// `default`, `code`, or the section of the configuration with its location.
+    pub source: String,
+}
+
+impl Handler for ActorPolicy {
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let path = parse(&self.path)?;
+        let values = call.node.tree.get().and_then(|tree| tree.policy(&path)).ok_or_else(|| {
+            RequestFailure::new(
+                ErrorCode::NotFound,
+                format!("no actor has the path {}: {HINT}", self.path),
+            )
+        })?;
+        let settings = call.node.settings.lock();
+        let fields = |PolicyValue { key, value, source, .. }| {
+            let source = match source {
+                PolicySource::Default => "default".to_owned(),
+                PolicySource::Override(path) => {
+                    let (section, own_key) =
+                        (section_path(&path), key.trim_start_matches("supervisor."));
+                    let setting = settings.get(&format!("{section}.{own_key}"));
+                    let location =
+                        setting.map(|it| format!(" in {}", it.source)).unwrap_or_default();
+                    format!("[{section}]{location}")
+                }
+                _ => "code".to_owned(),
+            };
+            PolicyFields { key, value, source }
+        };
+        Ok(PolicyInEffect { policy: values.into_iter().map(fields).collect() })
     }
 }
 
@@ -140,11 +194,12 @@ fn with_hint(error: AdminError) -> RequestFailure {
     }
 }
 
+fn parse(text: &str) -> Result<Path, RequestFailure> {
+    Path::parse(text).map_err(|error| RequestFailure::invalid(format!("{text:?}: {error}")))
+}
+
 /// Returns the supervisor of an actor, and the actor's id.
 fn child(node: &NodeContext, text: &str) -> Result<(SupervisorHandle, ChildId), RequestFailure> {
-    let parse = |text| {
-        Path::parse(text).map_err(|error| RequestFailure::invalid(format!("{text:?}: {error}")))
-    };
     let path = parse(text)?;
     let (parent, id) = text.rsplit_once('/').unwrap_or(("", text));
     let id = ChildId::new(id).ok().filter(|_| path != Path::root());

@@ -55,6 +55,10 @@ const FILES: &[(&str, &str)] = &[
     ("path_below_worker", "[supervision.'workload/matchmaker/queue']\n"),
     ("path_below_dynamic", "[supervision.'platform/replicator/peers/7']\nrestart = 'temporary'\n"),
     ("path_below_empty", "[supervision.'platform/consensus/raft']\n"),
+    (
+        "intensity_without_effect",
+        "[supervision.'platform/replicator/crdt']\nintensity = 1\n[supervision.'workload/matchmaker']\nperiod = '1m'\n",
+    ),
     ("flags_of_a_worker", "[supervision.'workload/matchmaker']\nstrategy = 'one_for_all'\n"),
     ("policy_of_the_root", "[supervision.root]\nrestart = 'temporary'\nshutdown = '1s'\n"),
     ("significant_permanent", "[supervision.'workload/matchmaker']\nsignificant = true\n"),
@@ -142,7 +146,7 @@ const FILES: &[(&str, &str)] = &[
     (
         "many_of_the_tree",
         "[supervision.'workload/nobody']\n[supervision.root]\nrestart = 'permanent'\n\
-         [supervision.'workload/matchmaker']\nintensity = 5\n",
+         [supervision.'workload/matchmaker']\nstrategy = 'one_for_all'\n",
     ),
 ];
 

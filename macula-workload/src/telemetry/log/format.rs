@@ -8,7 +8,7 @@ use std::fmt::{Debug, Write as _};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::escape;
 use macula_core::path::Path;
-use macula_core::supervision::path_of;
+use macula_core::supervision::{current_path, path_of};
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -102,7 +102,8 @@ where
             spans.push((span.name(), fields));
         }
     }
-    (path, spans)
+    // A handler runs in the span of the sender if ractor propagates spans.
+    (current_path().or(path), spans)
 }
 
 /// Parses the number in the fields of an actor's span: ractor writes the id of the 17th as `0.17`.
@@ -181,7 +182,9 @@ mod tests {
     use std::sync::Arc;
 
     use macula_core::escape::is_hidden;
+    use macula_core::supervision::{Handle, Supervisor, TreeOptions, Worker};
     use parking_lot::Mutex;
+    use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
     use serde_json::Value;
     use tracing_subscriber::layer::SubscriberExt as _;
 
@@ -197,6 +200,38 @@ mod tests {
         }
 
         fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    /// Actor that passes each request on, or logs and answers it.
+    struct Relay(Option<Handle<RpcReplyPort<()>>>);
+
+    impl Actor for Relay {
+        type Msg = RpcReplyPort<()>;
+        type State = ();
+        type Arguments = ();
+
+        async fn pre_start(
+            &self,
+            _: ActorRef<Self::Msg>,
+            (): (),
+        ) -> Result<(), ActorProcessingErr> {
+            Ok(())
+        }
+
+        async fn handle(
+            &self,
+            _: ActorRef<Self::Msg>,
+            reply: Self::Msg,
+            (): &mut (),
+        ) -> Result<(), ActorProcessingErr> {
+            if let Some(next) = &self.0 {
+                next.cast(reply).unwrap();
+            } else {
+                tracing::info!("handled");
+                reply.send(()).unwrap();
+            }
             Ok(())
         }
     }
@@ -249,6 +284,25 @@ mod tests {
         let line = log_of(Format::Json, || tracing::info!(skew = -3, share = 0.5, leads = true));
         let line: Value = serde_json::from_str(&line).unwrap();
         assert_eq!(line["fields"], serde_json::json!({ "skew": -3, "share": 0.5, "leads": true }));
+    }
+
+    #[test]
+    fn log_line_names_actor_that_runs_and_not_sender_of_message() {
+        let log = log_of(Format::Text { is_colored: false }, || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+            runtime.unwrap().block_on(async {
+                let relay = |id, next: Option<Handle<_>>| {
+                    Worker::new(id, move || (Relay(next.clone()), ())).unwrap().split()
+                };
+                let (receiver, handle) = relay("receiver", None);
+                let (sender, handle) = relay("sender", Some(handle));
+                let root = Supervisor::new("top").unwrap().child(receiver).child(sender);
+                let root = root.start(TreeOptions::default()).await.unwrap();
+                handle.call(|reply| reply).await.unwrap();
+                root.stop().await;
+            });
+        });
+        crate::tests::assert_contains(&log, "receiver: handled\n");
     }
 
     #[test]

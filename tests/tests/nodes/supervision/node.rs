@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use macula_core::supervision::proto::LifecycleChange;
-use macula_core::supervision::{Availability, Backoff, Restart, TreeEventKind};
+use macula_core::supervision::{Availability, Backoff, Restart, Supervisor, TreeEventKind};
 use macula_tests::nodes::trees::ms;
 use macula_workload::Node;
+use macula_workload::health::FindingKind;
 
 use crate::supervision::probe::{Log, ProbeMessage, Script, Step, await_event, scripted, worker};
 
@@ -67,5 +68,45 @@ async fn worker_id_is_free_when_exit_is_reported() {
             job.wait_exit(1).await;
         }
     }
+    node.shutdown().await.unwrap();
+}
+
+/// Waits until the node has a finding of a kind, and returns its reason.
+async fn finding(node: &Node, kind: FindingKind) -> String {
+    let found = async {
+        loop {
+            let health = node.health().await;
+            if let Some(finding) = health.findings().iter().find(|finding| finding.kind == kind) {
+                return finding.reason.clone();
+            }
+            tokio::time::sleep(ms(100)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, found).await.unwrap()
+}
+
+#[tokio::test]
+async fn worker_that_is_given_up_is_finding_until_its_restart() {
+    let (node, log) = (Node::start().await.unwrap(), Log::default());
+    let limited = node.spawn(worker("limited", &log).intensity(0, TIMEOUT)).await.unwrap();
+    limited.cast(ProbeMessage::Do(Step::Panic)).unwrap();
+    let reason = finding(&node, FindingKind::WorkloadGivenUp).await;
+    assert!(reason.starts_with("workload/limited is down"), "{reason}");
+    node.workload().restart_running("limited").await.unwrap();
+    let health = node.health().await;
+    assert!(health.findings().iter().all(|it| it.kind != FindingKind::WorkloadGivenUp));
+    node.shutdown().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn start_that_does_not_end_is_finding_that_names_innermost_child() {
+    let (node, log) = (Node::start().await.unwrap(), Log::default());
+    let script = Script { pre_start: |_| Step::Sleep(TIMEOUT * 100), ..FAILING };
+    let group = Supervisor::new("group").unwrap().child(scripted("database", &log, script));
+    let reason = tokio::select! {
+        started = node.spawn_supervisor(group) => panic!("the start has ended: {started:?}"),
+        reason = finding(&node, FindingKind::WorkloadStarting) => reason,
+    };
+    assert!(reason.starts_with("workload/group/database has been starting for 1"), "{reason}");
     node.shutdown().await.unwrap();
 }

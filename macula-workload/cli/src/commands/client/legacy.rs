@@ -11,7 +11,7 @@ fn is_unknown_request(error: &Error) -> bool {
 }
 
 /// Replaces the refusal of an unknown request by an error that names the remedy.
-pub(super) fn explain(error: Error) -> Error {
+pub(in crate::commands) fn explain(error: Error) -> Error {
     let message = "the node runs an earlier release, which does not know this command: upgrade the node, or ask another one";
     let unsupported = Error::Failed { code: ErrorCode::Unsupported, message: message.to_owned() };
     if is_unknown_request(&error) { unsupported } else { error }

@@ -59,7 +59,7 @@ function eventText(event) {
 function isBad(event) {
   const { change, reason } = event.what?.life ?? {};
   const isFailure = change === "exited" && !["normal", "shutdown"].includes(reason?.kind);
-  return isFailure || Boolean(event.error || event.what?.report) || ["start_failed", "hung", "meltdown"].includes(change) || event.change === "gone";
+  return isFailure || Boolean(event.error || event.what?.report) || ["start_failed", "hung", "meltdown", "given_up"].includes(change) || event.change === "gone";
 }
 
 function eventRow(event, withPath = true) {

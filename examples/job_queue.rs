@@ -28,26 +28,26 @@ struct Job {
 async fn main() -> Result<()> {
     let folder = std::env::args().nth(1).ok_or_else(|| Error::other("usage: job_queue FOLDER"))?;
     let node = Node::open(folder).await?;
-    let jobs = node.kv().map::<Job>("jobs/");
 
     // The workers of this node. Others see that the node is present.
     let pool = node.spawn_pool(WorkerPool::new("pool", 4, run)?.retries(3)).await?;
-    let (own, queue) = (node.clone(), jobs.clone());
-    node.spawn_task("work", move || work(own.clone(), queue.clone(), pool.clone())).await?;
+    node.spawn_task("work", with_state(&pool, with_state(&node, work))).await?;
     node.spawn_presence("workers").await?;
 
     // The coordinator, on one node only.
-    let (own, queue) = (node.clone(), jobs.clone());
-    let coordinate = move |leadership| coordinate(own.clone(), queue.clone(), leadership);
-    node.spawn_singleton_task("coordinator", coordinate).await?;
+    node.spawn_singleton_task("coordinator", with_state(&node, coordinate)).await?;
 
-    // A job that is submitted again is the same job.
-    let submit = move |(id, text): (String, String)| {
-        let jobs = jobs.clone();
-        async move { jobs.create(&id, &Job { text, node: None, result: None }).await }
-    };
-    node.rpc().serve("jobs.submit", submit).idempotent().await?;
+    node.rpc().serve("jobs.submit", with_state(&node, submit)).idempotent().await?;
     Ok(node.run_until_signal().await?)
+}
+
+fn jobs(node: &Node) -> Map<Job> {
+    node.kv().map("jobs/")
+}
+
+/// Returns whether the job is new. A job that is submitted again is the same job.
+async fn submit(node: Node, (id, text): (String, String)) -> Result<bool> {
+    Ok(jobs(&node).create(&id, &Job { text, node: None, result: None }).await?)
 }
 
 async fn run(text: String) -> String {
@@ -56,24 +56,25 @@ async fn run(text: String) -> String {
 }
 
 /// Runs the jobs that are assigned to this node.
-async fn work(node: Node, jobs: Map<Job>, pool: PoolHandle<String, String>) -> Result<()> {
+async fn work(node: Node, pool: PoolHandle<String, String>) -> Result<()> {
     let is_own = |job: &Job| job.node == Some(node.id()) && job.result.is_none();
-    jobs.for_each_live(is_own, 64, async |mut job| {
-        let result = pool.call(job.text.clone()).await?;
-        job.result = Some(result.clone());
-        // Saved unless the job has changed since, for instance because another node has it now.
-        if job.save().await? {
-            node.pubsub().send(&format!("jobs.done.{}", job.key()), &result).await?;
-        }
-        Ok(())
-    })
-    .await?;
+    jobs(&node)
+        .for_each_live(is_own, 64, async |mut job| {
+            let result = pool.call(job.text.clone()).await?;
+            job.result = Some(result.clone());
+            // Saved unless the job has changed since, for instance because another node has it now.
+            if job.save().await? {
+                node.pubsub().send(&format!("jobs.done.{}", job.key()), &result).await?;
+            }
+            Ok(())
+        })
+        .await?;
     Ok(())
 }
 
 /// Assigns each job to the node with the fewest, and again when that node is gone.
-async fn coordinate(node: Node, jobs: Map<Job>, leadership: Leadership) -> Result<()> {
-    let jobs = jobs.guarded(&leadership);
+async fn coordinate(node: Node, leadership: Leadership) -> Result<()> {
+    let jobs = jobs(&node).guarded(&leadership);
     let (mut live, mut nodes) = (jobs.live().await?, node.presence("workers").await?);
     loop {
         let open = || live.iter().filter(|job| job.result.is_none());

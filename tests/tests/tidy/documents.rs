@@ -28,7 +28,7 @@ const OLD_PHRASES: [&str; 14] = [
 const RELATIVE: [&str; 2] = ["docs/architecture.md", "docs/limits.md"];
 
 /// Returns the documents of the top folder and of `docs`.
-fn documents() -> Vec<PathBuf> {
+pub(crate) fn documents() -> Vec<PathBuf> {
     let folders = [top(), top().join("docs")].map(|folder| std::fs::read_dir(folder).unwrap());
     let paths = folders.into_iter().flatten().map(|entry| entry.unwrap().path());
     let documents: Vec<_> =

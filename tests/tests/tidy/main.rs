@@ -7,6 +7,7 @@ mod documents;
 mod names;
 mod packaging;
 mod platforms;
+mod teaching;
 mod threats;
 
 use macula_tests::sources::{Source, none, sources, top};
@@ -243,9 +244,8 @@ fn manual_names_version_of_ractor() {
     let version = manifest.split_once("\nractor = { version = \"").unwrap().1;
     let version: Vec<&str> = version.split('.').take(2).collect();
     let dependency = format!("ractor = \"{}\"", version.join("."));
-    for page in ["docs/getting-started.md", "docs/supervision.md"] {
-        assert!(read(page).contains(&dependency), "{page} does not name {dependency}");
-    }
+    let page = "docs/supervision.md";
+    assert!(read(page).contains(&dependency), "{page} does not name {dependency}");
 }
 
 #[test]

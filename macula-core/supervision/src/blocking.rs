@@ -11,7 +11,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ractor::ActorId;
 
 use crate::clock::format_duration;
 use crate::path::Path;
@@ -82,12 +81,11 @@ pub async fn named_job<F: Future>(name: Arc<str>, future: F) -> F::Output {
     .await
 }
 
-/// Runs a future as the code of an actor.
+/// Runs a future as the code of the actor with a number in ractor.
 pub(super) fn as_actor<F: Future + Unpin>(
-    actor: ActorId,
+    pid: u64,
     mut future: F,
-) -> impl Future<Output = F::Output> {
-    let pid = actor.pid();
+) -> impl Future<Output = F::Output> + Unpin {
     poll_fn(move |context| {
         let _actor = ActorPoll(ACTIVITY.try_with(|thread| thread.begin(pid)).unwrap_or(NO_ACTOR));
         Pin::new(&mut future).poll(context)
@@ -141,6 +139,7 @@ impl RunningCode {
 struct ActorPoll(u64);
 
 impl Drop for ActorPoll {
+    #[inline]
     fn drop(&mut self) {
         // A thread that ends has no activity any more.
         ACTIVITY.try_with(|thread| thread.actor.store(self.0, Relaxed)).ok();
@@ -207,6 +206,7 @@ impl ThreadActivity {
     }
 
     /// Notes the begin of an actor's poll, and returns the actor that was noted before.
+    #[inline]
     fn begin(&self, actor: u64) -> u64 {
         self.count_poll();
         let outer = self.actor.load(Relaxed);

@@ -136,7 +136,7 @@ fn spawn_for(actor: ActorCell, mut task: ActorTask) -> AbortHandle {
         let ended = tokio::select! {
             biased;
             _ = actor.wait(None) => Ok(()),
-            ended = watched(as_actor(actor.get_id(), work)) => ended,
+            ended = watched(as_actor(actor.get_id().pid(), work)) => ended,
         };
         if let Err(panic) = ended {
             if let Some(guard) = guard {

@@ -10,6 +10,7 @@ mod links;
 
 use std::collections::{BTreeMap, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock, Weak};
 
 use parking_lot::{Mutex, RwLock};
@@ -178,6 +179,8 @@ pub(super) fn records_below(path: &Path) -> Vec<Arc<dyn ChildRecord>> {
 pub(super) struct ExitGuard {
     pub(super) end: Arc<ExitState>,
     cell: OnceLock<ActorCell>,
+    /// Number of the actor in ractor. The cell has it too, but senders of messages write to its cache lines.
+    pid: AtomicU64,
     linked: Mutex<LinkedActors>,
 }
 
@@ -193,7 +196,12 @@ impl ExitGuard {
         let exit =
             Mutex::new(ExitRecord { listener: Some(listener), parent, ..Default::default() });
         let end = ExitState { path, incarnation, record, hook, exit, notified: Notify::new() };
-        Arc::new(Self { end: Arc::new(end), cell: OnceLock::new(), linked: Mutex::default() })
+        Arc::new(Self {
+            end: Arc::new(end),
+            cell: OnceLock::new(),
+            pid: AtomicU64::new(0),
+            linked: Mutex::default(),
+        })
     }
 
     /// Returns the guard of a running actor by its number in ractor.
@@ -224,7 +232,18 @@ impl ExitGuard {
     pub(super) fn watch(self: &Arc<Self>, cell: ActorCell) {
         let actor = RunningActor { end: Arc::clone(&self.end), guard: Arc::downgrade(self) };
         ACTORS.write().insert(cell.get_id().pid(), actor);
+        self.pid.store(cell.get_id().pid(), Ordering::Relaxed);
         drop(self.cell.set(cell));
+    }
+
+    /// Returns the number in ractor of the actor that is watched.
+    #[inline]
+    pub(super) fn pid(&self) -> u64 {
+        self.pid.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn stop_actor(&self) {
+        self.cell.get().inspect(|actor| actor.stop(None));
     }
 
     /// Returns the exit reason of an actor that recorded none, as seen from the drop of its state.

@@ -6,8 +6,10 @@
 //! linked to its supervisor in ractor's tree. Links share one lock in the process, and the exit
 //! guard reports more, after all state is dropped, and more accurately.
 
-use std::pin::pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Poll;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 
@@ -19,7 +21,7 @@ use crate::record::ChildRecord;
 use super::held::is_wake_up;
 use super::record::WorkerRecord;
 use super::sent::SentMessages;
-use super::watch::watched;
+use super::watch::catch_panic;
 
 /// The wrapper. Fields drop in order: the guard last.
 pub(super) struct Supervised<A: Actor> {
@@ -52,39 +54,42 @@ impl<A: Actor> Supervised<A> {
     ///
     /// Callers pass a pinned reference: each call that takes a future by value would reserve memory
     /// for it again, in every idle actor.
-    async fn run<T>(
+    fn run<T>(
         &self,
-        myself: &ActorRef<A::Msg>,
         code: impl Future<Output = Result<T, ActorProcessingErr>> + Unpin,
-    ) -> Result<T, ActorProcessingErr> {
-        let unfinished = Unfinished(&self.guard);
+    ) -> impl Future<Output = Result<T, ActorProcessingErr>> {
+        let (mut code, mut unfinished) =
+            (as_actor(self.guard.pid(), code), Some(Unfinished(&self.guard)));
         self.record.tick_liveness();
-        let result = watched(as_actor(myself.get_id(), code)).await;
-        self.record.tick_liveness();
-        let failure = match result {
-            Ok(Ok(output)) => {
-                std::mem::forget(unfinished);
-                return Ok(output);
-            }
-            Ok(Err(error)) => Ok(error),
-            Err(panic) => Err(panic),
-        };
-        let error = record_failure(&self.guard, failure);
-        self.record.close(self.incarnation);
-        Err(error)
+        poll_fn(move |context| {
+            let failure = match catch_panic(|| Pin::new(&mut code).poll(context)) {
+                Ok(Poll::Pending) => return Poll::Pending,
+                Ok(Poll::Ready(Ok(output))) => {
+                    self.record.tick_liveness();
+                    std::mem::forget(unfinished.take());
+                    return Poll::Ready(Ok(output));
+                }
+                Ok(Poll::Ready(Err(error))) => Ok(error),
+                Err(panic) => Err(panic),
+            };
+            self.record.tick_liveness();
+            let error = record_failure(&self.guard, failure);
+            self.record.close(self.incarnation);
+            Poll::Ready(Err(error))
+        })
     }
 
     /// Runs a handler. The result can end the actor: in good order with a reason, or as failed.
     async fn run_handler(
         &self,
-        myself: &ActorRef<A::Msg>,
         handler: impl Future<Output = Result<(), ActorProcessingErr>> + Unpin,
     ) -> Result<(), ActorProcessingErr> {
-        match self.run(myself, handler).await {
-            Ok(()) => self.record.continue_turn().await,
+        match self.run(handler).await {
+            Ok(()) if self.record.mailbox.takes_back() => self.record.continue_turn().await,
+            Ok(()) => {}
             // An actor that ends itself in good order gets its `post_stop`.
             Err(error) if error.downcast_ref().is_some_and(|end| !ExitReason::is_abnormal(end)) => {
-                myself.stop(None);
+                self.guard.stop_actor();
             }
             Err(error) => return Err(error),
         }
@@ -93,6 +98,7 @@ impl<A: Actor> Supervised<A> {
 }
 
 /// Records an error or a panic as the exit reason. Returns the error that ractor would report for it.
+#[cold]
 fn record_failure(
     guard: &ExitGuard,
     failure: Result<ActorProcessingErr, ExitReason>,
@@ -123,7 +129,7 @@ impl<A: Actor> Actor for Supervised<A> {
     ) -> Result<Self::State, ActorProcessingErr> {
         self.guard.watch(myself.get_cell());
         let start = pin!(self.actor.pre_start(myself.clone(), arguments));
-        let state = self.run(&myself, start).await?;
+        let state = self.run(start).await?;
         self.guard.note_links();
         self.guard.end.mark_started();
         self.record.open(&myself, self.incarnation);
@@ -135,8 +141,8 @@ impl<A: Actor> Actor for Supervised<A> {
         myself: ActorRef<A::Msg>,
         guarded: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        let handler = pin!(self.actor.post_start(myself.clone(), &mut guarded.state));
-        self.run_handler(&myself, handler).await
+        let handler = pin!(self.actor.post_start(myself, &mut guarded.state));
+        self.run_handler(handler).await
     }
 
     async fn handle(
@@ -146,8 +152,8 @@ impl<A: Actor> Actor for Supervised<A> {
         guarded: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         let sequence = self.record.note_taken(&mut guarded.batch, &message);
-        let handler = pin!(self.actor.handle(myself.clone(), message, &mut guarded.state));
-        self.run_handler(&myself, handler).await?;
+        let handler = pin!(self.actor.handle(myself, message, &mut guarded.state));
+        self.run_handler(handler).await?;
         sequence.map(|handled| handled.send(()));
         Ok(())
     }
@@ -163,16 +169,15 @@ impl<A: Actor> Actor for Supervised<A> {
                 self.record.continue_turn().await;
                 return Ok(());
             };
-            let handler = pin!(self.actor.handle(myself.clone(), message, &mut guarded.state));
-            return self.run_handler(&myself, handler).await;
+            let handler = pin!(self.actor.handle(myself, message, &mut guarded.state));
+            return self.run_handler(handler).await;
         }
         if let SupervisionEvent::ActorStarted(child) = &event {
             self.guard.note_started(child);
         }
         self.record.note_direct_message(false);
-        let handler =
-            pin!(self.actor.handle_supervisor_evt(myself.clone(), event, &mut guarded.state));
-        self.run_handler(&myself, handler).await
+        let handler = pin!(self.actor.handle_supervisor_evt(myself, event, &mut guarded.state));
+        self.run_handler(handler).await
     }
 
     async fn post_stop(
@@ -185,8 +190,8 @@ impl<A: Actor> Actor for Supervised<A> {
         if self.guard.end.reason().is_none() {
             self.stop_reasons.await_text(&myself.get_cell(), &self.guard.end);
         }
-        let stop = pin!(self.actor.post_stop(myself.clone(), &mut guarded.state));
-        self.run(&myself, stop).await?;
+        let stop = pin!(self.actor.post_stop(myself, &mut guarded.state));
+        self.run(stop).await?;
         self.guard.note_links();
         Ok(())
     }

@@ -24,6 +24,8 @@ use crate::record::{Availability, ChildRecord, ChildStatus, wait_for};
 use super::held::{HeldQueue, after_poll};
 use super::sent::{CountedSender, SentMessages};
 
+/// Senders write this state for each message, so it shares no cache line with the fields that the actor reads.
+#[repr(align(64))]
 struct WorkerRecordState<M> {
     status: ChildStatus,
     /// Messages that are not in the actor's batch yet.
@@ -333,9 +335,6 @@ impl<M> WorkerRecord<M> {
     where
         M: Send + 'static,
     {
-        if !self.mailbox.takes_back() {
-            return;
-        }
         // Without a budget, the task would not look into the mailbox.
         if !tokio::task::coop::has_budget_remaining() {
             tokio::task::yield_now().await;

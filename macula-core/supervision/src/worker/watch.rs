@@ -19,6 +19,7 @@ thread_local! {
 ///
 /// The previous hook runs for every panic. The process may abort before a supervisor reports the panic, and a filter
 /// may hide that report.
+#[inline]
 fn install_hook() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {

@@ -1,4 +1,4 @@
-//! One actor runs plainly and under a supervisor. The actor, its monitor and its senders must see the same.
+//! Comparison of a plain and a supervised run of one actor. The actor, its monitor and its senders must see the same.
 
 mod subject;
 

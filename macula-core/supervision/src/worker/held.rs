@@ -1,12 +1,12 @@
 //! Messages that wait outside of ractor's mailbox.
 //!
-//! That mailbox never gives a message back. So a worker that stashes messages, or drops the oldest ones, holds them
-//! here. Each one is delivered by a wake-up on the actor's supervision port, so a stop or a kill takes effect between
-//! any two.
+//! ractor's mailbox never gives a message back. So a worker that stashes messages, or drops the oldest ones, holds them
+//! here. Each message is delivered by a wake-up on the actor's supervision port, so a stop or a kill takes effect
+//! between any two.
 //!
-//! That port has priority over ractor's mailbox. So the mailbox gets a *turn* before each batch of held messages. The
-//! turn ends when the actor has found the mailbox empty, has taken an item that a sequence sent during the turn, or has
-//! taken [`TURN_LEN_MAX`] messages.
+//! The supervision port has priority over ractor's mailbox. So the mailbox gets a *turn* before each batch of held
+//! messages. The turn ends when the actor has found the mailbox empty, has taken an item that a sequence sent during the
+//! turn, or has taken [`TURN_LEN_MAX`] messages.
 
 use std::collections::VecDeque;
 use std::pin::pin;

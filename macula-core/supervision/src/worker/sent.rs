@@ -1,6 +1,6 @@
 //! Count of the messages that wait in ractor's mailbox.
 //!
-//! That mailbox has no length, and does not say who sent a message. Messages arrive in the order of their sends, and
+//! ractor's mailbox has no length, and does not say who sent a message. Messages arrive in the order of their sends, and
 //! those that bypass the handle arrive in between. So the next message is the oldest counted one if it has the same
 //! variant. A message of that variant that has bypassed the handle is counted in its place.
 //!

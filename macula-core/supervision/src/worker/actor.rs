@@ -7,11 +7,14 @@
 //! guard reports more, after all state is dropped, and more accurately.
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll, ready};
 
+use futures_util::FutureExt as _;
+use pin_project_lite::pin_project;
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
+use tokio::sync::oneshot;
 
 use crate::blocking::as_actor;
 use crate::exit::{ExitReason, Ignore};
@@ -49,51 +52,86 @@ impl Drop for Unfinished<'_> {
     }
 }
 
-impl<A: Actor> Supervised<A> {
-    /// Runs code of the actor, and records the exit reason if the code fails.
-    ///
-    /// Callers pass a pinned reference: each call that takes a future by value would reserve memory
-    /// for it again, in every idle actor.
-    fn run<T>(
-        &self,
-        code: impl Future<Output = Result<T, ActorProcessingErr>> + Unpin,
-    ) -> impl Future<Output = Result<T, ActorProcessingErr>> {
-        let (mut code, mut unfinished) =
-            (as_actor(self.guard.pid(), code), Some(Unfinished(&self.guard)));
-        self.record.tick_liveness();
-        poll_fn(move |context| {
-            let failure = match catch_panic(|| Pin::new(&mut code).poll(context)) {
-                Ok(Poll::Pending) => return Poll::Pending,
-                Ok(Poll::Ready(Ok(output))) => {
-                    self.record.tick_liveness();
-                    std::mem::forget(unfinished.take());
-                    return Poll::Ready(Ok(output));
-                }
-                Ok(Poll::Ready(Err(error))) => Ok(error),
-                Err(panic) => Err(panic),
-            };
-            self.record.tick_liveness();
-            let error = record_failure(&self.guard, failure);
-            self.record.close(self.incarnation);
-            Poll::Ready(Err(error))
-        })
+pin_project! {
+    /// Code of the actor, whose failure becomes the exit reason.
+    struct ActorCode<'a, A: Actor, F> {
+        #[pin]
+        code: F,
+        wrapper: &'a Supervised<A>,
+        unfinished: Option<Unfinished<'a>>,
     }
+}
 
-    /// Runs a handler. The result can end the actor: in good order with a reason, or as failed.
-    async fn run_handler(
-        &self,
-        handler: impl Future<Output = Result<(), ActorProcessingErr>> + Unpin,
-    ) -> Result<(), ActorProcessingErr> {
-        match self.run(handler).await {
-            Ok(()) if self.record.mailbox.takes_back() => self.record.continue_turn().await,
+impl<A: Actor, F: Future<Output = Result<T, ActorProcessingErr>>, T> Future
+    for ActorCode<'_, A, F>
+{
+    type Output = F::Output;
+
+    #[inline]
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let this = self.project();
+        let Supervised { record, guard, incarnation, .. } = *this.wrapper;
+        let failure = match catch_panic(|| as_actor(guard.pid(), this.code).poll_unpin(context)) {
+            Ok(Poll::Pending) => return Poll::Pending,
+            Ok(Poll::Ready(Ok(output))) => {
+                record.tick_liveness();
+                std::mem::forget(this.unfinished.take());
+                return Poll::Ready(Ok(output));
+            }
+            Ok(Poll::Ready(Err(error))) => Ok(error),
+            Err(panic) => Err(panic),
+        };
+        record.tick_liveness();
+        let error = record_failure(guard, failure);
+        record.close(*incarnation);
+        Poll::Ready(Err(error))
+    }
+}
+
+pin_project! {
+    /// Handler of the actor. Its result can end the actor: in good order with a reason, or as failed.
+    ///
+    /// ractor moves this future several times for each message. An async function would be three times as large.
+    struct ActorHandler<'a, A: Actor, F> {
+        #[pin]
+        code: ActorCode<'a, A, F>,
+        // Channel of a sequence that continues unless the handler fails.
+        sequence: Option<oneshot::Sender<()>>,
+    }
+}
+
+impl<A: Actor, F: Future<Output = Result<(), ActorProcessingErr>>> Future
+    for ActorHandler<'_, A, F>
+{
+    type Output = F::Output;
+
+    #[inline]
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let this = self.project();
+        let Supervised { record, guard, .. } = this.code.wrapper;
+        let has_succeeded = this.code.unfinished.is_none();
+        match if has_succeeded { Ok(()) } else { ready!(this.code.poll(context)) } {
+            Ok(()) if record.mailbox.takes_back() => ready!(record.poll_continue_turn(context)),
             Ok(()) => {}
             // An actor that ends itself in good order gets its `post_stop`.
             Err(error) if error.downcast_ref().is_some_and(|end| !ExitReason::is_abnormal(end)) => {
-                self.guard.stop_actor();
+                guard.stop_actor();
             }
-            Err(error) => return Err(error),
+            Err(error) => return Poll::Ready(Err(error)),
         }
-        Ok(())
+        this.sequence.take().map(|handled| handled.send(()));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<A: Actor> Supervised<A> {
+    fn run<F>(&self, code: F) -> ActorCode<'_, A, F> {
+        self.record.tick_liveness();
+        ActorCode { code, wrapper: self, unfinished: Some(Unfinished(&self.guard)) }
+    }
+
+    fn run_handler<F>(&self, handler: F) -> ActorHandler<'_, A, F> {
+        ActorHandler { code: self.run(handler), sequence: None }
     }
 }
 
@@ -128,8 +166,7 @@ impl<A: Actor> Actor for Supervised<A> {
         arguments: A::Arguments,
     ) -> Result<Self::State, ActorProcessingErr> {
         self.guard.watch(myself.get_cell());
-        let start = pin!(self.actor.pre_start(myself.clone(), arguments));
-        let state = self.run(start).await?;
+        let state = self.run(self.actor.pre_start(myself.clone(), arguments)).await?;
         self.guard.note_links();
         self.guard.end.mark_started();
         self.record.open(&myself, self.incarnation);
@@ -141,21 +178,20 @@ impl<A: Actor> Actor for Supervised<A> {
         myself: ActorRef<A::Msg>,
         guarded: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        let handler = pin!(self.actor.post_start(myself, &mut guarded.state));
-        self.run_handler(handler).await
+        self.run_handler(self.actor.post_start(myself, &mut guarded.state)).await
     }
 
-    async fn handle(
+    fn handle(
         &self,
         myself: ActorRef<A::Msg>,
         message: A::Msg,
         guarded: &mut Self::State,
-    ) -> Result<(), ActorProcessingErr> {
+    ) -> impl Future<Output = Result<(), ActorProcessingErr>> + Send {
         let sequence = self.record.note_taken(&mut guarded.batch, &message);
-        let handler = pin!(self.actor.handle(myself, message, &mut guarded.state));
-        self.run_handler(handler).await?;
-        sequence.map(|handled| handled.send(()));
-        Ok(())
+        ActorHandler {
+            code: self.run(self.actor.handle(myself, message, &mut guarded.state)),
+            sequence,
+        }
     }
 
     async fn handle_supervisor_evt(
@@ -166,18 +202,16 @@ impl<A: Actor> Actor for Supervised<A> {
     ) -> Result<(), ActorProcessingErr> {
         if is_wake_up(&event) {
             let Some(message) = self.record.take_held(&guarded.batch) else {
-                self.record.continue_turn().await;
+                poll_fn(|context| self.record.poll_continue_turn(context)).await;
                 return Ok(());
             };
-            let handler = pin!(self.actor.handle(myself, message, &mut guarded.state));
-            return self.run_handler(handler).await;
+            return self.run_handler(self.actor.handle(myself, message, &mut guarded.state)).await;
         }
         if let SupervisionEvent::ActorStarted(child) = &event {
             self.guard.note_started(child);
         }
         self.record.note_direct_message(false);
-        let handler = pin!(self.actor.handle_supervisor_evt(myself, event, &mut guarded.state));
-        self.run_handler(handler).await
+        self.run_handler(self.actor.handle_supervisor_evt(myself, event, &mut guarded.state)).await
     }
 
     async fn post_stop(
@@ -190,8 +224,7 @@ impl<A: Actor> Actor for Supervised<A> {
         if self.guard.end.reason().is_none() {
             self.stop_reasons.await_text(&myself.get_cell(), &self.guard.end);
         }
-        let stop = pin!(self.actor.post_stop(myself, &mut guarded.state));
-        self.run(stop).await?;
+        self.run(self.actor.post_stop(myself, &mut guarded.state)).await?;
         self.guard.note_links();
         Ok(())
     }

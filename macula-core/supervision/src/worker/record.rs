@@ -7,9 +7,10 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
+use std::task::{Context, Poll, ready};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use ractor::{ActorCell, ActorRef, ActorStatus};
 use tokio::sync::{Notify, oneshot};
 
@@ -152,33 +153,44 @@ impl<M> WorkerRecord<M> {
     {
         let mut locked = self.state.lock();
         let state = &mut *locked;
-        if state.is_ending() {
+        let is_direct = state.held.is_none() && state.status.presence == Availability::Up;
+        let Some(actor) = state.cell.as_ref().filter(|_| is_direct) else {
+            return self.hold_or_refuse(locked, message);
+        };
+        let is_full =
+            |taken| state.stats.accepted.saturating_sub(taken) >= self.mailbox.capacity as u64;
+        if is_full(state.taken_seen) {
+            state.taken_seen = self.counts.taken.load(Ordering::SeqCst);
+            if is_full(state.taken_seen) {
+                return self.hold_or_refuse(locked, message);
+            }
+        }
+        if let Err(message) = state.sent.send(actor, message, CountedSender::Handle) {
             state.status.close(state.status.incarnation);
+            return Err(state.refuse_as_unavailable(message));
+        }
+        state.stats.accepted += 1;
+        Ok(())
+    }
+
+    /// Handles a message that does not go into ractor's mailbox.
+    fn hold_or_refuse(
+        &self,
+        mut state: MutexGuard<'_, WorkerRecordState<M>>,
+        message: M,
+    ) -> Result<(), SendError<M>> {
+        if state.is_ending() {
+            let incarnation = state.status.incarnation;
+            state.status.close(incarnation);
         }
         let Some((capacity, overflow)) = self.capacity(state.status.presence) else {
             return Err(state.refuse_as_unavailable(message));
         };
         let is_running = state.status.presence == Availability::Up;
-        let is_full = |state: &WorkerRecordState<M>| {
-            state.stats.accepted >= state.taken_seen.saturating_add(capacity as u64)
-        };
-        if is_full(state) {
-            state.taken_seen = self.counts.taken.load(Ordering::SeqCst);
-        }
-        let has_place = !is_full(state);
-        let admitted = match (&mut state.held, &state.cell) {
-            (Some(held), _) => admit(&mut held.queue, message, capacity, overflow)
+        let admitted = match &mut state.held {
+            Some(held) => admit(&mut held.queue, message, capacity, overflow)
                 .inspect(|_| held.deliver(is_running)),
-            (None, Some(actor)) if has_place => {
-                match state.sent.send(actor, message, CountedSender::Handle) {
-                    Ok(()) => Ok(None),
-                    Err(message) => {
-                        state.status.close(state.status.incarnation);
-                        return Err(state.refuse_as_unavailable(message));
-                    }
-                }
-            }
-            (None, _) => Err(message),
+            None => Err(message),
         };
         let displaced = admitted.map_err(|message| {
             state.stats.refused += 1;
@@ -186,7 +198,7 @@ impl<M> WorkerRecord<M> {
         })?;
         state.stats.accepted += 1;
         state.stats.dead_letters += u64::from(displaced.is_some());
-        drop(locked);
+        drop(state);
         self.discard(displaced, 0, DeadLetterReason::Overflow);
         Ok(())
     }
@@ -301,7 +313,12 @@ impl<M> WorkerRecord<M> {
         if let CountedSender::Sequence(handled) = origin? {
             return Some(handled);
         }
-        self.counts.taken.fetch_add(1, Ordering::SeqCst);
+        // Only one actor writes. A sender that begins to wait at this moment may be missed, and is then woken at the
+        // next message. So only the last message of a batch needs the fence.
+        self.counts.taken.store(self.counts.taken.load(Ordering::Relaxed) + 1, Ordering::Release);
+        if batch.len() == 0 {
+            fence(Ordering::SeqCst);
+        }
         self.wake_sender();
         None
     }
@@ -331,14 +348,12 @@ impl<M> WorkerRecord<M> {
     }
 
     /// Lets the turn of ractor's mailbox end when the actor finds that mailbox empty.
-    pub(super) async fn continue_turn(self: &Arc<Self>)
+    pub(super) fn poll_continue_turn(self: &Arc<Self>, context: &mut Context<'_>) -> Poll<()>
     where
         M: Send + 'static,
     {
         // Without a budget, the task would not look into the mailbox.
-        if !tokio::task::coop::has_budget_remaining() {
-            tokio::task::yield_now().await;
-        }
+        drop(ready!(tokio::task::coop::poll_proceed(context)));
         let mut state = self.state.lock();
         let is_draining = state.is_ending();
         let position = state.held.as_mut().and_then(|held| held.continue_turn(is_draining));
@@ -351,6 +366,7 @@ impl<M> WorkerRecord<M> {
                 }
             });
         }
+        Poll::Ready(())
     }
 }
 

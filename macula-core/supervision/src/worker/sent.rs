@@ -19,8 +19,15 @@ pub(super) enum CountedSender {
     Sequence(oneshot::Sender<()>),
 }
 
+/// Consecutive messages of one variant. Only those of handles share an entry.
+struct MessageRun<M> {
+    variant: Discriminant<M>,
+    sender: CountedSender,
+    len: usize,
+}
+
 /// Messages of handles and sequences in ractor's mailbox, the oldest first.
-pub(super) struct SentMessages<M>(VecDeque<(Discriminant<M>, CountedSender)>);
+pub(super) struct SentMessages<M>(VecDeque<MessageRun<M>>);
 
 impl<M> Default for SentMessages<M> {
     fn default() -> Self {
@@ -29,6 +36,7 @@ impl<M> Default for SentMessages<M> {
 }
 
 impl<M> SentMessages<M> {
+    /// Returns the number of entries. Each message of a sequence has its own.
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }
@@ -38,7 +46,7 @@ impl<M> SentMessages<M> {
         &mut self,
         actor: &ActorCell,
         message: M,
-        origin: CountedSender,
+        sender: CountedSender,
     ) -> Result<(), M>
     where
         M: Send + 'static,
@@ -47,13 +55,25 @@ impl<M> SentMessages<M> {
         if let Err(MessagingErr::SendErr(message)) = actor.send_message(message) {
             return Err(message);
         }
-        self.0.push_back((variant, origin));
+        match (self.0.back_mut(), sender) {
+            (
+                Some(last @ MessageRun { sender: CountedSender::Handle, .. }),
+                CountedSender::Handle,
+            ) if last.variant == variant => {
+                last.len += 1;
+            }
+            (_, sender) => self.0.push_back(MessageRun { variant, sender, len: 1 }),
+        }
         Ok(())
     }
 
     /// Removes a message that the actor has taken. Returns `None` if the message was not listed.
     pub(super) fn remove(&mut self, message: &M) -> Option<CountedSender> {
-        let variant = discriminant(message);
-        self.0.pop_front_if(|(oldest, _)| *oldest == variant).map(|(_, origin)| origin)
+        let oldest = self.0.front_mut().filter(|run| run.variant == discriminant(message))?;
+        oldest.len -= 1;
+        match oldest.len {
+            0 => self.0.pop_front().map(|run| run.sender),
+            _ => Some(CountedSender::Handle),
+        }
     }
 }

@@ -147,7 +147,16 @@ fn spawn_for(actor: ActorCell, mut task: ActorTask) -> AbortHandle {
         }
         drop(task);
     };
-    tokio::spawn(run).abort_handle()
+    tokio::spawn(IN_ACTOR_TASK.scope((), run)).abort_handle()
+}
+
+tokio::task_local! {
+    static IN_ACTOR_TASK: ();
+}
+
+/// Returns true if the caller is a piped future or a forwarded sequence. No start waits for those.
+pub(crate) fn is_in_actor_task() -> bool {
+    IN_ACTOR_TASK.try_with(|()| ()).is_ok()
 }
 
 /// Conversion of Tokio's receivers into streams, as all other sequences of Macula have it.

@@ -285,12 +285,9 @@ impl<A: Actor> StartChild for WorkerLaunch<A> {
             let guard = ExitGuard::new(context.path, incarnation, child, hook, listener, parent);
             let (end, weak_guard) = (Arc::clone(&guard.end), Arc::downgrade(&guard));
             let stop_reasons = tree.stop_reasons.clone();
+            // The incarnation must not end before the reason of a failed start is recorded.
+            let starting = Arc::clone(&guard);
             let actor = Supervised { actor, stop_reasons, incarnation, record, guard };
-            let cancelled = async {
-                let reason = cancel.await.unwrap_or(ExitReason::Cancelled);
-                end.record(reason.clone());
-                reason
-            };
             let failure = tokio::select! {
                 biased;
                 spawned = Actor::spawn(name, actor, arguments) => match spawned {
@@ -302,8 +299,12 @@ impl<A: Actor> StartChild for WorkerLaunch<A> {
                     Err(SpawnErr::StartupFailed(_)) => Err(end.reason().unwrap_or(ExitReason::Killed)),
                     Err(error) => Err(ExitReason::from_error(&error)),
                 },
-                reason = cancelled => Err(reason),
+                reason = cancel => Err(reason.unwrap_or(ExitReason::Cancelled)),
             };
+            if let Err(reason) = &failure {
+                end.record(reason.clone());
+            }
+            drop(starting);
             // The start has failed only when everything that it started has ended.
             end.wait().await;
             failure

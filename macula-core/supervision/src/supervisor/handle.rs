@@ -9,6 +9,7 @@ use crate::blocking::current_actor;
 use crate::child::{ChildSpec, Launcher};
 use crate::error::AdminError;
 use crate::exit::ExitReason;
+use crate::forward::is_in_actor_task;
 use crate::guard::ExitGuard;
 use crate::path::{ChildId, Path};
 use crate::policy::{Restart, SupervisorFlags};
@@ -153,7 +154,8 @@ impl SupervisorHandle {
 
     /// Returns true if a request waits for the start of the supervisor, and that start waits for the calling actor.
     fn would_wait_for_caller(&self, request: &Request<Launcher>) -> bool {
-        let caller = current_actor().and_then(ExitGuard::of).filter(|it| !it.end.has_started());
+        let caller = current_actor().filter(|_| !is_in_actor_task());
+        let caller = caller.and_then(ExitGuard::of).filter(|it| !it.end.has_started());
         caller.is_some_and(|caller| {
             self.path().is_some_and(|path| path.contains(caller.end.path()))
                 && self.0.machine().is_some_and(|machine| machine.lock().holds(request))

@@ -1,6 +1,7 @@
 //! Time limits across a pause of the process, and starts that wait.
 
 use std::future::pending;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
@@ -8,7 +9,8 @@ use tokio::time::{advance, sleep};
 
 use crate::proto::START_SLOW;
 use crate::{
-    AdminError, ChildState, ExitReason, Shutdown, Supervisor, SupervisorHandle, TreeOptions, Worker,
+    ActorRefExt as _, AdminError, ChildState, ExitReason, Shutdown, Supervisor, SupervisorHandle,
+    TreeOptions, Worker, with_state,
 };
 
 use super::{counter, start};
@@ -110,6 +112,39 @@ async fn start_of_sibling_in_pre_start_works_or_fails_at_restart_of_supervisor()
         assert!(result.err().is_none_or(|error| error.to_string().contains("post_start")));
         root.stop().await;
     }
+}
+
+/// Actor that pipes the start of a sibling in a `pre_start` that takes a second, and reports the result.
+struct PipingManager(tokio::sync::mpsc::Sender<Result<(), AdminError>>);
+
+impl Actor for PipingManager {
+    type Msg = ();
+    type State = ();
+    type Arguments = SupervisorHandle;
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<()>,
+        supervisor: SupervisorHandle,
+    ) -> Result<(), ActorProcessingErr> {
+        let results = self.0.clone();
+        let start = async move { supervisor.start_child(counter()).await.map(drop) };
+        myself.pipe(start, move |result| results.try_send(result).unwrap());
+        work(1).await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn piped_request_in_pre_start_waits_for_start_of_supervisor() {
+    let (sender, mut results) = tokio::sync::mpsc::channel(1);
+    let tier = Arc::new(OnceLock::<SupervisorHandle>::new());
+    let make =
+        move |tier: Arc<OnceLock<_>>| (PipingManager(sender.clone()), tier.get().cloned().unwrap());
+    let manager = Worker::new("manager", with_state(&tier, make)).unwrap();
+    let (spec, handle) = Supervisor::new("tier").unwrap().child(manager).split();
+    tier.set(handle).unwrap();
+    let _root = start(spec).await;
+    assert_eq!(results.recv().await, Some(Ok(())));
 }
 
 #[tokio::test(start_paused = true)]

@@ -161,3 +161,13 @@ async fn held_messages_arrive_whatever_budget_the_start_has_left() {
         root.stop().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn exit_hook_gets_reason_of_start_whose_name_is_taken() {
+    let root = start(counter().name("taken-name")).await;
+    let (sender, mut reasons) = tokio::sync::mpsc::channel(1);
+    let twin = counter().id(ChildId::new("twin").unwrap()).name("taken-name");
+    let twin = twin.on_exit(move |reason| sender.try_send(reason.clone()).unwrap());
+    let error = root.handle().start_child(twin).await.unwrap_err();
+    assert_eq!(error, AdminError::StartFailed(reasons.recv().await.unwrap()));
+}

@@ -53,7 +53,7 @@ fn pages_and_examples_ignore_callers_that_have_gone() {
     );
 }
 
-/// Returns the texts by which a page would name a deprecated method.
+/// Returns the texts by which a page would name a deprecated item.
 fn deprecated_spellings() -> BTreeSet<String> {
     let is_name = |character: char| character.is_alphanumeric() || character == '_';
     let name_in = |text: &str| text.split(|it| !is_name(it)).next().unwrap().to_owned();
@@ -71,7 +71,15 @@ fn deprecated_spellings() -> BTreeSet<String> {
                 );
             }
             is_marked |= line.trim().starts_with("#[deprecated");
-            let Some((before, name)) = line.split_once("fn ") else { continue };
+            let kinds =
+                ["fn ", "pub const ", "pub enum ", "pub struct ", "pub trait ", "pub type "];
+            let Some((before, name)) = kinds.iter().find_map(|kind| line.split_once(kind)) else {
+                continue;
+            };
+            if line.starts_with("pub") {
+                // The module that exports a deprecated item is the parent of the item's file.
+                owner = source.path.rsplit('/').nth(1).unwrap().to_owned();
+            }
             let is_renamed =
                 !before.contains("pub") && name.contains(" = ") && source.path.contains("compat");
             match std::mem::take(&mut is_marked) || is_renamed {
@@ -92,10 +100,12 @@ fn deprecated_spellings() -> BTreeSet<String> {
 
 /// The compiler checks the code of doc tests and examples. This test checks the text around them too.
 #[test]
-fn pages_and_examples_name_no_deprecated_method() {
+fn pages_and_examples_name_no_deprecated_item() {
     let spellings = deprecated_spellings();
     assert!(
-        ["node.serve", "Kv::typed", ".next_life"].iter().all(|it| spellings.contains(*it)),
+        ["node.serve", "Kv::typed", ".next_life", "admin::Request"]
+            .iter()
+            .all(|it| spellings.contains(*it)),
         "{spellings:?}"
     );
     let mut violations = Vec::new();

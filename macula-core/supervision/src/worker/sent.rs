@@ -20,14 +20,14 @@ pub(super) enum CountedSender {
 }
 
 /// Consecutive messages of one variant. Only those of handles share an entry.
-struct MessageRun<M> {
+struct SentRun<M> {
     variant: Discriminant<M>,
     sender: CountedSender,
     len: usize,
 }
 
 /// Messages of handles and sequences in ractor's mailbox, the oldest first.
-pub(super) struct SentMessages<M>(VecDeque<MessageRun<M>>);
+pub(super) struct SentMessages<M>(VecDeque<SentRun<M>>);
 
 impl<M> Default for SentMessages<M> {
     fn default() -> Self {
@@ -56,13 +56,12 @@ impl<M> SentMessages<M> {
             return Err(message);
         }
         match (self.0.back_mut(), sender) {
-            (
-                Some(last @ MessageRun { sender: CountedSender::Handle, .. }),
-                CountedSender::Handle,
-            ) if last.variant == variant => {
+            (Some(last @ SentRun { sender: CountedSender::Handle, .. }), CountedSender::Handle)
+                if last.variant == variant =>
+            {
                 last.len += 1;
             }
-            (_, sender) => self.0.push_back(MessageRun { variant, sender, len: 1 }),
+            (_, sender) => self.0.push_back(SentRun { variant, sender, len: 1 }),
         }
         Ok(())
     }

@@ -7,7 +7,7 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -313,12 +313,7 @@ impl<M> WorkerRecord<M> {
         if let CountedSender::Sequence(handled) = origin? {
             return Some(handled);
         }
-        // Only one actor writes. A sender that begins to wait at this moment may be missed, and is then woken at the
-        // next message. So only the last message of a batch needs the fence.
-        self.counts.taken.store(self.counts.taken.load(Ordering::Relaxed) + 1, Ordering::Release);
-        if batch.len() == 0 {
-            fence(Ordering::SeqCst);
-        }
+        self.counts.taken.fetch_add(1, Ordering::SeqCst);
         self.wake_sender();
         None
     }

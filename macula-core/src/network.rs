@@ -15,7 +15,10 @@ use bytes::Bytes;
 use crate::features::FeatureSet;
 use crate::identity::NodeId;
 
-pub use caller::{Caller, CallerRights, OPERATOR, ReservedOperation, VOTER};
+pub use caller::{
+    Caller, CallerRights, GuardedData, JOIN_CLUSTER, OPERATOR, PartPath, ReservedOperation, VOTER,
+    VotingRight,
+};
 
 /// Boxed future that the traits of this module return.
 pub type BoxedFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -145,6 +148,11 @@ pub trait RequestClient: Debug + Send + Sync {
     /// Returns the features that a member of the mesh announces, or this node itself. `None` for any other node.
     fn features_of(&self, _node: NodeId) -> Option<FeatureSet> {
         None
+    }
+
+    /// Returns the right of a node to be a voter, or `None` if its roles are unknown: a node proves them when it connects.
+    fn voting_right_of(&self, _node: NodeId) -> Option<VotingRight> {
+        Some(VotingRight::Proven)
     }
 
     /// Returns the rights of this node itself on the service, by its own access rules. `None` if it

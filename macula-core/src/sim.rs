@@ -16,9 +16,11 @@ mod faults;
 mod network;
 mod seeds;
 pub mod trace;
+mod variants;
 
 pub use faults::Faults;
 pub use seeds::seeds;
+pub use variants::variant_names;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -142,6 +142,23 @@ impl std::ops::Deref for Topic {
 }
 
 impl Pattern {
+    /// Checks the name of an access rule: a pattern, or a prefix of keys or buckets such as `macula.kv.shop/**`.
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidTopic`].
+    pub fn for_rule(text: &str) -> Result<Self, InvalidTopic> {
+        let Some(prefix) = text.strip_suffix("/**") else { return Self::new(text) };
+        check(prefix, false)?;
+        Ok(Self(text.into()))
+    }
+
+    /// Returns the prefix that the [name of a rule](Self::for_rule) stands for, with its last slash.
+    #[doc(hidden)]
+    pub fn path_prefix(&self) -> Option<&str> {
+        self.0.strip_suffix(REST).filter(|prefix| prefix.ends_with('/'))
+    }
+
     /// Returns the pattern as text.
     #[must_use]
     pub fn as_str(&self) -> &str {

@@ -11,7 +11,7 @@ use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::network::{
     BoxedFuture, Caller, CallerRights, RequestClient, RequestClientError as PortError,
-    RequestHandler, RequestRefusal,
+    RequestHandler, RequestRefusal, VotingRight,
 };
 use macula_core::path::{InvalidId, Path};
 use macula_infra_calls::remote::{
@@ -89,6 +89,10 @@ impl RequestClient for RemotePortClient {
 
     fn features_of(&self, node: NodeId) -> Option<FeatureSet> {
         self.calling.membership.features_of(node)
+    }
+
+    fn voting_right_of(&self, node: NodeId) -> Option<VotingRight> {
+        self.calling.served.access().voting_right(node)
     }
 
     fn own_rights(&self) -> Option<Arc<dyn CallerRights>> {

@@ -22,6 +22,74 @@ pub struct ReservedOperation<'a> {
     pub is_exempt: bool,
 }
 
+/// Operation by which a node that is no voter adds itself as one.
+pub const JOIN_CLUSTER: ReservedOperation<'static> =
+    ReservedOperation { name: "macula.raft.change", roles: &[OPERATOR, VOTER], is_exempt: false };
+
+/// Right of a node to be a voter, by its certificate and the access rules of this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum VotingRight {
+    /// A rule denies that the node is a voter.
+    Denied,
+    /// The node is a voter only if an operator has added it. Its own word does not show that.
+    Unproven,
+    /// A role or a rule allows the node to be a voter, or the realm reserves nothing.
+    Proven,
+}
+
+/// Parts of a service whose names have slashes, such as keys and buckets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PartPath<'a> {
+    /// The part with this name.
+    One(&'a [u8]),
+    /// All parts whose names begin with these bytes.
+    Prefix(&'a [u8]),
+}
+
+impl<'a> PartPath<'a> {
+    /// Returns the name or the prefix.
+    #[must_use]
+    pub const fn bytes(self) -> &'a [u8] {
+        let (Self::One(bytes) | Self::Prefix(bytes)) = self;
+        bytes
+    }
+
+    /// Returns true if all of these parts begin with a prefix.
+    #[must_use]
+    pub fn is_within(self, prefix: &str) -> bool {
+        self.bytes().starts_with(prefix.as_bytes())
+    }
+
+    /// Returns true if any of these parts may begin with a prefix.
+    #[must_use]
+    pub fn meets(self, prefix: &str) -> bool {
+        self.is_within(prefix)
+            || matches!(self, Self::Prefix(own) if prefix.as_bytes().starts_with(own))
+    }
+
+    /// Returns the name with dots in place of slashes. A prefix becomes a pattern of whole segments, which may match more.
+    #[must_use]
+    pub fn dotted(self) -> String {
+        let name = String::from_utf8_lossy(self.bytes()).replace('/', ".");
+        match (self, name.rsplit_once('.')) {
+            (Self::One(_), _) => name,
+            (Self::Prefix(_), Some((above, _))) => format!("{above}.**"),
+            (Self::Prefix(_), None) => "**".to_owned(),
+        }
+    }
+}
+
+/// Data that one service stores for another one, whose access rules protect it.
+#[derive(Debug, Clone, Copy)]
+pub struct GuardedData<'a> {
+    /// Name of the other service in access rules.
+    pub service: &'a str,
+    /// Part of that service to which the data belongs: a name or a pattern.
+    pub part: &'a str,
+    /// Name of all such data. A rule that allows this name, or names below it, has precedence.
+    pub name: &'a str,
+}
+
 /// Rights of one caller on one service.
 pub trait CallerRights: Debug + Send + Sync {
     /// Returns true if an access rule names a part of the service. Otherwise a caller of the service
@@ -35,6 +103,39 @@ pub trait CallerRights: Debug + Send + Sync {
     ///
     /// The reason of the denial.
     fn check_part(&self, part: &str) -> Result<(), String>;
+
+    /// Checks a part as [`check_part`](Self::check_part) does, and tells its slashes from its dots.
+    ///
+    /// # Errors
+    ///
+    /// The reason of the denial.
+    fn check_path(&self, path: PartPath<'_>) -> Result<(), String> {
+        self.check_part(&path.dotted())
+    }
+
+    /// Returns true if an access rule names another service, or a part of it.
+    fn has_rules_for(&self, _service: &str) -> bool {
+        false
+    }
+
+    /// Checks whether the caller may use the data of another service. Operators may. A denial is recorded in the audit.
+    ///
+    /// # Errors
+    ///
+    /// The reason of the denial.
+    fn check_guarded(&self, _data: GuardedData<'_>) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Returns true if a rule for parts of the service may apply to only one of the caller and another node.
+    fn is_separated_from(&self, _node: NodeId) -> bool {
+        self.has_part_rules()
+    }
+
+    /// Returns the right of the caller to be a voter.
+    fn voting_right(&self) -> VotingRight {
+        self.denial_of(JOIN_CLUSTER).map_or(VotingRight::Proven, |_reason| VotingRight::Unproven)
+    }
 
     /// Returns why the caller may not do a reserved operation, or `None` if it may.
     fn denial_of(&self, operation: ReservedOperation<'_>) -> Option<String>;
@@ -84,6 +185,37 @@ impl Caller {
         self.rights.as_ref().map_or(Ok(()), |rights| rights.check_part(part))
     }
 
+    /// Checks whether the caller may use a part whose name has slashes, if an access rule names any part.
+    ///
+    /// # Errors
+    ///
+    /// The reason of the denial, which is recorded in the audit.
+    pub fn check_path(&self, path: PartPath<'_>) -> Result<(), String> {
+        let rights = self.rights.as_ref().filter(|rights| rights.has_part_rules());
+        rights.map_or(Ok(()), |rights| rights.check_path(path))
+    }
+
+    /// Returns the rights of the caller, unless it may do everything.
+    #[must_use]
+    pub fn rights(&self) -> Option<&dyn CallerRights> {
+        self.rights.as_deref()
+    }
+
+    /// Returns the right of the caller to be a voter.
+    #[must_use]
+    pub fn voting_right(&self) -> VotingRight {
+        self.rights().map_or(VotingRight::Proven, CallerRights::voting_right)
+    }
+
+    /// Records in the audit that a call of a name is denied, and returns the message for the caller.
+    #[must_use]
+    pub fn deny(&self, name: &str, reason: &str) -> String {
+        if let Some(rights) = self.rights() {
+            rights.report(name, reason);
+        }
+        format!("{} may not call {name:?}: {reason}", self.node.short())
+    }
+
     /// Returns true if the caller may do a reserved operation. Records nothing.
     #[must_use]
     pub fn may(&self, operation: ReservedOperation<'_>) -> bool {
@@ -96,10 +228,8 @@ impl Caller {
     ///
     /// The reason of the denial, which is recorded in the audit.
     pub fn check_operation(&self, operation: ReservedOperation<'_>) -> Result<(), String> {
-        let Some(rights) = &self.rights else { return Ok(()) };
-        let Some(reason) = rights.denial_of(operation) else { return Ok(()) };
-        rights.report(operation.name, &reason);
-        Err(format!("{} may not call {:?}: {reason}", self.node.short(), operation.name))
+        let denial = self.rights().and_then(|rights| rights.denial_of(operation));
+        denial.map_or(Ok(()), |reason| Err(self.deny(operation.name, &reason)))
     }
 }
 
@@ -109,7 +239,7 @@ mod tests {
 
     use parking_lot::Mutex;
 
-    use super::{Caller, CallerRights, OPERATOR, ReservedOperation};
+    use super::{Caller, CallerRights, OPERATOR, PartPath, ReservedOperation};
     use crate::identity::Keypair;
 
     /// Rights without any, and the operations that were reported.
@@ -131,6 +261,21 @@ mod tests {
 
         fn report(&self, operation: &str, _why: &str) {
             self.0.lock().push(operation.to_owned());
+        }
+    }
+
+    #[test]
+    fn paths_and_prefixes_have_dotted_names() {
+        assert_eq!(PartPath::One(b"app/users/ada").dotted(), "app.users.ada");
+        for (prefix, expected) in [
+            ("", "**"),
+            ("app", "**"),
+            ("app/", "app.**"),
+            ("app/us", "app.**"),
+            ("app/users/", "app.users.**"),
+            ("app.users/a", "app.users.**"),
+        ] {
+            assert_eq!(PartPath::Prefix(prefix.as_bytes()).dotted(), expected, "{prefix}");
         }
     }
 

@@ -34,10 +34,10 @@
 //! # Parts of a service
 //!
 //! A node that may call `macula.kv` may use all keys, and one that may call `macula.crdt` all buckets.
-//! As soon as a rule names a key or a bucket, such as `macula.kv.app.**`, each request also needs the
-//! right to `call` the names of its keys or its bucket. In these names, dots replace the slashes of a
-//! key. A request for all keys with a prefix is allowed only if all such keys are. Elections are the
-//! keys `macula.kv.macula.election.**`.
+//! As soon as a rule names a key or a bucket, such as `macula.kv.app/**`, each request also needs the
+//! right to `call` the names of its keys or its bucket. `macula.kv.app/**` names the keys that begin with
+//! `app/`: see [`Pattern::for_rule`](macula_core::topic::Pattern::for_rule). In other patterns, dots replace the
+//! slashes of a key. A request for all keys with a prefix is allowed only if all such keys are.
 //!
 //! # Reserved operations
 //!

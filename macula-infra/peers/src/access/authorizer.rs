@@ -84,16 +84,11 @@ impl Authorizer {
     #[doc(hidden)]
     pub fn check_roles(&self, roles: &[String], action: Action, name: &str) -> Result<(), String> {
         let decided =
-            self.0.rules.load().decide_for_roles(roles, action, ProtectedResource::Dotted(name));
+            self.0.rules.load().decide(None, roles, action, ProtectedResource::Dotted(name));
         decided.map_err(|reason| reason.to_string())
     }
 
     /// Returns true if a rule names a [part of a service](crate::access#parts-of-a-service), such as `macula.kv`.
-    #[doc(hidden)]
-    pub fn has_part_rules(&self, service: &str) -> bool {
-        self.names_part_of(ProtectedResource::Dotted(service))
-    }
-
     pub(super) fn names_part_of(&self, service: ProtectedResource<'_>) -> bool {
         self.0.part_patterns.load().iter().any(|pattern| names_part_of(pattern, service))
     }
@@ -145,7 +140,7 @@ impl Authorizer {
         } else if !principal.is_trusted && name.is_internal() {
             Err(DenyReason::Unauthenticated)
         } else {
-            self.0.rules.load().decide(principal, action, name)
+            self.0.rules.load().decide(Some(principal.node), principal.roles, action, name)
         };
         decided.map_err(|reason| {
             let (node, reason, name) =
@@ -186,7 +181,7 @@ impl Authorizer {
     }
 
     /// Returns this node with its roles.
-    pub(super) fn own_principal<'a>(&self, roles: &'a [String]) -> Principal<'a> {
+    fn own_principal<'a>(&self, roles: &'a [String]) -> Principal<'a> {
         Principal { node: self.node(), roles, realm: self.0.realm, is_trusted: true }
     }
 }

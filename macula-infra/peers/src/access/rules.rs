@@ -1,10 +1,11 @@
 //! Access rules, and the decision that follows from them.
 
 use macula_core::identity::NodeId;
+use macula_core::network::PartPath;
 use macula_core::settings::{InvalidValue, check_range};
 use macula_core::topic::{Pattern, Segment};
 
-use super::principal::{Principal, ProtectedResource};
+use super::principal::ProtectedResource;
 
 /// Maximum number of rules. Each check may evaluate all of them.
 pub const RULES_MAX: usize = 1_024;
@@ -78,7 +79,8 @@ macula_core::settings! {
         /// Names, as patterns: `*` matches one segment, and `**` at the end matches the rest. The path of an
         /// actor counts as a name with dots instead of slashes. An empty list stands for all. For a subscription
         /// pattern, a denying rule matches if the two patterns share any topic. An allowing rule matches only if
-        /// it covers the whole pattern.
+        /// it covers the whole pattern. "macula.kv.shop/**" stands for the keys that begin with "shop/", and
+        /// "macula.crdt.shop/**" for such buckets.
         pub names: Vec<Pattern> = Vec::new();
     }
 }
@@ -125,8 +127,21 @@ pub(super) fn names_part_of(pattern: &Pattern, service: ProtectedResource<'_>) -
     is_below && matches!(segments.next(), Some(Segment::Exact(_) | Segment::Any))
 }
 
+/// Returns true if a wildcard of a pattern follows a dot that is within a level of a path, as that of `shop.eu/pin` is.
+/// The pattern matches the path, whose first segment has the index `first`.
+fn splits_level(pattern: &Pattern, first: usize, path: PartPath<'_>) -> bool {
+    let bytes = path.bytes();
+    let levels_end = match path {
+        PartPath::One(_) => bytes.iter().rposition(|byte| *byte == b'/').unwrap_or(0),
+        PartPath::Prefix(_) => bytes.len(),
+    };
+    let separators = bytes.iter().take(levels_end).filter(|byte| b"./".contains(byte));
+    let mut after_separators = separators.zip(pattern.segments().skip(first + 1));
+    after_separators.any(|(byte, segment)| *byte == b'.' && !matches!(segment, Segment::Exact(_)))
+}
+
 impl PermissionRule {
-    fn matches_calls(&self) -> bool {
+    pub(super) fn matches_calls(&self) -> bool {
         self.actions.is_empty() || self.actions.contains(&Action::Call)
     }
 
@@ -140,13 +155,40 @@ impl PermissionRule {
             && (self.names.is_empty() || self.names.iter().any(matches_name))
     }
 
-    /// Returns true if the rule applies to a node with these roles.
-    pub(super) fn matches_node(&self, node: NodeId, roles: &[String]) -> bool {
-        self.nodes.contains(&node) || self.matches_roles(roles)
+    /// Returns true if the rule applies to the call of a part of a service. `name` is the dotted name of the part.
+    ///
+    /// A dotted pattern denies all parts that it could mean, and allows only those that it seems to mean.
+    pub(super) fn matches_path(&self, service: &str, path: PartPath<'_>, name: &str) -> bool {
+        let segments = || ProtectedResource::Dotted(name).segments();
+        let matches_name = |pattern: &Pattern| {
+            let prefix = pattern
+                .path_prefix()
+                .and_then(|name| name.strip_prefix(service)?.strip_prefix('.'));
+            match (self.effect, prefix) {
+                (RuleEffect::Allow, Some(prefix)) => path.is_within(prefix),
+                (RuleEffect::Deny, Some(prefix)) => path.meets(prefix),
+                (RuleEffect::Allow, None) => {
+                    pattern.covers_all(segments())
+                        && !splits_level(pattern, service.split('.').count(), path)
+                }
+                (RuleEffect::Deny, None) => pattern.meets(segments()),
+            }
+        };
+        self.matches_calls() && (self.names.is_empty() || self.names.iter().any(matches_name))
     }
 
-    fn matches_roles(&self, roles: &[String]) -> bool {
+    /// Returns true if the rule has this name or one below it, written without a wildcard in between.
+    pub(super) fn mentions(&self, name: &str) -> bool {
+        self.names.iter().any(|pattern| {
+            let mut segments = pattern.as_str().split(['.', '/']);
+            name.split('.').all(|segment| segments.next() == Some(segment))
+        })
+    }
+
+    /// Returns true if the rule applies to a node with these roles, or to a client that has only roles.
+    pub(super) fn matches_node(&self, node: Option<NodeId>, roles: &[String]) -> bool {
         self.nodes.is_empty() && self.roles.is_empty()
+            || node.is_some_and(|node| self.nodes.contains(&node))
             || self.roles.iter().any(|role| roles.contains(role))
     }
 }
@@ -167,53 +209,40 @@ impl RuleSet {
             && self.rules.iter().all(|rule| rule.effect == RuleEffect::Allow)
     }
 
-    /// Checks whether a node may perform an action.
+    /// Checks whether a node, or a client that has only roles, may perform an action.
     pub(super) fn decide(
         &self,
-        principal: Principal<'_>,
-        action: Action,
-        name: ProtectedResource<'_>,
-    ) -> Result<(), DenyReason> {
-        self.decide_by_rule(principal, action, name).unwrap_or_else(|| self.default_decision())
-    }
-
-    /// Decides for roles alone. Rules that name only nodes do not apply.
-    pub(super) fn decide_for_roles(
-        &self,
+        node: Option<NodeId>,
         roles: &[String],
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Result<(), DenyReason> {
-        let matches =
-            |rule: &PermissionRule| rule.matches_request(action, name) && rule.matches_roles(roles);
-        self.first_decision(matches).unwrap_or_else(|| self.default_decision())
+        self.decide_among(node, roles, |rule| rule.matches_request(action, name))
     }
 
-    const fn default_decision(&self) -> Result<(), DenyReason> {
-        match self.default {
+    /// Returns the decision of the first of some rules that applies to a node, or else the default.
+    pub(super) fn decide_among(
+        &self,
+        node: Option<NodeId>,
+        roles: &[String],
+        is_among: impl Fn(&PermissionRule) -> bool,
+    ) -> Result<(), DenyReason> {
+        self.first_decision(node, roles, is_among).unwrap_or(match self.default {
             RuleEffect::Allow => Ok(()),
             RuleEffect::Deny => Err(DenyReason::Default),
-        }
-    }
-
-    /// Returns the decision of the first matching rule, or `None` if no rule matches.
-    pub(super) fn decide_by_rule(
-        &self,
-        principal: Principal<'_>,
-        action: Action,
-        name: ProtectedResource<'_>,
-    ) -> Option<Result<(), DenyReason>> {
-        let Principal { node, roles, .. } = principal;
-        self.first_decision(|rule| {
-            rule.matches_request(action, name) && rule.matches_node(node, roles)
         })
     }
 
-    fn first_decision(
+    /// Returns the decision of the first of some rules that applies to a node, or `None` if there is no such rule.
+    pub(super) fn first_decision(
         &self,
-        matches: impl Fn(&PermissionRule) -> bool,
+        node: Option<NodeId>,
+        roles: &[String],
+        is_among: impl Fn(&PermissionRule) -> bool,
     ) -> Option<Result<(), DenyReason>> {
-        let (index, rule) = self.rules.iter().enumerate().find(|(_, rule)| matches(rule))?;
+        let mut rules = self.rules.iter().enumerate();
+        let (index, rule) =
+            rules.find(|(_, rule)| is_among(rule) && rule.matches_node(node, roles))?;
         Some(match rule.effect {
             RuleEffect::Allow => Ok(()),
             RuleEffect::Deny => Err(DenyReason::Rule(index + 1)),

@@ -2,40 +2,77 @@
 
 use std::sync::Arc;
 
-use macula_core::network::{CallerRights, ReservedOperation};
+use macula_core::identity::NodeId;
+use macula_core::network::{
+    CallerRights, GuardedData, OPERATOR, PartPath, ReservedOperation, VotingRight,
+};
 use macula_infra_transport::PeerHandle;
 
 use super::authorizer::Authorizer;
 use super::principal::{Principal, ProtectedResource};
-use super::rules::Action;
+use super::rules::{Action, PermissionRule, names_part_of};
 
 /// Maximum length of a name in the audit, in bytes. Keys can be longer.
 const AUDITED_NAME_LEN_MAX: usize = 255;
 
-/// Rights of a peer, or of this node itself, on one service.
+/// Rights of a peer, of this node itself, or of a client of this node, on one service.
 #[derive(Debug)]
 pub struct ServiceRights {
     access: Authorizer,
     /// Path of the service.
     service: Arc<str>,
-    /// Calling peer; `None` for this node.
-    peer: Option<Arc<PeerHandle>>,
+    holder: RightsHolder,
+}
+
+#[derive(Debug)]
+enum RightsHolder {
+    Peer(Arc<PeerHandle>),
+    OwnNode,
+    /// Roles of an admin token. The admin interface audits its denials.
+    Token(Vec<String>),
 }
 
 impl ServiceRights {
     /// Creates the rights of a peer, or of this node if `peer` is `None`.
-    pub const fn new(access: Authorizer, service: Arc<str>, peer: Option<Arc<PeerHandle>>) -> Self {
-        Self { access, service, peer }
+    pub fn new(access: Authorizer, service: Arc<str>, peer: Option<Arc<PeerHandle>>) -> Self {
+        Self { access, service, holder: peer.map_or(RightsHolder::OwnNode, RightsHolder::Peer) }
     }
 
-    fn with_principal<T>(&self, decide: impl FnOnce(Principal<'_>) -> T) -> T {
-        match &self.peer {
-            Some(peer) => decide(Principal::peer(peer)),
-            None => {
-                let roles = self.access.0.credentials.own_roles();
-                decide(self.access.own_principal(&roles))
-            }
+    /// Creates the rights of an admin token with these roles.
+    #[must_use]
+    pub fn of_token(access: Authorizer, service: &str, roles: &[String]) -> Self {
+        Self { access, service: service.into(), holder: RightsHolder::Token(roles.to_vec()) }
+    }
+
+    fn node(&self) -> Option<NodeId> {
+        match &self.holder {
+            RightsHolder::Peer(peer) => Some(peer.node),
+            RightsHolder::OwnNode => Some(self.access.node()),
+            RightsHolder::Token(_) => None,
         }
+    }
+
+    fn with_roles<T>(&self, decide: impl FnOnce(&[String]) -> T) -> T {
+        match &self.holder {
+            RightsHolder::Peer(peer) => decide(Principal::peer(peer).roles),
+            RightsHolder::OwnNode => decide(&self.access.0.credentials.own_roles()),
+            RightsHolder::Token(roles) => decide(roles),
+        }
+    }
+
+    /// Checks the call of a name by the rules that match it. A denial is audited.
+    fn check(&self, name: &str, matches: impl Fn(&PermissionRule) -> bool) -> Result<(), String> {
+        let (rules, node) = (self.access.rules(), self.node());
+        self.with_roles(|roles| rules.decide_among(node, roles, matches)).map_err(|reason| {
+            self.report(name, &reason.to_string());
+            let holder =
+                node.map_or_else(|| "the roles of the token".to_owned(), |node| node.short());
+            format!("{holder} may not call {:?}: {reason}", shortened(name))
+        })
+    }
+
+    fn check_name(&self, name: &str) -> Result<(), String> {
+        self.check(name, |rule| rule.matches_request(Action::Call, ProtectedResource::Dotted(name)))
     }
 }
 
@@ -45,43 +82,96 @@ impl CallerRights for ServiceRights {
     }
 
     fn check_part(&self, part: &str) -> Result<(), String> {
-        let name = format!("{}.{part}", self.service.replace('/', "."));
-        let rules = self.access.rules();
-        self.with_principal(|principal| {
-            let decided = rules.decide(principal, Action::Call, ProtectedResource::Dotted(&name));
-            decided.map_err(|reason| {
-                let (shown, reason) = (shortened(&name), reason.to_string());
-                self.access.audit_denial(principal.node, Action::Call, shown, &reason);
-                format!("{} may not call {shown:?}: {reason}", principal.node.short())
-            })
-        })
+        self.check_name(&format!("{}.{part}", self.service.replace('/', ".")))
+    }
+
+    fn check_path(&self, path: PartPath<'_>) -> Result<(), String> {
+        let service = self.service.replace('/', ".");
+        let name = format!("{service}.{}", path.dotted());
+        self.check(&name, |rule| rule.matches_path(&service, path, &name))
+    }
+
+    fn has_rules_for(&self, service: &str) -> bool {
+        self.access.rules().rules.iter().any(|rule| rule.matches_calls() && rule.mentions(service))
+    }
+
+    fn check_guarded(
+        &self,
+        GuardedData { service, part, name }: GuardedData<'_>,
+    ) -> Result<(), String> {
+        let names_data = |rule: &PermissionRule| rule.matches_calls() && rule.mentions(name);
+        let is_exempt = self.with_roles(|roles| {
+            has_role(roles, &[OPERATOR])
+                || self.access.rules().first_decision(self.node(), roles, names_data)
+                    == Some(Ok(()))
+        });
+        if is_exempt {
+            Ok(())
+        } else if self.access.names_part_of(ProtectedResource::Dotted(service)) {
+            self.check_name(&format!("{service}.{part}"))
+        } else {
+            self.check_name(service)
+        }
+    }
+
+    fn is_separated_from(&self, other: NodeId) -> bool {
+        let (rules, theirs) = (self.access.rules(), self.access.roles_of(other));
+        let service = ProtectedResource::Path(&self.service);
+        let dotted = self.service.replace('/', ".");
+        let names_parts = |rule: &&PermissionRule| {
+            rule.matches_calls()
+                && (rule.mentions(&dotted)
+                    || rule.names.iter().any(|name| names_part_of(name, service)))
+        };
+        let differs = |rule: &PermissionRule| {
+            let applies = self.with_roles(|roles| rule.matches_node(self.node(), roles));
+            (theirs.is_none() && !rule.roles.is_empty())
+                || applies != rule.matches_node(Some(other), theirs.as_deref().unwrap_or_default())
+        };
+        self.has_part_rules() && rules.rules.iter().filter(names_parts).any(differs)
+    }
+
+    fn voting_right(&self) -> VotingRight {
+        self.node().and_then(|node| self.access.voting_right(node)).unwrap_or(VotingRight::Unproven)
     }
 
     fn denial_of(&self, operation: ReservedOperation<'_>) -> Option<String> {
-        let name = ProtectedResource::Dotted(operation.name);
-        let rules = self.access.rules();
-        self.with_principal(|principal| {
-            if let Some(decided) = rules.decide_by_rule(principal, Action::Call, name) {
-                return decided.err().map(|reason| reason.to_string());
-            }
-            let has_role =
-                || operation.roles.iter().any(|role| principal.roles.iter().any(|own| own == role));
-            let is_allowed = !self.access.0.credentials.reserves_operations()
-                || operation.is_exempt
-                || has_role();
-            (!is_allowed).then(|| {
-                let roles: Vec<String> =
-                    operation.roles.iter().map(|role| format!("{role:?}")).collect();
-                let roles = roles.join(" or ");
-                format!("the realm reserves this for nodes with the role {roles}")
-            })
-        })
+        self.with_roles(|roles| self.access.denial_of(self.node(), roles, operation))
     }
 
     fn report(&self, operation: &str, reason: &str) {
-        let node = self.peer.as_ref().map_or_else(|| self.access.node(), |peer| peer.node);
-        self.access.audit_denial(node, Action::Call, operation, reason);
+        if let Some(node) = self.node() {
+            self.access.audit_denial(node, Action::Call, shortened(operation), reason);
+        }
     }
+}
+
+impl Authorizer {
+    /// Returns why a node with these roles may not do a reserved operation, or `None` if it may.
+    pub(super) fn denial_of(
+        &self,
+        node: Option<NodeId>,
+        roles: &[String],
+        operation: ReservedOperation<'_>,
+    ) -> Option<String> {
+        let name = ProtectedResource::Dotted(operation.name);
+        let matches = |rule: &PermissionRule| rule.matches_request(Action::Call, name);
+        if let Some(decided) = self.rules().first_decision(node, roles, matches) {
+            return decided.err().map(|reason| reason.to_string());
+        }
+        let is_allowed = !self.0.credentials.reserves_operations()
+            || operation.is_exempt
+            || has_role(roles, operation.roles);
+        (!is_allowed).then(|| {
+            let roles: Vec<String> =
+                operation.roles.iter().map(|role| format!("{role:?}")).collect();
+            format!("the realm reserves this for nodes with the role {}", roles.join(" or "))
+        })
+    }
+}
+
+pub(super) fn has_role(roles: &[String], any_of: &[&str]) -> bool {
+    roles.iter().any(|role| any_of.contains(&role.as_str()))
 }
 
 fn shortened(name: &str) -> &str {
@@ -89,125 +179,4 @@ fn shortened(name: &str) -> &str {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use macula_core::identity::{Authority, Keypair, Validity};
-    use macula_core::network::{Caller, OPERATOR, ReservedOperation};
-    use macula_infra_transport::tls::{
-        Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust,
-    };
-
-    use super::ServiceRights;
-    use crate::access::{
-        Action, Authorizer, PermissionRule, Principal, ProtectedResource, RuleEffect, RuleSet,
-    };
-
-    const NOW: Duration = Duration::from_secs(1_800_000_000);
-    const CHANGE: &str = "macula.raft.change";
-
-    /// Returns the access rules of a node with these roles. The realm reserves operations, unless it is one
-    /// of release 546fc10.
-    fn access(is_marked: bool, roles: &[&str], rules: RuleSet) -> Authorizer {
-        let valid = Validity::from_now(NOW, Duration::from_secs(86_400));
-        let (realm_key, key) = (Keypair::from_seed([99; 32]), Keypair::from_seed([1; 32]));
-        let authority = match is_marked {
-            true => Authority::with_reserved_operations("home", realm_key, valid),
-            false => Authority::with_key("home", realm_key, valid),
-        };
-        let authority = authority.unwrap();
-        let chain = vec![authority.issue(key.node_id(), valid, roles).unwrap()];
-        let authorities = vec![authority.certificate().clone()];
-        let trust = Trust::Realm(RealmAuthorities { authorities, revocation_lists: Vec::new() });
-        let own = KeyAndChain { key, chain };
-        let credentials = Credentials::new(&own, trust, Enforcement::Enforce, || NOW).unwrap();
-        Authorizer::new(credentials, [0; 32], rules)
-    }
-
-    fn caller(access: &Authorizer, service: &str) -> Caller {
-        let rights = ServiceRights::new(access.clone(), service.into(), None);
-        Caller::new(access.node(), std::sync::Arc::new(rights))
-    }
-
-    fn rule(effect: RuleEffect, roles: &[&str], names: &[&str]) -> PermissionRule {
-        let names = names.iter().map(|name| name.parse().unwrap()).collect();
-        let roles = roles.iter().map(|role| (*role).to_owned()).collect();
-        PermissionRule { effect, roles, names, actions: vec![Action::Call], nodes: Vec::new() }
-    }
-
-    #[test]
-    fn realm_reserves_operations_for_operators_unless_a_rule_decides() {
-        let may = |is_marked, roles: &[&str], is_exempt, rules: &[PermissionRule]| {
-            let rules = RuleSet { rules: rules.to_vec(), ..RuleSet::default() };
-            let access = access(is_marked, roles, rules);
-            let operation = ReservedOperation { name: CHANGE, roles: &[OPERATOR], is_exempt };
-            let result = caller(&access, "macula/raft/change").check_operation(operation);
-            assert_eq!(access.audit().recent().len(), usize::from(result.is_err()));
-            result.is_ok()
-        };
-        assert!(!may(true, &[], false, &[]) && !may(true, &["player"], false, &[]));
-        assert!(may(true, &[OPERATOR], false, &[]) && may(true, &[], true, &[]));
-        // Realms of release 546fc10 reserve nothing.
-        assert!(may(false, &[], false, &[]));
-        let allow = rule(RuleEffect::Allow, &["player"], &["macula.raft.**"]);
-        let deny = rule(RuleEffect::Deny, &[], &[CHANGE]);
-        assert!(may(true, &["player"], false, &[allow.clone(), deny.clone()]));
-        assert!(!may(true, &[OPERATOR], true, &[allow, deny.clone()]));
-        assert!(!may(false, &[], false, &[deny]));
-    }
-
-    #[test]
-    fn node_finds_out_whether_operations_are_restricted() {
-        let restricts = |is_marked, rules: &[PermissionRule]| {
-            let rules = RuleSet { rules: rules.to_vec(), ..RuleSet::default() };
-            access(is_marked, &[], rules).restricts(CHANGE)
-        };
-        assert!(restricts(true, &[]) && !restricts(false, &[]));
-        assert!(restricts(false, &[rule(RuleEffect::Deny, &[], &[CHANGE])]));
-        assert!(!restricts(false, &[rule(RuleEffect::Deny, &[], &["game.**"])]));
-        assert!(!restricts(false, &[rule(RuleEffect::Allow, &[OPERATOR], &[CHANGE])]));
-    }
-
-    #[test]
-    fn parts_need_rights_only_if_a_rule_names_them() {
-        let of = |names: &[&str]| {
-            let rules = vec![rule(RuleEffect::Allow, &[], names)];
-            access(false, &[], RuleSet { default: RuleEffect::Deny, rules })
-        };
-        for names in [&["macula.kv"][..], &["macula.**"], &["macula.kv.**"], &["macula.crdt.a"]] {
-            assert!(!caller(&of(names), "macula/kv").has_part_rules(), "{names:?}");
-        }
-        let access = of(&["macula.kv", "macula.kv.app.**"]);
-        let kv = caller(&access, "macula/kv");
-        assert!(kv.has_part_rules() && !caller(&access, "macula/crdt").has_part_rules());
-        for (part, is_allowed) in [
-            ("app.users", true),
-            ("app", true),
-            ("app.**", true),
-            ("app.users.**", true),
-            ("secret", false),
-            ("**", false),
-            ("apps", false),
-            ("*.users", false),
-        ] {
-            assert_eq!(kv.check_part(part).is_ok(), is_allowed, "{part}");
-        }
-        assert_eq!(access.audit().recent().len(), 4);
-        access.replace(RuleSet::default());
-        assert!(!kv.has_part_rules() && kv.check_part("secret").is_ok());
-    }
-
-    #[test]
-    fn unauthenticated_peer_may_use_no_service_of_macula() {
-        let access = access(false, &[], RuleSet::default());
-        let node = Keypair::from_seed([2; 32]).node_id();
-        let may = |is_trusted, path| {
-            let principal = Principal { node, roles: &[], realm: [0; 32], is_trusted };
-            access.authorize(principal, Action::Call, ProtectedResource::Path(path)).is_ok()
-        };
-        for path in ["macula/kv", "macula/raft/change", "macula/crdt", "macula"] {
-            assert!(may(true, path) && !may(false, path), "{path}");
-        }
-        assert!(may(false, "node/ping") && may(false, "macula-shop/buy"));
-    }
-}
+mod tests;

@@ -23,7 +23,7 @@ fn decide(
 ) -> Result<(), DenyReason> {
     let roles: Vec<String> = who.1.iter().map(|role| (*role).to_owned()).collect();
     let subject = Principal { node: node(who.0), roles: &roles, realm: [0; 32], is_trusted: true };
-    rules.decide(subject, action, name)
+    rules.decide(Some(subject.node), subject.roles, action, name)
 }
 
 #[test]

@@ -12,12 +12,17 @@ use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
+use macula_core::network::{JOIN_CLUSTER, VotingRight};
 use macula_infra_transport::PeerHandle;
 use parking_lot::Mutex;
 
 use super::authorizer::Authorizer;
 use super::principal::ProtectedResource;
 use super::rules::{Action, PermissionRule, RuleEffect, RuleSet};
+use super::service_rights::has_role;
+
+/// Name under which voters announce themselves.
+const VOTERS: &str = "macula.consensus";
 
 /// Maximum number of nodes whose roles are remembered. Roles of further nodes replace others.
 const NODES_MAX: usize = 65_536;
@@ -73,12 +78,32 @@ impl Authorizer {
         if rules.rules.is_empty() {
             return Verdict::Allowed;
         }
-        let roles = if node == self.node() {
-            Some(self.0.credentials.own_roles())
-        } else {
-            self.0.cache.roles.lock().get(&node).cloned()
+        rules.verdict(node, self.roles_of(node).as_deref(), action, name)
+    }
+
+    /// Returns the roles of this node, or those that another node has proved.
+    pub(super) fn roles_of(&self, node: NodeId) -> Option<Arc<[String]>> {
+        if node == self.node() {
+            return Some(self.0.credentials.own_roles());
+        }
+        self.0.cache.roles.lock().get(&node).cloned()
+    }
+
+    /// Returns the right of a node to be a voter, or `None` if that depends on its roles, which are unknown.
+    pub fn voting_right(&self, node: NodeId) -> Option<VotingRight> {
+        let (rules, roles) = (self.rules(), self.roles_of(node));
+        let name = ProtectedResource::Dotted(VOTERS);
+        if let Verdict::Denied(_) = rules.verdict(node, roles.as_deref(), Action::Advertise, name) {
+            return Some(VotingRight::Denied);
+        }
+        let roles = roles?;
+        let names_voters = |rule: &PermissionRule| {
+            rule.mentions(VOTERS) && rule.matches_request(Action::Advertise, name)
         };
-        rules.verdict(node, roles.as_deref(), action, name)
+        let is_proven = has_role(&roles, JOIN_CLUSTER.roles)
+            || rules.first_decision(Some(node), &roles, names_voters).is_some()
+            || self.denial_of(Some(node), &roles, JOIN_CLUSTER).is_none();
+        Some(if is_proven { VotingRight::Proven } else { VotingRight::Unproven })
     }
 
     /// Adds a denial to the audit, unless there was an entry about the same node lately.
@@ -112,7 +137,7 @@ impl RuleSet {
             is_specific && rule.matches_request(action, name)
         };
         for (index, rule) in self.rules.iter().enumerate().filter(|(_, rule)| applies(rule)) {
-            if rule.matches_node(node, roles.unwrap_or_default()) {
+            if rule.matches_node(Some(node), roles.unwrap_or_default()) {
                 return match rule.effect {
                     RuleEffect::Allow if !may_deny => Verdict::Allowed,
                     RuleEffect::Deny if !may_allow => {

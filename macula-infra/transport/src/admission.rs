@@ -25,7 +25,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::rate_limit::{FullTablePolicy, PeerRateLimiter, TokenRate};
 use parking_lot::Mutex;
 use s2n_quic::provider::address_token::{self, Context, Format, Provider};
-use s2n_quic::provider::endpoint_limits::{ConnectionAttempt, Limiter, Outcome};
+use s2n_quic::provider::endpoint_limits::{self, ConnectionAttempt, Limiter, Outcome};
 use s2n_quic::provider::event::events::SocketAddress;
 use s2n_quic_core::connection::{InitialId, LocalId};
 
@@ -245,14 +245,29 @@ fn count_rejected(outcome: &'static str) {
 
 /// Decides about first packets without a token.
 #[derive(Debug)]
-pub(super) struct ConnectionLimiter(pub(super) ListenerAdmission);
+pub(super) struct ConnectionLimiter {
+    admission: ListenerAdmission,
+    /// Limiter of the library. It drops the packets from ports of other services, such as DNS and NTP: a
+    /// response to such a forged source can start a loop.
+    ports: endpoint_limits::Default,
+}
+
+impl ConnectionLimiter {
+    pub(super) fn new(admission: ListenerAdmission) -> Self {
+        Self { admission, ports: endpoint_limits::Default::default() }
+    }
+}
 
 impl Limiter for ConnectionLimiter {
     fn on_connection_attempt(&mut self, attempt: &ConnectionAttempt<'_>) -> Outcome {
+        if self.ports.on_connection_attempt(attempt) == Outcome::drop() {
+            count_rejected("drop");
+            return Outcome::drop();
+        }
         let address = ip(&attempt.remote_address);
-        match self.0.counters.decide(TokioClock.now(), address) {
+        match self.admission.counters.decide(TokioClock.now(), address) {
             InitialPacketDecision::Allow => {
-                self.0.admit(address, false);
+                self.admission.admit(address, false);
                 Outcome::allow()
             }
             InitialPacketDecision::Retry => {

@@ -26,10 +26,10 @@ const PREFIX: [u8; 6] = [0xfd, 0x6d, 0x61, 0x63, 0x75, 0x6c];
 const HASH_KEY: [u8; 32] = *b"macula overlay address, 1st kind";
 
 /// Port at which every node accepts connections.
-const LISTEN: u16 = 1;
+pub(crate) const LISTEN: u16 = 1;
 
 /// Port from which every node dials.
-const DIAL: u16 = 2;
+pub(crate) const DIAL: u16 = 2;
 
 /// Maximum number of nodes whose addresses are stored.
 const NODES_MAX: usize = 65_536;

@@ -6,16 +6,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
+use s2n_quic::provider::endpoint_limits::{ConnectionAttempt, Limiter as _, Outcome};
+use s2n_quic_core::event::IntoEvent as _;
+use s2n_quic_core::time::{Clock as _, NoopClock};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::{
-    ADDRESSES_MAX, CLEANUP_INTERVAL, ConnectionCounters, HandshakeAttempt, HandshakeGuard,
-    InitialPacketDecision, Network,
+    ADDRESSES_MAX, CLEANUP_INTERVAL, ConnectionCounters, ConnectionLimiter, HandshakeAttempt,
+    HandshakeGuard, InitialPacketDecision, ListenerAdmission, Network,
 };
 use crate::harness::{authority, credentials};
-use crate::{AdmissionLimits, Config, Endpoint, IncomingConnection, LocalNode, Sockets};
+use crate::{AdmissionLimits, Config, Endpoint, IncomingConnection, LocalNode, Sockets, overlay};
 
 const VICTIM: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
 
@@ -24,6 +27,24 @@ fn counters(attempts_per_address_per_s: u32) -> ConnectionCounters {
         attempts_per_address_per_s,
         ..AdmissionLimits::default()
     })
+}
+
+#[test]
+fn limiter_drops_first_packets_from_ports_of_other_services() {
+    let mut limiter = ConnectionLimiter::new(ListenerAdmission::new(counters(256)));
+    let mut decide = |port| {
+        let address = SocketAddr::new(VICTIM, port).into();
+        let now = NoopClock.get_time().into_event();
+        limiter.on_connection_attempt(&ConnectionAttempt::new(0, 0, &address, now))
+    };
+    for port in [0, 17, 19, 53, 111, 123, 137, 138, 161, 389, 500] {
+        assert_eq!(decide(port), Outcome::drop(), "port {port}");
+    }
+    for port in [overlay::LISTEN, overlay::DIAL, 443, 7_400] {
+        assert_eq!(decide(port), Outcome::allow(), "port {port}");
+    }
+    // A NAT may select the port of mDNS, so that port only has a rate limit.
+    assert_eq!((0..100).filter(|_| decide(5_353) == Outcome::allow()).count(), 10);
 }
 
 #[test]

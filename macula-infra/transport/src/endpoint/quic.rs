@@ -82,7 +82,7 @@ pub(super) fn server(
     let admission = ListenerAdmission::new(counters.clone());
     let builder = Server::builder()
         .with_tls(quic_tls::Server::from(server_config(&binding.shared.me.credentials)?))?
-        .with_endpoint_limits(ConnectionLimiter(admission.clone()))?
+        .with_endpoint_limits(ConnectionLimiter::new(admission.clone()))?
         .with_address_token(Tokens::new(admission.clone()))?;
     start!(builder, binding, Side::Acceptor, Some(admission))
 }

@@ -117,6 +117,9 @@ impl Traversal {
         if self.attempt(peer).is_some_and(PunchAttempt::is_opening) {
             return self.schedule(now + ATTEMPT_INTERVAL, peer);
         }
+        if let Err(wait) = self.attempt_limit.take(now, peer) {
+            return self.schedule(now + wait, peer);
+        }
         self.end_attempt(peer);
         let (token, candidates) = (self.token(), self.candidates(now));
         let Some(pair) = self.pairs.get_mut(&peer) else { return };
@@ -162,9 +165,7 @@ impl Traversal {
             }
             Signal::Opened { token } if !is_initiator => self.continue_rounds(now, peer, token),
             Signal::Retry if is_initiator && !pair.is_dialling() => {
-                if let Some(pair) = self.pairs.get_mut(&peer)
-                    && pair.allows_request(now)
-                {
+                if let Some(pair) = self.pairs.get_mut(&peer) {
                     // The addresses of the peer have changed.
                     pair.failures = 0;
                     self.schedule(now, peer);
@@ -188,8 +189,8 @@ impl Traversal {
         theirs: Candidates,
         round_trip: Duration,
     ) {
-        let Some(pair) = self.pairs.get_mut(&peer) else { return };
-        if !pair.allows_request(now) || self.attempts.contains_key(&attempt.token) {
+        if self.attempt_limit.take(now, peer).is_err() || self.attempts.contains_key(&attempt.token)
+        {
             return;
         }
         self.end_attempt(peer);

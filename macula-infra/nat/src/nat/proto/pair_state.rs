@@ -1,15 +1,38 @@
 //! State for each peer with a relayed connection.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use macula_core::rate_limit::{TokenBucket, TokenRate};
+use macula_core::identity::NodeId;
+use macula_core::rate_limit::{FullTablePolicy, PeerRateLimiter, TokenRate};
 
 use super::super::wire::Candidates;
 use super::attempt::{AttemptStage, PunchAttempt};
 
-/// Rate limit of the attempts that one peer causes: eight at once, and then one in four seconds.
-const REQUEST_RATE: TokenRate = TokenRate { per_s: 1, burst: 8 * REQUEST_COST };
-const REQUEST_COST: u32 = 4;
+/// Rate limit of the attempts with one peer: eight at once, and then one in four seconds.
+const ATTEMPT_RATE: TokenRate = TokenRate { per_s: 1, burst: 8 * ATTEMPT_COST };
+const ATTEMPT_COST: u32 = 4;
+
+/// Maximum number of peers with recent attempts. Attempts with further ones wait.
+const PEERS_MAX: usize = 8_192;
+
+/// Interval at which the peers without recent attempts are forgotten.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Rate limiter of the attempts with each peer, whatever causes them. The limit outlasts the peer's connections.
+#[derive(Debug)]
+pub(super) struct AttemptLimiter(PeerRateLimiter<NodeId>);
+
+impl AttemptLimiter {
+    pub(super) const fn new() -> Self {
+        let limiter = PeerRateLimiter::new(ATTEMPT_RATE, PEERS_MAX, FullTablePolicy::Refuse);
+        Self(limiter.with_sweep_interval(SWEEP_INTERVAL))
+    }
+
+    /// Counts an attempt, or returns the time until one is allowed.
+    pub(super) fn take(&mut self, now: Instant, peer: NodeId) -> Result<(), Duration> {
+        self.0.take(now, peer, ATTEMPT_COST)
+    }
+}
 
 /// Peer with a relayed connection.
 #[derive(Debug, Default)]
@@ -18,8 +41,6 @@ pub(super) struct RelayedPair {
     /// Number of consecutive failed attempts.
     pub(super) failures: u32,
     pub(super) begun_at: Option<Instant>,
-    /// Rate limiter of the peer's offers, and of its requests for some.
-    pub(super) request_limit: Option<TokenBucket>,
     /// Number of consecutive attempts for which a side had no capacity to probe ports.
     pub(super) postponed: u32,
     /// Addresses of this node in the last attempt.
@@ -35,12 +56,6 @@ pub(super) struct Penalty {
 }
 
 impl RelayedPair {
-    pub(super) fn allows_request(&mut self, now: Instant) -> bool {
-        let request_limit =
-            self.request_limit.get_or_insert_with(|| TokenBucket::full(now, REQUEST_RATE));
-        request_limit.take(now, REQUEST_RATE, REQUEST_COST).is_ok()
-    }
-
     pub(super) fn is_dialling(&self) -> bool {
         self.attempt.as_ref().is_some_and(|attempt| attempt.stage == AttemptStage::Dialling)
     }

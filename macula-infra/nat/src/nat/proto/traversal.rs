@@ -16,7 +16,7 @@ use super::super::wire::{Probe, ProbeKind, Report, Token};
 use super::api::{Input, Output, UdpPath};
 use super::link_table::LinkTable;
 use super::own_addresses::OwnAddresses;
-use super::pair_state::{Penalty, RelayedPair};
+use super::pair_state::{AttemptLimiter, Penalty, RelayedPair};
 use super::port_state::PortProbing;
 
 /// Identity and configured addresses of a state machine's node.
@@ -65,6 +65,7 @@ pub struct Traversal {
     pub(super) pairs: BTreeMap<NodeId, RelayedPair>,
     /// Peer of each running attempt.
     pub(super) attempts: BTreeMap<Token, NodeId>,
+    pub(super) attempt_limit: AttemptLimiter,
     /// Peers whose punched paths have stalled soon.
     pub(super) penalties: BTreeMap<NodeId, Penalty>,
     pub(super) ports: PortProbing,
@@ -87,6 +88,7 @@ impl Traversal {
             own: OwnAddresses::default(),
             pairs: BTreeMap::new(),
             attempts: BTreeMap::new(),
+            attempt_limit: AttemptLimiter::new(),
             penalties: BTreeMap::new(),
             timers: TimerQueue::new(),
             out: VecDeque::new(),

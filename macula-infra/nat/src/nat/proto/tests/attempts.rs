@@ -84,6 +84,22 @@ fn responder_answers_eight_offers_at_once_and_then_one_in_four_seconds() {
 }
 
 #[test]
+fn attempt_limit_of_peer_outlasts_its_relayed_connections() {
+    let (mut responder, mut initiator) = (responding(), offering(NatKind::Cone).0);
+    let (mut answers, mut offers) = (0, 1);
+    for token in 0..30 {
+        answers += usize::from(!responder.receive_offer(2, Token(token)).is_empty());
+        for node in [&mut responder, &mut initiator] {
+            node.tell(Input::Closed(ConnId(2)));
+            offers += node.open(2, Acceptor, Route::Relayed).into_iter().filter(is_offer).count();
+        }
+    }
+    assert_eq!((answers, offers), (8, 8));
+    assert_eq!(initiator.wait_for(is_offer).0, 4_000);
+    initiator.offer(3);
+}
+
+#[test]
 fn initiator_accepts_only_first_answer_to_its_offer() {
     let (mut node, token) = offering(NatKind::None);
     node.round_trip = secs(1);

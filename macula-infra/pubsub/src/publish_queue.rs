@@ -14,7 +14,8 @@ use super::message::PublishOptions;
 use super::proto::api::{Input, PublishRequest, QueuedMessage, Weight};
 use super::proto::ids::TopicId;
 
-/// Maximum number of queued messages. Publishers wait if the queue is full.
+/// Maximum number of queued messages, with those that were submitted and may not be handled yet. Publishers
+/// wait if the queue is full.
 const QUEUED_MAX: usize = 65_536;
 
 /// Number of messages from which on the actor takes no further run in one step.
@@ -34,6 +35,10 @@ struct QueuedRuns {
     count: usize,
     /// Number of messages ever queued.
     queued: u64,
+    /// Set while the actor's inbox has a notification, or is about to get one.
+    is_notified: bool,
+    /// Numbers of the submitted messages in the actor's inbox: ahead of the notification, and perhaps behind it.
+    submitted: [usize; 2],
 }
 
 impl QueuedRuns {
@@ -105,19 +110,28 @@ impl PublishQueue {
         weight: Weight,
     ) -> Option<u64> {
         let mut messages = self.messages.lock();
-        let is_known = match messages.count {
-            0 => self.actor.send(Input::MessagesQueued),
-            len => len < QUEUED_MAX,
-        };
+        let [ahead, behind] = messages.submitted;
+        let is_known = messages.count + ahead + behind < QUEUED_MAX
+            && (messages.is_notified || self.actor.send(Input::MessagesQueued));
         is_known.then(|| {
+            messages.is_notified = true;
             messages.push(topic, request, weight);
             messages.queued
         })
     }
 
-    /// Moves the oldest messages to the actor's inbox with `receive`. Returns `true` if more wait.
+    /// Handles a notification: moves the oldest messages to the actor's inbox with `receive`. Returns `true` if
+    /// the inbox needs another notification.
     pub(super) fn take(&self, receive: impl FnOnce(Vec<QueuedMessage>)) -> bool {
         let mut messages = self.messages.lock();
+        self.take_oldest(&mut messages, receive);
+        let [_handled, behind] = messages.submitted;
+        messages.submitted = [behind, 0];
+        messages.is_notified = messages.count + behind > 0;
+        messages.is_notified
+    }
+
+    fn take_oldest(&self, messages: &mut QueuedRuns, receive: impl FnOnce(Vec<QueuedMessage>)) {
         let before = messages.count;
         let mut taken = Vec::new();
         while before - messages.count < TAKEN_MAX
@@ -128,13 +142,18 @@ impl PublishQueue {
         receive(taken);
         let count = u64::try_from(before - messages.count).unwrap_or_default();
         self.taken.fetch_add(count, Ordering::Release);
-        messages.count > 0
     }
 
-    /// Moves the messages that wait now to the actor's inbox, so that they precede the next input.
+    /// Moves the messages that wait now to the actor's inbox, so that they precede the next input. They
+    /// count against the limit until the actor has handled them.
     pub(super) fn submit_all(&self) {
-        for _ in (0..QUEUED_MAX / TAKEN_MAX).take_while(|_| !self.is_empty()) {
-            self.take(|messages| self.actor.send_unbounded(Input::Publish { messages }));
+        let mut messages = self.messages.lock();
+        let [ahead, behind] = messages.submitted;
+        messages.submitted = [ahead, behind + messages.count];
+        while messages.count > 0 {
+            self.take_oldest(&mut messages, |messages| {
+                self.actor.send_unbounded(Input::Publish { messages });
+            });
         }
     }
 
@@ -220,6 +239,22 @@ mod tests {
         assert_eq!(topics, all);
         push(&queue, 1).unwrap();
         assert_eq!(inbox.len(), 2, "the actor is not notified again");
+    }
+
+    #[test]
+    fn publish_queue_counts_submitted_messages_until_actor_has_handled_them() {
+        let (actor, inbox) = (ActorSender::default(), InputQueue::new(1_000));
+        let queue = PublishQueue::new(actor.clone());
+        let _attached = actor.attach(&inbox);
+        let fill = || {
+            let count = (0..40_000).filter_map(|_| push(&queue, 1)).count();
+            queue.submit_all();
+            count
+        };
+        assert_eq!([fill(), fill(), fill()], [40_000, QUEUED_MAX - 40_000, 0]);
+        // The first notification is ahead of these messages, and the second behind them.
+        assert!(queue.take(drop) && fill() == 0);
+        assert!(!queue.take(drop) && fill() == 40_000);
     }
 
     #[test]

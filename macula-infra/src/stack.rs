@@ -330,6 +330,7 @@ fn build(
         .with(Arc::new(RelayService(relay.clone())))
         .with(Arc::new(NatService(nat.clone())))
         .with_memory(memory_budget(&transport))
+        .with_realm(realm)
         .with(Arc::new(DhtService { dht: dht.clone(), book: book.clone(), access }));
     let (limits, endpoint, peers) = (transport.connection_limits(), slot.clone(), peers.clone());
     let parts = pool::ConnectionPoolParts { node, limits, services, book, endpoint, peers };

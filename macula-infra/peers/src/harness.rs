@@ -26,7 +26,9 @@ use macula_infra_transport::{
 };
 
 use crate::access::{Authorizer, RuleSet};
-use crate::link::{ConnectionHandler, PeerConnection, ProtocolHandler, ProtocolHandlers};
+use crate::link::{
+    ConnectionHandler, PeerConnection, ProtocolHandler, ProtocolHandlers, SenderRight,
+};
 use crate::outbound::BulkHeader;
 use crate::pool::{self, AddressBook, ConnectionPoolParts, Pool};
 
@@ -113,6 +115,13 @@ pub async fn linked(node: &PoolNode, seed: u8) -> (BarePeer, Arc<PeerConnection>
     link_to(&node.pool, node.listening()[0], seed).await
 }
 
+/// Returns the kinds that the services of a node have declared.
+pub fn declared_kinds(pool: &Pool) -> Vec<(MessageKind, SenderRight)> {
+    let kinds = parking_lot::Mutex::new(Vec::new());
+    pool.services().for_each(|service| kinds.lock().extend(service.kinds()));
+    kinds.into_inner()
+}
+
 /// Waits until a condition holds, and fails the test if it hangs.
 pub async fn until(mut holds: impl FnMut() -> bool) {
     completes(async {
@@ -136,7 +145,8 @@ fn new_pool(
     endpoint: EndpointSlot,
     peers: SupervisorHandle,
 ) -> Pool {
-    let limits = transport::Config::default().connection_limits();
+    let (limits, services) =
+        (transport::Config::default().connection_limits(), services.with_realm(REALM));
     Pool::new(ConnectionPoolParts { node, limits, services, book, endpoint, peers })
 }
 
@@ -161,6 +171,10 @@ impl Counts {
 impl ProtocolHandler for Counts {
     fn first_kind(&self) -> u8 {
         Self::KIND.0
+    }
+
+    fn kinds(&self) -> &'static [(MessageKind, SenderRight)] {
+        &[(Self::KIND, SenderRight::Connected)]
     }
 
     fn open(&self, _link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler> {

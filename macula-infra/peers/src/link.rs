@@ -7,6 +7,9 @@
 //! passes each frame to the [`ConnectionHandler`] of the service that owns the frame type. When the actor
 //! ends for any reason, the link is closed, and every session is notified once.
 //!
+//! Each service declares its frame types, with the [`SenderRight`] that each needs. A frame of a peer without that
+//! right is dropped, and one of an undeclared type is reported as unsupported.
+//!
 //! Both sides coordinate draining, so that nothing is lost. The closing side sends a goodbye. The
 //! peer completes its operations in flight and reports that it is quiet. Then the first side
 //! closes.
@@ -14,10 +17,11 @@
 mod actor;
 mod connection;
 mod in_flight;
+mod log_limit;
 mod reader;
 mod session;
 
 pub use actor::child;
 pub use connection::{ConnId, ConnectionGuard, ConnectionReceivers, PeerConnection};
 pub use macula_infra_transport::ConnectionLimits;
-pub use session::{ConnectionHandler, ProtocolHandler, ProtocolHandlers, unsupported};
+pub use session::{ConnectionHandler, ProtocolHandler, ProtocolHandlers, SenderRight, unsupported};

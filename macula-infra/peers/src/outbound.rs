@@ -133,6 +133,11 @@ impl FrameSender {
         &self.pool
     }
 
+    /// Counts a log line that a peer has caused. Returns false if the line has to be left out.
+    pub fn may_log(&self, peer: NodeId) -> bool {
+        self.pool.services().log_limit.allows(peer)
+    }
+
     /// Sends a frame, now or once its peer is connected.
     pub fn send(&self, to: &Contact, frame: OutgoingFrame) {
         if let Some(in_flight) = self.pool.try_acquire(to.node) {

@@ -28,6 +28,7 @@ use super::proto::event_run::EventRun;
 use super::proto::ids::{FlowId, PublisherIncarnation, SessionId, SubId, Ticket};
 use super::proto::message::{DeliveryFailure, SessionMessage};
 use super::proto::receipt::ReaderReceipt;
+use super::proto::rights::TopicRights;
 use super::proto::sharding::CROWDED_AT;
 use super::proto::state::PubSubState;
 use super::session::count_refused;
@@ -85,6 +86,7 @@ pub fn worker(
         // Skips the sequence numbers that a crashed actor may have used in its last turn.
         let skip = if actor > 1 { TURN_MESSAGES_MAX } else { 0 };
         let node = shared.exceeded.load(Ordering::Relaxed).max(*incarnation);
+        let access = shared.access.clone();
         let identity = PubSubIdentity {
             node: shared.node,
             key: shared.access.keypair().clone(),
@@ -93,6 +95,9 @@ pub fn worker(
             sequence: shared.sequence.fetch_add(skip, Ordering::Relaxed) + skip,
             epoch: (TokioClock.now(), TokioClock.since_epoch()),
             config: shared.config,
+            rights: TopicRights(Box::new(move |node, action, name| {
+                access.allows_any(node, action, name)
+            })),
         };
         // A restarted actor needs different session ids.
         let entropy = SeededRng::from_seed(entropy().next_u64().wrapping_add(actor));
@@ -351,11 +356,13 @@ impl Effects<PubSubState> for PubSubEffects {
             }
             Output::Misbehaved { peer, reason } => {
                 count_refused("offence");
-                tracing::warn!(
-                    peer = peer.short(),
-                    why = reason,
-                    "peer violated the pub/sub protocol"
-                );
+                if self.frames.may_log(peer) {
+                    tracing::warn!(
+                        peer = peer.short(),
+                        why = reason,
+                        "peer violated the pub/sub protocol"
+                    );
+                }
             }
         }
     }

@@ -59,8 +59,8 @@
 //! of a topic may be in flight. An at-least-once message waits for the slowest member, any other
 //! for the fastest. A message that expires before a member has delivered it is counted by the
 //! publisher. The transmission time between nodes is unknown, and adds to the expiry. A node takes
-//! part in up to 1,024 trees, which hold 256 MiB together. A node that cannot join another tree
-//! declines, and gets the messages directly.
+//! part in up to 1,024 trees, which hold 256 MiB together, and in up to 896 of one publisher. A node
+//! that cannot join another tree declines, and gets the messages directly.
 //!
 //! A key of the directory returns a few hundred subscribers at most. If there are more, each
 //! announces itself under more keys, and publishers search those too (`proto::sharding`). So up to

@@ -31,6 +31,7 @@ pub(crate) mod receipt;
 mod receive_flow;
 mod receiver;
 pub(crate) mod retained;
+pub(crate) mod rights;
 mod sender;
 pub(crate) mod sharding;
 pub(crate) mod state;

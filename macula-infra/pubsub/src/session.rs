@@ -4,11 +4,10 @@ use std::mem::size_of;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use macula_core::topic::Topic;
-use macula_core::wire::{Frame, Limits};
+use macula_core::wire::{Frame, Limits, MessageKind};
 use macula_infra_calls::trace;
 use macula_infra_peers::access::{Action, Principal, ProtectedResource};
-use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
+use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight};
 use macula_infra_peers::outbound::read_long_body;
 use macula_infra_transport::Closed;
 use macula_infra_transport::lane::{BodyReader, Lane};
@@ -17,8 +16,9 @@ use macula_infra_transport::memory::{MemoryPermit, MemoryPurpose};
 use super::client::PubSub;
 use super::proto::api::Input;
 use super::proto::ids::SessionId;
-use super::proto::message::{FlowEntry, InterestState, RoutedMessage, SessionMessage};
+use super::proto::message::{FlowEntry, RoutedMessage, SessionMessage};
 use super::proto::retained::ReplicaMessage;
+use super::proto::rights::authorize;
 use super::proto::state::OTHER_REALM;
 use super::shared::Shared;
 use super::{metrics, wire};
@@ -35,10 +35,15 @@ impl ProtocolHandler for PubSubService {
         wire::FIRST_KIND
     }
 
+    fn kinds(&self) -> &'static [(MessageKind, SenderRight)] {
+        &wire::KINDS
+    }
+
     fn open(&self, link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler> {
         let shared = Arc::clone(&self.0.0);
-        let is_participant = is_participant(&shared, link);
+        let is_participant = link.peer().trusted && shared.access.is_of_this_realm(link.peer());
         if is_participant {
+            shared.access.remember(link.peer());
             shared.connected(link.node());
         }
         Arc::new(PubSubLinkHandler { shared, is_participant })
@@ -49,13 +54,12 @@ impl ProtocolHandler for PubSubService {
 #[derive(Debug)]
 struct PubSubLinkHandler {
     shared: Arc<Shared>,
-    /// Set if the peer is trusted and of this realm. Frames of other peers are ignored.
+    /// Set if the peer is trusted and of this realm. Only such a peer counts as connected.
     is_participant: bool,
 }
 
 impl PubSubLinkHandler {
-    /// Processes a frame, if there is memory for it. Frames of other realms are only audited, with their
-    /// action and topic. Those of untrusted peers are ignored.
+    /// Processes a frame, if there is memory for it.
     ///
     /// The actor's inbox counts inputs, and one input may hold a message of 1 MiB. So each message holds
     /// its memory until the actor has processed it. A message without memory is dropped, as the network
@@ -68,31 +72,46 @@ impl PubSubLinkHandler {
         limits: &Limits,
         permit: Option<MemoryPermit>,
     ) {
-        if !self.is_participant && self.shared.access.is_of_this_realm(link.peer()) {
-            return;
-        }
         let take = || link.memory().try_take(MemoryPurpose::Message, body.len()).ok();
         let Some(mut permit) = permit.or_else(take) else { return count_refused("no_room") };
-        let message = wire::decode(frame.kind, body, limits);
-        if !self.is_participant {
-            let (action, name) = message.as_ref().map_or((Action::Publish, ""), audit_subject);
-            return self.shared.access.audit_denial(link.node(), action, name, OTHER_REALM);
-        }
-        match message {
+        match wire::decode(frame.kind, body, limits) {
             Ok(mut message) => {
                 if permit.resize(size(&message, body.len())).is_err() {
                     return count_refused("no_room");
                 }
-                authorize(&self.shared, link, &mut message);
+                self.authorize(link, &mut message);
+                if let SessionMessage::Refused { reason } = &message
+                    && link.may_log()
+                {
+                    tracing::warn!(
+                        peer = link.node().short(),
+                        why = reason,
+                        "peer refused the messages of this node"
+                    );
+                }
                 trace_arrival(&message);
                 let (from, session, permit) = (link.node(), SessionId(frame.id), Some(permit));
                 self.shared.actor.send(Input::Received { from, session, message, permit });
             }
             Err(error) => {
                 count_refused("malformed");
-                tracing::warn!(peer = link.node().short(), %error, "dropped invalid pub/sub message");
+                if link.may_log() {
+                    tracing::warn!(peer = link.node().short(), %error, "dropped invalid pub/sub message");
+                }
             }
         }
+    }
+
+    /// Applies the access rules to a message, and audits the denials.
+    fn authorize(&self, link: &PeerConnection, message: &mut SessionMessage) {
+        let (shared, peer) = (&self.shared, Principal::peer(link.peer()));
+        let is_forbidden = |action, name: &str| {
+            let decided = shared.access.authorize(peer, action, ProtectedResource::Dotted(name));
+            decided.inspect_err(|_| count_refused("forbidden")).is_err()
+        };
+        authorize(link.node(), message, is_forbidden, |tree| {
+            shared.trees.lock().get(&tree).cloned()
+        });
     }
 }
 
@@ -126,73 +145,6 @@ fn trace_arrival(message: &SessionMessage) {
             trace::continues(&span, Some(trace));
             span.in_scope(|| tracing::debug!("received"));
         }
-    }
-}
-
-/// Returns `true` if messages are exchanged with a peer.
-fn is_participant(shared: &Shared, link: &PeerConnection) -> bool {
-    link.peer().trusted && shared.access.is_of_this_realm(link.peer())
-}
-
-/// Applies the access rules to a message from a peer. Publications without permission are marked.
-/// Forbidden subscriptions are removed, and the peer is notified.
-fn authorize(shared: &Shared, link: &PeerConnection, message: &mut SessionMessage) {
-    let subject = Principal::peer(link.peer());
-    let is_forbidden = |action, pattern: &str| {
-        let resource = ProtectedResource::Dotted(pattern);
-        let is_forbidden = shared.access.authorize(subject, action, resource).is_err();
-        if is_forbidden {
-            count_refused("forbidden");
-        }
-        is_forbidden
-    };
-    match message {
-        SessionMessage::Batch(batch) => {
-            // Most messages of a batch are of one topic, which is checked once.
-            let mut last: Option<(Topic, bool)> = None;
-            for entry in &mut batch.entries {
-                let FlowEntry::Message(message) = entry else { continue };
-                let known = last.take().filter(|(topic, _)| *topic == message.topic);
-                let (topic, forbidden) = known.unwrap_or_else(|| {
-                    (message.topic.clone(), is_forbidden(Action::Publish, message.topic.as_str()))
-                });
-                message.is_forbidden = forbidden;
-                last = Some((topic, forbidden));
-            }
-        }
-        SessionMessage::Interest(update) => {
-            let entries = update.entries.iter_mut();
-            for entry in entries.filter(|entry| entry.state != InterestState::Gone) {
-                if is_forbidden(Action::Subscribe, entry.pattern.as_str()) {
-                    entry.state = InterestState::Gone;
-                    update.forbidden.push(entry.pattern.clone());
-                }
-            }
-        }
-        SessionMessage::TreeInvite(invite) => {
-            invite.is_forbidden = is_forbidden(Action::Publish, invite.topic.as_str());
-        }
-        SessionMessage::TreeMessage { tree, is_forbidden: forbidden, .. } => {
-            // Tree members receive the messages, so they need the right to subscribe. The publisher
-            // does not. A tree of an unknown topic has no members yet.
-            let topic = shared.trees.lock().get(tree).cloned();
-            let may = |topic: Topic| !is_forbidden(Action::Subscribe, topic.as_str());
-            *forbidden = link.node() != tree.publisher && !topic.is_some_and(may);
-        }
-        SessionMessage::Retained(ReplicaMessage::Want { topics, forbidden }) => {
-            let topics = topics.iter();
-            let denied = topics.filter(|topic| is_forbidden(Action::Subscribe, topic.as_str()));
-            *forbidden = denied.cloned().collect();
-        }
-        SessionMessage::Retained(ReplicaMessage::Value(value)) => {
-            value.is_forbidden = is_forbidden(Action::Publish, value.topic.as_str());
-        }
-        SessionMessage::Replay(request)
-            if is_forbidden(Action::Subscribe, request.pattern.as_str()) =>
-        {
-            (request.last, request.age_max_ms, request.retained) = (None, None, false);
-        }
-        _ => {}
     }
 }
 
@@ -243,11 +195,7 @@ pub(super) fn count_refused(reason: &'static str) {
 
 impl ConnectionHandler for PubSubLinkHandler {
     fn frame(&self, link: &Arc<PeerConnection>, _lane: Lane, frame: Frame) {
-        if wire::KINDS.contains(&frame.kind) {
-            self.receive(link, &frame, &frame.body, link.limits(), None);
-        } else {
-            unsupported(link, &frame);
-        }
+        self.receive(link, &frame, &frame.body, link.limits(), None);
     }
 
     fn bulk(
@@ -257,17 +205,20 @@ impl ConnectionHandler for PubSubLinkHandler {
         body: BodyReader,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            if !wire::KINDS.contains(&header.kind) {
-                return;
-            }
-            if !self.is_participant {
-                return self.receive(&link, &header, &[], link.limits(), None);
-            }
             if let Some((body, permit)) = read_long_body(&link, &header, body, wire::LEN_MAX).await
             {
                 self.receive(&link, &header, &body, &Limits::for_body(wire::LEN_MAX), Some(permit));
             }
         })
+    }
+
+    /// Audits a frame of another realm, with its action and topic.
+    fn refused(&self, link: &PeerConnection, frame: &Frame) {
+        if !self.shared.access.is_of_this_realm(link.peer()) {
+            let message = wire::decode(frame.kind, &frame.body, link.limits());
+            let (action, name) = message.as_ref().map_or((Action::Publish, ""), audit_subject);
+            self.shared.access.audit_denial(link.node(), action, name, OTHER_REALM);
+        }
     }
 
     fn closed(&self, link: &Arc<PeerConnection>, _closed: &Closed) {

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use macula_core::topic::{InvalidTopic, Topic};
 use macula_core::wire::{BodyError, EncodeError, Limits, MessageKind, from_body, to_body};
 use macula_infra_calls::trace;
+use macula_infra_peers::link::SenderRight;
 use serde::{Deserialize, Serialize};
 
 use super::message::{GROUP_LEN_MAX, GapReason, PAYLOAD_LEN_MAX};
@@ -39,8 +40,9 @@ const BATCH: MessageKind = MessageKind(FIRST_KIND + 1);
 /// Frames about retained values. Release 546fc10 does not know them.
 const RETAINED: MessageKind = MessageKind(FIRST_KIND + 2);
 
-/// Kinds of frames of this version.
-pub(super) const KINDS: [MessageKind; 3] = [MESSAGE, BATCH, RETAINED];
+/// Kinds of frames of this version, with their rights. Topics have rights of their own.
+pub(super) const KINDS: [(MessageKind, SenderRight); 3] =
+    [(MESSAGE, SenderRight::Realm), (BATCH, SenderRight::Realm), (RETAINED, SenderRight::Realm)];
 
 /// Maximum length of a message, in bytes: one with the longest payload, or with a long list of
 /// patterns.

@@ -4,6 +4,7 @@ mod access;
 mod compat;
 mod debug;
 mod discovery;
+mod frame_rights;
 mod link;
 mod liveness;
 mod memory;

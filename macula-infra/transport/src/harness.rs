@@ -121,7 +121,10 @@ pub struct BarePeer {
 
 impl BarePeer {
     pub async fn dial(seed: u8, incarnation: u64, address: SocketAddr) -> Self {
-        let (endpoint, _) = endpoint(seed, incarnation).await;
+        Self::dial_from(endpoint(seed, incarnation).await.0, address).await
+    }
+
+    pub async fn dial_from(endpoint: Endpoint, address: SocketAddr) -> Self {
         let (handle, streams, control, control_out) =
             endpoint.dial(address, None).await.unwrap().into_parts();
         Self { control, control_out, handle, streams, endpoint }

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use macula_core::supervision::ExitReason;
 use macula_core::wire::{BodyError, Frame, HeaderFlags, MessageKind, from_body};
 use macula_infra_peers::link::{
-    ConnectionGuard, ConnectionHandler, PeerConnection, ProtocolHandler, unsupported,
+    ConnectionGuard, ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight, unsupported,
 };
 use macula_infra_transport::lane::{BodyReader, Lane, ReadError};
 use macula_infra_transport::memory::MemoryPurpose;
@@ -38,6 +38,20 @@ pub struct RemoteService(pub ServiceRegistry);
 impl ProtocolHandler for RemoteService {
     fn first_kind(&self) -> u8 {
         FIRST_KIND
+    }
+
+    fn kinds(&self) -> &'static [(MessageKind, SenderRight)] {
+        &[
+            (CALL, SenderRight::Named),
+            (MONITOR, SenderRight::Named),
+            (REPLY, SenderRight::Connected),
+            (FAILURE, SenderRight::Connected),
+            (CANCEL, SenderRight::Connected),
+            (MONITORING, SenderRight::Connected),
+            (DEMONITOR, SenderRight::Connected),
+            (DOWN, SenderRight::Connected),
+            (DRAIN, SenderRight::Connected),
+        ]
     }
 
     fn open(&self, link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler> {

@@ -100,6 +100,7 @@ pub fn worker(
         let effects = DhtEffects {
             dht: dht.clone(),
             frames: frames.clone(),
+            inbox: inbox.clone(),
             saved_at: at.now,
             entries: 0,
             _tasks: tasks,
@@ -155,6 +156,7 @@ async fn follow_clock(dht: Dht) {
 pub(crate) struct DhtEffects {
     dht: Dht,
     frames: FrameSender,
+    inbox: InputQueue<Input>,
     saved_at: Instant,
     /// Number of entries at the last save.
     entries: usize,
@@ -218,13 +220,16 @@ impl Effects<Kademlia> for DhtEffects {
             }
             Output::Misbehaved { peer, offence } => {
                 let offence = offence_label(offence);
-                tracing::warn!(peer = peer.short(), offence, "peer violated the DHT protocol");
+                if self.frames.may_log(peer) {
+                    tracing::warn!(peer = peer.short(), offence, "peer violated the DHT protocol");
+                }
                 ::metrics::counter!(metrics::MISBEHAVED, "offence" => offence).increment(1);
             }
         }
     }
 
     fn observe(&mut self, node: &Kademlia) {
+        self.dht.release_handled(&self.inbox);
         let now = TokioClock.now();
         let stats = node.stats();
         let is_due = now.saturating_duration_since(self.saved_at) >= SAVE_INTERVAL;

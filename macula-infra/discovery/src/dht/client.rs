@@ -2,17 +2,19 @@
 
 mod entry;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
+use macula_core::driver::InputQueue;
 use macula_core::identity::NodeId;
 use macula_infra_peers::actor_inbox::{ActorSender, TrySendError};
 use macula_infra_peers::pool::AddressBook;
 use macula_infra_transport::contact::Contact;
+use macula_infra_transport::memory::MemoryPermit;
 use macula_infra_transport::tls::Credentials;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -57,6 +59,8 @@ pub struct Dht(Arc<Shared>, &'static str);
 
 struct Shared {
     actor: ActorSender<Input>,
+    /// Memory of the requests and replies in the actor's inbox, in their order.
+    permits: Mutex<VecDeque<MemoryPermit>>,
     /// The node's key, and the wall clock by which it validates certificates.
     credentials: Credentials,
     rules: Arc<RecordPolicy>,
@@ -94,6 +98,7 @@ impl Dht {
     ) -> Self {
         let shared = Arc::new(Shared {
             actor: ActorSender::default(),
+            permits: Mutex::default(),
             credentials,
             skew: SkewWatch::new(rules.limits.skew_max),
             rules: Arc::new(rules),
@@ -151,6 +156,21 @@ impl Dht {
 
     pub fn actor(&self) -> &ActorSender<Input> {
         &self.0.actor
+    }
+
+    /// Sends the actor a request or a reply of a peer, and holds its memory until the actor has handled it.
+    pub(super) fn receive(&self, input: Input, permit: MemoryPermit) {
+        let mut permits = self.0.permits.lock();
+        if self.0.actor.send(input) {
+            permits.push_back(permit);
+        }
+    }
+
+    /// Releases the memory of the inputs that have left the actor's inbox.
+    pub(super) fn release_handled(&self, inbox: &InputQueue<Input>) {
+        let mut permits = self.0.permits.lock();
+        let handled = permits.len().saturating_sub(inbox.len());
+        permits.drain(..handled);
     }
 
     pub fn rules(&self) -> &Arc<RecordPolicy> {

@@ -8,13 +8,14 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::wire::{Frame, MessageKind};
 use macula_infra_peers::access::Authorizer;
-use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
+use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight};
 use macula_infra_peers::outbound::read_long_body;
 use macula_infra_peers::pool::AddressBook;
 use macula_infra_peers::pool::metrics::remembered;
 use macula_infra_transport::Closed;
 use macula_infra_transport::contact::Contact;
 use macula_infra_transport::lane::{BodyReader, Lane};
+use macula_infra_transport::memory::{MemoryPermit, MemoryPurpose, decoded_len};
 use macula_infra_transport::overlay::is_overlay;
 use parking_lot::Mutex;
 
@@ -54,6 +55,11 @@ pub struct DhtService {
 impl ProtocolHandler for DhtService {
     fn first_kind(&self) -> u8 {
         FIRST_KIND
+    }
+
+    fn kinds(&self) -> &'static [(MessageKind, SenderRight)] {
+        // A peer of another realm may find nodes. The state machine refuses its other operations.
+        &[(REQUEST, SenderRight::Trusted), (REPLY, SenderRight::Trusted)]
     }
 
     fn open(&self, link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler> {
@@ -125,7 +131,19 @@ impl DhtConnection {
         }
     }
 
-    fn received(&self, link: &PeerConnection, kind: MessageKind, id: u64, body: &[u8]) {
+    /// Passes a request or a reply to the actor, if there is memory for it. A dropped one counts as lost: the
+    /// sender of a request has a timeout.
+    fn received(
+        &self,
+        link: &PeerConnection,
+        frame: &Frame,
+        body: &[u8],
+        mut permit: MemoryPermit,
+    ) {
+        if permit.resize(decoded_len(body)).is_err() {
+            return;
+        }
+        let Frame { kind, id, .. } = *frame;
         if !self.is_foreign {
             self.compare_clocks(link.node(), body);
         }
@@ -137,20 +155,18 @@ impl DhtConnection {
             let results = DhtReply::decode(body).ok().map(|reply| reply.results);
             Input::Reply { from: link.node(), id: RequestId(id), results }
         };
-        // A rejected input counts as lost: the sender of a request has a timeout.
-        self.dht.actor().send(input);
+        self.dht.receive(input, permit);
     }
 }
 
 impl ConnectionHandler for DhtConnection {
     fn frame(&self, link: &Arc<PeerConnection>, _lane: Lane, frame: Frame) {
-        match frame.kind {
-            REQUEST | REPLY if link.peer().trusted => {
-                self.received(link, frame.kind, frame.id, &frame.body);
-            }
-            REQUEST | REPLY => {}
-            _ => unsupported(link, &frame),
-        }
+        self.received(
+            link,
+            &frame,
+            &frame.body,
+            link.memory().empty_permit(MemoryPurpose::Message),
+        );
     }
 
     fn bulk(
@@ -160,18 +176,16 @@ impl ConnectionHandler for DhtConnection {
         body: BodyReader,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            if !matches!(about.kind, REQUEST | REPLY) || !link.peer().trusted {
-                return;
-            }
-            if let Some((body, _permit)) = read_long_body(&link, &about, body, BODY_LEN_MAX).await {
-                self.received(&link, about.kind, about.id, &body);
+            if let Some((body, permit)) = read_long_body(&link, &about, body, BODY_LEN_MAX).await {
+                self.received(&link, &about, &body, permit);
             }
         })
     }
 
-    fn unsupported(&self, _link: &Arc<PeerConnection>, kind: MessageKind, id: u64) {
+    fn unsupported(&self, link: &Arc<PeerConnection>, kind: MessageKind, _id: u64) {
+        // The notice ends the requests to its sender. The id could be that of a request to another peer.
         if kind == REQUEST {
-            self.dht.actor().send_unbounded(undelivered(RequestId(id)));
+            self.dht.actor().send(Input::Lost { node: link.node(), is_connected: false });
         }
     }
 

@@ -1,19 +1,25 @@
 //! The handle of the DHT, with an actor that is played by the test.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::InputQueue;
 use macula_core::settings::MINUTE;
+use macula_infra_peers::harness::{PoolNodeParts, linked, until};
+use macula_infra_peers::link::ProtocolHandlers;
 use macula_infra_transport::contact::Contact;
-use macula_infra_transport::harness::{authority, credentials};
+use macula_infra_transport::harness::{authority, credentials, framed};
+use macula_infra_transport::memory::MemoryBudget;
 
 use super::key::RealmId;
 use super::proto::node::{CommandId, DhtQueryResult, Quorum};
+use super::session::REQUEST;
 use super::signed::ContentRejected;
 use super::validation::{RecordPolicy, space};
-use super::{Dht, Error};
+use super::{Dht, DhtService, Error};
+use crate::harness::{dht_of, start_dht};
 
 fn dht() -> (Dht, Contact) {
     let credentials = credentials(&authority(), 1);
@@ -76,4 +82,28 @@ fn debug_output_shows_own_contact_and_all_digits_of_distance() {
     let key = dht.key(space::ANY, b"a");
     let distance = key.distance(&key.with_flipped(7).with_flipped(254));
     assert_eq!(format!("{distance:?}"), format!("01{}2", "0".repeat(61)));
+}
+
+#[tokio::test]
+async fn dht_inbox_holds_memory_of_sender_until_actor_has_handled_its_frames() {
+    let parts = PoolNodeParts::new(1);
+    let (dht, book, access) = (dht_of(&parts), parts.book.clone(), parts.access.clone());
+    let service = Arc::new(DhtService { dht: dht.clone(), book, access });
+    // Messages have an eighth of the node's MiB.
+    let services =
+        ProtocolHandlers::default().with(service).with_memory(MemoryBudget::new(1, 64, 0));
+    let node = parts.start(services).await;
+    let ((mut peer, link), inbox) = (linked(&node, 2).await, InputQueue::new(1_000));
+    let attached = dht.actor().attach(&inbox);
+    for _ in 0..200 {
+        peer.write(framed(&[], REQUEST, &[0; 1_024])).await;
+    }
+    peer.ping().await;
+    assert_eq!((inbox.len(), link.memory().used()), (128, 128 * 1_024));
+    drop(attached);
+    start_dht(&node, &dht).await;
+    peer.write(framed(&[], REQUEST, &[0; 1_024])).await;
+    peer.ping().await;
+    until(|| link.memory().used() == 0).await;
+    node.root.stop().await;
 }

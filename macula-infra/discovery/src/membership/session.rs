@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
-use macula_core::wire::Frame;
-use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
+use macula_core::wire::{Frame, MessageKind};
+use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight};
 use macula_infra_transport::Closed;
 use macula_infra_transport::lane::Lane;
 
@@ -24,6 +24,11 @@ impl ProtocolHandler for MembershipService {
         MESSAGE.0
     }
 
+    fn kinds(&self) -> &'static [(MessageKind, SenderRight)] {
+        // The mesh spans realms.
+        &[(MESSAGE, SenderRight::Trusted)]
+    }
+
     fn open(&self, link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler> {
         self.0.0.actor.send(Input::Connected { node: link.node() });
         Arc::new(Self(self.0.clone()))
@@ -36,20 +41,15 @@ impl ProtocolHandler for MembershipService {
 
 impl ConnectionHandler for MembershipService {
     fn frame(&self, link: &Arc<PeerConnection>, _lane: Lane, frame: Frame) {
-        if frame.kind != MESSAGE {
-            return unsupported(link, &frame);
-        }
-        // An untrusted peer that was only reported has a connection too.
-        if !link.peer().trusted {
-            return;
-        }
         let peer = link.node();
         let sender = Sender { node: peer, chain: link.peer().chain() };
         match self.0.receive(TokioClock.now(), sender, &frame.body) {
             Ok(()) => {}
             Err(error @ GossipRejection::Flood) => tracing::debug!(peer = peer.short(), %error),
             Err(GossipRejection::Invalid(error)) => {
-                tracing::warn!(peer = peer.short(), %error, "dropped invalid membership message");
+                if link.may_log() {
+                    tracing::warn!(peer = peer.short(), %error, "dropped invalid membership message");
+                }
             }
         }
     }

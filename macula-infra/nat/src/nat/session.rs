@@ -9,7 +9,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
 use macula_core::wire::{Frame, HeaderFlags, MessageKind, from_body, to_body};
-use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
+use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight};
 use macula_infra_peers::pool::metrics::remembered;
 use macula_infra_transport::lane::Lane;
 use macula_infra_transport::{Carrier, Closed, PathEvent};
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::client::{FailedDials, Nat};
 use super::proto::{Input, Link, Route};
-use super::wire::{FIRST_KIND, INTRODUCE, Introduce, RELAYING, REPORT, SIGNAL, WANTED};
+use super::wire::{FIRST_KIND, INTRODUCE, Introduce, RELAYING, REPORT, Report, SIGNAL, WANTED};
 
 /// Rate limit of the frames of one connection. Further ones are dropped.
 const FRAMES: TokenRate = TokenRate { per_s: 20, burst: 40 };
@@ -38,6 +38,17 @@ pub struct NatService(pub Nat);
 impl ProtocolHandler for NatService {
     fn first_kind(&self) -> u8 {
         FIRST_KIND
+    }
+
+    fn kinds(&self) -> &'static [(MessageKind, SenderRight)] {
+        // Nodes use only the relays of their own realm.
+        &[
+            (REPORT, SenderRight::Trusted),
+            (SIGNAL, SenderRight::Trusted),
+            (INTRODUCE, SenderRight::Realm),
+            (WANTED, SenderRight::Realm),
+            (RELAYING, SenderRight::Realm),
+        ]
     }
 
     fn open(&self, connection: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler> {
@@ -137,6 +148,18 @@ struct NatConnection {
 }
 
 impl NatConnection {
+    /// Returns true if a peer has the right to a report.
+    fn may_report(&self, peer: NodeId, report: &Report) -> bool {
+        match *report {
+            // The response tells where another node is.
+            Report::Confirm { node, .. } => self.nat.0.relay.has_circuit(peer, node),
+            // These concern the sender's own connection.
+            Report::Observe | Report::Observed { .. } | Report::Check { .. } => true,
+            // These count only with a secret token of this node.
+            Report::Checked { .. } | Report::Reflected { .. } | Report::Confirmed { .. } => true,
+        }
+    }
+
     /// Returns the input for a frame, if it is valid on this connection.
     fn input(&self, link: &PeerConnection, frame: &Frame) -> Option<Input> {
         let (peer, shared) = (link.peer(), &self.nat.0);
@@ -149,10 +172,11 @@ impl NatConnection {
                     round_trip: peer.round_trip().unwrap_or_default(),
                 })
             }
-            (REPORT, Carrier::Udp | Carrier::Tcp) => Some(Input::Report {
-                conn: link.id,
-                report: from_body(&frame.body, link.limits()).ok()?,
-            }),
+            (REPORT, Carrier::Udp | Carrier::Tcp) => {
+                let report = from_body(&frame.body, link.limits()).ok()?;
+                self.may_report(peer.node, &report)
+                    .then_some(Input::Report { conn: link.id, report })
+            }
             (INTRODUCE, _) if shared.relay.serves() => {
                 let Introduce { node } = from_body(&frame.body, link.limits()).ok()?;
                 if shared.membership.is_member(node) && shared.membership.is_member(peer.node) {
@@ -160,10 +184,12 @@ impl NatConnection {
                 }
                 None
             }
-            (WANTED, _) if shared.membership.is_member(peer.node) => Some(Input::Wanted),
-            (RELAYING, Carrier::Udp | Carrier::Tcp) if shared.is_enabled => {
+            (WANTED, _) if shared.relay.is_entitled(peer.node) => Some(Input::Wanted),
+            (RELAYING, Carrier::Udp | Carrier::Tcp)
+                if shared.is_enabled && shared.relay.is_entitled(peer.node) =>
+            {
                 if shared.relays.lock().insert(link.id, peer.node).is_none() {
-                    shared.relay.on_announced(peer);
+                    shared.relay.on_announced(peer.node);
                 }
                 None
             }
@@ -174,11 +200,7 @@ impl NatConnection {
 
 impl ConnectionHandler for NatConnection {
     fn frame(&self, link: &Arc<PeerConnection>, _lane: Lane, frame: Frame) {
-        if ![REPORT, SIGNAL, INTRODUCE, WANTED, RELAYING].contains(&frame.kind) {
-            return unsupported(link, &frame);
-        }
-        if link.peer().trusted
-            && self.frames.lock().take(TokioClock.now(), FRAMES, 1).is_ok()
+        if self.frames.lock().take(TokioClock.now(), FRAMES, 1).is_ok()
             && let Some(input) = self.input(link, &frame)
         {
             self.nat.0.actor.send(input);

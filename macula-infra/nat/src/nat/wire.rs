@@ -68,7 +68,8 @@ pub enum Report {
         /// The address.
         address: SocketAddr,
     },
-    /// Request to a relay to confirm that a node is connected from an IP address.
+    /// Request to a relay to confirm that a node is connected from an IP address. The relay responds only if it
+    /// has a circuit between the sender and that node.
     Confirm {
         /// Token of the request.
         token: Token,

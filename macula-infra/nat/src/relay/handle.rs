@@ -19,10 +19,10 @@ use macula_infra_peers::entitlement::may_provide;
 use macula_infra_peers::link::{ConnectionGuard, PeerConnection};
 use macula_infra_peers::outbound::{FrameSender, OutgoingFrame};
 use macula_infra_peers::pool::{Pool, ProtectReason};
+use macula_infra_transport::Carrier;
 use macula_infra_transport::contact::Contact;
 use macula_infra_transport::lane::Lane;
 use macula_infra_transport::overlay::{Datagram, Overlay, is_overlay};
-use macula_infra_transport::{Carrier, PeerHandle};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
@@ -156,14 +156,19 @@ impl Relay {
         self.0.actor.send(Input::Changed);
     }
 
-    /// Reports a connected peer that has announced to be a relay.
-    pub(crate) fn on_announced(&self, peer: &PeerHandle) {
-        let access = &self.0.access;
-        if access.is_of_this_realm(peer)
-            && access.verdict(peer.node, Action::Advertise, SERVICE) == Verdict::Allowed
-        {
-            self.0.actor.send(Input::Offered(peer.node));
-        }
+    /// Returns true if the access rules are known to allow a node to be a relay.
+    pub(crate) fn is_entitled(&self, node: NodeId) -> bool {
+        self.0.access.verdict(node, Action::Advertise, SERVICE) == Verdict::Allowed
+    }
+
+    /// Reports a connected peer that may be a relay, and has announced to be one.
+    pub(crate) fn on_announced(&self, peer: NodeId) {
+        self.0.actor.send(Input::Offered(peer));
+    }
+
+    /// Returns true if this node relays datagrams between two nodes.
+    pub(crate) fn has_circuit(&self, one: NodeId, other: NodeId) -> bool {
+        self.0.reservations.lock().has_circuit(TokioClock.now(), one, other)
     }
 
     /// Reports that the network of this node has changed.
@@ -352,9 +357,7 @@ impl Relay {
 
     /// Returns the relays that the access rules are known to allow.
     pub(super) fn known_entitled(&self, mut relays: Vec<NodeId>) -> Vec<NodeId> {
-        let access = &self.0.access;
-        relays
-            .retain(|relay| access.verdict(*relay, Action::Advertise, SERVICE) == Verdict::Allowed);
+        relays.retain(|relay| self.is_entitled(*relay));
         relays
     }
 

@@ -116,6 +116,12 @@ impl ReservationTable {
         self.circuits.len()
     }
 
+    /// Returns true if two nodes have a circuit.
+    pub(super) fn has_circuit(&mut self, now: Instant, one: NodeId, other: NodeId) -> bool {
+        self.expire(now);
+        self.circuits.contains_key(&pair(one, other))
+    }
+
     /// Creates or renews the reservation of a node of a realm, and returns its lifetime.
     ///
     /// # Errors

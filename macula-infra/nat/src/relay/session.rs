@@ -9,7 +9,9 @@ use macula_core::clock::{Clock as _, TokioClock, millis};
 use macula_core::identity::NodeId;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
 use macula_core::wire::{Frame, HeaderFlags, MessageKind, from_body};
-use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
+use macula_infra_peers::link::{
+    ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight, unsupported,
+};
 use macula_infra_peers::pool::metrics::remembered;
 use macula_infra_transport::Closed;
 use macula_infra_transport::lane::Lane;
@@ -41,6 +43,19 @@ impl ProtocolHandler for RelayService {
         FIRST_KIND
     }
 
+    fn kinds(&self) -> &'static [(MessageKind, SenderRight)] {
+        // A relay serves all realms, and keeps their traffic apart.
+        &[
+            (RESERVE, SenderRight::Trusted),
+            (RESERVED, SenderRight::Trusted),
+            (DENIED, SenderRight::Trusted),
+            (CARRY, SenderRight::Trusted),
+            (CARRIED, SenderRight::Trusted),
+            (UNCARRIED, SenderRight::Trusted),
+            (REACHED, SenderRight::Trusted),
+        ]
+    }
+
     fn open(&self, link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler> {
         if is_overlay(link.peer().address) {
             ::metrics::gauge!(metrics::RELAYED).increment(1.0);
@@ -50,11 +65,7 @@ impl ProtocolHandler for RelayService {
             Relay::send_record(link, &record);
         }
         let notices = Mutex::new(TokenBucket::full(TokioClock.now(), NOTICES));
-        Arc::new(RelayConnection {
-            relay: self.0.clone(),
-            is_trusted: link.peer().trusted,
-            notices,
-        })
+        Arc::new(RelayConnection { relay: self.0.clone(), notices })
     }
 
     fn retain_nodes(&self, is_known: &dyn Fn(NodeId) -> bool) {
@@ -72,7 +83,6 @@ impl ProtocolHandler for RelayService {
 #[derive(Debug)]
 struct RelayConnection {
     relay: Relay,
-    is_trusted: bool,
     /// Rate limiter of notices to the peer that datagrams were not forwarded.
     notices: Mutex<TokenBucket>,
 }
@@ -170,8 +180,6 @@ impl ConnectionHandler for RelayConnection {
     fn frame(&self, link: &Arc<PeerConnection>, _lane: Lane, frame: Frame) {
         let (relay, shared) = (link.node(), &self.relay.0);
         match frame.kind {
-            RESERVE | RESERVED | DENIED | CARRY | CARRIED | UNCARRIED | REACHED
-                if !self.is_trusted => {}
             RESERVE => self.reserve(link, frame.id),
             RESERVED => {
                 if let Ok(Reserved { lifetime_ms }) = from_body(&frame.body, link.limits()) {
@@ -183,7 +191,9 @@ impl ConnectionHandler for RelayConnection {
                 let reason = from_body(&frame.body, link.limits());
                 let reason = reason
                     .map_or_else(|error| error.to_string(), |Denied { reason }| reason.to_string());
-                tracing::info!(relay = relay.short(), why = %reason, "relay refused a reservation");
+                if link.may_log() {
+                    tracing::info!(relay = relay.short(), why = %reason, "relay refused a reservation");
+                }
                 shared.actor.send(Input::Denied { relay });
             }
             CARRY | CARRIED if is_overlay(link.peer().address) => count_refused("nested"),

@@ -12,7 +12,7 @@ use macula_infra_transport::audit::Audit;
 use macula_infra_transport::tls::Credentials;
 
 use super::principal::{Principal, ProtectedResource};
-use super::rules::{Action, DenyReason, RuleSet, names_part_of};
+use super::rules::{Action, DenyReason, PermissionRule, RuleEffect, RuleSet, names_part_of};
 use super::verdict::NodeCache;
 
 /// Denial of an action, with the reason as text.
@@ -150,6 +150,25 @@ impl Authorizer {
         })
     }
 
+    /// Returns true if this node or a peer may perform an action with a topic, or with any topic that a pattern
+    /// matches. A peer whose roles are unknown may not, unless the rules deny nothing. Denials are not audited.
+    #[doc(hidden)]
+    pub fn allows_any(&self, node: NodeId, action: Action, pattern: &str) -> bool {
+        let (rules, name) = (self.0.rules.load(), ProtectedResource::Dotted(pattern));
+        let decides = |rule: &PermissionRule| {
+            let matches_name = |of_rule: &Pattern| match rule.effect {
+                RuleEffect::Allow => of_rule.meets(name.segments()),
+                RuleEffect::Deny => of_rule.covers_all(name.segments()),
+            };
+            (rule.actions.is_empty() || rule.actions.contains(&action))
+                && (rule.names.is_empty() || rule.names.iter().any(matches_name))
+        };
+        rules.allows_all()
+            || self
+                .roles_of(node)
+                .is_some_and(|roles| rules.decide_among(Some(node), &roles, decides).is_ok())
+    }
+
     /// Adds a denial to the audit that other code has decided.
     #[doc(hidden)]
     pub fn audit_denial(
@@ -183,5 +202,29 @@ impl Authorizer {
     /// Returns this node with its roles.
     fn own_principal<'a>(&self, roles: &'a [String]) -> Principal<'a> {
         Principal { node: self.node(), roles, realm: self.0.realm, is_trusted: true }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use macula_infra_transport::harness::{authority, credentials, node_id};
+
+    use super::{Action, Authorizer, PermissionRule, RuleEffect, RuleSet};
+
+    #[test]
+    fn authorizer_allows_pattern_if_any_of_its_topics_is_allowed() {
+        let rule = |effect, name: &str| PermissionRule {
+            effect,
+            actions: vec![Action::Publish],
+            names: vec![name.parse().unwrap()],
+            ..PermissionRule::default()
+        };
+        let rules = vec![rule(RuleEffect::Deny, "a.b.c"), rule(RuleEffect::Allow, "a.b.*")];
+        let rules = RuleSet { default: RuleEffect::Deny, rules };
+        let access = Authorizer::new(credentials(&authority(), 1), [0; 32], rules);
+        let allows = |pattern| access.allows_any(node_id(1), Action::Publish, pattern);
+        assert_eq!(["a.**", "a.b.d", "a.b.c", "b.**"].map(allows), [true, true, false, false]);
+        assert!(!access.allows_any(node_id(1), Action::Subscribe, "a.b.d"));
+        assert!(!access.allows_any(node_id(2), Action::Publish, "a.b.d"), "its roles are unknown");
     }
 }

@@ -20,6 +20,7 @@ use serde::Serialize;
 use tokio::sync::{Notify, watch};
 
 use super::in_flight::InFlightCounter;
+use super::log_limit::PeerLogLimiter;
 use super::session::{ConnectionHandler, ConnectionHandlers, ProtocolHandlers};
 
 /// Number of a connection, unique in its node.
@@ -40,6 +41,7 @@ pub struct PeerConnection {
     body_streams: BodyStreams,
     limits: ConnectionLimits,
     memory: PeerMemory,
+    log_limit: PeerLogLimiter,
     pub(super) handlers: ConnectionHandlers,
     in_flight: InFlightCounter,
     created_at: Instant,
@@ -114,6 +116,7 @@ impl PeerConnection {
             id,
             body_streams: BodyStreams::new(Arc::clone(&peer)),
             memory: services.memory.of_peer(peer.proved.then_some(peer.node)),
+            log_limit: services.log_limit.clone(),
             peer,
             lanes,
             limits,
@@ -192,6 +195,12 @@ impl PeerConnection {
     #[must_use]
     pub const fn memory(&self) -> &PeerMemory {
         &self.memory
+    }
+
+    /// Counts a log line that the peer has caused. Returns false if the line has to be left out.
+    #[doc(hidden)]
+    pub fn may_log(&self) -> bool {
+        self.log_limit.allows(self.node())
     }
 
     /// Returns the handler of a service, if the service has one on this link.
@@ -282,7 +291,9 @@ impl PeerConnection {
             return;
         }
         let PeerHandle { node, address, .. } = twin;
-        tracing::warn!(node = node.short(), %address, "two processes use the identity of this peer: {TWIN_HINT}");
+        if self.may_log() {
+            tracing::warn!(node = node.short(), %address, "two processes use the identity of this peer: {TWIN_HINT}");
+        }
         self.send_control(kind::TWIN, 0, &Twin { address: *address });
     }
 

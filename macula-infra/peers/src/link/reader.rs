@@ -69,8 +69,9 @@ impl ConnectionReader {
         if let ReadError::Closed(closed) = error {
             return closed;
         }
-        let node = self.link.node().short();
-        tracing::warn!(node, "peer violated the protocol: {error}");
+        if self.link.may_log() {
+            tracing::warn!(node = self.link.node().short(), "peer violated the protocol: {error}");
+        }
         self.link.close(CloseCode::Protocol);
         Closed::Here(CloseCode::Protocol)
     }
@@ -110,7 +111,9 @@ impl ConnectionReader {
             }
             kind::PING => link.send_control(kind::PONG, frame.id, &EmptyBody {}),
             kind::TWIN => {
-                if let Ok(Twin { address }) = from_body(&frame.body, link.limits()) {
+                if let Ok(Twin { address }) = from_body(&frame.body, link.limits())
+                    && link.may_log()
+                {
                     tracing::warn!(
                         %address, reported_by = link.node().short(),
                         "another process uses this node's identity: {TWIN_HINT}"

@@ -1,6 +1,8 @@
 //! Interface of the services that handle the frames of a link.
 
 use std::any::Any;
+#[cfg(any(test, feature = "harness"))]
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
@@ -8,17 +10,50 @@ use macula_core::identity::NodeId;
 use macula_core::wire::{Frame, MessageKind};
 use macula_infra_transport::lane::{BodyReader, Lane};
 use macula_infra_transport::memory::MemoryBudget;
-use macula_infra_transport::{Closed, UNSUPPORTED, Unsupported};
+use macula_infra_transport::{Closed, PeerHandle, UNSUPPORTED, Unsupported};
 
 use super::connection::PeerConnection;
+use super::log_limit::PeerLogLimiter;
 
 /// Maximum number of services: one for each value of the upper four bits of a frame type.
 const SERVICES_MAX: usize = 16;
+
+/// Right that a peer needs to send frames of one kind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SenderRight {
+    /// Any connected peer: the frame concerns only the sender's connection, or a request that was checked.
+    Connected,
+    /// The right to the name in the frame. The service checks that right, and responds with its refusal.
+    Named,
+    /// A verified certificate, in any realm.
+    Trusted,
+    /// A verified certificate, and the names of this node's realm.
+    Realm,
+}
+
+impl SenderRight {
+    /// Returns true if the frames of a peer reach the service.
+    fn admits(self, peer: &PeerHandle, realm: Option<[u8; 32]>) -> bool {
+        match self {
+            Self::Connected | Self::Named => true,
+            Self::Trusted => peer.trusted,
+            Self::Realm => peer.trusted && realm == Some(peer.uses_realm),
+        }
+    }
+}
 
 /// Service of the mesh, which handles the frames of sixteen kinds.
 pub trait ProtocolHandler: Send + Sync {
     /// Returns the first kind of the service's frames: a multiple of sixteen.
     fn first_kind(&self) -> u8;
+
+    /// Returns the kinds of the service's frames, each with the right that its sender needs.
+    ///
+    /// The handlers get no other frames and long bodies. Any other kind is reported as unsupported.
+    fn kinds(&self) -> &'static [(MessageKind, SenderRight)] {
+        &[]
+    }
 
     /// Creates the handler of a new connection.
     fn open(&self, link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler>;
@@ -61,6 +96,9 @@ pub trait ConnectionHandler: Any + Send + Sync {
         Box::pin(std::future::ready(()))
     }
 
+    /// Records a frame, or the header of a long body, whose sender lacks the right. Must not act on it.
+    fn refused(&self, _link: &PeerConnection, _frame: &Frame) {}
+
     /// Handles the notice that the peer does not support a frame of this service, which was sent with
     /// this correlation id.
     fn unsupported(&self, _link: &Arc<PeerConnection>, _kind: MessageKind, _id: u64) {}
@@ -69,12 +107,15 @@ pub trait ConnectionHandler: Any + Send + Sync {
     fn closed(&self, link: &Arc<PeerConnection>, closed: &Closed);
 }
 
-/// The services of a node, and their budget for the memory that data of peers takes.
+/// The services of a node, and their budgets for the memory and the log lines that peers cause.
 #[derive(derive_more::Debug, Clone, Default)]
 #[debug("ProtocolHandlers({:?})", self.services.len())]
 pub struct ProtocolHandlers {
     services: Vec<Arc<dyn ProtocolHandler>>,
+    /// Realm whose names this node uses. Without one, no peer has [`SenderRight::Realm`].
+    realm: Option<[u8; 32]>,
     pub(super) memory: MemoryBudget,
+    pub(crate) log_limit: PeerLogLimiter,
 }
 
 impl ProtocolHandlers {
@@ -90,6 +131,12 @@ impl ProtocolHandlers {
         self.services.iter().for_each(|service| notify(&**service));
     }
 
+    /// Sets the realm whose names this node uses.
+    #[must_use]
+    pub fn with_realm(self, realm: [u8; 32]) -> Self {
+        Self { realm: Some(realm), ..self }
+    }
+
     /// Sets the memory budget.
     #[must_use]
     pub fn with_memory(self, memory: MemoryBudget) -> Self {
@@ -97,38 +144,87 @@ impl ProtocolHandlers {
     }
 }
 
+/// Handler of a service on one link, and sets of the service's kinds with one bit for each.
+struct GuardedHandler {
+    handler: Arc<dyn ConnectionHandler>,
+    declared: u16,
+    /// Kinds that the peer may send.
+    allowed: u16,
+    /// Kinds that have reached the handler.
+    #[cfg(any(test, feature = "harness"))]
+    passed: AtomicU16,
+}
+
+/// Returns the bit of a kind in the sets of its service.
+const fn bit(kind: MessageKind) -> u16 {
+    1 << (kind.0 & 0x0f)
+}
+
 /// Handlers of one link.
 #[derive(Default)]
-pub(super) struct ConnectionHandlers([OnceLock<Arc<dyn ConnectionHandler>>; SERVICES_MAX]);
+pub(super) struct ConnectionHandlers([OnceLock<GuardedHandler>; SERVICES_MAX]);
 
 impl ConnectionHandlers {
     pub(super) fn open(&self, services: &ProtocolHandlers, link: &Arc<PeerConnection>) {
         for service in &services.services {
-            if let Some(handler) = self.0.get(usize::from(service.first_kind() >> 4)) {
-                drop(handler.set(service.open(link)));
+            let index = service.first_kind() >> 4;
+            let Some(slot) = self.0.get(usize::from(index)) else { continue };
+            let (mut declared, mut allowed) = (0, 0);
+            for (kind, right) in service.kinds().iter().filter(|(kind, _)| kind.0 >> 4 == index) {
+                declared |= bit(*kind);
+                if right.admits(link.peer(), services.realm) {
+                    allowed |= bit(*kind);
+                }
             }
+            drop(slot.set(GuardedHandler {
+                handler: service.open(link),
+                declared,
+                allowed,
+                #[cfg(any(test, feature = "harness"))]
+                passed: AtomicU16::new(0),
+            }));
         }
     }
 
-    fn of(&self, kind: u8) -> Option<&Arc<dyn ConnectionHandler>> {
+    fn of(&self, kind: u8) -> Option<&GuardedHandler> {
         self.0.get(usize::from(kind >> 4))?.get()
     }
 
+    /// Returns the handler of a frame if the peer may send its kind. Otherwise refuses the frame.
+    fn admit(
+        &self,
+        link: &Arc<PeerConnection>,
+        frame: &Frame,
+    ) -> Option<&Arc<dyn ConnectionHandler>> {
+        let bit = bit(frame.kind);
+        match self.of(frame.kind.0) {
+            Some(service) if service.allowed & bit != 0 => {
+                #[cfg(any(test, feature = "harness"))]
+                service.passed.fetch_or(bit, Ordering::Relaxed);
+                return Some(&service.handler);
+            }
+            Some(service) if service.declared & bit != 0 => service.handler.refused(link, frame),
+            Some(_) | None => unsupported(link, frame),
+        }
+        None
+    }
+
     pub(super) fn get<S: ConnectionHandler>(&self, first_kind: u8) -> Option<&S> {
-        let handler: &dyn Any = &**self.of(first_kind)?;
+        let handler: &dyn Any = &*self.of(first_kind)?.handler;
         handler.downcast_ref()
     }
 
     pub(super) fn close(&self, link: &Arc<PeerConnection>, closed: &Closed) {
-        for handler in self.0.iter().filter_map(OnceLock::get) {
-            handler.closed(link, closed);
+        for service in self.0.iter().filter_map(OnceLock::get) {
+            service.handler.closed(link, closed);
         }
     }
 
-    /// Notifies the service that owns a frame type that the peer does not support it.
+    /// Notifies the service that owns a frame type that the peer does not support it. The notice needs the
+    /// same right as a frame of that type.
     pub(super) fn unsupported(&self, link: &Arc<PeerConnection>, kind: MessageKind, id: u64) {
-        if let Some(handler) = self.of(kind.0) {
-            handler.unsupported(link, kind, id);
+        if let Some(service) = self.of(kind.0).filter(|service| service.allowed & bit(kind) != 0) {
+            service.handler.unsupported(link, kind, id);
         }
     }
 
@@ -140,17 +236,25 @@ impl ConnectionHandlers {
         first: Frame,
         more: &mut dyn Iterator<Item = Frame>,
     ) {
-        match self.of(first.kind.0) {
-            Some(handler) => handler.frames(link, lane, first, more),
-            None => unsupported(link, &first),
+        if let Some(handler) = self.admit(link, &first) {
+            handler.frames(link, lane, first, more);
         }
     }
 
     pub(super) async fn bulk(&self, link: &Arc<PeerConnection>, about: Frame, body: BodyReader) {
-        match self.of(about.kind.0) {
-            Some(handler) => Arc::clone(handler).bulk(Arc::clone(link), about, body).await,
-            None => unsupported(link, &about),
+        if let Some(handler) = self.admit(link, &about) {
+            Arc::clone(handler).bulk(Arc::clone(link), about, body).await;
         }
+    }
+}
+
+#[cfg(any(test, feature = "harness"))]
+impl PeerConnection {
+    /// Returns true if a frame or a long body of a kind has reached its service.
+    #[doc(hidden)]
+    pub fn has_passed(&self, kind: MessageKind) -> bool {
+        let service = self.handlers.of(kind.0);
+        service.is_some_and(|service| service.passed.load(Ordering::Relaxed) & bit(kind) != 0)
     }
 }
 

@@ -112,6 +112,11 @@ impl Pool {
         &self.0.limits
     }
 
+    /// Returns the services of the node.
+    pub(crate) fn services(&self) -> &ProtocolHandlers {
+        &self.0.services
+    }
+
     /// Returns the known addresses of peers.
     #[must_use]
     pub fn book(&self) -> &AddressBook {

@@ -18,6 +18,7 @@ use super::ids::{PublisherIncarnation, SessionId, SubId, Ticket, TopicId};
 use super::message::SessionMessage;
 use super::progress::SkippedCounter;
 use super::receipt::ReceiptQueue;
+use super::rights::TopicRights;
 use super::subscribers::{Replayed, SubscriberCapacity, SubscriptionSpec};
 
 /// Identity and settings of a node's pub/sub.
@@ -33,6 +34,7 @@ pub(crate) struct PubSubIdentity {
     /// An instant, and the wall clock at that instant as time since the Unix epoch.
     pub(crate) epoch: (Instant, Duration),
     pub(crate) config: Config,
+    pub(crate) rights: TopicRights,
 }
 
 /// Input of the state machine.

@@ -4,12 +4,17 @@
 //! The limits are in bytes, for each topic and in total, and the oldest messages are removed first.
 //! The last 4,096 deletions of values are remembered, so that an older value of another node does
 //! not come back.
+//!
+//! Values that the node has adopted from others have half of the limits, in fair shares of the nodes
+//! that sent them. They take only free space, and are removed before any message of the node itself.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use macula_core::fair_shares::FairShares;
+use macula_core::identity::NodeId;
 use macula_core::topic::Topic;
 
 use super::config::ArchiveLimits;
@@ -46,7 +51,7 @@ impl TopicHistory {
 }
 
 /// Stored messages.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Archive {
     limits: ArchiveLimits,
     topics: BTreeMap<Topic, TopicHistory>,
@@ -55,13 +60,18 @@ pub(crate) struct Archive {
     len: usize,
     /// The empty messages by which values were deleted.
     deleted: BTreeMap<Topic, Arc<StoredMessage>>,
-    /// Topics of these deletions, by sequence number.
-    deletions: BTreeMap<u64, Topic>,
+    /// Topics of these deletions by sequence number, those of adopted topics first.
+    deletions: BTreeMap<(bool, u64), Topic>,
+    /// Topics whose value or deletion is adopted, each with its sender and its part of the sender's share.
+    adopted: BTreeMap<Topic, (NodeId, usize)>,
+    shares: FairShares<NodeId>,
 }
 
 impl Archive {
     pub(crate) fn new(limits: ArchiveLimits) -> Self {
-        Self { limits, ..Self::default() }
+        let (topics, oldest, deleted, deletions, adopted) = <_>::default();
+        let shares = FairShares::new(limits.len_max / 2);
+        Self { limits, topics, oldest, len: 0, deleted, deletions, adopted, shares }
     }
 
     /// Returns true if a late subscriber of a topic can get a message.
@@ -105,22 +115,33 @@ impl Archive {
     fn delete(&mut self, stored: &Arc<StoredMessage>) {
         self.forget_deleted(&stored.topic);
         self.deleted.insert(stored.topic.clone(), Arc::clone(stored));
-        self.deletions.insert(stored.sequence, stored.topic.clone());
+        let is_own = !self.adopted.contains_key(&stored.topic);
+        self.deletions.insert((is_own, stored.sequence), stored.topic.clone());
         if self.deletions.len() > DELETED_MAX
             && let Some((_, topic)) = self.deletions.pop_first()
         {
             self.deleted.remove(&topic);
+            self.release_share(&topic);
         }
     }
 
     fn forget_deleted(&mut self, topic: &Topic) {
         if let Some(stored) = self.deleted.remove(topic) {
-            self.deletions.remove(&stored.sequence);
+            for is_own in [false, true] {
+                self.deletions.remove(&(is_own, stored.sequence));
+            }
+        }
+    }
+
+    fn release_share(&mut self, topic: &Topic) {
+        if let Some((sender, cost)) = self.adopted.remove(topic) {
+            self.shares.release(sender, cost);
         }
     }
 
     /// Removes the retained value of a topic, and the record of its deletion.
     pub(crate) fn forget_retained(&mut self, topic: &Topic) {
+        self.release_share(topic);
         self.forget_deleted(topic);
         if let Some(mut history) = self.take(topic) {
             history.retained = None;
@@ -136,6 +157,32 @@ impl Archive {
     /// Stores a message as the value of its topic, among the last messages of its topic, or both.
     /// With `retain`, an empty message deletes the value.
     pub(crate) fn insert(&mut self, stored: &Arc<StoredMessage>, retain: bool, keep: bool) {
+        if retain {
+            self.release_share(&stored.topic);
+        }
+        self.store(stored, retain, keep);
+    }
+
+    /// Stores the value or deletion that another node has sent, and returns `true` if it fits. A topic without a
+    /// value of this node is adopted.
+    pub(crate) fn insert_received(&mut self, stored: &Arc<StoredMessage>, sender: NodeId) -> bool {
+        let (topic, ArchiveLimits { len_max, topics_max, .. }) = (&stored.topic, self.limits);
+        if self.retained(topic).is_none() || self.adopted.contains_key(topic) {
+            self.forget_retained(topic);
+            // With this minimum, the share also limits the number of topics.
+            let cost = len(stored).max(len_max / topics_max.max(1));
+            let is_free = self.len + len(stored) <= len_max
+                && (self.topics.len() < topics_max || self.has_messages(topic));
+            if !(is_free && self.shares.take(sender, cost)) {
+                return false;
+            }
+            self.adopted.insert(topic.clone(), (sender, cost));
+        }
+        self.store(stored, true, false);
+        self.retained(topic).is_some()
+    }
+
+    fn store(&mut self, stored: &Arc<StoredMessage>, retain: bool, keep: bool) {
         let topic = &stored.topic;
         let mut history = self.take(topic).unwrap_or_default();
         if retain {
@@ -157,7 +204,12 @@ impl Archive {
             }
         }
         self.put(topic.clone(), history);
-        while (self.len > self.limits.len_max || self.topics.len() > self.limits.topics_max)
+        while self.exceeds_limits()
+            && let Some(topic) = self.adopted.keys().next().cloned()
+        {
+            self.forget_retained(&topic);
+        }
+        while self.exceeds_limits()
             && let Some((_, topic)) = self.oldest.first_key_value()
         {
             let topic = topic.clone();
@@ -170,6 +222,10 @@ impl Archive {
             }
             self.put(topic, history);
         }
+    }
+
+    fn exceeds_limits(&self) -> bool {
+        self.len > self.limits.len_max || self.topics.len() > self.limits.topics_max
     }
 
     fn take(&mut self, topic: &Topic) -> Option<TopicHistory> {

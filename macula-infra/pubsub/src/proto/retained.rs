@@ -12,8 +12,10 @@
 //! may publish to the topic, and only if it already stores one itself. A node that may publish to a
 //! topic but not subscribe to it stores only its own value, until there is a later one.
 //!
-//! A draining replica offers its values to a few nodes, which take them over. So the values outlive
-//! a deploy that replaces all nodes.
+//! A node without either right learns neither the name of the topic nor the version.
+//!
+//! A draining replica offers each value to a few nodes that may publish and subscribe to its topic,
+//! which take it over. So the values outlive a deploy that replaces all nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -21,6 +23,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use macula_core::hlc::{Hlc, Timestamp};
 use macula_core::identity::NodeId;
+use macula_core::rate_limit::{FullTablePolicy, PeerRateLimiter, TokenRate};
 use macula_core::topic::Topic;
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +37,9 @@ pub(crate) const COMPARED_MAX: usize = 4_096;
 
 /// Maximum number of known replicas.
 const REPLICAS_MAX: usize = 1_024;
+
+/// Rate limit of the values that one node gets, in bytes.
+const SENT_RATE: TokenRate = TokenRate { per_s: 16 << 20, burst: 16 << 20 };
 
 /// Maximum lead of a peer's clock over the wall clock. The limit only keeps a broken clock from
 /// exhausting the range of timestamps: versions are not used as time of day.
@@ -117,6 +123,13 @@ pub(crate) struct RetainedReplicas {
     pub(crate) offered: BTreeMap<Topic, Version>,
     /// Number of offers in this drain.
     pub(crate) offers: usize,
+    /// Number of connected nodes that these offers have gone to, or have passed over.
+    pub(crate) passed: usize,
+    /// Offered topics whose values this node has requested from each node.
+    pub(crate) requested: BTreeMap<NodeId, BTreeSet<Topic>>,
+    /// Topics whose values each node waits for, and whether the payload is withheld.
+    pub(crate) wanted: BTreeMap<NodeId, BTreeMap<Topic, bool>>,
+    pub(crate) sent: PeerRateLimiter<NodeId>,
 }
 
 impl RetainedReplicas {
@@ -133,6 +146,10 @@ impl RetainedReplicas {
             is_clock_due: false,
             offered: BTreeMap::new(),
             offers: 0,
+            passed: 0,
+            requested: BTreeMap::new(),
+            wanted: BTreeMap::new(),
+            sent: PeerRateLimiter::new(SENT_RATE, REPLICAS_MAX, FullTablePolicy::Refuse),
         }
     }
 
@@ -152,7 +169,7 @@ impl RetainedReplicas {
     /// Advances the clock to a timestamp of another node.
     pub(crate) fn observe(&mut self, now: Instant, at: Timestamp) {
         if let Err(error) = self.clock.observe(at, self.wall_clock(now)) {
-            tracing::warn!(%error, "ignored invalid timestamp of a retained value");
+            tracing::debug!(%error, "ignored invalid timestamp of a retained value");
         }
     }
 
@@ -169,6 +186,8 @@ impl RetainedReplicas {
     /// Removes a replica that is no longer connected.
     pub(crate) fn remove(&mut self, node: NodeId) {
         self.others.remove(&node);
+        self.requested.remove(&node);
+        self.wanted.remove(&node);
     }
 
     pub(crate) fn others(&self) -> impl Iterator<Item = NodeId> + '_ {

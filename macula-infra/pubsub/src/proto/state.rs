@@ -65,6 +65,8 @@ enum Timer {
     AnnounceValues,
     /// Next announcement of the clock of retained values.
     AnnounceClock,
+    /// Next retained values that a replica has requested beyond its rate.
+    SendValues(NodeId),
     /// Next delivery of collected retained values.
     DeliverCollected,
     /// End of the next back-off of a job.
@@ -416,6 +418,7 @@ impl Machine for PubSubState {
                 Timer::Expire => self.expire(now),
                 Timer::AnnounceValues => self.announce_values(),
                 Timer::AnnounceClock => self.announce_clock(now),
+                Timer::SendValues(node) => self.send_values(now, node),
                 Timer::DeliverCollected => self.subscribers.deliver_collected(),
                 Timer::RetryJobs => self.capacity_freed(now),
                 Timer::Drained => self.is_drained = true,

@@ -23,6 +23,7 @@ mod receiver_session;
 mod receiving;
 mod replicas;
 mod retained;
+mod rights;
 pub(super) mod scripted;
 mod send_queue;
 mod sender_session;

@@ -395,7 +395,7 @@ fn inconsistent_batch_is_rejected() {
 proptest! {
     #[test]
     fn decoding_random_bytes_does_not_panic(bytes in vec(any::<u8>(), 0..300)) {
-        for kind in KINDS {
+        for (kind, _) in KINDS {
             drop(super::decode(kind, &bytes, &limits()));
         }
     }
@@ -416,7 +416,7 @@ proptest! {
             bytes[at] = byte;
         }
         bytes.truncate(cut.index(bytes.len() + 1));
-        for kind in KINDS {
+        for (kind, _) in KINDS {
             drop(super::decode(kind, &bytes, &limits()));
         }
     }

@@ -231,8 +231,10 @@ impl StreamEndpoint {
     /// Closes the connection to a peer that violates the flow control.
     fn close_overrun(&self) {
         if let StreamTransport::Link(guard) = &self.transport {
-            let node = guard.link().node().short();
-            tracing::warn!(node, "peer exceeded its credit on a stream");
+            if guard.link().may_log() {
+                let node = guard.link().node().short();
+                tracing::warn!(node, "peer exceeded its credit on a stream");
+            }
             guard.link().close(CloseCode::Protocol);
         }
     }

@@ -11,13 +11,17 @@ use macula_core::clock::{Clock as _, TokioClock, WAIT_MAX};
 use macula_core::identity::NodeId;
 use macula_core::supervision::Tasks;
 use macula_core::wire::{Frame, MessageKind, from_body, to_body};
-use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, unsupported};
+use macula_infra_peers::link::{
+    ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight, unsupported,
+};
 use macula_infra_transport::Closed;
 use macula_infra_transport::lane::{BodyReader, Lane};
 use parking_lot::Mutex;
 
 use super::endpoint::{StreamEndpoint, StreamTimeouts, StreamTransport};
-use super::wire::{BACK, END, FIRST_KIND, ITEM, OPEN, StreamEnd, StreamOpenRequest};
+use super::wire::{
+    BACK, CREDIT, END, FINISH, FIRST_KIND, ITEM, OPEN, RESET, StreamEnd, StreamOpenRequest,
+};
 use crate::remote::{
     CallError, CallHandler, CallRefusal, CallResponseSink, Encodes, Headers, InboundCall,
     InboundCallParts, InboundRequest, ServiceRegistry,
@@ -35,6 +39,17 @@ pub struct StreamService(pub ServiceRegistry);
 impl ProtocolHandler for StreamService {
     fn first_kind(&self) -> u8 {
         FIRST_KIND
+    }
+
+    fn kinds(&self) -> &'static [(MessageKind, SenderRight)] {
+        &[
+            (OPEN, SenderRight::Named),
+            (ITEM, SenderRight::Connected),
+            (CREDIT, SenderRight::Connected),
+            (FINISH, SenderRight::Connected),
+            (END, SenderRight::Connected),
+            (RESET, SenderRight::Connected),
+        ]
     }
 
     fn open(&self, _link: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler> {

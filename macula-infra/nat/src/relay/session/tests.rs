@@ -35,24 +35,6 @@ async fn reservation_manager_learns_only_of_unsupported_reservation() {
 }
 
 #[tokio::test]
-async fn reservation_is_granted_only_to_trusted_peer() {
-    let (node, relay) = lone_node().await;
-    let (_peer, link) = linked(&node, 2).await;
-    *relay.0.reservations.lock() =
-        ReservationTable::new(Config { serve: true, ..Config::default() });
-    let trusted: &RelayConnection = link.session(FIRST_KIND).unwrap();
-    let notices = Mutex::new(*trusted.notices.lock());
-    let untrusted = RelayConnection { relay: relay.clone(), is_trusted: false, notices };
-    for (session, reservations) in [(&untrusted, 0), (trusted, 1)] {
-        let frame =
-            Frame { kind: RESERVE, flags: HeaderFlags::default(), id: 0, body: Bytes::new() };
-        session.frame(&link, Lane::Relay, frame);
-        assert_eq!(relay.carried().reservations, reservations);
-    }
-    node.root.stop().await;
-}
-
-#[tokio::test]
 async fn reservation_of_restarted_node_does_not_lapse_with_earlier_incarnation() {
     let (node, relay) = lone_node().await;
     let (_peer, earlier) = linked(&node, 2).await;

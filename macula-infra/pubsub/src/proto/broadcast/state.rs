@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
 use macula_core::deadlines::TimerQueue;
+use macula_core::fair_shares::FairShares;
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
@@ -22,7 +23,8 @@ use super::plumtree::Plumtree;
 use super::receiver::BroadcastReceiver;
 use super::sender::BroadcastSender;
 
-/// Maximum number of broadcasts of a node, and of memberships in those of others.
+/// Maximum number of broadcasts of a node, and of memberships in those of others. One publisher leaves an eighth of
+/// the memberships to the others.
 pub(crate) const TREES_MAX: usize = 1_024;
 
 /// Maximum length of the messages of all broadcasts of a node, its own and others': 256 MiB. Beyond
@@ -96,6 +98,8 @@ pub(crate) struct Broadcasts {
     unsigned: BTreeSet<BroadcastKey>,
     /// Broadcasts of other nodes.
     receivers: BTreeMap<TreeId, BroadcastReceiver>,
+    /// Number of these broadcasts of each publisher.
+    shares: FairShares<NodeId>,
     /// Broadcasts of other nodes whose messages wait for capacity.
     stalled: BTreeSet<TreeId>,
     /// Length of all messages, in bytes.
@@ -116,6 +120,7 @@ impl Broadcasts {
             numbers: BTreeMap::new(),
             unsigned: BTreeSet::new(),
             receivers: BTreeMap::new(),
+            shares: FairShares::new(TREES_MAX),
             stalled: BTreeSet::new(),
             len: 0,
             timers: TimerQueue::default(),

@@ -71,7 +71,9 @@ impl PubSubState {
                 self.check_searches(now);
             }
             SessionMessage::TreeInvite(invite) => {
-                self.known_publishers.entry(from).and_modify(|known| known.add(&invite.topic));
+                if !invite.is_forbidden {
+                    self.known_publishers.entry(from).and_modify(|known| known.add(&invite.topic));
+                }
                 self.broadcasts.on_invite(now, from, invite, subscribers);
             }
             SessionMessage::TreeMessage { tree, message, is_forbidden } => {
@@ -117,7 +119,8 @@ impl PubSubState {
             }
             SessionMessage::Batch(batch) => self.receive_batch(now, from, batch),
             SessionMessage::Forbidden { patterns } => {
-                for pattern in &patterns {
+                let rights = &self.identity.rights;
+                for pattern in patterns.iter().filter(|of| rights.may_publish(from, of.as_str())) {
                     self.subscribers.on_refused(from, pattern);
                 }
             }
@@ -299,9 +302,11 @@ impl PubSubState {
                     FlowEntry::Message(message) => {
                         last.take_if(|(topic, _)| *topic != message.topic);
                         let (_, recipients) = last.get_or_insert_with(|| {
-                            self.known_publishers
-                                .entry(from)
-                                .and_modify(|known| known.add(&message.topic));
+                            if !message.is_forbidden {
+                                self.known_publishers
+                                    .entry(from)
+                                    .and_modify(|known| known.add(&message.topic));
+                            }
                             (message.topic.clone(), self.subscribers.recipients(&message.topic))
                         });
                         if deliver_front(&mut self.subscribers, flow, origin, message, recipients) {
@@ -309,6 +314,11 @@ impl PubSubState {
                         }
                         self.blocked.insert(from);
                         break;
+                    }
+                    FlowEntry::Missing(missing) | FlowEntry::Expired(missing)
+                        if !self.identity.rights.may_publish(from, missing.topic.as_str()) =>
+                    {
+                        Some(DeliveryFailure::Forbidden)
                     }
                     FlowEntry::Missing(missing) => {
                         self.subscribers.notify_missing(origin, &missing);

@@ -1,6 +1,6 @@
 //! Replication of retained values between nodes.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,9 +24,8 @@ const ANNOUNCE_DELAY: Duration = Duration::from_millis(20);
 /// Interval at which the clock is sent to connected nodes while retained values are published.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum length of all values that answer one request. Replicas compare the rest when they
-/// connect again.
-const SENT_LEN_MAX: usize = 16 << 20;
+/// Length that a value counts with beside its payload, in the rate limit of its receiver.
+const VALUE_LEN: usize = 512;
 
 /// Interval of delivering collected values. A value waits between one and two intervals.
 const DELIVER_INTERVAL: Duration = Duration::from_millis(150);
@@ -42,6 +41,9 @@ const OFFERED_NODES: usize = 2;
 
 /// Maximum number of values in one offer.
 const OFFERED_MAX: usize = 1_000;
+
+/// Number of pairs of a node and a value whose rights one round of offers checks, unless two nodes need more.
+const CHECKED_MAX: usize = 65_536;
 
 /// Topic of messages that other nodes have published. No publisher waits for them.
 const NO_TOPIC: TopicId = TopicId(0);
@@ -73,8 +75,12 @@ impl PubSubState {
         self.send(to, SessionId::NONE, SessionMessage::Retained(message));
     }
 
+    /// Sends a node the versions that it may know.
     fn send_versions(&mut self, to: NodeId, versions: &[(Topic, Version)], is_offer: bool) {
-        for versions in versions.chunks(TOPICS_MAX) {
+        let rights = &self.identity.rights;
+        let known: Vec<_> =
+            versions.iter().filter(|(topic, _)| rights.may_know(to, topic)).collect();
+        for versions in known.chunks(TOPICS_MAX) {
             let versions = versions.iter().map(|(topic, of)| (topic.clone(), of.at, of.by));
             self.send_retained(to, ReplicaMessage::Have { versions: versions.collect(), is_offer });
         }
@@ -111,9 +117,11 @@ impl PubSubState {
                 self.compare(now, from, versions, is_offer);
             }
             ReplicaMessage::Want { topics, forbidden } => {
-                self.send_values(now, from, topics, &forbidden);
+                self.on_want(now, from, topics, &forbidden);
             }
-            ReplicaMessage::Value(value) if !value.is_forbidden => self.replace_value(now, value),
+            ReplicaMessage::Value(value) if !value.is_forbidden => {
+                self.replace_value(now, from, value);
+            }
             ReplicaMessage::Value(_) => {}
         }
     }
@@ -123,10 +131,12 @@ impl PubSubState {
         &mut self,
         now: Instant,
         from: NodeId,
-        versions: Vec<(Topic, Timestamp, NodeId)>,
+        mut versions: Vec<(Topic, Timestamp, NodeId)>,
         is_offer: bool,
     ) {
         self.replicas.add(from);
+        let rights = &self.identity.rights;
+        versions.retain(|(topic, ..)| rights.may_publish(from, topic.as_str()));
         let adopts = is_offer && !self.subscribers.is_draining();
         if let Some(at) = versions.iter().map(|(_, at, _)| *at).max() {
             self.replicas.observe(now, at);
@@ -135,14 +145,25 @@ impl PubSubState {
         let archive = self.archive.lock();
         for (topic, at, by) in versions {
             let theirs = Version { at, by };
-            if !is_offer && self.replicas.offered.get(&topic).is_some_and(|own| *own <= theirs) {
+            if !is_offer
+                && self.replicas.offered.get(&topic).is_some_and(|own| *own <= theirs)
+                && rights.may_adopt(from, &topic)
+            {
                 self.replicas.offered.remove(&topic);
-                self.replicas.offers = 0;
+                (self.replicas.offers, self.replicas.passed) = (0, 0);
             }
             match archive.version(&topic) {
                 Some(own) if own < theirs => topics.push(topic),
                 Some(own) if own > theirs || adopts => later.push((topic, own)),
-                None if adopts => topics.push(topic),
+                None if adopts && rights.may_adopt(self.identity.node, &topic) => {
+                    let requested = self.replicas.requested.entry(from).or_default();
+                    if requested.len() >= COMPARED_MAX {
+                        // The node repeats the offers that it still has.
+                        requested.clear();
+                    }
+                    requested.insert(topic.clone());
+                    topics.push(topic);
+                }
                 Some(_) | None => {}
             }
         }
@@ -153,19 +174,33 @@ impl PubSubState {
         self.send_versions(from, &later, false);
     }
 
-    /// Sends the values that another replica has requested.
-    fn send_values(&mut self, now: Instant, to: NodeId, topics: Vec<Topic>, forbidden: &[Topic]) {
-        let mut len = 0;
+    /// Queues the values that another replica has requested, each once. Replicas compare those beyond the
+    /// limit when they connect again.
+    fn on_want(&mut self, now: Instant, from: NodeId, topics: Vec<Topic>, forbidden: &[Topic]) {
+        let wanted = self.replicas.wanted.entry(from).or_default();
         for topic in topics {
+            if wanted.len() < COMPARED_MAX && self.identity.rights.may_know(from, &topic) {
+                let withheld = forbidden.contains(&topic);
+                wanted.insert(topic, withheld);
+            }
+        }
+        self.send_values(now, from);
+    }
+
+    /// Sends the values that a replica waits for, as fast as its rate limit allows.
+    pub(super) fn send_values(&mut self, now: Instant, to: NodeId) {
+        let mut wanted = self.replicas.wanted.remove(&to).unwrap_or_default();
+        while let Some((topic, withheld)) = wanted.pop_first() {
             let stored = self.archive.lock().retained(&topic).cloned();
             let Some(stored) = stored else { continue };
             let Some(Version { at, by }) = stored.version.as_deref().copied() else { continue };
-            let withheld = forbidden.contains(&topic);
             let has_value = !withheld && !stored.is_expired(now);
             let payload = if has_value { stored.payload.clone() } else { Bytes::new() };
-            len += payload.len();
-            if len > SENT_LEN_MAX {
-                return;
+            let cost = u32::try_from(payload.len() + VALUE_LEN).unwrap_or(u32::MAX);
+            if let Err(wait) = self.replicas.sent.take(now, to, cost) {
+                wanted.insert(topic, withheld);
+                self.replicas.wanted.insert(to, wanted);
+                return self.timers.set(Timer::SendValues(to), now + wait.max(ANNOUNCE_DELAY));
             }
             let left = stored.until.map(|until| until.saturating_duration_since(now));
             let value = RetainedValue {
@@ -185,7 +220,7 @@ impl PubSubState {
     }
 
     /// Replaces the stored value of a topic with a later one of another node.
-    fn replace_value(&mut self, now: Instant, value: RetainedValue) {
+    fn replace_value(&mut self, now: Instant, from: NodeId, value: RetainedValue) {
         let RetainedValue {
             topic,
             at,
@@ -201,7 +236,9 @@ impl PubSubState {
         let version = Version { at, by };
         self.replicas.observe(now, at);
         let own = self.archive.lock().version(&topic);
-        if own.map_or(!is_offered, |own| own >= version) {
+        let is_requested =
+            self.replicas.requested.get_mut(&from).is_some_and(|of| of.remove(&topic));
+        if own.map_or(!(is_offered && is_requested), |own| own >= version) {
             return;
         }
         if withheld {
@@ -222,14 +259,14 @@ impl PubSubState {
             version: Some(Box::new(version)),
             trace: None,
         });
-        self.archive.lock().insert(&stored, true, false);
+        if !self.archive.lock().insert_received(&stored, from) {
+            return;
+        }
         if own.is_none() {
             self.out.push_back(Output::Adopted { topic: topic.clone() });
             self.become_replica(now);
         }
-        if self.archive.lock().version(&topic).is_some() {
-            self.value_changed(now, topic, version);
-        }
+        self.value_changed(now, topic, version);
     }
 
     /// Announces this node as a replica with a later clock: at once, or with the next announcement.
@@ -249,32 +286,55 @@ impl PubSubState {
         versions
             .retain(|(topic, _)| archive.retained(topic).is_some_and(|of| !of.payload.is_empty()));
         drop(archive);
-        (self.replicas.offered, self.replicas.offers) = (versions.into_iter().collect(), 0);
+        self.replicas.offered = versions.into_iter().collect();
+        (self.replicas.offers, self.replicas.passed) = (0, 0);
         self.offer_values(now);
     }
 
-    /// Offers unconfirmed values to some connected nodes, to other ones each time.
+    /// Offers unconfirmed values to some connected nodes that may take them over, to other ones each time.
     pub(super) fn offer_values(&mut self, now: Instant) {
-        let (count, offers) = (self.replicas.offered.len(), self.replicas.offers);
+        let count = self.replicas.offered.len();
         if count == 0 {
             return;
         }
-        if offers >= OFFERS_MAX || self.connected.is_empty() {
+        let (offers, checked) = self.next_offers();
+        let has_no_taker = offers.is_empty() && checked == self.connected.len();
+        if self.replicas.offers >= OFFERS_MAX || has_no_taker {
             if self.connected.is_empty() {
                 tracing::info!(count, "retained values end with this node, which has no peer");
+            } else if has_no_taker {
+                tracing::warn!(
+                    count,
+                    "retained values end with this node: no connected node may publish and subscribe to their topics"
+                );
             } else {
                 tracing::warn!(count, "no other node took over retained values");
             }
             return self.replicas.offered.clear();
         }
         self.replicas.offers += 1;
+        self.replicas.passed += checked;
         self.timers.set(Timer::OfferValues, now + OFFER_INTERVAL);
-        let offered = self.replicas.offered.iter().take(OFFERED_MAX);
-        let versions: Vec<_> = offered.map(|(topic, version)| (topic.clone(), *version)).collect();
-        let nodes = self.connected.keys().cycle().skip(offers * OFFERED_NODES).take(OFFERED_NODES);
-        for node in nodes.copied().collect::<BTreeSet<_>>() {
+        for (node, versions) in offers {
             self.send_versions(node, &versions, true);
         }
+    }
+
+    /// Returns the next nodes with the values that each may take over, and the number of nodes that were checked.
+    fn next_offers(&self) -> (BTreeMap<NodeId, Vec<(Topic, Version)>>, usize) {
+        let (offered, rights) = (&self.replicas.offered, &self.identity.rights);
+        let nodes_max = (CHECKED_MAX / offered.len()).max(OFFERED_NODES).min(self.connected.len());
+        let (mut offers, mut checked) = (BTreeMap::new(), 0);
+        for node in self.connected.keys().cycle().skip(self.replicas.passed).take(nodes_max) {
+            checked += 1;
+            let allowed = offered.iter().filter(|(topic, _)| rights.may_adopt(*node, topic));
+            let versions = allowed.take(OFFERED_MAX).map(|(topic, of)| (topic.clone(), *of));
+            offers.extend(Some((*node, Vec::from_iter(versions))).filter(|(_, of)| !of.is_empty()));
+            if offers.len() == OFFERED_NODES {
+                break;
+            }
+        }
+        (offers, checked)
     }
 
     /// Schedules the delivery of collected retained values.

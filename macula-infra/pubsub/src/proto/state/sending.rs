@@ -166,14 +166,7 @@ impl PubSubState {
                 self.on_report(now, from, incarnation, &flows);
             }
             SessionMessage::Reset => self.restart_session(now, from, None),
-            SessionMessage::Refused { reason } => {
-                tracing::warn!(
-                    peer = from.short(),
-                    why = reason,
-                    "peer refused the messages of this node"
-                );
-                self.on_refused(now, from);
-            }
+            SessionMessage::Refused { .. } => self.on_refused(now, from),
             // The others are not responses.
             _ => {}
         }

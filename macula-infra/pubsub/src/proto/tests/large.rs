@@ -162,8 +162,10 @@ fn partitioned_member_gets_all_at_least_once_messages_afterwards() {
 #[test]
 fn node_at_broadcast_limit_receives_messages_directly() {
     let mut audience = audience(6, Faults::NONE);
-    let outsider = Address(100);
-    for number in 0..u64::try_from(TREES_MAX).unwrap() {
+    let (outsider, other) = (Address(100), Address(101));
+    let numbers_of =
+        |by| (0..u64::try_from(TREES_MAX / 2).unwrap()).map(move |number| (by, number));
+    for (by, number) in numbers_of(outsider).chain(numbers_of(other)) {
         let invite = TreeInvite {
             number: number * 8,
             incarnation: PublisherIncarnation::default(),
@@ -173,9 +175,10 @@ fn node_at_broadcast_limit_receives_messages_directly() {
             contacts: Vec::new(),
             is_forbidden: false,
         };
-        audience.world.receive(ONE, outsider, SessionMessage::TreeInvite(invite));
+        audience.world.receive(ONE, by, SessionMessage::TreeInvite(invite));
     }
     audience.world.sim.crash(outsider);
+    audience.world.sim.crash(other);
     for options in [promised(), PublishOptions::default()] {
         for _ in 0..20 {
             assert!(audience.world.publish(PUBLISHER, "feed", options));

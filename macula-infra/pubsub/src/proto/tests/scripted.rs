@@ -23,6 +23,7 @@ use super::super::message::{
     DeliveryFailure, DeliveryTarget, FlowBatch, FlowEntry, FlowReport, InterestEntry, InterestKey,
     InterestState, InterestUpdate, MissingMessages, RoutedMessage, SessionMessage, Window,
 };
+use super::super::rights::TopicRights;
 use super::super::state::PubSubState;
 use super::super::stored::StoredMessage;
 use super::super::subscribers::{SubscriberCapacity, SubscriptionSpec};
@@ -131,6 +132,10 @@ impl Scripted {
     }
 
     pub(super) fn with(config: Config) -> Self {
+        Self::with_rights(config, TopicRights::all())
+    }
+
+    pub(super) fn with_rights(config: Config, rights: TopicRights) -> Self {
         let now = TokioClock.now();
         let identity = PubSubIdentity {
             node: peer(0),
@@ -140,6 +145,7 @@ impl Scripted {
             sequence: 0,
             epoch: (now, Duration::from_secs(1_800_000_000)),
             config,
+            rights,
         };
         let archive = Arc::new(Mutex::new(Archive::new(config.kept)));
         let state = PubSubState::new(identity, archive, SeededRng::from_seed(1));

@@ -5,7 +5,7 @@ use super::super::api::{Input, Output, UnsentMessage};
 use super::super::config::ArchiveLimits;
 use super::super::ids::{SessionId, SubId};
 use super::super::message::{BATCH_ENTRIES_MAX, DeliveryTarget, SessionMessage};
-use super::super::retained::{ReplicaMessage, RetainedValue};
+use super::super::retained::ReplicaMessage;
 use super::super::state::gaps::TOPICS_MAX;
 use super::super::state::peers::DEPARTED_MAX;
 use super::scripted::{FIRST, LAST, SECOND, Scripted, interest, many_nodes, peer, routed};
@@ -132,23 +132,12 @@ fn retained_value_without_version_ranks_below_any_other() {
 }
 
 #[test]
-fn replica_ignores_value_that_sender_may_not_publish() {
-    let Some(SessionMessage::Retained(ReplicaMessage::Value(value))) =
-        want(&mut retaining(5), 1).pop()
-    else {
-        panic!("no value")
-    };
-    for (is_forbidden, stored) in [(true, 0), (false, 1)] {
-        let mut node = Scripted::new();
-        let value = RetainedValue { is_offered: true, is_forbidden, ..value.clone() };
-        node.receive(peer(2), SessionMessage::Retained(ReplicaMessage::Value(value)));
-        assert_eq!(want(&mut node, 1).len(), stored);
-    }
-}
-
-#[test]
-fn replica_limits_bytes_of_one_response() {
-    assert_eq!(want(&mut retaining(PAYLOAD_LEN_MAX), 20).len(), 16);
+fn replica_sends_value_once_for_each_request_and_within_rate_of_receiver() {
+    let mut node = retaining(PAYLOAD_LEN_MAX);
+    assert_eq!(want(&mut node, 20).len(), 1);
+    assert_eq!((0..100).map(|_| want(&mut node, 1).len()).sum::<usize>(), 14);
+    node.wait(ms(1_000));
+    assert_eq!(node.take_sent(peer(1)).len(), 1, "the waiting requests get one response");
 }
 
 #[test]

@@ -21,6 +21,7 @@ use super::super::ids::{PublisherIncarnation, SessionId, SubId, TopicId};
 use super::super::message::{InterestKey, SessionMessage};
 use super::super::progress::SkippedCounter;
 use super::super::receipt::{ReaderReceipt, ReceiptQueue};
+use super::super::rights::TopicRights;
 use super::super::state::PubSubState;
 use super::super::subscribers::{SubscriberCapacity, SubscriptionSpec};
 use super::super::{Config, PubSubDefect};
@@ -201,6 +202,7 @@ impl World {
                 sequence: record.sequence,
                 epoch: (start.moment.now, start.moment.since_epoch),
                 config: Config { bug: *planted.borrow(), ..Config::default() },
+                rights: TopicRights::all(),
             };
             let archive = Arc::clone(&record.archive);
             let mut machine = PubSubState::new(identity, archive, start.entropy);

@@ -13,7 +13,7 @@ use super::super::super::subscribers::{MessageOrigin, Settlement, Subscribers};
 use super::super::message::{PlumtreeMessage, TreeDecline, TreeId, TreeInvite};
 use super::super::plumtree::{self, Plumtree};
 use super::super::receiver::BroadcastReceiver;
-use super::{BroadcastOutput, Broadcasts, ReceivedTreeMessage, TREES_LEN_MAX, TREES_MAX, Timer};
+use super::{BroadcastOutput, Broadcasts, ReceivedTreeMessage, TREES_LEN_MAX, Timer};
 
 /// Interval of the search for expired messages that wait for local subscribers.
 const EXPIRE_INTERVAL: Duration = Duration::from_millis(100);
@@ -65,7 +65,7 @@ impl Broadcasts {
             return self.send(from, SessionMessage::to_member(id, message));
         }
         self.end_all(from, Some(incarnation));
-        if self.receivers.len() >= TREES_MAX {
+        if !self.shares.take(from, 1) {
             let reason = TreeDecline::Full;
             return self.send(from, SessionMessage::TreeDecline { tree: id, reason });
         }
@@ -104,6 +104,7 @@ impl Broadcasts {
     fn end(&mut self, id: TreeId) {
         let Some(receiver) = self.receivers.remove(&id) else { return };
         self.emit(Output::Tree { id, topic: None });
+        self.shares.release(id.publisher, 1);
         self.len -= receiver.stored_len;
         self.stalled.remove(&id);
         self.timers.clear(Timer::Tree(id));

@@ -47,6 +47,7 @@ impl TreeHost {
             sequence: 0,
             epoch: (now, Duration::ZERO),
             config: Config { direct_max: 1, ..Config::default() },
+            rights: crate::proto::rights::TopicRights::all(),
         };
         let broadcasts = Broadcasts::new(&identity, SeededRng::from_seed(1));
         Self { broadcasts, subscribers: subscription(1), now }

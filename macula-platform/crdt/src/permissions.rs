@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use macula_core::network::{Caller, OPERATOR, ReservedOperation};
+use macula_core::network::{Caller, OPERATOR, PartPath, ReservedOperation};
 
 use super::error::Error;
 
@@ -11,10 +11,7 @@ const RETIRE: &str = "macula.replica.retire";
 
 /// Checks whether a caller may use a bucket.
 pub(super) fn check_bucket(caller: &Caller, bucket: &str) -> Result<(), Error> {
-    if !caller.has_part_rules() {
-        return Ok(());
-    }
-    caller.check_part(&bucket.replace('/', ".")).map_err(Error::Forbidden)
+    caller.check_path(PartPath::One(bucket.as_bytes())).map_err(Error::Forbidden)
 }
 
 /// Returns the operation of evicting a member. Voters need no role for it on their own node. Other nodes
@@ -62,7 +59,7 @@ mod tests {
     use std::sync::Arc;
 
     use macula_core::network::{
-        Caller, CallerRights, RequestHandler as _, RequestRefusal, ReservedOperation,
+        Caller, CallerRights, PartPath, RequestHandler as _, RequestRefusal, ReservedOperation,
     };
     use macula_platform_storage::harness::node;
 
@@ -84,6 +81,14 @@ mod tests {
 
         fn check_part(&self, part: &str) -> Result<(), String> {
             if ["app", "app.more"].contains(&part) { Ok(()) } else { Err(part.to_owned()) }
+        }
+
+        fn check_path(&self, path: PartPath<'_>) -> Result<(), String> {
+            if path.is_within("app.") {
+                Err("a dot".to_owned())
+            } else {
+                self.check_part(&path.dotted())
+            }
         }
 
         fn denial_of(&self, operation: ReservedOperation<'_>) -> Option<String> {
@@ -111,6 +116,13 @@ mod tests {
         };
         assert!(send("app").await.is_ok() && send("app/more").await.is_ok());
         assert_eq!(send("secret").await, Err(RequestRefusal::Forbidden("secret".to_owned())));
+    }
+
+    #[test]
+    fn bucket_rules_tell_slashes_from_dots() {
+        let caller = Caller::new(node(2), Arc::new(AppOnly));
+        assert_eq!(super::check_bucket(&caller, "app/more"), Ok(()));
+        assert_eq!(super::check_bucket(&caller, "app.more"), Err(Error::Forbidden("a dot".into())));
     }
 
     #[tokio::test]

@@ -108,7 +108,7 @@ async fn run(store: BucketStore, transport: ReplicationTransport) {
 /// Opens the buckets that the node holds from its start.
 async fn open_initial(store: BucketStore) {
     for bucket in store.initial() {
-        if let Err(error) = store.open(&bucket).await {
+        if let Err(error) = store.hold(&bucket, None).await {
             tracing::error!(%error, bucket = &*bucket, "failed to open the bucket");
             store.forget_remembered(&bucket);
         }
@@ -130,10 +130,10 @@ async fn report_metrics(store: BucketStore) {
         let buckets = store.buckets();
         metrics::report_node(buckets.len(), store.outputs().lost());
         for bucket in buckets {
-            // A bucket that is not served has no statistics.
-            if let Some(Ok(stats)) =
-                store.get(&bucket).map(|open| open.with_replica(Replica::stats))
-            {
+            // A bucket that is not served has no statistics. A provisional one has no metrics: these are
+            // never removed, and another node chooses its name.
+            let stats = |replica: &Replica| (!replica.is_provisional()).then(|| replica.stats());
+            if let Some(Ok(Some(stats))) = store.get(&bucket).map(|open| open.with_replica(stats)) {
                 metrics::report(&bucket, &stats);
             }
         }

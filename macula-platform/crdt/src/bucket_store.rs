@@ -25,11 +25,12 @@ use super::error::Error;
 use super::metrics;
 use super::permissions::OwnRights;
 use super::replication::{
-    ConsistencyLevel, Event, Replica, ReplicaParts, SavedBucket, UpdateFailure,
+    ConsistencyLevel, Event, Replica, ReplicaBudgets, ReplicaParts, SavedBucket, UpdateFailure,
 };
 use super::state::Kinds;
 use disk::BucketFile;
-use members_file::{MembersByBucket, MembersFile};
+use hand_over::adopted_max;
+use members_file::{MembersByBucket, MembersFile, RememberedBucket};
 use open_bucket::RESULT_GRACE;
 
 pub(super) use open_bucket::{ChangeReceiver, OpenBucket};
@@ -87,6 +88,7 @@ struct Shared {
     is_stopping: AtomicBool,
     rng: Mutex<SeededRng>,
     own_rights: OwnRights,
+    budgets: ReplicaBudgets,
 }
 
 /// Returns the number of a node in buckets: the first 8 bytes of its id.
@@ -154,6 +156,7 @@ impl BucketStore {
         initial.sort();
         initial.dedup();
         Ok(Self(Arc::new(Shared {
+            budgets: ReplicaBudgets::new(&settings.bucket, adopted_max(&settings)),
             settings,
             kinds: Arc::new(kinds),
             node: number_of(origin.node),
@@ -213,9 +216,11 @@ impl BucketStore {
     fn members_to_remember(&self) -> MembersByBucket {
         let mut all = self.0.remembered.lock().clone();
         for bucket in self.open_buckets() {
-            let members = bucket.with_replica(Replica::members_to_remember).unwrap_or_default();
-            if !members.members.is_empty() {
-                all.insert(Arc::clone(bucket.name()), members);
+            let others = bucket.with_replica(Replica::members_to_remember).unwrap_or_default();
+            let inviter = bucket.with_replica_mut(|replica| replica.inviter());
+            let is_adopted_on_disk = inviter.is_some() && self.0.settings.is_durable(bucket.name());
+            if !others.members.is_empty() || is_adopted_on_disk {
+                all.insert(Arc::clone(bucket.name()), RememberedBucket { others, inviter });
             }
         }
         all
@@ -243,9 +248,18 @@ impl BucketStore {
         self.0.buckets.read().get(bucket).cloned()
     }
 
-    /// Opens a bucket, with its data from disk if it is stored there. The access rules of this node must
-    /// allow its use.
+    /// Opens a bucket for the use of this node. An adopted bucket becomes its own.
     pub(super) async fn open(&self, name: &Arc<str>) -> Result<Arc<OpenBucket>, Error> {
+        self.hold(name, None).await.inspect(|bucket| bucket.end_adoption())
+    }
+
+    /// Opens a bucket, with its data from disk if it is stored there. The access rules of this node must
+    /// allow its use. The inviter counts only for a bucket that is new on this node.
+    pub(super) async fn hold(
+        &self,
+        name: &Arc<str>,
+        inviter: Option<u64>,
+    ) -> Result<Arc<OpenBucket>, Error> {
         self.own_rights().check_bucket(name)?;
         if let Some(bucket) = self.get(name) {
             return Ok(bucket);
@@ -261,16 +275,16 @@ impl BucketStore {
             }
             self.check_capacity(name, &buckets)?;
             // No other replica has this start number, since this one ends only with the bucket.
-            let replica = self.new_replica(name, None)?;
+            let replica = self.new_replica(name, None, inviter)?;
             return Ok(self.insert(buckets, name, replica, None));
         }
         let (store, name) = (self.clone(), Arc::clone(name));
-        let opened = tokio::task::spawn_blocking(move || store.load(&name)).await;
+        let opened = tokio::task::spawn_blocking(move || store.load(&name, inviter)).await;
         opened.unwrap_or(Err(Error::NoAnswer))
     }
 
     /// Opens a bucket with its data from disk. The other buckets are available meanwhile.
-    fn load(&self, name: &Arc<str>) -> Result<Arc<OpenBucket>, Error> {
+    fn load(&self, name: &Arc<str>, inviter: Option<u64>) -> Result<Arc<OpenBucket>, Error> {
         let _opening = OpeningGuard::of(self, name);
         let _one_at_a_time = self.0.loading.lock();
         if let Some(bucket) = self.get(name) {
@@ -286,7 +300,7 @@ impl BucketStore {
             tracing::error!(%error, bucket = &**name, "failed to load the bucket from disk");
             Error::closed(name, error)
         })?;
-        let replica = self.new_replica(name, Some(saved))?;
+        let replica = self.new_replica(name, Some(saved), inviter)?;
         let buckets = self.0.buckets.write();
         self.check_capacity(name, &buckets)?;
         Ok(self.insert(buckets, name, replica, Some(disk)))
@@ -300,7 +314,12 @@ impl BucketStore {
         Ok(())
     }
 
-    fn new_replica(&self, name: &Arc<str>, saved: Option<SavedBucket>) -> Result<Replica, Error> {
+    fn new_replica(
+        &self,
+        name: &Arc<str>,
+        saved: Option<SavedBucket>,
+        inviter: Option<u64>,
+    ) -> Result<Replica, Error> {
         let parts = ReplicaParts {
             config: self.0.settings.bucket,
             kinds: Arc::clone(&self.0.kinds),
@@ -309,7 +328,12 @@ impl BucketStore {
             seed: self.0.rng.lock().next_u64(),
             saved,
         };
-        Replica::new(parts).map_err(|error| Error::closed(name, error))
+        let mut replica = Replica::new(parts).map_err(|error| Error::closed(name, error))?;
+        replica.budgets = self.0.budgets.clone();
+        if !self.adopt(name, &mut replica, inviter) {
+            return Err(Error::closed(name, "the inviter has no budget left"));
+        }
+        Ok(replica)
     }
 
     fn insert(
@@ -326,7 +350,7 @@ impl BucketStore {
         // No caller may find a replica that assumes it is the only member.
         bucket.send_event(Event::KnowsMesh(false));
         let remembered = self.0.remembered.lock().get(name).cloned();
-        bucket.send_event(Event::Remembered(remembered.unwrap_or_default()));
+        bucket.send_event(Event::Remembered(remembered.unwrap_or_default().others));
         buckets.insert(Arc::clone(name), Arc::clone(&bucket));
         drop(buckets);
         self.forget_remembered(name);
@@ -374,6 +398,7 @@ impl BucketStore {
 
     /// Deletes the data of a bucket after its replica has left.
     async fn remove(&self, name: &Arc<str>, bucket: &OpenBucket) -> Result<(), Error> {
+        let has_metrics = !bucket.with_replica_mut(|replica| replica.is_provisional());
         bucket.close("this node is leaving the bucket".to_owned());
         bucket.erase().await?;
         // If the bucket is joined again, the replica must not write as the same incarnation.
@@ -385,7 +410,9 @@ impl BucketStore {
         }
         self.0.buckets.write().remove(name);
         self.0.outputs.notify_members_change();
-        metrics::forget(name);
+        if has_metrics {
+            metrics::forget(name);
+        }
         Ok(())
     }
 
@@ -448,6 +475,7 @@ impl BucketStore {
         let is_held = bucket.with_replica(Replica::has_left) != Ok(true);
         if is_held {
             bucket.send_event(event);
+            self.report_overflow(bucket);
         }
         is_held
     }

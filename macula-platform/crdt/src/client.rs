@@ -239,7 +239,7 @@ impl Crdts {
     ///
     /// As [`open`](Self::open).
     pub async fn members(&self, bucket: &str) -> Result<Vec<u64>, Error> {
-        self.0.open(&bucket.into()).await?.with_replica(Replica::members)
+        self.0.hold(&bucket.into(), None).await?.with_replica(Replica::members)
     }
 
     /// Evicts a member that will not return, so that no operation waits for it. If the member does
@@ -258,7 +258,7 @@ impl Crdts {
     /// role `operator`, and this node is neither.
     pub async fn evict_member(&self, bucket: &str, member: u64) -> Result<(), Error> {
         self.0.own_rights().check_eviction()?;
-        let bucket = self.0.open(&bucket.into()).await?;
+        let bucket = self.0.hold(&bucket.into(), None).await?;
         let members = bucket.with_replica(Replica::members)?;
         if !members.contains(&member) && !self.0.knows_mesh() {
             return Err(UpdateFailure::MembersUnknown { reached: members.len() }.into());
@@ -273,7 +273,7 @@ impl Crdts {
     ///
     /// As [`open`](Self::open).
     pub async fn stats(&self, bucket: &str) -> Result<Stats, Error> {
-        self.0.open(&bucket.into()).await?.with_replica(Replica::stats)
+        self.0.hold(&bucket.into(), None).await?.with_replica(Replica::stats)
     }
 
     /// Subscribes to all further changes of a bucket's keys that begin with a prefix.

@@ -29,7 +29,8 @@
 //! is the gap before it less one, and its length less one.
 //!
 //! Any other form is rejected, so two states are equal if and only if their bytes are. A reader
-//! allocates in proportion to the bytes that it has read, never by a number in them.
+//! allocates in proportion to the bytes that it has read, never by a number in them. A message of
+//! another node also has a limit on its elements, since an element of two bytes takes far more memory.
 
 mod cursor;
 mod decoder;

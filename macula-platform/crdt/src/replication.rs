@@ -3,7 +3,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `api` | inputs, outputs and constructor arguments |
-//! | `replica` | the state, and the dispatch of inputs |
+//! | `replica`, `receiving` | the state, and the dispatch of inputs and of messages |
 //! | `membership`, `members` | hello messages, and the member table |
 //! | `remembered` | members from before a restart |
 //! | `member_reports` | what members report about others |
@@ -13,14 +13,17 @@
 //! | `quorum`, `consistency` | writes and reads that wait for other members |
 //! | `loading` | the first data of a replica that starts empty |
 //! | `hand_over`, `leave` | handover of the data, and leaving the bucket |
+//! | `budgets`, `adoption` | limits for what other nodes make this one hold |
 //! | `journal` | data that must be on disk before messages depend on it |
 //! | `message`, `fragments` | encoding, and messages longer than a frame |
 //!
 //! All messages may be lost, duplicated and reordered. An input causes at most one output for each
 //! member, in as many frames as a message has.
 
+mod adoption;
 mod anti_entropy;
 mod api;
+mod budgets;
 mod buffer;
 mod consistency;
 mod delta_sync;
@@ -36,6 +39,7 @@ mod membership;
 mod message;
 mod peer;
 mod quorum;
+mod receiving;
 mod remembered;
 mod replica;
 
@@ -43,6 +47,7 @@ pub use api::{
     BucketWriteBatch, Checkpoint, Event, Input, KeyMutation, MemberEviction, Output,
     RememberedMembers, ReplicaParts, ReplicaStartError, SavedBucket, Skew, Stats,
 };
+pub(crate) use budgets::ReplicaBudgets;
 pub use consistency::{CausalToken, ConsistencyLevel, UpdateFailure, UpdateOutcome};
 pub use replica::Replica;
 #[cfg(test)]

@@ -54,7 +54,9 @@ impl BucketFrameHandler {
         }
         if frame.is_empty() {
             let (store, bucket) = (self.0.clone(), bucket.into());
-            return Ok(Box::pin(async move { response(store.accept_invitation(bucket).await) }));
+            return Ok(Box::pin(
+                async move { response(store.accept_invitation(from, bucket).await) },
+            ));
         }
         let is_held = if may_evict(caller) {
             self.0.receive(from, bucket, frame)

@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
+use macula_core::identity::NodeId;
 
-use super::{BucketStore, OpenBucket};
+use super::{BucketStore, OpenBucket, number_of};
+use crate::config::ReplicationConfig;
 use crate::error::Error;
-use crate::replication::{ConsistencyLevel, Event, Replica, UpdateFailure};
+use crate::replication::{CausalToken, ConsistencyLevel, Event, Replica, UpdateFailure};
 
 /// Time for which a handover waits for all reachable members. After it, one is enough.
 const ALL_MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -23,6 +25,11 @@ const LEAVE_ATTEMPTS_MAX: usize = 3;
 
 /// Divisor of `buckets_max` that gives the number of buckets which only the node itself may open.
 const RESERVED_PART: usize = 8;
+
+/// Returns the number of open buckets from which the node adopts no further one.
+pub(super) const fn adopted_max(settings: &ReplicationConfig) -> usize {
+    settings.buckets_max - settings.buckets_max / RESERVED_PART
+}
 
 impl BucketStore {
     /// Waits until other nodes have the data of all buckets. Returns the buckets for which that has failed.
@@ -47,7 +54,9 @@ impl BucketStore {
             false => join_all(buckets.iter().map(|bucket| leave(bucket, until))).await,
         };
         for (name, later) in self.members_to_remember() {
-            members.entry(name).or_default().join(later);
+            let entry = members.entry(name).or_default();
+            entry.others.join(later.others);
+            entry.inviter = later.inviter;
         }
         // A bucket without data that the node has left need not be opened after the next start.
         let has_ended = |replica: &Replica| replica.has_left() && replica.bucket().is_empty();
@@ -66,17 +75,47 @@ impl BucketStore {
     }
 
     /// Opens a bucket that another node wants to hand over. Returns true if the bucket is held now.
-    pub(crate) async fn accept_invitation(&self, name: Arc<str>) -> bool {
-        let buckets_max = self.0.settings.buckets_max;
-        let is_full = self.0.buckets.read().len() >= buckets_max - buckets_max / RESERVED_PART;
+    pub(crate) async fn accept_invitation(&self, inviter: NodeId, name: Arc<str>) -> bool {
+        let is_full = self.0.buckets.read().len() >= adopted_max(&self.0.settings);
         if self.is_stopping() || (is_full && self.get(&name).is_none()) {
             return false;
         }
-        let is_held = self.open(&name).await.is_ok();
+        let is_held = self.hold(&name, Some(number_of(inviter))).await.is_ok();
         if is_held {
             tracing::info!(bucket = &*name, "took over a bucket from a node that stops");
         }
         is_held
+    }
+
+    /// Adopts a new replica, unless its bucket is the node's own. Returns false if the budget forbids the
+    /// invitation. A bucket of the last run keeps its inviter and its data in any case.
+    pub(super) fn adopt(&self, name: &str, replica: &mut Replica, inviter: Option<u64>) -> bool {
+        let ReplicationConfig { hold, durable, .. } = &self.0.settings;
+        let is_configured = hold.iter().chain(durable).any(|named| named == name && named != "*");
+        let is_new = inviter.is_some() && !self.initial().iter().any(|own| **own == *name);
+        let earlier = self.0.remembered.lock().get(name).and_then(|bucket| bucket.inviter);
+        let inviter = if is_new { inviter } else { earlier }.filter(|_| !is_configured);
+        inviter.is_none_or(|inviter| replica.adopt(inviter) || !is_new)
+    }
+
+    /// Logs that an adopted bucket exceeds its budget, and removes the bucket if its replica has left.
+    pub(super) fn report_overflow(&self, bucket: Arc<OpenBucket>) {
+        let Some(has_left) = bucket.with_replica_mut(Replica::take_overflow) else { return };
+        let result = if has_left { "left the bucket" } else { "lacks its further writes" };
+        tracing::warn!(
+            bucket = &**bucket.name(),
+            "the buckets that other nodes have handed over exceed their budget, so this node {result}: name the bucket in `crdt.hold`, or raise `crdt.limits.weight_max`"
+        );
+        if has_left {
+            let store = self.clone();
+            tokio::spawn(async move {
+                // The result follows the last messages of the replica, which may wait for the disk.
+                let (token, within) = (CausalToken::default(), LEAVE_TIMEOUT);
+                drop(bucket.request(within, |ticket| Event::Cover { ticket, token, within }).await);
+                // The writer logs a failure of the disk.
+                drop(store.remove(bucket.name(), &bucket).await);
+            });
+        }
     }
 
     /// Logs and returns the buckets whose data has reached no other node, although there are others.
@@ -91,7 +130,7 @@ impl BucketStore {
         if !names.is_empty() {
             tracing::warn!(
                 buckets = ?names,
-                "no other node took over the replicated data: writes that only this node has end with it, unless `crdt.durable` names their bucket"
+                "no other node took over the replicated data: writes that only this node has end with it, unless `crdt.durable` names their bucket. If other nodes were full, name the buckets in their `crdt.hold`"
             );
         }
         names
@@ -104,6 +143,7 @@ fn time_left(until: Instant) -> Duration {
 
 /// Hands a bucket over. Returns the number of members that have its data, including this one.
 async fn hand_over_bucket(bucket: &Arc<OpenBucket>, spare: usize, until: Instant) -> usize {
+    bucket.with_replica_mut(Replica::forget_full_peers);
     loop {
         let timeout = time_left(until).min(ALL_MEMBERS_TIMEOUT);
         match bucket

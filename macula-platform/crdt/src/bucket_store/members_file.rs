@@ -7,11 +7,23 @@ use std::sync::Arc;
 
 use macula_core::identity::file::write_public;
 use macula_core::wire::{decode, encode};
+use serde::{Deserialize, Serialize};
 
 use crate::replication::RememberedMembers;
 
-/// Other members, by bucket.
-pub(crate) type MembersByBucket = BTreeMap<Arc<str>, RememberedMembers>;
+/// Entries of the file, by bucket.
+pub(crate) type MembersByBucket = BTreeMap<Arc<str>, RememberedBucket>;
+
+/// Entry of a bucket in the file.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) struct RememberedBucket {
+    /// Other members.
+    #[serde(flatten)]
+    pub(super) others: RememberedMembers,
+    /// Node for which the bucket was adopted. Earlier releases skip this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) inviter: Option<u64>,
+}
 
 #[derive(Debug)]
 pub(super) struct MembersFile {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
@@ -36,6 +37,8 @@ pub(crate) struct OpenBucket {
     disk: Option<BucketFile>,
     outputs: Arc<ReplicaOutputs>,
     changes: broadcast::Sender<(Arc<KeyDelta>, bool)>,
+    /// True while the replica is adopted, so that a request finds that out without the lock.
+    is_adopted: AtomicBool,
     state: Mutex<OpenBucketState>,
 }
 
@@ -61,6 +64,7 @@ impl OpenBucket {
         changes_len_max: usize,
     ) -> Self {
         let (changes, _) = broadcast::channel(changes_len_max.max(1));
+        let is_adopted = replica.inviter().is_some().into();
         let state = OpenBucketState {
             replica,
             waiting: BTreeMap::new(),
@@ -69,7 +73,7 @@ impl OpenBucket {
             has_load_failed: false,
             indexes: ElementIndexes::default(),
         };
-        Self { name, disk, outputs, changes, state: Mutex::new(state) }
+        Self { name, disk, outputs, changes, is_adopted, state: Mutex::new(state) }
     }
 
     pub(super) const fn name(&self) -> &Arc<str> {
@@ -120,6 +124,20 @@ impl OpenBucket {
         match &state.closed {
             Some(reason) => Err(Error::closed(&self.name, reason)),
             None => Ok(reader(&state.replica)),
+        }
+    }
+
+    /// Gives access to the replica, even of a closed bucket, for calls that cause no outputs.
+    pub(super) fn with_replica_mut<T>(&self, access: impl FnOnce(&mut Replica) -> T) -> T {
+        access(&mut self.state.lock().replica)
+    }
+
+    /// Records that this node uses the bucket itself, so that no inviter's budget limits it.
+    pub(super) fn end_adoption(&self) {
+        if self.is_adopted.load(Ordering::Acquire) {
+            self.with_replica_mut(Replica::end_adoption);
+            self.is_adopted.store(false, Ordering::Release);
+            self.outputs.notify_members_change();
         }
     }
 

@@ -13,6 +13,10 @@ use crate::dot::Dot;
 use crate::kind::{KIND_LEN_CAP, Kind};
 use crate::limits::DEPTH_CAP;
 
+/// Number of elements that an item of a list and a map count as, since they take more memory.
+const ITEM_ELEMENTS: u64 = 4;
+const MAP_ELEMENTS: u64 = 8;
+
 /// Reads what an [`Encoder`](super::Encoder) has written, in the same order.
 #[derive(Debug)]
 pub struct Decoder<'a> {
@@ -25,6 +29,8 @@ pub struct Decoder<'a> {
     depth: usize,
     /// True inside a whole map, where parts of maps are not allowed.
     whole: bool,
+    /// Number of elements that may still be read, if there is a limit.
+    elements_left: Option<u64>,
 }
 
 impl<'a> Decoder<'a> {
@@ -54,7 +60,21 @@ impl<'a> Decoder<'a> {
             return Err(InvalidEncoding::Form { offset, what: "duplicate replica" });
         }
         let (kinds, kinds_named) = (Vec::new(), BTreeSet::new());
-        Ok(Self { cursor, replicas, named: 0, kinds, kinds_named, depth: 0, whole: false })
+        let (named, depth, elements_left) = (0, 0, None);
+        Ok(Self { cursor, replicas, named, kinds, kinds_named, depth, whole: false, elements_left })
+    }
+
+    /// Limits the number of all elements together: dots, spans, and the entries of maps and lists.
+    pub(crate) const fn limit_elements(&mut self, elements_max: u64) {
+        self.elements_left = Some(elements_max);
+    }
+
+    /// Counts elements before they are read.
+    fn count_elements(&mut self, elements: u64) -> Result<(), InvalidEncoding> {
+        let Some(left) = self.elements_left else { return Ok(()) };
+        let left = left.checked_sub(elements).ok_or_else(|| self.form("too many elements"))?;
+        self.elements_left = Some(left);
+        Ok(())
     }
 
     /// Checks that nothing is left, and that all replicas were named.
@@ -181,6 +201,7 @@ impl<'a> Decoder<'a> {
             if spans == 0 {
                 return Err(self.form("replica without a span"));
             }
+            self.count_elements(spans)?;
             let mut free = Some(1_u64);
             for _ in 0..spans {
                 let (gap, more) = (self.number()?, self.number()?);
@@ -229,7 +250,9 @@ impl<'a> Decoder<'a> {
         &mut self,
         mut read: impl FnMut(&mut Self) -> Result<T, InvalidEncoding>,
     ) -> Result<Vec<T>, InvalidEncoding> {
-        (0..self.number()?).map(|_| read(self)).collect()
+        let len = self.number()?;
+        self.count_elements(len.saturating_mul(ITEM_ELEMENTS))?;
+        (0..len).map(|_| read(self)).collect()
     }
 
     /// Reads a value that may be missing.
@@ -261,6 +284,7 @@ impl<'a> Decoder<'a> {
         if self.whole && matches!(tag, Tag::Part | Tag::Range) {
             return Err(self.form("partial map inside a whole map"));
         }
+        self.count_elements(len)?;
         Ok((tag, len))
     }
 
@@ -274,6 +298,7 @@ impl<'a> Decoder<'a> {
             let offset = self.offset();
             return Err(InvalidEncoding::TooDeep { offset, depth_max: DEPTH_CAP });
         }
+        self.count_elements(MAP_ELEMENTS)?;
         let (depth, whole) = (self.depth, self.whole);
         self.depth += 1;
         self.whole |= matches!(tag, Tag::Map | Tag::Range);

@@ -40,7 +40,7 @@ pub use entry::CrdtEntry;
 const OTHERS_WEIGHT_FACTOR: usize = 2;
 
 /// Maximum encoded size in bytes of a span of a context, with the replica that it names.
-const SPAN_WEIGHT: usize = 48;
+pub(crate) const SPAN_WEIGHT: usize = 48;
 
 /// A change of the state of one key.
 #[derive(Debug, Clone, PartialEq)]
@@ -88,6 +88,11 @@ impl KeyDelta {
             all.push(Self { key: Arc::clone(&key), delta });
         }
         all
+    }
+
+    /// Returns the approximate size in bytes, which is the most that a join adds to a bucket.
+    pub(crate) fn weight(&self) -> usize {
+        weight_of(&self.key, &self.delta.state) + SPAN_WEIGHT * self.delta.context.spans_len()
     }
 
     /// Writes the key, the kind, the state and the context.
@@ -483,6 +488,17 @@ impl Bucket {
         self.context.join(context);
     }
 
+    /// Returns the number of spans that a [claim](Self::claim) adds, if the limit allows them.
+    pub(crate) fn check_claim(&self, context: &DotSet) -> Result<usize, UpdateRefused> {
+        let mut joined = self.context.clone();
+        joined.join(context);
+        let (spans, spans_max) = (joined.spans_len(), self.limits.spans_max);
+        match spans.saturating_sub(self.context.spans_len()) {
+            1.. if spans > spans_max => Err(UpdateRefused::SpansMax { spans, spans_max }),
+            more => Ok(more),
+        }
+    }
+
     fn join_checked(
         &mut self,
         key: &Arc<str>,
@@ -611,7 +627,7 @@ fn with_own_dot<C: Crdt>(
 /// Approximate size of an entry in bytes, without its key and state.
 const ENTRY_WEIGHT: usize = 128;
 
-fn weight_of(key: &str, state: &State) -> usize {
+pub(crate) fn weight_of(key: &str, state: &State) -> usize {
     ENTRY_WEIGHT + key.len() + state.weight()
 }
 

@@ -50,6 +50,12 @@ impl Replica {
         self.responding.values().find(|session| session.is_active())
     }
 
+    /// Returns the peer of each session, and the number of spans in its context.
+    pub(super) fn session_spans(&self) -> impl Iterator<Item = (u64, usize)> {
+        let responding = self.responding.iter().map(|(id, own)| (id.peer, own.theirs.spans_len()));
+        responding.chain(self.initiated.iter().map(|own| (own.peer, own.theirs.spans_len())))
+    }
+
     /// Returns `true` if a change must wait for the end of the current session. Such a change is new
     /// here, but the peer had seen it, and may have removed it.
     pub(crate) fn is_early<'a>(&self, states: impl Iterator<Item = &'a State>) -> bool {

@@ -20,13 +20,26 @@ use super::buffer::SeqSet;
 use super::message::Message;
 use super::peer::CrdtPeerState;
 use super::replica::{Replica, Timer};
-use crate::bucket::KeyDelta;
+use crate::bucket::{KeyDelta, SPAN_WEIGHT};
 
 /// Maximum number of messages with changes that wait for the end of an anti-entropy session.
 pub(super) const DEFERRED_MAX: usize = 256;
 
+/// Maximum number of spans in the acknowledgements of one member. Beyond it, anti-entropy replaces them.
+pub(super) const ACK_SPANS_MAX: usize = 1_024;
+
 /// Minimum interval between notifications of a member about its clock.
 const SKEW_REPORT_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Changes of a member that wait for the end of an anti-entropy session.
+#[derive(Debug)]
+pub(super) struct DeferredPush {
+    pub(super) from: u64,
+    changes: Vec<Arc<KeyDelta>>,
+    numbers: SeqSet,
+    /// Approximate size in bytes.
+    pub(super) weight: usize,
+}
 
 impl Replica {
     /// Sends each connected member what it lacks, if it has acknowledged all before.
@@ -86,6 +99,10 @@ impl Replica {
         peer.settled.join(numbers);
         peer.settled.join(refused);
         peer.needs_sync |= !refused.is_empty();
+        if peer.acked.0.spans_len().max(peer.settled.0.spans_len()) > ACK_SPANS_MAX {
+            (peer.acked, peer.settled) = Default::default();
+            peer.needs_sync = true;
+        }
         self.push_next(now, from);
     }
 
@@ -124,7 +141,9 @@ impl Replica {
         if self.is_early(changes.iter().map(|change| &change.delta.state)) {
             // The peer resends a message that does not fit.
             if self.deferred.len() < DEFERRED_MAX {
-                self.deferred.push_back((from, changes, numbers));
+                let states: usize = changes.iter().map(|change| change.weight()).sum();
+                let weight = states + SPAN_WEIGHT * numbers.0.spans_len();
+                self.deferred.push_back(DeferredPush { from, changes, numbers, weight });
             }
             return;
         }
@@ -132,7 +151,8 @@ impl Replica {
         let (mut taken, mut refused) = (SeqSet::default(), SeqSet::default());
         let skewed = self.bucket.stamps().refused();
         for (change, number) in changes.iter().zip(numbers.iter()) {
-            match self.bucket.join(change, wall) {
+            let reserved = self.reserve(|| change.weight());
+            match reserved.and_then(|()| self.bucket.join(change, wall)) {
                 Ok(true) => self.record_remote_change(change),
                 // The change was already seen, which is recorded on disk.
                 Ok(false) => self.journal.claim(&change.delta.context),
@@ -157,7 +177,7 @@ impl Replica {
 
     /// Handles the changes that have arrived during an anti-entropy session.
     pub(super) fn replay_deferred(&mut self, now: Instant) {
-        for (from, changes, numbers) in std::mem::take(&mut self.deferred) {
+        for DeferredPush { from, changes, numbers, .. } in std::mem::take(&mut self.deferred) {
             self.on_push(now, from, changes, numbers);
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! A frame is a type byte, and then a whole message or a fragment. A fragment has the name of the
 //! message (its hash), the number of fragments, its index, and its bytes. Fragments are stored
-//! until all have arrived, so that a repeated message replaces the lost ones.
+//! until all have arrived, so that a repeated message replaces the lost ones, or until they expire.
 
 use std::collections::VecDeque;
 
@@ -41,6 +41,8 @@ struct Partial {
     parts: Vec<Option<Bytes>>,
     missing: usize,
     len: usize,
+    /// True if no new fragment has arrived since the last call of [`Fragments::expire`].
+    is_idle: bool,
 }
 
 /// Incomplete messages of one sender.
@@ -63,7 +65,7 @@ impl Fragments {
     ) -> Result<Option<Bytes>, InvalidCrdtFrame> {
         let (&kind, rest) = frame.split_first().ok_or(InvalidCrdtFrame)?;
         match kind {
-            WHOLE => return Ok(Some(frame.slice_ref(rest))),
+            WHOLE if rest.len() <= message_len_max => return Ok(Some(frame.slice_ref(rest))),
             PART => {}
             _ => return Err(InvalidCrdtFrame),
         }
@@ -78,17 +80,6 @@ impl Fragments {
         if index >= parts || parts > message_len_max.div_ceil(part_len_max).saturating_add(1) {
             return Err(InvalidCrdtFrame);
         }
-        self.put(name, parts, index, frame.slice_ref(part), message_len_max)
-    }
-
-    fn put(
-        &mut self,
-        name: [u8; 8],
-        parts: usize,
-        index: usize,
-        part: Bytes,
-        message_len_max: usize,
-    ) -> Result<Option<Bytes>, InvalidCrdtFrame> {
         let found = self.partial.iter().position(|partial| partial.name == name);
         let at = found.unwrap_or_else(|| {
             if self.partial.len() >= MESSAGES_MAX {
@@ -99,6 +90,7 @@ impl Fragments {
                 parts: vec![None; parts],
                 missing: parts,
                 len: 0,
+                is_idle: false,
             });
             self.partial.len() - 1
         });
@@ -107,7 +99,9 @@ impl Fragments {
         if slot.is_none() {
             partial.len += part.len();
             partial.missing -= 1;
-            *slot = Some(part);
+            partial.is_idle = false;
+            // A slice would keep the whole buffer of its request alive.
+            *slot = Some(Bytes::copy_from_slice(part));
         }
         if partial.len > message_len_max {
             self.partial.remove(at);
@@ -124,6 +118,16 @@ impl Fragments {
         } else {
             Err(InvalidCrdtFrame)
         }
+    }
+
+    /// Returns the size in bytes, which is 0 without incomplete messages.
+    pub(super) fn weight(&self) -> usize {
+        self.partial.iter().map(|partial| partial.len + size_of_val(&*partial.parts)).sum()
+    }
+
+    /// Drops the messages of which no new fragment has arrived since the last call.
+    pub(super) fn expire(&mut self) {
+        self.partial.retain_mut(|partial| !std::mem::replace(&mut partial.is_idle, true));
     }
 }
 
@@ -194,6 +198,15 @@ mod tests {
             ) == Ok(None)));
             assert_eq!(fragments.take(last, FRAME_LEN_MAX, MESSAGE_LEN_MAX), Err(InvalidCrdtFrame));
             assert!(fragments.partial.is_empty());
+        }
+    }
+
+    #[test]
+    fn fragments_reject_whole_frame_beyond_message_limit() {
+        for (len, is_taken) in [(MESSAGE_LEN_MAX, true), (MESSAGE_LEN_MAX + 1, false)] {
+            let frame = split(&vec![7; len], usize::MAX).remove(0);
+            let taken = Fragments::default().take(&frame, FRAME_LEN_MAX, MESSAGE_LEN_MAX);
+            assert_eq!(taken.is_ok(), is_taken, "{len} bytes");
         }
     }
 

@@ -169,6 +169,19 @@ impl Replica {
         }
     }
 
+    /// Returns the sender of each report in the current survey, and the number of its spans and replicas.
+    pub(super) fn report_spans(&self) -> impl Iterator<Item = (u64, usize)> {
+        let reports = self.stability.round.iter().flat_map(|round| &round.reports);
+        reports.map(|(from, report)| (*from, report.context.spans_len() + report.live.len()))
+    }
+
+    /// Drops the report of a member, which is then asked again.
+    pub(super) fn drop_report(&mut self, member: u64) {
+        if let Some(round) = &mut self.stability.round {
+            round.reports.remove(&member);
+        }
+    }
+
     /// Collects garbage as far as the reports allow, if all are there.
     fn conclude_survey(&mut self, now: Instant) {
         // A possible member that has not reported yet may have data that this group is about to

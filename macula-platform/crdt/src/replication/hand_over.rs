@@ -2,7 +2,8 @@
 //!
 //! The replica compares its states with all reachable members. If these are too few, it invites other
 //! nodes to hold the bucket, one after the other. An invitation is an empty frame. A node of an earlier
-//! release responds that it does not hold the bucket, and the next one is invited.
+//! release responds that it does not hold the bucket, and the next one is invited. The same follows
+//! if a node reports that it has no capacity for the data.
 
 use std::time::{Duration, Instant};
 
@@ -22,12 +23,29 @@ const INVITATIONS_MAX: usize = 2;
 impl Replica {
     pub(super) fn hand_over(&mut self, now: Instant, ticket: u64, spare: usize, timeout: Duration) {
         let usual = COPIES.min(self.group.members.holders().count());
-        let copies = usual.max(self.active_peers().len() + spare);
+        let copies = usual.max(self.receivers_len() + spare);
         let copies = if self.bucket.is_empty() { 0 } else { copies };
         let number = self.buffer.seal();
         self.sync_with_all(now);
         let progress = HandOverProgress { number, copies, invited: Vec::new(), retry_at: now };
         self.wait(now, ticket, QuorumGoal::HandOver(progress), ConsistencyLevel::All, timeout);
+    }
+
+    /// Records that a node has no capacity for the data of this replica.
+    pub(super) fn on_full(&mut self, node: u64) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            (peer.is_full, self.pending.stale) = (true, true);
+        }
+    }
+
+    /// Lets the next handover try the nodes again that were full.
+    pub(crate) fn forget_full_peers(&mut self) {
+        self.peers.values_mut().for_each(|peer| peer.is_full = false);
+    }
+
+    /// Returns the number of connected members that accept data.
+    fn receivers_len(&self) -> usize {
+        self.peers.values().filter(|peer| peer.active && !peer.is_full).count()
     }
 
     /// Starts anti-entropy with each connected member.
@@ -57,10 +75,10 @@ impl Replica {
         (1 + done.len(), 1 + done.len() + behind.len().max(lacking))
     }
 
-    /// Returns `true` for a reachable node that has not denied that it holds the bucket.
+    /// Returns `true` for a reachable node that has not denied that it holds the bucket, and is not full.
     fn may_hold(&self, node: u64) -> bool {
         self.reachable.contains(&node)
-            && self.peers.get(&node).is_none_or(|peer| !peer.lacks_bucket)
+            && self.peers.get(&node).is_none_or(|peer| !peer.lacks_bucket && !peer.is_full)
     }
 
     fn is_connected(&self, node: u64) -> bool {
@@ -71,7 +89,8 @@ impl Replica {
     fn candidates(&self, progress: &HandOverProgress) -> impl Iterator<Item = u64> {
         self.reachable.iter().copied().filter(move |node| {
             let invitations = progress.invited.iter().filter(|invited| *invited == node);
-            !self.is_connected(*node) && invitations.count() < INVITATIONS_MAX
+            let is_free = self.peers.get(node).is_none_or(|peer| !peer.active && !peer.is_full);
+            is_free && invitations.count() < INVITATIONS_MAX
         })
     }
 
@@ -82,7 +101,7 @@ impl Replica {
             return;
         }
         progress.retry_at = now + ms(self.config.step_ms);
-        if self.active_peers().len() >= progress.copies {
+        if self.receivers_len() >= progress.copies {
             return;
         }
         // Former members come last, since they may be stopping. Random order spreads the buckets of a node.

@@ -56,9 +56,17 @@ impl BucketMemberEntry {
         }
     }
 
+    /// Returns the known updates of an evicted node.
+    const fn known(&self) -> Option<&DotSet> {
+        match &self.status {
+            BucketMemberStatus::Holds(_) => None,
+            BucketMemberStatus::Retired(known) => Some(known),
+        }
+    }
+
     /// Returns the last incarnation with updates of a node that has left in order.
     fn left_as(&self) -> Option<ReplicaId> {
-        let BucketMemberStatus::Retired(known) = &self.status else { return None };
+        let known = self.known()?;
         known.replicas().find(|replica| known.last(*replica) == ALL_BEFORE)
     }
 
@@ -133,10 +141,18 @@ impl BucketMemberTable {
 
     /// Returns the updates of an evicted node that were known.
     pub(crate) fn known_of(&self, node: u64) -> Option<&DotSet> {
-        match &self.entries.get(&node)?.status {
-            BucketMemberStatus::Holds(_) => None,
-            BucketMemberStatus::Retired(known) => Some(known),
-        }
+        self.entries.get(&node)?.known()
+    }
+
+    /// Returns the number of spans in the known updates of all evicted nodes.
+    pub(super) fn spans_len(&self) -> usize {
+        self.entries.values().filter_map(BucketMemberEntry::known).map(DotSet::spans_len).sum()
+    }
+
+    /// Returns the number of spans in the entries that another table does not have in this form.
+    pub(super) fn spans_beyond(&self, other: &Self) -> usize {
+        let differing = self.entries().filter(|(node, entry)| other.entry(*node) != Some(entry));
+        differing.filter_map(|(_, entry)| entry.known()).map(DotSet::spans_len).sum()
     }
 
     /// Returns `true` if a node has left in order.

@@ -13,6 +13,7 @@ use super::gc::epoch::{GcGeneration, GcRound, GroupAncestry};
 use super::members::BucketMemberTable;
 use crate::bucket::{Bucket, CrdtEntry, KeyDelta, put_state, take_state};
 use crate::codec::{Decoder, Encoder, InvalidEncoding, StateDigest, count};
+use crate::config::Config;
 use crate::context::DotSet;
 use crate::limits::KEY_LEN_CAP;
 use crate::state::{Kinds, State};
@@ -22,6 +23,11 @@ const DIGESTS_MAX: usize = 16;
 
 /// Maximum length of the ids in one message, in bytes.
 const IDS_LEN_MAX: usize = 64 << 20;
+
+/// Divisors of `message_len_max` and of `key_weight_max`. The greater quotient is the number of elements
+/// that a message may have besides a context. An element of a state weighs about ten times its divisor.
+const ELEMENT_LEN: usize = 16;
+const ELEMENT_WEIGHT: usize = 4;
 
 /// Header of every message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,7 +120,7 @@ macro_rules! messages {
         $tag:literal $name:ident $({ $($($field:ident)? $([$($word:ident),+])?),+ })?
     )*) => {
         impl Message {
-            const fn tag(&self) -> u8 {
+            pub(super) const fn tag(&self) -> u8 {
                 match self {
                     $(Self::$name { .. } => $tag,)*
                 }
@@ -191,12 +197,15 @@ impl Message {
     ///
     /// # Errors
     ///
-    /// [`InvalidEncoding`] if the bytes are not one.
+    /// [`InvalidEncoding`] if the bytes are not one, or if it has too many elements.
     pub(crate) fn decode(
         kinds: &Kinds,
+        Config { message_len_max, limits, .. }: &Config,
         bytes: &[u8],
     ) -> Result<(CrdtHeader, Self), InvalidEncoding> {
         let mut from = Decoder::new(bytes)?;
+        let elements = (message_len_max / ELEMENT_LEN).max(limits.key_weight_max / ELEMENT_WEIGHT);
+        from.limit_elements(count(elements.saturating_add(limits.spans_max)));
         let tag = from.byte()?;
         let (epoch, start) = (GcGeneration::decode(&mut from)?, from.number()?);
         let [lineage] = from.words()?;
@@ -301,14 +310,14 @@ impl KeyStates {
     }
 
     fn decode(kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
-        let (mut key, mut states) = (None, Vec::new());
-        for _ in 0..from.number()? {
+        let mut key = None;
+        let states = from.list(|from| {
             let (of, state) = take_state(kinds, from)?;
             if *key.get_or_insert_with(|| Arc::clone(&of)) != of {
                 return Err(from.form("states of several keys in one entry"));
             }
-            states.push(state);
-        }
+            Ok(state)
+        })?;
         Ok(Self { key: key.map_or_else(|| read_key(from), Ok)?, states })
     }
 }

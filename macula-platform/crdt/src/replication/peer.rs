@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use macula_core::backoff::exponential_delay;
 
 use super::buffer::SeqSet;
-use super::fragments::Fragments;
 
 /// Number of unanswered hello messages after which a node no longer counts as a possible member.
 pub(super) const HELLOS_MAX: u32 = 6;
@@ -36,6 +35,8 @@ pub(super) struct CrdtPeerState {
     pub(super) has_reported: bool,
     /// True if the peer's last report is that it does not hold the bucket.
     pub(super) lacks_bucket: bool,
+    /// True if the peer has reported that it has no capacity for the data of this replica.
+    pub(super) is_full: bool,
     /// True once this replica has got all data of the peer.
     pub(super) has_synced: bool,
     /// True if the peer had all data when this replica announced its departure.
@@ -59,7 +60,6 @@ pub(super) struct CrdtPeerState {
     pub(super) members_difference: Option<(u64, u64)>,
     /// Time when the peer was last notified that its clock is ahead.
     pub(super) skew_reported_at: Option<Instant>,
-    pub(super) fragments: Fragments,
 }
 
 impl CrdtPeerState {
@@ -108,7 +108,7 @@ impl CrdtPeerState {
 
     /// Records that the peer has the same data as this replica.
     pub(super) const fn set_synced(&mut self) {
-        (self.needs_sync, self.has_synced) = (false, true);
+        (self.needs_sync, self.has_synced, self.is_full) = (false, true, false);
         self.resume();
     }
 }

@@ -12,23 +12,26 @@ use macula_core::random::SeededRng;
 use macula_core::replica::ReplicaId;
 use macula_core::settings::ms;
 
+use super::adoption::BucketAdoption;
 use super::anti_entropy::session::{SyncInitiator, SyncResponder, SyncSessionId};
 use super::api::{
     Event, Input, KeyMutation, MemberEviction, Output, RememberedMembers, ReplicaParts,
     ReplicaStartError, Stats,
 };
-use super::buffer::{Buffer, SeqSet};
+use super::budgets::{BudgetShare, ReplicaBudgets};
+use super::buffer::Buffer;
 use super::consistency::{
     CausalToken, ConsistencyLevel, LoadState, PendingQuorums, QuorumGoal, UpdateFailure,
 };
-use super::fragments::{self, InvalidCrdtFrame};
-use super::gc::epoch::{GcGeneration, GroupAncestry};
-use super::gc::stability::{Stability, SurveyReport};
+use super::delta_sync::DeferredPush;
+use super::fragments::{self, Fragments};
+use super::gc::epoch::GcGeneration;
+use super::gc::stability::Stability;
 use super::journal::{Journal, ReplicaMetadata, restore};
 use super::member_reports::reports::MemberReports;
 use super::message::{CrdtHeader, KeyStates, Message};
 use super::peer::CrdtPeerState;
-use crate::bucket::{Bucket, KeyDelta};
+use crate::bucket::{Bucket, KeyDelta, SPAN_WEIGHT, weight_of};
 use crate::config::{BucketConfigError, Config};
 use crate::context::DotSet;
 use crate::limits::UpdateRefused;
@@ -65,6 +68,7 @@ pub(super) enum Timer {
     Compact,
     Wait,
     Leave,
+    Fragments,
 }
 
 impl Timer {
@@ -79,6 +83,7 @@ impl Timer {
             Self::Compact => "garbage collection of keys",
             Self::Wait => "read or write timeout",
             Self::Leave => "leave message not acknowledged",
+            Self::Fragments => "expiry of incomplete messages",
         }
     }
 }
@@ -150,7 +155,15 @@ pub struct Replica {
     /// Sessions that other members have started.
     pub(super) responding: BTreeMap<SyncSessionId, SyncResponder>,
     /// Changes of other members that wait for the end of a session.
-    pub(super) deferred: VecDeque<(u64, Vec<Arc<KeyDelta>>, SeqSet)>,
+    pub(super) deferred: VecDeque<DeferredPush>,
+    /// Incomplete messages, by sender.
+    pub(super) fragments: BTreeMap<u64, Fragments>,
+    /// Budgets of the node. A replica without a node has its own.
+    pub(crate) budgets: ReplicaBudgets,
+    /// Budget that the buffers of each sender use.
+    pub(super) buffer_shares: BTreeMap<u64, BudgetShare>,
+    /// Budget of a replica that the node holds only for another node.
+    pub(super) adoption: Option<BucketAdoption>,
     /// Time of the next anti-entropy session that no known difference causes, and number of such
     /// sessions.
     pub(super) sync_at: Option<Instant>,
@@ -215,6 +228,10 @@ impl Replica {
             initiated: None,
             responding: BTreeMap::new(),
             deferred: VecDeque::new(),
+            fragments: BTreeMap::new(),
+            budgets: ReplicaBudgets::new(&config, 0),
+            buffer_shares: BTreeMap::new(),
+            adoption: None,
             sync_at: None,
             syncs: 0,
             stability: Stability::default(),
@@ -362,7 +379,9 @@ impl Replica {
         for theirs in states.iter().chain(&bottoms) {
             let before = self.dots_of(key, theirs);
             let wall = self.wall(now);
-            let joined = self.bucket.join_state(key, theirs, context, wall);
+            let weight = || weight_of(key, theirs) + SPAN_WEIGHT * theirs.dots().spans_len();
+            let joined = if theirs.is_bottom() { Ok(()) } else { self.reserve(weight) };
+            let joined = joined.and_then(|()| self.bucket.join_state(key, theirs, context, wall));
             if joined.inspect_err(|_refused| self.stats.refused += 1)? {
                 let mut dots = before.minus(&self.dots_of(key, theirs));
                 dots.join(&theirs.dots());
@@ -382,12 +401,16 @@ impl Replica {
     }
 
     /// Records that everything was seen that another replica had seen.
-    pub(super) fn claim(&mut self, context: &DotSet) {
+    pub(super) fn claim(&mut self, context: &DotSet) -> Result<(), UpdateRefused> {
         if !self.bucket.context().includes(context) {
+            let more = self.bucket.check_claim(context);
+            let reserved = more.and_then(|spans| self.reserve(|| SPAN_WEIGHT * spans));
+            reserved.inspect_err(|_refused| self.stats.refused += 1)?;
             self.bucket.claim(context);
             self.journal.claim(context);
             self.pending.stale = true;
         }
+        Ok(())
     }
 
     pub(super) fn wall(&self, now: Instant) -> Duration {
@@ -410,6 +433,9 @@ impl Replica {
 
     /// Sends a message after all earlier changes are on disk.
     pub(super) fn send(&mut self, to: u64, message: &Message) {
+        if self.is_provisional() && self.is_confirmation(to, message) {
+            self.confirm_adoption();
+        }
         let lineage = self.group.ancestry.name().unwrap_or(0);
         let header = CrdtHeader { epoch: self.group.epoch, start: self.start, lineage };
         let message = message.encode(header);
@@ -437,76 +463,6 @@ impl Replica {
         let done = self.journal.done();
         while let Some((_, output)) = self.blocked.pop_front_if(|(barrier, _)| *barrier <= done) {
             self.out.push_back(output);
-        }
-    }
-
-    fn on_frame(&mut self, now: Instant, from: u64, may_evict: bool, frame: &Bytes) {
-        if from == self.node {
-            return;
-        }
-        let Config { frame_len_max, message_len_max, .. } = self.config;
-        let peer = self.peers.entry(from).or_default();
-        let message = match peer.fragments.take(frame, frame_len_max, message_len_max) {
-            Ok(Some(message)) => Message::decode(self.bucket.kinds(), &message).ok(),
-            Ok(None) => return,
-            Err(InvalidCrdtFrame) => None,
-        };
-        match message {
-            Some((header, Message::Members { table })) => {
-                // An evicted member must learn of its eviction only from members that know which of its
-                // updates are known.
-                if header.epoch == self.group.epoch {
-                    self.join_members(now, from, may_evict, &table);
-                }
-            }
-            Some((header, message)) => self.on_message(now, from, header, message),
-            None => self.stats.malformed += 1,
-        }
-    }
-
-    fn on_message(&mut self, now: Instant, from: u64, header: CrdtHeader, message: Message) {
-        match message {
-            Message::Hello { .. } => return self.on_hello(now, from, header, message),
-            Message::NotMember => return self.on_not_member(now, from),
-            Message::Collect { collection, ancestry } => {
-                return self.on_collect(now, from, &collection, &ancestry);
-            }
-            Message::Resync { collection, known, ancestry } => {
-                return self.resync(now, collection, known.as_ref(), &ancestry);
-            }
-            _ => {}
-        }
-        let is_known = self.group.members.holds(from)
-            && self.peers.get(&from).is_some_and(|peer| peer.start == Some(header.start));
-        if !is_known || header.epoch > self.group.epoch {
-            // The hello message makes the peer identify itself, or send what this node has missed.
-            return self.greet(now, from, true);
-        }
-        if header.epoch < self.group.epoch {
-            if header.epoch != self.group.collection.before {
-                return self.greet(now, from, true);
-            }
-            return self.send_epoch(from, header.epoch, &GroupAncestry::default());
-        }
-        if header.lineage != 0 && self.group.ancestry.add_current(header.lineage) {
-            self.journal.group_changed();
-        }
-        match message {
-            Message::Push { changes, numbers } => self.on_push(now, from, changes, numbers),
-            Message::Ack { start, numbers, refused } if start == self.start => {
-                self.on_ack(now, from, &numbers, &refused);
-            }
-            Message::Ack { .. } => {}
-            Message::Survey { round, members, departed } => {
-                self.on_survey(now, from, round, members, &departed);
-            }
-            Message::Report { round, members, context, live } => {
-                self.on_report(now, from, round, members, SurveyReport { context, live });
-            }
-            Message::Skewed { ahead_ms } => self.report_skew(from, true, ahead_ms),
-            Message::Read { read, key, digests } => self.on_read(from, read, key, &digests),
-            Message::ReadResult { read, other } => self.on_read_result(now, from, read, other),
-            other => self.on_sync_message(now, from, other),
         }
     }
 
@@ -568,7 +524,11 @@ impl Machine for Replica {
 
     fn handle(&mut self, now: Instant, Input { wall, event }: Input) {
         self.wall_clock = Some((now, wall));
+        let is_write = matches!(event, Event::Write { .. });
         self.on_event(now, event);
+        if !is_write {
+            self.settle_budgets(now);
+        }
         self.check_pending(now);
         self.flush_outputs();
     }
@@ -587,9 +547,11 @@ impl Machine for Replica {
                 Timer::Compact => self.compact(now),
                 Timer::Wait => self.pending.stale = true,
                 Timer::Leave => self.on_leave_timeout(now),
+                Timer::Fragments => self.expire_fragments(now),
             }
         }
         if any {
+            self.settle_budgets(now);
             self.check_pending(now);
             self.flush_outputs();
         }

@@ -1,5 +1,6 @@
 //! Replicas in virtual time.
 
+mod budgets;
 mod clocks;
 mod cost;
 mod departures;
@@ -23,6 +24,7 @@ mod reports;
 mod responding;
 mod restored;
 mod returning;
+mod rights;
 mod scripted;
 mod storms;
 mod surveys;

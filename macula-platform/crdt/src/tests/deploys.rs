@@ -1,5 +1,7 @@
 //! Nodes that stop in order, crash, return, or are replaced by others.
 
+mod adoption;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,6 +32,8 @@ struct Fleet {
     starts: u64,
     nodes: BTreeMap<u32, Node>,
     disks: BTreeMap<u32, Memory>,
+    /// Changes of the settings of single nodes.
+    adjustments: BTreeMap<u32, fn(&mut ReplicationConfig)>,
     /// Folder of the files of members, if the nodes have such files.
     folder: Option<PathBuf>,
 }
@@ -63,6 +67,7 @@ impl Fleet {
         let mut settings = ReplicationConfig { folder: Some("unused".into()), ..settings() };
         settings.bucket.collect_ms = u64::try_from(COLLECT.as_millis()).unwrap();
         settings.durable.retain(|_| number < 10);
+        self.adjustments.get(&number).inspect(|adjust| adjust(&mut settings));
         let disk = (number < 10).then(|| self.disks.entry(number).or_default().clone());
         let disk = disk.as_ref().map(|disk| disk as _);
         let store = BucketStore::with_storage(settings, <_>::default(), origin, disk).unwrap();

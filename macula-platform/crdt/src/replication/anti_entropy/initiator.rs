@@ -7,6 +7,7 @@ use std::time::Instant;
 use macula_core::settings::ms;
 
 use super::key_hashes::KeyHashIndex;
+use super::responder::{PAGING_DIVISOR, symbols_max};
 use super::riblt::SymbolDecoder;
 use super::session::{SyncInitiator, SyncStep, WantedKeys};
 use crate::codec::count;
@@ -138,6 +139,7 @@ impl Replica {
         }
         self.replay_deferred(now);
         if success {
+            self.confirm_adoption();
             self.catches_up_until = None;
             self.repeat_removals(now);
         }
@@ -176,7 +178,7 @@ impl Replica {
     /// Ends sessions with a node that has restarted, since it may lack what it had reported before.
     pub(crate) fn end_sessions_with(&mut self, now: Instant, node: u64) {
         self.responding.retain(|id, _| id.peer != node);
-        self.deferred.retain(|(from, _, _)| *from != node);
+        self.deferred.retain(|push| push.from != node);
         if self.initiated.as_ref().is_some_and(|session| session.peer == node) {
             self.finish_sync(now, false);
         } else {
@@ -253,6 +255,11 @@ impl Replica {
             && !range.symbols.is_empty();
         if !is_next {
             return;
+        }
+        // A peer with more keys sends pages, and no symbols.
+        let keys_max = count(self.bucket.len() + 1).saturating_mul(PAGING_DIVISOR);
+        if count(session.decoder.len() + range.symbols.len()) > symbols_max(keys_max) {
+            return self.finish_sync(now, false);
         }
         session.decoder.take(&range.symbols);
         let len = count(session.decoder.len());
@@ -336,7 +343,9 @@ impl Replica {
         let (peer, number) = (session.peer, session.number);
         if success {
             let theirs = std::mem::take(&mut session.theirs);
-            self.claim(&theirs);
+            if self.claim(&theirs).is_err() {
+                return self.on_sync_refused(now);
+            }
             self.mark_synced_to(now, peer, number);
         }
         self.finish_sync(now, success);
@@ -363,7 +372,9 @@ impl Replica {
         if end.is_some() {
             return self.proceed(now, SyncStep::Page(end));
         }
-        self.claim(&theirs);
+        if self.claim(&theirs).is_err() {
+            return self.on_sync_refused(now);
+        }
         self.finish_sync(now, true);
         // Paging does not send the peer what it lacks.
         if let Some(peer) = self.peers.get_mut(&peer) {

@@ -15,11 +15,17 @@ use crate::replication::message::{KeyStates, Message, SymbolRange};
 use crate::replication::replica::{Replica, Timer};
 
 /// Divisor of the key count. A peer with fewer keys than the quotient requests all of them.
-const PAGING_DIVISOR: u64 = 4;
+pub(super) const PAGING_DIVISOR: u64 = 4;
 
 /// Maximum number of symbols: a multiple of the number of keys, and a constant that is added.
 const SYMBOLS_PER_KEY_MAX: u64 = 4;
-const SYMBOLS_EXTRA_MAX: u64 = 4_096;
+const SYMBOLS_EXTRA_MAX: u64 = 8_192;
+
+/// Returns the most symbols that a session needs if the responder has this number of keys. Each symbol
+/// reveals one id at most.
+pub(super) const fn symbols_max(keys: u64) -> u64 {
+    keys.saturating_mul(SYMBOLS_PER_KEY_MAX).saturating_add(SYMBOLS_EXTRA_MAX)
+}
 
 impl Replica {
     /// Handles a message of a session that the peer has started.
@@ -150,10 +156,9 @@ impl Replica {
             (snapshot, sketch)
         });
         let keys = own.keys;
-        let symbols_max = keys.saturating_mul(SYMBOLS_PER_KEY_MAX) + SYMBOLS_EXTRA_MAX;
         let bounds = (usize::try_from(range.start), usize::try_from(range.end));
         let (Ok(start), Ok(end)) = bounds else { return };
-        if start >= end || range.end > symbols_max.saturating_add(SYMBOLS_EXTRA_MAX) {
+        if start >= end || range.end > symbols_max(keys) {
             return self.abort(now, id, false);
         }
         let symbols =
@@ -198,6 +203,9 @@ impl Replica {
     /// Handles an offer: the peer has joined all that it lacked, and lists what is missing here.
     fn on_offer(&mut self, now: Instant, id: SyncSessionId, common: u64, ids: Vec<u64>) {
         let Some(own) = self.refresh_session(now, id) else { return };
+        if count(ids.len()) > symbols_max(own.keys) {
+            return self.abort(now, id, false);
+        }
         if own.offer.is_none() {
             let Some((snapshot, _)) = own.snapshot.take() else { return };
             let requested = own.requested.iter().filter_map(|key_id| snapshot.find(*key_id));
@@ -222,7 +230,9 @@ impl Replica {
         }
         let (success, context) = (offer.success, own.theirs.clone());
         if success {
-            self.claim(&context);
+            if self.claim(&context).is_err() {
+                return self.abort(now, id, true);
+            }
             self.pending.stale = true;
             if let Some(peer) = self.peers.get_mut(&id.peer) {
                 peer.set_synced();

@@ -23,7 +23,7 @@ pub(super) struct SurveyRound {
     pub(super) departed: Vec<ReplicaId>,
     /// Departed replicas that can be collected, as far as this member knows.
     clean: Vec<ReplicaId>,
-    reports: BTreeMap<u64, SurveyReport>,
+    pub(super) reports: BTreeMap<u64, SurveyReport>,
 }
 
 /// Response of a member.

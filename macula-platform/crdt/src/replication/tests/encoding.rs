@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::config::Config;
 use crate::replication::anti_entropy::riblt::{Sketch, Symbol, SymbolDecoder};
 use crate::replication::fragments::{Fragments, split};
 use crate::replication::gc::epoch::GcGeneration;
@@ -41,7 +42,10 @@ fn symbol_count_is_encoded_as_signed_difference_from_expected_count() {
         let message = Message::Symbols { session: 1, symbols };
         let bytes = message.encode(header);
         assert_eq!(bytes.last(), Some(&byte));
-        assert_eq!(Message::decode(&Kinds::default(), &bytes), Ok((header, message)));
+        assert_eq!(
+            Message::decode(&Kinds::default(), &Config::default(), &bytes),
+            Ok((header, message))
+        );
     }
 }
 

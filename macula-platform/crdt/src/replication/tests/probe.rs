@@ -306,8 +306,12 @@ impl Probe {
                     let Some(bytes) = fragments.take(&frame, 512, 1 << 20).unwrap() else {
                         continue;
                     };
-                    let (_, message) =
-                        Message::decode(self.replica.bucket().kinds(), &bytes).unwrap();
+                    let (_, message) = Message::decode(
+                        self.replica.bucket().kinds(),
+                        &self.replica.config,
+                        &bytes,
+                    )
+                    .unwrap();
                     let kind = format!("{message:?}").split(' ').next().unwrap().to_owned();
                     self.sent.entry(kind).or_default().push((to, message));
                 }

@@ -71,7 +71,7 @@ impl Told {
                 && let Ok(Some(message)) =
                     fragments::Fragments::default().take(&frame, usize::MAX, usize::MAX)
                 && let Ok((_, Message::Members { table })) =
-                    Message::decode(self.replica.bucket().kinds(), &message)
+                    Message::decode(self.replica.bucket().kinds(), &self.replica.config, &message)
             {
                 tables.push(table);
             }

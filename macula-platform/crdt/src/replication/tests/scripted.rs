@@ -106,7 +106,11 @@ impl ReplicaPair {
         while let Some(output) = self.own.poll_output() {
             match output {
                 Output::Send { frame, .. } => {
-                    sent.push(Message::decode(self.own.bucket().kinds(), &frame[1..]).unwrap().1);
+                    sent.push(
+                        Message::decode(self.own.bucket().kinds(), &self.own.config, &frame[1..])
+                            .unwrap()
+                            .1,
+                    );
                 }
                 Output::Done { result, .. } => self.ended.push(result.err()),
                 _ => {}
@@ -376,7 +380,7 @@ fn read_result_with_states_of_two_keys_is_malformed() {
     out.number(1);
     out.flag(true);
     out.list(["a", "b"], |out, key| put_state(out, key, &slots[0].states[0]));
-    let error = Message::decode(&Kinds::default(), &out.finish()).unwrap_err();
+    let error = Message::decode(&Kinds::default(), &Config::default(), &out.finish()).unwrap_err();
     assert!(error.to_string().ends_with("states of several keys in one entry"), "{error}");
 }
 

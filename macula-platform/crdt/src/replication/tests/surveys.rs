@@ -112,7 +112,7 @@ fn collection_waits_until_surveyor_has_seen_reported_updates() {
 fn collection_spares_replica_with_live_or_later_dots() {
     for (last, live) in [(2, vec![DEPARTED]), (3, Vec::new())] {
         let mut probe = surveying();
-        probe.replica.claim(&dots(9, 1, last));
+        probe.replica.claim(&dots(9, 1, last)).unwrap();
         report(&mut probe, 6, &dots(9, 1, 2), &[]);
         report(&mut probe, 7, &dots(9, 1, last), &live);
         assert_eq!((probe.replica.stats().epoch, probe.due(Timer::Survey)), (0, Some(COLLECT_MS)));

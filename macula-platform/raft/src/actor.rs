@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use macula_core::counters::Counters;
 use macula_core::identity::NodeId;
-use macula_core::network::{BoxedFuture, RequestHandler};
+use macula_core::network::{BoxedFuture, Caller, RequestHandler, RequestRefusal};
 use macula_core::path::InvalidId;
 use macula_core::supervision::{Backoff, Shutdown, Worker};
 use macula_platform_storage::media::{StoreError, archive};
@@ -155,12 +155,21 @@ impl<R> RaftSlot<R> {
 
 impl<R: ReplicatedState> RequestHandler for RaftSlot<R> {
     fn serve(&self, from: NodeId, encoded: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
+        let served = self.serve_caller(Caller::unrestricted(from), encoded);
+        Box::pin(async move { served.await.map_err(|refusal| refusal.to_string()) })
+    }
+
+    fn serve_caller(
+        &self,
+        caller: Caller,
+        encoded: Bytes,
+    ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
         let reason = match &*self.status() {
-            RaftNodeStatus::Here(member) => return member.serve().serve(from, encoded),
+            RaftNodeStatus::Here(member) => return member.serve().serve_caller(caller, encoded),
             RaftNodeStatus::Away => "the member is restarting".to_owned(),
             RaftNodeStatus::Damaged(error) => error.to_string(),
         };
-        Box::pin(async move { Err(reason) })
+        Box::pin(async move { Err(RequestRefusal::Failed(reason)) })
     }
 }
 

@@ -4,7 +4,7 @@
 //! leader that it already follows. Configurations change while a member is unreachable or behind.
 //! So this member asks the members that it knows about a sender that its log does not name. If
 //! none of them responds, the request is refused. The exception is a member that is not in its own
-//! newest configuration: it is about to be added, and accepts the leader of its cluster.
+//! newest configuration: it is about to be added, and accepts a leader that may vote.
 //!
 //! A member whose newest configuration has no other member left accepts no requests. Replace it.
 
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use macula_core::identity::NodeId;
-use macula_core::network::RequestClientError;
+use macula_core::network::{Caller, RequestClientError, VotingRight};
 use openraft::Raft;
 use parking_lot::Mutex;
 
@@ -40,6 +40,8 @@ pub(super) struct RaftSenderFilter {
     network: RaftPeerClientFactory,
     timeout: Duration,
     results: Arc<Mutex<BTreeMap<NodeId, MemberLookup>>>,
+    /// Nodes that may add this member, although their certificates do not show it.
+    pub(super) accepted_leaders: Arc<Mutex<BTreeSet<NodeId>>>,
     /// Lock that allows one look-up at a time.
     lookup_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -88,7 +90,8 @@ impl RaftSenderFilter {
         network: RaftPeerClientFactory,
         timeout: Duration,
     ) -> Self {
-        Self { raft, network, timeout, results: Arc::default(), lookup_lock: Arc::default() }
+        let (results, accepted_leaders, lookup_lock) = Default::default();
+        Self { raft, network, timeout, results, accepted_leaders, lookup_lock }
     }
 
     fn membership(&self) -> Arc<StoredMembership> {
@@ -107,7 +110,12 @@ impl RaftSenderFilter {
     }
 
     /// Returns true if a request is accepted.
-    pub(super) async fn accepts(&self, from: MemberId, body: &RaftRequestBody) -> bool {
+    pub(super) async fn accepts(
+        &self,
+        caller: &Caller,
+        from: MemberId,
+        body: &RaftRequestBody,
+    ) -> bool {
         let Some(claim) = claim(from, body) else { return false };
         let membership = self.membership();
         if has(&membership, from) {
@@ -121,7 +129,11 @@ impl RaftSenderFilter {
             ClaimedRole::Leader(_) | ClaimedRole::Candidate => {}
         }
         let is_joining = claim != ClaimedRole::Candidate && !has(&membership, self.network.own);
-        self.look_up(from, &membership).await.unwrap_or(is_joining)
+        self.look_up(from, &membership).await.unwrap_or_else(|| {
+            is_joining
+                && (caller.voting_right() == VotingRight::Proven
+                    || self.accepted_leaders.lock().contains(&caller.node()))
+        })
     }
 
     /// Returns true if a leader has committed a configuration without itself.

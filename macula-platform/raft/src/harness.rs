@@ -16,7 +16,7 @@ use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::network::{
     BoxedFuture, Caller, CallerRights, RequestClient, RequestClientError, RequestHandler,
-    RequestRefusal,
+    RequestRefusal, ReservedOperation, VotingRight,
 };
 use macula_platform_storage::harness::faulty::Faulty;
 use macula_platform_storage::harness::node;
@@ -143,6 +143,30 @@ impl Wires {
     }
 }
 
+/// Rights of a member without a role in a realm that reserves operations, with its right to vote.
+#[derive(Debug)]
+pub struct WithoutRole(pub VotingRight);
+
+impl CallerRights for WithoutRole {
+    fn has_part_rules(&self) -> bool {
+        false
+    }
+
+    fn check_part(&self, _part: &str) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn voting_right(&self) -> VotingRight {
+        self.0
+    }
+
+    fn denial_of(&self, operation: ReservedOperation<'_>) -> Option<String> {
+        (!operation.is_exempt).then(|| "no role".to_owned())
+    }
+
+    fn report(&self, _operation: &str, _reason: &str) {}
+}
+
 /// Source of requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
@@ -183,6 +207,16 @@ impl RequestClient for From {
 
     fn features_of(&self, node: NodeId) -> Option<FeatureSet> {
         Some(self.0.features.lock().get(&node).copied().unwrap_or(FeatureSet::ALL))
+    }
+
+    fn voting_right_of(&self, node: NodeId) -> Option<VotingRight> {
+        Some(
+            self.0
+                .rights
+                .lock()
+                .get(&node)
+                .map_or(VotingRight::Proven, |rights| rights.voting_right()),
+        )
     }
 
     fn call<'a>(

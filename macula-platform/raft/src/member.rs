@@ -260,6 +260,12 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         Arc::new(self.server.clone())
     }
 
+    /// Sets the nodes that may add this member to their cluster without a proven right to vote.
+    #[doc(hidden)]
+    pub fn accept_leaders(&self, nodes: std::collections::BTreeSet<NodeId>) {
+        *self.server.admission.accepted_leaders.lock() = nodes;
+    }
+
     /// Returns the leader, as far as this member knows. That may be outdated.
     #[must_use]
     pub fn leader(&self) -> Option<MemberId> {

@@ -41,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const ALONE_WAIT: Duration = Duration::from_secs(5);
 
 /// Time after its start in which a single voter accepts the claim of an unknown member that its files are a copy.
-/// Without the limit, any node of the realm could stop the voter at any time.
+/// Without the limit, any node that may vote could stop the voter at any time.
 const UNKNOWN_MEMBER_WINDOW: Duration = Duration::from_secs(60);
 
 impl PromiseReport {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use macula_core::identity::NodeId;
-use macula_core::network::{BoxedFuture, RequestHandler};
+use macula_core::network::{BoxedFuture, Caller, RequestHandler, RequestRefusal, VotingRight};
 use macula_core::wire::BodyError;
 use macula_platform_storage::media::StoreError;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
@@ -38,7 +38,7 @@ pub(super) struct RaftServer {
     network: RaftPeerClientFactory,
     snapshots: Snapshots,
     driver: Arc<ElectionDriver>,
-    admission: RaftSenderFilter,
+    pub(super) admission: RaftSenderFilter,
     restored: RestoredVoter,
     incoming: Arc<Mutex<Option<IncomingSnapshot>>>,
     applied: watch::Receiver<u64>,
@@ -73,11 +73,20 @@ fn failed(error: impl Error + Send + Sync + 'static) -> RaftRefusal {
 
 impl RequestHandler for RaftServer {
     fn serve(&self, from: NodeId, encoded: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
+        let served = self.serve_caller(Caller::unrestricted(from), encoded);
+        Box::pin(async move { served.await.map_err(|refusal| refusal.to_string()) })
+    }
+
+    fn serve_caller(
+        &self,
+        caller: Caller,
+        encoded: Bytes,
+    ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
         let server = self.clone();
         Box::pin(async move {
-            let response =
-                server.respond(from, &encoded).await.map_err(|error| error.to_string())?;
-            wire::write(&response).map_err(|error| error.to_string())
+            let response = server.respond(&caller, &encoded).await;
+            let encoded = response.and_then(|response| wire::write(&response).map_err(failed));
+            encoded.map_err(|error| RequestRefusal::Failed(error.to_string()))
         })
     }
 }
@@ -175,11 +184,11 @@ impl RaftServer {
     /// # Errors
     ///
     /// A description, if the request is invalid or the member has failed.
-    async fn respond(&self, node: NodeId, encoded: &[u8]) -> Result<RaftResponse, RaftRefusal> {
+    async fn respond(&self, caller: &Caller, encoded: &[u8]) -> Result<RaftResponse, RaftRefusal> {
         let log = &self.network.log;
         let RaftRequest { from, to, group, generations, body } =
             wire::read(encoded).map_err(RaftRefusal::Unreadable)?;
-        if from.node() != Ok(node) {
+        if from.node() != Ok(caller.node()) {
             return Err(RaftRefusal::ForeignMemberId(from));
         }
         if to != log.member() {
@@ -192,8 +201,9 @@ impl RaftServer {
             tracing::error!(%from, %theirs, %own, "rejected a Raft request from a member of another cluster");
             return Ok(RaftResponse::WrongMember);
         }
-        if !self.admission.accepts(from, &body).await {
-            if group.is_some() {
+        if !self.admission.accepts(caller, from, &body).await {
+            // The word of this node can stop a single voter.
+            if group.is_some() && caller.voting_right() == VotingRight::Proven {
                 self.restored.record_unknown(from, generations.map_or(0, |pair| pair.seen)).await;
             }
             return Err(RaftRefusal::NotMember { from, to });

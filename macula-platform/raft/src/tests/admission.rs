@@ -1,17 +1,20 @@
 //! Tests that only members are answered.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::identity::{Keypair, NodeId};
-use macula_core::network::{BoxedFuture, RequestHandler};
+use macula_core::network::{BoxedFuture, Caller, RequestHandler, VotingRight};
+use macula_core::sim::variant_names;
 use macula_platform_storage::harness::node;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
 
 use super::Sum;
 use crate::admission::RESULTS_MAX;
-use crate::harness::{Group, Lane, SETTLED};
+use crate::generations::GenerationPair;
+use crate::harness::{Group, Lane, SETTLED, WithoutRole};
 use crate::types::{MemberId, SnapshotMeta, Vote};
 use crate::wire::{self, RaftRequest, RaftRequestBody, SnapshotChunk};
 use crate::{Config, ConsensusNode, timer};
@@ -60,12 +63,16 @@ async fn voter_rejects_requests_of_non_members() {
     let leader = group.members[&group.leader().await].id();
     let stranger = MemberId::new(node(9), 1);
     let term = group.members[&1].term();
-    for number in 0..6 {
-        let body = || match number {
-            4 => RaftRequestBody::PreVote(None),
-            5 => RaftRequestBody::HasMember(leader),
-            _ => all_asks(stranger).swap_remove(number),
-        };
+    let each_kind = || {
+        let (pre_vote, has_member) =
+            (RaftRequestBody::PreVote(None), RaftRequestBody::HasMember(leader));
+        let others = [pre_vote, has_member, RaftRequestBody::Promises, RaftRequestBody::Generation];
+        all_asks(stranger).into_iter().chain(others)
+    };
+    let kinds: HashSet<_> = each_kind().map(|body| std::mem::discriminant(&body)).collect();
+    assert_eq!(kinds.len(), variant_names::<RaftRequestBody>().len(), "a request is not tried");
+    for number in 0..kinds.len() {
+        let body = || each_kind().nth(number).unwrap();
         let answers = answered(&group, stranger, body).await;
         assert!(answers.is_empty(), "a stranger was answered {:?}", body());
     }
@@ -199,4 +206,41 @@ async fn removed_voter_triggers_no_election() {
     let from = group.members[&removed].id();
     let answers = answered(&group, from, || all_asks(from).swap_remove(3)).await;
     assert!(answers.is_empty(), "a removed voter was answered");
+}
+
+/// Returns true if a member responds to a heartbeat of node 9, which has no role, and knows later files of the member.
+async fn follows_stranger(member: &ConsensusNode<Sum>, right: VotingRight) -> bool {
+    let from = MemberId::new(node(9), 1);
+    let (group, body) = (member.group().or(Some(from)), all_asks(from).swap_remove(0));
+    let generations = member.group().map(|_| GenerationPair { own: 1, seen: u64::MAX });
+    let request = wire::write(&RaftRequest { from, to: member.id(), group, generations, body });
+    let caller = Caller::new(node(9), Arc::new(WithoutRole(right)));
+    member.serve().serve_caller(caller, request.unwrap()).await.is_ok()
+}
+
+#[tokio::test(start_paused = true)]
+async fn empty_member_follows_only_a_leader_that_may_vote() {
+    let mut group = Group::<Sum>::new(Config::default());
+    for number in [1, 2] {
+        group.start(number).await;
+    }
+    for right in [VotingRight::Denied, VotingRight::Unproven] {
+        assert!(!follows_stranger(&group.members[&1], right).await);
+        assert!(!group.members[&1].has_begun(), "{right:?}");
+    }
+    group.members[&1].accept_leaders([node(9)].into());
+    assert!(follows_stranger(&group.members[&1], VotingRight::Unproven).await);
+    assert!(follows_stranger(&group.members[&2], VotingRight::Proven).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn single_voter_is_stopped_only_by_a_node_that_may_vote() {
+    let mut group = Group::<Sum>::of(1, Config::default()).await;
+    group.propose(1).await;
+    group.kill(1).await;
+    group.start(1).await;
+    assert!(!follows_stranger(&group.members[&1], VotingRight::Unproven).await);
+    assert!(!group.members[&1].is_restoring());
+    assert!(!follows_stranger(&group.members[&1], VotingRight::Proven).await);
+    assert!(group.members[&1].is_restoring());
 }

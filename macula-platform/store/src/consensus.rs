@@ -21,7 +21,6 @@ mod repair;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use macula_core::audit::ChangeRecorder;
@@ -37,12 +36,13 @@ use macula_platform_raft::actor::{self, RaftMsg, RaftSlot};
 use macula_platform_raft::bootstrap::RaftCounters;
 use macula_platform_raft::timer::Ticking;
 use macula_platform_storage::media::{FileStorage, Folder, Memory};
+use parking_lot::Mutex;
 
 use crate::election::{self, Elections};
 use crate::kv::client::known_voters::KnownVotersServer;
 use crate::kv::{self, Kv, StoreServer};
 use departure::Departures;
-use joining::{JoinState, JoinTask};
+use joining::{JoinTask, Joiner, NodeIntent};
 use plan::VoterPlan;
 
 pub use crate::kv::StoreSize;
@@ -136,7 +136,7 @@ impl Consensus {
     pub fn begin_drain(&self) {
         if let Some(voter) = &self.voter {
             voter.service.set_draining(true);
-            voter.joining.is_drained.store(true, Ordering::Relaxed);
+            voter.joiner.lock().set_intent(NodeIntent::Drained);
         }
     }
 
@@ -144,7 +144,7 @@ impl Consensus {
     pub fn cancel_drain(&self) {
         if let Some(voter) = &self.voter {
             voter.service.set_draining(false);
-            voter.joining.is_drained.store(false, Ordering::Relaxed);
+            voter.joiner.lock().set_intent(NodeIntent::Running);
         }
     }
 
@@ -154,9 +154,9 @@ impl Consensus {
     pub async fn depart(&self) {
         let Some(voter) = &self.voter else { return };
         voter.service.set_draining(true);
-        voter.joining.is_departing.store(true, Ordering::Relaxed);
+        voter.joiner.lock().set_intent(NodeIntent::Departing);
         let Some(member) = voter.group.member() else { return };
-        let plan = voter.joining.plan;
+        let plan = voter.joiner.lock().plan;
         let can_return = (plan.joins || plan.expected_voters > 0) && self.departures.may_join();
         let has_others = member.is_full_voter() && member.members().voters.len() > 1;
         let is_working =
@@ -210,7 +210,7 @@ pub struct VoterHandles {
     pub raft: Handle<RaftMsg>,
     /// Actor of the service.
     pub counting: Handle<macula_core::supervision::RunTask>,
-    joining: Arc<JoinState>,
+    joiner: Arc<Mutex<Joiner>>,
 }
 
 /// Error of building consensus on a node. Nothing was built.
@@ -283,21 +283,9 @@ pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Co
     let (worker, election) = election::actor::worker(elections.clone())?.split();
     supervisor = supervisor.child(worker);
     let departures = Departures::new(node, &kv, Arc::clone(&call), formation.expected_voters);
-    if let Some(VoterHandles { group: slot, service, raft, joining: state, .. }) = voter.clone() {
+    if let Some(voter) = voter.clone() {
         let (kv, departures) = (kv.clone(), departures.clone());
-        let task = JoinTask {
-            node,
-            state,
-            slot,
-            raft,
-            service,
-            kv,
-            call,
-            known_voters,
-            directory,
-            mesh,
-            departures,
-        };
+        let task = JoinTask { node, voter, kv, call, known_voters, directory, mesh, departures };
         supervisor = supervisor.child(task.worker()?);
     }
     Ok((supervisor, Consensus { node, kv, elections, election, voter, departures }))
@@ -345,8 +333,8 @@ fn add_voter(
         kv: Arc::new(service.clone()),
         change: Arc::new(service.changes()),
     };
-    let joining = Arc::new(JoinState::new(plan));
-    let handles = VoterHandles { services, group, service, raft, counting, joining };
+    let joiner = Arc::new(Mutex::new(Joiner::new(plan)));
+    let handles = VoterHandles { services, group, service, raft, counting, joiner };
     Ok((supervisor.child(worker).child(kv), handles))
 }
 

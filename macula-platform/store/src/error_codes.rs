@@ -51,7 +51,7 @@ macula_core::error_codes! {
         Self::Changing | Self::ClusterReplaced { .. } | Self::Deposed { .. } | Self::NotEmpty { .. }
         | Self::Restoring => Conflict,
         Self::Unsupported(_) => Unsupported,
-        Self::Encode(_) => Invalid,
+        Self::Encode(_) | Self::HasEntities => Invalid,
         Self::Decode { .. } => Undecodable,
     }
     kv::InvalidBackup { _ => Invalid }

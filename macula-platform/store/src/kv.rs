@@ -29,6 +29,7 @@
 //!                                             leases, at the leader
 //! ```
 
+pub(crate) mod claims;
 pub(crate) mod client;
 pub mod command;
 mod config;
@@ -38,10 +39,11 @@ pub mod harness;
 pub mod limits;
 #[doc(hidden)]
 pub mod metrics;
+mod reserved_keys;
 pub(crate) mod server;
 pub mod state;
 mod validate;
-mod voters;
+pub(crate) mod voters;
 pub(crate) mod wire;
 
 pub use client::backup::{Backup, InvalidBackup, Restore, RestoreReport};
@@ -57,7 +59,8 @@ pub use client::value::encode_value;
 pub use client::watch::{Watch, WatchUpdate};
 pub use client::{Kv, LeaseGrant, Pages, TxnResponse};
 pub use config::{Config, InvalidStoreConfig, StoreSize};
-pub use server::permissions::{access_name, access_pattern};
+pub use reserved_keys::{access_name, access_pattern, entity_access_name, entity_access_pattern};
+pub use server::permissions::check_read;
 pub use server::{StoreServer, actor, lease_timers};
 pub use voters::NAME;
 pub use wire::{ClusterMemberStatus, Consistency, ForeignVoter, LostVoter};

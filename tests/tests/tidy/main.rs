@@ -16,7 +16,11 @@ use macula_tests::sources::{Source, none, sources, top};
 const CODE_LINES_MAX: usize = 500;
 
 /// Modules without IO, clock, `async` and randomness of their own.
-const PURE_MODULES: [&str; 43] = [
+const PURE_MODULES: [&str; 47] = [
+    "macula-platform/store/src/consensus/joining/decision.rs",
+    "macula-platform/store/src/consensus/joining/proto.rs",
+    "macula-platform/store/src/kv/claims.rs",
+    "macula-platform/store/src/kv/reserved_keys.rs",
     "macula-core/supervision/src/backoff.rs",
     "macula-core/src/fair_shares.rs",
     "macula-core/src/hlc.rs",

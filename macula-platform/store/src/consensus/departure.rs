@@ -13,12 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use macula_core::identity::NodeId;
-use macula_core::network::RequestClient;
+use macula_core::network::{JOIN_CLUSTER, RequestClient};
 use macula_platform_raft::{ConsensusNode, timer};
 
 use crate::kv::command::{Compare, Revision, Txn, TxnCondition, TxnOp};
 use crate::kv::limits::{DEPARTED, DEPARTED_MAX, departed_key};
-use crate::kv::server::permissions::JOIN_CLUSTER;
 use crate::kv::state::{State, after_prefix};
 use crate::kv::wire::report::{NoReport, report_of};
 use crate::kv::{Error, Kv};
@@ -150,16 +149,6 @@ impl Departures {
         }
     }
 
-    /// Returns the revision of this node's key in the state of its member.
-    pub(super) fn own_key(&self, member: &ConsensusNode<State>) -> Option<Revision> {
-        member.state().get(&departed_key(self.node)).map(|item| item.modified)
-    }
-
-    /// Deletes this node's key, unless it was written again. After a failure, the next check tries again.
-    pub(super) async fn delete_own_key(&self, revision: Revision) {
-        self.delete(departed_key(self.node), revision).await;
-    }
-
     /// At the leader, removes one silent voter that has departed, if enough others remain.
     pub(super) async fn release_silent(&self, member: &ConsensusNode<State>) {
         let Some(silent) = member.lost_voters() else { return };
@@ -195,7 +184,8 @@ impl Departures {
         }
     }
 
-    async fn delete(&self, key: Bytes, revision: Revision) {
+    /// Deletes a key, unless it was written again. After a failure, the next check tries again.
+    pub(super) async fn delete(&self, key: Bytes, revision: Revision) {
         let conditions =
             vec![TxnCondition { key: key.clone(), holds: Compare::ModifiedAt(revision) }];
         let txn = Txn { conditions, then: vec![TxnOp::Delete(key)], otherwise: Vec::new() };

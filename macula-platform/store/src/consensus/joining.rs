@@ -1,118 +1,53 @@
-//! Task that brings a voter into its cluster: it founds one, joins one, or replaces its earlier member.
-//!
-//! The log shows whether the voter was added before: a voter that was removed stays out of the cluster.
+//! Task that executes the outputs of the [`Joiner`]: it founds a cluster, joins one, or replaces an earlier member.
 
 mod decision;
+mod proto;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
-use macula_core::network::{NameStore, RequestClient};
+use macula_core::machine::Machine as _;
+use macula_core::network::{NameStore, RequestClient, VotingRight};
 use macula_core::path::InvalidId;
-use macula_core::supervision::{Handle, TaskWorker, Worker, background};
-use macula_platform_raft::ConsensusNode;
-use macula_platform_raft::actor::{DiscardReason, RaftMsg, RaftSlot};
-use macula_platform_raft::types::MemberId;
-use parking_lot::Mutex;
+use macula_core::supervision::{TaskWorker, Worker, background};
+use macula_platform_raft::actor::{DiscardReason, RaftMsg};
+use macula_platform_raft::{ConsensusNode, timer};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, sleep_until, timeout};
 
+use super::VoterHandles;
 use super::departure::Departures;
-use super::plan::{MeshView, VoterPlan};
+use super::plan::MeshView;
+use crate::kv::claims::is_member_of;
 use crate::kv::client::known_voters::voters_known_to;
+use crate::kv::limits::departed_key;
 use crate::kv::state::State;
+use crate::kv::voters::WAITING;
 use crate::kv::wire::report::{NoReport, report_of};
-use crate::kv::{self, Kv, StoreServer};
-use decision::{ClusterSurvey, JoinStep, has_node};
+use crate::kv::{self, Kv};
+use decision::{ClusterSurvey, SurveyResponse};
+use proto::{Input, MemberFacts, Output};
 
-/// Name under which nodes announce that they wait for the expected voters.
-const WAITING: &str = "macula/consensus/waiting";
-
-/// Delays between two surveys with the same result: the first one, and the longest.
-const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-
-/// Interval at which a voter checks that it is still in its cluster.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) use proto::{Joiner, NodeIntent, VoterStage};
 
 /// Timeout of a node's report, and of a request to the directory.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Delay before a failed announcement is retried.
+const ANNOUNCE_RETRY_DELAY: Duration = Duration::from_millis(500);
+
 /// Maximum number of nodes of one kind that are asked: members, contacts, or announced ones.
 const QUERIED_MAX: usize = 32;
-
-/// Number of surveys with the same obstacle after which it is logged. Most end sooner.
-const LOGGED_AFTER: u32 = 5;
-
-/// Number of checks after which a voter that has returned deletes its key. A removal that began before has ended then.
-const RETURNED_AFTER: u32 = 5;
-
-/// Result of the last survey.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) enum JoinProgress {
-    /// No obstacle is known.
-    #[default]
-    Proceeding,
-    /// The voter cannot join, for this reason.
-    Waiting(String),
-    /// The cluster has removed the voter.
-    Removed,
-}
-
-/// State of the task that outlasts its restarts.
-#[derive(Debug)]
-pub(super) struct JoinState {
-    pub(super) plan: VoterPlan,
-    progress: Mutex<JoinProgress>,
-    /// True once the member has been a voter. An operator may make it a learner then.
-    has_voted: AtomicBool,
-    /// True once the node is drained. A drain that is still being checked does not count.
-    pub(super) is_drained: AtomicBool,
-    /// True from the beginning of the node's orderly stop. The voter joins no cluster then.
-    pub(super) is_departing: AtomicBool,
-    /// True while a voter that was removed at its orderly stop joins again.
-    is_returning: AtomicBool,
-}
-
-impl JoinState {
-    pub(super) fn new(plan: VoterPlan) -> Self {
-        Self {
-            plan,
-            progress: Mutex::default(),
-            has_voted: false.into(),
-            is_drained: false.into(),
-            is_departing: false.into(),
-            is_returning: false.into(),
-        }
-    }
-
-    pub(super) fn progress(&self) -> JoinProgress {
-        self.progress.lock().clone()
-    }
-
-    /// Returns true if the member is on its way to become a voter.
-    pub(super) fn awaits_vote(&self, member: &ConsensusNode<State>) -> bool {
-        !member.is_full_voter()
-            && (self.current_plan().joins || has_node(&member.members().voters, member.id()))
-    }
-
-    fn current_plan(&self) -> VoterPlan {
-        let is_new = self.plan.joins && !self.has_voted.load(Ordering::Relaxed);
-        VoterPlan { joins: is_new || self.is_returning.load(Ordering::Relaxed), ..self.plan }
-    }
-}
 
 /// Dependencies of the task.
 #[derive(Debug, Clone)]
 pub(super) struct JoinTask {
     pub(super) node: NodeId,
-    pub(super) state: Arc<JoinState>,
-    pub(super) slot: RaftSlot<State>,
-    pub(super) raft: Handle<RaftMsg>,
-    pub(super) service: StoreServer,
+    pub(super) voter: VoterHandles,
     pub(super) kv: Kv,
     /// Client for the key-value services of other nodes.
     pub(super) call: Arc<dyn RequestClient>,
@@ -123,261 +58,175 @@ pub(super) struct JoinTask {
     pub(super) departures: Departures,
 }
 
+impl VoterHandles {
+    pub(super) fn facts_of(&self, member: &ConsensusNode<State>) -> MemberFacts {
+        let (voters, node) = (member.members().voters, member.id().node().ok());
+        let is_unused = voters.iter().eq([&member.id()]) && member.state().is_unused();
+        let has_leader = member.is_in_group() && member.leader_in_contact().is_some();
+        MemberFacts {
+            is_full_voter: member.is_full_voter(),
+            is_listed: node
+                .is_some_and(|node| voters.iter().any(|voter| is_member_of(node, Some(*voter)))),
+            is_working: has_leader && self.service.awaited_voters(member).is_none(),
+            is_empty: is_unused || member.last_entry().is_none(),
+            departure: node
+                .and_then(|node| Some(member.state().get(&departed_key(node))?.modified)),
+        }
+    }
+}
+
 impl JoinTask {
     /// Returns the worker of the task, with the id `join`. The worker restarts with the member.
-    ///
-    /// # Errors
-    ///
-    /// Never: the id is valid.
     pub(super) fn worker(self) -> Result<Worker<TaskWorker>, InvalidId> {
         background::worker("join", "the task that joins the cluster has ended", move || {
             let task = self.clone();
             async move {
-                if let Some(member) = task.slot.member() {
-                    Box::pin(task.run(&member)).await;
+                if let Some(member) = task.voter.group.member() {
+                    tokio::join!(Box::pin(task.run(&member)), task.announce_waiting(&member));
                 }
                 std::future::pending::<()>().await;
             }
         })
     }
 
-    /// Runs until the files of the member are to be set aside, or the node stops.
-    async fn run(&self, member: &ConsensusNode<State>) {
-        let (mut repeats, mut is_announced, mut checks_with_key) = (0, false, 0);
-        while !self.state.is_departing.load(Ordering::Relaxed) {
-            if self.is_unneeded(member) {
-                return self.discard(DiscardReason::Retired);
+    /// Runs the machine until the files of the member are set aside, or the node stops.
+    async fn run(&self, member: &ConsensusNode<State>) -> Option<()> {
+        let joiner = &self.voter.joiner;
+        joiner.lock().handle(timer::now(), Input::Started);
+        loop {
+            let output = joiner.lock().poll_output();
+            if let Some(output) = output {
+                let input = self.execute(output, member).await?;
+                joiner.lock().handle(timer::now(), input);
+            } else {
+                let (deadline, _reason) = joiner.lock().poll_timeout()?;
+                sleep_until(deadline.into()).await;
+                joiner.lock().handle_timeout(timer::now());
             }
-            self.announce_waiting(member, &mut is_announced).await;
-            if self.is_settled(member) {
-                *self.state.progress.lock() = JoinProgress::Proceeding;
-                self.record_voters(member).await;
-                self.hand_over_if_draining(member).await;
-                self.end_return(member, &mut checks_with_key).await;
-                self.departures.release_silent(member).await;
-                tokio::time::sleep(CHECK_INTERVAL).await;
-                continue;
+        }
+    }
+
+    /// Executes an output, and returns its result. Returns `None` if the member ends.
+    async fn execute(&self, output: Output, member: &ConsensusNode<State>) -> Option<Input> {
+        let VoterHandles { group: slot, service, .. } = &self.voter;
+        let counters = slot.counters().clone();
+        Some(match output {
+            Output::Observe => Input::Observed(self.voter.facts_of(member)),
+            Output::Survey => Input::Surveyed(Box::new(self.survey(member).await)),
+            Output::ReadKey => Input::KeyRead(
+                self.departures.has_departed().await.map_err(|error| error.to_string()),
+            ),
+            Output::Found => {
+                Input::Done(slot.found(member).await.map_err(|error| error.to_string()))
             }
-            checks_with_key = 0;
-            let step = self.survey(member).await.next_step(self.state.current_plan());
-            let Some(progress) = self.take_step(step, member).await else { return };
-            let before = std::mem::replace(&mut *self.state.progress.lock(), progress.clone());
-            repeats = if before == progress { u32::saturating_add(repeats, 1) } else { 1 };
-            match progress {
-                JoinProgress::Waiting(reason)
-                    if repeats == LOGGED_AFTER && !member.is_in_group() =>
-                {
-                    tracing::warn!(why = reason, "this voter is in no cluster yet, retrying");
+            Output::Join { leader, replaces } => {
+                Input::Done(self.kv.operator().join(leader, replaces).await)
+            }
+            // The cluster was completed since the survey.
+            Output::Yield if service.awaited_voters(member).is_none() => Input::Done(Ok(())),
+            Output::Yield => {
+                let incarnation = spawn_blocking(move || counters.next_incarnation()).await.ok()?;
+                return self.discard(DiscardReason::Superseded { incarnation });
+            }
+            Output::Retire => return self.discard(DiscardReason::Retired),
+            // The next check repeats whatever fails here.
+            Output::Maintain { hands_over, returned } => {
+                let has_others = member.members().voters.iter().any(|voter| *voter != member.id());
+                if counters.has_other_voters() != has_others {
+                    drop(spawn_blocking(move || counters.set_other_voters(has_others)).await);
                 }
-                JoinProgress::Removed if repeats == 1 => tracing::warn!(
-                    "this voter was removed from its cluster: stop the node, or restart it with `consensus.role = \"client\"`, or run `macula raft add-voter`"
-                ),
-                _ => {}
+                if hands_over {
+                    drop(self.kv.operator().resign().await);
+                }
+                if let Some(revision) = returned {
+                    self.departures.delete(departed_key(self.node), revision).await;
+                }
+                self.departures.release_silent(member).await;
+                Input::Done(Ok(()))
             }
-            tokio::time::sleep(exponential_delay(RETRY.0, RETRY.1, repeats)).await;
-        }
+        })
     }
 
-    /// Returns true if the node is configured as a client, and its member has neither data nor a vote to keep.
-    fn is_unneeded(&self, member: &ConsensusNode<State>) -> bool {
-        let is_alone = member.members().voters.iter().eq([&member.id()]);
-        let is_empty = member.last_entry().is_none() || (is_alone && member.state().is_unused());
-        !self.state.plan.is_configured
-            && (is_empty || self.state.progress() == JoinProgress::Removed)
-    }
-
-    /// Returns true if a working cluster lists the member in its intended role.
-    fn is_settled(&self, member: &ConsensusNode<State>) -> bool {
-        self.state.has_voted.fetch_or(member.is_full_voter(), Ordering::Relaxed);
-        member.is_in_group()
-            && member.leader_in_contact().is_some()
-            && !self.state.awaits_vote(member)
-            && self.service.awaited_voters(member).is_none()
-    }
-
-    /// Records outside the member's files whether its cluster has other voters.
-    async fn record_voters(&self, member: &ConsensusNode<State>) {
-        let has_others = member.members().voters.iter().any(|voter| *voter != member.id());
-        let counters = self.slot.counters().clone();
-        if counters.has_other_voters() != has_others {
-            // After a panic, the next check tries again.
-            drop(tokio::task::spawn_blocking(move || counters.set_other_voters(has_others)).await);
-        }
-    }
-
-    /// Transfers the leadership of a drained node, which may have won an election since its drain.
-    async fn hand_over_if_draining(&self, member: &ConsensusNode<State>) {
-        if self.state.is_drained.load(Ordering::Relaxed) && member.leader() == Some(member.id()) {
-            // The next check tries again.
-            drop(self.kv.operator().resign().await);
-        }
-    }
-
-    /// Deletes the key of this node's last orderly stop, once its voter has been back for some checks.
-    async fn end_return(&self, member: &ConsensusNode<State>, checks_with_key: &mut u32) {
-        self.state.is_returning.store(false, Ordering::Relaxed);
-        let key = self.departures.own_key(member);
-        *checks_with_key = if key.is_some() { checks_with_key.saturating_add(1) } else { 0 };
-        let is_back =
-            *checks_with_key >= RETURNED_AFTER && !self.state.is_departing.load(Ordering::Relaxed);
-        if let Some(revision) = key.filter(|_| is_back) {
-            self.departures.delete_own_key(revision).await;
-        }
-    }
-
-    /// Joins again if the cluster has removed the voter at its orderly stop. Returns `otherwise` if not.
-    async fn rejoin(&self, leader: MemberId, otherwise: JoinProgress) -> JoinProgress {
-        match self.departures.has_departed().await {
-            Err(error) => JoinProgress::Waiting(error.to_string()),
-            Ok(true)
-                if self.state.plan.is_configured
-                    && !self.state.is_departing.load(Ordering::Relaxed) =>
-            {
-                self.state.is_returning.store(true, Ordering::Relaxed);
-                progress(self.kv.operator().join(leader, false).await, "joined the cluster again")
-            }
-            Ok(_stays_out) => otherwise,
-        }
-    }
-
-    /// Announces a node that waits for the expected voters, so that they find it in a large mesh.
-    async fn announce_waiting(&self, member: &ConsensusNode<State>, is_announced: &mut bool) {
-        let waits = self.state.plan.expected_voters > 1
-            && !member.has_begun()
-            && *self.mesh.is_known.borrow();
-        if waits == *is_announced {
+    /// Announces a node while it waits for the expected voters, so that they find it in a large mesh.
+    async fn announce_waiting(&self, member: &ConsensusNode<State>) {
+        if self.voter.joiner.lock().plan.expected_voters <= 1 || member.has_begun() {
             return;
         }
-        let request = match waits {
-            true => self.directory.announce(WAITING, Bytes::new()),
-            false => self.directory.withdraw(WAITING),
-        };
-        let is_done = matches!(tokio::time::timeout(RESPONSE_TIMEOUT, request).await, Ok(Ok(())));
+        drop(self.mesh.is_known.clone().wait_for(|is_known| *is_known).await);
+        while !member.has_begun() && self.directory.announce(WAITING, Bytes::new()).await.is_err() {
+            sleep(ANNOUNCE_RETRY_DELAY).await;
+        }
+        let mut changes = member.changes();
+        while !member.has_begun() && changes.changed().await.is_ok() {}
         // An announcement that is not withdrawn does no harm.
-        *is_announced = waits && is_done;
+        drop(self.directory.withdraw(WAITING).await);
     }
 
-    /// Asks the nodes that may be in a cluster, or wait for one.
+    /// Asks the nodes that may be in a cluster, or wait for one. Only those that are believed can add the member.
     async fn survey(&self, member: &ConsensusNode<State>) -> ClusterSurvey {
-        let own = self.service.report(member);
+        let (own, plan) = (self.voter.service.report(member), self.voter.joiner.lock().plan);
         let is_known = *self.mesh.is_known.borrow();
         let announced = self.announced(kv::NAME).await;
-        let is_complete = is_known && announced.is_some();
-        let mut expected: BTreeSet<NodeId> = announced.into_iter().flatten().collect();
-        expected.extend(own.status.members.voter_nodes());
+        let mut expected: BTreeSet<NodeId> =
+            announced.iter().flatten().copied().chain(own.voters()).collect();
         let mut queried = BTreeSet::new();
         if !member.is_in_group() || own.is_forming {
             expected.extend(self.mesh.members.borrow().iter().take(QUERIED_MAX));
             queried.extend(self.mesh.contacts.iter().take(QUERIED_MAX));
         }
-        if self.state.plan.expected_voters > 1 && !member.has_begun() {
+        if plan.expected_voters > 1 && !member.has_begun() {
             queried.extend(self.announced(WAITING).await.into_iter().flatten());
         }
-        let queried = queried.union(&expected).copied().filter(|node| *node != self.node);
-        let query =
-            |node| async move { (node, report_of(&*self.call, node, RESPONSE_TIMEOUT).await) };
-        let (mut others, mut silent, mut clients) = (Vec::new(), BTreeSet::new(), Vec::new());
-        for (node, report) in join_all(queried.map(query)).await {
-            match report {
-                Ok(report) => others.push(report),
-                Err(NoReport::Silent) if expected.contains(&node) => drop(silent.insert(node)),
-                Err(NoReport::Silent) => {}
-                Err(NoReport::NoVoter) => clients.push(node),
-            }
+        let mut survey = ClusterSurvey::new(self.node, own);
+        survey.is_complete = is_known && announced.is_some();
+        survey.had_other_voters = self.voter.group.counters().has_other_voters();
+        survey.is_unproven = self.call.voting_right_of(self.node) != Some(VotingRight::Proven);
+        let may_found = !member.is_in_group() && plan.expected_voters > 0;
+        let queried: Vec<NodeId> =
+            queried.union(&expected).copied().filter(|node| *node != self.node).collect();
+        let responses = join_all(
+            queried.iter().map(|node| self.ask(*node, expected.contains(node), may_found)),
+        )
+        .await;
+        for (node, response) in queried.into_iter().zip(responses) {
+            survey.add(node, self.call.voting_right_of(node), response);
         }
-        if member.is_in_group() || self.state.plan.expected_voters == 0 {
-            clients.clear();
-        }
-        let known_to_clients = self.known_to_clients(clients, &mut silent).await;
-        let had_other_voters = self.slot.counters().has_other_voters();
-        ClusterSurvey { own, others, silent, known_to_clients, is_complete, had_other_voters }
+        member.accept_leaders(survey.believed(plan).into_keys().collect());
+        survey
     }
 
-    /// Returns the voters that clients know, each with one such client. Adds clients that do not respond to `silent`.
-    async fn known_to_clients(
-        &self,
-        clients: Vec<NodeId>,
-        silent: &mut BTreeSet<NodeId>,
-    ) -> BTreeMap<NodeId, NodeId> {
-        let query = |client| async move {
-            (client, voters_known_to(&*self.known_voters, client, RESPONSE_TIMEOUT).await)
-        };
-        let mut known_to_clients = BTreeMap::new();
-        for (client, voters) in join_all(clients.into_iter().map(query)).await {
-            match voters {
-                Ok(voters) => {
-                    known_to_clients.extend(voters.into_iter().map(|voter| (voter, client)));
-                }
-                Err(NoReport::Silent) => drop(silent.insert(client)),
-                Err(NoReport::NoVoter) => {}
+    /// Asks a node for its report. A node that may found a cluster asks a client for the voters that it knows.
+    async fn ask(&self, node: NodeId, is_expected: bool, may_found: bool) -> SurveyResponse {
+        let voters = match report_of(&*self.call, node, RESPONSE_TIMEOUT).await {
+            Ok(report) => return SurveyResponse::Voter(Box::new(report)),
+            Err(NoReport::NoVoter) if may_found => {
+                voters_known_to(&*self.known_voters, node, RESPONSE_TIMEOUT).await
             }
-        }
-        known_to_clients
+            Err(NoReport::Silent) if is_expected => None,
+            Err(_knows_nothing) => Some(Vec::new()),
+        };
+        let with_right = |voter| (voter, self.call.voting_right_of(voter));
+        voters.map_or(SurveyResponse::Silent, |voters| {
+            SurveyResponse::Client(voters.into_iter().map(with_right).collect())
+        })
     }
 
     /// Returns the nodes that announce a name; `None` if the directory does not respond.
     async fn announced(&self, name: &str) -> Option<Vec<NodeId>> {
-        let found = tokio::time::timeout(RESPONSE_TIMEOUT, self.directory.find(name, QUERIED_MAX));
+        let found = timeout(RESPONSE_TIMEOUT, self.directory.find(name, QUERIED_MAX));
         Some(found.await.ok()?.ok()?.into_iter().map(|provider| provider.node).collect())
     }
 
-    /// Takes a step. Returns `None` if the member ends.
-    async fn take_step(
-        &self,
-        step: JoinStep,
-        member: &ConsensusNode<State>,
-    ) -> Option<JoinProgress> {
-        let (done, event) = match step {
-            JoinStep::Stay => return Some(JoinProgress::Proceeding),
-            JoinStep::Wait(reason) => return Some(JoinProgress::Waiting(reason)),
-            JoinStep::Removed(leader) => {
-                return Some(self.rejoin(leader, JoinProgress::Removed).await);
-            }
-            JoinStep::Unlisted(leader) => {
-                let reason = "the cluster does not list this node: run `macula raft add-voter`";
-                return Some(self.rejoin(leader, JoinProgress::Waiting(reason.to_owned())).await);
-            }
-            // The cluster may have been completed since the survey.
-            JoinStep::Yield if self.service.awaited_voters(member).is_none() => {
-                return Some(JoinProgress::Proceeding);
-            }
-            JoinStep::Yield => {
-                let counters = self.slot.counters().clone();
-                let incarnation =
-                    tokio::task::spawn_blocking(move || counters.next_incarnation()).await.ok()?;
-                self.state.has_voted.store(false, Ordering::Relaxed);
-                self.discard(DiscardReason::Superseded { incarnation });
-                return None;
-            }
-            JoinStep::Found => (
-                self.slot.found(member).await.map_err(|error| error.to_string()),
-                "founded a cluster",
-            ),
-            JoinStep::Join(leader) => {
-                (self.kv.operator().join(leader, false).await, "joined the cluster as a voter")
-            }
-            JoinStep::Replace(leader) => {
-                let event = "replaced the earlier voter of this node, whose files were lost";
-                (self.kv.operator().join(leader, true).await, event)
-            }
-        };
-        Some(progress(done, event))
-    }
-
-    fn discard(&self, reason: DiscardReason) {
+    fn discard(&self, reason: DiscardReason) -> Option<Input> {
         tracing::info!(
             ?reason,
             "setting the files of this voter aside, because no cluster needs them"
         );
         // If the actor has ended, this task restarts with it, and decides again.
-        drop(self.raft.cast(RaftMsg::Discard(reason)));
+        drop(self.voter.raft.cast(RaftMsg::Discard(reason)));
+        None
     }
 }
 
-/// Returns the progress after a step, and logs its event if it has succeeded.
-fn progress(done: Result<(), String>, event: &str) -> JoinProgress {
-    done.map_or_else(JoinProgress::Waiting, |()| {
-        tracing::info!("{event}");
-        JoinProgress::Proceeding
-    })
-}
+#[cfg(test)]
+mod tests;

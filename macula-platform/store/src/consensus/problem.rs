@@ -4,7 +4,7 @@ use macula_platform_raft::ConsensusNode;
 use macula_platform_raft::actor::RaftNodeStatus;
 
 use super::VoterHandles;
-use super::joining::JoinProgress;
+use super::joining::VoterStage;
 use crate::kv::state::State;
 
 /// Reason why a voter does not count for the majority of its cluster.
@@ -78,7 +78,7 @@ impl VoterHandles {
     /// Returns true if the node is configured as a client, and runs this voter only because it has its files.
     #[must_use]
     pub fn contradicts_configuration(&self) -> bool {
-        !self.joining.plan.is_configured && !self.group.is_retired()
+        !self.joiner.lock().plan.is_configured && !self.group.is_retired()
     }
 
     fn problem_of(&self, member: &ConsensusNode<State>) -> Option<VoterProblem> {
@@ -94,16 +94,16 @@ impl VoterHandles {
         if let Some(reason) = self.service.awaited_voters(member) {
             return Some(VoterProblem::WithoutCluster(reason));
         }
+        let (facts, joiner) = (self.facts_of(member), self.joiner.lock());
         if member.leader_in_contact().is_none() || !member.is_in_group() {
-            return Some(match self.joining.progress() {
-                JoinProgress::Removed => VoterProblem::Removed,
+            return Some(match joiner.stage {
+                VoterStage::Removed => VoterProblem::Removed,
                 _ if member.is_in_group() => VoterProblem::NoLeader,
-                JoinProgress::Waiting(reason) => VoterProblem::WithoutCluster(reason),
-                JoinProgress::Proceeding => {
-                    VoterProblem::WithoutCluster("the node is joining".to_owned())
-                }
+                _ => VoterProblem::WithoutCluster(
+                    joiner.obstacle.as_deref().unwrap_or("the node is joining").to_owned(),
+                ),
             });
         }
-        (member.is_behind() || self.joining.awaits_vote(member)).then_some(VoterProblem::Behind)
+        (member.is_behind() || joiner.awaits_vote(facts)).then_some(VoterProblem::Behind)
     }
 }

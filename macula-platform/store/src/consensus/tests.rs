@@ -5,6 +5,7 @@ mod changes;
 mod departure;
 mod failures;
 mod formation;
+mod impostors;
 mod recovery;
 mod restore;
 

@@ -206,8 +206,10 @@ impl CandidacyTask {
         let (kv, ttl) = (self.context.kv.clone(), self.candidacy.options.ttl());
         let candidacy = Arc::clone(&self.candidacy);
         let granted = async move {
-            let held =
-                kv.grant(ttl).await.inspect_err(|error| candidacy.block("get a lease", error));
+            let held = kv
+                .grant_private(ttl)
+                .await
+                .inspect_err(|error| candidacy.block("get a lease", error));
             let lease = held.ok().map(|held| held.lease);
             tracing::debug!(lease = lease.is_some(), "requested a lease");
             ElectionResponse::Input(Input::Granted { serial, lease })

@@ -41,7 +41,7 @@ use super::command::{
 use super::config::{Config, InvalidStoreConfig};
 use super::state::{KeyPage, after_prefix};
 use super::validate;
-use super::wire::{self, Apply, Consistency, KvRequest, KvResponse};
+use super::wire::{self, Apply, Consistency, KvRequest, KvResponse, LeaseUse};
 use discovery::{KvRequestTarget, StoreClientParts};
 use error::{Error, expected};
 use router::{Answered, VoterRouter};
@@ -279,19 +279,24 @@ impl Kv {
     ///
     /// [`Error`].
     pub async fn grant(&self, ttl: Duration) -> Result<LeaseGrant, Error> {
-        self.grant_lease(ttl, false).await
+        self.grant_lease(ttl, LeaseUse::Program).await
     }
 
-    /// Grants a lease. If it `is_for_key`, the leader revokes it once it has lost its last key.
+    /// Grants a lease for reserved keys, on which no other node can put any.
+    #[doc(hidden)]
+    pub async fn grant_private(&self, ttl: Duration) -> Result<LeaseGrant, Error> {
+        self.grant_lease(ttl, LeaseUse::Subsystem).await
+    }
+
     pub(super) async fn grant_lease(
         &self,
         ttl: Duration,
-        is_for_key: bool,
+        purpose: LeaseUse,
     ) -> Result<LeaseGrant, Error> {
         let requested_at = timer::now();
         let ttl_ms = validate::millis(ttl);
         let ttl = Duration::from_millis(ttl_ms);
-        let result = self.apply_marked(Command::Grant { ttl_ms }, is_for_key).await?;
+        let result = self.apply_marked(Command::Grant { ttl_ms }, purpose).await?;
         expected!(result, KvCommandResult::Granted(lease) => LeaseGrant { lease, ttl, until: requested_at + ttl })
     }
 
@@ -386,22 +391,22 @@ impl Kv {
 
     /// Applies a command once, in a session of this client.
     fn apply(&self, command: Command) -> BoxFuture<'_, Result<KvCommandResult, Error>> {
-        self.apply_marked(command, false)
+        self.apply_marked(command, LeaseUse::Program)
     }
 
     fn apply_marked(
         &self,
         command: Command,
-        is_for_key: bool,
+        purpose: LeaseUse,
     ) -> BoxFuture<'_, Result<KvCommandResult, Error>> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.apply_in_session(command, is_for_key))
+        Box::pin(self.apply_in_session(command, purpose))
     }
 
     async fn apply_in_session(
         &self,
         command: Command,
-        is_for_key: bool,
+        purpose: LeaseUse,
     ) -> Result<KvCommandResult, Error> {
         validate::command(&command)?;
         let until = self.until();
@@ -419,7 +424,7 @@ impl Kv {
                 (in_flight.session.id, in_flight.serial, in_flight.done_below);
             let command = command.clone();
             let once = KvSessionRequest { session, opened, serial, done_below, command };
-            match self.apply_once(Apply::new(once, is_for_key), until).await? {
+            match self.apply_once(Apply::new(once, purpose), until).await? {
                 (KvCommandResult::Refused(KvRejection::Forgotten), was_tried) => {
                     self.inner.sessions.forget(&in_flight.session);
                     if was_tried {

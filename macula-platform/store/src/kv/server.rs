@@ -31,6 +31,7 @@ use macula_platform_raft::timer;
 use macula_platform_raft::types::MemberId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::task::JoinError;
 
 use super::config::{Config, InvalidStoreConfig};
 use super::limits::{PAGE_MAX, SESSIONS_MAX};
@@ -42,7 +43,7 @@ use super::wire::{
 };
 use crate::kv::StoreSize;
 use crate::kv::wire::report::RETIRED;
-use audit::{ChangeReporter, ResignationReader};
+use audit::{AuditedRequest, ChangeReporter, ResignationReader};
 use leases::LeaseManager;
 use reconfigure::{ClusterChanger, SNAPSHOT_TIMEOUT};
 use shares::{CapacityInUse, SharedCapacity};
@@ -190,16 +191,41 @@ impl StoreServer {
 
     /// Answers a request of this node itself, or of another one.
     pub(super) async fn respond(&self, caller: &Caller, request: KvRequest) -> KvResponse {
+        match self.0.reporter.change(&request) {
+            Some(change) => self.respond_audited(caller.clone(), request, change).await,
+            None => self.respond_counted(caller, request).await,
+        }
+    }
+
+    /// Answers a request in a task of its own, which reports the outcome even if the caller stops waiting.
+    fn respond_audited(
+        &self,
+        caller: Caller,
+        request: KvRequest,
+        change: AuditedRequest,
+    ) -> BoxedFuture<'static, KvResponse> {
+        let service = self.clone();
+        let task = tokio::spawn(async move {
+            let response = Box::pin(service.respond_counted(&caller, request)).await;
+            service.0.reporter.report(caller.node(), change, &response);
+            response
+        });
+        let ended = |error: JoinError| {
+            KvResponse::Declined(KvErrorResponse::Unknown {
+                reason: error.to_string(),
+                leader: None,
+            })
+        };
+        Box::pin(async move { task.await.unwrap_or_else(ended) })
+    }
+
+    async fn respond_counted(&self, caller: &Caller, request: KvRequest) -> KvResponse {
         let (label, waits) =
             (metrics::label(&request), matches!(request, KvRequest::Events { .. }));
-        let (began, change) = (timer::now(), self.0.reporter.change(&request));
-        let count = batches::count(&request).unwrap_or(1);
+        let (began, count) = (timer::now(), batches::count(&request).unwrap_or(1));
         let response =
             self.admit_and_handle(caller, request).await.unwrap_or_else(KvResponse::Declined);
         metrics::count_responses(label, &response, count);
-        if let Some(change) = change {
-            self.0.reporter.report(caller.node(), change, &response);
-        }
         if !waits {
             ::metrics::histogram!(metrics::REQUEST_DURATION, "ask" => label)
                 .record_many(timer::now() - began, count);
@@ -229,7 +255,6 @@ impl StoreServer {
             let Some(count) = count else { return Ok(KvResponse::Deferred) };
             rates.take(timer::now(), from, count).map_err(rate_limited)?;
         }
-        permissions::check_keys(caller, &request)?;
         let member = match &*self.0.slot.status() {
             RaftNodeStatus::Here(member) => Arc::clone(member),
             RaftNodeStatus::Away => {
@@ -241,6 +266,7 @@ impl StoreServer {
                 return Err(KvErrorResponse::Unavailable(error.to_string()));
             }
         };
+        permissions::check_keys(&member, caller, &request)?;
         if let (Some(Some(requested)), Some(own)) = (request.cluster_mut(), member.group())
             && *requested != own
         {

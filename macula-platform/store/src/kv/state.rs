@@ -2,6 +2,7 @@
 
 mod applying;
 pub(super) mod log_entry;
+pub(super) mod quota;
 mod sessions;
 mod storing;
 #[cfg(test)]
@@ -73,6 +74,10 @@ pub struct Lease {
     /// True if such a lease has lost its last key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_unused: bool,
+    /// True if the lease was granted for reserved keys. No command depends on it: voters of releases up to 0.2.0 do not
+    /// know it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_private: bool,
 }
 
 /// Owner of a lease.
@@ -102,7 +107,15 @@ struct StoredCheckpoint {
 impl Lease {
     /// Creates a lease that was just granted.
     pub(super) const fn new(ttl_ms: u64, keys: OrdSet<Bytes>, owner: Option<RawNodeId>) -> Self {
-        Self { ttl_ms, keys, left: None, owner, is_for_key: false, is_unused: false }
+        Self {
+            ttl_ms,
+            keys,
+            left: None,
+            owner,
+            is_for_key: false,
+            is_unused: false,
+            is_private: false,
+        }
     }
 }
 

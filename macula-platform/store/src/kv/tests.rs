@@ -17,6 +17,7 @@ mod maps;
 mod presence;
 mod readers;
 mod refusals;
+mod reserved;
 mod retries;
 mod rights;
 mod scripted;

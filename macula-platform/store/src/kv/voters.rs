@@ -1,4 +1,4 @@
-//! Voters of a realm: their announcements, and the choice of a cluster among them.
+//! Voters of a realm: their announcements, and requests for their status.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,6 +12,9 @@ use super::wire::{self, ClusterMemberStatus, KvRequest, KvResponse};
 
 /// The name under which voters announce themselves.
 pub const NAME: &str = "macula/consensus";
+
+/// Name under which nodes announce that they wait for the expected voters.
+pub(crate) const WAITING: &str = "macula/consensus/waiting";
 
 /// Maximum number of voters in a search.
 pub(super) const VOTERS_MAX: usize = 16;
@@ -49,7 +52,7 @@ pub(super) enum NoVoter {
     Others { used: MemberId, found: MemberId },
     /// The given number of nodes announce themselves as voters, and the voters that respond confirm none.
     #[error(
-        "{0} nodes announce themselves as voters, but no majority of them confirms which ones are: start the other voters"
+        "{0} nodes announce themselves as voters, but no majority of them confirms which ones are: start the other voters, and check that they have the role `voter`"
     )]
     Unconfirmed(usize),
     /// The directory has no voter.
@@ -58,32 +61,6 @@ pub(super) enum NoVoter {
     /// The directory does not answer.
     #[error("the search for voters failed: {0}")]
     NotFound(String),
-}
-
-/// Selects the voters of one cluster, and returns its id: the cluster that was used before, or the
-/// only one. Voters without a readable announcement are included.
-///
-/// # Errors
-///
-/// [`NoVoter`], if several clusters are possible, or if all voters are in another one.
-pub(super) fn select_cluster(
-    voters: &[AnnouncedProvider],
-    used: Option<MemberId>,
-) -> Result<(Vec<NodeId>, Option<MemberId>), NoVoter> {
-    let groups: BTreeSet<MemberId> = voters.iter().filter_map(announced_cluster).collect();
-    if used.is_none() && groups.len() > 1 {
-        return Err(NoVoter::Several(groups));
-    }
-    let found = groups.first().copied();
-    let group = used.or(found);
-    let is_in = |voter: &&AnnouncedProvider| {
-        group.is_none() || announced_cluster(voter).is_none_or(|of| Some(of) == group)
-    };
-    let own: Vec<NodeId> = voters.iter().filter(is_in).map(|voter| voter.node).collect();
-    match (group, found) {
-        (Some(used), Some(found)) if own.is_empty() => Err(NoVoter::Others { used, found }),
-        _ => Ok((own, group)),
-    }
 }
 
 /// Asks a node for the status of its member. Returns `None` without a valid response in time.
@@ -111,31 +88,4 @@ pub(super) fn no_majority(responding: usize, all: usize) -> Option<String> {
             "there is no majority: {responding} of {all} voters respond, and {needed} are needed"
         )
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use macula_core::network::AnnouncedProvider;
-    use macula_platform_raft::types::MemberId;
-    use macula_platform_storage::harness::node;
-
-    use super::{NoVoter, announcement, select_cluster};
-
-    #[test]
-    fn voter_selection_uses_one_cluster_and_reports_ambiguity() {
-        let cluster = |incarnation| Some(MemberId::new(node(1), incarnation));
-        let voter =
-            |number, group| AnnouncedProvider { node: node(number), metadata: announcement(group) };
-        let (own, other, silent) = (voter(1, cluster(1)), voter(2, cluster(2)), voter(3, None));
-        assert_eq!(select_cluster(&[], None), Ok((Vec::new(), None)));
-        assert_eq!(select_cluster(std::slice::from_ref(&silent), None), Ok((vec![node(3)], None)));
-        let both = [own.clone(), silent.clone()];
-        assert_eq!(select_cluster(&both, None), Ok((vec![node(1), node(3)], cluster(1))));
-        let all = [own, other.clone(), silent];
-        assert!(select_cluster(&all, None).unwrap_err().to_string().contains("2 clusters"));
-        assert_eq!(select_cluster(&all, cluster(2)), Ok((vec![node(2), node(3)], cluster(2))));
-        let [used, found] = [cluster(1), cluster(2)].map(Option::unwrap);
-        assert_eq!(select_cluster(&[other], cluster(1)), Err(NoVoter::Others { used, found }));
-        assert_eq!(select_cluster(&[], cluster(1)), Ok((Vec::new(), cluster(1))));
-    }
 }

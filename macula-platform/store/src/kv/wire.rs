@@ -12,6 +12,7 @@ use macula_platform_raft::types::MemberId;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Command, KeyValue, KvRejection, KvSessionRequest, LeaseId, Revision, TxnOp};
+use super::reserved_keys::RESERVED;
 use super::state::{Events, KeyPage};
 pub(super) use macula_platform_raft::wire::{read, write};
 use macula_platform_raft::{ProposeError, round_trips, transfer_time};
@@ -23,14 +24,11 @@ pub(super) const BATCH_COUNT_MAX: usize = 256;
 /// Maximum size of an encoded command in a batch, in bytes.
 const BATCH_COMMAND_LEN_MAX: usize = 16 << 10;
 
-/// Prefix of the framework's own keys. Their changes may be audited, so they are in no batch.
-const RESERVED: &[u8] = b"macula/";
-
-/// Returns true if a command of `len` bytes may be part of a batch.
+/// Returns true if a command of `len` bytes may be part of a batch. Changes of reserved keys may be audited, so they are in none.
 pub(super) fn fits_batch(command: &Command, len: usize) -> bool {
     let Command::Txn(txn) = command else { return false };
     let mut keys = txn.then.iter().chain(&txn.otherwise).map(TxnOp::key);
-    len <= BATCH_COMMAND_LEN_MAX && !keys.any(|key| key.starts_with(RESERVED))
+    len <= BATCH_COMMAND_LEN_MAX && !keys.any(|key| key.starts_with(RESERVED.as_bytes()))
 }
 
 /// Sends a request to a voter. The transfer time and two round trips are added to the timeout, which is at most
@@ -168,14 +166,40 @@ pub(super) struct Apply {
     command: Command,
     /// True if the granted lease ends with its last key. Voters of release 0.1.0 ignore this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_for_key: bool,
+    is_for_key: bool,
+    /// True if no other node may put keys on the granted lease. Voters of releases up to 0.2.0 ignore this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_private: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     group: Option<MemberId>,
 }
 
+/// Purpose for which a lease is granted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LeaseUse {
+    /// Keys of a program, which other nodes may add to.
+    Program,
+    /// The TTL of a key. The leader revokes the lease once it has lost its last key.
+    Key,
+    /// Reserved keys of the node.
+    Subsystem,
+}
+
 impl Apply {
-    pub(super) fn new(request: KvSessionRequest, is_for_key: bool) -> Self {
-        Self { is_for_key, ..request.into() }
+    pub(super) fn new(request: KvSessionRequest, lease: LeaseUse) -> Self {
+        Self {
+            is_for_key: lease == LeaseUse::Key,
+            is_private: lease == LeaseUse::Subsystem,
+            ..request.into()
+        }
+    }
+
+    pub(super) const fn lease_use(&self) -> LeaseUse {
+        match (self.is_for_key, self.is_private) {
+            (true, _) => LeaseUse::Key,
+            (false, true) => LeaseUse::Subsystem,
+            (false, false) => LeaseUse::Program,
+        }
     }
 
     pub(super) const fn command(&self) -> &Command {
@@ -192,7 +216,16 @@ impl Apply {
 impl From<KvSessionRequest> for Apply {
     fn from(request: KvSessionRequest) -> Self {
         let KvSessionRequest { session, opened, serial, done_below, command } = request;
-        Self { session, opened, serial, done_below, command, is_for_key: false, group: None }
+        Self {
+            session,
+            opened,
+            serial,
+            done_below,
+            command,
+            is_for_key: false,
+            is_private: false,
+            group: None,
+        }
     }
 }
 

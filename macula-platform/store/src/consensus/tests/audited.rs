@@ -1,8 +1,10 @@
 //! Changes of the cluster and resignations, as the audit of a voter gets them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use macula_core::audit::{ChangeRecorder, RequestOrigin, RequestedChange};
+use macula_platform_raft::harness::until;
 use macula_platform_storage::harness::{ReportedChanges, node};
 
 use super::{ClusterRole, Config, Realm};
@@ -50,4 +52,27 @@ async fn cluster_changes_and_resignations_are_reported_with_requester_and_outcom
     for node in [client, second, founder] {
         node.root.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn change_is_reported_although_its_requester_stops_waiting() {
+    let realm = Realm::default();
+    let founder = realm.start(1, &Config::default(), false).await;
+    let reported = Arc::new(ReportedChanges::default());
+    founder.consensus.report_changes_to(Arc::clone(&reported) as Arc<dyn ChangeRecorder>);
+    let second =
+        realm.start(3, &Config { role: ClusterRole::Voter, ..Config::default() }, true).await;
+    let (operator, leader) = (
+        second.consensus.kv.operator(),
+        founder.consensus.kv.operator().status(None).await.unwrap(),
+    );
+    // The request takes a millisecond, and the change longer.
+    tokio::time::timeout(Duration::from_millis(2), operator.join(leader.member, false))
+        .await
+        .unwrap_err();
+    until(|| !reported.0.lock().is_empty()).await;
+    let RequestedChange { origin, action, refusal, .. } = reported.0.lock()[0].clone();
+    assert_eq!((origin, action, refusal), (RequestOrigin::Node(node(3)), "raft_add_voter", None));
+    second.root.stop().await;
+    founder.root.stop().await;
 }

@@ -12,7 +12,6 @@ use super::{Realm, RecoverError, damage, until};
 use crate::consensus::{ClusterRole, Config, VoterProblem};
 use crate::kv::client::known_voters::voters_known_to;
 use crate::kv::limits::departed_key;
-use crate::kv::wire::report::NoReport;
 
 /// Rights that allow all operations and no key.
 #[derive(Debug)]
@@ -104,7 +103,7 @@ async fn node_without_known_voters_service_does_not_count_as_silent() {
     let realm = Realm::default();
     let client = realm.start(2, &Config::default(), true).await;
     let unserved = From(Arc::clone(&realm.wires), node(1), Lane::Kv);
-    assert_eq!(voters_known_to(&unserved, node(2), SETTLED).await, Err(NoReport::NoVoter));
-    assert_eq!(voters_known_to(&unserved, node(3), SETTLED).await, Err(NoReport::Silent));
+    assert_eq!(voters_known_to(&unserved, node(2), SETTLED).await, Some(Vec::new()));
+    assert_eq!(voters_known_to(&unserved, node(3), SETTLED).await, None);
     client.root.stop().await;
 }

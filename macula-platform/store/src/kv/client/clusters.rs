@@ -1,26 +1,26 @@
-//! Polls of announced voters, by which a new client chooses its cluster and learns the voters.
+//! Choice of the cluster that a client uses, and of its voters, among the announced nodes.
 //!
-//! Two nodes that do not know each other found a cluster each, and any member of the realm can found
-//! another one. The client uses the cluster with most voters. Only voters that confirm their
-//! announcement themselves count, so each node has one vote. Among equals the cluster that was
-//! founded first wins.
-//!
-//! Any member of the realm can also announce itself as a voter of the right cluster. So the client
-//! uses only nodes that most of the announced voters have in their lists of voters.
+//! A cluster is identified by the member that founded it. A client that has used none uses the cluster
+//! of the configured founder, or else [the best one](crate::kv::claims). It then stays with
+//! this cluster, because no other cluster has its data. Each request names the cluster, so that voters
+//! of other clusters reject it. The client changes to another cluster only if the old one cannot
+//! exist any more: when the only voter has lost its files, or when an operator has recovered a cluster
+//! from one remaining voter. Each user of the old cluster is notified once.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use macula_core::identity::NodeId;
-use macula_core::network::AnnouncedProvider;
+use macula_core::network::{AnnouncedProvider, VotingRight};
 use macula_platform_raft::types::MemberId;
+use tokio::time::{sleep, timeout};
 
 use super::discovery::{PROBE_TIMEOUT, STATUS_TIMEOUT, VoterDirectory};
-use crate::kv::voters::{NAME, VOTERS_MAX, announced_cluster};
-use crate::kv::wire::ClusterMemberStatus;
+use crate::kv::claims::{VoterPoll, is_member_of};
+use crate::kv::voters::{NAME, NoVoter, VOTERS_MAX, WAITING, announced_cluster};
+use crate::kv::wire::VoterReport;
 
 /// Time that another voter has to confirm one that was found first.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(700);
@@ -28,19 +28,6 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_millis(700);
 /// Time after which a new client uses voters that no other one confirms, if the search still goes on. Less than
 /// [`SEARCH_TIMEOUT`](super::discovery::SEARCH_TIMEOUT).
 const UNCONFIRMED_AFTER: Duration = Duration::from_millis(1_400);
-
-/// Weight of one vote in a [`VoterPoll`].
-const VOTE: usize = 2;
-
-fn has_founded(node: NodeId, cluster: Option<MemberId>) -> bool {
-    cluster.is_some_and(|cluster| cluster.node_bytes() == node.as_bytes())
-}
-
-/// Returns the nodes in a member's list of voters.
-fn listed(status: &ClusterMemberStatus) -> BTreeSet<NodeId> {
-    let voters = status.members.voters.iter().take(VOTERS_MAX);
-    voters.filter_map(|voter| voter.node().ok()).collect()
-}
 
 impl VoterDirectory {
     /// Returns voters that a new client may use before the search is complete: one that another voter confirms, or
@@ -51,8 +38,12 @@ impl VoterDirectory {
     ) -> Vec<AnnouncedProvider> {
         let confirmed = async {
             loop {
-                if let Some(first) = self.first_confirmed(&found).await {
-                    return first;
+                let mut checks: FuturesUnordered<_> =
+                    found.iter().cloned().map(|voter| self.if_confirmed(voter)).collect();
+                while let Some(checked) = checks.next().await {
+                    if let Some(first) = checked {
+                        return first;
+                    }
                 }
                 match self.parts.directory.find(NAME, found.len() + 1).await {
                     Ok(more) if more.len() > found.len() => found = more,
@@ -60,313 +51,145 @@ impl VoterDirectory {
                 }
             }
         };
-        let first = tokio::time::timeout(UNCONFIRMED_AFTER, confirmed).await;
+        let first = timeout(UNCONFIRMED_AFTER, confirmed).await;
         first.map_or(found, |first| vec![first])
     }
 
-    async fn first_confirmed(&self, found: &[AnnouncedProvider]) -> Option<AnnouncedProvider> {
-        let check = |voter: &AnnouncedProvider| {
-            let voter = voter.clone();
-            async move { self.is_confirmed(&voter).await.then_some(voter) }
-        };
-        let mut checks: FuturesUnordered<_> = found.iter().map(check).collect();
-        while let Some(checked) = checks.next().await {
-            if checked.is_some() {
-                return checked;
-            }
-        }
-        None
-    }
-
-    /// Returns true if another voter confirms that a node is a voter of its cluster, or if the node has founded it.
-    async fn is_confirmed(&self, first: &AnnouncedProvider) -> bool {
-        let time_to_confirm = std::pin::pin!(tokio::time::sleep(CONFIRM_TIMEOUT));
-        let Some(status) = self.status_of(first.node, CONFIRM_TIMEOUT).await else {
-            return false;
-        };
-        let others = listed(&status).into_iter().filter(|voter| *voter != first.node);
+    /// Returns a node with a proven right if another voter confirms that it is a voter, or if it has founded its cluster.
+    async fn if_confirmed(&self, first: AnnouncedProvider) -> Option<AnnouncedProvider> {
+        let time_to_confirm = sleep(CONFIRM_TIMEOUT);
+        let claim = self.claim_of(first.node, CONFIRM_TIMEOUT).await;
+        let (_, report) = claim.filter(|(right, _)| *right == VotingRight::Proven)?;
+        let others = report.voters().filter(|voter| *voter != first.node);
         let mut responses: FuturesUnordered<_> =
-            others.map(|other| self.status_of(other, CONFIRM_TIMEOUT)).collect();
-        let confirms = |other: ClusterMemberStatus| {
-            other.group.is_some()
-                && other.group == status.group
-                && listed(&other).contains(&first.node)
-        };
+            others.map(|other| self.claim_of(other, CONFIRM_TIMEOUT)).collect();
         while let Some(response) = responses.next().await {
-            if response.is_some_and(confirms) {
-                return true;
+            if response.is_some_and(|(_, other)| {
+                other.status.group == report.status.group && other.lists(first.node)
+            }) {
+                return Some(first);
             }
         }
-        let is_founder = has_founded(first.node, announced_cluster(first));
-        if is_founder {
-            // Any node can found a cluster alone. The search may find a larger one meanwhile.
-            time_to_confirm.await;
+        if !is_member_of(first.node, announced_cluster(&first)) {
+            return None;
         }
-        is_founder
+        // A node can found a cluster alone. The search may find a larger one meanwhile.
+        time_to_confirm.await;
+        Some(first)
     }
 
-    /// Returns the cluster with most voters, if any voter confirms its announcement.
-    pub(super) async fn largest(&self, found: &[AnnouncedProvider]) -> Option<MemberId> {
-        let mut poll = ClusterPoll::new(found);
-        let query = |voter: &AnnouncedProvider| {
-            let (node, cluster) = (voter.node, announced_cluster(voter)?);
-            Some(async move {
-                let status = self.status_of(node, STATUS_TIMEOUT).await;
-                (cluster, status.is_some_and(|status| status.group == Some(cluster)))
+    /// Returns the announced nodes that are voters of the client's cluster, and records them. Asks the nodes only if there
+    /// are new ones. Without a majority of responses, returns the voters that were confirmed before.
+    pub(super) async fn select(&self, all: &[AnnouncedProvider]) -> Result<Vec<NodeId>, NoVoter> {
+        let (used, current, known) = (self.used_cluster(), self.cluster(), self.confirmed_before());
+        let may_leave = |node| self.own_cluster().is_none() && known.contains(node);
+        let candidates = all.iter().map(|voter| (&voter.node, announced_cluster(voter)));
+        let candidates: Vec<_> = candidates
+            .filter(|(node, cluster)| {
+                self.may_use(*cluster)
+                    && (cluster.is_none() || used.is_none() || *cluster == used || may_leave(*node))
             })
-        };
-        let mut responses: FuturesUnordered<_> = found.iter().filter_map(query).collect();
-        while !poll.is_decided()
-            && let Some((cluster, confirms)) = responses.next().await
-        {
-            poll.add(cluster, confirms);
+            .collect();
+        let announced: Vec<NodeId> = candidates.iter().map(|(node, _)| **node).collect();
+        if announced.is_empty() {
+            return match (all.iter().find_map(announced_cluster), used) {
+                (Some(found), _) if !self.may_use(Some(found)) => {
+                    Err(NoVoter::NotConfigured(found))
+                }
+                (Some(found), Some(used)) => Err(NoVoter::Others { used, found }),
+                // Voters withdraw their announcements when they stop, and may have returned.
+                _ => Ok(Vec::from_iter(known)),
+            };
         }
-        poll.leader()
+        let clusters: BTreeSet<MemberId> =
+            candidates.iter().filter_map(|(_, cluster)| *cluster).chain(used).collect();
+        if announced.iter().all(|node| known.contains(node))
+            && clusters.iter().all(|cluster| Some(*cluster) == current)
+        {
+            self.set_found(current, known);
+            return Ok(announced);
+        }
+        let is_disputed = clusters.len() > 1;
+        let awaited =
+            announced.iter().chain(known.iter().filter(|_| is_disputed)).copied().collect();
+        let is_used_announced =
+            candidates.iter().any(|(_, cluster)| cluster.is_none() || *cluster == used);
+        let mut poll =
+            VoterPoll { used, is_used_announced, known, awaited, ..VoterPoll::default() };
+        let Some((cluster, confirmed)) = self.run_poll(&mut poll, is_disputed).await else {
+            return match poll.known.is_empty() {
+                false => Ok(Vec::from_iter(poll.known)),
+                true if !poll.claims.0.is_empty() => Err(NoVoter::Unconfirmed(announced.len())),
+                true if is_disputed => Err(NoVoter::Several(clusters)),
+                true => {
+                    // The request fails with the reason: for example, access is denied.
+                    self.set_found(clusters.first().copied(), BTreeSet::new());
+                    Ok(announced)
+                }
+            };
+        };
+        let is_voter = |(node, of): &&(&NodeId, Option<MemberId>)| {
+            confirmed.contains(*node) && of.or(cluster) == cluster
+        };
+        let mut voters: Vec<NodeId> =
+            candidates.iter().filter(is_voter).map(|(node, _)| **node).collect();
+        if voters.is_empty() {
+            // All announced voters were replaced just now.
+            voters.extend(&confirmed);
+        }
+        self.record_choice(used, cluster, all);
+        self.set_found(cluster, confirmed);
+        Ok(voters)
     }
 
-    /// Asks the announced voters of a cluster for their lists of voters, until most of them agree. `known` are voters
-    /// that were confirmed before.
-    pub(super) async fn poll_voters(
+    /// Asks the awaited nodes until the poll has an outcome. If they announce several clusters, asks all.
+    async fn run_poll(
         &self,
-        announced: &[NodeId],
-        cluster: Option<MemberId>,
-        known: &BTreeSet<NodeId>,
-    ) -> VoterPoll {
-        let mut poll = VoterPoll::new(announced, cluster);
-        let query = |node: &NodeId| {
-            let node = *node;
-            async move { (node, self.status_of(node, STATUS_TIMEOUT).await) }
-        };
-        let mut responses: FuturesUnordered<_> = announced.iter().map(query).collect();
-        let mut late = std::pin::pin!(tokio::time::sleep(PROBE_TIMEOUT));
-        while poll.confirmed().is_empty() {
+        poll: &mut VoterPoll,
+        is_disputed: bool,
+    ) -> Option<(Option<MemberId>, BTreeSet<NodeId>)> {
+        let query = |node: NodeId| async move { (node, self.claim_of(node, STATUS_TIMEOUT).await) };
+        let mut responses: FuturesUnordered<_> = poll.awaited.iter().copied().map(query).collect();
+        let (own, mut late) = (self.parts.node, std::pin::pin!(sleep(PROBE_TIMEOUT)));
+        while !responses.is_empty() && (is_disputed || poll.outcome(own).is_none()) {
             tokio::select! {
                 biased;
-                response = responses.next() => {
-                    let Some((node, status)) = response else {
-                        poll.is_late = true;
-                        break;
-                    };
-                    match status.filter(|status| cluster.is_none() || status.group == cluster) {
-                        Some(status) => poll.add(node, listed(&status)),
-                        // Otherwise a false voter wins while the others are unreachable.
-                        None if known.contains(&node) => {}
-                        None => poll.exclude(node),
-                    }
+                Some((node, claim)) = responses.next() => {
+                    // A known voter keeps its vote. Otherwise a false voter wins while the others are unreachable.
+                    poll.awaited.retain(|other| *other != node || poll.known.contains(other));
+                    let claim = claim.filter(|(_, report)| self.may_use(report.status.group));
+                    poll.claims.0.extend(claim.map(|claim| (node, claim)));
                 }
                 () = &mut late, if !poll.is_late => poll.is_late = true,
             }
         }
-        poll
-    }
-}
-
-/// Count of the announced voters that have a node in their list of voters.
-#[derive(Debug)]
-pub(super) struct VoterPoll {
-    cluster: Option<MemberId>,
-    /// Votes for each listed node.
-    votes: BTreeMap<NodeId, usize>,
-    /// Sum of the votes of all nodes that have answered.
-    given: usize,
-    /// Nodes that have not answered.
-    silent: BTreeSet<NodeId>,
-    /// True once the silent nodes have only one vote together. Dead voters are announced for a while.
-    is_late: bool,
-}
-
-impl VoterPoll {
-    fn new(announced: &[NodeId], cluster: Option<MemberId>) -> Self {
-        let silent = announced.iter().copied().collect();
-        Self { cluster, votes: BTreeMap::new(), given: 0, silent, is_late: false }
-    }
-
-    /// Returns the weight of a node's vote. The founder of the cluster decides a tie: a false voter
-    /// cannot block a cluster of one voter.
-    fn weight(&self, node: NodeId) -> usize {
-        VOTE + usize::from(has_founded(node, self.cluster))
-    }
-
-    /// Adds the vote of a node for all voters in its list.
-    fn add(&mut self, node: NodeId, listed: BTreeSet<NodeId>) {
-        let weight = self.weight(node);
-        self.silent.remove(&node);
-        self.given += weight;
-        for voter in listed {
-            *self.votes.entry(voter).or_default() += weight;
-        }
-    }
-
-    /// Removes the vote of a node that does not answer, or is in another cluster.
-    fn exclude(&mut self, node: NodeId) {
-        self.silent.remove(&node);
-    }
-
-    /// Returns true if any node has answered.
-    pub(super) const fn has_responses(&self) -> bool {
-        self.given > 0
-    }
-
-    /// Returns the nodes with a majority, whatever the remaining answers are.
-    pub(in crate::kv) fn confirmed(&self) -> BTreeSet<NodeId> {
-        let silent: usize = self.silent.iter().map(|node| self.weight(*node)).sum();
-        let total = self.given + if self.is_late { silent.min(VOTE) } else { silent };
-        let confirmed = self.votes.iter().filter(|(_, votes)| **votes * 2 > total);
-        confirmed.map(|(node, _)| *node).collect()
-    }
-}
-
-/// Voters of one cluster.
-#[derive(Debug, Clone, Copy, Default)]
-struct VoterCount {
-    confirmed: usize,
-    /// Number of voters that have not answered yet.
-    pending: usize,
-}
-
-/// Count of the voters of each cluster.
-#[derive(Debug)]
-pub(super) struct ClusterPoll(BTreeMap<MemberId, VoterCount>);
-
-impl ClusterPoll {
-    /// Creates a count for the announced voters, none of which has answered.
-    pub(in crate::kv) fn new(voters: &[AnnouncedProvider]) -> Self {
-        let mut clusters = BTreeMap::<MemberId, VoterCount>::new();
-        for cluster in voters.iter().filter_map(announced_cluster) {
-            clusters.entry(cluster).or_default().pending += 1;
-        }
-        Self(clusters)
-    }
-
-    /// Adds the answer of a voter. A voter that is silent, or is in another cluster than it has
-    /// announced, does not confirm its announcement.
-    pub(in crate::kv) fn add(&mut self, announced: MemberId, confirms: bool) {
-        if let Some(count) = self.0.get_mut(&announced) {
-            count.pending = count.pending.saturating_sub(1);
-            count.confirmed += usize::from(confirms);
-        }
-    }
-
-    /// Returns the chosen cluster: `None` if no voter has confirmed its announcement.
-    pub(in crate::kv) fn leader(&self) -> Option<MemberId> {
-        let confirmed = self.0.iter().filter(|(_, count)| count.confirmed > 0);
-        let order = |(cluster, count): &(&MemberId, &VoterCount)| {
-            (count.confirmed, Reverse((cluster.incarnation(), **cluster)))
-        };
-        confirmed.max_by_key(order).map(|(cluster, _)| *cluster)
-    }
-
-    /// Returns true if further answers cannot change the choice.
-    pub(super) fn is_decided(&self) -> bool {
-        let Some(leader) = self.leader() else {
-            return self.0.values().all(|count| count.pending == 0);
-        };
-        let confirmed = self.0.get(&leader).map_or(0, |count| count.confirmed);
-        let others = self.0.iter().filter(|(cluster, _)| **cluster != leader);
-        let mut open = others.filter(|(_, count)| count.pending > 0);
-        open.all(|(_, count)| count.confirmed + count.pending < confirmed)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use macula_core::identity::NodeId;
-    use macula_core::network::AnnouncedProvider;
-    use macula_platform_raft::types::MemberId;
-    use macula_platform_storage::harness::node;
-
-    use super::{ClusterPoll, VoterPoll};
-    use crate::kv::voters::announcement;
-
-    fn poll(voters: &[(u8, MemberId)]) -> ClusterPoll {
-        let announced = voters.iter().map(|(number, cluster)| AnnouncedProvider {
-            node: node(*number),
-            metadata: announcement(Some(*cluster)),
-        });
-        ClusterPoll::new(&announced.collect::<Vec<_>>())
-    }
-
-    #[test]
-    fn cluster_poll_chooses_most_confirmed_voters_and_ignores_claims() {
-        let (own, other) = (MemberId::new(node(1), 20), MemberId::new(node(9), 10));
-        let claimed = (10..16).map(|number| (number, other));
-        let voters: Vec<_> = [(1, own), (2, own)].into_iter().chain(claimed).collect();
-        let mut poll = poll(&voters);
-        assert_eq!((poll.leader(), poll.is_decided()), (None, false));
-        poll.add(other, true);
-        poll.add(own, true);
-        poll.add(own, true);
-        assert_eq!((poll.leader(), poll.is_decided()), (Some(own), false));
-        (0..4).for_each(|_| poll.add(other, false));
-        assert!(!poll.is_decided(), "the last claim could be confirmed");
-        poll.add(other, false);
-        assert_eq!((poll.leader(), poll.is_decided()), (Some(own), true));
-    }
-
-    #[test]
-    fn cluster_poll_prefers_older_cluster_among_equals() {
-        let (old, new) = (MemberId::new(node(9), 10), MemberId::new(node(1), 20));
-        let mut poll = poll(&[(9, old), (1, new)]);
-        poll.add(new, true);
-        assert!(!poll.is_decided());
-        poll.add(old, true);
-        assert_eq!((poll.leader(), poll.is_decided()), (Some(old), true));
-    }
-
-    fn voter_poll(founder: u8, announced: &[u8]) -> VoterPoll {
-        let announced: Vec<_> = announced.iter().map(|number| node(*number)).collect();
-        VoterPoll::new(&announced, Some(MemberId::new(node(founder), 1)))
-    }
-
-    fn nodes(numbers: &[u8]) -> BTreeSet<NodeId> {
-        numbers.iter().map(|number| node(*number)).collect()
-    }
-
-    /// Polls voters, each with its list, and returns who is confirmed.
-    fn confirmed(founder: u8, responses: &[(u8, &[u8])]) -> Vec<u8> {
-        let announced: Vec<_> = responses.iter().map(|(number, _)| *number).collect();
-        let mut poll = voter_poll(founder, &announced);
-        for (number, list) in responses {
-            if list.is_empty() {
-                poll.exclude(node(*number));
-            } else {
-                poll.add(node(*number), nodes(list));
-            }
-        }
-        let confirmed = poll.confirmed();
-        announced.into_iter().filter(|number| confirmed.contains(&node(*number))).collect()
-    }
-
-    #[test]
-    fn voter_poll_confirms_only_voters_in_most_lists() {
-        let (all, liars): (&[u8], &[u8]) = (&[1, 2, 3], &[8, 9]);
-        let three = [(1, all), (2, all), (3, all)];
-        assert_eq!(confirmed(1, &three), all);
-        assert_eq!(confirmed(1, &[&three[..], &[(8, liars)]].concat()), all);
-        assert_eq!(confirmed(7, &[&three[..], &[(8, liars), (9, liars)]].concat()), all);
-        // One of three voters responds, and then with a false one.
-        assert_eq!(confirmed(1, &[(1, &[]), (2, all), (3, &[])]), all);
-        assert_eq!(confirmed(7, &[(2, all), (8, liars)]), [0; 0]);
-        // A false voter cannot block the only voter, which has founded the cluster.
-        assert_eq!(confirmed(1, &[(1, &[1]), (8, &[8])]), [1]);
-        // Voter 4 replaces voter 1, and one list is older.
-        let new: &[u8] = &[2, 3, 4];
-        assert_eq!(confirmed(1, &[(1, &[]), (2, new), (3, all), (4, new)]), [2, 3, 4]);
-    }
-
-    #[test]
-    fn voter_poll_gives_silent_nodes_one_vote_after_a_while() {
-        // Voters 4 to 6 have replaced 1 to 3, which are still announced.
-        let new: &[u8] = &[4, 5, 6];
-        let mut poll = voter_poll(1, &[1, 2, 3, 4, 5, 6]);
-        poll.add(node(4), nodes(new));
         poll.is_late = true;
-        assert_eq!(poll.confirmed(), nodes(&[]), "one node cannot replace all others");
-        poll.add(node(5), nodes(new));
-        assert_eq!(poll.confirmed(), nodes(new));
-        poll.is_late = false;
-        assert_eq!(poll.confirmed(), nodes(&[]), "the others may still answer");
+        if poll.outcome(own).is_none()
+            && poll.claims.0.values().any(|(right, _)| *right == VotingRight::Unproven)
+        {
+            poll.accepts_unproven = poll.used.is_some() || !self.finds_waiting_voter().await;
+        }
+        poll.outcome(own)
+    }
+
+    /// Returns true if a node with a proven right waits to form a cluster.
+    async fn finds_waiting_voter(&self) -> bool {
+        let found = timeout(CONFIRM_TIMEOUT, self.parts.directory.find(WAITING, VOTERS_MAX)).await;
+        let found = found.ok().and_then(Result::ok).unwrap_or_default();
+        let claims: FuturesUnordered<_> =
+            found.iter().map(|node| self.claim_of(node.node, CONFIRM_TIMEOUT)).collect();
+        claims
+            .any(|claim| std::future::ready(matches!(claim, Some((VotingRight::Proven, _)))))
+            .await
+    }
+
+    /// Asks a node for its status. Its connection proves its right.
+    async fn claim_of(
+        &self,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Option<(VotingRight, VoterReport)> {
+        let report = VoterReport::legacy(self.status_of(node, timeout).await?);
+        Some((self.parts.call.voting_right_of(node).unwrap_or(VotingRight::Unproven), report))
     }
 }

@@ -5,38 +5,100 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use macula_core::network::PartPath;
 
 use super::Kv;
 use super::error::Error;
-use crate::kv::command::{KvRejection, Txn, TxnOp};
-use crate::kv::limits::{CLAIMS, OPS_MAX};
+use super::operator::ClusterAdmin;
+use crate::kv::command::{Compare, KvRejection, Txn, TxnCondition, TxnOp};
+use crate::kv::limits::{ENTITIES, ENTITY_DELETION, ENTITY_STORE, OPS_MAX};
+use crate::kv::reserved_keys::{KeyUsers, row_of};
 use crate::kv::state::after_prefix;
 use crate::kv::validate::size;
 use crate::kv::wire::Consistency;
 
+/// Selection of the keys that are deleted.
+type KeySelection<'a> = &'a (dyn Fn(&[u8]) -> bool + Sync);
+
+/// Value of [`ENTITY_STORE`], as far as a deletion needs it.
+#[derive(serde::Deserialize)]
+struct EntityStoreName {
+    name: String,
+}
+
+impl ClusterAdmin {
+    /// Deletes keys as [`Kv::delete_prefix`] does. A [forced](Self::force) deletion includes entities and their placement.
+    ///
+    /// # Errors
+    ///
+    /// As [`Kv::delete_prefix`].
+    pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64, Error> {
+        self.kv.delete_below(prefix.into(), self.is_forced).await
+    }
+}
+
 impl Kv {
-    /// Deletes all keys with a prefix, and returns their number. The keys of elections stay: they end with their leases.
+    /// Deletes all keys with a prefix, and returns their number.
+    ///
+    /// Reserved keys stay, unless the prefix names them, as `macula/presence/` does. Those of elections always stay.
     ///
     /// Up to 128 keys with 1 MiB of values are deleted atomically. More keys are deleted in several steps, in the order
     /// of the keys. A key that is put meanwhile may stay.
     ///
     /// # Errors
     ///
-    /// [`Error`]. If it [may have run](Error::may_have_run), some keys may be deleted. The call can be repeated.
+    /// [`Error::HasEntities`] if the prefix covers stored entities: only [`ClusterAdmin::delete_prefix`] deletes those. After
+    /// an error that [may have run](Error::may_have_run), some keys may be deleted. The call can be repeated.
     pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64, Error> {
-        self.delete_selected(prefix.into(), |key| !key.starts_with(CLAIMS.as_bytes())).await
+        self.delete_below(prefix.into(), false).await
     }
 
-    /// Deletes the selected keys with a prefix, and returns their number.
-    pub(super) fn delete_selected(
-        &self,
+    fn delete_below(&self, prefix: Bytes, is_forced: bool) -> BoxFuture<'_, Result<u64, Error>> {
+        Box::pin(async move {
+            let path = PartPath::Prefix(&prefix);
+            let deletes_rows =
+                path.meets(ENTITIES) && (is_forced || self.check_unused_rows(&prefix).await?);
+            let mark = TxnCondition { key: ENTITY_DELETION.into(), holds: Compare::Absent };
+            let guard = Vec::from_iter(deletes_rows.then_some(mark));
+            let is_selected = |key: &[u8]| {
+                row_of(key).is_none_or(|row| match row.writers {
+                    KeyUsers::LeaseOwner => false,
+                    KeyUsers::Hosts if key.starts_with(ENTITIES.as_bytes()) => deletes_rows,
+                    KeyUsers::Hosts => is_forced || path.is_within(row.name),
+                    _ => path.is_within(row.name),
+                })
+            };
+            self.delete_selected(prefix.clone(), &is_selected, guard).await
+        })
+    }
+
+    /// Returns true if a prefix covers rows that entities have left when they moved to another store.
+    async fn check_unused_rows(&self, prefix: &Bytes) -> Result<bool, Error> {
+        let first = prefix.clone().max(ENTITIES.into());
+        if self
+            .range(first.clone(), after_prefix(&first), 1, Consistency::Linearizable)
+            .await?
+            .items
+            .is_empty()
+        {
+            return Ok(false);
+        }
+        let store =
+            self.get(ENTITY_STORE).await?.and_then(|item| item.decode::<EntityStoreName>().ok());
+        store.filter(|store| store.name != "embedded").map(|_other| true).ok_or(Error::HasEntities)
+    }
+
+    /// Deletes the selected keys with a prefix, and returns their number. Each transaction has the conditions `guard`.
+    pub(super) fn delete_selected<'a>(
+        &'a self,
         prefix: Bytes,
-        is_selected: fn(&[u8]) -> bool,
-    ) -> BoxFuture<'_, Result<u64, Error>> {
+        is_selected: KeySelection<'a>,
+        guard: Vec<TxnCondition>,
+    ) -> BoxFuture<'a, Result<u64, Error>> {
         // Boxed, so that programs do not compile it again.
         Box::pin(async move {
             let mut deleted = 0;
-            match self.delete_pages(prefix, is_selected, &mut deleted).await {
+            match self.delete_pages(prefix, is_selected, &guard, &mut deleted).await {
                 Ok(()) => Ok(deleted),
                 Err(error) if deleted == 0 => Err(error),
                 Err(error) => {
@@ -49,10 +111,17 @@ impl Kv {
     async fn delete_pages(
         &self,
         prefix: Bytes,
-        is_selected: fn(&[u8]) -> bool,
+        is_selected: KeySelection<'_>,
+        guard: &[TxnCondition],
         deleted: &mut u64,
     ) -> Result<(), Error> {
         let (to, mut next) = (after_prefix(&prefix), Some(prefix));
+        let delete = |keys: Vec<Bytes>| async move {
+            let then = keys.into_iter().map(TxnOp::Delete).collect();
+            let done =
+                self.txn(Txn { conditions: guard.to_vec(), then, otherwise: Vec::new() }).await?;
+            Ok(size(done.found.iter().flatten().count()))
+        };
         while let Some(from) = next {
             let page = self.range(from, to.clone(), OPS_MAX, Consistency::Linearizable).await?;
             next = page.next_key();
@@ -61,15 +130,14 @@ impl Kv {
             if keys.is_empty() {
                 continue;
             }
-            let then = keys.iter().cloned().map(TxnOp::Delete).collect();
-            match self.txn(Txn { then, ..Txn::default() }).await {
+            match delete(keys.clone()).await {
                 // The values have grown since they were read, and do not fit into one result.
                 Err(Error::Refused(KvRejection::TooLong { .. })) => {
                     for key in keys {
-                        *deleted += u64::from(self.delete(key).await?.is_some());
+                        *deleted += delete(vec![key]).await?;
                     }
                 }
-                done => *deleted += size(done?.found.iter().flatten().count()),
+                done => *deleted += done?,
             }
         }
         Ok(())

@@ -1,13 +1,4 @@
-//! Discovery of voters, and the choice of the cluster that a client uses.
-//!
-//! A cluster is identified by the member that founded it. A client that has used none uses the cluster
-//! of the configured founder, or else [the one with most voters](super::clusters). It then stays with
-//! this cluster, because no other cluster has its data. Each request names the cluster, so that voters
-//! of other clusters reject it. The client changes to another cluster only if the old one cannot
-//! exist any more. Then the directory has no voter of it, no former voter reports it, and one of
-//! them votes in the new cluster. That happens when the only voter has lost its files, or when an
-//! operator has recovered a cluster from one remaining voter. Each user of the old cluster is
-//! notified once.
+//! Voters that a client knows, the search for more, and the next one to ask.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,17 +14,18 @@ use macula_platform_raft::types::MemberId;
 use parking_lot::Mutex;
 
 use super::error::Error;
+use crate::kv::claims::is_member_of;
 use crate::kv::metrics::FOREIGN_VOTERS;
 use crate::kv::server::StoreServer;
 use crate::kv::validate::size;
-use crate::kv::voters::{self, NAME, NoVoter, VOTERS_MAX, announced_cluster, select_cluster};
+use crate::kv::voters::{self, NAME, NoVoter, VOTERS_MAX, announced_cluster};
 use crate::kv::wire::ClusterMemberStatus;
 
 /// Timeout of a leader, after which other voters are asked for a new one. Also the timeout of each
 /// of them.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Timeout for a former voter to report its cluster.
+/// Timeout for a node to report its cluster.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time limit of a search for voters, even if one request has less time.
@@ -97,21 +89,9 @@ struct KnownVoters {
 }
 
 impl KnownVoters {
-    /// Records the voters of a cluster.
-    fn set_found(&mut self, group: Option<MemberId>, voters: BTreeSet<NodeId>) {
-        (self.found, self.found_voters) = (group, voters);
-    }
-
     fn set_voters(&mut self, voters: Vec<NodeId>) {
         (self.voters, self.next) = (voters, 0);
     }
-}
-
-/// Returns the cluster of a member that has recovered it from its own data: the log is then older than the
-/// cluster.
-fn recovered_by(status: &ClusterMemberStatus) -> Option<MemberId> {
-    let is_own = |group: &MemberId| group.node_bytes() == status.member.node_bytes();
-    status.group.filter(|group| is_own(group) && *group != status.member)
 }
 
 impl VoterDirectory {
@@ -121,12 +101,12 @@ impl VoterDirectory {
     }
 
     /// Returns true if the configuration allows a cluster. A voter always uses its own.
-    fn may_use(&self, cluster: &MemberId) -> bool {
-        let is_founder = |founder: NodeId| founder.as_bytes() == cluster.node_bytes();
-        self.founder.is_none_or(is_founder) || self.own_cluster().is_some()
+    pub(super) fn may_use(&self, cluster: Option<MemberId>) -> bool {
+        let is_allowed = |founder| cluster.is_none() || is_member_of(founder, cluster);
+        self.founder.is_none_or(is_allowed) || self.own_cluster().is_some()
     }
 
-    fn own_cluster(&self) -> Option<MemberId> {
+    pub(super) fn own_cluster(&self) -> Option<MemberId> {
         self.parts.local.as_ref().and_then(StoreServer::cluster)
     }
 
@@ -326,140 +306,46 @@ impl VoterDirectory {
         self.select(&found.map_err(|error| NoVoter::NotFound(error.to_string()))?).await
     }
 
-    async fn select(&self, all: &[AnnouncedProvider]) -> Result<Vec<NodeId>, NoVoter> {
-        let (own, used) = (self.own_cluster(), self.used_cluster());
-        let is_allowed = |voter: &&AnnouncedProvider| {
-            announced_cluster(voter).is_none_or(|cluster| self.may_use(&cluster))
-        };
-        let found: Vec<_> = all.iter().filter(is_allowed).cloned().collect();
-        if let Some(other) = all.iter().find_map(announced_cluster).filter(|_| found.is_empty()) {
-            return Err(NoVoter::NotConfigured(other));
-        }
-        let found = found.as_slice();
-        if found.is_empty() {
-            // Voters withdraw their announcements when they stop, and may have returned.
-            return Ok(self.known.lock().found_voters.iter().copied().collect());
-        }
-        if let Some(used) = used.filter(|_| own.is_none())
-            && let Some(recovered) = self.recovered(used, found).await
-        {
-            return self.replace(used, recovered, found).await;
-        }
-        let (voters, group) = match select_cluster(found, used) {
-            Err(none @ NoVoter::Others { used, .. }) if own.is_none() => {
-                let successor = self.successor(used).await.ok_or(none)?;
-                return self.replace(used, successor, found).await;
-            }
-            Err(NoVoter::Several(clusters)) => {
-                let chosen = self.largest(found).await.ok_or(NoVoter::Several(clusters))?;
-                self.report_others(chosen, all);
-                select_cluster(found, Some(chosen))?
-            }
-            one => one?,
-        };
-        self.confirmed(&voters, group).await
+    /// Returns the voters that this node's own member knows, or that others have confirmed.
+    pub(super) fn confirmed_before(&self) -> BTreeSet<NodeId> {
+        let own = self.own_status().filter(|own| own.group.is_some());
+        own.map_or_else(|| self.found_voters(), |own| own.members.voter_nodes().collect())
     }
 
-    /// Returns the announced nodes that are voters of a cluster, and records them. Asks them only if there are new
-    /// ones. Without a majority of answers, returns the voters that were confirmed before.
-    async fn confirmed(
+    /// Records the voters of a cluster.
+    pub(super) fn set_found(&self, cluster: Option<MemberId>, voters: BTreeSet<NodeId>) {
+        let mut known = self.known.lock();
+        (known.found, known.found_voters) = (cluster, voters);
+    }
+
+    /// Changes for good to a cluster that has replaced the used one. A new client reports the other clusters.
+    pub(super) fn record_choice(
         &self,
-        announced: &[NodeId],
-        group: Option<MemberId>,
-    ) -> Result<Vec<NodeId>, NoVoter> {
-        let known = self.confirmed_before(group);
-        if announced.iter().all(|node| known.contains(node)) {
-            self.known.lock().set_found(group, known);
-            return Ok(announced.to_vec());
-        }
-        let poll = self.poll_voters(announced, group, &known).await;
-        let confirmed = poll.confirmed();
-        if confirmed.is_empty() {
-            if known.is_empty() && poll.has_responses() {
-                return Err(NoVoter::Unconfirmed(announced.len()));
+        used: Option<MemberId>,
+        chosen: Option<MemberId>,
+        all: &[AnnouncedProvider],
+    ) {
+        let (mut known, Some(chosen)) = (self.known.lock(), chosen) else { return };
+        if let Some(used) = used {
+            if used != chosen && known.used == Some(used) {
+                tracing::warn!(
+                    %used, found = %chosen,
+                    "another cluster has replaced the one that this node used: earlier writes may be missing, and earlier leases have ended"
+                );
+                (known.used, known.leader) = (Some(chosen), None);
             }
-            // If no node answers, the request fails with the reason: for example, access is denied.
-            let voters =
-                if known.is_empty() { announced.to_vec() } else { Vec::from_iter(known.clone()) };
-            self.known.lock().set_found(group, known);
-            return Ok(voters);
+            return;
         }
-        let is_voter = |node: &&NodeId| confirmed.contains(*node);
-        let mut voters: Vec<NodeId> = announced.iter().filter(is_voter).copied().collect();
-        if voters.is_empty() {
-            // All announced voters were replaced just now.
-            voters.extend(&confirmed);
-        }
-        self.known.lock().set_found(group, confirmed);
-        Ok(voters)
-    }
-
-    /// Returns the voters of a cluster that this node's own member knows, or that others have confirmed.
-    fn confirmed_before(&self, group: Option<MemberId>) -> BTreeSet<NodeId> {
-        if let Some(own) = self.own_status().filter(|own| own.group.is_some() && own.group == group)
-        {
-            return own.members.voter_nodes().collect();
-        }
-        let known = self.known.lock();
-        if known.found == group { known.found_voters.clone() } else { BTreeSet::new() }
-    }
-
-    /// Reports the clusters that this client does not use, once for each change.
-    fn report_others(&self, chosen: MemberId, all: &[AnnouncedProvider]) {
         let others = all.iter().filter_map(announced_cluster).filter(|cluster| *cluster != chosen);
         ::metrics::gauge!(FOREIGN_VOTERS).set(real(size(others.clone().count())));
         let others: BTreeSet<MemberId> = others.collect();
-        let before = std::mem::replace(&mut self.known.lock().others, others.clone());
-        if before != others {
+        if !others.is_subset(&known.others) {
             tracing::warn!(
                 used = %chosen, ?others,
                 "found several clusters in this realm, and uses the one with most voters: merge them, or name the founder of the right one in `consensus.group`"
             );
         }
-    }
-
-    /// Changes to another cluster for good.
-    async fn replace(
-        &self,
-        used: MemberId,
-        by: MemberId,
-        found: &[AnnouncedProvider],
-    ) -> Result<Vec<NodeId>, NoVoter> {
-        let (voters, _) = select_cluster(found, Some(by))?;
-        let voters = self.confirmed(&voters, Some(by)).await?;
-        let mut known = self.known.lock();
-        if known.used == Some(used) {
-            tracing::warn!(
-                %used, found = %by,
-                "another cluster has replaced the one that this node used: earlier writes may be missing, and earlier leases have ended"
-            );
-            known.used = Some(by);
-            known.leader = None;
-        }
-        Ok(voters)
-    }
-
-    /// Returns the cluster that an operator has recovered from the data of a voter of `used`, because most of the
-    /// others are lost. The directory names those for a while.
-    async fn recovered(&self, used: MemberId, found: &[AnnouncedProvider]) -> Option<MemberId> {
-        let former = self.found_voters();
-        let has_moved = |voter: &&AnnouncedProvider| {
-            former.contains(&voter.node) && announced_cluster(voter).is_some_and(|now| now != used)
-        };
-        for voter in found.iter().filter(has_moved) {
-            let status = self.status_of(voter.node, STATUS_TIMEOUT).await;
-            if let Some(recovered) = status.as_ref().and_then(recovered_by) {
-                return Some(recovered);
-            }
-        }
-        None
-    }
-
-    /// Returns the cluster in which a former voter of `used` votes now, if none of them is still in `used`.
-    async fn successor(&self, used: MemberId) -> Option<MemberId> {
-        let statuses = self.status_of_all(self.found_voters(), STATUS_TIMEOUT).await;
-        let now: BTreeSet<MemberId> = statuses.iter().filter_map(|status| status.group).collect();
-        now.iter().find(|cluster| self.may_use(cluster)).filter(|_| !now.contains(&used)).copied()
+        known.others = others;
     }
 
     /// Records that a voter is in another cluster than the request named. That is newer than the
@@ -471,12 +357,6 @@ impl VoterDirectory {
             known.next = 0;
             if known.leader == Some(voter) {
                 known.leader = None;
-            }
-            // While other voters are known, one alone does not lead to another cluster.
-            if known.used.is_none() && known.voters.is_empty() && self.may_use(&found) {
-                known.set_found(Some(found), BTreeSet::from([voter]));
-                known.voters = vec![voter];
-                return;
             }
         }
         // If the directory does not answer, the next attempt asks it again.

@@ -96,6 +96,11 @@ pub enum Error {
         crate::kv::limits::RESTORING
     )]
     Restoring,
+    /// The prefix of a deletion covers stored entities. Nothing was done.
+    #[error(
+        "the entities of this cluster are stored under this prefix, and nothing was deleted: force the deletion (--force) to lose them"
+    )]
+    HasEntities,
     /// The value cannot be encoded. Nothing was sent.
     #[error("the value cannot be encoded: {0}")]
     Encode(String),

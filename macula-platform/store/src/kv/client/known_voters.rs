@@ -9,9 +9,9 @@ use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, RequestClient, RequestClientError, RequestHandler};
 
 use super::Kv;
+use crate::kv::voters::VOTERS_MAX;
 use crate::kv::wire;
 use crate::kv::wire::RawNodeId;
-use crate::kv::wire::report::NoReport;
 
 /// Responds to each request with the voters that a client has found last.
 #[derive(Debug)]
@@ -25,24 +25,18 @@ impl RequestHandler for KnownVotersServer {
     }
 }
 
-/// Asks a client for the voters that it knows.
+/// Asks a client for the voters that it knows. Returns `None` if it does not respond.
 pub(crate) async fn voters_known_to(
     call: &dyn RequestClient,
     client: NodeId,
     timeout: Duration,
-) -> Result<Vec<NodeId>, NoReport> {
-    match call.call(client, Bytes::new(), timeout).await {
-        Ok(response) => {
-            let voters: Vec<RawNodeId> =
-                wire::read(&response).map_err(|_unreadable| NoReport::Silent)?;
-            Ok(voters.into_iter().filter_map(|voter| voter.node().ok()).collect())
-        }
+) -> Option<Vec<NodeId>> {
+    let voters: Vec<RawNodeId> = match call.call(client, Bytes::new(), timeout).await {
         // Bootstrap nodes and nodes of release 0.1.0 lack the service.
-        Err(RequestClientError::NotServed(_) | RequestClientError::Forbidden(_)) => {
-            Err(NoReport::NoVoter)
-        }
-        Err(_failed) => Err(NoReport::Silent),
-    }
+        Err(RequestClientError::NotServed(_) | RequestClientError::Forbidden(_)) => Vec::new(),
+        response => wire::read(&response.ok()?).ok()?,
+    };
+    Some(voters.into_iter().take(VOTERS_MAX).filter_map(|voter| voter.node().ok()).collect())
 }
 
 #[cfg(test)]
@@ -54,7 +48,7 @@ mod tests {
     use macula_core::network::{BoxedFuture, RequestClient, RequestClientError};
     use macula_platform_storage::harness::node;
 
-    use super::{NoReport, voters_known_to};
+    use super::voters_known_to;
 
     /// Client whose calls all have the same response.
     #[derive(Debug)]
@@ -74,6 +68,6 @@ mod tests {
     #[tokio::test]
     async fn client_with_unreadable_response_counts_as_silent() {
         let known = voters_known_to(&FixedResponse(b"\xc1"), node(1), Duration::MAX).await;
-        assert_eq!(known, Err(NoReport::Silent));
+        assert_eq!(known, None);
     }
 }

@@ -50,7 +50,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// ```
 #[derive(Debug, Clone)]
 pub struct ClusterAdmin {
-    kv: Kv,
+    pub(super) kv: Kv,
     pub(super) is_forced: bool,
 }
 

@@ -14,7 +14,7 @@ use crate::kv::command::{
     Compare, KeyValue, KvRejection, LeaseId, Revision, Txn, TxnCondition, TxnOp,
 };
 use crate::kv::validate::{self, millis};
-use crate::kv::wire::{Consistency, LeaseQuery};
+use crate::kv::wire::{Consistency, LeaseQuery, LeaseUse};
 
 /// Maximum number of attempts to put a key with its present lease, while other clients change the key.
 const REFRESHES_MAX: usize = 4;
@@ -64,7 +64,8 @@ impl TtlPut<'_> {
         {
             return Ok(response);
         }
-        let lease = self.kv.grant_lease(self.ttl, true).await.map_err(Error::of_read)?.lease;
+        let lease =
+            self.kv.grant_lease(self.ttl, LeaseUse::Key).await.map_err(Error::of_read)?.lease;
         let done = self.kv.txn(self.txn(lease, self.expected)).await;
         if !done.as_ref().map_or_else(Error::may_have_run, |done| done.held) {
             // The lease never had a key. If the revocation fails, the lease expires.

@@ -1,4 +1,4 @@
-//! Reports to the audit of the node: changes of the cluster, and requested resignations.
+//! Reports to the audit of the node: changes of the cluster, snapshots, restores, and requested resignations.
 
 use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
@@ -7,7 +7,8 @@ use macula_core::audit::{ChangeRecorder, RequestOrigin, RequestedChange};
 use macula_core::identity::NodeId;
 use macula_core::wire::decode;
 
-use crate::kv::command::{Command, KvCommandResult, Txn};
+use crate::kv::command::{Command, KvCommandResult, Txn, TxnOp};
+use crate::kv::limits::RESTORING;
 use crate::kv::wire::{ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId};
 
 /// Returns the name of the election whose leader a transaction asks to resign.
@@ -26,6 +27,10 @@ pub(super) struct AuditedRequest {
 
 fn id(node: RawNodeId) -> String {
     node.node().map_or_else(|invalid| invalid.to_string(), |node| node.to_string())
+}
+
+fn begins_restore(op: &TxnOp) -> bool {
+    matches!(op, TxnOp::Put { key, .. } if key == RESTORING)
 }
 
 impl AuditedRequest {
@@ -58,7 +63,13 @@ impl ChangeReporter {
         let (_, resignation) = self.0.get()?;
         match request {
             KvRequest::Change(change) => Some(AuditedRequest::of(change)),
+            KvRequest::Snapshot => {
+                Some(AuditedRequest { action: "raft_snapshot", name: String::new() })
+            }
             KvRequest::Apply(apply) => match apply.command() {
+                Command::Txn(txn) if txn.then.iter().chain(&txn.otherwise).any(begins_restore) => {
+                    Some(AuditedRequest { action: "kv_restore", name: RESTORING.to_owned() })
+                }
                 Command::Txn(txn) => {
                     resignation(txn).map(|name| AuditedRequest { action: "election_resign", name })
                 }
@@ -89,7 +100,7 @@ fn outcome(response: &KvResponse) -> Option<Result<(), String>> {
         KvResponse::Applied(result) => match decode(result) {
             Ok(KvCommandResult::Done { held: true, .. }) => return Some(Ok(())),
             Ok(KvCommandResult::Refused(rejection)) => return Some(Err(rejection.to_string())),
-            _ => return Some(Err("another node leads by now".to_owned())),
+            _ => return Some(Err("another node was faster".to_owned())),
         },
         KvResponse::Declined(declined) => declined,
         _ => return Some(Ok(())),
@@ -135,7 +146,7 @@ mod tests {
         let unknown = KvErrorResponse::Unknown { reason: "lost".to_owned(), leader: None };
         for (response, reason) in [
             (applied(KvCommandResult::Refused(KvRejection::NoKey)), "the key is empty"),
-            (applied(outdated), "another node leads by now"),
+            (applied(outdated), "another node was faster"),
             (declined(KvErrorResponse::Busy("busy".to_owned())), "busy"),
             (
                 declined(KvErrorResponse::RateLimited { retry_after_ms: 1 }),

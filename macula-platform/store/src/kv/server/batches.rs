@@ -1,7 +1,7 @@
 //! Batches of reads and writes at a voter.
 
 use bytes::Bytes;
-use macula_core::network::Caller;
+use macula_core::network::{Caller, PartPath};
 
 use super::{KvMember, len_of, permissions, read, read_key};
 use crate::kv::limits::PAGE_LEN_MAX;
@@ -29,9 +29,10 @@ pub(super) async fn read_all(
 ) -> Result<Vec<KvResponse>, KvErrorResponse> {
     let query = |state: &State| keys.iter().map(|key| read_key(state, key)).collect();
     let mut responses: Vec<KvResponse> = read(member, level, query).await?;
+    let votes = || permissions::votes(member, caller.node());
     for (key, response) in keys.iter().zip(&mut responses) {
-        if let Err(denial) = permissions::check_key(caller, key) {
-            *response = KvResponse::Declined(denial);
+        if let Err(denial) = permissions::check_read(caller, PartPath::One(key), &votes) {
+            *response = KvResponse::Declined(KvErrorResponse::Forbidden(denial));
         }
     }
     Ok(responses)

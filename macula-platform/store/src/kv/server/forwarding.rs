@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use macula_core::identity::NodeId;
 use macula_core::network::{Caller, CallerRights, RequestClientError, ReservedOperation};
 
 use super::{KvMember, StoreServer, permissions};
@@ -18,6 +19,8 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 struct ForwardedRights {
     may_change_leases: bool,
+    /// True if rules of the leader name keys. The leader may not know the roles of the node.
+    has_key_rules: bool,
 }
 
 impl CallerRights for ForwardedRights {
@@ -29,15 +32,19 @@ impl CallerRights for ForwardedRights {
         Ok(())
     }
 
+    fn is_separated_from(&self, _node: NodeId) -> bool {
+        self.has_key_rules
+    }
+
     fn denial_of(&self, operation: ReservedOperation<'_>) -> Option<String> {
-        let is_allowed = self.may_change_leases && operation.name == permissions::CHANGE_LEASE;
-        (!is_allowed)
+        // Only the leader knows all leases. The forwarding voter has checked the other operations on keys.
+        let is_denied = operation.name == permissions::CHANGE_LEASE && !self.may_change_leases;
+        is_denied
             .then(|| format!("the access rules of the forwarding voter deny {}", operation.name))
     }
 
-    fn report(&self, operation: &str, reason: &str) {
-        tracing::warn!(operation, why = reason, "denied a forwarded request");
-    }
+    /// The forwarding voter audits the denial.
+    fn report(&self, _operation: &str, _reason: &str) {}
 }
 
 fn check_kind(request: &KvRequest) -> Result<(), KvErrorResponse> {
@@ -55,7 +62,7 @@ impl StoreServer {
         request: Box<KvRequest>,
     ) -> Result<KvResponse, KvErrorResponse> {
         check_kind(&request)?;
-        permissions::check_keys(caller, &request)?;
+        permissions::check_keys(member, caller, &request)?;
         let leader = member.leader_in_contact().map(RawNodeId::from);
         let is_other = |node: &_| leader == Some(to) && *node != self.0.node;
         let to = to.node().ok().filter(is_other).ok_or(KvErrorResponse::NotLeader(leader))?;
@@ -68,7 +75,10 @@ impl StoreServer {
         let unknown = |reason| KvErrorResponse::Unknown { reason, leader: None };
         match self.0.call.call(to, encoded, timeout).await {
             Ok(response) => wire::read(&response).map_err(|error| unknown(error.to_string())),
-            Err(RequestClientError::Forbidden(reason)) => Err(KvErrorResponse::Forbidden(reason)),
+            Err(RequestClientError::Forbidden(reason)) => {
+                caller.rights().inspect(|rights| rights.report("macula.kv", &reason));
+                Err(KvErrorResponse::Forbidden(reason))
+            }
             Err(
                 error @ (RequestClientError::Unreachable(_)
                 | RequestClientError::NotServed(_)
@@ -90,7 +100,9 @@ impl StoreServer {
         let origin = origin.ok_or_else(|| {
             KvErrorResponse::Unavailable("only voters forward requests".to_owned())
         })?;
-        let origin = Caller::new(origin, Arc::new(ForwardedRights { may_change_leases }));
+        let has_key_rules = caller.has_part_rules();
+        let origin =
+            Caller::new(origin, Arc::new(ForwardedRights { may_change_leases, has_key_rules }));
         Ok(self.respond_boxed(&origin, *request).await)
     }
 }

@@ -4,44 +4,61 @@
 //! releases apply each log entry in the same way.
 
 use macula_core::identity::NodeId;
-use macula_core::network::{Caller, OPERATOR, ReservedOperation, VOTER};
+use macula_core::network::{
+    Caller, GuardedData, JOIN_CLUSTER, OPERATOR, PartPath, ReservedOperation,
+};
 use macula_platform_raft::ConsensusNode;
 
-use crate::kv::command::{Command, KvRejection, LeaseId, TxnOp};
-use crate::kv::limits::{CLAIMS, ENTITIES, PLACEMENT};
+use crate::kv::claims::is_member_of;
+use crate::kv::command::{Command, Compare, KvRejection, LeaseId, Txn, TxnCondition, TxnOp};
+use crate::kv::limits::{ENTITIES, ENTITY_STORE, RESTORING};
+use crate::kv::reserved_keys::{KeyUsers, RESERVED, access_name, entities_of, row_of};
 use crate::kv::state::{LeaseOwner, State, after_prefix};
 use crate::kv::wire::{ClusterChange, KvErrorResponse, KvRequest, RawNodeId};
-
-/// Name for changes of the cluster in access rules.
-const CHANGE_CLUSTER: &str = "macula.raft.change";
 
 /// Name for changes of elections and leases of other nodes in access rules.
 pub(super) const CHANGE_LEASE: &str = "macula.lease.change";
 
-/// Operation by which a node that is no voter adds itself as one.
-pub(crate) const JOIN_CLUSTER: ReservedOperation<'static> =
-    ReservedOperation { name: CHANGE_CLUSTER, roles: &[OPERATOR, VOTER], is_exempt: false };
+/// Name of the entities in access rules.
+const ENTITY_SERVICE: &str = "macula.entity";
+
+/// Name of the keys of all entities in access rules.
+const ENTITY_KEYS: &str = "macula.kv.macula.entities";
+
+/// All keys.
+const ALL: PartPath<'static> = PartPath::Prefix(&[]);
 
 /// Checks whether a caller may use all keys of a request.
-pub(super) fn check_keys(caller: &Caller, request: &KvRequest) -> Result<(), KvErrorResponse> {
-    if !caller.has_part_rules() {
-        return Ok(());
-    }
+pub(super) fn check_keys(
+    member: &ConsensusNode<State>,
+    caller: &Caller,
+    request: &KvRequest,
+) -> Result<(), KvErrorResponse> {
+    let read = |path| {
+        check_read(caller, path, &|| votes(member, caller.node()))
+            .map_err(KvErrorResponse::Forbidden)
+    };
     match request {
-        KvRequest::Get { key, .. } => check_key(caller, key),
+        KvRequest::Get { key, .. } => read(PartPath::One(key)),
         // The response has no key, but the revision at which a watch begins.
-        KvRequest::Range { from, to: None, max: 0, .. } => check_prefix(caller, from),
+        KvRequest::Range { from, to: None, max: 0, .. } => read(PartPath::Prefix(from)),
         KvRequest::Range { from, to, .. } => {
-            check_prefix(caller, common_prefix(from, to.as_deref()))
+            let prefix = PartPath::Prefix(common_prefix(from, to.as_deref()));
+            let begins_after = from > ENTITIES && !from.starts_with(ENTITIES.as_bytes());
+            if begins_after || to.as_ref().is_some_and(|to| to <= ENTITIES) {
+                return caller.check_path(prefix).map_err(KvErrorResponse::Forbidden);
+            }
+            read(prefix)
         }
-        KvRequest::Events { prefix, .. } => check_prefix(caller, prefix),
-        KvRequest::Leases { query, .. } if query.with_keys => check_prefix(caller, &[]),
-        KvRequest::Apply(apply) => check_command_keys(caller, apply.command()),
+        KvRequest::Events { prefix, .. } => read(PartPath::Prefix(prefix)),
+        KvRequest::Leases { query, .. } if query.with_keys => read(ALL),
+        KvRequest::Apply(apply) => check_command_keys(member, caller, apply.command()),
         // The requests that these contain are checked one by one.
         KvRequest::Writes { .. }
         | KvRequest::Reads { .. }
         | KvRequest::Forward { .. }
         | KvRequest::Forwarded(_)
+        // These name no key.
         | KvRequest::KeepAlive(_)
         | KvRequest::Leases { .. }
         | KvRequest::Status
@@ -51,59 +68,123 @@ pub(super) fn check_keys(caller: &Caller, request: &KvRequest) -> Result<(), KvE
     }
 }
 
-/// Checks whether a caller may use a key.
-pub(super) fn check_key(caller: &Caller, key: &[u8]) -> Result<(), KvErrorResponse> {
-    if !caller.has_part_rules() {
-        return Ok(());
-    }
-    caller.check_part(&access_name(key)).map_err(KvErrorResponse::Forbidden)
+/// Checks whether a caller may read keys. A caller that `votes` has the data of all entities anyway.
+///
+/// # Errors
+///
+/// The reason of the denial.
+#[doc(hidden)]
+pub fn check_read(
+    caller: &Caller,
+    path: PartPath<'_>,
+    votes: &dyn Fn() -> bool,
+) -> Result<(), String> {
+    caller.check_path(path)?;
+    let has_entities = match path {
+        PartPath::One(key) => row_of(key).is_some_and(|row| row.readers == KeyUsers::Hosts),
+        PartPath::Prefix(_) => path.meets(ENTITIES),
+    };
+    if has_entities { check_entities(caller, path, false, votes) } else { Ok(()) }
 }
 
-/// Checks that the caller may use all keys that begin with a prefix.
-fn check_prefix(caller: &Caller, prefix: &[u8]) -> Result<(), KvErrorResponse> {
-    caller.check_part(&access_pattern(prefix)).map_err(KvErrorResponse::Forbidden)
+/// Checks keys against the rules for the entities to which they belong.
+fn check_entities(
+    caller: &Caller,
+    path: PartPath<'_>,
+    writes: bool,
+    votes: &dyn Fn() -> bool,
+) -> Result<(), String> {
+    let rights = caller.rights().filter(|rights| rights.has_rules_for(ENTITY_SERVICE) && !votes());
+    let Some(rights) = rights else { return Ok(()) };
+    let part = entities_of(path, writes);
+    let checked = rights.check_guarded(GuardedData {
+        service: ENTITY_SERVICE,
+        part: &part,
+        name: ENTITY_KEYS,
+    });
+    checked.map_err(|denial| format!("{denial}; the rules for entities also protect their keys"))
 }
 
 /// Checks whether a caller may use all keys of a command.
 pub(super) fn check_command_keys(
+    member: &ConsensusNode<State>,
     caller: &Caller,
     command: &Command,
 ) -> Result<(), KvErrorResponse> {
-    match command {
+    let read = |path| check_read(caller, path, &|| votes(member, caller.node()));
+    let checked = match command {
         Command::Txn(txn) => {
-            let conditions = txn.conditions.iter().map(|condition| &condition.key);
-            let ops = txn.then.iter().chain(&txn.otherwise).map(TxnOp::key);
-            // Callers of entities read the placement. Only a node with the right to their data may own them.
-            if caller.has_part_rules()
-                && ops.clone().any(|key| key.starts_with(PLACEMENT.as_bytes()))
-            {
-                check_prefix(caller, ENTITIES.as_bytes())?;
-            }
-            conditions.chain(ops).try_for_each(|key| check_key(caller, key))
+            let mut ops = txn.then.iter().chain(&txn.otherwise);
+            // Each operation returns the earlier value.
+            let mut keys = txn
+                .conditions
+                .iter()
+                .map(|condition| &condition.key)
+                .chain(ops.clone().map(TxnOp::key));
+            keys.try_for_each(|key| read(PartPath::One(key)))
+                .and_then(|()| ops.try_for_each(|op| check_reserved_write(member, caller, txn, op)))
         }
         // The events of all keys are deleted.
-        Command::Compact { .. } => check_prefix(caller, &[]),
+        Command::Compact { .. } => read(ALL),
         Command::Open | Command::Grant { .. } | Command::Revoke { .. } | Command::NoteLeft(_) => {
             Ok(())
         }
-    }
+    };
+    checked.map_err(KvErrorResponse::Forbidden)
 }
 
-/// Returns the name of a key in access rules.
-#[doc(hidden)]
-pub fn access_name(key: &[u8]) -> String {
-    String::from_utf8_lossy(key).replace('/', ".")
-}
-
-/// Returns the pattern of all keys with a prefix in access rules. Patterns have whole segments, so the
-/// pattern may match more keys.
-#[doc(hidden)]
-pub fn access_pattern(prefix: &[u8]) -> String {
-    let is_separator = |byte: &u8| [b'/', b'.'].contains(byte);
-    let end = prefix.iter().rposition(is_separator);
-    match end.and_then(|end| prefix.get(..end)) {
-        Some(above) => format!("{}.**", access_name(above)),
-        None => "**".to_owned(),
+/// Checks an operation against the [table](crate::kv::reserved_keys).
+fn check_reserved_write(
+    member: &ConsensusNode<State>,
+    caller: &Caller,
+    txn: &Txn,
+    op: &TxnOp,
+) -> Result<(), String> {
+    let Some(row) = row_of(op.key()).filter(|_| !matches!(op, TxnOp::Get(_))) else {
+        return Ok(());
+    };
+    let (key, is_voter) = (op.key(), || votes(member, caller.node()));
+    let (is_put, is_restoring) =
+        (matches!(op, TxnOp::Put { .. }), || member.state().get(RESTORING.as_bytes()).is_some());
+    match row.writers {
+        // The leader checks the lease.
+        KeyUsers::Members | KeyUsers::LeaseOwner => Ok(()),
+        KeyUsers::NamedNode if key.ends_with(format!("/{}", caller.node()).as_bytes()) => Ok(()),
+        KeyUsers::NamedNode => caller.check_operation(lease_change(member, caller)),
+        KeyUsers::Restorers => check_read(caller, ALL, &is_voter),
+        KeyUsers::Nobody if is_restoring() => check_read(caller, ALL, &is_voter),
+        KeyUsers::Nobody if is_put => {
+            let reason =
+                format!("keys below {RESERVED:?} are reserved for Macula: use another prefix");
+            Err(caller.deny(&format!("macula.kv.{}", access_name(key)), &reason))
+        }
+        KeyUsers::Operators | KeyUsers::Nobody => {
+            caller.check_operation(cluster_change(member, caller))
+        }
+        KeyUsers::Hosts => {
+            // Hosts name their fences, and a forced deletion has its mark.
+            let is_guarded = || {
+                txn.conditions
+                    .iter()
+                    .any(|condition| condition.key.starts_with(ENTITIES.as_bytes()))
+            };
+            if !key.starts_with(ENTITIES.as_bytes()) {
+                caller.check_path(PartPath::Prefix(ENTITIES.as_bytes()))?;
+            } else if !is_put && !is_guarded() && !is_restoring() {
+                caller.check_operation(cluster_change(member, caller))?;
+            }
+            // The first host of any kind chooses the store.
+            let is_first = key == ENTITY_STORE
+                && !txn.otherwise.contains(op)
+                && txn
+                    .conditions
+                    .contains(&TxnCondition { key: key.clone(), holds: Compare::Absent });
+            if is_first {
+                Ok(())
+            } else {
+                check_entities(caller, PartPath::One(key), true, &is_voter)
+            }
+        }
     }
 }
 
@@ -118,7 +199,16 @@ fn common_prefix<'a>(from: &'a [u8], to: Option<&[u8]>) -> &'a [u8] {
 
 /// Returns true if a node is a voter.
 pub(super) fn votes(member: &ConsensusNode<State>, node: NodeId) -> bool {
-    member.members().voters.iter().any(|voter| voter.node() == Ok(node))
+    member.members().voters.iter().any(|voter| is_member_of(node, Some(*voter)))
+}
+
+/// Returns the operation by which a caller changes the cluster.
+fn cluster_change(member: &ConsensusNode<State>, caller: &Caller) -> ReservedOperation<'static> {
+    ReservedOperation {
+        roles: &[OPERATOR],
+        is_exempt: votes(member, caller.node()),
+        ..JOIN_CLUSTER
+    }
 }
 
 /// Checks whether a caller may change the cluster. A node with the role `voter` may add itself.
@@ -127,17 +217,14 @@ pub(super) fn check_change(
     caller: &Caller,
     change: Option<&ClusterChange>,
 ) -> Result<(), KvErrorResponse> {
-    let adds_itself = matches!(
-        change, Some(ClusterChange::AddVoter(node)) if *node == RawNodeId::from(caller.node())
-    );
-    let roles: &[&str] = if adds_itself { JOIN_CLUSTER.roles } else { &[OPERATOR] };
-    let is_exempt = votes(member, caller.node());
-    let operation = ReservedOperation { name: CHANGE_CLUSTER, roles, is_exempt };
+    let mut operation = cluster_change(member, caller);
+    if change == Some(&ClusterChange::AddVoter(caller.node().into())) {
+        operation.roles = JOIN_CLUSTER.roles;
+    }
     caller.check_operation(operation).map_err(KvErrorResponse::Forbidden)
 }
 
-/// Checks whether a caller may end the leases that a command ends, or change the elections that it
-/// changes. An election belongs to the node that has granted itself the lease of its key.
+/// Checks whether a caller may end the leases that a command ends, and put keys on those that it names.
 pub(super) async fn check_command(
     member: &ConsensusNode<State>,
     caller: &Caller,
@@ -148,9 +235,10 @@ pub(super) async fn check_command(
         Command::Txn(txn) => {
             for op in txn.then.iter().chain(&txn.otherwise) {
                 if let TxnOp::Put { key, lease: Some(lease), .. } = op
-                    && key.starts_with(CLAIMS.as_bytes())
+                    && !is_own(member, caller, *lease).await?
                 {
-                    check_lease(member, caller, *lease).await?;
+                    check_foreign_lease(member, caller, key, *lease)
+                        .map_err(KvErrorResponse::Forbidden)?;
                 }
             }
             Ok(())
@@ -161,29 +249,69 @@ pub(super) async fn check_command(
     }
 }
 
+/// Checks whether a caller may put a key on the lease of another node, which has a limited number of keys.
+fn check_foreign_lease(
+    member: &ConsensusNode<State>,
+    caller: &Caller,
+    key: &[u8],
+    id: LeaseId,
+) -> Result<(), String> {
+    let Some(lease) = member.state().lease(id).cloned() else { return Ok(()) };
+    let (is_new, is_reserved) = (!lease.keys.contains(key), row_of(key).is_some());
+    let first_reserved = lease.keys.get_next(RESERVED.as_bytes());
+    if is_new
+        && (is_reserved
+            || lease.is_private
+            || first_reserved.is_some_and(|key| row_of(key).is_some()))
+    {
+        let reason = format!(
+            "lease {id} is for the reserved keys of another node: grant a lease of this node"
+        );
+        return Err(caller.deny(CHANGE_LEASE, &reason));
+    }
+    let is_separated = || {
+        let owner = lease.owner.and_then(|owner| owner.node().ok());
+        caller
+            .rights()
+            .is_some_and(|rights| owner.is_none_or(|owner| rights.is_separated_from(owner)))
+    };
+    if is_reserved || (is_new && is_separated()) {
+        caller.check_operation(lease_change(member, caller))?;
+    }
+    Ok(())
+}
+
 /// Checks whether a caller may end or renew a lease: its owner may, and so may operators and voters.
 pub(super) async fn check_lease(
     member: &ConsensusNode<State>,
     caller: &Caller,
     lease: LeaseId,
 ) -> Result<(), KvErrorResponse> {
+    if is_own(member, caller, lease).await? {
+        return Ok(());
+    }
+    caller.check_operation(lease_change(member, caller)).map_err(KvErrorResponse::Forbidden)
+}
+
+/// Returns true unless a lease belongs to another node than the caller.
+async fn is_own(
+    member: &ConsensusNode<State>,
+    caller: &Caller,
+    lease: LeaseId,
+) -> Result<bool, KvErrorResponse> {
     // A client knows only leases that were committed. This member may not have applied them yet.
     if member.state().lease_owner(lease) == LeaseOwner::NotGranted {
         member.read_index().await?;
     }
     let owner = member.state().lease_owner(lease);
-    let is_own = match owner {
+    match owner {
         // The command has no effect on a lease that has ended.
-        LeaseOwner::Ended | LeaseOwner::Unrecorded => true,
+        LeaseOwner::Ended | LeaseOwner::Unrecorded => Ok(true),
         // Another node may be granted this lease before the command is applied.
-        LeaseOwner::NotGranted => return Err(KvRejection::NoLease(lease).into()),
-        LeaseOwner::Node(owner) => owner == RawNodeId::from(caller.node()),
-        LeaseOwner::EarlierCluster => false,
-    };
-    if is_own {
-        return Ok(());
+        LeaseOwner::NotGranted => Err(KvRejection::NoLease(lease).into()),
+        LeaseOwner::Node(owner) => Ok(owner == RawNodeId::from(caller.node())),
+        LeaseOwner::EarlierCluster => Ok(false),
     }
-    caller.check_operation(lease_change(member, caller)).map_err(KvErrorResponse::Forbidden)
 }
 
 /// Returns the operation by which a caller ends or renews the lease of another node.
@@ -200,23 +328,12 @@ pub(super) fn lease_change(
 
 #[cfg(test)]
 mod tests {
-    use super::{access_name, access_pattern, common_prefix};
+    use super::common_prefix;
     use crate::kv::state::after_prefix;
     use proptest::prelude::*;
 
     #[test]
-    fn keys_and_prefixes_have_names_for_access_rules() {
-        assert_eq!(access_name(b"app/users/ada"), "app.users.ada");
-        for (prefix, expected) in [
-            ("", "**"),
-            ("app", "**"),
-            ("app/", "app.**"),
-            ("app/us", "app.**"),
-            ("app/users/", "app.users.**"),
-            ("app.users/a", "app.users.**"),
-        ] {
-            assert_eq!(access_pattern(prefix.as_bytes()), expected, "{prefix}");
-        }
+    fn range_is_checked_by_the_common_prefix_of_its_keys() {
         let to = after_prefix(b"app/users/");
         // The second page of a prefix begins after the last key of the first one.
         assert_eq!(common_prefix(b"app/users/m\0", to.as_deref()), b"app/users/");

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use macula_core::network::{RequestClient, RequestClientError};
+use macula_core::network::{RequestClient, RequestClientError, VotingRight};
 use macula_platform_raft::timer;
 use macula_platform_raft::types::MemberId;
 
@@ -109,6 +109,9 @@ impl ClusterChanger {
         check_expected(member, &change, own.expected_voters)?;
         let unforced =
             if let ClusterChange::Forced(change) = &change { &**change } else { &change };
+        if let ClusterChange::AddVoter(node) | ClusterChange::Replace { new: node, .. } = change {
+            self.check_right(member, node).await?;
+        }
         match *unforced {
             ClusterChange::AddLearner(node) => self.add_learner(member, node, None).await.map(drop),
             ClusterChange::AddVoter(node) => {
@@ -134,6 +137,18 @@ impl ClusterChanger {
                 Ok(member.transfer(to, TRANSFER_TIMEOUT).await?)
             }
         }
+    }
+
+    /// Checks that no rule denies a node to be a voter. Its response proves its roles.
+    async fn check_right(&self, member: &KvMember, node: RawNodeId) -> Result<(), KvErrorResponse> {
+        let node = self.member_of(member, node).await?.0.node().map_err(no_change)?;
+        if self.call.voting_right_of(node) == Some(VotingRight::Denied) {
+            return Err(no_change(format!(
+                "{} may not advertise `macula.consensus`, and was not added: give the node the role of voters first",
+                node.short()
+            )));
+        }
+        Ok(())
     }
 
     /// Adds a node's member as a learner, unless it is in the cluster already. If an earlier member

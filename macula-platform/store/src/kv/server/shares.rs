@@ -88,6 +88,11 @@ impl SharedCapacity {
         self.shares.lock().shares.used()
     }
 
+    /// Returns how much a node has.
+    pub(in crate::kv) fn used_by(&self, node: NodeId) -> usize {
+        self.shares.lock().shares.used_by(node)
+    }
+
     /// Takes capacity for a node.
     ///
     /// # Errors

@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::features::Feature;
+use macula_core::identity::NodeId;
 use macula_core::network::Caller;
 use macula_platform_raft::{Proposal, ProposeError, timer, transfer_time};
 
 use super::leases::APPLY_TIMEOUT;
 use super::shares::CapacityInUse;
 use super::{KvMember, StoreServer, permissions, rate_limited};
-use crate::kv::command::{Command, KvRejection, KvSessionRequest};
+use crate::kv::command::{Command, KvRejection, KvSessionRequest, Txn};
 use crate::kv::state::log_entry::LoggedCommand;
-use crate::kv::validate;
+use crate::kv::state::quota::WriteLoad;
+use crate::kv::validate::{self, size};
 use crate::kv::wire::{self, Apply, KvErrorResponse, KvResponse};
 
 /// Time without acknowledgements of a majority after which a leader accepts no more commands.
@@ -67,7 +69,7 @@ impl StoreServer {
                     return Ok(Admitted::Answered(KvResponse::Deferred));
                 }
                 validate::command(&request.command)?;
-                permissions::check_command_keys(caller, &request.command)?;
+                permissions::check_command_keys(member, caller, &request.command)?;
                 let is_entry = keeps_encoding && encoded.first() == Some(&SESSION_REQUEST_MARKER);
                 self.admit(member, caller, request.into(), is_entry.then_some(encoded)).await
             };
@@ -85,7 +87,7 @@ impl StoreServer {
         apply: Apply,
         entry: Option<Bytes>,
     ) -> Result<Admitted<'_>, KvErrorResponse> {
-        let (node, is_for_key) = (caller.node(), apply.is_for_key);
+        let (node, lease_use) = (caller.node(), apply.lease_use());
         let request = KvSessionRequest::from(apply);
         if request.command == Command::Open && node != self.0.node {
             self.0.session_rates.lock().take(timer::now(), node, 1).map_err(rate_limited)?;
@@ -99,14 +101,35 @@ impl StoreServer {
         }
         match &request.command {
             Command::Grant { .. } => self.0.leases.check_share(node)?,
-            Command::Txn(txn) => member.state().check_quota(txn, self.quota())?,
+            Command::Txn(txn) => self.check_quota(member, node, txn)?,
             _ => {}
         }
         self.0.leases.check_claims(member, &request.command).await?;
-        let encode = || wire::write(&LoggedCommand::new(request, node, is_for_key));
+        let encode = || wire::write(&LoggedCommand::new(request, node, lease_use));
         let entry = entry.map_or_else(encode, Ok).map_err(unreadable)?;
         let (len, capacity) = (entry.len(), self.reserve(node, entry.len())?);
         Ok(Admitted::Proposed(member.submit(entry).await, len, capacity))
+    }
+
+    /// Checks a transaction against the quota. If only the writes under way would exceed that, the client tries again.
+    fn check_quota(
+        &self,
+        member: &KvMember,
+        node: NodeId,
+        txn: &Txn,
+    ) -> Result<(), KvErrorResponse> {
+        let (in_flight, idle) = (&self.0.in_flight_kib, WriteLoad::idle(node.into()));
+        let load = WriteLoad {
+            own_len: size(in_flight.used_by(node)) << 10,
+            all_len: size(in_flight.used()) << 10,
+            ..idle
+        };
+        let state = member.state();
+        if state.check_quota(txn, self.quota(), load).is_ok() {
+            return Ok(());
+        }
+        state.check_quota(txn, self.quota(), idle)?;
+        Err(KvErrorResponse::Busy("the writes under way may fill the store".to_owned()))
     }
 }
 

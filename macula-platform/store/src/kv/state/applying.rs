@@ -12,18 +12,14 @@ use super::super::command::{
     LeaseCheckpoint, LeaseId, Txn, TxnCondition, TxnOp,
 };
 use super::super::limits::{
-    ALL_LEN_MAX, CLAIMS, DEPARTED, ENTITIES, ENTITY_DELETION, ENTITY_FENCES, EVENTS_LEN_MAX,
-    EVENTS_MAX, FOUND_LEN_MAX, LEASE_KEYS_MAX, LEASES_MAX, PLACEMENT, PRESENCE, TXN_LEN_MAX,
+    ALL_LEN_MAX, EVENTS_LEN_MAX, EVENTS_MAX, FOUND_LEN_MAX, LEASE_KEYS_MAX, LEASES_MAX, TXN_LEN_MAX,
 };
 use super::super::validate::{self, event_len, item_len, size};
 use super::sessions::DuplicateCheck;
 use super::{Lease, State, StoredCheckpoint};
 use crate::kv::wire::RawNodeId;
 
-/// Space beyond the quota for elections, presence and departures, in bytes.
-const RESERVE_LEN: u64 = 4 << 20;
-
-fn len_of(key: &Bytes, item: Option<&KeyValue>) -> u64 {
+pub(super) fn len_of(key: &Bytes, item: Option<&KeyValue>) -> u64 {
     size(item_len(key, item))
 }
 
@@ -90,7 +86,7 @@ impl State {
         Ok(KvCommandResult::Done { held, found, revision: self.revision })
     }
 
-    fn holds(&self, TxnCondition { key, holds }: &TxnCondition) -> bool {
+    pub(super) fn holds(&self, TxnCondition { key, holds }: &TxnCondition) -> bool {
         let item = self.items.get(key);
         match holds {
             Compare::Exists => item.is_some(),
@@ -112,32 +108,13 @@ impl State {
         self.check_growth(ops, ALL_LEN_MAX, "bytes of keys and values")
     }
 
-    /// Checks that a transaction would not add to a store that is beyond `quota` bytes then. The keys by which nodes
-    /// coordinate have a reserve, and entities leave an eighth to other keys. Their deletions may use half of that.
-    pub(in crate::kv) fn check_quota(&self, txn: &Txn, quota: u64) -> Result<(), KvRejection> {
-        let held = txn.conditions.iter().all(|condition| self.holds(condition));
-        let ops = if held { &txn.then } else { &txn.otherwise };
-        let coordinates = |op: &TxnOp| {
-            [CLAIMS, PRESENCE, DEPARTED, PLACEMENT, ENTITY_FENCES]
-                .iter()
-                .any(|prefix| op.key().starts_with(prefix.as_bytes()))
-        };
-        let quota = quota.min(ALL_LEN_MAX - RESERVE_LEN);
-        let max = match ops.iter().find(|op| !coordinates(op)) {
-            None => quota + RESERVE_LEN,
-            Some(op) if op.key().starts_with(ENTITIES.as_bytes()) => {
-                let what = "bytes of keys and values (entities may fill seven eighths of consensus.quota_kib)";
-                let deletes = txn.conditions.last().is_some_and(|last| last.key == ENTITY_DELETION);
-                let left = if deletes { quota / 16 } else { quota / 8 };
-                return self.check_growth(ops, quota - left, what);
-            }
-            Some(_) => quota,
-        };
-        self.check_growth(ops, max, "bytes of keys and values (consensus.quota_kib; delete keys)")
-    }
-
     /// Checks that operations do not add to a store that is beyond `max` bytes then.
-    fn check_growth(&self, ops: &[TxnOp], max: u64, what: &str) -> Result<(), KvRejection> {
+    pub(super) fn check_growth(
+        &self,
+        ops: &[TxnOp],
+        max: u64,
+        what: &str,
+    ) -> Result<(), KvRejection> {
         // No transaction is longer.
         if self.len + size(TXN_LEN_MAX) <= max {
             return Ok(());

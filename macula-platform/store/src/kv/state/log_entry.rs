@@ -4,7 +4,7 @@ use macula_core::identity::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::kv::command::{Command, KvSessionRequest};
-use crate::kv::wire::RawNodeId;
+use crate::kv::wire::{LeaseUse, RawNodeId};
 
 /// Command of a log entry, with the node that has sent it.
 ///
@@ -23,13 +23,17 @@ pub(in crate::kv) struct LoggedCommand {
     /// True if the granted lease ends with its last key. Release 0.1.0 ignores this, so no result depends on it either.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in crate::kv) is_for_key: bool,
+    /// True if the granted lease is for reserved keys. No result depends on it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(in crate::kv) is_private: bool,
 }
 
 impl LoggedCommand {
-    pub(in crate::kv) fn new(request: KvSessionRequest, node: NodeId, is_for_key: bool) -> Self {
+    pub(in crate::kv) fn new(request: KvSessionRequest, node: NodeId, lease: LeaseUse) -> Self {
         let KvSessionRequest { session, opened, serial, done_below, command } = request;
         let node = matches!(command, Command::Grant { .. }).then(|| node.into());
-        Self { session, opened, serial, done_below, command, node, is_for_key }
+        let (is_for_key, is_private) = (lease == LeaseUse::Key, lease == LeaseUse::Subsystem);
+        Self { session, opened, serial, done_below, command, node, is_for_key, is_private }
     }
 }
 
@@ -53,7 +57,7 @@ mod tests {
     use super::LoggedCommand;
     use crate::kv::command::{Command, KvCommandResult, KvSessionRequest, LeaseId, NO_SESSION};
     use crate::kv::state::{LeaseOwner, State};
-    use crate::kv::wire::write;
+    use crate::kv::wire::{LeaseUse, write};
 
     fn grant() -> KvSessionRequest {
         let command = Command::Grant { ttl_ms: 1_000 };
@@ -77,7 +81,7 @@ mod tests {
     #[test]
     fn older_voters_apply_entries_and_read_snapshots_with_owners() {
         let node = Keypair::from_seed([1; 32]).node_id();
-        let entry = write(&LoggedCommand::new(grant(), node, true)).unwrap();
+        let entry = write(&LoggedCommand::new(grant(), node, LeaseUse::Subsystem)).unwrap();
         // That release decodes an entry as this type.
         let older: KvSessionRequest = decode(&entry).unwrap();
         assert_eq!(older, grant());
@@ -114,7 +118,8 @@ mod tests {
         let [one, other] = [1, 2].map(|seed| Keypair::from_seed([seed; 32]).node_id());
         let revoke = KvSessionRequest { command: Command::Revoke { lease: 1 }, ..grant() };
         for (index, (request, node)) in (1..).zip([(grant(), one), (revoke, other)]) {
-            let entry = write(&LoggedCommand::new(request.clone(), node, false)).unwrap();
+            let entry =
+                write(&LoggedCommand::new(request.clone(), node, LeaseUse::Program)).unwrap();
             let [new, old] = &mut states;
             assert_eq!(new.apply(index, &entry), old.apply(index, &write(&request).unwrap()));
         }

@@ -97,12 +97,14 @@ impl ReplicatedState for State {
         self.index = index;
         match decode::<LoggedCommand>(command) {
             Ok(logged) => {
-                let is_for_key = logged.is_for_key;
+                let LoggedCommand { is_for_key, is_private, .. } = logged;
                 let (request, node) = logged.into();
                 let result = self.command(index, &request, node);
                 // The id of a lease is the index of its grant.
-                if is_for_key && let Some(lease) = self.leases.get_mut(&index) {
-                    lease.is_for_key = true;
+                if (is_for_key || is_private)
+                    && let Some(lease) = self.leases.get_mut(&index)
+                {
+                    (lease.is_for_key, lease.is_private) = (is_for_key, is_private);
                 }
                 result
             }

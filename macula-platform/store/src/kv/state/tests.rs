@@ -16,10 +16,12 @@ use crate::kv::command::{
     NO_SESSION, Txn, TxnCondition, TxnOp,
 };
 use crate::kv::limits::{
-    ALL_LEN_MAX, ANSWERS_LEN_MAX, ANSWERS_MAX, ENTITIES, ENTITY_DELETION, ENTITY_FENCES,
-    EVENTS_LEN_MAX, EVENTS_MAX, LEASE_KEYS_MAX, OPS_MAX, PAGE_LEN_MAX, PRESENCE,
+    ALL_LEN_MAX, ANSWERS_LEN_MAX, ANSWERS_MAX, DEPARTED, ENTITIES, ENTITY_DELETION, ENTITY_FENCES,
+    EVENTS_LEN_MAX, EVENTS_MAX, LEASE_KEYS_MAX, OPS_MAX, PAGE_LEN_MAX,
 };
+use crate::kv::state::quota::WriteLoad;
 use crate::kv::validate::size;
+use crate::kv::wire::LeaseUse;
 
 const MIB: usize = 1 << 20;
 const GRANT: Command = Command::Grant { ttl_ms: 1_000 };
@@ -95,9 +97,9 @@ fn unknown_leases_end_with_lease_that_represents_them() {
 
 #[test]
 fn lease_for_key_is_unused_once_it_loses_its_last_key() {
-    for is_for_key in [false, true] {
+    for (purpose, is_for_key) in [(LeaseUse::Program, false), (LeaseUse::Key, true)] {
         let mut state = State::default();
-        state.apply(1, &encode(&LoggedCommand::new(request(GRANT), node(1), is_for_key)));
+        state.apply(1, &encode(&LoggedCommand::new(request(GRANT), node(1), purpose)));
         run(&mut state, vec![leased(1, 1), leased(2, 1), TxnOp::Delete("1".into())]).unwrap();
         assert!(!state.lease(1).unwrap().is_unused);
         run(&mut state, vec![TxnOp::Delete("2".into())]).unwrap();
@@ -161,15 +163,19 @@ fn quota_depends_on_purpose_of_keys() {
         ("plain", "guard", 100, 100),
         (ENTITIES, "guard", 1_600, 1_400),
         (ENTITIES, ENTITY_DELETION, 1_600, 1_500),
-        (ENTITY_FENCES, "guard", 1_600, 1_600 + reserve),
-        (PRESENCE, "guard", u64::MAX, ALL_LEN_MAX),
+        (ENTITY_FENCES, "guard", 1_600, 1_600 + reserve / 2),
+        (DEPARTED, "guard", u64::MAX, ALL_LEN_MAX),
         ("plain", "guard", u64::MAX, ALL_LEN_MAX - reserve),
     ] {
         let state = State { len: max - 100, ..State::default() };
         for (len, expected) in [(100, None), (101, Some((max + 1, max)))] {
             let conditions = vec![TxnCondition { key: guard.into(), holds: Compare::Absent }];
             let txn = Txn { conditions, then: vec![put(key, len)], otherwise: vec![] };
-            assert_eq!(excess(state.check_quota(&txn, quota)), expected, "{key}");
+            assert_eq!(
+                excess(state.check_quota(&txn, quota, WriteLoad::idle(node(1).into()))),
+                expected,
+                "{key}"
+            );
         }
     }
 }
@@ -178,7 +184,10 @@ fn quota_depends_on_purpose_of_keys() {
 fn store_beyond_quota_accepts_writes_that_add_nothing() {
     for (len, expected) in [(99, None), (100, None), (101, Some((101, 50)))] {
         let txn = Txn { then: vec![put("1", len)], ..Txn::default() };
-        assert_eq!(excess(filled(&[100]).check_quota(&txn, 50)), expected);
+        assert_eq!(
+            excess(filled(&[100]).check_quota(&txn, 50, WriteLoad::idle(node(1).into()))),
+            expected
+        );
     }
 }
 

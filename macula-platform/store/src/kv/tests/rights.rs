@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use imbl::{OrdMap, OrdSet};
-use macula_core::network::{CallerRights, OPERATOR, ReservedOperation, VOTER};
+use macula_core::network::{CallerRights, GuardedData, OPERATOR, ReservedOperation, VOTER};
 use macula_platform_raft as raft;
 use macula_platform_raft::ReplicatedState as _;
 use macula_platform_raft::bootstrap::Beginning;
@@ -26,11 +26,13 @@ const TTL: Duration = Duration::from_secs(30);
 
 /// Rights of a node in a realm that reserves operations.
 #[derive(Debug, Default)]
-struct Rights {
-    roles: Vec<&'static str>,
+pub(super) struct Rights {
+    pub(super) roles: Vec<&'static str>,
     /// Prefix of the names that the node may use. Without one, no rule names any part.
-    allowed: Option<&'static str>,
-    reported: Mutex<Vec<String>>,
+    pub(super) allowed: Option<&'static str>,
+    /// Prefix of the entities that the node may call. Without one, no rule names any.
+    pub(super) entities: Option<&'static str>,
+    pub(super) reported: Mutex<Vec<String>>,
 }
 
 impl CallerRights for Rights {
@@ -41,6 +43,17 @@ impl CallerRights for Rights {
     fn check_part(&self, part: &str) -> Result<(), String> {
         let is_allowed = self.allowed.is_none_or(|allowed| part.starts_with(allowed));
         if is_allowed { Ok(()) } else { Err(format!("{part} is forbidden")) }
+    }
+
+    fn has_rules_for(&self, _service: &str) -> bool {
+        self.entities.is_some()
+    }
+
+    fn check_guarded(&self, data: GuardedData<'_>) -> Result<(), String> {
+        self.entities
+            .is_none_or(|allowed| data.part.starts_with(allowed))
+            .then_some(())
+            .ok_or_else(|| data.part.to_owned())
     }
 
     fn denial_of(&self, operation: ReservedOperation<'_>) -> Option<String> {
@@ -54,17 +67,17 @@ impl CallerRights for Rights {
 }
 
 /// Returns a client on a node with these rights, and the rights.
-fn client(world: &World, number: u8, rights: Rights) -> (Kv, Arc<Rights>) {
+pub(super) fn client(world: &World, number: u8, rights: Rights) -> (Kv, Arc<Rights>) {
     let rights = Arc::new(rights);
     world.group.wires.rights.lock().insert(node(number), Arc::clone(&rights) as _);
     (world.client_at(number, false), rights)
 }
 
-fn with_roles(roles: &[&'static str]) -> Rights {
+pub(super) fn with_roles(roles: &[&'static str]) -> Rights {
     Rights { roles: roles.to_vec(), ..Rights::default() }
 }
 
-fn is_forbidden<T: std::fmt::Debug>(result: Result<T, Error>) {
+pub(super) fn is_forbidden<T: std::fmt::Debug>(result: Result<T, Error>) {
     assert!(matches!(result, Err(Error::Forbidden(_))), "{result:?}");
 }
 
@@ -109,8 +122,6 @@ async fn election_is_changed_only_by_its_leader_voters_and_operators() {
     operator.put("macula/election/job", "resign").lease(held).await.unwrap();
     let value = other.get("macula/election/job").await.unwrap().unwrap().value;
     assert_eq!(value, "resign");
-    // Ordinary keys can share a lease.
-    other.put("shared", "x").lease(held).await.unwrap();
 }
 
 #[test]

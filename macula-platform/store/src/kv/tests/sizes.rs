@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use macula_platform_raft as raft;
 use macula_platform_raft::harness::until;
 use macula_platform_raft::snapshots::Snapshots;
@@ -12,7 +12,7 @@ use macula_platform_storage::harness::faulty::Faulty;
 use macula_platform_storage::harness::node;
 use test_needs::needs;
 
-use crate::kv::command::KvRejection;
+use crate::kv::command::{KvRejection, Txn, TxnOp};
 use crate::kv::harness::World;
 use crate::kv::limits::PRESENCE;
 use crate::kv::{Error, Kv, StoreSize};
@@ -43,14 +43,35 @@ async fn store_at_its_quota_refuses_growth_and_works_again_after_deletion() {
     assert!(matches!(refused, Error::Refused(KvRejection::Full { max: 65_536, .. })), "{refused}");
     assert!(refused.to_string().contains("consensus.quota_kib") && !refused.may_have_run());
     kv.put(format!("{PRESENCE}lobby/one"), "1").await.unwrap();
-    for number in 0..5 {
-        let written = kv.put(format!("{PRESENCE}lobby/{number}"), value(MB)).await;
-        assert_eq!(written.is_ok(), number < 4, "{written:?}");
-    }
-    assert_eq!(kv.delete_prefix(PRESENCE).await.unwrap(), 5);
+    assert_eq!(kv.delete_prefix(PRESENCE).await.unwrap(), 1);
     kv.put("a", value(65_535)).await.unwrap();
     assert_eq!(kv.delete_prefix("a").await.unwrap(), 1);
     kv.put("b", "1").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_cannot_fill_the_reserve_that_elections_need() {
+    let (mut world, greedy) =
+        single_voter(StoreSize { quota_kib: 64, ..StoreSize::default() }).await;
+    let (other, ttl) = (world.client(), Duration::from_secs(600));
+    let lease = greedy.grant(ttl).await.unwrap().lease;
+    for len in [MB, 200_000, 20_000, 2_000] {
+        for (prefix, lease) in [("a/", None), (PRESENCE, None), (PRESENCE, Some(lease))] {
+            let put = |number| TxnOp::Put {
+                key: format!("{prefix}{lease:?}/{len}/{number}").into(),
+                value: value(len),
+                lease,
+            };
+            join_all(
+                (0..12).map(|number| greedy.txn(Txn { then: vec![put(number)], ..Txn::default() })),
+            )
+            .await;
+        }
+    }
+    let len = world.group.members[&1].state().len();
+    assert!(len > 2 << 20, "the member has used only {len} bytes");
+    let lease = other.grant(ttl).await.unwrap().lease;
+    other.put("macula/election/job", value(500_000)).lease(lease).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,6 +13,7 @@ use crate::kv::command::{
     TxnCondition, TxnOp,
 };
 use crate::kv::limits::{ANSWERS_MAX, EVENTS_LEN_MAX, LEASE_KEYS_MAX, SESSIONS_MAX, VALUE_LEN_MAX};
+use crate::kv::state::quota::WriteLoad;
 use crate::kv::state::{Events, State, after_prefix};
 
 fn key(number: u8) -> Bytes {
@@ -409,7 +410,8 @@ fn state_limits_size_of_results_and_of_history() {
     assert_eq!(read, KvCommandResult::Refused(long));
     // A read after a put does not hide the growth.
     let txn = Txn { then: vec![put(2, "x"), TxnOp::Get(key(2))], ..Txn::default() };
-    assert!(client.state.check_quota(&txn, client.state.len()).is_err());
+    let load = WriteLoad::idle(macula_platform_storage::harness::node(1).into());
+    assert!(client.state.check_quota(&txn, client.state.len(), load).is_err());
     for _ in 0..EVENTS_LEN_MAX / client.state.len() {
         assert_eq!(client.state.compacted(), 0);
         client.txn(vec![], vec![put(1, &value)], vec![]);

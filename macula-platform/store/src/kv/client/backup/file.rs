@@ -16,9 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::kv::client::error::Error;
 use crate::kv::command::Revision;
-use crate::kv::limits::{
-    CLAIMS, DEPARTED, ENTITY_STORE, PLACEMENT, PRESENCE, RESTORING, VALUE_LEN_MAX,
-};
+use crate::kv::limits::VALUE_LEN_MAX;
+use crate::kv::reserved_keys::is_data;
 use crate::kv::validate::{self, size};
 use crate::kv::wire;
 
@@ -83,14 +82,6 @@ pub(super) struct KeyGroup {
     /// TTL of the lease, if the keys have one.
     pub(super) ttl_ms: Option<u64>,
     pub(super) items: Vec<(Bytes, Bytes)>,
-}
-
-/// Returns whether a key belongs into a backup. Keys of elections, of voters, of presence and of shards belong to nodes.
-pub(super) fn is_data(key: &[u8]) -> bool {
-    let is_of_nodes = [CLAIMS, DEPARTED, PRESENCE, PLACEMENT]
-        .iter()
-        .any(|prefix| key.starts_with(prefix.as_bytes()));
-    (!is_of_nodes || key == ENTITY_STORE.as_bytes()) && key != RESTORING.as_bytes()
 }
 
 impl Backup {

@@ -1,7 +1,8 @@
 //! Writes the keys of a backup to a running cluster.
 //!
 //! The key [`RESTORING`] exists until all keys are written. Each put has the condition that this key is unchanged, so a
-//! later restore stops an earlier one.
+//! later restore stops an earlier one. Only a node that may use all keys can write this key, so a restore that is refused
+//! changes nothing.
 
 use std::time::Duration;
 
@@ -9,12 +10,14 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
-use super::file::{Backup, KeyGroup, is_data};
+use super::file::{Backup, KeyGroup};
 use crate::kv::client::Kv;
 use crate::kv::client::error::Error;
 use crate::kv::command::{Compare, KvRejection, LeaseId, Revision, Txn, TxnCondition, TxnOp};
 use crate::kv::limits::{ENTITY_FENCES, ENTITY_STORE, OPS_MAX, PAGE_LEN_MAX, RESTORING};
+use crate::kv::reserved_keys::is_data;
 use crate::kv::validate::size;
+use crate::kv::wire::LeaseUse;
 use crate::kv::wire::report::report_of;
 
 /// Maximum number of leases that are restored concurrently, so that their entries share syncs of the disk.
@@ -127,7 +130,7 @@ impl Restore {
 
     async fn write(&self, began: Revision) -> Result<RestoreReport, Error> {
         let deleted = match self.is_forced {
-            true => self.kv.delete_selected(Bytes::new(), is_data).await?,
+            true => self.kv.delete_selected(Bytes::new(), &is_data, Vec::new()).await?,
             false => 0,
         };
         let mut leases = FuturesUnordered::new();
@@ -153,7 +156,7 @@ impl Restore {
         ttl_ms: u64,
     ) -> Result<(), Error> {
         // No program knows the new lease, so it ends with its last key.
-        let lease = self.kv.grant_lease(Duration::from_millis(ttl_ms), true).await?.lease;
+        let lease = self.kv.grant_lease(Duration::from_millis(ttl_ms), LeaseUse::Key).await?.lease;
         match self.put_all(began, items, Some(lease)).await {
             // The TTL is over already, and the keys have ended with it.
             Err(Error::Refused(KvRejection::NoLease(_))) => Ok(()),

@@ -12,12 +12,13 @@ use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_platform_raft::timer;
 
-use super::file::{Backup, KeyGroup, is_data};
+use super::file::{Backup, KeyGroup};
 use crate::kv::client::Kv;
 use crate::kv::client::error::{Error, WatchError};
 use crate::kv::client::watch::Watch;
 use crate::kv::command::{Event, KeyValue, LeaseId, Revision};
 use crate::kv::limits::{LEASE_TTL_MS, PAGE_LEN_MAX, PAGE_MAX, RESTORING};
+use crate::kv::reserved_keys::is_data;
 use crate::kv::validate::size;
 use crate::kv::wire::{Consistency, LeaseQuery};
 

@@ -120,7 +120,7 @@ impl PresenceRenewer {
             }
             lease
         } else {
-            let lease = self.kv.grant(self.ttl).await?.lease;
+            let lease = self.kv.grant_private(self.ttl).await?.lease;
             *self.lease.lock() = Some(lease);
             lease
         };

@@ -1,0 +1,291 @@
+//! State machine that brings a voter into its cluster, and keeps it there.
+//!
+//! The machine observes its member. While that has its place in a working cluster, it only maintains the cluster.
+//! Otherwise it surveys the other nodes, and takes [one step](super::decision). Each output has one input as its result.
+
+use std::time::{Duration, Instant};
+
+use macula_core::backoff::exponential_delay;
+use macula_core::machine::Machine;
+use macula_platform_raft::types::MemberId;
+
+use super::super::plan::VoterPlan;
+use super::decision::{ClusterSurvey, JoinStep};
+use crate::kv::command::Revision;
+
+/// Delays between two surveys with the same result: the first one, and the longest.
+const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+
+/// Interval at which a voter checks that it is still in its cluster.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of surveys with the same obstacle after which it is logged. Most end sooner.
+const LOGGED_AFTER: u32 = 5;
+
+/// Number of checks after which a voter that has returned deletes its key. A removal that began before has ended then.
+const RETURNED_AFTER: u32 = 5;
+
+/// Relation of a member to its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::consensus) enum VoterStage {
+    /// The member has not been a voter since the start of the node.
+    New,
+    /// The member has had its place. It does not ask for a vote again, since an operator may have taken it.
+    Placed,
+    /// The cluster has removed the member at its orderly stop, and it joins again.
+    Returning,
+    /// The cluster has removed the member for good.
+    Removed,
+}
+
+/// Plan of the node for itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::consensus) enum NodeIntent {
+    Running,
+    /// The voter does not keep a leadership.
+    Drained,
+    /// The node stops in order. The machine has no further output.
+    Departing,
+}
+
+/// Result that the machine waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum JoinPhase {
+    /// None, until the next observation.
+    Idle(Option<Instant>),
+    Observing,
+    Maintaining,
+    Surveying,
+    ReadingKey {
+        leader: MemberId,
+        is_removed: bool,
+    },
+    /// That of a step, with the event that its success is logged as.
+    Acting(&'static str),
+}
+
+/// State of this node's member.
+#[derive(Debug, Clone, Copy, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
+pub(in crate::consensus) struct MemberFacts {
+    pub(super) is_full_voter: bool,
+    /// True if the voters include any member of this node.
+    pub(super) is_listed: bool,
+    /// True if the member is in a cluster that has a leader, and accepts data.
+    pub(super) is_working: bool,
+    /// True if the member has neither data nor a vote to keep.
+    pub(super) is_empty: bool,
+    /// Revision of the key of this node's last orderly stop.
+    pub(super) departure: Option<Revision>,
+}
+
+#[derive(Debug)]
+pub(in crate::consensus) enum Input {
+    /// The member has started, maybe again.
+    Started,
+    Observed(MemberFacts),
+    Surveyed(Box<ClusterSurvey>),
+    /// True if the cluster has the key of this node's last orderly stop.
+    KeyRead(Result<bool, String>),
+    Done(Result<(), String>),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::consensus) enum Output {
+    Observe,
+    /// Do the periodic work of a voter, and delete its key if that has this revision.
+    Maintain {
+        hands_over: bool,
+        returned: Option<Revision>,
+    },
+    Survey,
+    ReadKey,
+    Found,
+    Join {
+        leader: MemberId,
+        replaces: bool,
+    },
+    /// Set the files of the member aside, and start a new one.
+    Yield,
+    /// Set the files of the member aside, and be a client.
+    Retire,
+}
+
+/// State machine of a voter's way into its cluster. It outlasts restarts of the member.
+#[derive(Debug)]
+pub(in crate::consensus) struct Joiner {
+    pub(in crate::consensus) plan: VoterPlan,
+    pub(in crate::consensus) stage: VoterStage,
+    /// Reason why the last step has not brought the member into its cluster.
+    pub(in crate::consensus) obstacle: Option<String>,
+    intent: NodeIntent,
+    phase: JoinPhase,
+    /// Number of surveys with the same result.
+    repeats: u32,
+    checks_with_key: u32,
+    output: Option<Output>,
+}
+
+impl Joiner {
+    pub(in crate::consensus) const fn new(plan: VoterPlan) -> Self {
+        let (stage, intent, phase) = (VoterStage::New, NodeIntent::Running, JoinPhase::Idle(None));
+        Self {
+            plan,
+            stage,
+            obstacle: None,
+            intent,
+            phase,
+            repeats: 0,
+            checks_with_key: 0,
+            output: None,
+        }
+    }
+
+    /// Sets the plan of the node. A departure is final.
+    pub(in crate::consensus) fn set_intent(&mut self, intent: NodeIntent) {
+        if self.intent != NodeIntent::Departing {
+            self.intent = intent;
+        }
+    }
+
+    /// Returns true if the member is on its way to become a voter.
+    pub(in crate::consensus) fn awaits_vote(&self, member: MemberFacts) -> bool {
+        !member.is_full_voter && (self.joins() || member.is_listed)
+    }
+
+    fn joins(&self) -> bool {
+        self.stage == VoterStage::Returning || (self.stage == VoterStage::New && self.plan.joins)
+    }
+
+    fn begin(&mut self, phase: JoinPhase, output: Output) {
+        (self.phase, self.output) = match self.intent {
+            NodeIntent::Departing => (JoinPhase::Idle(None), None),
+            NodeIntent::Running | NodeIntent::Drained => (phase, Some(output)),
+        };
+    }
+
+    fn on_observed(&mut self, member: MemberFacts) {
+        if !self.plan.is_configured && (member.is_empty || self.stage == VoterStage::Removed) {
+            return self.begin(JoinPhase::Idle(None), Output::Retire);
+        }
+        if self.stage == VoterStage::New && member.is_full_voter {
+            self.stage = VoterStage::Placed;
+        }
+        if !member.is_working || self.awaits_vote(member) {
+            self.checks_with_key = 0;
+            return self.begin(JoinPhase::Surveying, Output::Survey);
+        }
+        (self.stage, self.obstacle, self.repeats) = (VoterStage::Placed, None, 0);
+        self.checks_with_key =
+            member.departure.map_or(0, |_| self.checks_with_key.saturating_add(1));
+        let returned = member.departure.filter(|_| self.checks_with_key >= RETURNED_AFTER);
+        let hands_over = self.intent == NodeIntent::Drained;
+        self.begin(JoinPhase::Maintaining, Output::Maintain { hands_over, returned });
+    }
+
+    fn on_step(&mut self, now: Instant, step: JoinStep) {
+        if self.stage == VoterStage::Removed && !matches!(step, JoinStep::Unlisted { .. }) {
+            self.stage = VoterStage::Placed;
+        }
+        match step {
+            JoinStep::Stay => self.retry(now, None),
+            JoinStep::Wait(reason) => self.retry(now, Some(reason)),
+            JoinStep::Found => self.begin(JoinPhase::Acting("founded a cluster"), Output::Found),
+            JoinStep::Join { leader, replaces } => {
+                let event = match replaces {
+                    true => "replaced the earlier voter of this node, whose files were lost",
+                    false => "joined the cluster as a voter",
+                };
+                self.begin(JoinPhase::Acting(event), Output::Join { leader, replaces });
+            }
+            JoinStep::Yield => {
+                self.stage = VoterStage::New;
+                self.begin(JoinPhase::Maintaining, Output::Yield);
+            }
+            JoinStep::Unlisted { leader, is_removed } => {
+                self.begin(JoinPhase::ReadingKey { leader, is_removed }, Output::ReadKey);
+            }
+        }
+    }
+
+    /// Joins again if the cluster has removed the voter at its orderly stop.
+    fn on_key(&mut self, now: Instant, has_key: bool, leader: MemberId, is_removed: bool) {
+        if has_key && self.plan.is_configured {
+            self.stage = VoterStage::Returning;
+            self.begin(
+                JoinPhase::Acting("joined the cluster again"),
+                Output::Join { leader, replaces: false },
+            );
+        } else if is_removed {
+            if std::mem::replace(&mut self.stage, VoterStage::Removed) != VoterStage::Removed {
+                tracing::warn!(
+                    "this voter was removed from its cluster: stop the node, or restart it with `consensus.role = \"client\"`, or run `macula raft add-voter`"
+                );
+            }
+            self.retry(now, None);
+        } else {
+            self.retry(
+                now,
+                Some("the cluster does not list this node: run `macula raft add-voter`".to_owned()),
+            );
+        }
+    }
+
+    /// Ends a round, and waits the longer the more often it has had this result.
+    fn retry(&mut self, now: Instant, obstacle: Option<String>) {
+        self.repeats = if obstacle == self.obstacle { self.repeats.saturating_add(1) } else { 1 };
+        self.obstacle = obstacle;
+        // A voter that has had its place reports a lost leader by itself.
+        if let Some(reason) = &self.obstacle
+            && self.repeats == LOGGED_AFTER
+            && self.stage != VoterStage::Placed
+        {
+            tracing::warn!(why = reason, "this voter is in no cluster yet, retrying");
+        }
+        self.phase = JoinPhase::Idle(Some(now + exponential_delay(RETRY.0, RETRY.1, self.repeats)));
+    }
+}
+
+impl Machine for Joiner {
+    type Input = Input;
+    type Output = Output;
+
+    fn handle(&mut self, now: Instant, input: Input) {
+        match (self.phase, input) {
+            (_, Input::Started) => self.begin(JoinPhase::Observing, Output::Observe),
+            (JoinPhase::Observing, Input::Observed(member)) => self.on_observed(member),
+            (JoinPhase::Maintaining, Input::Done(_)) => {
+                self.phase = JoinPhase::Idle(Some(now + CHECK_INTERVAL));
+            }
+            (JoinPhase::Surveying, Input::Surveyed(survey)) => {
+                self.on_step(now, survey.next_step(VoterPlan { joins: self.joins(), ..self.plan }));
+            }
+            (JoinPhase::ReadingKey { leader, is_removed }, Input::KeyRead(Ok(has_key))) => {
+                self.on_key(now, has_key, leader, is_removed);
+            }
+            (JoinPhase::Acting(event), Input::Done(Ok(()))) => {
+                tracing::info!("{event}");
+                self.retry(now, None);
+            }
+            (JoinPhase::ReadingKey { .. }, Input::KeyRead(Err(reason)))
+            | (JoinPhase::Acting(_), Input::Done(Err(reason))) => self.retry(now, Some(reason)),
+            // The machine does not wait for this result.
+            _ => {}
+        }
+    }
+
+    fn handle_timeout(&mut self, now: Instant) {
+        if self.poll_timeout().is_some_and(|(at, _)| at <= now) {
+            self.begin(JoinPhase::Observing, Output::Observe);
+        }
+    }
+
+    fn poll_output(&mut self) -> Option<Output> {
+        self.output.take()
+    }
+
+    fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
+        let JoinPhase::Idle(until) = self.phase else { return None };
+        Some((until?, "next check of the member"))
+    }
+}

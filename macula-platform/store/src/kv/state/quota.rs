@@ -1,0 +1,89 @@
+//! Quota of the store, and the reserve for the keys by which nodes coordinate. Only the leader applies them.
+//!
+//! No node can fill the reserve alone. Keys without a lease may use half of it, those on the leases of one node an eighth,
+//! and concurrent writes another eighth.
+
+use macula_core::fair_shares::SHARES;
+
+use super::State;
+use super::applying::len_of;
+use crate::kv::command::{KvRejection, Txn, TxnOp};
+use crate::kv::limits::{ALL_LEN_MAX, DEPARTED, ENTITIES, ENTITY_DELETION};
+use crate::kv::reserved_keys::row_of;
+use crate::kv::validate::size;
+use crate::kv::wire::RawNodeId;
+
+/// Space beyond the quota, in bytes.
+const RESERVE_LEN: u64 = 4 << 20;
+
+/// Share of the reserve, in bytes.
+const SHARE_LEN: u64 = RESERVE_LEN / SHARES as u64;
+
+/// Node that writes, and the writes that are not applied yet.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::kv) struct WriteLoad {
+    pub(in crate::kv) node: RawNodeId,
+    /// Size of the writes of that node, in bytes.
+    pub(in crate::kv) own_len: u64,
+    /// Size of the writes of all nodes, in bytes.
+    pub(in crate::kv) all_len: u64,
+}
+
+impl WriteLoad {
+    /// Returns the load of a node while no write is under way.
+    pub(in crate::kv) const fn idle(node: RawNodeId) -> Self {
+        Self { node, own_len: 0, all_len: 0 }
+    }
+}
+
+fn has_reserve(key: &[u8]) -> bool {
+    row_of(key).is_some_and(|row| row.has_reserve)
+}
+
+impl State {
+    /// Checks that a transaction would not add to a store that is beyond `quota` bytes then. Entities leave an eighth to
+    /// other keys. Their deletions may use half of that.
+    pub(in crate::kv) fn check_quota(
+        &self,
+        txn: &Txn,
+        quota: u64,
+        load: WriteLoad,
+    ) -> Result<(), KvRejection> {
+        let held = txn.conditions.iter().all(|condition| self.holds(condition));
+        let ops = if held { &txn.then } else { &txn.otherwise };
+        let quota = quota.min(ALL_LEN_MAX - RESERVE_LEN);
+        let check = |max: u64, what| {
+            self.check_growth(ops, max.saturating_sub(load.all_len.saturating_sub(SHARE_LEN)), what)
+        };
+        let all = "bytes of keys and values (consensus.quota_kib; delete keys)";
+        match ops.iter().find(|op| !has_reserve(op.key())) {
+            None => {
+                check(quota, all).or_else(|_full| check(quota + self.reserve_for(ops, load), all))
+            }
+            Some(op) if op.key().starts_with(ENTITIES.as_bytes()) => {
+                let what = "bytes of keys and values (entities may fill seven eighths of consensus.quota_kib)";
+                let deletes = txn.conditions.last().is_some_and(|last| last.key == ENTITY_DELETION);
+                check(quota - if deletes { quota / 16 } else { quota / 8 }, what)
+            }
+            Some(_) => check(quota, all),
+        }
+    }
+
+    /// Returns how much of the reserve may be in use after some operations, in bytes.
+    fn reserve_for(&self, ops: &[TxnOp], load: WriteLoad) -> u64 {
+        let mut leased_len = 0;
+        for op in ops {
+            match op {
+                TxnOp::Put { key, lease: None, .. } if !key.starts_with(DEPARTED.as_bytes()) => {
+                    return RESERVE_LEN / 2;
+                }
+                TxnOp::Put { key, value, .. } => leased_len += size(key.len() + value.len()),
+                TxnOp::Get(_) | TxnOp::Delete(_) => {}
+            }
+        }
+        let leases = self.leases.values().filter(|lease| lease.owner == Some(load.node));
+        let keys = leases.flat_map(|lease| &lease.keys).filter(|key| has_reserve(key));
+        let held_len: u64 = keys.map(|key| len_of(key, self.items.get(key))).sum();
+        if held_len + load.own_len + leased_len <= SHARE_LEN { RESERVE_LEN } else { 0 }
+    }
+}

@@ -213,7 +213,7 @@ impl HostEffects {
         match output {
             placement::Output::Grant(ttl) => self.spawn_for_placement(async move {
                 let granted = kv
-                    .grant(ttl)
+                    .grant_private(ttl)
                     .await
                     .inspect_err(|error| tracing::debug!(%error, "no lease for entities"));
                 placement::Input::Granted(granted.ok().map(|grant| (grant.lease, grant.until)))

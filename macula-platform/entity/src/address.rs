@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use macula_core::path::{self, ChildId};
+use macula_platform_store::kv::{entity_access_name, entity_access_pattern};
 use serde::{Deserialize, Serialize};
 
 use super::error::Error;
@@ -68,14 +69,13 @@ impl EntityAddress {
     /// Returns the name of the entity in access rules: `match.acme.7` for `match/acme/7`.
     #[doc(hidden)]
     pub fn access_name(&self) -> String {
-        dotted(self.kind(), &self.id)
+        entity_access_name(self.kind(), &self.id)
     }
 
     /// Returns the pattern in access rules of all entities whose ids have a prefix. It has whole segments, so it may match more.
     #[doc(hidden)]
     pub fn access_pattern(kind: &str, prefix: &str) -> String {
-        prefix.rsplit_once('/').map_or_else(|| kind.to_owned(), |(above, _)| dotted(kind, above))
-            + ".**"
+        entity_access_pattern(kind, prefix)
     }
 
     pub(super) const fn shard(&self) -> &ShardId {
@@ -123,12 +123,6 @@ fn fnv1a(bytes: impl Iterator<Item = u8>) -> u64 {
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
     })
-}
-
-/// Returns an id with dots in place of its slashes. Other characters with a meaning in access rules become `:`.
-fn dotted(kind: &str, id: &str) -> String {
-    let is_special = |c: char| c.is_whitespace() || ".*".contains(c);
-    format!("{kind}.{}", id.replace(is_special, ":").replace('/', "."))
 }
 
 /// Validates a kind.

@@ -56,3 +56,5 @@ pub use store::selection::EntityStores;
 pub use store::{EntityStore, RowPage, StoreCommit, StoreFuture};
 pub use table::ShardMove;
 pub use wire::EntityMessage;
+#[doc(hidden)]
+pub use wire::REPLY_LIMITS;

@@ -15,7 +15,7 @@ use super::error::Error;
 use super::proto::Input;
 use super::proto::host::{self, CallResponder};
 use super::runtime::EntityRuntime;
-use super::wire::{Request, Response};
+use super::wire::{NOTICE_LEN_MAX, REPLY_LIMITS, REQUEST_LIMITS, Request, Response};
 
 impl EntityRuntime {
     /// Returns the handler of the requests of other nodes.
@@ -43,7 +43,8 @@ impl EntityRuntime {
             may_have_run,
         };
         match self.0.parts.port.call(node, request, timeout).await {
-            Ok(response) => wire::decode(&response).unwrap_or_else(|error| retry(&error, true)),
+            Ok(response) => wire::from_body(&response, &REPLY_LIMITS)
+                .unwrap_or_else(|error| retry(&error, true)),
             Err(RequestClientError::Forbidden(reason)) => {
                 Response::Refused(Error::Forbidden(reason))
             }
@@ -82,20 +83,25 @@ impl EntityRuntime {
     }
 }
 
-fn check_request(caller: &Caller, request: &Request) -> Result<(), RequestRefusal> {
-    let address = match request {
+/// Decodes a request within its limits, and checks that the caller may call each entity that it names.
+fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
+    let failed = |error: &dyn std::fmt::Display| RequestRefusal::Failed(error.to_string());
+    let request = wire::from_body(encoded, &REQUEST_LIMITS).map_err(|error| failed(&error))?;
+    let addresses = match &request {
         Request::Call(call) => {
-            call.check().map_err(|error| RequestRefusal::Failed(error.to_string()))?;
-            &call.to
+            call.check().map_err(|error| failed(&error))?;
+            std::slice::from_ref(&call.to)
         }
-        Request::Waiters(address) | Request::Withdraw { to: address, .. } => address,
-        // A notification makes an entity read its inbox, and nothing else.
-        Request::Notify(_) => return Ok(()),
+        _ if encoded.len() > NOTICE_LEN_MAX => return Err(failed(&"the request is too long")),
+        Request::Waiters(address) | Request::Withdraw { to: address, .. } => {
+            std::slice::from_ref(address)
+        }
+        Request::Notify(addresses) => addresses,
     };
-    if caller.has_part_rules() {
+    for address in addresses.iter().filter(|_| caller.has_part_rules()) {
         caller.check_part(&address.access_name()).map_err(RequestRefusal::Forbidden)?;
     }
-    Ok(())
+    Ok(request)
 }
 
 impl RequestHandler for EntityRuntime {
@@ -111,11 +117,96 @@ impl RequestHandler for EntityRuntime {
     ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
         let runtime = self.clone();
         Box::pin(async move {
-            let request = wire::decode(&request)
-                .map_err(|error| RequestRefusal::Failed(error.to_string()))?;
-            check_request(&caller, &request)?;
+            let request = admit(&caller, &request)?;
             wire::encode(&runtime.execute(request).await)
                 .map_err(|error| RequestRefusal::Failed(error.to_string()))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+    use std::sync::Arc;
+
+    use macula_core::network::{Caller, CallerRights, RequestRefusal, ReservedOperation};
+    use macula_core::sim::variant_names;
+    use macula_core::wire::encode;
+    use macula_platform_storage::harness::node;
+
+    use super::{Request, admit};
+    use crate::address::EntityAddress;
+    use crate::wire::{CallAttempt, EntityCallId, EntityMessage};
+
+    /// Rights to the entities of one tenant.
+    #[derive(Debug)]
+    struct AcmeOnly;
+
+    impl CallerRights for AcmeOnly {
+        fn has_part_rules(&self) -> bool {
+            true
+        }
+
+        fn check_part(&self, part: &str) -> Result<(), String> {
+            part.starts_with("cart.acme.").then_some(()).ok_or_else(|| part.to_owned())
+        }
+
+        fn denial_of(&self, _operation: ReservedOperation<'_>) -> Option<String> {
+            None
+        }
+
+        fn report(&self, _operation: &str, _reason: &str) {}
+    }
+
+    /// Returns a request of each kind to an entity. The message of the call has nested arrays.
+    fn requests(id: &str, depth: usize) -> [Request; 4] {
+        let [own, to] = ["acme/1", id].map(|id| EntityAddress::new("cart", id).unwrap());
+        let id = EntityCallId { client: 1, serial: 1 };
+        let message = EntityMessage {
+            name: "Add".to_owned(),
+            body: [vec![0x91; depth], vec![0]].concat().into(),
+        };
+        let (once, chain) = (None, Vec::new());
+        [
+            Request::Call(CallAttempt {
+                to: to.clone(),
+                message,
+                id,
+                done_below: 0,
+                once,
+                is_retry: false,
+                chain,
+                timeout_ms: 1,
+            }),
+            Request::Notify(vec![own, to.clone()]),
+            Request::Waiters(to.clone()),
+            Request::Withdraw { to, id, cycle: Vec::new() },
+        ]
+    }
+
+    fn refusal(request: &Request) -> Option<RequestRefusal> {
+        admit(&Caller::new(node(1), Arc::new(AcmeOnly)), &encode(request).unwrap()).err()
+    }
+
+    #[test]
+    fn each_request_needs_the_right_to_all_its_entities() {
+        let kinds: HashSet<_> = requests("acme/2", 1).iter().map(std::mem::discriminant).collect();
+        assert_eq!(kinds.len(), variant_names::<Request>().len(), "a request is not tried");
+        for (own, foreign) in requests("acme/2", 1).iter().zip(&requests("globex/1", 1)) {
+            assert_eq!(refusal(own), None);
+            assert_eq!(
+                refusal(foreign),
+                Some(RequestRefusal::Forbidden("cart.globex.1".to_owned()))
+            );
+        }
+    }
+
+    #[test]
+    fn requests_have_limits_of_nesting_and_length() {
+        assert_eq!(refusal(&requests("acme/1", 32)[0]), None);
+        let many = Request::Notify(vec![EntityAddress::new("cart", "acme/1").unwrap(); 6_000]);
+        for request in [&requests("acme/1", 33)[0], &many] {
+            assert!(matches!(refusal(request), Some(RequestRefusal::Failed(_))));
+        }
     }
 }

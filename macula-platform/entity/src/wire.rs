@@ -1,11 +1,21 @@
 //! Messages between callers and the owners of entities.
 
 use bytes::Bytes;
+use macula_core::wire::{Limits, validate};
 use serde::{Deserialize, Serialize};
 
 use super::address::{EntityAddress, check_name};
 use super::error::Error;
 use super::limits::REQUEST_LEN_MAX;
+
+/// Limits of a request of another node. Beside its message, a call has its key and the chain of its callers.
+pub(super) const REQUEST_LIMITS: Limits = Limits::for_body(REQUEST_LEN_MAX + (64 << 10));
+
+/// Maximum length of a request that is no call, in bytes. The host queues it without the caller's memory budget.
+pub(super) const NOTICE_LEN_MAX: usize = 64 << 10;
+
+/// Limits of a response, and of the reply in it.
+pub const REPLY_LIMITS: Limits = Limits::for_body(64 << 20);
 
 /// Encoded request to an entity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +39,8 @@ impl EntityMessage {
                 "the request {name} has {len} bytes, and at most {REQUEST_LEN_MAX} are allowed"
             )));
         }
-        Ok(())
+        validate(&self.body, &REQUEST_LIMITS)
+            .map_err(|error| Error::Invalid(format!("the request {name} is refused: {error}")))
     }
 }
 

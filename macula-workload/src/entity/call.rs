@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use macula_core::wire;
-use macula_platform::entity::{EntityAddress, EntityRequest, EntityRuntime, Error};
+use macula_platform::entity::{EntityAddress, EntityRequest, EntityRuntime, Error, REPLY_LIMITS};
 use serde::de::DeserializeOwned;
 
 use super::request::{self, Entity, Request};
@@ -91,7 +91,7 @@ impl<T: DeserializeOwned + 'static> IntoFuture for EntityCall<T> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let reply = send(&self.runtime, self.request?).await?;
-            wire::decode(&reply).map_err(|error| {
+            wire::from_body(&reply, &REPLY_LIMITS).map_err(|error| {
                 Error::Unknown(format!(
                     "the entity has replied, but not with a {}: {error}",
                     std::any::type_name::<T>()

@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use macula_core::wire::{self, SerializeError};
 use macula_platform::entity::{
     EntityAddress, EntityBehavior, EntityInstance, EntityJob, EntityRuntime, Error, JobOutcome,
+    REPLY_LIMITS,
 };
 
 use super::context::{EntityContext, ProvidedValues};
@@ -30,7 +31,10 @@ pub(super) fn handle<'a, E: Entity, R: Request<E>>(
         })?;
         let reason = match request.handle(state, cx).await {
             Ok(reply) => match wire::encode_readable(&reply) {
-                Ok(reply) => return Ok(reply),
+                Ok(reply) => match wire::validate(&reply, &REPLY_LIMITS) {
+                    Ok(()) => return Ok(reply),
+                    Err(error) => format!("no caller accepts the reply: {error}"),
+                },
                 Err(error) => format!("the reply cannot be encoded: {error}"),
             },
             Err(crate::Error::Entity(cycle @ Error::Cycle(_))) => return Err(cycle),

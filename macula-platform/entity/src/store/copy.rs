@@ -68,7 +68,7 @@ pub(crate) async fn copy(
             "the store {to:?} has entities, such as {key:?}: force the copy (--force) to delete them"
         )));
     }
-    let lease = kv.grant(LEASE_TTL).await?.lease;
+    let lease = kv.grant_private(LEASE_TTL).await?.lease;
     let work = async {
         let began = pause(kv, lease, chosen).await?;
         fence_owners(&*source, &wait_for_owners(kv).await?, &table.kinds.into_keys().collect())

@@ -36,6 +36,7 @@ mod keys;
 mod layers;
 mod metered;
 mod reference;
+mod secret_files;
 mod sections;
 mod sources;
 mod suggest;
@@ -60,8 +61,9 @@ pub use layers::FILE_LEN_MAX;
 pub use macula_core::features::{Feature, Rollout};
 pub(crate) use sections::CONSENSUS;
 pub use sections::{
-    AdminEndpointSection, AdminSection, Config, ConsensusSection, CrdtSection, DataPath,
-    DhtSection, EntitiesSection, Listen, MeshSection, NodeSection, RuntimeSection,
+    AdminEndpointSection, AdminSection, AnonymousReads, AnonymousSection, Config, ConsensusSection,
+    CrdtSection, DataPath, DhtSection, EntitiesSection, Listen, MeshSection, NodeSection,
+    RuntimeSection,
 };
 
 // Names of release 546fc10.

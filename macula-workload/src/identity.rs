@@ -367,7 +367,13 @@ impl Tls {
 
     fn token(&self) -> Result<Option<JoinToken>, Error> {
         let Some(path) = &self.join_token_file else { return Ok(None) };
-        let text = read_secret(path)?;
+        // The setting may have the token itself in place of a path.
+        let text = read_secret(path).map_err(|error| match error {
+            FileError::Io { what, source, .. } => {
+                FileError::Io { path: "tls.join_token_file".into(), what, source }
+            }
+            other => other,
+        })?;
         let token = JoinToken::new(text.trim());
         let token = token.map_err(|source| Error::JoinToken { path: path.clone(), source })?;
         Ok(Some(token.revealed(self.reveal_join_token)))

@@ -11,7 +11,7 @@ use deadpool_postgres::{Manager, Object, Pool};
 use macula_infra::transport::tls::postgres_connector;
 use macula_platform::entity::{EntityStore, EntityStoreError, RowPage, StoreCommit, StoreFuture};
 use tokio_postgres::Row;
-use tokio_postgres::config::SslMode;
+use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 
@@ -25,6 +25,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Length of the values in a page, after which no further row is read.
 const PAGE_LEN_MAX: i64 = 1 << 20;
+
+/// Beginnings of those errors of the driver's parser that name an option, and quote no other part of the URL.
+const OPTION_ERRORS: [&str; 2] = ["invalid value for option `", "unknown option `ssl"];
 
 /// The lock keeps nodes that start together from creating the same tables.
 const SCHEMA: &str = "
@@ -96,20 +99,42 @@ fn column<'a, T: tokio_postgres::types::FromSql<'a>>(
     row.try_get(index).map_err(store_error)
 }
 
+/// Parses a URL or a connection string. The error has no part of the password.
+fn parse_url(url: &str) -> Result<tokio_postgres::Config, String> {
+    let invalid = |reason: &str| {
+        format!(
+            "invalid connection string: {reason}: write postgresql://USER:PASSWORD@HOST/DATABASE, and percent-encode the password"
+        )
+    };
+    let config = url.parse::<tokio_postgres::Config>().map_err(|error| {
+        let cause = std::error::Error::source(&error).map(ToString::to_string);
+        let cause = cause.filter(|text| OPTION_ERRORS.iter().any(|start| text.starts_with(start)));
+        invalid(cause.as_deref().unwrap_or("unknown option or wrong syntax"))
+    })?;
+    // The driver ends the password at its first `@`, and would send the rest to a name server.
+    let has_password = |host: &Host| matches!(host, Host::Tcp(name) if name.contains('@'));
+    if config.get_hosts().iter().any(has_password) {
+        return Err(invalid("more than one `@`"));
+    }
+    Ok(config)
+}
+
 impl PostgresStore {
     /// Reads the URL, and connects later. The error never has the URL, which may have a password.
     pub(crate) fn open(url_file: &Path, ca_file: Option<&Path>) -> Result<Self, String> {
         let in_file = |path: &Path, error: &dyn std::error::Error| {
             format!("{}: {}", path.display(), describe(error))
         };
-        let url = std::fs::read_to_string(url_file).map_err(|error| in_file(url_file, &error))?;
+        // A program may have set the URL itself as the path.
+        let url = std::fs::read_to_string(url_file)
+            .map_err(|error| format!("cannot read the file: {error}"))?;
         // The driver knows only `require`, which verifies the certificate and the name here.
         let url = url
             .replace("sslmode=verify-full", "sslmode=require")
             .replace("sslmode=verify-ca", "sslmode=require");
         let url = url.trim_start_matches('\u{feff}').trim();
-        let mut config: tokio_postgres::Config =
-            url.parse().map_err(|error| in_file(url_file, &error))?;
+        let mut config =
+            parse_url(url).map_err(|reason| format!("{}: {reason}", url_file.display()))?;
         if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
             return Err(format!(
                 "{} names no host: write postgresql://USER:PASSWORD@HOST/DATABASE",

@@ -33,12 +33,17 @@ pub(crate) struct AdminCall<'a> {
 
 impl AdminCall<'_> {
     /// Checks that the client may use some data. A denial is audited.
-    pub(super) fn check_data(&self, resources: &[DataResource<'_>]) -> Result<(), RequestFailure> {
+    pub(super) fn check_data(
+        &self,
+        resources: &[DataResource<'_>],
+        is_change: bool,
+    ) -> Result<(), RequestFailure> {
         if self.entry.scope != AdminScope::Data {
             return Ok(());
         }
         let mesh = &self.node.mesh;
-        let changes = self.entry.route.as_ref().is_none_or(|(method, _)| !method.is_safe());
+        let changes =
+            is_change || self.entry.route.as_ref().is_none_or(|(method, _)| !method.is_safe());
         let checked = self.grant.check_data(mesh.access(), changes, resources);
         checked.inspect_err(|denial| deny(mesh, self.entry.command, &self.client, &denial.message))
     }
@@ -106,12 +111,20 @@ impl dyn SingleRequest {
         mut self: Box<Self>,
         call: &mut AdminCall<'_>,
     ) -> Result<AdminResponse, RequestFailure> {
-        call.check_data(&self.used_data())?;
-        Box::pin(naming::resolve_all(call.node, call.entry.command, self.named_nodes())).await?;
-        let action = self.audited_fields(call.entry.scope).map(|fields| begin_action(call, fields));
-        let response = self.run(call).await;
-        if let Some(fields) = action {
-            end_action(call, fields, response.as_ref().err());
+        call.check_data(&self.used_data(), false)?;
+        let mut action =
+            self.audited_fields(call.entry.scope).map(|fields| AuditedAction::new(call, fields));
+        let resolved =
+            Box::pin(naming::resolve_all(call.node, call.entry.command, self.named_nodes())).await;
+        if let Some(action) = &mut action {
+            action.begin(self.audited_fields(call.entry.scope).unwrap_or_default());
+        }
+        let response = match resolved {
+            Ok(()) => self.run(call).await,
+            Err(failure) => Err(failure),
+        };
+        if let Some(action) = &mut action {
+            action.refusal = response.as_ref().err().map(|failure| failure.message.clone());
         }
         response
     }
@@ -119,6 +132,9 @@ impl dyn SingleRequest {
 
 /// Request that opens a stream.
 pub(super) trait StreamingRequest: Send {
+    /// Returns true if the stream changes something.
+    fn is_change(&self) -> bool;
+
     /// Returns the first response with the stream.
     fn follow<'a>(
         self: Box<Self>,
@@ -129,6 +145,10 @@ pub(super) trait StreamingRequest: Send {
 }
 
 impl<O: StreamHandler> StreamingRequest for O {
+    fn is_change(&self) -> bool {
+        self.takes_from_others()
+    }
+
     fn follow<'a>(
         self: Box<Self>,
         call: &'a mut AdminCall<'_>,
@@ -136,7 +156,7 @@ impl<O: StreamHandler> StreamingRequest for O {
         permit: StreamPermit,
     ) -> BoxFuture<'a, Result<(Value, EventStream), RequestFailure>> {
         Box::pin(async move {
-            call.check_data(&self.resources())?;
+            call.check_data(&self.resources(), self.is_change())?;
             let (first, source) = self.open(call.node, &resumption).await?;
             Ok(resumption.begin(first, O::GAP, source, permit))
         })
@@ -152,39 +172,61 @@ pub(super) fn fields_of(request: &impl serde::Serialize) -> Map<String, Value> {
     }
 }
 
-/// Records an action in the log and the events. Returns its fields with the command.
-fn begin_action(call: &AdminCall<'_>, mut fields: Map<String, Value>) -> Map<String, Value> {
-    fields.insert("command".to_owned(), call.entry.command.into());
-    let action = Value::Object(fields.clone());
-    tracing::info!(%action, "operator requested an action");
-    call.node.events.push("action", action);
-    fields
+/// Action of an operator. The audit gets it when this is dropped, which also happens if the client disconnects.
+struct AuditedAction<'a> {
+    node: &'a NodeContext,
+    command: &'static str,
+    client: String,
+    fields: Map<String, Value>,
+    refusal: Option<String>,
 }
 
-/// Records an action in the audit, and its failure in the events.
-fn end_action(
-    call: &AdminCall<'_>,
-    mut fields: Map<String, Value>,
-    failure: Option<&RequestFailure>,
-) {
-    let parameters = fields.iter().filter(|(name, value)| *name != "command" && !value.is_null());
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let name = parameters
-        .map(|(name, value)| format!("{name}={}", text(value)))
-        .collect::<Vec<_>>()
-        .join(" ");
-    let refusal = failure.map(|failure| failure.message.clone());
-    if let Some(reason) = &refusal {
-        fields.insert("error".to_owned(), reason.as_str().into());
-        call.node.events.push("action", Value::Object(fields));
+impl<'a> AuditedAction<'a> {
+    fn new(call: &AdminCall<'a>, fields: Map<String, Value>) -> Self {
+        let refusal = Some("unknown outcome: the client has disconnected".to_owned());
+        Self {
+            node: call.node,
+            command: call.entry.command,
+            client: call.client.clone(),
+            fields,
+            refusal,
+        }
     }
-    let origin = RequestOrigin::Operator(call.client.clone());
-    call.node.mesh.access().audit().record(RequestedChange {
-        origin,
-        action: call.entry.command,
-        name,
-        refusal,
-    });
+
+    /// Records the action in the log and the events, with ids in place of the names of nodes.
+    fn begin(&mut self, fields: Map<String, Value>) {
+        self.fields = fields;
+        let action = self.event();
+        tracing::info!(%action, "operator requested an action");
+        self.node.events.push("action", action);
+    }
+
+    fn event(&self) -> Value {
+        let command = ("command".to_owned(), self.command.into());
+        self.fields.clone().into_iter().chain([command]).collect()
+    }
+}
+
+impl Drop for AuditedAction<'_> {
+    fn drop(&mut self) {
+        let parameters = self.fields.iter().filter(|(_, value)| !value.is_null());
+        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let name = parameters
+            .map(|(name, value)| format!("{name}={}", text(value)))
+            .collect::<Vec<_>>()
+            .join(" ");
+        if let Some(reason) = &self.refusal {
+            self.fields.insert("error".to_owned(), reason.as_str().into());
+            self.node.events.push("action", self.event());
+        }
+        let (origin, refusal) = (RequestOrigin::Operator(self.client.clone()), self.refusal.take());
+        self.node.mesh.access().audit().record(RequestedChange {
+            origin,
+            action: self.command,
+            name,
+            refusal,
+        });
+    }
 }
 
 /// Records in the audit that a client of an admin interface was refused.

@@ -44,6 +44,7 @@ use tokio::time::timeout;
 use super::context::{AdminEndpointAddress, NodeContext};
 use super::limits::AdminLimits;
 use crate::admin::AdminToken;
+use crate::config::AnonymousReads;
 use crate::health::{FindingKind, NodeFinding, ReportedFindings};
 use crate::telemetry;
 use clients::{ClientActivity, ClientTable};
@@ -86,6 +87,8 @@ pub(crate) struct AdminEndpointSettings {
     pub(crate) tls: Option<(PathBuf, PathBuf)>,
     /// True if metrics need no token.
     pub(crate) public_metrics: bool,
+    /// What requests without a token may read on a loopback address.
+    pub(crate) anonymous: AnonymousReads,
 }
 
 /// Message that the server has ended, with the reason.
@@ -177,6 +180,7 @@ async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
         address,
         token::load_all(settings.token_file.as_deref(), &settings.tokens),
         public,
+        settings.anonymous,
     );
     let router = routes::router(context, guard, limits.clone());
     certificate.iter().try_for_each(EndpointCertificate::load)?;

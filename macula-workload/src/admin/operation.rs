@@ -80,6 +80,11 @@ pub(super) trait StreamHandler:
         resumption: &Resumption,
     ) -> impl Future<Output = Result<(StreamItem<Self::Begin>, Self::Source), RequestFailure>> + Send;
 
+    /// Returns true if the stream takes something from others, although its method is `GET`.
+    fn takes_from_others(&self) -> bool {
+        false
+    }
+
     /// As [`Handler::resources`].
     fn resources(&self) -> Vec<DataResource<'_>> {
         Vec::new()

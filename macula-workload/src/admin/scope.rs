@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::error_code::ErrorCode;
-use macula_infra::access::{Action, Authorizer};
+use macula_core::network::{Caller, PartPath};
+use macula_infra::access::{Action, Authorizer, ServiceRights};
 use macula_platform::entity::EntityAddress;
+use macula_platform::kv::check_read;
 use macula_platform::kv::command::LeaseId;
-use macula_platform::kv::{access_name, access_pattern};
 
 use super::failure::{RequestFailure, shortened};
 
@@ -125,34 +126,40 @@ impl Grant {
                 ))
             })
         };
-        let check_part = |service: &str, part: Option<String>| {
-            check(Action::Call, service)?;
-            let part = part.filter(|_| access.has_part_rules(service));
-            part.map_or(Ok(()), |part| check(Action::Call, &format!("{service}.{part}")))
+        let caller_of = |service: &str| {
+            let rights = ServiceRights::of_token(access.clone(), &service.replace('.', "/"), roles);
+            check(Action::Call, service).map(|()| Caller::new(access.node(), Arc::new(rights)))
         };
-        resources.iter().try_for_each(|resource| match *resource {
-            // The node itself may do more with these than any role.
-            resource if changes && resource.is_internal() => Err(forbidden(format!(
+        let check_keys =
+            |keys| check_read(&caller_of("macula.kv")?, keys, &|| false).map_err(forbidden);
+        let check_entities = |part: String| {
+            let caller = caller_of("macula.entity")?;
+            if caller.has_part_rules() {
+                caller.check_part(&part).map_err(forbidden)
+            } else {
+                Ok(())
+            }
+        };
+        // The node itself may do more with these than any role.
+        if changes && resources.iter().any(|resource| resource.is_internal()) {
+            return Err(forbidden(format!(
                 "only the token in admin.token_file may change data below {INTERNAL:?}"
-            ))),
+            )));
+        }
+        resources.iter().try_for_each(|resource| match *resource {
             DataResource::Name(action, name) => check(action, name),
-            DataResource::Store => check_part("macula.kv", None),
-            DataResource::Lease(lease) if leases.contains(lease) => check_part("macula.kv", None),
+            DataResource::Store => check(Action::Call, "macula.kv"),
+            DataResource::Lease(lease) if leases.contains(lease) => check(Action::Call, "macula.kv"),
             DataResource::Lease(lease) => Err(forbidden(format!(
                 "lease {lease} has ended, or was not granted to this token since the node's start: request a new one"
             ))),
-            DataResource::Key(key) => check_part("macula.kv", Some(access_name(key.as_bytes()))),
-            DataResource::Prefix(prefix) => {
-                check_part("macula.kv", Some(access_pattern(prefix.as_bytes())))
-            }
-            DataResource::Entity { kind, id } => {
-                check_part("macula.entity", Some(EntityAddress::new(kind, id)?.access_name()))
-            }
-            DataResource::Entities { kind, prefix } => {
-                check_part("macula.entity", Some(EntityAddress::access_pattern(kind, prefix)))
-            }
-            DataResource::Bucket(bucket) => {
-                check_part("macula.crdt", bucket.map(|name| name.replace('/', ".")))
+            DataResource::Key(key) => check_keys(PartPath::One(key.as_bytes())),
+            DataResource::Prefix(prefix) => check_keys(PartPath::Prefix(prefix.as_bytes())),
+            DataResource::Entity { kind, id } => check_entities(EntityAddress::new(kind, id)?.access_name()),
+            DataResource::Entities { kind, prefix } => check_entities(EntityAddress::access_pattern(kind, prefix)),
+            DataResource::Bucket(None) => check(Action::Call, "macula.crdt"),
+            DataResource::Bucket(Some(name)) => {
+                caller_of("macula.crdt")?.check_path(PartPath::One(name.as_bytes())).map_err(forbidden)
             }
         })
     }

@@ -14,6 +14,14 @@ impl OperationEntry {
     pub(super) fn find(command: &str) -> Option<&'static Self> {
         OPERATIONS.iter().find(|entry| entry.command == command)
     }
+
+    /// Returns true if the operation reads only the node's own state, and neither data of programs nor settings.
+    pub(super) fn is_own_state(&self) -> bool {
+        matches!(
+            self.command,
+            "status" | "tree" | "actor_policy" | "peers" | "connections" | "dht_table"
+        )
+    }
 }
 
 macro_rules! operations {

@@ -7,7 +7,7 @@ mod tree;
 
 use std::sync::Arc;
 
-use futures_util::StreamExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use macula_core::wire;
 use schemars::SchemaGenerator;
 use serde::Deserialize as _;
@@ -100,6 +100,33 @@ async fn operation_refuses_invalid_field_with_its_legal_values() {
     ] {
         assert_fails(ask(&node, command, fields).await, ErrorCode::Invalid, reason);
     }
+}
+
+#[tokio::test]
+async fn action_is_audited_although_its_client_disconnects_or_names_no_node() {
+    let node = Node::start().await.unwrap();
+    assert!(ask(&node, "kv_delete_prefix", json!({ "prefix": "a/" })).now_or_never().is_none());
+    ask(&node, "raft_remove", json!({ "node": "nobody" })).await.unwrap_err();
+    let changes = node.admin_context().mesh.access().audit().changes();
+    assert_contains(format!("{changes:?}"), "unknown outcome: the client has disconnected");
+    assert_contains(format!("{changes:?}"), "node=nobody");
+}
+
+#[tokio::test]
+async fn token_reads_only_the_rows_of_entities_that_its_roles_may_call() {
+    let node = node_with(r#"access.rules = [{ effect = "deny", roles = ["acme"], names = ["macula.entity.cart.globex.**"] }]"#).await;
+    let grant = Grant::Limited {
+        scopes: vec![AdminScope::Data],
+        roles: vec!["acme".to_owned()],
+        leases: Arc::default(),
+    };
+    let may_read =
+        |resource| grant.check_data(node.admin_context().mesh.access(), false, &[resource]).is_ok();
+    assert!(may_read(DataResource::Key("macula/entities/state/cart/acme/1")));
+    assert!(
+        !may_read(DataResource::Key("macula/entities/state/cart/globex/1"))
+            && !may_read(DataResource::Prefix(""))
+    );
 }
 
 #[test]

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::entry::{ConfigEntry, node_id, set};
 use super::error::{Error, Problem};
-use super::sections::AdminEndpointSection;
+use super::sections::{AdminEndpointSection, AnonymousReads, AnonymousSection};
 use super::table::{Table, WIDTH, doc};
 use crate::admin::{AdminScope, AdminToken};
 
@@ -14,6 +14,9 @@ use crate::admin::{AdminScope, AdminToken};
 const TOKENS_MAX: usize = 256;
 
 const EFFECTS: &[(&str, RuleEffect)] = &[("allow", RuleEffect::Allow), ("deny", RuleEffect::Deny)];
+
+const ANONYMOUS_READS: &[(&str, AnonymousReads)] =
+    &[("none", AnonymousReads::None), ("node", AnonymousReads::Node), ("all", AnonymousReads::All)];
 
 /// Example at the end of the description of access rules.
 const EXAMPLE: &str = r#"With these two rules and the default "allow", only nodes with the role `bank` may provide names that start with `bank`:
@@ -64,12 +67,19 @@ pub(super) fn endpoint_keys() -> Table<AdminEndpointSection> {
         doc::<AdminEndpointSection>("tokens"),
         token.reference("", WIDTH - 2).trim_end()
     );
+    let anonymous = Table::<AnonymousSection>::new().word(
+        "reads",
+        "all",
+        ANONYMOUS_READS,
+        |anonymous, reads| anonymous.reads = reads,
+    );
     Table::<AdminEndpointSection>::declared()
         .key("tokens", "[]", move |endpoint, entry| {
             set(&mut endpoint.tokens, token.parse_array(entry, TOKENS_MAX))
         })
         .description(description)
         .schema(schema)
+        .table("anonymous", |endpoint| &mut endpoint.anonymous, anonymous)
 }
 
 fn role(entry: &ConfigEntry<'_>, name: &str) -> Result<String, Error> {
@@ -87,6 +97,7 @@ fn pattern(entry: &ConfigEntry<'_>, text: &str) -> Result<Pattern, Error> {
     if let Some(here) = pattern_here(text).filter(|_here| is_foreign) {
         return Err(entry.fault(Problem::ForeignPattern { found: text.to_owned(), here }));
     }
-    text.parse()
-        .map_err(|source| entry.fault(Problem::NotPattern { found: text.to_owned(), source }))
+    let has_paths = ["macula.kv.", "macula.crdt."].iter().any(|service| text.starts_with(service));
+    let parsed = if has_paths { Pattern::for_rule(text) } else { text.parse() };
+    parsed.map_err(|source| entry.fault(Problem::NotPattern { found: text.to_owned(), source }))
 }

@@ -11,7 +11,7 @@ use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
 use super::address;
-use super::error::{Diagnostic, Error, Problem, shown};
+use super::error::{Diagnostic, Error, HIDDEN, Problem, may_be_secret, shown_value};
 use super::suggest::nearest;
 use super::text::Text;
 
@@ -21,6 +21,9 @@ pub(super) const DURATION_MAX: Duration = macula_core::supervision::policy::DURA
 const DURATION: &str = "a duration such as \"250ms\", \"5s\" or \"1m 30s\"";
 
 const LIST: &str = "an array of strings in quotes";
+
+/// Parts of a key, a URL or a connection string, which no path has.
+const CONTENT_MARKS: [&str; 5] = ["\n", "\r", "-----BEGIN", "://", "password="];
 
 /// Key of a table with its value.
 pub(super) struct ConfigEntry<'a> {
@@ -203,7 +206,8 @@ impl ConfigEntry<'_> {
     }
 
     pub(super) fn wrong(&self, expected: &'static str) -> Error {
-        let raw = self.text.slice(self.value.span());
+        let shown = |text: &str| shown_value(self.name(), text);
+        let raw = shown(self.text.slice(self.value.span()));
         let found = match self.value.get_ref() {
             DeValue::String(text) => format!("the string \"{}\"", shown(text)),
             DeValue::Integer(_) => format!("the whole number {raw}"),
@@ -213,6 +217,10 @@ impl ConfigEntry<'_> {
             DeValue::Array(_) => "an array".to_owned(),
             DeValue::Table(_) => "a table".to_owned(),
         };
+        self.mismatch(expected, found)
+    }
+
+    fn mismatch(&self, expected: &'static str, found: String) -> Error {
         self.fault(Problem::WrongType { key: self.name().to_owned(), expected, found })
     }
 
@@ -304,6 +312,11 @@ impl ConfigEntry<'_> {
         match self.string(expected)? {
             "none" => Ok(None),
             "" => Err(self.wrong(expected)),
+            // Errors, logs and settings show paths, so a secret must not become one.
+            text if CONTENT_MARKS.iter().any(|mark| text.contains(mark)) => {
+                let found = "text that may be a secret: write it to a file, and set the path";
+                Err(self.mismatch(expected, found.to_owned()))
+            }
             text => {
                 let path = self.text.folder().unwrap_or_else(|| Path::new("")).join(text);
                 // Messages show the path without `/./`.
@@ -325,7 +338,11 @@ fn node_id_of(text: &str) -> Result<NodeId, Problem> {
 
 /// Parses a seed from an array.
 pub(super) fn seed(entry: &ConfigEntry<'_>, text: &str) -> Result<Seed, Error> {
-    text.parse().map_err(|source| entry.fault(Problem::NotSeed { source }))
+    // The error of the parser quotes the text.
+    text.parse().map_err(|source| match may_be_secret(entry.name(), text) {
+        true => entry.mismatch("hosts with ports, optionally after \"<node id>@\"", HIDDEN.into()),
+        false => entry.fault(Problem::NotSeed { source }),
+    })
 }
 
 /// Parses a pin from an array.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::escape;
-use macula_core::identity::InvalidNodeId;
+use macula_core::identity::{InvalidNodeId, NodeId};
 use macula_core::path::{InvalidId, Path};
 use macula_core::supervision::policy::IllegalPolicy;
 use macula_core::topic::InvalidTopic;
@@ -23,10 +23,22 @@ const LEGAL_SHOWN_MAX: usize = 24;
 /// Maximum length of an invalid word in a message, in characters.
 const SHOWN_LEN_MAX: usize = 64;
 
+/// Replacement in a message for text that may be a secret.
+pub(super) const HIDDEN: &str = "<hidden>";
+
+/// Parts of the name of a key whose value may be a secret.
+const SECRET_KEY_PARTS: [&str; 5] = ["token", "password", "passphrase", "secret", "url"];
+
+/// Minimum length of a text that counts as a password, in bytes.
+const PASSWORD_LEN_MIN: usize = 12;
+
+/// Minimum number of consecutive letters and digits that count as a token.
+const TOKEN_LEN_MIN: usize = 16;
+
 /// All problems of a configuration, none of which was applied.
 ///
-/// `Display` writes a line for each problem, in the order of the layers and of the text.
-#[derive(Debug)]
+/// `Display` writes a line for each problem, in the order of the layers and of the text. Text that may be a
+/// secret is hidden.
 pub struct Error {
     faults: Vec<Diagnostic>,
     omitted: usize,
@@ -95,6 +107,13 @@ impl Display for Error {
             write!(f, "\nand {} more errors", self.omitted)?;
         }
         Ok(())
+    }
+}
+
+// The fields of a problem hold the input as it is, and `main` and `unwrap` print errors in this form.
+impl std::fmt::Debug for Error {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        Display::fmt(self, f)
     }
 }
 
@@ -391,7 +410,7 @@ pub enum Problem {
         found: String,
     },
     /// A string that is not a valid name pattern.
-    #[error("invalid name pattern \"{}\": {source}", shown(.found))]
+    #[error("invalid name pattern \"{}\"{}", shown(.found), cause(.found, .source))]
     NotPattern {
         /// The text.
         found: String,
@@ -438,7 +457,7 @@ pub enum Problem {
     Name(InvalidId),
     /// A string that is not a valid path.
     #[error(
-        "invalid path \"{}\": {source}{}", shown(.path),
+        "invalid path \"{}\"{}{}", shown(.path), cause(.path, .source),
         if .path.is_empty() { "; the root is called \"root\"" } else { "" }
     )]
     NotPath {
@@ -519,14 +538,49 @@ pub enum NoChildrenReason {
     Dynamic,
 }
 
-/// Shortens user input for a message, and escapes hidden characters.
-pub(super) fn shown(text: &str) -> String {
+/// Returns true if user input may be a secret, by its form or by the key in front of it. No message quotes such input.
+pub(super) fn may_be_secret(key: &str, text: &str) -> bool {
+    let is_random = |word: &str, len_min: usize| {
+        word.len() >= len_min
+            && word.contains(char::is_alphabetic)
+            && word.parse::<NodeId>().is_err()
+            && humantime::parse_duration(word).is_err()
+    };
+    let key = key.to_ascii_lowercase();
+    let has_secret_key = !text.is_empty() && SECRET_KEY_PARTS.iter().any(|part| key.contains(part));
+    let has_credentials = text.contains("-----BEGIN")
+        || text.contains("password=")
+        || (text.contains("://") && text.contains(['@', '?']));
+    // Addresses and paths of keys have separators, and the words of the configuration are in lower case.
+    let is_password = !text.contains(['.', ':', ' '])
+        && text.contains(|c: char| c.is_uppercase() || c.is_numeric())
+        && is_random(text, PASSWORD_LEN_MIN);
+    let mut words = text.split(|c: char| !c.is_ascii_alphanumeric());
+    let has_token = words.any(|word| is_random(word, TOKEN_LEN_MIN));
+    has_secret_key || has_credentials || is_password || has_token
+}
+
+/// Returns user input for a message, as [`shown_value`] does for a value without a key.
+fn shown(text: &str) -> String {
+    shown_value("", text)
+}
+
+/// Shortens the value of a key for a message, escapes invisible characters, and hides a possible secret.
+pub(super) fn shown_value(key: &str, text: &str) -> String {
+    if may_be_secret(key, text) {
+        return HIDDEN.to_owned();
+    }
     let short: String = text.chars().take(SHOWN_LEN_MAX).collect();
     let mut shown = escape::line(&short).into_owned();
     if text.chars().nth(SHOWN_LEN_MAX).is_some() {
         shown.push_str("...");
     }
     shown
+}
+
+/// Returns the error of a parser as the end of a message, unless the input that it quotes may be a secret.
+fn cause(text: &str, error: &dyn Display) -> String {
+    if may_be_secret("", text) { String::new() } else { format!(": {error}") }
 }
 
 fn list(words: &[String]) -> String {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use toml::de::{DeTable, DeValue};
 
-use super::error::{Diagnostic, Error, Problem, SourceLocation};
+use super::error::{Diagnostic, Error, HIDDEN, Problem, SourceLocation, may_be_secret};
 use super::keys::CONFIG;
 use super::sections::Config;
 use super::suggest::nearest;
@@ -224,7 +224,12 @@ fn set(
         Some(value) if table.is_some_and(|table| !table.get_ref().is_empty()) => {
             assign(config, key, value, location(key))
         }
-        _ => Err(Diagnostic { place: location(text), problem: Problem::NotAssignment }.into()),
+        _ => {
+            // Another separator may stand for the `=`.
+            let (key, value) = text.split_once([' ', ':']).unwrap_or(("", text));
+            let place = location(if may_be_secret(key, value) { HIDDEN } else { text });
+            Err(Diagnostic { place, problem: Problem::NotAssignment }.into())
+        }
     }
 }
 

@@ -94,8 +94,8 @@ macula_core::settings! {
         pub pubsub: pubsub::Config = pubsub::Config::default();
         /// Raft cluster of the realm: key-value store, leases and elections. All voters of a cluster need
         /// the same durations. Access rules see the requests between voters as calls of `macula.raft`, and
-        /// the requests of clients as calls of `macula.kv`. Rules can also name single keys, with dots in place
-        /// of slashes: `macula.kv.shop.**`.
+        /// the requests of clients as calls of `macula.kv`. Rules can also name the keys with a prefix:
+        /// `macula.kv.shop/**`.
         pub consensus: ConsensusSection = ConsensusSection::default();
         /// Formation of that cluster by nodes with the same configuration. The keys are in the table `consensus`.
         pub formation: consensus::ClusterFormation = consensus::ClusterFormation::default();
@@ -207,7 +207,7 @@ macula_core::settings! {
         pub socket: DataPath = DataPath::Auto;
         /// Address of the admin endpoint: HTTP for `/metrics`, `/healthz`, `/readyz`, `/api/v1` and
         /// `/console`. "auto": 127.0.0.1:9464, or a free port if that is in use, if `tls.directory` is set.
-        /// "none": no endpoint. On a loopback address every user of the machine may read. Any other address
+        /// "none": no endpoint. Any other address than a loopback address
         /// requires `certificate` and `key`, or `public_metrics`.
         pub listen: Listen = Listen::Auto;
         /// File of the admin token, which the node creates with mode 0600. Changes over HTTP require the
@@ -247,7 +247,32 @@ macula_core::settings! {
         pub streams_max: usize = 512, 1..=65_536;
         /// Further tokens for HTTP clients, each with limited rights.
         pub tokens: Vec<AdminToken> = Vec::new();
+        /// Requests without a token to an endpoint on a loopback address, which every user of the machine can send.
+        pub anonymous: AnonymousSection = AnonymousSection::default();
     }
+}
+
+macula_core::settings! {
+    /// Rights of requests without a token.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct AnonymousSection {
+        /// What these requests may read beside the probes. "none": nothing. "node": the metrics and the node's own
+        /// state, as `macula init` sets it. "all": all state, and all data of programs.
+        pub reads: AnonymousReads = AnonymousReads::All;
+    }
+}
+
+/// What a request without a token may read on a loopback address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum AnonymousReads {
+    /// Only the probes.
+    None,
+    /// The metrics, and the node's own state: its status, its tree, its peers and connections.
+    Node,
+    /// All state, and all data of programs.
+    All,
 }
 
 /// Address setting of the admin endpoint.
@@ -400,8 +425,15 @@ impl Config {
         };
         let tls = certificate.clone().zip(key.clone());
         let (token_file, public_metrics) = (self.admin_token_file(), self.endpoint.public_metrics);
-        let tokens = self.endpoint.tokens.clone();
-        Some(http::AdminEndpointSettings { listen, token_file, tokens, tls, public_metrics })
+        let (tokens, anonymous) = (self.endpoint.tokens.clone(), self.endpoint.anonymous.reads);
+        Some(http::AdminEndpointSettings {
+            listen,
+            token_file,
+            tokens,
+            tls,
+            public_metrics,
+            anonymous,
+        })
     }
 
     /// Returns the consensus settings, with the folder of the files.

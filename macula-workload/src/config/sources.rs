@@ -1,11 +1,13 @@
 //! Source location of each key that is set, and its value.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use macula_core::settings::Settings;
+use serde_json::Value;
 use toml::de::{DeTable, DeValue};
 
-use super::error::SourceLocation;
+use super::error::{HIDDEN, SourceLocation, may_be_secret};
 use super::table::{Table, join};
 use super::text::{Text, to_json};
 use crate::setting::{Setting, quoted};
@@ -40,9 +42,8 @@ impl Sources {
             if let DeValue::Table(inner) = value.get_ref() {
                 self.add(&path, known.and_then(|(_, table)| table), text, inner);
             } else {
-                let setting =
-                    Setting { value: to_json(value.get_ref()), source: location.to_string() };
-                self.settings.insert(path.clone(), setting);
+                let value = setting_value(&path, text, value.get_ref());
+                self.settings.insert(path.clone(), Setting { value, source: location.to_string() });
             }
             self.locations.insert(path, location);
         }
@@ -61,4 +62,13 @@ impl Sources {
             (None, None) => SourceLocation::WholeFile(format!("[{path}]").into()),
         }
     }
+}
+
+/// Returns the value of a key for operators. A join token in place of its file is hidden: only some nodes read that
+/// file, and the others run with any value.
+fn setting_value(key: &str, text: &Text<'_>, value: &DeValue<'_>) -> Value {
+    let is_file = |name: &str| text.folder().unwrap_or_else(|| Path::new("")).join(name).exists();
+    let name = value.as_str().filter(|_| key == "tls.join_token_file");
+    let is_token = name.is_some_and(|name| may_be_secret("", name) && !is_file(name));
+    if is_token { HIDDEN.into() } else { to_json(value) }
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::error::{Diagnostic, Error, Problem, SourceLocation};
+use super::error::{Diagnostic, Error, Problem, SourceLocation, may_be_secret};
 
 /// Messages of the parser for a string whose quotes are not closed on the same line.
 const UNCLOSED: &[&str] =
@@ -87,6 +87,7 @@ impl<'a> Text<'a> {
     }
 
     fn syntax(&self, message: &str, span: Range<usize>) -> Problem {
+        let key = self.slice(0..span.start).rsplit('\n').next().unwrap_or_default();
         let word = self.slice(span);
         let is_word = word.starts_with(char::is_alphanumeric);
         if message == "duplicate key" {
@@ -96,7 +97,10 @@ impl<'a> Text<'a> {
         } else if message.starts_with("string values must be quoted") && word.is_empty() {
             Problem::Syntax("a value is missing after `=`".to_owned())
         } else if is_word && (message.contains("must be quoted") || message.contains("float")) {
-            Problem::Unquoted(word.to_owned())
+            match may_be_secret(key, word) {
+                true => Problem::Syntax("the text is no value; put strings in quotes".to_owned()),
+                false => Problem::Unquoted(word.to_owned()),
+            }
         } else {
             Problem::Syntax(message.trim_end_matches(", expected nothing").to_owned())
         }

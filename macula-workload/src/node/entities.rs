@@ -38,16 +38,20 @@ pub(super) fn serve(mesh: &Mesh, runtime: &EntityRuntime) -> Result<(), Error> {
 }
 
 fn stores(config: &EntitiesSection, kv: &Kv) -> Result<EntityStores, Error> {
-    let Some(url_file) = &config.postgres_url_file else { return Ok(EntityStores::new(kv)) };
-    #[cfg(feature = "postgres")]
-    let store = crate::postgres::PostgresStore::open(url_file, config.postgres_ca_file.as_deref())
-        .map(|store| EntityStores::new(kv).with("postgres", Arc::new(store)));
-    #[cfg(not(feature = "postgres"))]
-    let store = Err(format!(
-        "{} is not used, because the program was built without the feature `postgres`",
-        url_file.display()
-    ));
-    store.map_err(Error::EntityStore)
+    match &config.postgres_url_file {
+        None => Ok(EntityStores::new(kv)),
+        #[cfg(feature = "postgres")]
+        Some(url_file) => {
+            let ca_file = config.postgres_ca_file.as_deref();
+            let store = crate::postgres::PostgresStore::open(url_file, ca_file);
+            Ok(EntityStores::new(kv).with("postgres", Arc::new(store.map_err(Error::EntityStore)?)))
+        }
+        #[cfg(not(feature = "postgres"))]
+        Some(_) => Err(Error::EntityStore(
+            "the file is not used, because the program was built without the feature `postgres`"
+                .to_owned(),
+        )),
+    }
 }
 
 /// Closes the runtime when it is dropped: the handlers of its kinds refer to it.

@@ -23,6 +23,31 @@ fn postgres_store_names_the_file_of_an_invalid_url() {
     );
 }
 
+#[test]
+fn postgres_store_hides_the_password_of_an_invalid_url() {
+    for (url, reason) in [
+        ("postgresql+asyncpg://shop:hunter2@127.0.0.1/shop?sslmode=require", "wrong syntax"),
+        ("\"postgresql://shop:hunter2@127.0.0.1/shop?sslmode=require\"", "wrong syntax"),
+        ("postgresql://shop:a@hunter2@127.0.0.1/shop", "more than one `@`"),
+        ("postgresql://shop:a@b?hunter2@127.0.0.1/shop?sslmode=require", "wrong syntax"),
+        ("postgresql://shop:hunter2@127.0.0.1/shop?sslmode=on", "option `sslmode`"),
+        ("postgresql://shop:hunter2@127.0.0.1/shop?sslcrl=a.pem", "option `sslcrl`"),
+    ] {
+        let error = open(url).unwrap_err();
+        assert!(error.contains(reason) && !error.contains("hunter2"), "{url}: {error}");
+        assert!(!PostgresStore::open(Path::new(url), None).unwrap_err().contains("hunter2"));
+    }
+}
+
+#[test]
+fn postgres_store_quotes_nothing_of_a_malformed_authorities_file() {
+    let folder = TestFolder::new();
+    let url = folder.write("url", "postgresql://shop@127.0.0.1/shop");
+    let key = folder.write("key", "-----BEGIN PRIVATE KEY----- hunter2 -----END PRIVATE KEY-----");
+    let error = PostgresStore::open(&url, Some(&key)).unwrap_err();
+    assert!(error.ends_with("check its line breaks and its END line"), "{error}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn postgres_store_times_out_on_a_silent_server() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

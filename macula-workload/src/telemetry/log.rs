@@ -6,7 +6,7 @@ use std::io::{IsTerminal as _, Write as _};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
-use tracing::Subscriber;
+use tracing::{Level, Subscriber};
 use tracing_subscriber::filter::{FilterExt as _, LevelFilter, Targets, dynamic_filter_fn};
 use tracing_subscriber::layer::{Layer, SubscriberExt as _};
 use tracing_subscriber::registry::{LookupSpan, Registry};
@@ -21,6 +21,10 @@ const LINES_MAX: usize = 16_384;
 
 /// Level of the Raft library's own lines, several for each heartbeat, unless a filter names the library.
 const LIBRARY_DEFAULT: &str = "openraft=off";
+
+/// Libraries whose debug lines have secrets: parameters of statements, and the URL of the trace collector with its
+/// password. Their level is at most `info`, unless a filter names them.
+const LIBRARIES_WITH_SECRETS: [&str; 3] = ["hyper_util", "opentelemetry", "tokio_postgres"];
 
 /// Filter of `macula log-level` that restores the one of the start.
 const RESET_FILTER: &str = "default";
@@ -248,7 +252,15 @@ fn targets(directives: &[String]) -> Result<Targets, String> {
     let moved = general_first.into_iter().flat_map(|directive| in_subject_crates(directive));
     let directives: Vec<String> =
         default.map(str::to_owned).into_iter().chain(moved).chain(directives.to_vec()).collect();
-    directives.join(",").parse::<Targets>().map_err(|error| error.to_string())
+    let mut filter = directives.join(",").parse::<Targets>().map_err(|error| error.to_string())?;
+    for library in LIBRARIES_WITH_SECRETS {
+        // A directive for a part of the library is more specific than the limit, and takes precedence.
+        let is_named = filter.iter().any(|(target, _level)| target == library);
+        if !is_named && filter.would_enable(library, &Level::DEBUG) {
+            filter = filter.with_target(library, Level::INFO);
+        }
+    }
+    Ok(filter)
 }
 
 /// Returns the directives for the crates that have the modules of a directive.
@@ -344,6 +356,23 @@ mod tests {
             |filter, level| parse(filter).unwrap().would_enable("openraft::core", &level);
         assert!(!is_logged("debug", Level::ERROR) && !is_logged("info,words=debug", Level::INFO));
         assert!(is_logged("warn,openraft=debug", Level::DEBUG));
+    }
+
+    #[test]
+    fn log_filter_limits_libraries_with_secrets_unless_named() {
+        for (library, target) in [
+            ("hyper_util", "hyper_util::client::legacy::pool"),
+            ("opentelemetry", "opentelemetry-otlp"),
+            ("tokio_postgres", "tokio_postgres::query"),
+        ] {
+            let is_logged =
+                |filter: &str, level| parse(filter).unwrap().would_enable(target, &level);
+            assert!(is_logged("trace", Level::INFO) && !is_logged("warn", Level::INFO));
+            assert!(!is_logged("trace", Level::DEBUG) && !is_logged("tokio=debug", Level::DEBUG));
+            for named in [library, target] {
+                assert!(is_logged(&format!("debug,{named}=trace"), Level::TRACE), "{named}");
+            }
+        }
     }
 
     #[test]

@@ -203,6 +203,26 @@ impl RuleSet {
         check_range("rules", self.rules.len(), 0, RULES_MAX)
     }
 
+    /// Returns a warning for each dotted name of keys or buckets, which covers more than those below a prefix.
+    #[doc(hidden)]
+    pub fn warnings(&self) -> Vec<String> {
+        let warning = |(number, name): (usize, &Pattern)| {
+            let (service, prefix) =
+                ["macula.kv.", "macula.crdt."].into_iter().find_map(|service| {
+                    Some((service, name.as_str().strip_prefix(service)?.strip_suffix(".**")?))
+                })?;
+            let path = prefix.replace('.', "/");
+            (!prefix.contains('*') && path.split('/').next() != Some("macula")).then(|| {
+                format!("access rule {number}: {name:?} also covers names that begin with \"{prefix}.\": write \"{service}{path}/**\" for only those below \"{path}/\"")
+            })
+        };
+        let of_calls = (1..).zip(&self.rules).filter(|(_, rule)| rule.matches_calls());
+        of_calls
+            .flat_map(|(number, rule)| rule.names.iter().map(move |name| (number, name)))
+            .filter_map(warning)
+            .collect()
+    }
+
     /// Returns true if no request can be denied.
     pub(super) fn allows_all(&self) -> bool {
         self.default == RuleEffect::Allow

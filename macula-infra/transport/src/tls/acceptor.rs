@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::ServerConfig;
-use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
@@ -66,9 +66,17 @@ fn certificate_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
 /// Reads the items of one kind in a PEM file.
 fn read<'a, T: PemObject + 'a>(path: &'a Path) -> Result<impl Iterator<Item = Result<T>> + 'a> {
     let of_file =
-        move |error: &dyn std::fmt::Display| Error::other(format!("{}: {error}", path.display()));
-    let items = T::pem_file_iter(path).map_err(|error| of_file(&error))?;
-    Ok(items.map(move |item| item.map_err(|error| of_file(&error))))
+        move |error: pem::Error| Error::other(format!("{}: {}", path.display(), pem_error(error)));
+    let items = T::pem_file_iter(path).map_err(of_file)?;
+    Ok(items.map(move |item| item.map_err(of_file)))
+}
+
+/// Converts an error of the PEM parser. The parser's own text quotes the file, which may hold a key.
+pub(super) fn pem_error(error: pem::Error) -> Error {
+    match error {
+        pem::Error::Io(error) => error,
+        _ => Error::other("the file is not valid PEM: check its line breaks and its END line"),
+    }
 }
 
 fn empty(path: &Path) -> Error {

@@ -9,6 +9,8 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
+use super::acceptor::pem_error;
+
 /// Returns a connector that verifies the name and the certificate of a server: against the authorities in a PEM file,
 /// or else against those of the system.
 ///
@@ -18,8 +20,8 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 pub fn postgres_connector(authorities: Option<&Path>) -> io::Result<MakeRustlsConnect> {
     let mut roots = RootCertStore::empty();
     if let Some(path) = authorities {
-        for certificate in CertificateDer::pem_file_iter(path).map_err(io::Error::other)? {
-            roots.add(certificate.map_err(io::Error::other)?).map_err(io::Error::other)?;
+        for certificate in CertificateDer::pem_file_iter(path).map_err(pem_error)? {
+            roots.add(certificate.map_err(pem_error)?).map_err(io::Error::other)?;
         }
         if roots.is_empty() {
             return Err(io::Error::other("the file has no certificate in PEM"));

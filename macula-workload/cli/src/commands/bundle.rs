@@ -1,14 +1,17 @@
 //! `macula bundle`: one file for a bug report, without keys, tokens and user data.
 
+use std::fs::File;
 use std::io::Write as _;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
 use macula_core::escape;
+use macula_core::os::{PRIVATE_MODE, create_file};
 use macula_workload::admin::{AdminRequest, op};
 use serde_json::{Map, Value, json};
 
 use super::client::{TargetArgs, send, socket};
+use super::configuration::settings_text;
 use super::{CommandFailure, print};
 
 #[derive(Debug, clap::Args)]
@@ -57,7 +60,8 @@ pub(super) fn run(args: &BundleArgs) -> Result<(), CommandFailure> {
     let path = args.file.clone().unwrap_or_else(|| format!("macula-{id}.json").into());
     let text = serde_json::to_string_pretty(&bundle).map_err(anyhow::Error::from)?;
     let text = escape::json(&text);
-    let mut file = std::fs::File::create_new(&path).with_context(|| path.display().to_string())?;
+    let file = create_file(File::options().write(true).create_new(true), &path, PRIVATE_MODE);
+    let mut file = file.with_context(|| path.display().to_string())?;
     file.write_all(text.as_bytes()).with_context(|| path.display().to_string())?;
     Ok(print(&format!(
         "wrote {}\n  The file names nodes, addresses, topics and procedures: check the content before you share the file.",
@@ -74,8 +78,7 @@ fn system() -> Value {
     })
 }
 
-/// Returns the text of the configuration. Keys and tokens are in files of their own.
+/// Returns the node's settings as text. The configuration file is not copied, because its comments may have secrets.
 fn configuration(target: &TargetArgs) -> Value {
-    let path = target.configuration().ok();
-    path.and_then(|path| std::fs::read_to_string(path).ok()).map_or(Value::Null, Value::String)
+    send(target, op::Config {}).map_or(Value::Null, |config| settings_text(&config).into())
 }

@@ -71,19 +71,18 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), CommandFailure> {
 /// Prints the keys that are set on a running node.
 fn show(target: &TargetArgs) -> Result<(), CommandFailure> {
     let config = send(target, op::Config {})?;
-    print_response(target, &config, |config| {
-        let settings = config.get("settings").and_then(Value::as_object).into_iter().flatten();
-        let line = |(key, setting): (&String, &Value)| {
-            let value = setting.get("value").unwrap_or(&Value::Null);
-            format!("{key} = {value}  # {}", string(setting, "source"))
-        };
-        let lines: Vec<String> = settings.map(line).collect();
-        if lines.is_empty() {
-            "# all keys have their defaults".to_owned()
-        } else {
-            lines.join("\n")
-        }
-    })
+    print_response(target, &config, settings_text)
+}
+
+/// Formats the response to [`op::Config`]: a line for each key, with its value and its source.
+pub(super) fn settings_text(config: &Value) -> String {
+    let settings = config.get("settings").and_then(Value::as_object).into_iter().flatten();
+    let line = |(key, setting): (&String, &Value)| {
+        let value = setting.get("value").unwrap_or(&Value::Null);
+        format!("{key} = {value}  # {}", string(setting, "source"))
+    };
+    let lines: Vec<String> = settings.map(line).collect();
+    if lines.is_empty() { "# all keys have their defaults".to_owned() } else { lines.join("\n") }
 }
 
 /// Prints whether a configuration is valid. Fails if it is not.
@@ -93,7 +92,10 @@ fn check(args: &CheckArgs) -> Result<(), CommandFailure> {
         run::validate(&config)?;
         Ok(config)
     });
-    let warnings = checked.as_ref().map(|config| config.warnings().to_vec()).unwrap_or_default();
+    let warnings = checked
+        .as_ref()
+        .map(|config| [config.warnings(), &config.access.warnings()].concat())
+        .unwrap_or_default();
     if args.json {
         let errors = checked.as_ref().err().map(problems).unwrap_or_default();
         print_json(&json!({

@@ -1,6 +1,7 @@
 //! `macula doctor`: checks of a node, with advice for each problem.
 
 mod disk;
+mod exposure;
 mod failures;
 mod mesh;
 mod system;
@@ -9,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::escape;
 use macula_core::identity::Certificate;
-use macula_core::{escape, os};
 use macula_workload::Config;
 use macula_workload::admin::op::node::NodeStatus;
 use macula_workload::admin::{AdminRequest, op};
@@ -88,7 +89,8 @@ const NAT: &str = "NAT";
 /// The checks, in the order in which they are printed.
 const CHECKS: &[(&str, Check)] = &[
     ("certificates", certificates),
-    ("key", key),
+    ("key", exposure::secret_files),
+    ("admin endpoint", exposure::anonymous_access),
     ("disk", disk::space),
     ("disk sync", disk::sync),
     ("open files", system::open_files),
@@ -187,25 +189,6 @@ fn certificates(context: &CheckContext) -> Vec<Finding> {
         }
     }
     findings
-}
-
-/// Checks that no other user can read the node's key.
-fn key(context: &CheckContext) -> Vec<Finding> {
-    let Some(path) = context.file("node.key") else { return Vec::new() };
-    let mode = match path.metadata().and_then(|metadata| os::mode(&path, &metadata)) {
-        Ok(mode) => mode,
-        Err(error) => {
-            let advice =
-                "run this command as the user of the node, or create the folder with `macula init`";
-            return vec![Finding::error(format!("{}: {error}", path.display()), advice)];
-        }
-    };
-    let found = format!("every user can read {}", path.display());
-    let advice = format!(
-        "run `{}`; if others used the machine, replace the key with `macula identity rotate --new-key`",
-        os::restrict_command(&path)
-    );
-    if mode & 0o007 == 0 { Vec::new() } else { vec![Finding::error(found, advice)] }
 }
 
 /// Returns the nearest ancestor of a path that exists.

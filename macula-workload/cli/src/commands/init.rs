@@ -352,6 +352,7 @@ fn configuration(
             "\n[consensus]\n# The node is a voter, and joins the Raft cluster at its first start.\nrole = \"voter\"\njoin = true\n",
         );
     }
+    text.push_str("\n[admin.anonymous]\n# Without a token, HTTP clients on this machine read only health, metrics and the node's own state.\nreads = \"node\"\n");
     text.push_str("\n# Addresses of other nodes: \"<node id>\" = [\"192.0.2.7:7000\"]\n[peers]\n");
     if let Some(ExistingNode { node, addresses, .. }) = peer {
         text.push_str(&format!("\"{node}\" = [{}]\n", quoted(addresses)));

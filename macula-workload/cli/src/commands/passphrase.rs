@@ -52,6 +52,8 @@ impl PassphraseArgs {
     fn stored(&self, variable: Option<String>) -> anyhow::Result<Option<Zeroizing<String>>> {
         let variable = variable.map(Zeroizing::new).filter(|value| !value.is_empty());
         let Some(path) = &self.passphrase_file else { return Ok(variable) };
+        // The error omits the path, which may be the passphrase itself.
+        path.metadata().context("cannot find the file of --passphrase-file")?;
         let text = read_secret(path)?;
         let line = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text);
         let line = line.strip_suffix('\n').unwrap_or(line);

@@ -5,7 +5,7 @@ mod client;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use macula_workload::health::check_thread_limit;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
@@ -47,13 +47,17 @@ where
 {
     let is_disabled =
         variable("OTEL_SDK_DISABLED").is_some_and(|is| is.eq_ignore_ascii_case("true"));
-    let Some((_name, endpoint)) = exporter_variable("ENDPOINT").filter(|_| !is_disabled) else {
+    let Some((name, endpoint)) = exporter_variable("ENDPOINT").filter(|_| !is_disabled) else {
         return Ok(None);
     };
     // The exporter panics without its thread.
     check_thread_limit(0).context("cannot export traces")?;
     let client = client::http_client(&endpoint).context("cannot export traces")?;
     let exporter = SpanExporter::builder().with_http().with_http_client(client).build();
+    // The library's error for an invalid endpoint quotes the URL, which may have a password.
+    if exporter.as_ref().is_err_and(|error| error.to_string().contains(endpoint.trim())) {
+        bail!("cannot export traces: environment {name} is not a URL such as http://HOST:4318");
+    }
     let exporter =
         exporter.context("cannot export traces: check the variables OTEL_EXPORTER_OTLP_*")?;
     let mut resource = Resource::builder();

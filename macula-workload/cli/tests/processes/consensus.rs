@@ -209,10 +209,10 @@ fn voter_without_role_to_join_does_not_allow_its_removal_at_its_stop() {
     for id in &ids[1..] {
         until_done(&folders, "a", &["raft", "add-voter", id]);
     }
-    until_done(&folders, "c", &["kv", "put", "macula/departed-not", "1"]);
+    until_done(&folders, "c", &["kv", "put", "macula-not", "1"]);
     third.stop();
-    let keys = until_done(&folders, "a", &["kv", "range", "macula/departed"]);
-    assert!(keys.contains("departed-not") && !keys.contains("departed/"), "{keys}");
+    let keys = until_done(&folders, "a", &["kv", "range", "macula"]);
+    assert!(keys.contains("macula-not") && !keys.contains("departed/"), "{keys}");
     [first, second].into_iter().for_each(Running::stop);
 }
 

@@ -62,11 +62,23 @@ fn console_shows_crash_restarts_actor_and_reconnects_to_restarted_node() {
         if response.status == 200 { Ok(()) } else { Err(response.body) }
     });
     let token = std::fs::read_to_string(folders.path.join("a/admin.token")).unwrap();
+    browser.command("url", &json!({ "url": format!("http://{listen}/console") }));
+    // The browser does not wait for the page, so its elements may not exist yet.
+    browser.until("document.querySelector('#token-dialog')?.open");
+    browser.run(&format!(
+        "document.querySelector('#token-input').value = '{}'; document.querySelector('#token-dialog .primary').click()",
+        token.trim()
+    ));
+    browser.until("document.querySelector('#ready')?.textContent === 'ready'");
+    // The refusal of the first request is an error in the log of the browser.
+    assert_eq!(browser.errors().len(), 1);
+    // The address of `macula console` has the token.
+    browser.run("sessionStorage.clear(); window.isOld = true");
     browser.command(
         "url",
-        &json!({ "url": format!("http://{listen}/console#token={}", token.trim()) }),
+        &json!({ "url": format!("http://{listen}/console?again#token={}", token.trim()) }),
     );
-    // The browser does not wait for the page, so its elements may not exist yet.
+    browser.until("!window.isOld && document.querySelector('#token')?.hidden");
     browser.until("document.querySelector('#ready')?.textContent === 'ready'");
     browser.until("document.querySelector('#tree').innerText.includes('fragile')");
     browser.picture("healthy");

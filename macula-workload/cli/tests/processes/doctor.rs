@@ -133,7 +133,7 @@ fn doctor_finds_faults_of_files_and_limits() {
     let file = |name: &str| folders.path.join("a").join(name);
 
     std::fs::set_permissions(file("node.key"), std::fs::Permissions::from_mode(0o644)).unwrap();
-    finds(doctor(&folders, "a", &[]), "key", "every user can read");
+    finds(doctor(&folders, "a", &[]), "key", "other users can read");
     std::fs::set_permissions(file("node.key"), std::fs::Permissions::from_mode(0o600)).unwrap();
 
     let certificate = std::fs::read(file("node.pem")).unwrap();
@@ -151,4 +151,67 @@ fn doctor_finds_faults_of_files_and_limits() {
     limited.args(["-c", "ulimit -n 200; exec \"$0\" \"$@\""]).arg(env!("CARGO_BIN_EXE_macula"));
     limited.args(doctor(&folders, "a", &[]).get_args());
     finds(limited, "open files", "200");
+}
+
+#[test]
+fn doctor_names_each_secret_file_that_others_can_read_or_change() {
+    let folders = Folders::new("doctor-secrets");
+    folders.init("a", None);
+    let file = |name: &str| folders.at(&format!("a/{name}"));
+    let set_mode = |name: &str, mode| {
+        std::fs::set_permissions(file(name), std::fs::Permissions::from_mode(mode)).unwrap();
+    };
+    let added = ["join.token", "admin.token", "read.token", "tls.key", "postgres.url", "otlp.key"];
+    for name in added {
+        std::fs::write(file(name), "0123456789abcdef").unwrap();
+        set_mode(name, 0o440);
+    }
+    let sets = [
+        format!("tls.join_token_file={}", file("join.token")),
+        format!("admin.tokens=[{{ file = '{}' }}]", file("read.token")),
+        format!("admin.certificate={}", file("node.pem")),
+        format!("admin.key={}", file("tls.key")),
+        format!("entities.postgres_url_file={}", file("postgres.url")),
+    ];
+    let command = || {
+        let mut command = doctor(&folders, "a", &sets.each_ref().map(String::as_str));
+        command.env("OTEL_EXPORTER_OTLP_CLIENT_KEY", file("otlp.key"));
+        command
+    };
+    assert_eq!(found(command()), []);
+    for name in added.into_iter().chain(["node.key", "realm.key"]) {
+        for mode in [0o604, 0o620] {
+            set_mode(name, mode);
+            finds(command(), "key", &format!("{name} (mode {mode:04o})"));
+        }
+        set_mode(name, 0o640);
+    }
+}
+
+#[test]
+fn doctor_warns_if_local_users_read_all_data_without_token() {
+    let folders = Folders::new("doctor-anonymous");
+    folders.init("a", None);
+    let open = |listen: &str| doctor(&folders, "a", &["admin.anonymous.reads=all", listen]);
+    for listen in ["admin.listen=auto", "admin.listen=127.0.0.1:0"] {
+        finds(open(listen), "admin endpoint", "without a token");
+    }
+    assert_eq!(found(open("admin.listen=none")), []);
+    let report: Value =
+        serde_json::from_slice(&open("admin.listen=auto").output().unwrap().stdout).unwrap();
+    let findings = report["findings"].as_array().unwrap();
+    let finding = findings.iter().find(|finding| finding["check"] == "admin endpoint").unwrap();
+    assert_eq!(finding["is_error"], false, "{finding}");
+    assert!(finding["advice"].as_str().unwrap().contains("admin.anonymous.reads = \"node\""));
+}
+
+#[test]
+fn config_check_warns_of_a_rule_that_covers_more_than_a_prefix() {
+    let folders = Folders::new("check-rules");
+    folders.init("a", None);
+    let rule =
+        r#"access.rules=[{ effect = "deny", names = ["macula.kv.bank/**", "macula.kv.shop.**"] }]"#;
+    let checked = super::run_json(&["config", "check", &folders.at("a"), "--json", "--set", rule]);
+    let [warning] = &checked["warnings"].as_array().unwrap()[..] else { panic!("{checked}") };
+    assert!(warning.as_str().unwrap().contains(r#"write "macula.kv.shop/**""#), "{warning}");
 }

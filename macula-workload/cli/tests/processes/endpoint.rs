@@ -20,7 +20,7 @@ use super::{
 /// Admin endpoint of a running node.
 pub(super) struct Endpoint {
     pub(super) address: String,
-    token: String,
+    pub(super) token: String,
 }
 
 impl Endpoint {
@@ -42,8 +42,13 @@ impl Endpoint {
         http::ask(&self.address, method, path, headers, body)
     }
 
+    /// Reads a path. Probes and metrics are read without the token.
     pub(super) fn get(&self, path: &str) -> Response {
-        self.ask("GET", path, &[], "")
+        if path.starts_with("/api") {
+            self.change("GET", path, &"")
+        } else {
+            self.ask("GET", path, &[], "")
+        }
     }
 
     pub(super) fn change(&self, method: &str, path: &str, body: &impl ToString) -> Response {
@@ -133,8 +138,15 @@ fn endpoint_at_its_limits_serves_probes_and_operators_and_leaves_files_to_the_no
     let node = Running::run(command, a);
     let endpoint = Endpoint::of(&folders, "a");
     endpoint.until_ready();
-    let stream =
-        |path: &str| send_head(&endpoint, &format!("GET {path} HTTP/1.1\r\nhost: localhost"));
+    let stream = |path: &str| {
+        send_head(
+            &endpoint,
+            &format!(
+                "GET {path} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {}",
+                endpoint.token
+            ),
+        )
+    };
     let watch = || stream("/api/v1/watch/kv?prefix=w");
     let mut watches: Vec<_> = (0..70).map(|_| watch()).collect();
     assert!(watches.iter().all(|(status, _)| *status == 200));
@@ -193,6 +205,10 @@ fn endpoint_answers_every_operation_of_openapi_document() {
     let put = endpoint.change("PUT", "/api/v1/kv/a/b", &json!({ "value": "1" }));
     assert_eq!(put.status, 200, "{}", put.body);
     assert_eq!(endpoint.get("/api/v1/kv/a/b").json()["value"], "1");
+    // `macula init` leaves only the node's own state open.
+    let anonymous =
+        ["/api/v1/status", "/api/v1/kv/a/b"].map(|path| endpoint.ask("GET", path, &[], "").status);
+    assert_eq!(anonymous, [200, 401]);
     let document = endpoint.get("/api/v1/openapi.json").json();
     let mut asked = 0;
     for (path, methods) in document["paths"].as_object().unwrap() {

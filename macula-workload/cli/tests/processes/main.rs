@@ -49,6 +49,7 @@ mod recover;
 mod relay;
 mod reload;
 mod restore;
+mod secrets;
 mod seed_names;
 mod service;
 mod soak;

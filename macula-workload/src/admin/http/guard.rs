@@ -1,8 +1,8 @@
 //! Access control of the endpoint.
 //!
-//! On a loopback address reading needs nothing, and changes need the token. On any other address everything
-//! but `/healthz` and the answer of `/readyz` needs it. A page of another site gets nothing: its requests have
-//! another `Origin`, or, after DNS rebinding, another `Host`.
+//! On a loopback address `admin.anonymous.reads` says what a request without a token may read, and changes need the
+//! token. On any other address everything but `/healthz` and the answer of `/readyz` needs it. A page of another site
+//! gets nothing: the browser marks its requests, or they have another `Origin`, or, after DNS rebinding, another `Host`.
 //!
 //! Public metrics need no token on any address. An endpoint that other machines reach without TLS serves only probes
 //! and metrics, so that no client sends the token in plain text.
@@ -16,6 +16,10 @@ use macula_core::error_code::ErrorCode;
 use super::token::BearerToken;
 use crate::admin::failure::RequestFailure;
 use crate::admin::scope::AdminScope;
+use crate::config::AnonymousReads;
+
+/// Header in which a browser says how the page of a request relates to this endpoint (W3C, *Fetch Metadata*).
+const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The effect of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +28,9 @@ pub(super) enum RequestEffect {
     Probe,
     /// The request reads the metrics.
     Metrics,
-    /// The request reads.
+    /// The request reads the node's own state.
+    OwnState,
+    /// The request reads anything else.
     Read,
     /// The request changes something.
     Change,
@@ -84,11 +90,18 @@ pub(super) struct Guard {
     address: SocketAddr,
     tokens: Vec<BearerToken>,
     public: PublicAccess,
+    anonymous: AnonymousReads,
 }
 
 impl Guard {
-    pub(super) fn new(address: SocketAddr, tokens: Vec<BearerToken>, public: PublicAccess) -> Self {
-        Self { address, tokens, public }
+    pub(super) fn new(
+        address: SocketAddr,
+        tokens: Vec<BearerToken>,
+        public: PublicAccess,
+        anonymous: AnonymousReads,
+    ) -> Self {
+        let anonymous = if address.ip().is_loopback() { anonymous } else { AnonymousReads::None };
+        Self { address, tokens, public, anonymous }
     }
 
     /// Checks that the endpoint serves more than probes and metrics.
@@ -131,10 +144,17 @@ impl Guard {
                 return Err(HttpDenyReason::Origin);
             }
         }
+        // An image or a script of another site has no `Origin`. To a browser, another port of this host is the same site.
+        if matches!(text(headers, FETCH_SITE), Some("cross-site" | "same-site")) {
+            return Err(HttpDenyReason::Origin);
+        }
         let needs_token = match access {
             RequestEffect::Probe => false,
-            RequestEffect::Metrics => !is_local && self.public == PublicAccess::Probes,
-            RequestEffect::Read => !is_local,
+            RequestEffect::Metrics => {
+                self.anonymous < AnonymousReads::Node && self.public == PublicAccess::Probes
+            }
+            RequestEffect::OwnState => self.anonymous < AnonymousReads::Node,
+            RequestEffect::Read => self.anonymous < AnonymousReads::All,
             RequestEffect::Change => true,
         };
         match self.token(headers) {
@@ -196,7 +216,7 @@ mod tests {
     use http::{HeaderMap, HeaderName, HeaderValue};
 
     use super::super::token::{BearerDigest, BearerToken};
-    use super::{Guard, HttpDenyReason, PublicAccess, RequestEffect, is_loopback};
+    use super::{AnonymousReads, Guard, HttpDenyReason, PublicAccess, RequestEffect, is_loopback};
     use crate::admin::scope::Grant;
 
     fn tokens() -> Vec<BearerToken> {
@@ -237,7 +257,12 @@ mod tests {
 
     #[test]
     fn guard_on_loopback_requires_token_for_changes_only() {
-        let guard = Guard::new("127.0.0.1:9464".parse().unwrap(), tokens(), PublicAccess::Probes);
+        let guard = Guard::new(
+            "127.0.0.1:9464".parse().unwrap(),
+            tokens(),
+            PublicAccess::Probes,
+            AnonymousReads::All,
+        );
         let host = ("host", "127.0.0.1:9464");
         let check = |all: &[_], access| guard.check_read(&headers(all), access);
         assert_eq!(check(&[host], RequestEffect::Read), Ok(()));
@@ -265,6 +290,15 @@ mod tests {
             check(&[("host", "example.org")], RequestEffect::Probe),
             Err(HttpDenyReason::Host)
         );
+        for (site, is_refused) in
+            [("cross-site", true), ("same-site", true), ("same-origin", false), ("none", false)]
+        {
+            assert_eq!(
+                check(&[host, ("sec-fetch-site", site)], RequestEffect::Read).is_err(),
+                is_refused,
+                "{site}"
+            );
+        }
         assert_eq!(check(&[], RequestEffect::Read), Err(HttpDenyReason::Host));
         assert_eq!(check(&[], RequestEffect::Probe), Ok(()));
     }
@@ -273,7 +307,7 @@ mod tests {
     fn public_metrics_open_nothing_else_and_plain_http_takes_no_token() {
         let check = |public, all: &[_], access| {
             let token = tokens();
-            Guard::new("10.0.0.1:9464".parse().unwrap(), token, public)
+            Guard::new("10.0.0.1:9464".parse().unwrap(), token, public, AnonymousReads::All)
                 .check_read(&headers(all), access)
         };
         let (host, token) = (("host", "10.0.0.1:9464"), ("authorization", "Bearer secret"));
@@ -290,7 +324,12 @@ mod tests {
 
     #[test]
     fn guard_on_other_addresses_requires_token_except_for_probes() {
-        let guard = Guard::new("10.0.0.1:9464".parse().unwrap(), tokens(), PublicAccess::Probes);
+        let guard = Guard::new(
+            "10.0.0.1:9464".parse().unwrap(),
+            tokens(),
+            PublicAccess::Probes,
+            AnonymousReads::All,
+        );
         let host = ("host", "node.example.org");
         assert_eq!(guard.check_read(&headers(&[host]), RequestEffect::Probe), Ok(()));
         assert_eq!(
@@ -299,7 +338,12 @@ mod tests {
         );
         let with_token = headers(&[host, ("authorization", "bearer secret")]);
         assert_eq!(guard.check_read(&with_token, RequestEffect::Read), Ok(()));
-        let none = Guard::new("127.0.0.1:9464".parse().unwrap(), Vec::new(), PublicAccess::Probes);
+        let none = Guard::new(
+            "127.0.0.1:9464".parse().unwrap(),
+            Vec::new(),
+            PublicAccess::Probes,
+            AnonymousReads::All,
+        );
         assert_eq!(
             none.check_read(&headers(&[("host", "localhost")]), RequestEffect::Change),
             Err(HttpDenyReason::ReadOnly)

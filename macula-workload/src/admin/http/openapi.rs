@@ -13,7 +13,8 @@ use crate::admin::table::OPERATIONS;
 
 const JSON: &str = "application/json";
 
-const DESCRIPTION: &str = "Reading needs no token on a loopback address. Changes need the token in the node's file \
+const DESCRIPTION: &str = "On a loopback address, `admin.anonymous.reads` says which reads need no token. All other \
+    requests, and subscriptions with a queue group, need the token in the node's file \
     `admin.token`, or one of `admin.tokens` with the scope of the operation. A stream sends the event `begin`, then \
     `message` for each item, and `failure` if it fails. `x-events` has their types. The event `gap` says that items were \
     missed, and `progress` that a watch has all items up to the revision in `after`. Clients ignore other events.";

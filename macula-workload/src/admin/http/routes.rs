@@ -32,7 +32,7 @@ use crate::admin::failure::RequestFailure;
 use crate::admin::json_value::ExactValue;
 use crate::admin::limits::AdminLimits;
 use crate::admin::op::{Readiness, render_metrics};
-use crate::admin::scope::Grant;
+use crate::admin::scope::{AdminScope, Grant};
 use crate::admin::stream::{LAST_EVENT_ID, Resumption};
 use crate::admin::table::OPERATIONS;
 use crate::health::Health;
@@ -164,9 +164,8 @@ impl EndpointState {
         route: &ApiRoute,
         from: SocketAddr,
         headers: &HeaderMap,
+        effect: RequestEffect,
     ) -> Result<(&Grant, String), RequestFailure> {
-        let effect =
-            if route.method.is_safe() { RequestEffect::Read } else { RequestEffect::Change };
         let token = self.guard.check(headers, effect);
         let name = token.ok().flatten().and_then(|token| token.name.as_ref());
         let client = format!(
@@ -177,8 +176,9 @@ impl EndpointState {
             .map(|token| token.map_or(&Grant::All, |token| &token.grant))
             .map_err(RequestFailure::from);
         let grant = grant.and_then(|grant| grant.check_scope(route.entry.scope).map(|()| grant));
+        // A console without its token asks for the state.
         if let (Err(denial), Some(node)) = (&grant, self.node.get())
-            && (effect == RequestEffect::Change || name.is_some())
+            && (route.entry.scope != AdminScope::Read || name.is_some())
         {
             deny(&node.mesh, route.entry.command, &client, &denial.message);
         }
@@ -202,7 +202,7 @@ async fn readyz(State(state): SharedState, headers: HeaderMap) -> Result<Respons
         None => Health::starting(),
     };
     let status = if health.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let may_read = state.guard.check_read(&headers, RequestEffect::Read).is_ok();
+    let may_read = state.guard.check_read(&headers, RequestEffect::OwnState).is_ok();
     Ok(json_response(status, &json!(Readiness::new(&health, may_read))))
 }
 
@@ -221,7 +221,7 @@ async fn metrics(State(state): SharedState, headers: HeaderMap) -> Result<Respon
 }
 
 async fn document(State(state): SharedState, headers: HeaderMap) -> Result<Response, HttpFailure> {
-    state.guard.check(&headers, RequestEffect::Read)?;
+    state.guard.check(&headers, RequestEffect::OwnState)?;
     Ok(json_response(StatusCode::OK, &openapi::document()))
 }
 
@@ -259,7 +259,12 @@ async fn api(
     request: Request,
 ) -> Result<Response, HttpFailure> {
     let (entry, (head, body)) = (route.entry, request.into_parts());
-    let (grant, client) = state.authorize(&route, connection.address, &head.headers)?;
+    let effect = match route.method.is_safe() {
+        true if entry.is_own_state() => RequestEffect::OwnState,
+        true => RequestEffect::Read,
+        false => RequestEffect::Change,
+    };
+    let (grant, client) = state.authorize(&route, connection.address, &head.headers, effect)?;
     // The permit also limits the memory of bodies.
     let overloaded = |failure| HttpFailure(StatusCode::TOO_MANY_REQUESTS, failure);
     let _permit = state.limits.http_request(entry.has_reserve).map_err(overloaded)?;
@@ -282,6 +287,14 @@ async fn api(
             Ok(json_response(StatusCode::SERVICE_UNAVAILABLE, &json))
         }
         ParsedRequest::Stream(request) => {
+            if request.is_change() {
+                state.authorize(
+                    &route,
+                    connection.address,
+                    &head.headers,
+                    RequestEffect::Change,
+                )?;
+            }
             let in_header =
                 head.headers.get("last-event-id").map(|id| String::from_utf8_lossy(id.as_bytes()));
             let resumption =

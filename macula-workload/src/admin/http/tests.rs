@@ -10,6 +10,7 @@ use super::token::{BearerDigest, BearerToken};
 use super::*;
 use crate::Node;
 use crate::admin::scope::Grant;
+use crate::admin::table::OPERATIONS;
 use crate::admin::{AdminScope, CONNECTIONS_MIN};
 use crate::tests::{
     TestFolder, assert_contains, in_own_process, log_line, logged, node_with, until,
@@ -35,8 +36,13 @@ impl Routes {
     const LOCAL: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 
     fn new(grant: Grant) -> Self {
-        let token = BearerToken { digest: BearerDigest::new("secret"), grant, name: None };
-        let guard = Guard::new(Self::LOCAL.into(), vec![token], PublicAccess::Probes);
+        Self::with(grant, "secret", AnonymousReads::All)
+    }
+
+    /// Creates routes with one token. Requests send the token "secret".
+    fn with(grant: Grant, token: &str, anonymous: AnonymousReads) -> Self {
+        let token = BearerToken { digest: BearerDigest::new(token), grant, name: None };
+        let guard = Guard::new(Self::LOCAL.into(), vec![token], PublicAccess::Probes, anonymous);
         let (node, limits) = (Arc::default(), AdminLimits::new(CONNECTIONS_MIN, 1));
         Self { router: routes::router(Arc::clone(&node), guard, limits.clone()), node, limits }
     }
@@ -81,6 +87,42 @@ async fn endpoint_explains_requests_that_it_does_not_serve() {
     }
     let _busy: Vec<_> = std::iter::from_fn(|| routes.limits.http_request(false).ok()).collect();
     routes.expect("GET /api/v1/kv/a", "", 429, "too many concurrent requests").await;
+}
+
+/// The node of these routes has not started, so no operation can change anything.
+#[tokio::test]
+async fn each_operation_is_refused_without_its_scope_and_without_token() {
+    let mut open = Vec::new();
+    for entry in OPERATIONS {
+        // Only the owner of the node reaches the socket.
+        let Some((method, path)) = &entry.route else { continue };
+        let line = format!("{method} {}", path.replace(['{', '}', '*'], ""));
+        let scopes = AdminScope::ALL.into_iter().filter(|scope| *scope != entry.scope).collect();
+        let grant = Grant::Limited { scopes, roles: Vec::new(), leases: Arc::default() };
+        Routes::new(grant).expect(&line, "", 403, "the token lacks the scope").await;
+        let refusing = match (method.is_safe(), entry.is_own_state()) {
+            (false, _) => AnonymousReads::All,
+            (true, false) => AnonymousReads::Node,
+            (true, true) => {
+                open.push(entry.command);
+                Routes::with(Grant::All, "other", AnonymousReads::Node)
+                    .expect(&line, "", 503, "is starting")
+                    .await;
+                AnonymousReads::None
+            }
+        };
+        Routes::with(Grant::All, "other", refusing).expect(&line, "", 401, "wrong token").await;
+    }
+    assert_eq!(open, ["status", "tree", "actor_policy", "peers", "connections", "dht_table"]);
+}
+
+#[tokio::test]
+async fn subscription_needs_token_only_for_a_queue_group() {
+    let (node, routes) =
+        (Node::start().await.unwrap(), Routes::with(Grant::All, "other", AnonymousReads::All));
+    routes.node.set(node.admin_context()).unwrap();
+    routes.expect("GET /api/v1/subscriptions/jobs..?group=workers", "", 401, "wrong token").await;
+    routes.expect("GET /api/v1/subscriptions/jobs..", "", 400, "empty segment").await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -326,6 +326,10 @@ impl StreamHandler for Subscribe {
         Ok((StreamItem::event(&begin).with_id(NO_POSITION), subscription))
     }
 
+    fn takes_from_others(&self) -> bool {
+        self.group.is_some()
+    }
+
     fn resources(&self) -> Vec<DataResource<'_>> {
         vec![DataResource::Name(Action::Subscribe, &self.pattern)]
     }

@@ -298,3 +298,50 @@ fn config_names_the_expected_and_the_found_value() {
     let [whole, float] = ["pool.jitter = 0", "pool.jitter = 0.0"].map(crate::tests::config_of);
     assert!(whole.same_values(&float));
 }
+
+#[test]
+fn config_errors_hide_text_that_may_be_a_secret() {
+    let token = "5ec7e75ec7e75ec7e75ec7e75ec7e700";
+    let files = [
+        "admin.tokens = 'hunter2'".to_owned(),
+        "admin.tokens = ['hunter2']".to_owned(),
+        "tls.reveal_join_token = 'hunter2'".to_owned(),
+        "[tls]\njoin_token_file = hunter2".to_owned(),
+        "tls.trust = 'hunter2-secret'".to_owned(),
+        "admin.key = '-----BEGIN hunter2'".to_owned(),
+        format!("node.name = x{token}"),
+        format!("mesh.seeds = ['{token}']"),
+        format!("access.rules = [{{ effect = 'deny', names = ['{token}='] }}]"),
+        format!("[supervision.'{token}=']"),
+    ];
+    let sets = [
+        "admin.token hunter2",
+        "admin.key=hunter2\nhunter2",
+        "entities.postgres_url_file=postgresql://shop:hunter2@127.0.0.1/shop",
+        "entities.postgres_url_file=user=shop password=hunter2",
+        "postgresql://shop:hunter2@127.0.0.1/shop",
+        token,
+        &format!("{token}=="),
+    ];
+    let of_files = files.iter().map(|text| load(text, &[], &[]));
+    let of_flags = sets.iter().map(|set| load("", &[], &[*set]));
+    let of_variable = sets.iter().map(|set| load("", &[("MACULA_SET", *set)], &[]));
+    for config in of_files.chain(of_flags).chain(of_variable) {
+        let error = config.unwrap_err();
+        let text = format!("{error} {error:?}");
+        assert!(!text.contains("hunter2") && !text.contains(token), "{text}");
+    }
+}
+
+#[test]
+fn config_errors_quote_ordinary_mistakes() {
+    for (text, quoted) in [
+        ("node.shutdown = 1hour30min15s", "`1hour30min15s`"),
+        ("node.held_features = ['kv-fast-transfers']", "\"kv-fast-transfers\""),
+        ("admin.listen = 'http://127.0.0.1:9464'", "\"http://127.0.0.1:9464\""),
+        ("mesh.seeds = ['macula-seed-0.example.org']", "\"macula-seed-0.example.org\""),
+        ("admin.token_file = ''", "the string \"\""),
+    ] {
+        crate::tests::assert_contains(Config::parse("macula.toml", text).unwrap_err(), quoted);
+    }
+}

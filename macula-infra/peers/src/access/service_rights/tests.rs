@@ -150,6 +150,22 @@ fn denying_rule_covers_a_longer_name_only_if_it_is_dotted() {
 }
 
 #[test]
+fn rules_warn_of_dotted_prefixes_of_programs() {
+    let names = [
+        "macula.kv.**",
+        "macula.kv.macula.election.**",
+        "macula.kv.shop/**",
+        "macula.crdt.carts",
+        "macula.kv.shop.**",
+    ];
+    let warnings =
+        RuleSet { rules: vec![rule(RuleEffect::Deny, &[], &names)], ..RuleSet::default() }
+            .warnings();
+    let expected = r#"access rule 1: "macula.kv.shop.**" also covers names that begin with "shop.": write "macula.kv.shop/**" for only those below "shop/""#;
+    assert_eq!(warnings, [expected]);
+}
+
+#[test]
 fn data_of_another_service_follows_its_rules_unless_a_rule_names_the_data() {
     let rules = vec![
         rule(RuleEffect::Allow, &["host"], &["macula.kv.macula.entities.**"]),

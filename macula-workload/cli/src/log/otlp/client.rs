@@ -68,8 +68,8 @@ fn identity() -> anyhow::Result<Option<Identity>> {
     }
 }
 
-/// Reads the file that a variable names.
+/// Reads the file that a variable names. The error omits the path, which may be the key itself.
 fn read(name: &str, path: &str) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let read = std::fs::read(path).map(Zeroizing::new);
-    read.with_context(|| format!("environment {name}: cannot read {path}"))
+    read.with_context(|| format!("environment {name}: cannot read the file that it names"))
 }

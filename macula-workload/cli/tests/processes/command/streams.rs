@@ -23,6 +23,7 @@ impl EventSource {
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let header = last_id.as_ref().map(|id| format!("last-event-id: {id}\r\n"));
         let (host, header) = (&endpoint.address, header.unwrap_or_default());
+        let header = format!("{header}authorization: Bearer {}\r\n", endpoint.token);
         write!(stream, "GET /api/v1/{path} HTTP/1.1\r\nhost: {host}\r\n{header}\r\n").unwrap();
         let mut source = Self { lines: BufReader::new(stream).lines(), last_id };
         assert_eq!(source.lines.next().unwrap().unwrap(), "HTTP/1.1 200 OK");

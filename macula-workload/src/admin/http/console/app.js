@@ -235,33 +235,49 @@ const remember = (event) => {
   if (events.length > EVENTS_MAX) events.pop();
 };
 
-let isStale = false;
-read("/api/v1/recent-events").then(({ events: recent }) => recent.forEach(remember)).catch(() => {}).finally(showEvents);
-follow((event) => {
-  remember(event);
-  isStale = tree.hear(event) || isStale;
+function start(recent) {
+  let isStale = false;
+  recent.forEach(remember);
   showEvents();
-}, (isConnected) => {
-  document.body.classList.toggle("away", !isConnected);
-  if (isConnected) {
-    refreshTree().catch(() => {});
+  follow((event) => {
+    remember(event);
+    isStale = tree.hear(event) || isStale;
+    showEvents();
+  }, (isConnected) => {
+    document.body.classList.toggle("away", !isConnected);
+    if (isConnected) {
+      refreshTree().catch(() => {});
+    } else {
+      $("ready").textContent = "disconnected";
+      $("ready").className = "badge bad";
+      notice("The node does not answer. This page continues as soon as it does.");
+    }
+  });
+  every(1, async () => {
+    const status = await refreshStatus();
+    await Promise.all([refreshMesh(status), refreshNames()]);
+  });
+  every(2, async () => series.take(await readText("/metrics")));
+  every(3, async () => refreshLeaders(await read("/api/v1/status")));
+  every(2, refreshEntities);
+  every(0.5, async () => {
+    if (!isStale) return;
+    isStale = false;
+    await refreshTree();
+  });
+  every(10, refreshTree);
+  showActor();
+}
+
+try {
+  start((await read("/api/v1/recent-events")).events);
+} catch (error) {
+  if (error instanceof Refused && error.status === 401) {
+    notice("This page needs the token of the node.");
+    $("token").hidden = false;
+    $("token-dialog").addEventListener("close", ({ target }) => target.returnValue === "save" && location.reload());
+    askToken();
   } else {
-    $("ready").textContent = "disconnected";
-    $("ready").className = "badge bad";
-    notice("The node does not answer. This page continues as soon as it does.");
+    start([]);
   }
-});
-every(1, async () => {
-  const status = await refreshStatus();
-  await Promise.all([refreshMesh(status), refreshNames()]);
-});
-every(2, async () => series.take(await readText("/metrics")));
-every(3, async () => refreshLeaders(await read("/api/v1/status")));
-every(2, refreshEntities);
-every(0.5, async () => {
-  if (!isStale) return;
-  isStale = false;
-  await refreshTree();
-});
-every(10, refreshTree);
-showActor();
+}

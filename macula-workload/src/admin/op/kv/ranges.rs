@@ -1,7 +1,7 @@
 //! Operations on all keys with a prefix.
 
 use bytes::Bytes;
-use macula_platform::kv::limits::{ENTITIES, PAGE_MAX};
+use macula_platform::kv::limits::PAGE_MAX;
 use macula_platform::kv::state::{KeyPage, after_prefix};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -129,18 +129,10 @@ impl Handler for KvDeletePrefix {
                 "the prefix is empty, and nothing was deleted: force the deletion (--force) to delete all keys",
             ));
         }
-        let covers_entities =
-            ENTITIES.starts_with(&self.prefix) || self.prefix.starts_with(ENTITIES);
-        if covers_entities
-            && !self.force
-            && call.node.entities.placement().await?.store.as_deref() == Some("embedded")
-        {
-            return Err(RequestFailure::invalid(
-                "the entities of this cluster are stored under this prefix, and nothing was deleted: \
-                 force the deletion (--force) to lose them",
-            ));
-        }
-        let deleted = client(call.node, self.within_ms)?.delete_prefix(self.prefix.clone()).await?;
+        let operator = client(call.node, self.within_ms)?.operator();
+        let deleted = if self.force { operator.force() } else { operator }
+            .delete_prefix(self.prefix.clone())
+            .await?;
         Ok(KvDeletePrefixResult { prefix: self.prefix, deleted })
     }
 

@@ -17,11 +17,12 @@ use macula_core::supervision::{TaskWorker, Worker, background};
 use macula_platform_raft::actor::{DiscardReason, RaftMsg};
 use macula_platform_raft::{ConsensusNode, timer};
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::{sleep_until, timeout};
 
 use super::VoterHandles;
 use super::departure::Departures;
 use super::plan::MeshView;
+use crate::kv::actor::keep_announced;
 use crate::kv::claims::is_member_of;
 use crate::kv::client::known_voters::voters_known_to;
 use crate::kv::limits::departed_key;
@@ -36,9 +37,6 @@ pub(super) use proto::{Joiner, NodeIntent, VoterStage};
 
 /// Timeout of a node's report, and of a request to the directory.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Delay before a failed announcement is retried.
-const ANNOUNCE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum number of nodes of one kind that are asked: members, contacts, or announced ones.
 const QUERIED_MAX: usize = 32;
@@ -113,17 +111,19 @@ impl JoinTask {
         Some(match output {
             Output::Observe => Input::Observed(self.voter.facts_of(member)),
             Output::Survey => Input::Surveyed(Box::new(self.survey(member).await)),
-            Output::ReadKey => Input::KeyRead(
-                self.departures.has_departed().await.map_err(|error| error.to_string()),
-            ),
-            Output::Found => {
-                Input::Done(slot.found(member).await.map_err(|error| error.to_string()))
+            Output::ReadKey { .. } => {
+                self.departures.has_departed().await.map_or_else(failed, Input::KeyRead)
             }
+            Output::Found => done(slot.found(member).await, "founded a cluster"),
             Output::Join { leader, replaces } => {
-                Input::Done(self.kv.operator().join(leader, replaces).await)
+                let event = match replaces {
+                    true => "replaced the earlier voter of this node, whose files were lost",
+                    false => "joined the cluster as a voter",
+                };
+                done(self.kv.operator().join(leader, replaces).await, event)
             }
             // The cluster was completed since the survey.
-            Output::Yield if service.awaited_voters(member).is_none() => Input::Done(Ok(())),
+            Output::Yield if service.awaited_voters(member).is_none() => Input::Done,
             Output::Yield => {
                 let incarnation = spawn_blocking(move || counters.next_incarnation()).await.ok()?;
                 return self.discard(DiscardReason::Superseded { incarnation });
@@ -142,24 +142,17 @@ impl JoinTask {
                     self.departures.delete(departed_key(self.node), revision).await;
                 }
                 self.departures.release_silent(member).await;
-                Input::Done(Ok(()))
+                Input::Done
             }
         })
     }
 
     /// Announces a node while it waits for the expected voters, so that they find it in a large mesh.
     async fn announce_waiting(&self, member: &ConsensusNode<State>) {
-        if self.voter.joiner.lock().plan.expected_voters <= 1 || member.has_begun() {
-            return;
-        }
         drop(self.mesh.is_known.clone().wait_for(|is_known| *is_known).await);
-        while !member.has_begun() && self.directory.announce(WAITING, Bytes::new()).await.is_err() {
-            sleep(ANNOUNCE_RETRY_DELAY).await;
-        }
-        let mut changes = member.changes();
-        while !member.has_begun() && changes.changed().await.is_ok() {}
-        // An announcement that is not withdrawn does no harm.
-        drop(self.directory.withdraw(WAITING).await);
+        let forms = self.voter.joiner.lock().plan.expected_voters > 1;
+        let metadata = || (forms && !member.has_begun()).then(Bytes::new);
+        keep_announced(member, &*self.directory, WAITING, metadata).await;
     }
 
     /// Asks the nodes that may be in a cluster, or wait for one. Only those that are believed can add the member.
@@ -178,9 +171,10 @@ impl JoinTask {
             queried.extend(self.announced(WAITING).await.into_iter().flatten());
         }
         let mut survey = ClusterSurvey::new(self.node, own);
-        survey.is_complete = is_known && announced.is_some();
-        survey.had_other_voters = self.voter.group.counters().has_other_voters();
-        survey.is_unproven = self.call.voting_right_of(self.node) != Some(VotingRight::Proven);
+        survey.context.is_complete = is_known && announced.is_some();
+        survey.context.had_other_voters = self.voter.group.counters().has_other_voters();
+        survey.context.is_unproven =
+            self.call.voting_right_of(self.node) != Some(VotingRight::Proven);
         let may_found = !member.is_in_group() && plan.expected_voters > 0;
         let queried: Vec<NodeId> =
             queried.union(&expected).copied().filter(|node| *node != self.node).collect();
@@ -226,6 +220,15 @@ impl JoinTask {
         drop(self.voter.raft.cast(RaftMsg::Discard(reason)));
         None
     }
+}
+
+/// Returns the result of a step, and logs its event if it has succeeded.
+fn done(result: Result<(), impl ToString>, event: &str) -> Input {
+    result.inspect(|()| tracing::info!("{event}")).map_or_else(failed, |()| Input::Done)
+}
+
+fn failed(error: impl ToString) -> Input {
+    Input::Failed(error.to_string())
 }
 
 #[cfg(test)]

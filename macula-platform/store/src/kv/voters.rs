@@ -1,6 +1,5 @@
 //! Voters of a realm: their announcements, and requests for their status.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,12 +35,6 @@ pub(super) fn announced_cluster(voter: &AnnouncedProvider) -> Option<MemberId> {
 /// Reason why no voter can be asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum NoVoter {
-    /// The client has used no cluster yet, there are several, and no voter confirms that it is in one.
-    #[error(
-        "there are {} clusters in this realm, founded by {}, and none of their voters responds",
-        .0.len(), .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and by ")
-    )]
-    Several(BTreeSet<MemberId>),
     /// All found voters are in clusters of other founders than the configured one.
     #[error(
         "only voters of cluster {0} are found, and none of the cluster that `consensus.group` names: start its voters, or change the setting"

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use macula_core::identity::NodeId;
 use macula_core::network::VotingRight;
-use macula_platform_raft::types::MemberId;
 
 use super::super::plan::VoterPlan;
+use super::proto::Output;
 use crate::kv::claims::{BelievedReports, ClusterClaims, is_member_of, rank};
 use crate::kv::wire::report::VoterReport;
 
@@ -35,6 +35,12 @@ pub(in crate::consensus) struct ClusterSurvey {
     silent: BTreeSet<NodeId>,
     /// Voters that clients know, each with one such client.
     known_to_clients: BTreeMap<NodeId, NodeId>,
+    pub(super) context: SurveyContext,
+}
+
+/// What a node knows by itself.
+#[derive(Debug, Default)]
+pub(super) struct SurveyContext {
     /// True if this node knows its mesh, and the directory has responded.
     pub(super) is_complete: bool,
     /// True if the last cluster of this node had other voters.
@@ -50,30 +56,13 @@ pub(super) enum JoinStep {
     Stay,
     /// Nothing can be done, for this reason.
     Wait(String),
-    /// Found a cluster.
-    Found,
-    /// Ask this leader to add the member, or to replace the earlier member of this node by it.
-    Join { leader: MemberId, replaces: bool },
-    /// Leave a cluster without data for another one.
-    Yield,
-    /// The cluster of this leader does not list the member: it has removed it, or the node is not configured to join.
-    Unlisted { leader: MemberId, is_removed: bool },
+    Take(Output),
 }
 
 impl ClusterSurvey {
     pub(super) fn new(node: NodeId, own: VoterReport) -> Self {
-        let (claims, silent, known_to_clients, is_complete, had_other_voters, is_unproven) =
-            Default::default();
-        Self {
-            node,
-            own,
-            claims,
-            silent,
-            known_to_clients,
-            is_complete,
-            had_other_voters,
-            is_unproven,
-        }
+        let (claims, silent, known_to_clients, context) = Default::default();
+        Self { node, own, claims, silent, known_to_clients, context }
     }
 
     /// Adds the response of a node. Its right is `None` if it has not been connected.
@@ -103,9 +92,9 @@ impl ClusterSurvey {
     /// Returns the reports of the nodes that may vote.
     pub(super) fn believed(&self, plan: VoterPlan) -> BelievedReports<'_> {
         self.claims.believed(&self.own.voters().collect(), |report| {
-            self.is_unproven
+            self.context.is_unproven
                 || plan.founder.is_some_and(|founder| is_member_of(founder, report.status.group))
-                || (self.had_other_voters && report.lists(self.node))
+                || (self.context.had_other_voters && report.lists(self.node))
         })
     }
 
@@ -113,7 +102,7 @@ impl ClusterSurvey {
     pub(super) fn next_step(&self, plan: VoterPlan) -> JoinStep {
         let (own, others) = (&self.own.status, self.believed(plan));
         if self.is_superseded(&others) {
-            return JoinStep::Yield;
+            return JoinStep::Take(Output::Yield);
         }
         let is_allowed = |report: &&VoterReport| match own.group {
             Some(_) => report.status.group == own.group,
@@ -125,7 +114,8 @@ impl ClusterSurvey {
         {
             return self.step_towards(leader, plan);
         }
-        self.obstacle(&others, plan.expected_voters).map_or(JoinStep::Found, JoinStep::Wait)
+        self.obstacle(&others, plan.expected_voters)
+            .map_or(JoinStep::Take(Output::Found), JoinStep::Wait)
     }
 
     /// Returns true if this member's cluster has no data, and cannot or must not be completed.
@@ -154,9 +144,9 @@ impl ClusterSurvey {
         if theirs.members.voters.contains(&own.member) {
             JoinStep::Stay
         } else if is_new && (replaces || plan.joins) {
-            JoinStep::Join { leader, replaces }
+            JoinStep::Take(Output::Join { leader, replaces })
         } else if !is_learner && (is_new || is_current) {
-            JoinStep::Unlisted { leader, is_removed: !is_new }
+            JoinStep::Take(Output::ReadKey { leader, is_removed: !is_new })
         } else {
             JoinStep::Stay
         }
@@ -184,7 +174,7 @@ impl ClusterSurvey {
                 .any(|report| report.status.group.is_some())
             {
                 "the voters of the cluster have no leader with a quorum".to_owned()
-            } else if !self.is_complete {
+            } else if !self.context.is_complete {
                 "no seed has responded yet".to_owned()
             } else if let Some((node, founder)) = doubted {
                 format!(
@@ -199,7 +189,7 @@ impl ClusterSurvey {
                 format!(
                     "{client} knows of a cluster whose voter {voter} does not respond: start that voter, or restart {client} if the cluster is lost for good"
                 )
-            } else if self.had_other_voters && others.is_empty() {
+            } else if self.context.had_other_voters && others.is_empty() {
                 "the cluster of this node had other voters, and none responds: if they are lost for good, remove `raft_shared` from `counters.json`".to_owned()
             } else if count < expected {
                 format!(

@@ -48,20 +48,15 @@ pub(in crate::consensus) enum NodeIntent {
     Departing,
 }
 
-/// Result that the machine waits for.
+/// Progress of a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum JoinPhase {
-    /// None, until the next observation.
+    /// The next round begins at this time, if there is one.
     Idle(Option<Instant>),
-    Observing,
-    Maintaining,
-    Surveying,
-    ReadingKey {
-        leader: MemberId,
-        is_removed: bool,
-    },
-    /// That of a step, with the event that its success is logged as.
-    Acting(&'static str),
+    /// The driver has not taken this output yet.
+    Emitting(Output),
+    /// The machine waits for the result of this output.
+    Awaiting(Output),
 }
 
 /// State of this node's member.
@@ -86,8 +81,9 @@ pub(in crate::consensus) enum Input {
     Observed(MemberFacts),
     Surveyed(Box<ClusterSurvey>),
     /// True if the cluster has the key of this node's last orderly stop.
-    KeyRead(Result<bool, String>),
-    Done(Result<(), String>),
+    KeyRead(bool),
+    Done,
+    Failed(String),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,8 +95,14 @@ pub(in crate::consensus) enum Output {
         returned: Option<Revision>,
     },
     Survey,
-    ReadKey,
+    /// Find out whether the cluster has the key of this node's last orderly stop. The cluster of this leader does not list
+    /// the member: it has removed it, or the node is not configured to join.
+    ReadKey {
+        leader: MemberId,
+        is_removed: bool,
+    },
     Found,
+    /// Ask this leader to add the member, or to replace the earlier member of this node by it.
     Join {
         leader: MemberId,
         replaces: bool,
@@ -123,22 +125,12 @@ pub(in crate::consensus) struct Joiner {
     /// Number of surveys with the same result.
     repeats: u32,
     checks_with_key: u32,
-    output: Option<Output>,
 }
 
 impl Joiner {
     pub(in crate::consensus) const fn new(plan: VoterPlan) -> Self {
         let (stage, intent, phase) = (VoterStage::New, NodeIntent::Running, JoinPhase::Idle(None));
-        Self {
-            plan,
-            stage,
-            obstacle: None,
-            intent,
-            phase,
-            repeats: 0,
-            checks_with_key: 0,
-            output: None,
-        }
+        Self { plan, stage, obstacle: None, intent, phase, repeats: 0, checks_with_key: 0 }
     }
 
     /// Sets the plan of the node. A departure is final.
@@ -157,54 +149,41 @@ impl Joiner {
         self.stage == VoterStage::Returning || (self.stage == VoterStage::New && self.plan.joins)
     }
 
-    fn begin(&mut self, phase: JoinPhase, output: Output) {
-        (self.phase, self.output) = match self.intent {
-            NodeIntent::Departing => (JoinPhase::Idle(None), None),
-            NodeIntent::Running | NodeIntent::Drained => (phase, Some(output)),
-        };
+    fn begin(&mut self, output: Output) {
+        let departs = self.intent == NodeIntent::Departing;
+        self.phase = if departs { JoinPhase::Idle(None) } else { JoinPhase::Emitting(output) };
     }
 
     fn on_observed(&mut self, member: MemberFacts) {
         if !self.plan.is_configured && (member.is_empty || self.stage == VoterStage::Removed) {
-            return self.begin(JoinPhase::Idle(None), Output::Retire);
+            return self.begin(Output::Retire);
         }
         if self.stage == VoterStage::New && member.is_full_voter {
             self.stage = VoterStage::Placed;
         }
         if !member.is_working || self.awaits_vote(member) {
             self.checks_with_key = 0;
-            return self.begin(JoinPhase::Surveying, Output::Survey);
+            return self.begin(Output::Survey);
         }
         (self.stage, self.obstacle, self.repeats) = (VoterStage::Placed, None, 0);
         self.checks_with_key =
             member.departure.map_or(0, |_| self.checks_with_key.saturating_add(1));
         let returned = member.departure.filter(|_| self.checks_with_key >= RETURNED_AFTER);
         let hands_over = self.intent == NodeIntent::Drained;
-        self.begin(JoinPhase::Maintaining, Output::Maintain { hands_over, returned });
+        self.begin(Output::Maintain { hands_over, returned });
     }
 
-    fn on_step(&mut self, now: Instant, step: JoinStep) {
-        if self.stage == VoterStage::Removed && !matches!(step, JoinStep::Unlisted { .. }) {
-            self.stage = VoterStage::Placed;
-        }
+    fn on_surveyed(&mut self, now: Instant, survey: &ClusterSurvey) {
+        let step = survey.next_step(VoterPlan { joins: self.joins(), ..self.plan });
+        self.stage = match (self.stage, &step) {
+            (_, JoinStep::Take(Output::Yield)) => VoterStage::New,
+            (VoterStage::Removed, JoinStep::Stay | JoinStep::Wait(_)) => VoterStage::Placed,
+            (stage, _) => stage,
+        };
         match step {
             JoinStep::Stay => self.retry(now, None),
             JoinStep::Wait(reason) => self.retry(now, Some(reason)),
-            JoinStep::Found => self.begin(JoinPhase::Acting("founded a cluster"), Output::Found),
-            JoinStep::Join { leader, replaces } => {
-                let event = match replaces {
-                    true => "replaced the earlier voter of this node, whose files were lost",
-                    false => "joined the cluster as a voter",
-                };
-                self.begin(JoinPhase::Acting(event), Output::Join { leader, replaces });
-            }
-            JoinStep::Yield => {
-                self.stage = VoterStage::New;
-                self.begin(JoinPhase::Maintaining, Output::Yield);
-            }
-            JoinStep::Unlisted { leader, is_removed } => {
-                self.begin(JoinPhase::ReadingKey { leader, is_removed }, Output::ReadKey);
-            }
+            JoinStep::Take(output) => self.begin(output),
         }
     }
 
@@ -212,10 +191,7 @@ impl Joiner {
     fn on_key(&mut self, now: Instant, has_key: bool, leader: MemberId, is_removed: bool) {
         if has_key && self.plan.is_configured {
             self.stage = VoterStage::Returning;
-            self.begin(
-                JoinPhase::Acting("joined the cluster again"),
-                Output::Join { leader, replaces: false },
-            );
+            self.begin(Output::Join { leader, replaces: false });
         } else if is_removed {
             if std::mem::replace(&mut self.stage, VoterStage::Removed) != VoterStage::Removed {
                 tracing::warn!(
@@ -251,24 +227,20 @@ impl Machine for Joiner {
     type Output = Output;
 
     fn handle(&mut self, now: Instant, input: Input) {
-        match (self.phase, input) {
-            (_, Input::Started) => self.begin(JoinPhase::Observing, Output::Observe),
-            (JoinPhase::Observing, Input::Observed(member)) => self.on_observed(member),
-            (JoinPhase::Maintaining, Input::Done(_)) => {
-                self.phase = JoinPhase::Idle(Some(now + CHECK_INTERVAL));
-            }
-            (JoinPhase::Surveying, Input::Surveyed(survey)) => {
-                self.on_step(now, survey.next_step(VoterPlan { joins: self.joins(), ..self.plan }));
-            }
-            (JoinPhase::ReadingKey { leader, is_removed }, Input::KeyRead(Ok(has_key))) => {
+        let awaited =
+            if let JoinPhase::Awaiting(output) = self.phase { Some(output) } else { None };
+        match (awaited, input) {
+            (_, Input::Started) => self.begin(Output::Observe),
+            (Some(Output::Observe), Input::Observed(member)) => self.on_observed(member),
+            (Some(Output::Survey), Input::Surveyed(survey)) => self.on_surveyed(now, &survey),
+            (Some(Output::ReadKey { leader, is_removed }), Input::KeyRead(has_key)) => {
                 self.on_key(now, has_key, leader, is_removed);
             }
-            (JoinPhase::Acting(event), Input::Done(Ok(()))) => {
-                tracing::info!("{event}");
-                self.retry(now, None);
+            (Some(Output::Maintain { .. }), Input::Done) => {
+                self.phase = JoinPhase::Idle(Some(now + CHECK_INTERVAL));
             }
-            (JoinPhase::ReadingKey { .. }, Input::KeyRead(Err(reason)))
-            | (JoinPhase::Acting(_), Input::Done(Err(reason))) => self.retry(now, Some(reason)),
+            (Some(_), Input::Done) => self.retry(now, None),
+            (Some(_), Input::Failed(reason)) => self.retry(now, Some(reason)),
             // The machine does not wait for this result.
             _ => {}
         }
@@ -276,12 +248,14 @@ impl Machine for Joiner {
 
     fn handle_timeout(&mut self, now: Instant) {
         if self.poll_timeout().is_some_and(|(at, _)| at <= now) {
-            self.begin(JoinPhase::Observing, Output::Observe);
+            self.begin(Output::Observe);
         }
     }
 
     fn poll_output(&mut self) -> Option<Output> {
-        self.output.take()
+        let JoinPhase::Emitting(output) = self.phase else { return None };
+        self.phase = JoinPhase::Awaiting(output);
+        Some(output)
     }
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {

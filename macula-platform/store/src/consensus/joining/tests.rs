@@ -106,7 +106,7 @@ impl JoiningNode {
                 self.sent.extend(others.map(|other| (other, JoinMessage::Query(member))));
                 return None;
             }
-            Output::ReadKey => return Some(Input::KeyRead(Ok(false))),
+            Output::ReadKey { .. } => return Some(Input::KeyRead(false)),
             Output::Found => {
                 (self.lists.cluster, self.lists.voters) = (Some(member), [member].into());
             }
@@ -129,7 +129,7 @@ impl JoiningNode {
             Output::Yield | Output::Maintain { .. } => {}
             Output::Retire => panic!("a configured voter retires"),
         }
-        Some(Input::Done(Ok(())))
+        Some(Input::Done)
     }
 
     /// Responds as a member without the role: with a cluster of its own, as a node that waits, as a client, or not at all.
@@ -212,7 +212,7 @@ impl Machine for JoiningNode {
             return self.run(now, None);
         };
         let mut survey = ClusterSurvey::new(self.nodes[self.index], self.lists.report());
-        survey.is_complete = true;
+        survey.context.is_complete = true;
         for other in (0..self.nodes.len()).filter(|other| *other != self.index) {
             let response = responses.remove(&other).unwrap_or(SurveyResponse::Silent);
             survey.add(self.nodes[other], Some(self.right_of(other)), response);
@@ -314,7 +314,7 @@ fn step_beside_unproven_voter(
     let [leader, earlier, own] =
         [(1, 1), (2, 1), (2, 2)].map(|(number, life)| MemberId::new(node(number), life));
     let mut survey = ClusterSurvey::new(node(2), report(own, None, []));
-    survey.is_complete = true;
+    survey.context.is_complete = true;
     let claim = Box::new(report(leader, Some(leader), [leader, earlier]));
     survey.add(node(1), Some(VotingRight::Unproven), SurveyResponse::Voter(claim));
     prepare(&mut survey);
@@ -329,13 +329,20 @@ fn voter_rejoins_voters_without_a_role_only_with_evidence_and_founds_no_second_c
         matches!(&step, JoinStep::Wait(reason) if reason.contains("consensus.group")),
         "{step:?}"
     );
-    let replace = JoinStep::Join { leader: MemberId::new(node(1), 1), replaces: true };
+    let replace =
+        JoinStep::Take(Output::Join { leader: MemberId::new(node(1), 1), replaces: true });
     assert_eq!(
         step_beside_unproven_voter(VoterPlan { founder: Some(node(1)), ..plan }, |_| {}),
         replace
     );
-    assert_eq!(step_beside_unproven_voter(plan, |survey| survey.had_other_voters = true), replace);
-    assert_eq!(step_beside_unproven_voter(plan, |survey| survey.is_unproven = true), replace);
+    assert_eq!(
+        step_beside_unproven_voter(plan, |survey| survey.context.had_other_voters = true),
+        replace
+    );
+    assert_eq!(
+        step_beside_unproven_voter(plan, |survey| survey.context.is_unproven = true),
+        replace
+    );
 }
 
 #[test]
@@ -349,17 +356,17 @@ fn founder_waits_only_for_known_voters_that_may_vote() {
         (denied, vec![(node(3), None), (node(2), proven)], true),
     ] {
         let mut survey = ClusterSurvey::new(node(2), report(MemberId::new(node(2), 1), None, []));
-        survey.is_complete = true;
+        survey.context.is_complete = true;
         survey.add(node(9), client, SurveyResponse::Client(voters));
         let step = survey.next_step(VoterPlan { expected_voters: 1, ..PLAN });
-        assert_eq!(step != JoinStep::Found, waits, "{client:?}: {step:?}");
+        assert_eq!(step != JoinStep::Take(Output::Found), waits, "{client:?}: {step:?}");
     }
 }
 
 #[test]
 fn unlisted_voter_stays_while_leader_is_behind_or_changes_the_voters() {
     let [leader, own] = [1, 2].map(|number| MemberId::new(node(number), 1));
-    let removed = JoinStep::Unlisted { leader, is_removed: true };
+    let removed = JoinStep::Take(Output::ReadKey { leader, is_removed: true });
     for (applied, is_changing, step) in
         [(5, true, JoinStep::Stay), (4, false, JoinStep::Stay), (5, false, removed)]
     {

@@ -7,10 +7,12 @@
 //! exist any more: when the only voter has lost its files, or when an operator has recovered a cluster
 //! from one remaining voter. Each user of the old cluster is notified once.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use macula_core::identity::NodeId;
 use macula_core::network::{AnnouncedProvider, VotingRight};
@@ -38,12 +40,11 @@ impl VoterDirectory {
     ) -> Vec<AnnouncedProvider> {
         let confirmed = async {
             loop {
-                let mut checks: FuturesUnordered<_> =
-                    found.iter().cloned().map(|voter| self.if_confirmed(voter)).collect();
-                while let Some(checked) = checks.next().await {
-                    if let Some(first) = checked {
-                        return first;
-                    }
+                let checks = found.iter().cloned().map(|voter| self.if_confirmed(voter));
+                if let Some(first) =
+                    FuturesUnordered::from_iter(checks).filter_map(ready).next().await
+                {
+                    return first;
                 }
                 match self.parts.directory.find(NAME, found.len() + 1).await {
                     Ok(more) if more.len() > found.len() => found = more,
@@ -61,20 +62,13 @@ impl VoterDirectory {
         let claim = self.claim_of(first.node, CONFIRM_TIMEOUT).await;
         let (_, report) = claim.filter(|(right, _)| *right == VotingRight::Proven)?;
         let others = report.voters().filter(|voter| *voter != first.node);
-        let mut responses: FuturesUnordered<_> =
-            others.map(|other| self.claim_of(other, CONFIRM_TIMEOUT)).collect();
-        while let Some(response) = responses.next().await {
-            if response.is_some_and(|(_, other)| {
-                other.status.group == report.status.group && other.lists(first.node)
-            }) {
-                return Some(first);
-            }
+        let claims = others.map(|other| self.claim_of(other, CONFIRM_TIMEOUT));
+        let claims = FuturesUnordered::from_iter(claims).filter_map(ready);
+        let (cluster, node) = (report.status.group, first.node);
+        if !claims.any(|(_, it)| ready(it.status.group == cluster && it.lists(node))).await {
+            // A node can found a cluster alone. The search may find a larger one meanwhile.
+            is_member_of(node, cluster).then_some(time_to_confirm)?.await;
         }
-        if !is_member_of(first.node, announced_cluster(&first)) {
-            return None;
-        }
-        // A node can found a cluster alone. The search may find a larger one meanwhile.
-        time_to_confirm.await;
         Some(first)
     }
 
@@ -82,64 +76,47 @@ impl VoterDirectory {
     /// are new ones. Without a majority of responses, returns the voters that were confirmed before.
     pub(super) async fn select(&self, all: &[AnnouncedProvider]) -> Result<Vec<NodeId>, NoVoter> {
         let (used, current, known) = (self.used_cluster(), self.cluster(), self.confirmed_before());
-        let may_leave = |node| self.own_cluster().is_none() && known.contains(node);
-        let candidates = all.iter().map(|voter| (&voter.node, announced_cluster(voter)));
-        let candidates: Vec<_> = candidates
-            .filter(|(node, cluster)| {
-                self.may_use(*cluster)
-                    && (cluster.is_none() || used.is_none() || *cluster == used || may_leave(*node))
-            })
-            .collect();
-        let announced: Vec<NodeId> = candidates.iter().map(|(node, _)| **node).collect();
-        if announced.is_empty() {
-            return match (all.iter().find_map(announced_cluster), used) {
-                (Some(found), _) if !self.may_use(Some(found)) => {
-                    Err(NoVoter::NotConfigured(found))
-                }
+        let mut nodes: BTreeMap<_, _> =
+            all.iter().map(|voter| (voter.node, announced_cluster(voter))).collect();
+        let other = nodes.values().find_map(|cluster| *cluster);
+        // A known voter in another cluster may have recovered the used one.
+        let is_client = self.own_cluster().is_none();
+        nodes.retain(|node, of| {
+            let is_used = used.is_none() || of.or(used) == used;
+            self.may_use(*of) && (is_used || (is_client && known.contains(node)))
+        });
+        if nodes.is_empty() {
+            return match (other, used) {
+                (Some(found), _) if !self.may_use(other) => Err(NoVoter::NotConfigured(found)),
                 (Some(found), Some(used)) => Err(NoVoter::Others { used, found }),
                 // Voters withdraw their announcements when they stop, and may have returned.
                 _ => Ok(Vec::from_iter(known)),
             };
         }
-        let clusters: BTreeSet<MemberId> =
-            candidates.iter().filter_map(|(_, cluster)| *cluster).chain(used).collect();
-        if announced.iter().all(|node| known.contains(node))
-            && clusters.iter().all(|cluster| Some(*cluster) == current)
-        {
+        if nodes.iter().all(|(node, of)| known.contains(node) && of.or(current) == current) {
             self.set_found(current, known);
-            return Ok(announced);
+            return Ok(nodes.into_keys().collect());
         }
+        let clusters: BTreeSet<_> = nodes.values().flatten().copied().chain(used).collect();
         let is_disputed = clusters.len() > 1;
-        let awaited =
-            announced.iter().chain(known.iter().filter(|_| is_disputed)).copied().collect();
-        let is_used_announced =
-            candidates.iter().any(|(_, cluster)| cluster.is_none() || *cluster == used);
-        let mut poll =
-            VoterPoll { used, is_used_announced, known, awaited, ..VoterPoll::default() };
+        let awaited = nodes.keys().chain(known.iter().filter(|_| is_disputed)).copied().collect();
+        let is_used_announced = nodes.values().any(|of| of.or(used) == used);
+        let mut poll = VoterPoll { used, is_used_announced, known, awaited, ..<_>::default() };
         let Some((cluster, confirmed)) = self.run_poll(&mut poll, is_disputed).await else {
-            return match poll.known.is_empty() {
-                false => Ok(Vec::from_iter(poll.known)),
-                true if !poll.claims.0.is_empty() => Err(NoVoter::Unconfirmed(announced.len())),
-                true if is_disputed => Err(NoVoter::Several(clusters)),
-                true => {
-                    // The request fails with the reason: for example, access is denied.
-                    self.set_found(clusters.first().copied(), BTreeSet::new());
-                    Ok(announced)
-                }
-            };
+            if !poll.known.is_empty() {
+                return Ok(Vec::from_iter(poll.known));
+            } else if is_disputed || !poll.claims.0.is_empty() {
+                return Err(NoVoter::Unconfirmed(nodes.len()));
+            }
+            // The request fails with the reason: for example, access is denied.
+            self.set_found(clusters.first().copied(), poll.known);
+            return Ok(nodes.into_keys().collect());
         };
-        let is_voter = |(node, of): &&(&NodeId, Option<MemberId>)| {
-            confirmed.contains(*node) && of.or(cluster) == cluster
-        };
-        let mut voters: Vec<NodeId> =
-            candidates.iter().filter(is_voter).map(|(node, _)| **node).collect();
-        if voters.is_empty() {
-            // All announced voters were replaced just now.
-            voters.extend(&confirmed);
-        }
         self.record_choice(used, cluster, all);
-        self.set_found(cluster, confirmed);
-        Ok(voters)
+        self.set_found(cluster, confirmed.clone());
+        nodes.retain(|node, of| confirmed.contains(node) && of.or(cluster) == cluster);
+        // Without any, all announced voters were replaced just now.
+        Ok(if nodes.is_empty() { Vec::from_iter(confirmed) } else { nodes.into_keys().collect() })
     }
 
     /// Asks the awaited nodes until the poll has an outcome. If they announce several clusters, asks all.
@@ -175,12 +152,9 @@ impl VoterDirectory {
     /// Returns true if a node with a proven right waits to form a cluster.
     async fn finds_waiting_voter(&self) -> bool {
         let found = timeout(CONFIRM_TIMEOUT, self.parts.directory.find(WAITING, VOTERS_MAX)).await;
-        let found = found.ok().and_then(Result::ok).unwrap_or_default();
-        let claims: FuturesUnordered<_> =
-            found.iter().map(|node| self.claim_of(node.node, CONFIRM_TIMEOUT)).collect();
-        claims
-            .any(|claim| std::future::ready(matches!(claim, Some((VotingRight::Proven, _)))))
-            .await
+        let Ok(Ok(found)) = found else { return false };
+        let claims = join_all(found.iter().map(|it| self.claim_of(it.node, CONFIRM_TIMEOUT))).await;
+        claims.iter().flatten().any(|(right, _)| *right == VotingRight::Proven)
     }
 
     /// Asks a node for its status. Its connection proves its right.

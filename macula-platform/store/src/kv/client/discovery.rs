@@ -84,8 +84,6 @@ struct KnownVoters {
     found: Option<MemberId>,
     /// Nodes that were confirmed as voters of that cluster.
     found_voters: BTreeSet<NodeId>,
-    /// Other clusters that were reported last.
-    others: BTreeSet<MemberId>,
 }
 
 impl KnownVoters {
@@ -336,16 +334,15 @@ impl VoterDirectory {
             }
             return;
         }
-        let others = all.iter().filter_map(announced_cluster).filter(|cluster| *cluster != chosen);
-        ::metrics::gauge!(FOREIGN_VOTERS).set(real(size(others.clone().count())));
-        let others: BTreeSet<MemberId> = others.collect();
-        if !others.is_subset(&known.others) {
+        let others: Vec<_> =
+            all.iter().filter_map(announced_cluster).filter(|of| *of != chosen).collect();
+        ::metrics::gauge!(FOREIGN_VOTERS).set(real(size(others.len())));
+        if !others.is_empty() && known.found != Some(chosen) {
             tracing::warn!(
                 used = %chosen, ?others,
                 "found several clusters in this realm, and uses the one with most voters: merge them, or name the founder of the right one in `consensus.group`"
             );
         }
-        known.others = others;
     }
 
     /// Records that a voter is in another cluster than the request named. That is newer than the

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use macula_core::backoff::exponential_delay;
 use macula_core::metrics::real;
 use macula_core::network::{AnnouncedProvider, NameStore};
@@ -85,15 +86,26 @@ async fn run(service: StoreServer, directory: Arc<dyn NameStore>) {
 
 /// Announces a member with its cluster while it votes. Ends with the member.
 pub(in crate::kv) async fn announce(member: KvMember, directory: Arc<dyn NameStore>) {
+    let votes = || member.members().voters.contains(&member.id());
+    keep_announced(&member, &*directory, NAME, || votes().then(|| announcement(member.group())))
+        .await;
+}
+
+/// Announces a name while there is metadata for it, which follows from the member's cluster. Ends with the member.
+pub(crate) async fn keep_announced(
+    member: &ConsensusNode<State>,
+    directory: &dyn NameStore,
+    name: &str,
+    metadata: impl Fn() -> Option<Bytes>,
+) {
     let (mut changes, mut announced, mut attempt) = (member.changes(), None, 1);
     loop {
         drop(changes.borrow_and_update());
-        let votes = member.members().voters.contains(&member.id());
-        let now = votes.then(|| announcement(member.group()));
+        let now = metadata();
         if now != announced {
             let done = match &now {
-                Some(group) => directory.announce(NAME, group.clone()).await,
-                None => directory.withdraw(NAME).await,
+                Some(metadata) => directory.announce(name, metadata.clone()).await,
+                None => directory.withdraw(name).await,
             };
             match done {
                 Ok(()) => (announced, attempt) = (now.clone(), 1),

@@ -348,14 +348,7 @@ impl VoterDirectory {
     /// Records that a voter is in another cluster than the request named. That is newer than the
     /// voter's announcement.
     pub(super) async fn on_other_cluster(&self, voter: NodeId, found: MemberId) {
-        {
-            let mut known = self.known.lock();
-            known.voters.retain(|other| *other != voter);
-            known.next = 0;
-            if known.leader == Some(voter) {
-                known.leader = None;
-            }
-        }
+        self.on_failure(voter, None);
         // If the directory does not answer, the next attempt asks it again.
         let Ok(mut announced) = self.parts.directory.find(NAME, VOTERS_MAX).await else { return };
         announced.retain(|other| other.node != voter);
@@ -369,39 +362,27 @@ impl VoterDirectory {
     /// Returns the status of each known voter that answers.
     pub(super) async fn responding(&self) -> Vec<ClusterMemberStatus> {
         let known = self.known.lock().voters.clone();
-        self.status_of_all(known, PROBE_TIMEOUT).await
+        self.statuses(known, PROBE_TIMEOUT).await
     }
 
     /// Returns the status of one of the voters that were found last, if it is in touch with their leader. That needs
     /// no search, which would dial many nodes. `None` on a voter.
-    pub(super) async fn listed_voter_status(
-        &self,
-        timeout: Duration,
-    ) -> Option<ClusterMemberStatus> {
+    pub(super) async fn listed_voter_status(&self) -> Option<ClusterMemberStatus> {
         let (voter, group) = {
             let known = self.known.lock();
             (*known.found_voters.first().filter(|_| self.parts.local.is_none())?, known.found)
         };
-        self.status_of(voter, timeout)
-            .await
-            .filter(|status| status.is_in_touch && status.group == group)
+        let status = self.status_of(voter, STATUS_TIMEOUT).await;
+        status.filter(|status| status.is_in_touch && status.group == group)
     }
 
     /// Returns the status of each voter in the directory that answers.
-    pub(in crate::kv) async fn announced(
-        &self,
-        find_timeout: Duration,
-        timeout: Duration,
-    ) -> Vec<ClusterMemberStatus> {
-        let found = tokio::time::timeout(find_timeout, self.find()).await;
-        self.status_of_all(found.ok().and_then(Result::ok).unwrap_or_default(), timeout).await
+    pub(super) async fn announced(&self, find_timeout: Duration) -> Vec<ClusterMemberStatus> {
+        let found = tokio::time::timeout(find_timeout, self.find()).await.ok().and_then(Result::ok);
+        self.statuses(found.unwrap_or_default(), STATUS_TIMEOUT).await
     }
 
-    async fn status_of_all(
-        &self,
-        nodes: impl IntoIterator<Item = NodeId>,
-        timeout: Duration,
-    ) -> Vec<ClusterMemberStatus> {
+    async fn statuses(&self, nodes: Vec<NodeId>, timeout: Duration) -> Vec<ClusterMemberStatus> {
         let queries = nodes.into_iter().map(|node| self.status_of(node, timeout));
         join_all(queries).await.into_iter().flatten().collect()
     }

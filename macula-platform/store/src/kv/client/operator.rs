@@ -123,11 +123,10 @@ impl ClusterAdmin {
 
     /// Returns which voters do not respond, or `None` if no voter is found at once.
     pub async fn health(&self) -> Option<VoterHealth> {
-        let known =
-            match self.voters().listed_voter_status(STATUS_TIMEOUT).await.filter(is_in_cluster) {
-                Some(listed) => listed,
-                None => self.member_status().await?,
-            };
+        let known = match self.voters().listed_voter_status().await.filter(is_in_cluster) {
+            Some(listed) => listed,
+            None => self.member_status().await?,
+        };
         let status = self.leader_status(known).await;
         self.voters().record_listed_voters(&status);
         let voters = &status.members.voters;
@@ -155,7 +154,7 @@ impl ClusterAdmin {
             return known;
         }
         let find_timeout = Duration::from_millis(self.kv.inner.config.attempt_ms);
-        let announced = voters.announced(find_timeout, STATUS_TIMEOUT).await;
+        let announced = voters.announced(find_timeout).await;
         most_advanced(&announced).filter(|it| is_in_cluster(it)).cloned()
     }
 

@@ -96,15 +96,20 @@ impl EntityRuntime {
         marker: Option<&StoreMarker>,
     ) -> Result<Option<Arc<dyn EntityStore>>, Error> {
         let parts = &self.0.parts;
-        match marker {
-            Some(marker) => {
-                let store = parts.stores.open_marked(marker).await?;
-                // Access rules may keep this node from the rows.
-                store.get(rows::states(HOST_ID)).await?;
-                Ok(Some(store))
-            }
-            None => parts.stores.choose(&parts.kv.for_new_user()).await.map(|()| None),
+        let kinds: Vec<Arc<str>> = self.0.kinds.read().keys().cloned().collect();
+        let Some(marker) = marker else {
+            return parts
+                .stores
+                .choose(&parts.kv.for_new_user(), kinds.first())
+                .await
+                .map(|()| None);
+        };
+        let store = parts.stores.open_marked(marker).await?;
+        // Access rules may keep this node from the rows.
+        for kind in kinds {
+            store.get(rows::states(&kind)).await?;
         }
+        Ok(Some(store))
     }
 
     fn set_store_problem(&self, problem: Option<String>) {

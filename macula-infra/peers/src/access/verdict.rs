@@ -101,7 +101,7 @@ impl Authorizer {
             rule.mentions(VOTERS) && rule.matches_request(Action::Advertise, name)
         };
         let is_proven = has_role(&roles, JOIN_CLUSTER.roles)
-            || rules.first_decision(Some(node), &roles, names_voters).is_some()
+            || rules.first_decision(Some(node), &roles, names_voters) == Some(Ok(()))
             || self.denial_of(Some(node), &roles, JOIN_CLUSTER).is_none();
         Some(if is_proven { VotingRight::Proven } else { VotingRight::Unproven })
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use macula_core::wire;
 use macula_platform_store::kv::Kv;
 use macula_platform_store::kv::command::{Compare, Txn, TxnCondition, TxnOp};
-use macula_platform_store::kv::limits::{ENTITY_STORE, RESTORING};
+use macula_platform_store::kv::limits::{ENTITY_STORE, PLACEMENT, RESTORING};
 
 use super::EntityStore;
 use super::embedded::EmbeddedStore;
@@ -64,11 +64,13 @@ impl EntityStores {
         Ok(store)
     }
 
-    /// Chooses the store of a cluster, unless another node has done so.
-    pub(crate) async fn choose(&self, kv: &Kv) -> Result<(), Error> {
+    /// Chooses the store of a cluster, unless another node has done so. The right to a hosted kind allows that.
+    pub(crate) async fn choose(&self, kv: &Kv, kind: Option<&Arc<str>>) -> Result<(), Error> {
         let (_, marker) = self.open_named(self.0.last().map_or(EMBEDDED, |(name, _)| name)).await?;
-        let absent = |key: &'static str| TxnCondition { key: key.into(), holds: Compare::Absent };
-        let conditions = vec![absent(ENTITY_STORE), absent(RESTORING)];
+        let absent =
+            |key: &str| TxnCondition { key: key.to_owned().into(), holds: Compare::Absent };
+        let mut conditions = vec![absent(ENTITY_STORE), absent(RESTORING)];
+        conditions.extend(kind.map(|kind| absent(&format!("{PLACEMENT}kinds/{kind}/"))));
         kv.txn(Txn { conditions, then: vec![put_marker(&marker)?], ..Txn::default() }).await?;
         Ok(())
     }

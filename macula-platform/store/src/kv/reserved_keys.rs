@@ -85,21 +85,32 @@ pub(super) fn is_data(key: &[u8]) -> bool {
     row_of(key).is_none_or(|row| row.is_data)
 }
 
+/// Use of keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyUse {
+    Read,
+    Create,
+    Change,
+}
+
 /// Returns the name or the pattern, in access rules, of the entities to which keys belong.
 ///
-/// A node that may call an entity reads its state, and sends it messages. All else is for the hosts of its kind.
-pub(super) fn entities_of(path: PartPath<'_>, writes: bool) -> String {
+/// A node that may call an entity reads its state and its messages, and adds messages. All else is for the hosts of its kind.
+pub(super) fn entities_of(path: PartPath<'_>, usage: KeyUse) -> String {
     let text = String::from_utf8_lossy(path.bytes());
     let below = text.strip_prefix(ENTITIES).or_else(|| text.strip_prefix(PLACEMENT));
     let mut parts = below.unwrap_or_default().splitn(3, '/');
-    let (Some(table), Some(kind), Some(rest)) = (parts.next(), parts.next(), parts.next()) else {
+    let (table, kind) = (parts.next(), parts.next().filter(|kind| !kind.contains(['.', '*'])));
+    let (Some(table), Some(kind), Some(rest)) = (table, kind, parts.next()) else {
         return "**".to_owned();
     };
     let receiver = rest.split_once('/').and_then(|(_shard, message)| message.split_once('\t'));
     match (table, path, receiver) {
-        ("state", PartPath::One(_), _) if !writes => entity_access_name(kind, rest),
+        ("state", PartPath::One(_), _) if usage == KeyUse::Read && !rest.is_empty() => {
+            entity_access_name(kind, rest)
+        }
         ("state", PartPath::Prefix(_), _) => entity_access_pattern(kind, rest),
-        ("inbox", _, Some((id, _))) => entity_access_name(kind, id),
+        ("inbox", _, Some((id, _))) if usage != KeyUse::Change => entity_access_name(kind, id),
         _ => entity_access_pattern(kind, ""),
     }
 }

@@ -83,6 +83,8 @@ pub(super) struct Inner {
     requests: SharedCapacity,
     watches: SharedCapacity,
     in_flight_kib: SharedCapacity,
+    /// Number of bytes that the writes under way add to the store. The quota limits them.
+    growing_len: SharedCapacity,
     rates: Mutex<PeerRateLimiter<NodeId>>,
     session_rates: Mutex<PeerRateLimiter<NodeId>>,
     pub(super) leases: LeaseManager,
@@ -118,6 +120,7 @@ impl StoreServer {
             requests: SharedCapacity::new("requests", config.requests_max),
             watches: SharedCapacity::new("watches", config.watches_max),
             in_flight_kib: SharedCapacity::new("bytes in flight", config.in_flight_kib_max),
+            growing_len: SharedCapacity::new("added bytes", usize::MAX),
             rates: rate_limiter(TokenRate::per_second(config.asks_per_s_max)),
             session_rates: rate_limiter(SESSION_RATE),
             reporter: ChangeReporter::default(),

@@ -219,6 +219,8 @@ fn voting_right_is_proved_by_a_role_or_a_rule_and_denied_by_a_rule() {
     ];
     assert_eq!(right(true, &["store"], &reserved), VotingRight::Proven);
     assert_eq!(right(true, &[VOTER], &reserved), VotingRight::Denied);
+    let all_and_reserved = [advertise(RuleEffect::Allow, &["app"], "**"), reserved[1].clone()];
+    assert_eq!(right(true, &["app"], &all_and_reserved), VotingRight::Unproven);
     let stranger = Keypair::from_seed([2; 32]).node_id();
     assert_eq!(access(true, &[], RuleSet::default()).voting_right(stranger), None);
 }

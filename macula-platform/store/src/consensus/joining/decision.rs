@@ -5,7 +5,7 @@
 //! expected voters, and until then it yields to any better one. So two clusters with data need twice the
 //! expected number of nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use macula_core::identity::NodeId;
 use macula_core::network::VotingRight;
@@ -31,8 +31,8 @@ pub(in crate::consensus) struct ClusterSurvey {
     /// Report of this node, from before the others were asked.
     own: VoterReport,
     claims: ClusterClaims,
-    /// Nodes that may be voters, and have sent no report.
-    silent: BTreeSet<NodeId>,
+    /// Nodes that may be voters, and have sent no report, each with its right.
+    silent: BTreeMap<NodeId, Option<VotingRight>>,
     /// Voters that clients know, each with one such client.
     known_to_clients: BTreeMap<NodeId, NodeId>,
     pub(super) context: SurveyContext,
@@ -77,7 +77,7 @@ impl ClusterSurvey {
             SurveyResponse::Voter(report) => {
                 self.claims.0.insert(node, (right.unwrap_or(VotingRight::Unproven), *report));
             }
-            SurveyResponse::Silent if !is_denied => drop(self.silent.insert(node)),
+            SurveyResponse::Silent if !is_denied => drop(self.silent.insert(node, right)),
             // Where rules name the voters, the cluster of a client needs one of those.
             SurveyResponse::Client(voters)
                 if !is_denied || voters.iter().any(|(_, right)| *right == proven) =>
@@ -154,7 +154,10 @@ impl ClusterSurvey {
 
     /// Returns the reason why this node founds no cluster now.
     fn obstacle(&self, others: &BelievedReports<'_>, expected: usize) -> Option<String> {
-        // A second cluster beside the earlier one of this node would split the data.
+        // A second cluster beside the earlier one of this node would split the data. Expected voters have the role.
+        let heeds_unproven = expected <= 1 || self.context.had_other_voters;
+        let is_heeded = |right| heeds_unproven || right != Some(VotingRight::Unproven);
+        let silent = self.silent.iter().find(|(_, right)| is_heeded(**right));
         let doubted = self.claims.0.iter().find_map(|(node, (right, report))| {
             let matters =
                 *right == VotingRight::Unproven && (expected == 0 || report.lists(self.node));
@@ -176,13 +179,13 @@ impl ClusterSurvey {
                 "the voters of the cluster have no leader with a quorum".to_owned()
             } else if !self.context.is_complete {
                 "no seed has responded yet".to_owned()
-            } else if let Some((node, founder)) = doubted {
+            } else if let Some((node, founder)) = doubted.filter(|_| heeds_unproven) {
                 format!(
                     "{node} reports a cluster, but no voter with the role `voter` or `operator` does: if that cluster is the right one, set `consensus.group = \"{founder}\"`"
                 )
             } else if expected == 0 {
                 "no node of the mesh knows of a cluster, and this one is not configured to found one".to_owned()
-            } else if let Some(silent) = self.silent.first() {
+            } else if let Some((silent, _)) = silent {
                 format!("{} does not respond, and may be a voter of a cluster", silent.short())
             } else if let Some((voter, client)) = missing {
                 let (voter, client) = (voter.short(), client.short());

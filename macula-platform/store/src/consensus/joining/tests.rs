@@ -143,8 +143,7 @@ impl JoiningNode {
             learners: [asker].into(),
         };
         self.sent.push_back((to, JoinMessage::Append(lists.clone())));
-        // Unless a rule denies it, a member that is silent or lists the asker may be a voter of its earlier cluster.
-        match self.random.gen_range(if self.liars == VotingRight::Denied { 6 } else { 4 }) {
+        match self.random.gen_range(6) {
             0 => {}
             1 => lists.voters = [member].into(),
             2 => lists = self.lists.clone(),

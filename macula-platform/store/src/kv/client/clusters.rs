@@ -105,8 +105,10 @@ impl VoterDirectory {
         let Some((cluster, confirmed)) = self.run_poll(&mut poll, is_disputed).await else {
             if !poll.known.is_empty() {
                 return Ok(Vec::from_iter(poll.known));
-            } else if is_disputed || !poll.claims.0.is_empty() {
-                return Err(NoVoter::Unconfirmed(nodes.len()));
+            }
+            nodes.retain(|node, _| poll.accepts_unproven || !self.is_unproven(*node));
+            if is_disputed || nodes.is_empty() || !poll.claims.0.is_empty() {
+                return Err(NoVoter::Unconfirmed(all.len()));
             }
             // The request fails with the reason: for example, access is denied.
             self.set_found(clusters.first().copied(), poll.known);
@@ -126,7 +128,8 @@ impl VoterDirectory {
         is_disputed: bool,
     ) -> Option<(Option<MemberId>, BTreeSet<NodeId>)> {
         let query = |node: NodeId| async move { (node, self.claim_of(node, STATUS_TIMEOUT).await) };
-        let mut responses: FuturesUnordered<_> = poll.awaited.iter().copied().map(query).collect();
+        let asked = poll.awaited.clone();
+        let mut responses: FuturesUnordered<_> = asked.iter().copied().map(query).collect();
         let (own, mut late) = (self.parts.node, std::pin::pin!(sleep(PROBE_TIMEOUT)));
         while !responses.is_empty() && (is_disputed || poll.outcome(own).is_none()) {
             tokio::select! {
@@ -141,10 +144,11 @@ impl VoterDirectory {
             }
         }
         poll.is_late = true;
-        if poll.outcome(own).is_none()
-            && poll.claims.0.values().any(|(right, _)| *right == VotingRight::Unproven)
-        {
-            poll.accepts_unproven = poll.used.is_some() || !self.finds_waiting_voter().await;
+        let is_unproven = |node: &NodeId| self.is_unproven(*node);
+        if poll.outcome(own).is_none() && asked.iter().any(is_unproven) {
+            poll.awaited.extend(&poll.known);
+            poll.accepts_unproven = poll.known.iter().all(is_unproven)
+                && (poll.used.is_some() || !self.finds_waiting_voter().await);
         }
         poll.outcome(own)
     }
@@ -155,6 +159,10 @@ impl VoterDirectory {
         let Ok(Ok(found)) = found else { return false };
         let claims = join_all(found.iter().map(|it| self.claim_of(it.node, CONFIRM_TIMEOUT))).await;
         claims.iter().flatten().any(|(right, _)| *right == VotingRight::Proven)
+    }
+
+    fn is_unproven(&self, node: NodeId) -> bool {
+        self.parts.call.voting_right_of(node) == Some(VotingRight::Unproven)
     }
 
     /// Asks a node for its status. Its connection proves its right.

@@ -120,6 +120,11 @@ impl Kv {
             let then = keys.into_iter().map(TxnOp::Delete).collect();
             let done =
                 self.txn(Txn { conditions: guard.to_vec(), then, otherwise: Vec::new() }).await?;
+            if !done.held {
+                return Err(Error::NotDone(format!(
+                    "the key {ENTITY_DELETION} exists: delete it first"
+                )));
+            }
             Ok(size(done.found.iter().flatten().count()))
         };
         while let Some(from) = next {

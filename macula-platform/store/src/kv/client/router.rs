@@ -121,7 +121,9 @@ impl VoterRouter {
                 return Err(Box::pin(self.timeout_error(&request, target, pending)).await);
             }
             let timeout = left.min(self.attempt + extra_timeout);
-            let to = match voters.next(target, timeout.max(left.min(SEARCH_TIMEOUT))).await {
+            // A client without known voters has none to fall back on.
+            let search = SEARCH_TIMEOUT * if voters.cluster().is_some() { 1 } else { 2 };
+            let to = match voters.next(target, timeout.max(left.min(search))).await {
                 Ok(voter) => voter,
                 Err(none) => {
                     let reason = none.to_string();

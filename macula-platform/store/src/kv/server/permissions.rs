@@ -3,6 +3,7 @@
 //! The voter that executes a request checks them. The replicated state does not, so voters of all
 //! releases apply each log entry in the same way.
 
+use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::{
     Caller, GuardedData, JOIN_CLUSTER, OPERATOR, PartPath, ReservedOperation,
@@ -11,8 +12,8 @@ use macula_platform_raft::ConsensusNode;
 
 use crate::kv::claims::is_member_of;
 use crate::kv::command::{Command, Compare, KvRejection, LeaseId, Txn, TxnCondition, TxnOp};
-use crate::kv::limits::{ENTITIES, ENTITY_STORE, RESTORING};
-use crate::kv::reserved_keys::{KeyUsers, RESERVED, access_name, entities_of, row_of};
+use crate::kv::limits::{ENTITIES, ENTITY_STORE, PLACEMENT, RESTORING};
+use crate::kv::reserved_keys::{KeyUse, KeyUsers, RESERVED, access_name, entities_of, row_of};
 use crate::kv::state::{LeaseOwner, State, after_prefix};
 use crate::kv::wire::{ClusterChange, KvErrorResponse, KvRequest, RawNodeId};
 
@@ -84,19 +85,19 @@ pub fn check_read(
         PartPath::One(key) => row_of(key).is_some_and(|row| row.readers == KeyUsers::Hosts),
         PartPath::Prefix(_) => path.meets(ENTITIES),
     };
-    if has_entities { check_entities(caller, path, false, votes) } else { Ok(()) }
+    if has_entities { check_entities(caller, path, KeyUse::Read, votes) } else { Ok(()) }
 }
 
 /// Checks keys against the rules for the entities to which they belong.
 fn check_entities(
     caller: &Caller,
     path: PartPath<'_>,
-    writes: bool,
+    usage: KeyUse,
     votes: &dyn Fn() -> bool,
 ) -> Result<(), String> {
     let rights = caller.rights().filter(|rights| rights.has_rules_for(ENTITY_SERVICE) && !votes());
     let Some(rights) = rights else { return Ok(()) };
-    let part = entities_of(path, writes);
+    let part = entities_of(path, usage);
     let checked = rights.check_guarded(GuardedData {
         service: ENTITY_SERVICE,
         part: &part,
@@ -173,19 +174,26 @@ fn check_reserved_write(
             } else if !is_put && !is_guarded() && !is_restoring() {
                 caller.check_operation(cluster_change(member, caller))?;
             }
-            // The first host of any kind chooses the store.
-            let is_first = key == ENTITY_STORE
-                && !txn.otherwise.contains(op)
-                && txn
-                    .conditions
-                    .contains(&TxnCondition { key: key.clone(), holds: Compare::Absent });
-            if is_first {
-                Ok(())
-            } else {
-                check_entities(caller, PartPath::One(key), true, &is_voter)
-            }
+            let is_new = is_put && member.state().get(key).is_none();
+            let usage = if is_new { KeyUse::Create } else { KeyUse::Change };
+            check_entities(
+                caller,
+                PartPath::One(kind_of_first_host(txn, op).unwrap_or(key)),
+                usage,
+                &is_voter,
+            )
         }
     }
+}
+
+/// Returns a key of the kind for which an operation chooses the store of the entities, unless a host has done so.
+fn kind_of_first_host<'a>(txn: &'a Txn, op: &TxnOp) -> Option<&'a Bytes> {
+    let absent = TxnCondition { key: ENTITY_STORE.into(), holds: Compare::Absent };
+    let chooses = matches!(op, TxnOp::Put { key, lease: None, .. } if key == ENTITY_STORE)
+        && txn.conditions.contains(&absent)
+        && !txn.otherwise.contains(op);
+    let last = &txn.conditions.last()?.key;
+    (chooses && last.starts_with(PLACEMENT.as_bytes())).then_some(last)
 }
 
 /// Returns a prefix of all keys from `from` on and before `to`.

@@ -28,8 +28,8 @@ const SESSION_REQUEST_MARKER: u8 = 0x85;
 enum Admitted<'a> {
     /// The command needs no log entry.
     Answered(KvResponse),
-    /// The command was proposed, and has a length in bytes.
-    Proposed(Proposal, usize, CapacityInUse<'a>),
+    /// The command was proposed, and has a length in bytes. It holds capacity for its entry and its growth.
+    Proposed(Proposal, usize, (CapacityInUse<'a>, Option<CapacityInUse<'a>>)),
 }
 
 impl StoreServer {
@@ -99,36 +99,41 @@ impl StoreServer {
         if let Some(result) = stored {
             return Ok(Admitted::Answered(KvResponse::Applied(result)));
         }
-        match &request.command {
-            Command::Grant { .. } => self.0.leases.check_share(node)?,
-            Command::Txn(txn) => self.check_quota(member, node, txn)?,
-            _ => {}
-        }
+        let growth = match &request.command {
+            Command::Grant { .. } => self.0.leases.check_share(node).map(|()| None)?,
+            Command::Txn(txn) => self.reserve_growth(member, node, txn)?,
+            _ => None,
+        };
         self.0.leases.check_claims(member, &request.command).await?;
         let encode = || wire::write(&LoggedCommand::new(request, node, lease_use));
         let entry = entry.map_or_else(encode, Ok).map_err(unreadable)?;
         let (len, capacity) = (entry.len(), self.reserve(node, entry.len())?);
-        Ok(Admitted::Proposed(member.submit(entry).await, len, capacity))
+        Ok(Admitted::Proposed(member.submit(entry).await, len, (capacity, growth)))
     }
 
-    /// Checks a transaction against the quota. If only the writes under way would exceed that, the client tries again.
-    fn check_quota(
+    /// Reserves the bytes that a transaction adds to the store, within the quota. If only the writes under way would exceed
+    /// that, the client tries again.
+    fn reserve_growth(
         &self,
         member: &KvMember,
         node: NodeId,
         txn: &Txn,
-    ) -> Result<(), KvErrorResponse> {
-        let (in_flight, idle) = (&self.0.in_flight_kib, WriteLoad::idle(node.into()));
-        let load = WriteLoad {
-            own_len: size(in_flight.used_by(node)) << 10,
-            all_len: size(in_flight.used()) << 10,
-            ..idle
-        };
-        let state = member.state();
-        if state.check_quota(txn, self.quota(), load).is_ok() {
-            return Ok(());
+    ) -> Result<Option<CapacityInUse<'_>>, KvErrorResponse> {
+        let (state, growing) = (member.state(), &self.0.growing_len);
+        let growth = state.growth(&txn.then).max(state.growth(&txn.otherwise));
+        if growth == 0 {
+            return Ok(None);
         }
-        state.check_quota(txn, self.quota(), idle)?;
+        let reserved = growing.take(node, usize::try_from(growth).unwrap_or(usize::MAX))?;
+        let [own_len, all_len] =
+            [growing.used_by(node), growing.used()].map(|len| size(len).saturating_sub(growth));
+        if state
+            .check_quota(txn, self.quota(), WriteLoad { node: node.into(), own_len, all_len })
+            .is_ok()
+        {
+            return Ok(Some(reserved));
+        }
+        state.check_quota(txn, self.quota(), WriteLoad::idle(node.into()))?;
         Err(KvErrorResponse::Busy("the writes under way may fill the store".to_owned()))
     }
 }

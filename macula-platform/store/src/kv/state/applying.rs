@@ -86,7 +86,7 @@ impl State {
         Ok(KvCommandResult::Done { held, found, revision: self.revision })
     }
 
-    pub(super) fn holds(&self, TxnCondition { key, holds }: &TxnCondition) -> bool {
+    fn holds(&self, TxnCondition { key, holds }: &TxnCondition) -> bool {
         let item = self.items.get(key);
         match holds {
             Compare::Exists => item.is_some(),
@@ -119,6 +119,16 @@ impl State {
         if self.len + size(TXN_LEN_MAX) <= max {
             return Ok(());
         }
+        let growth = self.growth(ops);
+        let len = self.len.saturating_add(growth);
+        if growth > 0 && len > max {
+            return Err(KvRejection::Full { what: what.to_owned(), len, max });
+        }
+        Ok(())
+    }
+
+    /// Returns the number of bytes that operations add to the store.
+    pub(in crate::kv) fn growth(&self, ops: &[TxnOp]) -> u64 {
         // The last operation on a key counts.
         let after = ops.iter().filter_map(|op| match op {
             TxnOp::Get(_) => None,
@@ -127,12 +137,7 @@ impl State {
         });
         let after: BTreeMap<&Bytes, u64> = after.collect();
         let before: u64 = after.keys().map(|key| len_of(key, self.items.get(*key))).sum();
-        let added: u64 = after.values().sum();
-        let len = self.len.saturating_sub(before).saturating_add(added);
-        if added > before && len > max {
-            return Err(KvRejection::Full { what: what.to_owned(), len, max });
-        }
-        Ok(())
+        after.values().sum::<u64>().saturating_sub(before)
     }
 
     /// Checks that the leases of all puts exist and have capacity for their keys.

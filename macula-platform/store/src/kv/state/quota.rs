@@ -1,7 +1,7 @@
 //! Quota of the store, and the reserve for the keys by which nodes coordinate. Only the leader applies them.
 //!
-//! No node can fill the reserve alone. Keys without a lease may use half of it, those on the leases of one node an eighth,
-//! and concurrent writes another eighth.
+//! No node can fill the reserve alone. Keys without a lease may use half of it, and those on the leases of one node an
+//! eighth.
 
 use macula_core::fair_shares::SHARES;
 
@@ -23,9 +23,9 @@ const SHARE_LEN: u64 = RESERVE_LEN / SHARES as u64;
 #[derive(Debug, Clone, Copy)]
 pub(in crate::kv) struct WriteLoad {
     pub(in crate::kv) node: RawNodeId,
-    /// Size of the writes of that node, in bytes.
+    /// Number of bytes that the writes of that node add.
     pub(in crate::kv) own_len: u64,
-    /// Size of the writes of all nodes, in bytes.
+    /// Number of bytes that the writes of all nodes add.
     pub(in crate::kv) all_len: u64,
 }
 
@@ -49,12 +49,20 @@ impl State {
         quota: u64,
         load: WriteLoad,
     ) -> Result<(), KvRejection> {
-        let held = txn.conditions.iter().all(|condition| self.holds(condition));
-        let ops = if held { &txn.then } else { &txn.otherwise };
+        // Writes under way decide which branch is applied.
+        let branches = [&txn.then, &txn.otherwise];
+        branches.into_iter().try_for_each(|ops| self.check_branch(txn, ops, quota, load))
+    }
+
+    fn check_branch(
+        &self,
+        txn: &Txn,
+        ops: &[TxnOp],
+        quota: u64,
+        load: WriteLoad,
+    ) -> Result<(), KvRejection> {
         let quota = quota.min(ALL_LEN_MAX - RESERVE_LEN);
-        let check = |max: u64, what| {
-            self.check_growth(ops, max.saturating_sub(load.all_len.saturating_sub(SHARE_LEN)), what)
-        };
+        let check = |max: u64, what| self.check_growth(ops, max.saturating_sub(load.all_len), what);
         let all = "bytes of keys and values (consensus.quota_kib; delete keys)";
         match ops.iter().find(|op| !has_reserve(op.key())) {
             None => {

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::identity::NodeId;
-use macula_core::network::{BoxedFuture, Caller, RequestHandler, RequestRefusal};
+use macula_core::network::{BoxedFuture, Caller, RequestHandler, RequestRefusal, VotingRight};
 use macula_platform_raft as raft;
-use macula_platform_raft::harness::{Lane, until};
+use macula_platform_raft::harness::{Lane, WithoutRole, until};
 use macula_platform_raft::types::MemberId;
 use macula_platform_storage::harness::node;
 
 use crate::kv::harness::World;
-use crate::kv::voters::{NAME, announcement};
+use crate::kv::voters::{NAME, WAITING, announcement};
 use crate::kv::wire::{self, ClusterMemberStatus, KvRequest, KvResponse};
 use crate::kv::{Consistency, Error, WatchError};
 
@@ -348,4 +348,51 @@ async fn new_client_without_access_to_any_voter_gets_the_reason_at_once() {
     let error = world.client().get("a").await.unwrap_err();
     assert!(matches!(error, Error::Forbidden(_)), "{error}");
     assert!(raft::timer::now() - began < Duration::from_millis(100));
+}
+
+fn without_role(world: &World, numbers: &[u8]) {
+    for number in numbers {
+        world
+            .group
+            .wires
+            .rights
+            .lock()
+            .insert(node(*number), Arc::new(WithoutRole(VotingRight::Unproven)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_uses_no_member_without_a_role_while_its_voter_restarts() {
+    let mut world = World::of(1, raft::Config::default()).await;
+    let kv = world.client();
+    kv.put("a", "1").await.unwrap();
+    without_role(&world, &[50, 51]);
+    let requests = pose(&world, &[50, 51]).await;
+    world.kill(1).await;
+    world.board.at(node(1)).withdraw(NAME).await.unwrap();
+    kv.get("a").await.unwrap_err();
+    world.start(1).await.unwrap();
+    assert_eq!(kv.get("a").await.unwrap().unwrap().value, "1");
+    assert_eq!(requests.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_client_uses_no_member_that_refuses_its_status_while_a_voter_waits() {
+    let mut world = World::of(1, raft::Config::default()).await;
+    without_role(&world, &[1]);
+    world.script(1, |ask| (*ask == KvRequest::Status).then(|| Err("no".to_owned())));
+    world.start(2).await.unwrap();
+    world.board.at(node(2)).announce(WAITING, Bytes::new()).await.unwrap();
+    world.client().get("a").await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_client_uses_voters_without_a_role_while_their_founder_hangs() {
+    let mut world = World::of(3, raft::Config::default()).await;
+    world.client().put("a", "1").await.unwrap();
+    without_role(&world, &[2, 3]);
+    world.part(1);
+    world.group.wires.paused.lock().insert(node(1), (raft::timer::now() + LONG * 10).into());
+    world.board.hang(Duration::from_millis(1_300));
+    assert_eq!(world.client().timeout(LONG).get("a").await.unwrap().unwrap().value, "1");
 }

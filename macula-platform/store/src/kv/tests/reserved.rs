@@ -16,7 +16,7 @@ use crate::kv::command::{
     Command, Compare, KvSessionRequest, LeaseCheckpoint, NO_SESSION, Txn, TxnCondition, TxnOp,
 };
 use crate::kv::harness::World;
-use crate::kv::limits::{PRESENCE, RESTORING, departed_key};
+use crate::kv::limits::{ENTITY_STORE, PRESENCE, RESTORING, departed_key};
 use crate::kv::reserved_keys::TABLE;
 use crate::kv::wire::{self, ClusterChange, Forwarded, KvRequest, KvResponse, LeaseQuery};
 use crate::kv::{Consistency, Error};
@@ -92,13 +92,25 @@ async fn rules_for_entities_protect_their_rows_and_their_placement() {
     let (host, tenant) =
         (client(&world, 50, calling("cart.")).0, client(&world, 51, calling("cart.acme.")).0);
     let shard = "macula/placement/kinds/cart/shard/000";
-    host.compare_and_set("macula/placement/store", Compare::Absent, "").await.unwrap().unwrap();
+    let absent = |key: &'static str| TxnCondition { key: key.into(), holds: Compare::Absent };
+    let conditions = vec![absent(ENTITY_STORE), absent("macula/placement/kinds/cart/")];
+    let choice = Txn {
+        conditions,
+        then: vec![TxnOp::Put { key: ENTITY_STORE.into(), value: "".into(), lease: None }],
+        ..Txn::default()
+    };
+    is_forbidden(tenant.txn(choice.clone()).await);
+    host.txn(choice).await.unwrap();
+    let message = "macula/entities/inbox/cart/000/acme/1\t0-cart/x";
+    tenant.put(message, "").await.unwrap();
+    is_forbidden(tenant.put(message, "changed").await);
+    is_forbidden(tenant.put("macula/placement/kinds/cart.acme.1/shard/000", "").await);
     for key in [OWN_ROW, FOREIGN_ROW, shard, "macula/entities/fence/cart/000"] {
         host.put(key, "").await.unwrap();
         is_forbidden(tenant.put(key, "").await);
     }
     is_forbidden(host.put("macula/placement/kinds/bank/shard/000", "").await);
-    for key in [OWN_ROW, shard, "macula/entities/inbox/cart/000/acme/1\t0-cart/x"] {
+    for key in [OWN_ROW, shard, message] {
         tenant.get(key).await.unwrap();
     }
     is_forbidden(tenant.get(FOREIGN_ROW).await);

@@ -12,7 +12,7 @@ use macula_platform_storage::harness::faulty::Faulty;
 use macula_platform_storage::harness::node;
 use test_needs::needs;
 
-use crate::kv::command::{KvRejection, Txn, TxnOp};
+use crate::kv::command::{Compare, KvRejection, Txn, TxnCondition, TxnOp};
 use crate::kv::harness::World;
 use crate::kv::limits::PRESENCE;
 use crate::kv::{Error, Kv, StoreSize};
@@ -72,6 +72,30 @@ async fn member_cannot_fill_the_reserve_that_elections_need() {
     assert!(len > 2 << 20, "the member has used only {len} bytes");
     let lease = other.grant(ttl).await.unwrap().lease;
     other.put("macula/election/job", value(500_000)).lease(lease).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_writes_neither_pass_the_quota_nor_keep_elections_from_the_reserve() {
+    let (mut world, greedy) =
+        single_voter(StoreSize { quota_kib: 1_000, ..StoreSize::default() }).await;
+    let (other, ttl) = (world.client(), Duration::from_secs(600));
+    let lease = other.grant(ttl).await.unwrap().lease;
+    greedy.put("flag", value(MB)).await.unwrap();
+    let conditions =
+        vec![TxnCondition { key: "flag".into(), holds: Compare::Is(vec![8; MB].into()) }];
+    let then = vec![TxnOp::Put { key: "more".into(), value: value(MB), lease: None }];
+    let overwrites = join_all((0..8).map(|_| greedy.put("flag", vec![8; MB])));
+    let conditional = greedy.txn(Txn { conditions, then, otherwise: Vec::new() });
+    let (_, conditional, elected) = tokio::join!(
+        overwrites,
+        conditional,
+        other.put("macula/election/job", value(100_000)).lease(lease)
+    );
+    assert!(
+        matches!(conditional, Err(Error::Refused(KvRejection::Full { .. }))),
+        "{conditional:?}"
+    );
+    elected.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -31,6 +31,19 @@ impl EntityMessage {
         self.name.len() + self.body.len()
     }
 
+    /// Checks that the body is within the limits of nesting and of elements.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`].
+    #[doc(hidden)]
+    pub fn check_body(&self) -> Result<(), Error> {
+        let checked = validate(&self.body, &Limits::for_body(self.body.len()));
+        checked.map_err(|error| {
+            Error::Invalid(format!("the request {} is refused: {error}", self.name))
+        })
+    }
+
     pub(super) fn check(&self) -> Result<(), Error> {
         check_name("the name of a request", &self.name)?;
         let (name, len) = (&self.name, self.body.len());
@@ -39,8 +52,7 @@ impl EntityMessage {
                 "the request {name} has {len} bytes, and at most {REQUEST_LEN_MAX} are allowed"
             )));
         }
-        validate(&self.body, &REQUEST_LIMITS)
-            .map_err(|error| Error::Invalid(format!("the request {name} is refused: {error}")))
+        Ok(())
     }
 }
 
@@ -71,6 +83,7 @@ pub(super) struct CallAttempt {
 impl CallAttempt {
     pub(super) fn check(&self) -> Result<(), Error> {
         self.message.check()?;
+        self.message.check_body()?;
         self.once.as_ref().map_or(Ok(()), |key| check_name("the key of `once`", key))
     }
 }

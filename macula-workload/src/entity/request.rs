@@ -50,5 +50,6 @@ pub(super) fn encode<E: Entity, R: Request<E>>(request: &R) -> Result<EntityMess
     let body = body.map_err(|error| {
         Error::Invalid(format!("the request {name} cannot be encoded: {error}"))
     })?;
-    Ok(EntityMessage { name: name.to_owned(), body })
+    let message = EntityMessage { name: name.to_owned(), body };
+    message.check_body().map(|()| message)
 }

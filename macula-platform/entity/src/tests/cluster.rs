@@ -160,8 +160,8 @@ impl EntityStore for FaultyStore {
     }
 
     fn get(&self, key: String) -> StoreFuture<'_, Option<Bytes>> {
-        // The check of the store reads a row of no kind.
-        self.1.lock().rows_read += usize::from(key.starts_with("state/account/"));
+        // The check of the store reads a row without an id.
+        self.1.lock().rows_read += usize::from(key != "state/account/");
         self.run(|store| async move { store.get(key).await })
     }
 

@@ -324,11 +324,10 @@ async fn node_without_host_is_no_owner_and_refuses_invalid_requests() {
 
 #[test]
 fn actions_refuse_zero_period_and_too_many_messages() {
-    let body = |len| wire::encode(&"x".repeat(len)).unwrap();
-    let message = |len| EntityMessage { name: "Op".to_owned(), body: body(len) };
+    let message = |len| EntityMessage { name: "Op".to_owned(), body: vec![0; len].into() };
     let refused = JobActions::default().remind("tick", SECOND, Some(Duration::ZERO), message(0));
     assert_eq!(refused.unwrap_err().to_string(), r#"the period of the reminder "tick" is zero"#);
-    for (count, len) in [(MESSAGES_MAX, 0), (2, REQUEST_LEN_MAX / 2 - 5)] {
+    for (count, len) in [(MESSAGES_MAX, 0), (2, REQUEST_LEN_MAX / 2)] {
         let mut actions = JobActions::default();
         (0..count).for_each(|_| actions.tell(address("a"), message(len)).unwrap());
         assert!(matches!(actions.tell(address("a"), message(1)), Err(Error::Invalid(_))));

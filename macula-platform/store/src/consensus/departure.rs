@@ -81,11 +81,9 @@ impl Departures {
         if members.voters.len() <= self.voters_min {
             return Ok(());
         }
-        let others: Vec<_> = members.voter_nodes().filter(|other| *other != self.node).collect();
-        let phases = join_all(others.iter().map(|other| self.phase_of(*other))).await;
-        let phases = others.into_iter().zip(phases);
-        let mut departed: BTreeMap<_, _> =
-            phases.filter_map(|(node, phase)| Some((node, phase?))).collect();
+        let others = members.voter_nodes().filter(|other| *other != self.node);
+        let phases = others.map(|other| async move { Some((other, self.phase_of(other).await?)) });
+        let mut departed: BTreeMap<_, _> = join_all(phases).await.into_iter().flatten().collect();
         departed.insert(self.node, DeparturePhase::Stopping);
         let until = timer::now() + REMOVAL_TIMEOUT;
         drop(tokio::time::timeout(REMOVAL_TIMEOUT / 2, self.release_stopped(&departed)).await);
@@ -115,8 +113,7 @@ impl Departures {
     ) -> Result<(), Error> {
         let operator = self.kv.operator();
         let members = operator.status(None).await?.members;
-        let nodes: Vec<_> =
-            members.voter_nodes().filter(|node| departed.contains_key(node)).collect();
+        let nodes = Vec::from_iter(members.voter_nodes().filter(|it| departed.contains_key(it)));
         if nodes.contains(&node) && self.lowers_quorum(members.voters.len(), nodes.len()) {
             operator.release(node).await?;
         }
@@ -170,14 +167,12 @@ impl Departures {
 
     /// Deletes the oldest key if there are too many. Most nodes that were removed never return.
     async fn delete_oldest_key(&self, member: &ConsensusNode<State>) {
-        let (from, to) =
-            (Bytes::from_static(DEPARTED.as_bytes()), after_prefix(DEPARTED.as_bytes()));
-        let keys = member.state().range(&from, to.as_ref(), DEPARTED_MAX * 2).items;
+        let to = after_prefix(DEPARTED.as_bytes());
+        let keys = member.state().range(&DEPARTED.into(), to.as_ref(), DEPARTED_MAX * 2).items;
         if keys.len() <= DEPARTED_MAX {
             return;
         }
-        let members = member.members();
-        let of_voters: Vec<_> = members.voter_nodes().map(departed_key).collect();
+        let of_voters: Vec<_> = member.members().voter_nodes().map(departed_key).collect();
         let removed = keys.into_iter().filter(|(key, _item)| !of_voters.contains(key));
         if let Some((key, item)) = removed.min_by_key(|(_key, item)| item.modified) {
             self.delete(key, item.modified).await;

@@ -48,7 +48,7 @@ pub use operation::{Operation, UnaryOperation, WITHIN_MAX};
     clippy::module_name_repetitions,
     reason = "the configuration uses the name by itself"
 )]
-pub use scope::{AdminScope, AdminToken};
+pub use scope::{AdminScope, AdminToken, AnonymousReads};
 
 // Names of release 0.1.0.
 #[doc(hidden)]

@@ -61,9 +61,8 @@ pub use layers::FILE_LEN_MAX;
 pub use macula_core::features::{Feature, Rollout};
 pub(crate) use sections::CONSENSUS;
 pub use sections::{
-    AdminEndpointSection, AdminSection, AnonymousReads, AnonymousSection, Config, ConsensusSection,
-    CrdtSection, DataPath, DhtSection, EntitiesSection, Listen, MeshSection, NodeSection,
-    RuntimeSection,
+    AdminEndpointSection, AdminSection, AnonymousSection, Config, ConsensusSection, CrdtSection,
+    DataPath, DhtSection, EntitiesSection, Listen, MeshSection, NodeSection, RuntimeSection,
 };
 
 // Names of release 546fc10.

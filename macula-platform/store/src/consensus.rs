@@ -14,6 +14,7 @@
 
 mod config;
 mod departure;
+mod handles;
 mod joining;
 mod plan;
 mod problem;
@@ -32,7 +33,7 @@ use macula_core::settings::Settings as _;
 use macula_core::stopping::DrainSignal;
 use macula_core::supervision::{Handle, Strategy, Supervisor};
 use macula_platform_raft as raft;
-use macula_platform_raft::actor::{self, RaftMsg, RaftSlot};
+use macula_platform_raft::actor;
 use macula_platform_raft::bootstrap::RaftCounters;
 use macula_platform_raft::timer::Ticking;
 use macula_platform_storage::media::{FileStorage, Folder, Memory};
@@ -47,6 +48,7 @@ use plan::VoterPlan;
 
 pub use crate::kv::StoreSize;
 pub use config::{ClusterRole, Config, InvalidClusterConfig};
+pub use handles::{VoterHandles, VoterServices};
 pub use plan::{ClusterFormation, MeshView};
 pub use problem::VoterProblem;
 pub use repair::{RebuildError, RecoverError, Recovery};
@@ -88,17 +90,6 @@ pub struct RaftKvParts {
     pub seed: u64,
     /// Drain of the node.
     pub drain: DrainSignal,
-}
-
-/// Services that a voter offers to other nodes.
-#[derive(Debug, Clone)]
-pub struct VoterServices {
-    /// Service for other Raft members.
-    pub raft: Arc<dyn RequestHandler>,
-    /// Service for key-value clients.
-    pub kv: Arc<dyn RequestHandler>,
-    /// Service for changes of the cluster.
-    pub change: Arc<dyn RequestHandler>,
 }
 
 /// Handles of consensus on one node. They are valid before the start and across restarts.
@@ -195,22 +186,6 @@ impl Consensus {
         });
         checked.await.unwrap_or_else(|panic| Err(panic.to_string())).map_err(kv::Error::NoChange)
     }
-}
-
-/// Handles of a node that can vote.
-#[derive(Debug, Clone)]
-pub struct VoterHandles {
-    /// Services for other nodes.
-    pub services: VoterServices,
-    /// Raft member of the node.
-    pub group: RaftSlot<kv::state::State>,
-    /// Key-value service of the node.
-    pub service: StoreServer,
-    /// Actor of the member.
-    pub raft: Handle<RaftMsg>,
-    /// Actor of the service.
-    pub counting: Handle<macula_core::supervision::RunTask>,
-    joiner: Arc<Mutex<Joiner>>,
 }
 
 /// Error of building consensus on a node. Nothing was built.

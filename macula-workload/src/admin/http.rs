@@ -43,8 +43,7 @@ use tokio::time::timeout;
 
 use super::context::{AdminEndpointAddress, NodeContext};
 use super::limits::AdminLimits;
-use crate::admin::AdminToken;
-use crate::config::AnonymousReads;
+use crate::admin::{AdminToken, AnonymousReads};
 use crate::health::{FindingKind, NodeFinding, ReportedFindings};
 use crate::telemetry;
 use clients::{ClientActivity, ClientTable};
@@ -87,7 +86,7 @@ pub(crate) struct AdminEndpointSettings {
     pub(crate) tls: Option<(PathBuf, PathBuf)>,
     /// True if metrics need no token.
     pub(crate) public_metrics: bool,
-    /// What requests without a token may read on a loopback address.
+    /// Data that requests without a token may read on a loopback address.
     pub(crate) anonymous: AnonymousReads,
 }
 

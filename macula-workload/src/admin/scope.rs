@@ -45,6 +45,18 @@ impl AdminScope {
     }
 }
 
+/// Data that a request without a token may read on a loopback address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum AnonymousReads {
+    /// Only the probes.
+    None,
+    /// The metrics, and the node's own state: its status, its tree, its peers and connections.
+    Node,
+    /// All state, and all data of programs.
+    All,
+}
+
 /// Data that a request uses.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum DataResource<'a> {

@@ -6,9 +6,9 @@ use serde_json::json;
 
 use super::entry::{ConfigEntry, node_id, set};
 use super::error::{Error, Problem};
-use super::sections::{AdminEndpointSection, AnonymousReads, AnonymousSection};
+use super::sections::{AdminEndpointSection, AnonymousSection};
 use super::table::{Table, WIDTH, doc};
-use crate::admin::{AdminScope, AdminToken};
+use crate::admin::{AdminScope, AdminToken, AnonymousReads};
 
 /// Maximum number of `[[admin.tokens]]`.
 const TOKENS_MAX: usize = 256;

@@ -550,6 +550,7 @@ pub(super) fn may_be_secret(key: &str, text: &str) -> bool {
     let has_secret_key = !text.is_empty() && SECRET_KEY_PARTS.iter().any(|part| key.contains(part));
     let has_credentials = text.contains("-----BEGIN")
         || text.contains("password=")
+        || text.split_once('@').is_some_and(|(user, _host)| user.contains(':'))
         || (text.contains("://") && text.contains(['@', '?']));
     // Addresses and paths of keys have separators, and the words of the configuration are in lower case.
     let is_password = !text.contains(['.', ':', ' '])

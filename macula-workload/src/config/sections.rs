@@ -16,7 +16,7 @@ use macula_platform::{consensus, crdt, entity};
 use super::entry::DURATION_MAX;
 use super::sources::Sources;
 use super::supervision::Section;
-use crate::admin::{AdminToken, CONNECTIONS_MIN, SOCKET, http};
+use crate::admin::{AdminToken, AnonymousReads, CONNECTIONS_MIN, SOCKET, http};
 use crate::identity::Tls;
 use crate::setting::Setting;
 
@@ -257,22 +257,10 @@ macula_core::settings! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     #[non_exhaustive]
     pub struct AnonymousSection {
-        /// What these requests may read beside the probes. "none": nothing. "node": the metrics and the node's own
+        /// Data that these requests may read beside the probes. "none": nothing. "node": the metrics and the node's own
         /// state, as `macula init` sets it. "all": all state, and all data of programs.
         pub reads: AnonymousReads = AnonymousReads::All;
     }
-}
-
-/// What a request without a token may read on a loopback address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
-pub enum AnonymousReads {
-    /// Only the probes.
-    None,
-    /// The metrics, and the node's own state: its status, its tree, its peers and connections.
-    Node,
-    /// All state, and all data of programs.
-    All,
 }
 
 /// Address setting of the admin endpoint.

@@ -64,11 +64,13 @@ impl Sources {
     }
 }
 
-/// Returns the value of a key for operators. A join token in place of its file is hidden: only some nodes read that
-/// file, and the others run with any value.
+/// Returns the value of a key for operators. A token in place of its file is hidden: a node creates the file of an admin
+/// token, and only some nodes read that of the join token.
 fn setting_value(key: &str, text: &Text<'_>, value: &DeValue<'_>) -> Value {
     let is_file = |name: &str| text.folder().unwrap_or_else(|| Path::new("")).join(name).exists();
-    let name = value.as_str().filter(|_| key == "tls.join_token_file");
-    let is_token = name.is_some_and(|name| may_be_secret("", name) && !is_file(name));
+    let name = value.as_str().filter(|name| key.ends_with("token_file") && may_be_secret("", name));
+    let is_token = name.is_some_and(|name| {
+        !name.contains(['.', '/', '\\']) || !is_file(name) && key.starts_with("tls.")
+    });
     if is_token { HIDDEN.into() } else { to_json(value) }
 }

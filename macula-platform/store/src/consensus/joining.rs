@@ -19,8 +19,8 @@ use macula_platform_raft::{ConsensusNode, timer};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep_until, timeout};
 
-use super::VoterHandles;
 use super::departure::Departures;
+use super::handles::VoterHandles;
 use super::plan::MeshView;
 use crate::kv::actor::keep_announced;
 use crate::kv::claims::is_member_of;

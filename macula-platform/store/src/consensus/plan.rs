@@ -53,17 +53,10 @@ pub(super) struct VoterPlan {
 
 impl VoterPlan {
     pub(super) fn new(config: &Config, formation: ClusterFormation, has_seeds: bool) -> Self {
-        let founder = config.group;
-        match formation.expected_voters {
-            expected_voters @ 1.. if config.role != ClusterRole::Client => {
-                Self { is_configured: true, joins: true, expected_voters, founder }
-            }
-            _ => Self {
-                is_configured: config.is_voter(has_seeds),
-                joins: config.joins(),
-                expected_voters: config.founds(has_seeds).into(),
-                founder,
-            },
-        }
+        let forms = formation.expected_voters > 0 && config.role != ClusterRole::Client;
+        let founds = usize::from(config.founds(has_seeds));
+        let expected_voters = if forms { formation.expected_voters } else { founds };
+        let (is_configured, joins) = (forms || config.is_voter(has_seeds), forms || config.joins());
+        Self { is_configured, joins, expected_voters, founder: config.group }
     }
 }

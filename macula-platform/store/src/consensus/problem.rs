@@ -3,7 +3,7 @@
 use macula_platform_raft::ConsensusNode;
 use macula_platform_raft::actor::RaftNodeStatus;
 
-use super::VoterHandles;
+use super::handles::VoterHandles;
 use super::joining::VoterStage;
 use crate::kv::state::State;
 
@@ -104,6 +104,6 @@ impl VoterHandles {
                 ),
             });
         }
-        (member.is_behind() || joiner.awaits_vote(facts)).then_some(VoterProblem::Behind)
+        (member.is_behind() || joiner.lacks_vote(facts)).then_some(VoterProblem::Behind)
     }
 }

@@ -1,4 +1,4 @@
-//! What nodes say about their clusters, which of them are believed, and which cluster is the best.
+//! Reports of nodes about their clusters: which of them count, and which cluster is the best.
 //!
 //! Any member of a realm can found a cluster, or pose as a voter of the right one. So voters and clients believe a node
 //! only if its certificate or a rule proves its right to vote, or if such a node lists it as a voter. Of several clusters,
@@ -90,7 +90,7 @@ pub(super) struct VoterPoll {
     /// Voters that were confirmed before.
     pub(super) known: BTreeSet<NodeId>,
     /// Nodes that may still respond, and known voters that were asked.
-    pub(super) awaited: BTreeSet<NodeId>,
+    pub(super) expected: BTreeSet<NodeId>,
     /// True once the silent nodes have only one vote together. Dead voters are announced for a while.
     pub(super) is_late: bool,
     /// True if nodes without a proven right are believed, because there is no other voter.
@@ -110,7 +110,7 @@ impl VoterPoll {
         // The founder decides a tie, so that a false voter cannot block a cluster of one voter.
         let weight = |node: &NodeId| VOTE + usize::from(is_member_of(*node, cluster));
         let silent =
-            self.awaited.iter().filter(|node| successor.is_none() && !reports.contains_key(node));
+            self.expected.iter().filter(|node| successor.is_none() && !reports.contains_key(node));
         let silent: usize = silent.map(weight).sum();
         let total = reports.keys().map(weight).sum::<usize>()
             + if self.is_late { silent.min(VOTE) } else { silent };

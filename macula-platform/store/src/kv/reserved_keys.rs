@@ -34,7 +34,7 @@ pub(super) enum KeyUsers {
 /// Row of the table.
 #[derive(Debug)]
 pub(super) struct ReservedKeys {
-    /// One key, or a prefix that ends with a slash.
+    /// Name of one key, or a prefix that ends with a slash.
     pub(super) name: &'static str,
     pub(super) readers: KeyUsers,
     pub(super) writers: KeyUsers,

@@ -24,7 +24,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::audit::ChangeRecorder;
 use macula_core::identity::NodeId;
-use macula_core::network::{BoxedFuture, Caller, RequestClient, RequestHandler, RequestRefusal};
+use macula_core::network::{
+    BoxedFuture, Caller, PartPath, RequestClient, RequestHandler, RequestRefusal,
+};
 use macula_core::rate_limit::{FullTablePolicy, PeerRateLimiter, TokenRate};
 use macula_platform_raft::actor::{RaftNodeStatus, RaftSlot};
 use macula_platform_raft::timer;
@@ -286,6 +288,10 @@ impl StoreServer {
             let busy = if wants_progress { idle.min(PROGRESS_INTERVAL) } else { idle };
             let wait = EventWait { idle, busy };
             let found = events(&member, &prefix, after, max, wait, &capacity).await;
+            // The rules may have changed during the wait.
+            let votes = || permissions::votes(&member, from);
+            permissions::check_read(caller, PartPath::Prefix(&prefix), &votes)
+                .map_err(KvErrorResponse::Forbidden)?;
             return found.map(KvResponse::Events);
         }
         let _capacity = self.0.requests.take(from, count)?;

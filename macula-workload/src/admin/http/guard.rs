@@ -15,8 +15,7 @@ use macula_core::error_code::ErrorCode;
 
 use super::token::BearerToken;
 use crate::admin::failure::RequestFailure;
-use crate::admin::scope::AdminScope;
-use crate::config::AnonymousReads;
+use crate::admin::scope::{AdminScope, AnonymousReads};
 
 /// Header in which a browser says how the page of a request relates to this endpoint (W3C, *Fetch Metadata*).
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");

@@ -32,7 +32,7 @@ use crate::admin::failure::RequestFailure;
 use crate::admin::json_value::ExactValue;
 use crate::admin::limits::AdminLimits;
 use crate::admin::op::{Readiness, render_metrics};
-use crate::admin::scope::{AdminScope, Grant};
+use crate::admin::scope::Grant;
 use crate::admin::stream::{LAST_EVENT_ID, Resumption};
 use crate::admin::table::OPERATIONS;
 use crate::health::Health;
@@ -176,10 +176,7 @@ impl EndpointState {
             .map(|token| token.map_or(&Grant::All, |token| &token.grant))
             .map_err(RequestFailure::from);
         let grant = grant.and_then(|grant| grant.check_scope(route.entry.scope).map(|()| grant));
-        // A console without its token asks for the state.
-        if let (Err(denial), Some(node)) = (&grant, self.node.get())
-            && (route.entry.scope != AdminScope::Read || name.is_some())
-        {
+        if let (Err(denial), Some(node)) = (&grant, self.node.get()) {
             deny(&node.mesh, route.entry.command, &client, &denial.message);
         }
         Ok((grant?, client))

@@ -38,7 +38,7 @@ pub(in crate::consensus) struct ClusterSurvey {
     pub(super) context: SurveyContext,
 }
 
-/// What a node knows by itself.
+/// Facts that a node knows by itself.
 #[derive(Debug, Default)]
 pub(super) struct SurveyContext {
     /// True if this node knows its mesh, and the directory has responded.
@@ -92,9 +92,14 @@ impl ClusterSurvey {
     /// Returns the reports of the nodes that may vote.
     pub(super) fn believed(&self, plan: VoterPlan) -> BelievedReports<'_> {
         self.claims.believed(&self.own.voters().collect(), |report| {
+            let cluster = report.status.group;
+            let members = || self.claims.0.iter().filter(|(_, (_, it))| it.status.group == cluster);
+            // No single member can pose as the voters that have outlasted their founder.
+            let is_orphaned =
+                members().count() > 1 && !members().any(|(node, _)| is_member_of(*node, cluster));
             self.context.is_unproven
-                || plan.founder.is_some_and(|founder| is_member_of(founder, report.status.group))
-                || (self.context.had_other_voters && report.lists(self.node))
+                || plan.founder.is_some_and(|founder| is_member_of(founder, cluster))
+                || (is_orphaned && cluster.is_some() && plan.expected_voters <= 1)
         })
     }
 
@@ -194,6 +199,8 @@ impl ClusterSurvey {
                 )
             } else if self.context.had_other_voters && others.is_empty() {
                 "the cluster of this node had other voters, and none responds: if they are lost for good, remove `raft_shared` from `counters.json`".to_owned()
+            } else if expected > 1 && self.context.is_unproven {
+                "this node may not be a voter: give it the role `voter`, and restart it".to_owned()
             } else if count < expected {
                 format!(
                     "{count} of {expected} nodes with `consensus.expected_voters = {expected}` respond, and may vote"

@@ -141,7 +141,7 @@ impl Joiner {
     }
 
     /// Returns true if the member is on its way to become a voter.
-    pub(in crate::consensus) fn awaits_vote(&self, member: MemberFacts) -> bool {
+    pub(in crate::consensus) fn lacks_vote(&self, member: MemberFacts) -> bool {
         !member.is_full_voter && (self.joins() || member.is_listed)
     }
 
@@ -161,7 +161,7 @@ impl Joiner {
         if self.stage == VoterStage::New && member.is_full_voter {
             self.stage = VoterStage::Placed;
         }
-        if !member.is_working || self.awaits_vote(member) {
+        if !member.is_working || self.lacks_vote(member) {
             self.checks_with_key = 0;
             return self.begin(Output::Survey);
         }

@@ -305,43 +305,44 @@ fn simulation_finds_voters_that_believe_any_member() {
     );
 }
 
-/// Returns the step of the empty voter 2, if only voter 1 without a role responds, and lists an earlier member of it.
-fn step_beside_unproven_voter(
+/// Returns the step of the empty voter 2, if only voters without a role respond, and list an earlier member of it.
+fn step_beside_unproven(
     plan: VoterPlan,
-    prepare: impl FnOnce(&mut ClusterSurvey),
+    founder: u8,
+    responding: &[u8],
+    is_unproven: bool,
 ) -> JoinStep {
-    let [leader, earlier, own] =
-        [(1, 1), (2, 1), (2, 2)].map(|(number, life)| MemberId::new(node(number), life));
-    let mut survey = ClusterSurvey::new(node(2), report(own, None, []));
-    survey.context.is_complete = true;
-    let claim = Box::new(report(leader, Some(leader), [leader, earlier]));
-    survey.add(node(1), Some(VotingRight::Unproven), SurveyResponse::Voter(claim));
-    prepare(&mut survey);
+    let member = |number| MemberId::new(node(number), 1);
+    let mut survey = ClusterSurvey::new(node(2), report(MemberId::new(node(2), 2), None, []));
+    (survey.context.is_complete, survey.context.is_unproven) = (true, is_unproven);
+    for number in responding {
+        let mut claim =
+            Box::new(report(member(*number), Some(member(founder)), [1, 2, 3].map(member)));
+        claim.status.leader = Some(member(1));
+        survey.add(node(*number), Some(VotingRight::Unproven), SurveyResponse::Voter(claim));
+    }
     survey.next_step(plan)
 }
 
 #[test]
-fn voter_rejoins_voters_without_a_role_only_with_evidence_and_founds_no_second_cluster() {
+fn founder_rejoins_voters_without_a_role_only_with_evidence_and_founds_no_second_cluster() {
     let plan = VoterPlan { expected_voters: 1, ..PLAN };
-    let step = step_beside_unproven_voter(plan, |_| {});
-    assert!(
-        matches!(&step, JoinStep::Wait(reason) if reason.contains("consensus.group")),
-        "{step:?}"
-    );
+    for (founder, responding) in [(2, &[1][..]), (1, &[1, 3])] {
+        let step = step_beside_unproven(plan, founder, responding, false);
+        assert!(
+            matches!(&step, JoinStep::Wait(reason) if reason.contains("consensus.group")),
+            "{step:?}"
+        );
+    }
     let replace =
         JoinStep::Take(Output::Join { leader: MemberId::new(node(1), 1), replaces: true });
+    assert_eq!(step_beside_unproven(plan, 2, &[1, 3], false), replace);
     assert_eq!(
-        step_beside_unproven_voter(VoterPlan { founder: Some(node(1)), ..plan }, |_| {}),
+        step_beside_unproven(VoterPlan { founder: Some(node(1)), ..plan }, 1, &[1], false),
         replace
     );
-    assert_eq!(
-        step_beside_unproven_voter(plan, |survey| survey.context.had_other_voters = true),
-        replace
-    );
-    assert_eq!(
-        step_beside_unproven_voter(plan, |survey| survey.context.is_unproven = true),
-        replace
-    );
+    assert_eq!(step_beside_unproven(plan, 1, &[1], true), replace);
+    assert_ne!(step_beside_unproven(PLAN, 2, &[1, 3], false), replace);
 }
 
 #[test]

@@ -83,7 +83,7 @@ fn poll_gives_silent_nodes_one_vote_after_a_while() {
     // Voters 4 to 6 have replaced 1 to 3, which are still announced.
     let new: &[u8] = &[4, 5, 6];
     let poll =
-        VoterPoll { awaited: (1..=6).map(node).collect(), is_late: true, ..VoterPoll::default() };
+        VoterPoll { expected: (1..=6).map(node).collect(), is_late: true, ..VoterPoll::default() };
     let poll = poll.with(Proven, 1, &[4], new);
     assert_eq!(poll.confirmed(), [0; 0], "one node cannot replace all others");
     let poll = poll.with(Proven, 1, &[5], new);

@@ -99,9 +99,9 @@ impl VoterDirectory {
         }
         let clusters: BTreeSet<_> = nodes.values().flatten().copied().chain(used).collect();
         let is_disputed = clusters.len() > 1;
-        let awaited = nodes.keys().chain(known.iter().filter(|_| is_disputed)).copied().collect();
+        let expected = nodes.keys().chain(known.iter().filter(|_| is_disputed)).copied().collect();
         let is_used_announced = nodes.values().any(|of| of.or(used) == used);
-        let mut poll = VoterPoll { used, is_used_announced, known, awaited, ..<_>::default() };
+        let mut poll = VoterPoll { used, is_used_announced, known, expected, ..<_>::default() };
         let Some((cluster, confirmed)) = self.run_poll(&mut poll, is_disputed).await else {
             if !poll.known.is_empty() {
                 return Ok(Vec::from_iter(poll.known));
@@ -121,14 +121,14 @@ impl VoterDirectory {
         Ok(if nodes.is_empty() { Vec::from_iter(confirmed) } else { nodes.into_keys().collect() })
     }
 
-    /// Asks the awaited nodes until the poll has an outcome. If they announce several clusters, asks all.
+    /// Asks the expected nodes until the poll has an outcome. If they announce several clusters, asks all.
     async fn run_poll(
         &self,
         poll: &mut VoterPoll,
         is_disputed: bool,
     ) -> Option<(Option<MemberId>, BTreeSet<NodeId>)> {
         let query = |node: NodeId| async move { (node, self.claim_of(node, STATUS_TIMEOUT).await) };
-        let asked = poll.awaited.clone();
+        let asked = poll.expected.clone();
         let mut responses: FuturesUnordered<_> = asked.iter().copied().map(query).collect();
         let (own, mut late) = (self.parts.node, std::pin::pin!(sleep(PROBE_TIMEOUT)));
         while !responses.is_empty() && (is_disputed || poll.outcome(own).is_none()) {
@@ -136,7 +136,7 @@ impl VoterDirectory {
                 biased;
                 Some((node, claim)) = responses.next() => {
                     // A known voter keeps its vote. Otherwise a false voter wins while the others are unreachable.
-                    poll.awaited.retain(|other| *other != node || poll.known.contains(other));
+                    poll.expected.retain(|other| *other != node || poll.known.contains(other));
                     let claim = claim.filter(|(_, report)| self.may_use(report.status.group));
                     poll.claims.0.extend(claim.map(|claim| (node, claim)));
                 }
@@ -146,7 +146,7 @@ impl VoterDirectory {
         poll.is_late = true;
         let is_unproven = |node: &NodeId| self.is_unproven(*node);
         if poll.outcome(own).is_none() && asked.iter().any(is_unproven) {
-            poll.awaited.extend(&poll.known);
+            poll.expected.extend(&poll.known);
             poll.accepts_unproven = poll.known.iter().all(is_unproven)
                 && (poll.used.is_some() || !self.finds_waiting_voter().await);
         }

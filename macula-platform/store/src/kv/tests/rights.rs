@@ -1,6 +1,7 @@
 //! Rights of callers: to keys, to the leases of other nodes, and to changes of the cluster.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -32,6 +33,8 @@ pub(super) struct Rights {
     pub(super) allowed: Option<&'static str>,
     /// Prefix of the entities that the node may call. Without one, no rule names any.
     pub(super) entities: Option<&'static str>,
+    /// True once the node may use no part any more.
+    pub(super) is_revoked: AtomicBool,
     pub(super) reported: Mutex<Vec<String>>,
 }
 
@@ -42,7 +45,11 @@ impl CallerRights for Rights {
 
     fn check_part(&self, part: &str) -> Result<(), String> {
         let is_allowed = self.allowed.is_none_or(|allowed| part.starts_with(allowed));
-        if is_allowed { Ok(()) } else { Err(format!("{part} is forbidden")) }
+        if is_allowed && !self.is_revoked.load(Ordering::Relaxed) {
+            Ok(())
+        } else {
+            Err(format!("{part} is forbidden"))
+        }
     }
 
     fn has_rules_for(&self, _service: &str) -> bool {
@@ -233,6 +240,18 @@ async fn live_map_ends_when_its_keys_are_no_longer_allowed() {
     is_forbidden(tokio::time::timeout(TTL, ended).await.expect("the map still waits"));
     assert!(!live.is_current());
     is_forbidden(live.changed().await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_watch_gets_no_event_after_its_right_has_ended() {
+    let mut world = World::of(1, raft::Config::default()).await;
+    let (kv, rights) = client(&world, 50, Rights { allowed: Some("app."), ..Rights::default() });
+    let mut watch = kv.watch("app/", None).await.unwrap();
+    let next = tokio::spawn(async move { watch.next().await });
+    until(|| world.services[&1].watches() == 1).await;
+    rights.is_revoked.store(true, Ordering::Relaxed);
+    world.client().put("app/a", "secret").await.unwrap();
+    next.await.unwrap().unwrap_err();
 }
 
 #[tokio::test(start_paused = true)]

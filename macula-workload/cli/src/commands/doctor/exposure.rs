@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 
 use macula_core::identity::file::{FileError, read_secret};
 use macula_core::os;
-use macula_workload::config::{AnonymousReads, Listen};
+use macula_workload::admin::AnonymousReads;
+use macula_workload::config::Listen;
 use macula_workload::identity::{NODE_KEY, TrustMode};
 
 use super::{CheckContext, Finding};

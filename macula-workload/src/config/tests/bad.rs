@@ -309,6 +309,7 @@ fn config_errors_hide_text_that_may_be_a_secret() {
         "[tls]\njoin_token_file = hunter2".to_owned(),
         "tls.trust = 'hunter2-secret'".to_owned(),
         "admin.key = '-----BEGIN hunter2'".to_owned(),
+        "admin.listen = 'u:hunter2@127.0.0.1:1'".to_owned(),
         format!("node.name = x{token}"),
         format!("mesh.seeds = ['{token}']"),
         format!("access.rules = [{{ effect = 'deny', names = ['{token}='] }}]"),

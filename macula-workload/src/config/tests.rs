@@ -340,6 +340,16 @@ fn settings_have_the_last_value_of_each_key_and_its_source() {
 }
 
 #[test]
+fn settings_hide_a_token_in_place_of_its_file() {
+    let shown = |name: &str| {
+        let config = load("", &[], &[&format!("admin.token_file={name}")]).unwrap();
+        config.settings()["admin.token_file"].value.clone()
+    };
+    assert_eq!(shown("5ec7e75ec7e75ec7e75ec7e75ec7e700"), "<hidden>");
+    assert_eq!(shown("secrets/admin.token"), "secrets/admin.token");
+}
+
+#[test]
 fn strings_outside_of_files_need_no_quotes() {
     let name = |value: &str| {
         let config = load("", &[("MACULA_NODE__NAME", value)], &[]).unwrap();

@@ -87,6 +87,8 @@ pub(super) struct VoterPoll {
     pub(super) used: Option<MemberId>,
     /// True if a voter of that cluster is announced.
     pub(super) is_used_announced: bool,
+    /// Cluster that each node announces, if there are several clusters.
+    pub(super) disputed: BTreeMap<NodeId, MemberId>,
     /// Voters that were confirmed before.
     pub(super) known: BTreeSet<NodeId>,
     /// Nodes that may still respond, and known voters that were asked.
@@ -109,8 +111,12 @@ impl VoterPoll {
         reports.retain(|_, report| report.status.group == cluster);
         // The founder decides a tie, so that a false voter cannot block a cluster of one voter.
         let weight = |node: &NodeId| VOTE + usize::from(is_member_of(*node, cluster));
-        let silent =
-            self.expected.iter().filter(|node| successor.is_none() && !reports.contains_key(node));
+        let is_rival = |node| self.disputed.get(node).is_some_and(|of| Some(*of) != cluster);
+        let silent = self.expected.iter().filter(|node| {
+            successor.is_none()
+                && !reports.contains_key(node)
+                && (self.known.contains(node) || !is_rival(*node))
+        });
         let silent: usize = silent.map(weight).sum();
         let total = reports.keys().map(weight).sum::<usize>()
             + if self.is_late { silent.min(VOTE) } else { silent };
@@ -124,6 +130,18 @@ impl VoterPoll {
         let listed = reports.values().flat_map(|report| report.voters());
         let voters: BTreeSet<NodeId> = listed.filter(|voter| votes(*voter) * 2 > total).collect();
         (!voters.is_empty()).then_some((cluster, voters))
+    }
+
+    /// Returns true if the outcome needs no further responses. Only a new client leaves a dispute early.
+    pub(super) fn is_decided(&self, client: NodeId) -> bool {
+        self.outcome(client).is_some_and(|(cluster, voters)| {
+            let size = |other| self.disputed.values().filter(|of| *of == other).count();
+            let rivals = self.disputed.values().filter(|other| Some(**other) != cluster);
+            let reports = voters.iter().filter_map(|voter| self.claims.0.get(voter));
+            let count = reports.filter(|(_, report)| report.status.group == cluster).count();
+            self.disputed.is_empty()
+                || (self.used.is_none() && rivals.map(size).all(|size| size < count))
+        })
     }
 
     /// Returns the cluster of a known voter that has recovered it from its own data, or that has outlasted the used one.

@@ -66,6 +66,21 @@ fn poll_chooses_cluster_with_most_reports_and_the_older_among_equals() {
 }
 
 #[test]
+fn poll_waits_for_a_silent_rival_only_while_it_could_win() {
+    let all: &[u8] = &[1, 2, 3];
+    let announced = [(1, 1), (2, 1), (3, 1), (5, 5), (6, 6), (7, 7), (8, 8), (9, 8)];
+    let disputed = announced.map(|(number, founder)| (node(number), member(founder))).into();
+    let expected = (5..=9).map(node).collect();
+    let poll = VoterPoll { disputed, expected, ..VoterPoll::default() };
+    let poll = poll.with(Proven, 1, &[1, 2], all);
+    assert!(!poll.is_decided(node(99)));
+    let poll = poll.with(Proven, 1, &[3], all);
+    assert!(poll.is_decided(node(99)));
+    let poll = VoterPoll { used: Some(member(1)), ..poll };
+    assert!(!poll.is_decided(node(99)), "a rival may have recovered the cluster");
+}
+
+#[test]
 fn poll_confirms_only_voters_in_most_lists() {
     let (all, liars): (&[u8], &[u8]) = (&[1, 2, 3], &[8, 9]);
     let with = |founder, nodes, voters| VoterPoll::default().with(Proven, founder, nodes, voters);

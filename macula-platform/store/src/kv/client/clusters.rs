@@ -101,8 +101,13 @@ impl VoterDirectory {
         let is_disputed = clusters.len() > 1;
         let expected = nodes.keys().chain(known.iter().filter(|_| is_disputed)).copied().collect();
         let is_used_announced = nodes.values().any(|of| of.or(used) == used);
-        let mut poll = VoterPoll { used, is_used_announced, known, expected, ..<_>::default() };
-        let Some((cluster, confirmed)) = self.run_poll(&mut poll, is_disputed).await else {
+        let disputed = nodes
+            .iter()
+            .filter_map(|(node, of)| Some((*node, of.filter(|_| is_disputed)?)))
+            .collect();
+        let mut poll =
+            VoterPoll { used, is_used_announced, disputed, known, expected, ..<_>::default() };
+        let Some((cluster, confirmed)) = self.run_poll(&mut poll).await else {
             if !poll.known.is_empty() {
                 return Ok(Vec::from_iter(poll.known));
             }
@@ -121,17 +126,13 @@ impl VoterDirectory {
         Ok(if nodes.is_empty() { Vec::from_iter(confirmed) } else { nodes.into_keys().collect() })
     }
 
-    /// Asks the expected nodes until the poll has an outcome. If they announce several clusters, asks all.
-    async fn run_poll(
-        &self,
-        poll: &mut VoterPoll,
-        is_disputed: bool,
-    ) -> Option<(Option<MemberId>, BTreeSet<NodeId>)> {
+    /// Asks the expected nodes until the poll is decided.
+    async fn run_poll(&self, poll: &mut VoterPoll) -> Option<(Option<MemberId>, BTreeSet<NodeId>)> {
         let query = |node: NodeId| async move { (node, self.claim_of(node, STATUS_TIMEOUT).await) };
         let asked = poll.expected.clone();
         let mut responses: FuturesUnordered<_> = asked.iter().copied().map(query).collect();
         let (own, mut late) = (self.parts.node, std::pin::pin!(sleep(PROBE_TIMEOUT)));
-        while !responses.is_empty() && (is_disputed || poll.outcome(own).is_none()) {
+        while !responses.is_empty() && !poll.is_decided(own) {
             tokio::select! {
                 biased;
                 Some((node, claim)) = responses.next() => {

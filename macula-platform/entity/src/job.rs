@@ -16,6 +16,15 @@ use super::wire::EntityMessage;
 pub trait EntityBehavior: Debug + Send + Sync {
     /// Returns the handlers for one start of an entity's actor.
     fn instantiate(&self) -> Box<dyn EntityInstance>;
+
+    /// Checks whether the handlers can decode a stored state.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Undecodable`].
+    fn check_state(&self, _address: &EntityAddress, _state: Bytes) -> Result<(), Error> {
+        Ok(())
+    }
 }
 
 /// Handlers of one entity, which may cache its decoded state.
@@ -36,6 +45,14 @@ pub struct EntityJob {
     pub(super) number: u64,
     pub(super) chain: Vec<EntityAddress>,
     pub(super) deadline: Option<Instant>,
+}
+
+impl EntityJob {
+    /// Returns true for a call, and false for a message or a reminder.
+    #[must_use]
+    pub const fn is_call(&self) -> bool {
+        self.deadline.is_some()
+    }
 }
 
 /// Result of a handler that has succeeded.

@@ -62,6 +62,10 @@ impl<E: Entity> EntityBehavior for TypedBehavior<E> {
     fn instantiate(&self) -> Box<dyn EntityInstance> {
         Box::new(TypedInstance { kind: Arc::clone(&self.0), decoded: None })
     }
+
+    fn check_state(&self, address: &EntityAddress, state: Bytes) -> Result<(), Error> {
+        DecodedState::<E>::new(address, Some(state)).map(drop)
+    }
 }
 
 struct TypedInstance<E> {

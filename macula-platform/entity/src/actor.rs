@@ -26,7 +26,7 @@ use super::proto::host::{self, KindReport, ShardHost};
 use super::proto::placement::{self, LeaseRenewal, ShardPlacement};
 use super::proto::{EntityNode, Input, Output};
 use super::runtime::EntityRuntime;
-use super::store::{EntityStore, StoreCommit, rows};
+use super::store::{EntityStore, StoreCommit, rows, usage};
 use super::table::StoreMarker;
 use super::wire::Request;
 use super::worker::{EntityWorker, KindRuntime};
@@ -53,7 +53,7 @@ impl EntityRuntime {
             let (parts, inbox) = (&runtime.0.parts, InputQueue::new(HOST_INPUTS_MAX));
             let node = EntityNode {
                 placement: ShardPlacement::new(parts.node, version.clone(), parts.config),
-                host: ShardHost::new(parts.config, read_clocks()),
+                host: ShardHost::new(parts.config, read_clocks(), parts.client),
             };
             #[cfg(test)]
             let node = node.with_bug(*runtime.0.bug.lock());
@@ -86,8 +86,8 @@ impl EntityRuntime {
         let hosted = Arc::new(KindRuntime::new(kind, options, behavior, supervisor));
         // The lock orders this with the start of the host.
         let mut kinds = self.0.kinds.write();
-        kinds.insert(kind.into(), hosted);
-        kind_inputs(kind.into(), options).into_iter().for_each(|input| self.send_to_host(input));
+        kinds.insert(kind.into(), Arc::clone(&hosted));
+        kind_inputs(kind.into(), &hosted).into_iter().for_each(|input| self.send_to_host(input));
     }
 
     /// Returns the store of a marker, or chooses a store for a cluster without one.
@@ -127,8 +127,12 @@ fn read_clocks() -> (Instant, Duration) {
 }
 
 /// Returns the inputs that make the host serve a kind.
-fn kind_inputs(kind: Arc<str>, options: KindOptions) -> [Input; 2] {
-    let host = Input::Host(host::Input::Kind(Arc::clone(&kind), options));
+fn kind_inputs(kind: Arc<str>, hosted: &KindRuntime) -> [Input; 2] {
+    let host = Input::Host(host::Input::Kind(
+        Arc::clone(&kind),
+        hosted.options,
+        hosted.behavior.backoff(),
+    ));
     [host, Input::Placement(placement::Input::Kind { kind, is_hosted: true })]
 }
 
@@ -149,8 +153,7 @@ impl HostEffects {
         let (shared, mut tasks) = (&runtime.0, JoinSet::new());
         let kinds = shared.kinds.read();
         *shared.host.write() = Some(inbox.clone());
-        let inputs =
-            kinds.iter().flat_map(|(kind, hosted)| kind_inputs(Arc::clone(kind), hosted.options));
+        let inputs = kinds.iter().flat_map(|(kind, hosted)| kind_inputs(Arc::clone(kind), hosted));
         inputs.for_each(|input| inbox.push_unbounded(input));
         drop(kinds);
         let (drain, drains) = (shared.parts.drain.clone(), inbox.clone());
@@ -310,6 +313,13 @@ impl HostEffects {
                 self.use_store(
                     |store| measured_commit(store, commit),
                     move |done| host::Input::Committed(number, done),
+                );
+            }
+            host::Output::Measure(tenant) => {
+                let (kinds, name) = (self.runtime.readable_kinds(), tenant.clone());
+                self.use_store(
+                    |store| async move { usage::measure(&*store, kinds, &name).await },
+                    |len| host::Input::Measured(tenant, len),
                 );
             }
             host::Output::StartActor(id) => {

@@ -4,6 +4,8 @@
 pub(super) enum EntityDefect {
     /// A reply leaves before its commit.
     RepliesBeforeCommit,
+    /// A message or a reminder runs on changes that are not committed.
+    RunsBeforeCommit,
     /// An owner continues after the end of its lease.
     IgnoresLease,
     /// A repeated request is handled again.

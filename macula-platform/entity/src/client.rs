@@ -13,6 +13,7 @@ use super::directory::{TableView, owner_in};
 use super::error::Error;
 use super::limits::{RETRY_WINDOW, millis};
 use super::metrics::CALL_ERRORS;
+use super::repair::REPAIR_REQUEST;
 use super::runtime::EntityRuntime;
 use super::table::ShardClaim;
 use super::wire::{CallAttempt, EntityMessage, Request, Response};
@@ -51,6 +52,9 @@ impl EntityRuntime {
     /// [`Error`], which says whether the request may have been committed.
     #[doc(hidden)]
     pub async fn call(&self, request: EntityRequest) -> Result<Bytes, Error> {
+        if request.message.name == REPAIR_REQUEST {
+            return Err(Error::Invalid(format!("the name {REPAIR_REQUEST} is reserved")));
+        }
         let result = self.call_with_retries(request).await;
         if let Err(error) = &result {
             metrics::counter!(CALL_ERRORS, "code" => error.code().to_string()).increment(1);
@@ -58,7 +62,7 @@ impl EntityRuntime {
         result
     }
 
-    async fn call_with_retries(&self, request: EntityRequest) -> Result<Bytes, Error> {
+    pub(super) async fn call_with_retries(&self, request: EntityRequest) -> Result<Bytes, Error> {
         let EntityRequest { to, message, once, timeout } = request;
         self.check_access(&to)?;
         let (chain, outer_deadline) =
@@ -71,7 +75,10 @@ impl EntityRuntime {
         let began = TokioClock.now();
         let deadline = deadline_after(began, timeout);
         let deadline = outer_deadline.map_or(deadline, |outer| outer.min(deadline));
-        let ticket = self.0.sessions.begin(&to);
+        let ticket = timeout_at(deadline.into(), self.0.sessions.begin(&to, message.len())).await;
+        let ticket = ticket.map_err(|_elapsed| {
+            Error::Unavailable(format!("{to} was busy with earlier calls of this node"))
+        })?;
         let (id, done_below, caller) = (ticket.id, ticket.done_below, chain.last().cloned());
         let attempt = CallAttempt {
             to: to.clone(),
@@ -82,6 +89,7 @@ impl EntityRuntime {
             is_retry: false,
             chain,
             timeout_ms: 0,
+            digest: None,
         };
         attempt.check()?;
         let attempts = self.attempts(attempt, began, deadline);

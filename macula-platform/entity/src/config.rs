@@ -14,10 +14,14 @@ macula_core::settings! {
         pub lease_ttl: Duration = ms(2_500), secs(1)..=MINUTE;
         /// Maximum number of entities in memory. At the limit, the one that was idle for the longest time leaves.
         pub entities_max: usize = 100_000, 1..=1_000_000;
-        /// Maximum number of calls that wait at this node. One tenant may have seven eighths of them.
+        /// Maximum number of calls that wait at this node. One tenant may have seven eighths of them, and one entity seven
+        /// eighths of what its tenant has left.
         pub calls_max: usize = 16_384, 8..=10_000_000;
         /// Maximum number of shards of a kind that move at the same time, when a node joins or drains.
         pub moves_max: usize = 8, 1..=128;
+        /// Maximum size of the states, reminders and waiting messages of each tenant, in KiB. 0 means no quota. Give all hosts
+        /// the same value.
+        pub tenant_quota_kib: u64 = 0, 0..=1_073_741_824;
     }
 }
 

@@ -10,11 +10,12 @@ use macula_platform_store::kv::limits::PAGE_MAX;
 use super::address::{EntityAddress, check_kind};
 use super::directory;
 use super::error::Error;
-use super::limits::{PAGE_ROWS, SHARDS};
+use super::limits::SHARDS;
 use super::record::EntityRecord;
 use super::runtime::EntityRuntime;
 use super::store::copy::{CopyReport, copy};
 use super::store::{EntityStore, rows};
+use super::stored::StoredEntity;
 use super::table::{KindTable, PlacementTable, ShardMove};
 
 /// Placement of all kinds in a cluster.
@@ -69,34 +70,6 @@ pub struct KindStatus {
     pub failing: Vec<(EntityAddress, String)>,
 }
 
-/// Committed data of an entity. Times are milliseconds since the Unix epoch.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct StoredEntity {
-    /// The state, in MessagePack.
-    pub state: Option<Bytes>,
-    /// The reminders.
-    pub reminders: Vec<StoredReminder>,
-    /// Time at which the entity is deleted.
-    pub expires_ms: Option<u64>,
-    /// Keys of the first 256 messages that wait for the entity.
-    pub messages: Vec<String>,
-}
-
-/// Reminder of a stored entity.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct StoredReminder {
-    /// Name of the reminder.
-    pub name: String,
-    /// Name of its request.
-    pub request: String,
-    /// Time at which it fires next.
-    pub due_ms: u64,
-    /// The period, if it repeats.
-    pub period_ms: Option<u64>,
-}
-
 /// Ids of stored entities, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -122,11 +95,11 @@ fn kind_shards(kind: &str, table: &KindTable) -> KindShards {
 }
 
 impl EntityRuntime {
-    async fn read_table(&self) -> Result<PlacementTable, Error> {
+    pub(super) async fn read_table(&self) -> Result<PlacementTable, Error> {
         Ok(directory::read(&self.0.parts.kv.for_new_user()).await?.0)
     }
 
-    async fn current_store(&self) -> Result<Option<Arc<dyn EntityStore>>, Error> {
+    pub(super) async fn current_store(&self) -> Result<Option<Arc<dyn EntityStore>>, Error> {
         let Some((marker, _)) = self.read_table().await?.marker else { return Ok(None) };
         self.0.parts.stores.open_marked(&marker).await.map(Some)
     }
@@ -169,24 +142,7 @@ impl EntityRuntime {
     pub async fn stored(&self, address: &EntityAddress) -> Result<Option<StoredEntity>, Error> {
         self.check_access(address)?;
         let Some(store) = self.current_store().await? else { return Ok(None) };
-        let record = store.get(rows::state(address)).await?;
-        let record = record.as_deref().map(wire::decode::<EntityRecord>).transpose();
-        let record = record
-            .map_err(|error| Error::Undecodable(format!("the record of {address}: {error}")))?;
-        let (record, inbox) = (record.unwrap_or_default(), rows::inbox(address));
-        let messages = store.range(inbox.clone(), rows::end_of(&inbox), PAGE_ROWS).await?.rows;
-        let reminders = record.reminders.into_iter().map(|(name, reminder)| StoredReminder {
-            name,
-            request: reminder.message.name,
-            due_ms: reminder.due_ms,
-            period_ms: reminder.period_ms,
-        });
-        let stored = StoredEntity {
-            state: record.state,
-            reminders: reminders.collect(),
-            expires_ms: record.expires_ms,
-            messages: messages.into_iter().map(|(key, _)| key).collect(),
-        };
+        let stored = StoredEntity::read(&*store, address).await?;
         Ok((stored != StoredEntity::default()).then_some(stored))
     }
 

@@ -4,13 +4,16 @@ use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::network::BoxedFuture;
+use macula_core::supervision::Backoff;
 
 use super::address::{EntityAddress, check_name};
 use super::error::Error;
-use super::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, millis};
+use super::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, RETRY_BACKOFF, millis};
 use super::record::ReminderEntry;
 use super::wire::EntityMessage;
+use super::worker::CommitBarrier;
 
 /// Handlers of a kind.
 pub trait EntityBehavior: Debug + Send + Sync {
@@ -24,6 +27,16 @@ pub trait EntityBehavior: Debug + Send + Sync {
     /// [`Error::Undecodable`].
     fn check_state(&self, _address: &EntityAddress, _state: Bytes) -> Result<(), Error> {
         Ok(())
+    }
+
+    /// Returns bytes that are equal for all encodings of a request; `None` if the handlers cannot decode it.
+    fn normal_form(&self, _request: &EntityMessage) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Returns the delays between the attempts of a message or a reminder that fails.
+    fn backoff(&self) -> Backoff {
+        RETRY_BACKOFF
     }
 }
 
@@ -42,6 +55,10 @@ pub struct EntityJob {
     pub message: EntityMessage,
     /// The encoded state; `None` if the entity has none.
     pub state: Option<Bytes>,
+    /// Number of this attempt of a message or a reminder, from 1. A call has 1.
+    pub attempt: u32,
+    /// Means to wait until the state is committed.
+    pub barrier: CommitBarrier,
     pub(super) number: u64,
     pub(super) chain: Vec<EntityAddress>,
     pub(super) deadline: Option<Instant>,
@@ -94,9 +111,32 @@ impl JobActions {
         if period == Some(Duration::ZERO) {
             return Err(Error::Invalid(format!("the period of the reminder {name:?} is zero")));
         }
-        let reminder =
-            ReminderEntry { due_ms: millis(due), period_ms: period.map(millis), message };
+        let reminder = ReminderEntry {
+            due_ms: millis(due),
+            period_ms: period.map(millis),
+            message,
+            set_ms: None,
+        };
         self.reminders.push((name.to_owned(), Some(reminder)));
+        Ok(())
+    }
+
+    /// Sets a reminder that fires once after a delay. A wall clock that is set back does not lengthen the delay.
+    ///
+    /// # Errors
+    ///
+    /// As [`remind`](Self::remind).
+    pub fn remind_after(
+        &mut self,
+        name: &str,
+        delay: Duration,
+        message: EntityMessage,
+    ) -> Result<(), Error> {
+        let now = TokioClock.since_epoch();
+        self.remind(name, now.saturating_add(delay), None, message)?;
+        if let Some((_, Some(reminder))) = self.reminders.last_mut() {
+            reminder.set_ms = Some(millis(now));
+        }
         Ok(())
     }
 

@@ -9,6 +9,7 @@
 //! | what an owner does | `proto::host`; its IO is `actor` and `worker` |
 //! | calls | `client`, `session`, `cycles`, `service` |
 //! | storage | `record`, `store` |
+//! | operators | `inspect`, `stored`, `repair` |
 
 #[macro_use(planted)]
 extern crate macula_platform_storage;
@@ -30,10 +31,12 @@ pub mod limits;
 pub mod metrics;
 mod proto;
 mod record;
+mod repair;
 mod runtime;
 mod service;
 mod session;
 mod store;
+mod stored;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -45,16 +48,17 @@ pub use address::EntityAddress;
 pub use client::EntityRequest;
 pub use config::{Config, KindOptions};
 pub use error::{EntityStoreError, Error};
-pub use inspect::{
-    EntityPage, EntityPlacement, HostShards, KindShards, KindStatus, StoredEntity, StoredReminder,
-};
+pub use inspect::{EntityPage, EntityPlacement, HostShards, KindShards, KindStatus};
 pub use job::{EntityBehavior, EntityInstance, EntityJob, JobActions, JobOutcome};
+pub use repair::EntityRepair;
 pub use runtime::{EntityPublisher, EntityRuntime, EntityRuntimeParts};
 pub use store::copy::CopyReport;
 pub use store::embedded::EmbeddedStore;
 pub use store::selection::EntityStores;
 pub use store::{EntityStore, RowPage, StoreCommit, StoreFuture};
+pub use stored::{StoredEntity, StoredFailure, StoredMessage, StoredReminder, UnhostedKind};
 pub use table::ShardMove;
 pub use wire::EntityMessage;
 #[doc(hidden)]
 pub use wire::REPLY_LIMITS;
+pub use worker::CommitBarrier;

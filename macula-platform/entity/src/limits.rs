@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use macula_core::supervision::Backoff;
+
 /// Number of shards of each kind. Stored rows depend on it, so it never changes.
 pub const SHARDS: u8 = 128;
 
@@ -14,7 +16,7 @@ pub const ID_LEN_MAX: usize = 256;
 /// Maximum length of an encoded request, in bytes.
 pub const REQUEST_LEN_MAX: usize = 256 << 10;
 
-/// Maximum length of the state of an entity together with its reminders and stored replies, in bytes.
+/// Maximum length of the state of an entity together with its reminders, and of the reply to a call with a key, in bytes.
 pub const RECORD_LEN_MAX: usize = 1_000_000;
 
 /// Maximum number of reminders of an entity.
@@ -22,6 +24,11 @@ pub const REMINDERS_MAX: usize = 64;
 
 /// Maximum number of messages that one request sends to entities. Together they have at most [`REQUEST_LEN_MAX`] bytes.
 pub const MESSAGES_MAX: usize = 64;
+
+/// Back-off of a message or a reminder that fails, unless its kind has another one.
+#[doc(hidden)]
+pub const RETRY_BACKOFF: Backoff =
+    Backoff::exponential(Duration::from_millis(100), Duration::from_secs(30));
 
 /// Time for which an entity stores the reply to a call, for the retries of the framework.
 pub(super) const SESSION_TTL: Duration = Duration::from_secs(600);

@@ -1,16 +1,27 @@
-//! Stored form of an entity: its state, its reminders, and the replies that it may have to repeat.
+//! Stored form of an entity: its state, its reminders, its failures, and the replies that it may have to repeat.
+
+pub(super) mod failures;
+pub(super) mod replies;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use macula_core::wire;
 use serde::{Deserialize, Serialize};
 
+use super::address::EntityAddress;
 use super::error::Error;
 use super::limits::{SESSION_TTL, millis};
-use super::wire::{CallAttempt, EntityMessage};
+use super::store::rows;
+use super::wire::EntityMessage;
+use failures::{EntityWork, WorkFailures};
+use replies::{CallerSession, KeyedReply, ReplyOverflow};
 
 /// Upper bound of the bytes that the encoding adds to an entry of a record.
 pub(super) const ENTRY_OVERHEAD: usize = 96;
+
+/// Difference between two wall clocks from which one of them counts as wrong, in milliseconds.
+pub(super) const CLOCK_SKEW_MS: u64 = 2_000;
 
 /// Value of an entity's row. Times are milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +41,10 @@ pub(super) struct EntityRecord {
     once: BTreeMap<String, KeyedReply>,
     /// Stamp of the last message that the entity has sent.
     stamp: u64,
+    #[serde(skip_serializing_if = "WorkFailures::is_empty")]
+    pub(super) failures: WorkFailures,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) overflow: Option<ReplyOverflow>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,87 +52,63 @@ pub(super) struct ReminderEntry {
     pub(super) due_ms: u64,
     pub(super) period_ms: Option<u64>,
     pub(super) message: EntityMessage,
+    /// Time at which the delay began; `None` for a fixed time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) set_ms: Option<u64>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct CallerSession {
-    done_below: u64,
-    outcomes: BTreeMap<u64, Result<Bytes, Error>>,
-    until_ms: u64,
-}
-
+/// Value of a row in an inbox.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct KeyedReply {
-    request: String,
-    reply: Bytes,
-    until_ms: u64,
+pub(super) struct MessageRow {
+    pub(super) name: String,
+    pub(super) body: Bytes,
+    /// Time of sending, if the stamp is ahead of it because a clock was set back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) sent_ms: Option<u64>,
 }
 
 impl EntityRecord {
-    /// Returns the outcome of a call that must not be handled again.
-    pub(super) fn outcome_of(
-        &self,
-        call: &CallAttempt,
-        now_ms: u64,
-    ) -> Option<Result<Bytes, Error>> {
-        if let Some(session) = self.sessions.get(&call.id.client) {
-            if call.id.serial < session.done_below {
-                return Some(Err(Error::Unknown("the caller has given up".to_owned())));
-            }
-            if let Some(outcome) = session.outcomes.get(&call.id.serial) {
-                return Some(outcome.clone());
-            }
-        }
-        let key = call.once.as_ref()?;
-        let stored = self.once.get(key).filter(|stored| stored.until_ms > now_ms)?;
-        if stored.request != call.message.name {
-            let request = &stored.request;
-            let reason = format!("{} has used the key {key:?} for a request {request}", call.to);
-            return Some(Err(Error::Conflict(reason)));
-        }
-        Some(Ok(stored.reply.clone()))
+    /// Decodes the row of an entity. An entity without a row has the empty record.
+    pub(super) fn decode(address: &EntityAddress, row: Option<&[u8]>) -> Result<Self, Error> {
+        row.map_or_else(|| Ok(Self::default()), wire::decode).map_err(|error| {
+            Error::Undecodable(format!(
+                "the stored record of {address} cannot be decoded, and is kept: {error}"
+            ))
+        })
     }
 
-    /// Removes the outcomes for which the client of a call no longer waits.
-    pub(super) fn acknowledge(&mut self, call: &CallAttempt) {
-        if let Some(session) = self.sessions.get_mut(&call.id.client) {
-            session.done_below = session.done_below.max(call.done_below);
-            session.outcomes.retain(|serial, _| *serial >= session.done_below);
-        }
+    /// Returns the value of the row; `None` for the empty record.
+    pub(super) fn to_row(&self) -> Option<Bytes> {
+        (*self != Self::default()).then(|| encode(self))
     }
 
-    /// Stores the outcome of a call for its other attempts.
-    pub(super) fn store_outcome(
-        &mut self,
-        call: &CallAttempt,
-        outcome: &Result<Bytes, Error>,
-        now_ms: u64,
-    ) {
-        self.acknowledge(call);
-        let new = CallerSession { done_below: call.done_below, ..CallerSession::default() };
-        let session = self.sessions.entry(call.id.client).or_insert(new);
-        session.outcomes.insert(call.id.serial, outcome.clone());
-        session.until_ms = now_ms.saturating_add(millis(SESSION_TTL));
+    /// Returns the entity's row in the index of due times. Its value shows a scan whether a clock was set back.
+    pub(super) fn due_row(&self, address: &EntityAddress) -> Option<(String, Option<Bytes>)> {
+        let value = self.last_set_ms().as_ref().map(encode).unwrap_or_default();
+        Some((rows::due(address, self.due_ms()?), Some(value)))
     }
 
-    /// Stores the reply to a call for later calls with its key.
-    pub(super) fn store_keyed_reply(&mut self, call: &CallAttempt, reply: &Bytes, until_ms: u64) {
-        if let Some(key) = &call.once {
-            let (request, reply) = (call.message.name.clone(), reply.clone());
-            self.once.insert(key.clone(), KeyedReply { request, reply, until_ms });
-        }
-    }
-
-    /// Removes the replies whose time is over.
-    pub(super) fn prune(&mut self, now_ms: u64) {
-        self.sessions.retain(|_, session| session.until_ms > now_ms);
-        self.once.retain(|_, stored| stored.until_ms > now_ms);
-    }
-
-    /// Returns a stamp that is greater than all earlier ones of this entity, and near the time in microseconds.
-    pub(super) fn next_stamp(&mut self, now_ms: u64) -> u64 {
+    /// Returns the stamp and the value of a message. The stamp exceeds all earlier ones, and is near the time in microseconds.
+    pub(super) fn next_message(&mut self, message: EntityMessage, now_ms: u64) -> (u64, Bytes) {
         self.stamp = self.stamp.saturating_add(1).max(now_ms.saturating_mul(1_000));
-        self.stamp
+        let sent_ms = (self.stamp / 1_000 > now_ms).then_some(now_ms);
+        (self.stamp, encode(&MessageRow { name: message.name, body: message.body, sent_ms }))
+    }
+
+    /// Removes the state, the reminders and the expiry.
+    pub(super) fn delete(&mut self) {
+        (self.state, self.reminders, self.expires_ms) = Default::default();
+        self.failures.retain(|work| matches!(work, EntityWork::Message(_)));
+    }
+
+    /// Removes the failures of reminders that were replaced or removed.
+    pub(super) fn prune_failures(&mut self) {
+        self.failures.retain(|work| match work {
+            EntityWork::Reminder { name, due_ms } => {
+                self.reminders.get(name).is_some_and(|reminder| reminder.due_ms == *due_ms)
+            }
+            EntityWork::Message(_) | EntityWork::Call(_) => true,
+        });
     }
 
     /// Removes all replies and the stamp.
@@ -130,46 +121,73 @@ impl EntityRecord {
         if self.state.is_some() || !self.reminders.is_empty() {
             return None;
         }
-        let sessions = self.sessions.values().map(|session| session.until_ms);
         // The stamp outlasts the difference between two clocks.
         let stamp = (self.stamp > 0).then(|| self.stamp / 1_000 + millis(SESSION_TTL));
-        sessions.chain(self.once.values().map(|stored| stored.until_ms)).chain(stamp).max()
+        self.replies_until_ms().max(stamp)
     }
 
-    /// Returns the next time at which the entity has to be in memory.
+    /// Returns the times of the reminders and of the expiry.
+    pub(super) fn deadlines_ms(&self) -> impl Iterator<Item = u64> {
+        self.reminders.values().map(|reminder| reminder.due_ms).chain(self.expires_ms)
+    }
+
+    /// Returns the times at which the entity has to be in memory.
+    pub(super) fn due_times_ms(&self) -> impl Iterator<Item = u64> {
+        let collection = self.overflow.map(|overflow| overflow.collect_ms);
+        self.deadlines_ms().chain(self.obsolete_ms()).chain(collection)
+    }
+
     pub(super) fn due_ms(&self) -> Option<u64> {
-        let reminders = self.reminders.values().map(|reminder| reminder.due_ms);
-        reminders.chain(self.expires_ms).chain(self.obsolete_ms()).min()
+        self.due_times_ms().min()
     }
 
-    /// Returns an upper bound of the length of the record, apart from a few hundred bytes.
-    pub(super) fn len(&self) -> usize {
-        let reminders = self.reminders.iter().map(|(name, reminder)| reminder_len(name, reminder));
-        self.state.as_ref().map_or(0, Bytes::len) + reminders.sum::<usize>() + self.replies_len()
+    /// Returns the latest time at which the delay of a reminder began.
+    pub(super) fn last_set_ms(&self) -> Option<u64> {
+        self.reminders.values().filter_map(ReminderEntry::began_ms).max()
     }
 
-    /// Returns an upper bound of the length of the stored replies.
-    pub(super) fn replies_len(&self) -> usize {
-        let outcomes = self.sessions.values().flat_map(|session| session.outcomes.values());
-        let outcomes = outcomes.map(|outcome| match outcome {
-            Ok(reply) => reply.len(),
-            Err(error) => error.to_string().len(),
-        });
-        let keyed = self
-            .once
-            .iter()
-            .map(|(key, stored)| key.len() + stored.request.len() + stored.reply.len());
-        outcomes
-            .chain(keyed)
-            .chain(self.sessions.values().map(|_| 0))
-            .map(|len| len + ENTRY_OVERHEAD)
-            .sum()
+    /// Returns an upper bound of the length of the state and the reminders.
+    pub(super) fn data_len(&self) -> usize {
+        data_len(self.state.as_ref(), &self.reminders)
     }
 }
 
-/// Returns an upper bound of the length of a stored reminder.
-pub(super) fn reminder_len(name: &str, reminder: &ReminderEntry) -> usize {
-    name.len() + reminder.message.len() + ENTRY_OVERHEAD
+impl MessageRow {
+    /// Returns the time at which the message with a key was sent.
+    pub(super) fn time_ms(key: &str, row: Option<&Self>) -> u64 {
+        row.and_then(|row| row.sent_ms)
+            .unwrap_or_else(|| rows::parse_stamp(key).unwrap_or(0) / 1_000)
+    }
+}
+
+impl ReminderEntry {
+    /// Returns the time at which the current delay or period began.
+    pub(super) fn began_ms(&self) -> Option<u64> {
+        self.period_ms.map(|period_ms| self.due_ms.saturating_sub(period_ms)).or(self.set_ms)
+    }
+
+    pub(super) fn work(&self, name: &str) -> EntityWork {
+        EntityWork::Reminder { name: name.to_owned(), due_ms: self.due_ms }
+    }
+}
+
+/// Returns true if a time of the past is so far in the future that a clock was set back.
+pub(super) const fn is_ahead(past_ms: u64, now_ms: u64) -> bool {
+    past_ms.saturating_sub(now_ms) > CLOCK_SKEW_MS
+}
+
+/// Encodes a value that has only strings, numbers and bytes.
+pub(super) fn encode(value: &impl Serialize) -> Bytes {
+    wire::encode(value).unwrap_or_else(|error| unreachable!("plain data has an encoding: {error}"))
+}
+
+/// Returns an upper bound of the stored length of a state and reminders.
+pub(super) fn data_len(
+    state: Option<&Bytes>,
+    reminders: &BTreeMap<String, ReminderEntry>,
+) -> usize {
+    let reminders = reminders.iter().map(|(name, reminder)| name.len() + reminder.message.len());
+    state.map_or(0, Bytes::len) + reminders.map(|len| len + ENTRY_OVERHEAD).sum::<usize>()
 }
 
 /// Removes a reminder that has fired, or moves it to its first tick after `now_ms`.

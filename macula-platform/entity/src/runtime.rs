@@ -103,6 +103,17 @@ impl EntityRuntime {
         rights.map_or(Ok(()), |rights| rights.check_part(&name())).map_err(Error::Forbidden)
     }
 
+    /// Checks whether the access rules of this node allow it to use all entities of a kind.
+    pub(super) fn check_kind_access(&self, kind: &str) -> Result<(), Error> {
+        self.check_part(|| EntityAddress::access_pattern(kind, ""))
+    }
+
+    /// Returns the kinds in the placement whose rows this node may read.
+    pub(super) fn readable_kinds(&self) -> Vec<Arc<str>> {
+        let table = self.0.directory.view().unwrap_or_default();
+        table.kinds.keys().filter(|kind| self.check_kind_access(kind).is_ok()).cloned().collect()
+    }
+
     /// Returns the path of the supervisor of an entity's actor; `None` for the path of any other actor.
     #[must_use]
     pub fn supervisor_of<'a>(&self, actor: &'a Path) -> Option<&'a str> {

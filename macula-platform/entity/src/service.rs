@@ -11,11 +11,16 @@ use macula_core::network::{
 use macula_core::wire;
 use tokio::sync::oneshot;
 
+use super::address::EntityAddress;
 use super::error::Error;
 use super::proto::Input;
 use super::proto::host::{self, CallResponder};
+use super::repair::EntityRepair;
 use super::runtime::EntityRuntime;
-use super::wire::{NOTICE_LEN_MAX, REPLY_LIMITS, REQUEST_LIMITS, Request, Response};
+use super::wire::{
+    CALL_LEN_MAX, CallAttempt, NOTICE_LEN_MAX, REPLY_LIMITS, REQUEST_LIMITS, Request,
+    RequestDigest, Response,
+};
 
 impl EntityRuntime {
     /// Returns the handler of the requests of other nodes.
@@ -58,11 +63,34 @@ impl EntityRuntime {
         }
     }
 
+    /// Does the part of a call that needs the types of its kind, so that no code of the program runs in the host.
+    fn prepare(&self, call: &mut CallAttempt) -> Result<(), Error> {
+        let kind = || self.0.kinds.read().get(call.to.kind()).cloned();
+        if call.is_repair()
+            && let EntityRepair::ReplaceState(state) = EntityRepair::decode(&call.message)?
+            && let Some(kind) = kind()
+        {
+            kind.behavior.check_state(&call.to, state).map_err(|error| {
+                Error::Invalid(format!(
+                    "the new state is refused; with it, calls would fail: {error}"
+                ))
+            })?;
+        }
+        if call.once.is_some() {
+            let normal_form = kind().and_then(|kind| kind.behavior.normal_form(&call.message));
+            call.digest = Some(RequestDigest::new(&call.message.body, normal_form.as_deref()));
+        }
+        Ok(())
+    }
+
     async fn execute(&self, request: Request) -> Response {
         let (sender, response) = oneshot::channel();
         let responder = CallResponder(Box::new(|response| drop(sender.send(response))));
         let (input, has_response) = match request {
-            Request::Call(call) => (host::Input::Call(Box::new(call), responder), true),
+            Request::Call(mut call) => match self.prepare(&mut call) {
+                Ok(()) => (host::Input::Call(Box::new(call), responder), true),
+                Err(error) => return Response::Refused(error),
+            },
             Request::Waiters(entity) => (host::Input::Waiters(entity, responder), true),
             Request::Notify(receivers) => (host::Input::Notify(receivers), false),
             Request::Withdraw { to, id, cycle } => (host::Input::Withdraw { to, id, cycle }, false),
@@ -88,10 +116,15 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
     let failed = |error: &dyn std::fmt::Display| RequestRefusal::Failed(error.to_string());
     let request = wire::from_body(encoded, &REQUEST_LIMITS).map_err(|error| failed(&error))?;
     let addresses = match &request {
-        Request::Call(call) => {
+        Request::Call(call) if call.is_repair() || encoded.len() <= CALL_LEN_MAX => {
             call.check().map_err(|error| failed(&error))?;
+            if call.is_repair() && caller.has_part_rules() {
+                let kind = EntityAddress::access_pattern(call.to.kind(), "");
+                caller.check_part(&kind).map_err(RequestRefusal::Forbidden)?;
+            }
             std::slice::from_ref(&call.to)
         }
+        Request::Call(_) => return Err(failed(&"the call is too long")),
         _ if encoded.len() > NOTICE_LEN_MAX => return Err(failed(&"the request is too long")),
         Request::Waiters(address) | Request::Withdraw { to: address, .. } => {
             std::slice::from_ref(address)
@@ -177,6 +210,7 @@ mod tests {
                 is_retry: false,
                 chain,
                 timeout_ms: 1,
+                digest: None,
             }),
             Request::Notify(vec![own, to.clone()]),
             Request::Waiters(to.clone()),
@@ -199,6 +233,14 @@ mod tests {
                 Some(RequestRefusal::Forbidden("cart.globex.1".to_owned()))
             );
         }
+    }
+
+    #[test]
+    fn repair_needs_the_right_to_the_whole_kind() {
+        let [Request::Call(mut call), ..] = requests("acme/2", 1) else { unreachable!() };
+        call.message.name = crate::repair::REPAIR_REQUEST.to_owned();
+        let forbidden = RequestRefusal::Forbidden("cart.**".to_owned());
+        assert_eq!(refusal(&Request::Call(call)), Some(forbidden));
     }
 
     #[test]

@@ -4,6 +4,7 @@ pub(super) mod copy;
 pub(super) mod embedded;
 pub(super) mod rows;
 pub(super) mod selection;
+pub(super) mod usage;
 
 use std::fmt::Debug;
 

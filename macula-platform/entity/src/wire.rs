@@ -6,10 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use super::address::{EntityAddress, check_name};
 use super::error::Error;
-use super::limits::REQUEST_LEN_MAX;
+use super::limits::{RECORD_LEN_MAX, REQUEST_LEN_MAX};
+use super::repair::REPAIR_REQUEST;
 
-/// Limits of a request of another node. Beside its message, a call has its key and the chain of its callers.
-pub(super) const REQUEST_LIMITS: Limits = Limits::for_body(REQUEST_LEN_MAX + (64 << 10));
+/// Limits of a request of another node. The longest one replaces a state.
+pub(super) const REQUEST_LIMITS: Limits = Limits::for_body(RECORD_LEN_MAX + (64 << 10));
+
+/// Maximum length of a call, in bytes. Beside its message, a call has its key and the chain of its callers.
+pub(super) const CALL_LEN_MAX: usize = REQUEST_LEN_MAX + (64 << 10);
 
 /// Maximum length of a request that is no call, in bytes. The host queues it without the caller's memory budget.
 pub(super) const NOTICE_LEN_MAX: usize = 64 << 10;
@@ -78,11 +82,39 @@ pub(super) struct CallAttempt {
     /// Entities whose handlers wait for this call, the outermost first.
     pub(super) chain: Vec<EntityAddress>,
     pub(super) timeout_ms: u64,
+    /// Digest of a request with a key, which the owner computes.
+    #[serde(skip)]
+    pub(super) digest: Option<RequestDigest>,
+}
+
+/// Hashes of a request: of its bytes, and of its normal form. The first is the same for all versions of the owner, and the
+/// second for all encodings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RequestDigest(u64, u64);
+
+impl RequestDigest {
+    pub(super) fn new(body: &[u8], normal_form: Option<&[u8]>) -> Self {
+        let hash = |bytes| {
+            blake3::hash(bytes).as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
+        };
+        Self(hash(body), hash(normal_form.unwrap_or(body)))
+    }
+
+    pub(super) const fn matches(self, other: Self) -> bool {
+        self.0 == other.0 || self.1 == other.1
+    }
 }
 
 impl CallAttempt {
+    /// Returns true for the request of an operator, which the host handles itself.
+    pub(super) fn is_repair(&self) -> bool {
+        self.message.name == REPAIR_REQUEST
+    }
+
     pub(super) fn check(&self) -> Result<(), Error> {
-        self.message.check()?;
+        if !self.is_repair() {
+            self.message.check()?;
+        }
         self.message.check_body()?;
         self.once.as_ref().map_or(Ok(()), |key| check_name("the key of `once`", key))
     }

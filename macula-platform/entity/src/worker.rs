@@ -17,10 +17,11 @@ use tokio::time::{sleep, timeout};
 
 use super::address::EntityAddress;
 use super::config::KindOptions;
+use super::error::Error;
 use super::job::{EntityBehavior, EntityInstance, EntityJob};
 use super::metrics::{HANDLER_DURATION, REQUESTS};
 use super::proto::Input;
-use super::proto::host::{self, ActivationId, ActorEvent};
+use super::proto::host::{self, ActivationId, ActorEvent, CallResponder};
 
 /// Shortest and longest delay before a request to the supervisor is repeated.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(500));
@@ -40,11 +41,33 @@ pub(super) struct CallingJob {
     pub(super) deadline: Option<Instant>,
 }
 
+/// Means of a handler to wait for the commit of all earlier requests of its entity.
+#[derive(Debug, Clone, Default)]
+pub struct CommitBarrier(Option<(ActivationId, InputQueue<Input>)>);
+
+impl CommitBarrier {
+    /// Waits until the state with which the handler began is committed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] if that commit has failed, or the node has lost the entity.
+    pub async fn wait(&self) -> Result<(), Error> {
+        let Some((id, host)) = &self.0 else { return Ok(()) };
+        let (sender, committed) = oneshot::channel();
+        let responder = CallResponder(Box::new(|response| drop(sender.send(response))));
+        let event = ActorEvent::AwaitsCommit(responder);
+        host.push_unbounded(Input::Host(host::Input::Actor(id.clone(), event)));
+        committed.await.map(drop).map_err(|_dropped| {
+            Error::Unavailable(format!("the state of {} may not be committed", id.address))
+        })
+    }
+}
+
 /// Kind that this node hosts.
 #[derive(Debug)]
 pub(super) struct KindRuntime {
     pub(super) options: KindOptions,
-    behavior: Arc<dyn EntityBehavior>,
+    pub(super) behavior: Arc<dyn EntityBehavior>,
     supervisor: SupervisorHandle,
     succeeded: Counter,
     failed: Counter,
@@ -118,6 +141,7 @@ impl EntityActor {
             (job.number, TokioClock.now(), self.kind.options.handler_timeout);
         let mut chain = std::mem::take(&mut job.chain);
         chain.push(job.address.clone());
+        job.barrier = CommitBarrier(Some((self.id.clone(), self.host.clone())));
         let handler =
             CALLER.scope(CallingJob { chain, deadline: job.deadline }, instance.handle(job));
         let Ok(result) = timeout(limit, handler).await else {

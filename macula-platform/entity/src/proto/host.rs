@@ -4,11 +4,19 @@
 //! delayed write changes a row after the host has read it.
 
 mod activation;
+pub(super) mod clock;
 pub(super) mod commits;
 mod dispatch;
+pub(super) mod failures;
+mod inbox;
+mod job_changes;
+mod jobs;
 mod lifecycle;
 mod messages;
 mod outcome;
+mod overflow;
+mod quota;
+mod repair;
 pub(super) mod wakeups;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -18,17 +26,23 @@ use std::time::{Duration, Instant};
 use macula_core::deadlines::TimerQueue;
 use macula_core::fair_shares::FairShares;
 use macula_core::machine::Machine;
+use macula_core::random::SeededRng;
+use macula_core::supervision::Backoff;
 
 use super::placement::ShardOrder;
 use crate::address::{EntityAddress, ShardId};
 use crate::config::{Config, KindOptions};
 use crate::error::EntityStoreError;
 use crate::limits::COMMIT_ROWS_MAX;
+use crate::record::failures::WorkFailures;
 use crate::store::rows;
 use crate::wire::Response;
 use activation::Activation;
+use clock::{ClockStep, HostClock};
 use commits::CommitQueue;
-use wakeups::WakeQueue;
+use failures::CrashSuspects;
+use quota::TenantQuotas;
+use wakeups::{DueScan, WakeQueue};
 
 #[cfg(test)]
 pub(crate) use messages::RangePurpose;
@@ -39,15 +53,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time after which a failed request for an epoch is repeated.
 const ACQUIRE_DELAY: Duration = Duration::from_millis(200);
-
-/// Change of the wall clock after which the timers are set again, in milliseconds.
-pub(super) const CLOCK_STEP_MS: u64 = 250;
-
-/// Maximum number of failing entities that a node names.
-const PROBLEMS_MAX: usize = 1_000;
-
-/// Time after its last failure for which an entity is named.
-pub(super) const PROBLEM_TTL: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
@@ -69,12 +74,15 @@ enum ShardEpoch {
 struct OwnedShard {
     epoch: ShardEpoch,
     is_closing: bool,
-    is_scanning: bool,
+    /// Wall clock at the takeover. Work from before it may have ended the last owner.
+    opened_ms: u64,
+    scan: DueScan,
 }
 
 #[derive(Debug)]
 struct HostedKind {
     options: KindOptions,
+    backoff: Backoff,
     /// Number of entities in memory.
     active: usize,
     is_sweeping: bool,
@@ -96,8 +104,16 @@ pub(crate) struct ShardHost {
     wakes: WakeQueue,
     /// Entities that fail, each with its last failure and the time of that.
     problems: BTreeMap<EntityAddress, (String, Instant)>,
-    /// Monotonic time, and the wall clock just before it.
-    clock: (Instant, Duration),
+    /// Failures of entities whose commit has failed, and the time of that.
+    unstored: BTreeMap<EntityAddress, (WorkFailures, Instant)>,
+    suspects: CrashSuspects,
+    quotas: TenantQuotas,
+    /// Last error of an operation that calls wait for.
+    store_error: Option<EntityStoreError>,
+    clock: HostClock,
+    /// Random number that no other process has.
+    process: u64,
+    rng: SeededRng,
     /// Source of the numbers of activations and jobs.
     last_number: u64,
     needs_epochs: bool,
@@ -110,7 +126,7 @@ pub(crate) struct ShardHost {
 }
 
 impl ShardHost {
-    pub(crate) fn new(config: Config, clock: (Instant, Duration)) -> Self {
+    pub(crate) fn new(config: Config, clock: (Instant, Duration), process: u64) -> Self {
         Self {
             config,
             kinds: BTreeMap::new(),
@@ -122,7 +138,13 @@ impl ShardHost {
             commits: CommitQueue::default(),
             wakes: WakeQueue::new(config.entities_max),
             problems: BTreeMap::new(),
-            clock,
+            unstored: BTreeMap::new(),
+            suspects: CrashSuspects::default(),
+            quotas: TenantQuotas::new(config.tenant_quota_kib),
+            store_error: None,
+            clock: HostClock::new(clock),
+            process,
+            rng: SeededRng::from_seed(process),
             last_number: 0,
             needs_epochs: false,
             is_acquiring: false,
@@ -146,8 +168,7 @@ impl ShardHost {
 
     /// Returns the time of the wall clock, rounded down.
     fn wall_ms(&self, now: Instant) -> u64 {
-        let since_epoch = self.clock.1 + now.saturating_duration_since(self.clock.0);
-        u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+        self.clock.wall_ms(now)
     }
 
     /// Converts a time of the wall clock into a deadline at most a minute ahead, because that clock may be set.
@@ -156,14 +177,23 @@ impl ShardHost {
     }
 
     fn set_clock(&mut self, now: Instant, clock: (Instant, Duration)) {
-        let expected_ms = self.wall_ms(now);
-        self.clock = clock;
-        // After a step forward, all timers are late.
-        if self.wall_ms(now).saturating_sub(expected_ms) > CLOCK_STEP_MS {
+        // After a step, all timers are wrong.
+        if let Some(step) = self.clock.set(now, clock) {
+            if step == ClockStep::Back {
+                self.shards.values_mut().for_each(|owned| owned.scan.request_full());
+                self.activations.values_mut().for_each(|found| found.inbox.reset_times());
+            }
             for shard in self.shards.keys().cloned().collect::<Vec<_>>() {
                 self.advance_shard(now, &shard);
                 self.set_timer_by(Timer::Scan(shard), now);
             }
+        }
+        for address in std::mem::take(&mut self.clock.ahead) {
+            self.change(now, &address, |host, Activation { record, pending, .. }| {
+                if host.clock.correct(now, record) {
+                    (pending.has_record, pending.has_reminders) = (true, true);
+                }
+            });
         }
     }
 
@@ -206,8 +236,12 @@ impl ShardHost {
     fn order(&mut self, now: Instant, order: ShardOrder) {
         match order {
             ShardOrder::Open(shard) => {
-                let owned =
-                    OwnedShard { epoch: ShardEpoch::Needed, is_closing: false, is_scanning: false };
+                let owned = OwnedShard {
+                    epoch: ShardEpoch::Needed,
+                    is_closing: false,
+                    opened_ms: self.wall_ms(now),
+                    scan: DueScan::default(),
+                };
                 self.shards.insert(shard, owned);
                 self.needs_epochs = true;
             }
@@ -240,6 +274,7 @@ impl ShardHost {
             self.timers.clear(Timer::Close(shard.clone()));
             self.timers.clear(Timer::Scan(shard.clone()));
             self.problems.retain(|address, _| address.shard() != shard);
+            self.unstored.retain(|address, _| address.shard() != shard);
             self.closed.push_back(shard.clone());
         }
     }
@@ -247,7 +282,8 @@ impl ShardHost {
     /// Removes the entities of a shard from memory, and requests a new epoch.
     fn reset(&mut self, now: Instant, shard: &ShardId, reason: &str) {
         if let Some(owned) = self.shards.get_mut(shard) {
-            (owned.epoch, owned.is_scanning, self.needs_epochs) = (ShardEpoch::Needed, false, true);
+            (owned.epoch, owned.scan, self.needs_epochs) =
+                (ShardEpoch::Needed, DueScan::default(), true);
             self.end_entities(now, shard, reason);
         }
     }
@@ -282,6 +318,7 @@ impl ShardHost {
                 shard.clone()
             })
             .collect();
+        self.store_error = result.clone().err();
         if result.is_err() {
             self.needs_epochs = true;
             return self.timers.set(Timer::Acquire, now + ACQUIRE_DELAY);
@@ -292,26 +329,6 @@ impl ShardHost {
             self.set_timer_by(Timer::Sweep(Arc::clone(&shard.kind)), now);
             self.set_timer_by(Timer::Scan(shard), now);
         }
-    }
-
-    fn set_problem(&mut self, now: Instant, address: &EntityAddress, reason: String) {
-        if self.problems.len() < PROBLEMS_MAX || self.problems.contains_key(address) {
-            let is_new = self.problems.insert(address.clone(), (reason.clone(), now)).is_none();
-            self.outputs.extend(is_new.then(|| Output::Problem(address.clone(), reason)));
-        }
-    }
-
-    fn report(&mut self, now: Instant, kind: &Arc<str>) {
-        self.problems.retain(|_, (_, at)| now < *at + PROBLEM_TTL);
-        let of_kind = self.problems.iter().filter(|(address, _)| address.kind() == &**kind);
-        self.outputs.push_back(Output::Report(KindReport {
-            kind: Arc::clone(kind),
-            active: self.kinds.get(kind).map_or(0, |kind| kind.active),
-            shards: self.shards.keys().filter(|shard| shard.kind == *kind).count(),
-            problems: of_kind
-                .map(|(address, (reason, _))| (address.clone(), reason.clone()))
-                .collect(),
-        }));
     }
 
     /// Responds to a call that was admitted.
@@ -327,9 +344,10 @@ impl Machine for ShardHost {
 
     fn handle(&mut self, now: Instant, input: Input) {
         match input {
-            Input::Kind(kind, options) => {
-                let hosted = HostedKind { options, active: 0, is_sweeping: false };
-                self.kinds.entry(kind).or_insert(hosted).options = options;
+            Input::Kind(kind, options, backoff) => {
+                let hosted = HostedKind { options, backoff, active: 0, is_sweeping: false };
+                let hosted = self.kinds.entry(kind).or_insert(hosted);
+                (hosted.options, hosted.backoff) = (options, backoff);
             }
             Input::Clock(at, since_epoch) => self.set_clock(now, (at, since_epoch)),
             Input::Shard(order) => self.order(now, order),
@@ -342,6 +360,11 @@ impl Machine for ShardHost {
             Input::Range(purpose, result) => self.on_range(now, purpose, result),
             Input::Actor(id, event) => self.on_actor_event(now, &id, event),
             Input::Committed(number, result) => self.finish_commit(now, number, result),
+            Input::Measured(tenant, result) => {
+                for address in self.quotas.set_measured(now, &tenant, result) {
+                    self.advance(now, &address);
+                }
+            }
         }
         self.start_wakes(now);
     }
@@ -366,7 +389,7 @@ impl Machine for ShardHost {
             self.request_epochs();
             self.send_commits();
         }
-        self.outputs.pop_front()
+        self.outputs.pop_front().or_else(|| self.quotas.poll_request().map(Output::Measure))
     }
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {

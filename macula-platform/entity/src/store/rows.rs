@@ -3,13 +3,14 @@
 //! | key | value |
 //! |---|---|
 //! | `state/KIND/ID` | the record of the entity |
-//! | `due/KIND/SHARD/TIME/ID` | none: the entity has work at that time |
+//! | `due/KIND/SHARD/TIME/ID` | the entity has work at that time. The value is empty, or the time at which a reminder was last set |
 //! | `inbox/KIND/SHARD/ID<tab>STAMP-SENDER` | a message to the entity |
+//! | `reply/KIND/ID<tab>ENTRY` | stored replies that do not fit into the record |
 
 use crate::address::{EntityAddress, ShardId};
 
 /// Prefixes of all rows.
-pub(crate) const TABLES: [&str; 3] = ["due/", "inbox/", "state/"];
+pub(crate) const TABLES: [&str; 4] = ["due/", "inbox/", "reply/", "state/"];
 
 pub(crate) fn fence(shard: &ShardId) -> String {
     format!("{}/{:03}", shard.kind, shard.number)
@@ -23,12 +24,25 @@ pub(crate) fn state(address: &EntityAddress) -> String {
     ["state/", address.kind(), "/", address.id()].concat()
 }
 
+pub(crate) fn replies(address: &EntityAddress) -> String {
+    format!("reply/{address}\t")
+}
+
+pub(crate) fn kind_dues(kind: &str) -> String {
+    format!("due/{kind}/")
+}
+
 pub(crate) fn dues(shard: &ShardId) -> String {
     format!("due/{}/", fence(shard))
 }
 
+/// Returns the prefix of the entities of a shard that are due at a time.
+pub(crate) fn dues_at(shard: &ShardId, due_ms: u64) -> String {
+    format!("{}{due_ms:016x}/", dues(shard))
+}
+
 pub(crate) fn due(address: &EntityAddress, due_ms: u64) -> String {
-    format!("{}{due_ms:016x}/{}", dues(address.shard()), address.id())
+    dues_at(address.shard(), due_ms) + address.id()
 }
 
 pub(crate) fn parse_due(key: &str) -> Option<(EntityAddress, u64)> {
@@ -80,4 +94,14 @@ pub(crate) fn after(key: &str) -> String {
 /// Returns the stamp of the message with this key.
 pub(crate) fn parse_stamp(key: &str) -> Option<u64> {
     u64::from_str_radix(key.split_once('\t')?.1.split_once('-')?.0, 16).ok()
+}
+
+/// Returns the part of a message's key that identifies it in its inbox.
+pub(crate) fn message_id(key: &str) -> &str {
+    key.split_once('\t').map_or(key, |(_, id)| id)
+}
+
+/// Returns the sender of the message with this key.
+pub(crate) fn parse_sender(key: &str) -> Option<EntityAddress> {
+    message_id(key).split_once('-')?.1.to_owned().try_into().ok()
 }

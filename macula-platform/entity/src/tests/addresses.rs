@@ -26,9 +26,10 @@ fn shards_keys_and_records_never_change() {
     let mut record = EntityRecord::default();
     (record.state, record.expires_ms) = (Some("s".into()), Some(9));
     let message = EntityMessage { name: "Tick".to_owned(), body: "b".into() };
-    record
-        .reminders
-        .insert("turn".to_owned(), ReminderEntry { due_ms: 5, period_ms: None, message });
+    record.reminders.insert(
+        "turn".to_owned(),
+        ReminderEntry { due_ms: 5, period_ms: None, message, set_ms: None },
+    );
     let record = wire::encode(&record).unwrap();
     insta::assert_snapshot!(format!("{shards:?}\n{keys:#?}\n{record:?}"));
 }

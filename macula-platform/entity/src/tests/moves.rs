@@ -284,7 +284,7 @@ fn owner_refuses_call_after_pause_before_its_timers_have_run() {
     let admits_after = |pause| {
         let placement = ShardPlacement::new(node(1), String::new(), config);
         let mut machine =
-            EntityNode { placement, host: ShardHost::new(config, (now, Duration::ZERO)) };
+            EntityNode { placement, host: ShardHost::new(config, (now, Duration::ZERO), 1) };
         let mut table = PlacementTable {
             marker: Some((StoreMarker::default(), 1)),
             ..PlacementTable::default()
@@ -303,6 +303,7 @@ fn owner_refuses_call_after_pause_before_its_timers_have_run() {
         let message = super::account::request("a", &AccountOp::Read).message;
         let id = EntityCallId { client: 1, serial: 1 };
         let attempt = CallAttempt {
+            digest: None,
             to: to.clone(),
             message,
             id,

@@ -1,20 +1,21 @@
 //! An entity in memory: its record with all changes, its queues, and what waits for its commits.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::time::{Duration, Instant};
+use std::collections::VecDeque;
+use std::time::Instant;
 
 use bytes::Bytes;
-use macula_core::backoff::exponential_delay;
 
+use super::inbox::EntityInbox;
+use super::job_changes::JobChanges;
 use super::messages::CallResponder;
+use super::overflow::ReplyRows;
+use super::wakeups::WakePhase;
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::limits::{COMMIT_ROWS_MAX, MESSAGES_MAX, REQUEST_LEN_MAX};
 use crate::record::EntityRecord;
+use crate::record::failures::EntityWork;
 use crate::wire::CallAttempt;
-
-/// Shortest and longest delay after which a message or a reminder that has failed is handled again.
-const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
 
 /// Rows of a commit that are not messages: the record, and its old and new due time.
 const RECORD_ROWS: usize = 3;
@@ -39,20 +40,23 @@ pub(super) struct WaitingCall {
     pub(super) attempt: CallAttempt,
     pub(super) responder: CallResponder,
     pub(super) deadline: Instant,
-}
-
-/// Source of a job that no caller waits for.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Background {
-    /// The first message of the inbox.
-    Message,
-    Reminder(String),
+    /// Replies to the caller that were read from their rows.
+    pub(super) stored: Option<Box<EntityRecord>>,
 }
 
 #[derive(Debug)]
 pub(super) enum JobSource {
     Call(WaitingCall),
-    Background(Background),
+    /// A message or a reminder.
+    Background(EntityWork),
+}
+
+#[derive(Debug)]
+pub(super) struct RunningJob {
+    pub(super) number: u64,
+    pub(super) source: JobSource,
+    /// Result of the handler, until the quota and the next commit can take it.
+    pub(super) result: Option<Box<Result<JobChanges, Error>>>,
 }
 
 #[derive(Debug)]
@@ -70,7 +74,18 @@ pub(super) struct EntityChanges {
     /// True if a stored entity has expired, and only its replies are written.
     pub(super) is_deletion: bool,
     pub(super) rows: Vec<(String, Option<Bytes>)>,
+    /// True if a message was removed from the inbox.
     pub(super) handled_messages: bool,
+    /// True if a reminder was set or removed.
+    pub(super) has_reminders: bool,
+    /// True if the record has the start of an attempt, which waits for this commit.
+    pub(super) has_start: bool,
+    /// Messages and reminders whose handlers have succeeded, each with the number of its attempt.
+    pub(super) background: Vec<(EntityWork, u32)>,
+    /// Bytes by which the tenant's use of its quota changes.
+    pub(super) growth: i64,
+    /// Handlers that wait for this commit.
+    pub(super) barriers: Vec<CallResponder>,
     pub(super) receivers: Vec<EntityAddress>,
     pub(super) publications: Vec<(String, Bytes)>,
     pub(super) replies: Vec<HeldReply>,
@@ -87,17 +102,19 @@ impl EntityChanges {
 
     /// Returns true if the commit has capacity for all that another job may add.
     pub(super) fn has_capacity(&self) -> bool {
-        self.rows.len() + RECORD_ROWS + MESSAGES_MAX < COMMIT_ROWS_MAX
-            && self.rows_len() <= REQUEST_LEN_MAX
+        self.spare_rows() > 0 && self.rows_len() <= REQUEST_LEN_MAX
     }
-}
 
-#[derive(Debug, Default)]
-pub(super) struct EntityInbox {
-    /// True if the store may have messages that are not in the queue.
-    pub(super) has_unread: bool,
-    pub(super) is_reading: bool,
-    pub(super) queue: VecDeque<(String, Bytes)>,
+    /// Returns the number of rows that are left beside the record and the messages of one more job.
+    pub(super) const fn spare_rows(&self) -> usize {
+        COMMIT_ROWS_MAX.saturating_sub(self.rows.len() + RECORD_ROWS + MESSAGES_MAX)
+    }
+
+    /// Adds a write, in place of an earlier one with its key.
+    pub(super) fn set_row(&mut self, key: String, value: Option<Bytes>) {
+        self.rows.retain(|(known, _)| *known != key);
+        self.rows.push((key, value));
+    }
 }
 
 #[derive(Debug)]
@@ -113,11 +130,10 @@ pub(super) struct Activation {
     pub(super) is_stored: bool,
     pub(super) calls: VecDeque<WaitingCall>,
     pub(super) inbox: EntityInbox,
-    pub(super) running: Option<(u64, JobSource)>,
+    pub(super) running: Option<RunningJob>,
     /// Calls and background work take turns.
     pub(super) prefers_calls: bool,
-    /// Number of failures in a row, and the time of the next attempt.
-    pub(super) failures: BTreeMap<Background, (u32, Instant)>,
+    pub(super) reply_rows: ReplyRows,
     pub(super) pending: EntityChanges,
     pub(super) is_queued_for_commit: bool,
     pub(super) committing: Option<EntityChanges>,
@@ -128,8 +144,8 @@ pub(super) struct Activation {
     pub(super) last_used: Instant,
     /// Time to which the entity's timer was last set.
     pub(super) timer_at: Instant,
-    /// True while the entity counts against the limit of those that are being woken.
-    pub(super) is_waking: bool,
+    /// Limits of woken entities against which this one counts.
+    pub(super) wake: Option<WakePhase>,
 }
 
 impl Activation {
@@ -146,7 +162,7 @@ impl Activation {
             inbox: EntityInbox::default(),
             running: None,
             prefers_calls: false,
-            failures: BTreeMap::new(),
+            reply_rows: ReplyRows::default(),
             pending: EntityChanges::default(),
             is_queued_for_commit: false,
             committing: None,
@@ -154,7 +170,7 @@ impl Activation {
             is_counted_busy: false,
             last_used: now,
             timer_at: now,
-            is_waking: false,
+            wake: None,
         }
     }
 
@@ -168,35 +184,64 @@ impl Activation {
         if self.pending.is_empty() { self.committing.as_mut() } else { Some(&mut self.pending) }
     }
 
-    /// Returns true if a read of the inbox would find only messages that were not handled.
-    pub(super) fn may_read_inbox(&self) -> bool {
-        let mut uncommitted = self.committing.iter().chain([&self.pending]);
-        !self.inbox.is_reading
-            && self.inbox.queue.is_empty()
-            && !uncommitted.any(|changes| changes.handled_messages)
+    /// Returns the changes that are not committed, the newest first.
+    pub(super) fn uncommitted(&self) -> impl Iterator<Item = &EntityChanges> {
+        std::iter::once(&self.pending).chain(&self.committing)
     }
 
-    pub(super) fn retry_at(&self, work: &Background) -> Option<Instant> {
-        self.failures.get(work).map(|(_, at)| *at)
+    /// Returns the call that runs, and then those that wait.
+    pub(super) fn open_calls(&self) -> impl Iterator<Item = &WaitingCall> {
+        self.running.as_ref().and_then(|job| job.source.call()).into_iter().chain(&self.calls)
     }
 
-    pub(super) fn record_failure(&mut self, work: Background, now: Instant) {
-        let (count, at) = self.failures.entry(work).or_insert((0, now));
-        *count = count.saturating_add(1);
-        *at = now + exponential_delay(RETRY_DELAYS.0, RETRY_DELAYS.1, *count);
+    /// Returns the first message and the reminders that are due, each with its time.
+    fn due_work(&self, wall_ms: u64) -> impl Iterator<Item = (u64, EntityWork)> {
+        let due = self.record.reminders.iter().filter(move |(_, entry)| entry.due_ms <= wall_ms);
+        let message = self.inbox.queue.front();
+        due.map(|(name, reminder)| (reminder.due_ms, reminder.work(name)))
+            .chain(message.map(|first| (first.sent_ms, EntityWork::Message(first.key.clone()))))
     }
 
-    /// Returns the reminder or message that has waited for the longest time.
-    pub(super) fn due_background(&self, now: Instant, wall_ms: u64) -> Option<Background> {
-        let is_ready = |work: &Background| self.retry_at(work).is_none_or(|at| at <= now);
-        let due = self.record.reminders.iter().filter(|(_, reminder)| reminder.due_ms <= wall_ms);
-        let reminders =
-            due.map(|(name, reminder)| (reminder.due_ms, Background::Reminder(name.clone())));
-        let message = self.inbox.queue.front().map(|(key, _)| (sent_ms(key), Background::Message));
-        reminders.chain(message).filter(|(_, work)| is_ready(work)).min().map(|(_, work)| work)
+    /// Returns the reminder or message that has waited for the longest time, and does not back off.
+    pub(super) fn next_background(&self, wall_ms: u64) -> Option<(u64, EntityWork)> {
+        let failures = &self.record.failures;
+        self.due_work(wall_ms).filter(|(_, work)| failures.delaying(work, wall_ms).is_none()).min()
+    }
+
+    /// Returns true if a message or a reminder from before a time may still have to be handled.
+    pub(super) fn has_work_before(&self, at_ms: u64) -> bool {
+        self.inbox.may_have_message_before(at_ms)
+            || self.due_work(at_ms).any(|(due_ms, _)| due_ms.max(1) <= at_ms)
+    }
+
+    /// Returns true if a message, a reminder or the expiry is due, even if it backs off.
+    pub(super) fn has_due_work(&self, wall_ms: u64) -> bool {
+        !self.inbox.queue.is_empty() || self.record.deadlines_ms().any(|at_ms| at_ms <= wall_ms)
+    }
+
+    /// Removes a message from the inbox. Returns false if the queue does not have it.
+    pub(super) fn remove_message(&mut self, key: &str) -> bool {
+        let at = self.inbox.queue.iter().position(|queued| queued.key == key);
+        let Some(removed) = at.and_then(|at| self.inbox.queue.remove(at)) else { return false };
+        self.pending.rows.push((removed.key, None));
+        self.pending.handled_messages = true;
+        true
+    }
+
+    /// Removes the failure of a message that is no longer the first one.
+    pub(super) fn prune_message_failures(&mut self) {
+        self.pending.has_record |= self.record.failures.retain(|work| match work {
+            EntityWork::Message(key) => self.inbox.queue.front().is_some_and(|it| it.key == *key),
+            EntityWork::Reminder { .. } | EntityWork::Call(_) => true,
+        });
     }
 }
 
-fn sent_ms(key: &str) -> u64 {
-    crate::store::rows::parse_stamp(key).unwrap_or(0) / 1_000
+impl JobSource {
+    pub(super) const fn call(&self) -> Option<&WaitingCall> {
+        match self {
+            Self::Call(call) => Some(call),
+            Self::Background(_) => None,
+        }
+    }
 }

@@ -3,15 +3,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
-use macula_core::wire;
-
 use super::activation::{Activation, EntityChanges};
 use super::messages::{ActivationId, Output};
 use super::{ShardEpoch, ShardHost};
 use crate::address::{EntityAddress, ShardId};
 use crate::error::EntityStoreError;
 use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX};
-use crate::record::EntityRecord;
 use crate::store::{StoreCommit, rows};
 use crate::wire::Response;
 
@@ -68,22 +65,15 @@ fn seal<'a>(address: &EntityAddress, activation: &'a mut Activation) -> &'a Enti
             return changes;
         }
         changes.is_deletion &= record.obsolete_ms().is_some() && changes.receivers.is_empty();
-        activation.is_stored = *record != EntityRecord::default();
-        match activation.is_stored.then(|| wire::encode(record)).transpose() {
-            Ok(value) => changes.rows.push((rows::state(address), value)),
-            Err(error) => unreachable!("a record has only strings, numbers and bytes: {error}"),
-        }
-        if activation.indexed_due != due {
-            let new = due.map(|due| (rows::due(address, due), Some(bytes::Bytes::new())));
-            changes.rows.retain(|(key, _)| new.as_ref().is_none_or(|(new, _)| new != key));
-            changes.rows.extend(
-                activation
-                    .indexed_due
-                    .map(|old| (rows::due(address, old), None))
-                    .into_iter()
-                    .chain(new),
-            );
-            activation.indexed_due = due;
+        let value = record.to_row();
+        activation.is_stored = value.is_some();
+        changes.rows.push((rows::state(address), value));
+        let old = std::mem::replace(&mut activation.indexed_due, due);
+        if old != due || changes.has_reminders {
+            let old = old.map(|old| (rows::due(address, old), None));
+            for (key, value) in old.into_iter().chain(record.due_row(address)) {
+                changes.set_row(key, value);
+            }
         }
         changes
     })
@@ -141,12 +131,13 @@ impl ShardHost {
         match result {
             Err(EntityStoreError::Full(_)) if size > 1 => self.commits.alone.extend(group.entities),
             Err(error @ EntityStoreError::Full(_)) => {
-                let error = error.into();
                 for id in &group.entities {
-                    self.refuse_activation(now, &id.address, &error);
+                    self.fail_commit(now, id, &error);
+                    self.refuse_activation(now, &id.address, &error.clone().into());
                 }
             }
             Err(error) => {
+                group.entities.iter().for_each(|id| self.fail_commit(now, id, &error));
                 for (shard, epoch) in &group.epochs {
                     if self
                         .shards
@@ -167,6 +158,12 @@ impl ShardHost {
         for ActivationId { address, .. } in entities {
             self.change(now, address, |host, activation| {
                 let Some(changes) = activation.committing.take() else { return };
+                host.quotas.settle(address, changes.growth, true);
+                if !changes.background.is_empty() {
+                    host.clear_problem(address, activation);
+                }
+                let barriers = changes.barriers.into_iter();
+                host.outputs.extend(barriers.map(|it| Output::Respond(it, Response::Accepted)));
                 for held in changes.replies {
                     host.respond(address, held.responder, Response::Done(held.outcome));
                 }

@@ -3,15 +3,15 @@
 use std::time::Instant;
 
 use macula_core::clock::deadline_after;
-use macula_core::wire;
 
-use super::activation::{Activation, ActorPhase, Background, HeldReply, JobSource, LoadPhase};
+use super::activation::{Activation, ActorPhase, LoadPhase};
 use super::messages::{ActivationId, Output, RangePurpose};
-use super::{ShardHost, Timer};
+use super::{ShardHost, Timer, overflow};
 use crate::address::EntityAddress;
-use crate::error::Error;
-use crate::job::EntityJob;
-use crate::wire::{EntityMessage, Response};
+use crate::error::{EntityStoreError, Error};
+use crate::record::is_ahead;
+use crate::store::RowPage;
+use crate::wire::Response;
 
 impl ShardHost {
     /// Runs the next steps of an entity.
@@ -38,6 +38,18 @@ impl ShardHost {
         }
     }
 
+    /// As [`change`](Self::change), unless the activation has ended.
+    pub(super) fn change_current(
+        &mut self,
+        now: Instant,
+        id: &ActivationId,
+        change: impl FnOnce(&mut Self, &mut Activation),
+    ) {
+        if self.current(id).is_some() {
+            self.change(now, &id.address, change);
+        }
+    }
+
     /// Returns the reason if the entity has to leave memory.
     fn step(
         &mut self,
@@ -45,48 +57,53 @@ impl ShardHost {
         address: &EntityAddress,
         activation: &mut Activation,
     ) -> Option<&'static str> {
+        self.finish_job(now, address, activation);
         if self.shards.get(address.shard()).is_none_or(|owned| owned.is_closing) {
             for call in std::mem::take(&mut activation.calls) {
                 self.respond(address, call.responder, Response::NotOwner);
             }
+            self.cancel_starts(address, activation, true);
             return (!activation.has_unfinished_work()).then_some("the shard moves");
         }
         self.expire_calls(now, address, activation);
-        let id = ActivationId { address: address.clone(), number: activation.number };
-        if self.open_epoch(address.shard()).is_some() {
-            self.read(&id, activation);
-        }
+        let (id, wall_ms) = (
+            ActivationId { address: address.clone(), number: activation.number },
+            self.wall_ms(now),
+        );
         if activation.load == LoadPhase::Done {
+            overflow::collect(&id, activation, wall_ms, &mut self.outputs);
             while activation.running.is_none()
                 && activation.pending.has_capacity()
                 && self.start_job(now, &id, activation)
             {}
+            self.cancel_starts(address, activation, false);
         }
+        if self.open_epoch(address.shard()).is_some() {
+            self.read(now, &id, activation);
+        }
+        let awaits_clock = activation.record.last_set_ms().is_some_and(|at| is_ahead(at, wall_ms));
+        self.clock.ahead.extend(awaits_clock.then(|| address.clone()));
         let is_starting =
             activation.actor == ActorPhase::Awaited && !self.problems.contains_key(address);
         let is_busy = activation.load != LoadPhase::Done
             || is_starting
-            || activation.inbox.is_reading
+            || awaits_clock
+            || activation.inbox.is_reading()
+            || activation.reply_rows.is_collecting()
             || activation.has_unfinished_work()
             || !activation.calls.is_empty();
         self.set_idle(address, activation, !is_busy);
+        let wake_at = self.wakes.follow(now, address, activation, is_busy);
         let leaves_at = deadline_after(activation.last_used, self.options(address.kind()).idle);
         if !is_busy {
-            self.release_wake(address, activation);
             activation.calls.shrink_to_fit();
-            // The back-off of work that fails is only in memory.
-            let has_work = || {
-                !activation.failures.is_empty()
-                    || activation.due_background(now, self.wall_ms(now)).is_some()
-            };
-            if leaves_at <= now && !has_work() {
+            // Each scan would wake an entity again whose work backs off.
+            if leaves_at <= now && !activation.has_due_work(wall_ms) {
                 return Some("the entity has left memory");
             }
         }
-        let times = self
-            .due_times(now, activation)
-            .chain(activation.calls.front().map(|call| call.deadline));
-        let next = times.chain([leaves_at]).filter(|at| *at > now).min();
+        let times = self.due_times(now, activation).chain(wake_at).chain([leaves_at]);
+        let next = times.filter(|at| *at > now).min();
         // A timer that fires too early does no harm, and is cheaper than moving it for each request.
         if let Some(at) = next.filter(|at| *at < activation.timer_at || activation.timer_at <= now)
         {
@@ -96,25 +113,32 @@ impl ShardHost {
         None
     }
 
-    /// Returns the times at which an entity gets background work.
+    /// Returns the times at which an entity gets work.
     fn due_times<'a>(
         &'a self,
         now: Instant,
         activation: &'a Activation,
     ) -> impl Iterator<Item = Instant> + 'a {
-        let record = &activation.record;
-        let dues = record.reminders.values().map(|reminder| reminder.due_ms);
-        let dues = dues.chain(record.expires_ms).chain(record.obsolete_ms());
+        let retries = activation.record.failures.failed().map(|(_, failure)| failure.retry_ms);
+        let dues = activation.record.due_times_ms().chain(retries);
         dues.map(move |due| self.instant_of(now, due))
-            .chain(activation.failures.values().map(|(_, at)| *at))
+            .chain(activation.inbox.retry_at)
+            .chain(activation.calls.front().map(|call| call.deadline))
     }
 
-    fn expire_calls(&mut self, now: Instant, address: &EntityAddress, activation: &mut Activation) {
+    pub(super) fn expire_calls(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+    ) {
         while let Some(call) = activation.calls.pop_front_if(|call| call.deadline <= now) {
-            let reason = match (activation.load, self.problems.get(address)) {
-                (LoadPhase::Done, Some((problem, _))) => format!("{address} fails: {problem}"),
-                (LoadPhase::Done, None) => format!("{address} was busy with earlier requests"),
-                _ => format!(
+            let is_read = activation.load == LoadPhase::Done && activation.inbox.retry_at.is_none();
+            let reason = match (self.problems.get(address), &self.store_error) {
+                (Some((problem, _)), _) if is_read => format!("{address} fails: {problem}"),
+                _ if is_read => format!("{address} was busy with earlier requests"),
+                (_, Some(error)) => format!("the owner of {address} cannot use the store: {error}"),
+                (_, None) => format!(
                     "the owner of {address} cannot reach the store: see `macula status` there"
                 ),
             };
@@ -123,134 +147,59 @@ impl ShardHost {
     }
 
     /// Reads the record and the inbox, as far as that is necessary.
-    fn read(&mut self, id: &ActivationId, activation: &mut Activation) {
+    fn read(&mut self, now: Instant, id: &ActivationId, activation: &mut Activation) {
         if activation.load == LoadPhase::NotRequested {
             activation.load = LoadPhase::Requested;
             self.outputs.push_back(Output::Load(id.clone()));
             // The actor starts during the read.
             if !activation.calls.is_empty() {
-                self.request_actor(id, activation);
+                self.has_actor(id, activation);
             }
         }
-        if activation.inbox.has_unread && activation.may_read_inbox() {
-            (activation.inbox.has_unread, activation.inbox.is_reading) = (false, true);
-            self.read_range(RangePurpose::Inbox(id.clone()), None);
+        // The notification of an earlier message may be late or lost.
+        let (wall_ms, inbox) = (self.wall_ms(now), &activation.inbox);
+        let awaits_inbox = |at_ms| at_ms <= wall_ms && inbox.may_have_message_before(at_ms);
+        if (inbox.has_unread || activation.record.deadlines_ms().any(awaits_inbox))
+            && !activation.uncommitted().any(|changes| changes.handled_messages)
+            && activation.inbox.start_read(now, wall_ms)
+        {
+            self.outputs.push_back(Output::range(RangePurpose::Inbox(id.clone()), None));
         }
     }
 
-    fn request_actor(&mut self, id: &ActivationId, activation: &mut Activation) {
-        if activation.actor == ActorPhase::NotRequested {
-            activation.actor = ActorPhase::Awaited;
-            self.outputs.push_back(Output::StartActor(id.clone()));
-        }
-    }
-
-    /// Starts the next job, or settles a request without one. Returns false if nothing could be done.
-    fn start_job(&mut self, now: Instant, id: &ActivationId, activation: &mut Activation) -> bool {
-        let (address, wall_ms) = (&id.address, self.wall_ms(now));
-        self.remove_expired(address, activation, wall_ms);
-        let background = activation.due_background(now, wall_ms);
-        let background =
-            background.filter(|_| !activation.prefers_calls || activation.calls.is_empty());
-        if background.is_none() && activation.calls.is_empty() {
-            return false;
-        }
-        self.request_actor(id, activation);
-        if activation.actor != ActorPhase::Running {
-            return false;
-        }
-        (activation.prefers_calls, activation.last_used) = (background.is_some(), now);
-        let (message, chain, deadline, source) = if let Some(work) = background {
-            match message_of(activation, &work) {
-                Ok(message) => (message, Vec::new(), None, JobSource::Background(work)),
-                Err(error) => {
-                    self.fail_background(now, address, activation, work, &error.to_string());
-                    return true;
-                }
-            }
-        } else {
-            let Some(call) = activation.calls.pop_front() else { return false };
-            let forgets = planted!(self.bug, crate::bug::EntityDefect::ForgetsReplies);
-            if let Some(outcome) =
-                activation.record.outcome_of(&call.attempt, wall_ms).filter(|_| !forgets)
-            {
-                let held = HeldReply { responder: call.responder, outcome, has_written: false };
-                self.reply(address, activation, held);
-                self.expire_calls(now, address, activation);
-                return true;
-            }
-            (
-                call.attempt.message.clone(),
-                call.attempt.chain.clone(),
-                Some(call.deadline),
-                JobSource::Call(call),
-            )
-        };
-        let is_volatile = self.options(address.kind()).is_volatile;
-        let state = if is_volatile { &activation.volatile_state } else { &activation.record.state };
-        let number = self.next_number();
-        let job = EntityJob {
-            address: address.clone(),
-            message,
-            state: state.clone(),
-            number,
-            chain,
-            deadline,
-        };
-        activation.running = Some((number, source));
-        self.outputs.push_back(Output::Run(activation.number, Box::new(job)));
-        true
-    }
-
-    /// Deletes an entity whose time is over, and a record that is no longer needed.
-    fn remove_expired(
+    pub(super) fn on_range(
         &mut self,
-        address: &EntityAddress,
-        activation: &mut Activation,
-        wall_ms: u64,
+        now: Instant,
+        purpose: RangePurpose,
+        result: Result<RowPage, EntityStoreError>,
     ) {
-        let (record, failures) = (&mut activation.record, &activation.failures);
-        // A reminder that was due before the expiry fires first, also after an outage.
-        let has_earlier_reminder = |at: u64| {
-            let mut earlier = record.reminders.iter().filter(|(_, reminder)| reminder.due_ms <= at);
-            earlier.any(|(name, _)| !failures.contains_key(&Background::Reminder(name.clone())))
-        };
-        if record.expires_ms.take_if(|at| *at <= wall_ms && !has_earlier_reminder(*at)).is_some() {
-            activation.pending.is_deletion |= activation.is_stored;
-            (record.state, activation.volatile_state) = (None, None);
-            record.reminders.clear();
-            activation.failures.retain(|work, _| *work == Background::Message);
-            activation.pending.has_record = true;
-            self.problems.remove(address);
-        }
-        if record.obsolete_ms().is_some_and(|at| at <= wall_ms) {
-            record.clear_history();
-            activation.pending.has_record |= activation.is_stored;
-        }
-    }
-}
-
-fn message_of(
-    activation: &Activation,
-    work: &Background,
-) -> Result<EntityMessage, NoEntityMessage> {
-    match work {
-        Background::Reminder(name) => {
-            let reminder = activation.record.reminders.get(name).ok_or(NoEntityMessage::Missing)?;
-            Ok(reminder.message.clone())
-        }
-        Background::Message => {
-            let stored = activation.inbox.queue.front().map_or(&[][..], |(_, value)| &value[..]);
-            wire::decode(stored).map_err(NoEntityMessage::Undecodable)
+        match purpose {
+            RangePurpose::Inbox(id) => {
+                self.change_current(now, &id, |host, activation| match result {
+                    Ok(page) => {
+                        activation.inbox.finish_read(page);
+                        activation.prune_message_failures();
+                    }
+                    Err(error) => {
+                        activation.inbox.fail_read(now);
+                        host.store_error = Some(error);
+                    }
+                })
+            }
+            RangePurpose::Reply(id, _) => self.change_current(now, &id, |host, activation| {
+                if let Err(error) = &result
+                    && let Some(call) = activation.calls.pop_front()
+                {
+                    let retry = Response::Retry { reason: error.to_string(), may_have_run: false };
+                    host.respond(&id.address, call.responder, retry);
+                }
+                activation.reply_rows.finish_read(result.ok());
+            }),
+            RangePurpose::Replies(id) => self.change_current(now, &id, |_, activation| {
+                activation.reply_rows.finish_page(result.ok());
+            }),
+            RangePurpose::Inboxes(kind) => self.on_inboxes(now, kind, &result.unwrap_or_default()),
+            RangePurpose::Dues { shard, epoch } => self.on_dues(now, shard, epoch, result.ok()),
         }
     }
-}
-
-/// Reason why a reminder or a row of the inbox gives no message.
-#[derive(Debug, thiserror::Error)]
-enum NoEntityMessage {
-    #[error("it does not exist")]
-    Missing,
-    #[error("it cannot be decoded: {0}")]
-    Undecodable(wire::BodyError),
 }

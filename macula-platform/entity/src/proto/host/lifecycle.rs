@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use macula_core::clock::deadline_after;
-use macula_core::wire;
+use macula_core::fair_shares::SHARES;
 
 use super::activation::{Activation, ActorPhase, JobSource, LoadPhase, WaitingCall};
 use super::messages::{ActivationId, CallResponder, Output};
@@ -12,6 +12,7 @@ use super::{ShardHost, Timer};
 use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, Error};
 use crate::record::EntityRecord;
+use crate::repair::EntityRepair;
 use crate::store::rows;
 use crate::wire::{CallAttempt, EntityCallId, Response};
 
@@ -30,7 +31,11 @@ impl ShardHost {
         let overloaded = |reason| {
             Response::Refused(Error::Overloaded(format!("the owner of {address} {reason}")))
         };
-        if !self.calls.take(address.tenant_key(), 1) {
+        let (tenant, is_repair) = (address.tenant_key(), attempt.is_repair());
+        // The longer the queue of an entity is, the more it has to leave to the others.
+        let queue = self.activations.get(&address).filter(|_| !is_repair);
+        let reserve = queue.map_or(0, |found| found.calls.len() / (SHARES - 1));
+        if !self.calls.has_capacity(tenant, 1 + reserve) || !self.calls.take(tenant, 1) {
             let response = overloaded("has too many calls that wait (entities.calls_max)");
             return self.outputs.push_back(Output::Respond(responder, response));
         }
@@ -42,7 +47,8 @@ impl ShardHost {
             let response = overloaded("has too many busy entities (entities.entities_max)");
             return self.respond(&address, responder, response);
         };
-        activation.calls.push_back(WaitingCall { attempt, responder, deadline });
+        let at = if is_repair { 0 } else { activation.calls.len() };
+        activation.calls.insert(at, WaitingCall { attempt, responder, deadline, stored: None });
         self.advance(now, &address);
     }
 
@@ -52,13 +58,7 @@ impl ShardHost {
         entity: &EntityAddress,
         responder: CallResponder,
     ) {
-        let calls = self.activations.get(entity).into_iter().flat_map(|activation| {
-            let running = match &activation.running {
-                Some((_, JobSource::Call(call))) => Some(call),
-                _ => None,
-            };
-            activation.calls.iter().chain(running)
-        });
+        let calls = self.activations.get(entity).into_iter().flat_map(|found| found.open_calls());
         let waiters = calls
             .filter(|call| call.deadline > now)
             .filter_map(|call| call.attempt.chain.last().cloned());
@@ -109,14 +109,19 @@ impl ShardHost {
             Ok(stored) => stored,
             Err(error) => return self.end_activation(now, address, &error.to_string(), None),
         };
-        match stored.as_deref().map(wire::decode::<EntityRecord>).transpose() {
-            Ok(record) => activation.record = record.unwrap_or_default(),
+        let overwrites = |call: &WaitingCall| {
+            call.attempt.is_repair()
+                && EntityRepair::decode(&call.attempt.message).is_ok_and(|it| it.overwrites_state())
+        };
+        match EntityRecord::decode(address, stored.as_deref()) {
+            Ok(record) => activation.record = record,
+            // The row stands in as a state that no handler can decode, until the repair replaces it.
+            Err(_) if activation.calls.front().is_some_and(overwrites) => {
+                activation.record.state.clone_from(&stored);
+            }
             Err(error) => {
-                let reason = format!(
-                    "the stored record of {address} cannot be decoded, and is kept: {error}"
-                );
-                self.set_problem(now, address, reason.clone());
-                return self.refuse_activation(now, address, &Error::Undecodable(reason));
+                self.set_problem(now, address, error.to_string());
+                return self.refuse_activation(now, address, &error);
             }
         }
         let due = activation.record.due_ms();
@@ -127,7 +132,7 @@ impl ShardHost {
             activation.pending.rows.push((rows::due(address, seen), None));
         }
         (activation.load, activation.is_stored) = (LoadPhase::Done, stored.is_some());
-        self.advance(now, address);
+        self.change(now, address, |host, activation| host.load_failures(now, address, activation));
     }
 
     /// Removes an entity from memory after an error that its callers get.
@@ -152,6 +157,7 @@ impl ShardHost {
     ) {
         let Some(mut activation) = self.activations.remove(address) else { return };
         let is_clean = activation.load == LoadPhase::Done && !activation.has_unfinished_work();
+        self.quotas.settle(address, activation.uncommitted().map(|it| it.growth).sum(), false);
         let retry = |may_have_run| Response::Retry { reason: reason.to_owned(), may_have_run };
         let refuse = |fails: bool| {
             refusal.filter(|_| fails).cloned().map_or_else(|| retry(false), Response::Refused)
@@ -164,7 +170,7 @@ impl ShardHost {
         for held in std::mem::take(&mut activation.pending.replies) {
             self.respond(address, held.responder, refuse(held.has_written));
         }
-        if let Some((_, JobSource::Call(call))) = activation.running.take() {
+        if let Some(JobSource::Call(call)) = activation.running.take().map(|job| job.source) {
             activation.calls.push_front(call);
         }
         for call in std::mem::take(&mut activation.calls) {
@@ -176,14 +182,20 @@ impl ShardHost {
         );
         self.set_idle(address, &mut activation, true);
         activation.idle_number.and_then(|number| self.idle.remove(&number));
-        self.release_wake(address, &mut activation);
+        self.wakes.follow(now, address, &mut activation, false);
+        self.suspects.release(address);
         self.timers.clear(Timer::Entity(address.clone()));
         self.kinds.entry(address.shard().kind.clone()).and_modify(|kind| kind.active -= 1);
         let forgets = planted!(self.bug, crate::bug::EntityDefect::ForgetsReminderAtEviction);
         let due = activation.indexed_due.map(|due| self.instant_of(now, due));
         let scan_at = match refusal {
             Some(Error::Undecodable(_)) => Some(now + UNDECODABLE_DELAY),
-            _ if is_clean && activation.failures.is_empty() => due,
+            _ if is_clean
+                && activation.record.failures.is_empty()
+                && activation.inbox.retry_at.is_none() =>
+            {
+                due
+            }
             _ => Some(now + REWAKE_DELAY),
         };
         if let Some(at) = scan_at.filter(|_| !forgets) {

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use macula_core::supervision::Backoff;
 
 use crate::address::{EntityAddress, ShardId};
 use crate::config::KindOptions;
 use crate::error::{EntityStoreError, Error};
 use crate::job::{EntityJob, JobOutcome};
 use crate::proto::placement::ShardOrder;
-use crate::store::{RowPage, StoreCommit};
+use crate::store::{RowPage, StoreCommit, rows};
 use crate::wire::{CallAttempt, EntityCallId, Response};
 
 /// Callback for the response to a call. The state machine only passes it to its driver.
@@ -30,6 +31,8 @@ pub(crate) enum ActorEvent {
     Started,
     /// The supervisor keeps refusing the actor for this reason.
     StartFailed(String),
+    /// The handler waits for the commit of earlier jobs. If that fails, the responder is dropped.
+    AwaitsCommit(CallResponder),
     /// The job with this number has ended.
     Finished(u64, Result<Box<JobOutcome>, Error>),
     /// The actor has ended for this reason, and its supervisor may restart it.
@@ -47,11 +50,15 @@ pub(crate) enum RangePurpose {
     Dues { shard: ShardId, epoch: u64 },
     /// Entities of a kind that have messages.
     Inboxes(Arc<str>),
+    /// The row that may have the reply to an entity's next call.
+    Reply(ActivationId, String),
+    /// Rows with replies of an entity, of which the expired ones are deleted.
+    Replies(ActivationId),
 }
 
 #[derive(Debug)]
 pub(crate) enum Input {
-    Kind(Arc<str>, KindOptions),
+    Kind(Arc<str>, KindOptions, Backoff),
     /// Monotonic time, and the wall clock just before it.
     Clock(Instant, Duration),
     Shard(ShardOrder),
@@ -68,6 +75,8 @@ pub(crate) enum Input {
     Range(RangePurpose, Result<RowPage, EntityStoreError>),
     Actor(ActivationId, ActorEvent),
     Committed(u64, Result<(), EntityStoreError>),
+    /// Bytes that a tenant has in the store.
+    Measured(String, Result<u64, EntityStoreError>),
 }
 
 #[derive(Debug)]
@@ -81,6 +90,8 @@ pub(crate) enum Output {
         to: String,
     },
     Commit(u64, StoreCommit),
+    /// Adds up the rows of a tenant.
+    Measure(String),
     StartActor(ActivationId),
     /// Gives a job to the actor of the activation with this number.
     Run(u64, Box<EntityJob>),
@@ -91,6 +102,21 @@ pub(crate) enum Output {
     /// An entity has begun to fail.
     Problem(EntityAddress, String),
     Report(KindReport),
+}
+
+impl Output {
+    /// Returns the request for a page of the rows for a purpose: the first page, or the one from a key on.
+    pub(super) fn range(purpose: RangePurpose, from: Option<String>) -> Self {
+        let all = |prefix: String| (rows::end_of(&prefix), prefix);
+        let (to, first) = match &purpose {
+            RangePurpose::Inbox(id) => all(rows::inbox(&id.address)),
+            RangePurpose::Dues { shard, .. } => all(rows::dues(shard)),
+            RangePurpose::Inboxes(kind) => all(rows::kind_inboxes(kind)),
+            RangePurpose::Reply(_, key) => (rows::after(key), key.clone()),
+            RangePurpose::Replies(id) => all(rows::replies(&id.address)),
+        };
+        Self::Range { purpose, from: from.unwrap_or(first), to }
+    }
 }
 
 /// State of a kind on this node.

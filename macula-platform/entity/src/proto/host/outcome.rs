@@ -1,142 +1,161 @@
 //! End of a job: its changes go into the entity's next commit, and its reply waits for that commit.
 
-use std::collections::BTreeMap;
+use std::task::Poll;
 use std::time::Instant;
 
-use macula_core::wire;
+use bytes::Bytes;
 
 use super::ShardHost;
-use super::activation::{Activation, ActorPhase, Background, HeldReply, JobSource, WaitingCall};
+use super::activation::{Activation, ActorPhase, HeldReply, JobSource, RunningJob, WaitingCall};
+use super::job_changes::JobChanges;
 use super::messages::{ActivationId, ActorEvent, Output};
+use super::overflow::{self, NeededSpace};
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::job::JobOutcome;
-use crate::limits::{RECORD_LEN_MAX, REMINDERS_MAX, millis};
-use crate::record::{ReminderEntry, advance_reminder, reminder_len};
-use crate::store::rows;
-use crate::wire::Response;
+use crate::limits::millis;
+use crate::record::failures::EntityWork;
+use crate::record::replies::stored_len;
+use crate::wire::{CallAttempt, Response};
+
+type JobResult = Result<JobChanges, Error>;
 
 impl ShardHost {
     pub(super) fn on_actor_event(&mut self, now: Instant, id: &ActivationId, event: ActorEvent) {
         let address = &id.address;
-        if self.current(id).is_none() {
-            return;
-        }
-        self.change(now, address, |host, activation| match event {
-            ActorEvent::Started => activation.actor = ActorPhase::Running,
-            ActorEvent::StartFailed(reason) => {
-                host.set_problem(now, address, format!("its actor does not start: {reason}"));
-            }
-            ActorEvent::Finished(number, result) => {
-                if let Some((_, source)) =
-                    activation.running.take_if(|(running, _)| *running == number)
-                {
-                    host.finish_job(
-                        now,
-                        address,
-                        activation,
-                        source,
-                        result.map(|outcome| *outcome),
-                    );
+        self.change_current(now, id, |host, activation| {
+            let unfinished = activation.running.as_ref().filter(|job| job.result.is_none());
+            let unfinished = unfinished.map(|job| job.number);
+            match event {
+                ActorEvent::Started => activation.actor = ActorPhase::Running,
+                ActorEvent::StartFailed(reason) => {
+                    host.set_problem(now, address, format!("its actor does not start: {reason}"));
                 }
-            }
-            ActorEvent::Exited(reason) => {
-                activation.actor = ActorPhase::Awaited;
-                if let Some((_, source)) = activation.running.take() {
-                    let error =
-                        Error::Failed(format!("the actor of {address} has ended: {reason}"));
-                    host.set_problem(now, address, error.to_string());
-                    host.finish_job(now, address, activation, source, Err(error));
+                ActorEvent::AwaitsCommit(barrier) => match activation.last_changes() {
+                    Some(changes) => changes.barriers.push(barrier),
+                    None => host.outputs.push_back(Output::Respond(barrier, Response::Accepted)),
+                },
+                ActorEvent::Finished(number, result) if unfinished == Some(number) => {
+                    host.set_result(now, address, activation, result.map(|outcome| *outcome));
                 }
-            }
-            // The next job asks for a new actor.
-            ActorEvent::Gone => {
-                activation.actor = ActorPhase::NotRequested;
-                host.outputs.push_back(Output::StopActor(activation.number));
+                ActorEvent::Finished(..) => {}
+                ActorEvent::Exited(reason) => {
+                    activation.actor = ActorPhase::Awaited;
+                    if unfinished.is_some() {
+                        let reason = format!("the actor of {address} has ended: {reason}");
+                        host.set_problem(now, address, reason.clone());
+                        host.set_result(now, address, activation, Err(Error::Failed(reason)));
+                    }
+                }
+                // The next job asks for a new actor.
+                ActorEvent::Gone => {
+                    activation.actor = ActorPhase::NotRequested;
+                    host.outputs.push_back(Output::StopActor(activation.number));
+                }
             }
         });
     }
 
-    fn finish_job(
+    /// Gives the running job its result.
+    pub(super) fn set_result(
+        &self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        result: Result<JobOutcome, Error>,
+    ) {
+        let Some(job) = activation.running.take() else { return };
+        let (is_volatile, wall_ms) = (self.options(address.kind()).is_volatile, self.wall_ms(now));
+        let result = result.and_then(|outcome| {
+            JobChanges::new(address, activation, &job.source, outcome, is_volatile, wall_ms)
+        });
+        activation.running = Some(RunningJob { result: Some(Box::new(result)), ..job });
+    }
+
+    /// Ends a job that has a result, unless it has to wait for its tenant's quota or for space in the record.
+    pub(super) fn finish_job(
         &mut self,
         now: Instant,
         address: &EntityAddress,
         activation: &mut Activation,
-        source: JobSource,
-        result: Result<JobOutcome, Error>,
     ) {
+        let Some(RunningJob { number, mut source, result: Some(mut result) }) =
+            activation.running.take_if(|job| job.result.is_some())
+        else {
+            return;
+        };
+        let growth = (*result).as_ref().map_or(0, |changes| changes.growth);
+        let quota = self.quotas.check(now, address, growth);
+        if let Poll::Ready(Err(error)) = &quota {
+            *result = Err(error.clone());
+        }
         let wall_ms = self.wall_ms(now);
+        if quota.is_pending() || !make_space(address, activation, &mut source, &result, wall_ms) {
+            activation.running = Some(RunningJob { number, source, result: Some(result) });
+            return;
+        }
         activation.last_used = now;
-        let result =
-            result.and_then(|outcome| self.apply(address, activation, &source, outcome, wall_ms));
-        match (source, result) {
+        let has_succeeded = result.is_ok();
+        match (source, *result) {
             (JobSource::Call(call), result) => {
-                if let Err(error @ Error::Undecodable(_)) = &result {
-                    self.set_problem(now, address, error.to_string());
-                }
-                self.finish_call(address, activation, call, result, wall_ms);
+                self.finish_call(now, address, activation, call, result);
             }
             (JobSource::Background(work), Err(error)) => {
-                self.fail_background(now, address, activation, work, &error.to_string());
+                self.fail_background(now, address, activation, work, error.to_string());
             }
-            (JobSource::Background(_), Ok(_)) => {}
+            (JobSource::Background(work), Ok(changes)) => {
+                self.remove_handled(activation, work);
+                self.apply(address, activation, changes, wall_ms);
+            }
+        }
+        if has_succeeded {
+            self.clear_problem(address, activation);
         }
     }
 
-    pub(super) fn fail_background(
-        &mut self,
-        now: Instant,
-        address: &EntityAddress,
-        activation: &mut Activation,
-        work: Background,
-        reason: &str,
-    ) {
-        let what = match (&work, activation.inbox.queue.front()) {
-            (Background::Reminder(name), _) => format!("the reminder {name:?}"),
-            (Background::Message, first) => {
-                format!("the message {:?}", first.map_or("", |(key, _)| key))
+    fn remove_handled(&self, activation: &mut Activation, work: EntityWork) {
+        let attempt = activation.record.failures.next_attempt(&work);
+        if let EntityWork::Message(key) = &work {
+            if planted!(self.bug, crate::bug::EntityDefect::KeepsMessage) {
+                activation.inbox.queue.pop_front();
             }
-        };
-        self.set_problem(now, address, format!("{what} is repeated until it succeeds: {reason}"));
-        activation.record_failure(work, now);
+            activation.remove_message(key);
+            activation.prune_message_failures();
+        }
+        activation.pending.background.push((work, attempt));
     }
 
     fn finish_call(
         &mut self,
+        now: Instant,
         address: &EntityAddress,
         activation: &mut Activation,
         call: WaitingCall,
-        result: Result<AppliedJob, Error>,
-        wall_ms: u64,
+        result: JobResult,
     ) {
-        let (attempt, options) = (&call.attempt, self.options(address.kind()));
-        let mut is_stored =
-            result.as_ref().map_or(attempt.is_retry, |applied| applied.stores_reply);
-        let has_rows = result.as_ref().is_ok_and(|applied| applied.has_rows);
-        let mut outcome = result.map(|applied| applied.reply);
-        if let Some(error) = outcome.as_ref().err().filter(|_| is_stored).map(ToString::to_string)
-            && activation.record.len() + error.len() > RECORD_LEN_MAX
-        {
-            // Without the stored error, an earlier attempt may still succeed.
-            (is_stored, outcome) = (false, Err(Error::Unknown(error)));
-        }
-        if is_stored {
-            activation.record.store_outcome(attempt, &outcome, wall_ms);
-            if let Ok(reply) = &outcome {
-                activation.record.store_keyed_reply(
-                    attempt,
-                    reply,
-                    wall_ms.saturating_add(millis(options.once_ttl)),
-                );
+        let WaitingCall { attempt, responder, stored, .. } = call;
+        let (options, wall_ms) = (self.options(address.kind()), self.wall_ms(now));
+        let (is_stored, outcome) = (is_stored(&attempt, &result), reply_of(&result));
+        let mut has_written = is_stored && !options.is_volatile;
+        match result {
+            Ok(changes) => {
+                has_written |= changes.has_rows;
+                self.apply(address, activation, changes, wall_ms);
             }
+            Err(Error::Undecodable(reason)) => self.set_problem(now, address, reason),
+            Err(_) => {}
         }
-        let has_written = has_rows || (is_stored && !options.is_volatile);
-        activation.pending.has_record |= has_written;
-        self.reply(
-            address,
-            activation,
-            HeldReply { responder: call.responder, outcome, has_written },
-        );
+        let record = &mut activation.record;
+        if is_stored {
+            record.add_replies(stored.map(|rows| *rows).unwrap_or_default());
+            record.store_outcome(&attempt, &outcome, wall_ms, millis(options.once_ttl));
+            overflow::move_excess(address, activation);
+        }
+        let (failures, work) =
+            (&mut activation.record.failures, EntityWork::Call(attempt.message.name));
+        let is_cleared = failures.crashes(&work) > 0 && failures.retain(|other| *other != work);
+        activation.pending.has_record |= has_written || is_cleared;
+        self.reply(address, activation, HeldReply { responder, outcome, has_written });
     }
 
     /// Responds once all changes that the call has seen are committed.
@@ -154,153 +173,62 @@ impl ShardHost {
         }
     }
 
-    /// Applies all of an outcome to the entity in memory, or nothing if it exceeds a limit.
     fn apply(
         &mut self,
         address: &EntityAddress,
         activation: &mut Activation,
-        source: &JobSource,
-        outcome: JobOutcome,
+        changes: JobChanges,
         wall_ms: u64,
-    ) -> Result<AppliedJob, Error> {
-        let is_volatile = self.options(address.kind()).is_volatile;
-        let reminders = changed_reminders(activation, source, &outcome, wall_ms);
-        let expiry =
-            outcome.actions.expiry.filter(|expiry| *expiry != activation.record.expires_ms);
-        let has_rows = reminders.is_some()
-            || expiry.is_some()
-            || !outcome.actions.messages.is_empty()
-            || (outcome.state.is_some() && !is_volatile);
-        let mut reply_copies = 0;
-        if let JobSource::Call(WaitingCall { attempt, .. }) = source
-            && (has_rows || outcome.state.is_some() || attempt.once.is_some() || attempt.is_retry)
-        {
-            reply_copies = 1 + usize::from(attempt.once.is_some());
-            activation.record.acknowledge(attempt);
-        }
-        if has_rows || reply_copies > 0 {
-            activation.record.prune(wall_ms);
-            let state = outcome
-                .state
-                .as_ref()
-                .filter(|_| !is_volatile)
-                .or(activation.record.state.as_ref());
-            let own_len = state.map_or(0, |state| state.len()) + reply_copies * outcome.reply.len();
-            let reminders = reminders.as_ref().unwrap_or(&activation.record.reminders);
-            check_limits(address, own_len, reminders, activation.record.replies_len())?;
-        }
-        let messages = outcome.actions.messages.iter().map(|(_, message)| wire::encode(message));
-        let messages = messages
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| Error::Invalid(error.to_string()))?;
-        for ((to, _), message) in outcome.actions.messages.into_iter().zip(messages) {
-            let key = rows::message(&to, activation.record.next_stamp(wall_ms), address);
-            activation.pending.rows.push((key, Some(message)));
-            activation.pending.receivers.push(to);
-        }
-        let state =
-            if is_volatile { &mut activation.volatile_state } else { &mut activation.record.state };
-        *state = outcome.state.or_else(|| state.take());
-        activation.record.expires_ms = expiry.unwrap_or(activation.record.expires_ms);
-        if let Some(reminders) = reminders {
-            activation.record.reminders = reminders;
-        }
-        for (name, _) in outcome.actions.reminders {
-            activation.failures.remove(&Background::Reminder(name));
-        }
-        activation.pending.has_record |= has_rows;
-        self.settle(address, activation, source);
-        for (topic, body) in outcome.actions.publications {
+    ) {
+        self.quotas.reserve(address, changes.growth);
+        for (topic, body) in changes.apply(address, activation, wall_ms) {
             match activation.last_changes() {
                 Some(changes) => changes.publications.push((topic, body)),
                 None => self.outputs.push_back(Output::Publish(topic, body)),
             }
         }
-        Ok(AppliedJob { reply: outcome.reply, has_rows, stores_reply: reply_copies > 0 })
-    }
-
-    /// Removes the message that was handled, and the failures that are over.
-    fn settle(&mut self, address: &EntityAddress, activation: &mut Activation, source: &JobSource) {
-        if let JobSource::Background(work) = source {
-            activation.failures.remove(work);
-            let keeps = planted!(self.bug, crate::bug::EntityDefect::KeepsMessage);
-            if let Some((key, _)) = activation
-                .inbox
-                .queue
-                .pop_front_if(|_| *work == Background::Message)
-                .filter(|_| !keeps)
-            {
-                activation.pending.rows.push((key, None));
-                activation.pending.handled_messages = true;
-            }
-        }
-        let reminders = &activation.record.reminders;
-        activation.failures.retain(|work, _| match work {
-            Background::Reminder(name) => reminders.contains_key(name),
-            Background::Message => true,
-        });
-        if activation.failures.is_empty() {
-            self.problems.remove(address);
-        }
     }
 }
 
-#[derive(Debug)]
-struct AppliedJob {
-    reply: bytes::Bytes,
-    /// True if the job has changed something that is stored.
-    has_rows: bool,
-    stores_reply: bool,
+fn reply_of(result: &JobResult) -> Result<Bytes, Error> {
+    result.as_ref().map(|changes| changes.outcome.reply.clone()).map_err(Clone::clone)
 }
 
-/// Returns the reminders after a job, if they differ from those before.
-fn changed_reminders(
-    activation: &Activation,
-    source: &JobSource,
-    outcome: &JobOutcome,
-    wall_ms: u64,
-) -> Option<BTreeMap<String, ReminderEntry>> {
-    let fired = match source {
-        JobSource::Background(Background::Reminder(name)) => Some(name),
-        _ if outcome.actions.reminders.is_empty() => return None,
-        _ => None,
-    };
-    let mut reminders = activation.record.reminders.clone();
-    if let Some(name) = fired {
-        advance_reminder(&mut reminders, name, wall_ms);
-    }
-    for (name, reminder) in &outcome.actions.reminders {
-        match reminder {
-            Some(reminder) => reminders.insert(name.clone(), reminder.clone()),
-            None => reminders.remove(name),
-        };
-    }
-    (reminders != activation.record.reminders).then_some(reminders)
+/// Returns true if another attempt of a call must get this result.
+fn is_stored(attempt: &CallAttempt, result: &JobResult) -> bool {
+    let counts =
+        |it: &JobChanges| it.has_rows || it.outcome.state.is_some() || attempt.once.is_some();
+    attempt.is_retry || result.as_ref().is_ok_and(counts)
 }
 
-fn check_limits(
+/// Moves stored replies out of the way of a result. Returns false if that needs a commit first.
+fn make_space(
     address: &EntityAddress,
-    own_len: usize,
-    reminders: &BTreeMap<String, ReminderEntry>,
-    replies_len: usize,
-) -> Result<(), Error> {
-    if reminders.len() > REMINDERS_MAX {
-        return Err(Error::Full(format!(
-            "{address} would have more than {REMINDERS_MAX} reminders"
-        )));
+    activation: &mut Activation,
+    source: &mut JobSource,
+    result: &JobResult,
+    wall_ms: u64,
+) -> bool {
+    let (changes, record) = (result.as_ref().ok(), &mut activation.record);
+    let mut needed = NeededSpace {
+        record_len: changes.map_or_else(|| record.data_len(), |changes| changes.data_len),
+        messages_len: changes.map_or(0, |changes| changes.messages_len),
+        client: None,
+    };
+    match source {
+        JobSource::Call(WaitingCall { attempt, stored, .. }) if is_stored(attempt, result) => {
+            record.acknowledge(attempt);
+            if let Some(rows) = stored {
+                rows.acknowledge(attempt);
+                rows.prune(wall_ms);
+                needed.record_len += rows.replies_len();
+            }
+            needed.record_len += stored_len(attempt, &reply_of(result));
+            needed.client = Some(attempt.id.client);
+        }
+        _ if changes.is_some_and(|changes| changes.has_rows) => {}
+        _ => return true,
     }
-    let len = own_len
-        + reminders.iter().map(|(name, reminder)| reminder_len(name, reminder)).sum::<usize>();
-    if len > RECORD_LEN_MAX {
-        return Err(Error::Full(format!(
-            "the state, reminders and reply of {address} would have {len} bytes, and at most {RECORD_LEN_MAX} are allowed"
-        )));
-    }
-    if len + replies_len > RECORD_LEN_MAX {
-        return Err(Error::Overloaded(format!(
-            "{address} stores {replies_len} bytes of replies for retries, and has no capacity until some expire: \
-             use smaller replies, or a shorter `once_ttl`"
-        )));
-    }
-    Ok(())
+    record.prune(wall_ms);
+    overflow::make_space(address, activation, needed)
 }

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use macula_core::fair_shares::FairShares;
+use macula_core::wire;
 
-use super::activation::Activation;
-use super::messages::{ActivationId, Output, RangePurpose};
+use super::activation::{Activation, LoadPhase};
+use super::messages::{Output, RangePurpose};
 use super::{ShardHost, Timer};
 use crate::address::{EntityAddress, ShardId};
-use crate::error::EntityStoreError;
+use crate::record::is_ahead;
 use crate::store::{RowPage, rows};
 
 pub(in crate::proto) const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
@@ -24,8 +25,38 @@ const RESCAN_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of entities that wait to be woken.
 const QUEUED_MAX: usize = 16_384;
 
-/// Maximum number of entities that were woken and are still busy.
+/// Maximum number of entities that are being woken. The limit keeps a backlog from overloading the store.
 const WAKING_MAX: usize = 256;
+
+/// Time after its read for which a busy entity counts against that limit.
+const WAKING_TIME: Duration = Duration::from_millis(100);
+
+/// Phase of an entity that was woken, and has been busy since.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WakePhase {
+    Reading,
+    WakingUntil(Instant),
+    /// The entity only takes memory.
+    Slow,
+}
+
+/// Progress of a shard through its index of due times.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct DueScan {
+    is_running: bool,
+    /// True if the running scan leaves entities for a later one.
+    has_skipped: bool,
+    /// Time up to which a scan has offered all entities to the queue, which could not take them all.
+    backlog_ms: Option<u64>,
+    /// Number of scans that still have to read all rows, because the clock was set back.
+    full_scans: u8,
+}
+
+impl DueScan {
+    pub(super) fn request_full(&mut self) {
+        (self.full_scans, self.backlog_ms) = (1 + u8::from(self.is_running), None);
+    }
+}
 
 #[derive(Debug, Clone, Copy, Default)]
 struct WakeReason {
@@ -41,16 +72,44 @@ pub(super) struct WakeQueue {
     last_tenant: u64,
     queued: FairShares<u64>,
     waking: FairShares<u64>,
+    /// Entities in any [`WakePhase`].
+    woken: FairShares<u64>,
 }
 
 impl WakeQueue {
     /// Returns a queue that leaves half of a node's entities to calls.
     pub(super) fn new(entities_max: usize) -> Self {
-        let (queued, waking) = (
-            FairShares::new(QUEUED_MAX),
-            FairShares::new(WAKING_MAX.min(entities_max.div_ceil(2))),
-        );
-        Self { reasons: BTreeMap::new(), tenants: BTreeMap::new(), last_tenant: 0, queued, waking }
+        Self {
+            reasons: BTreeMap::new(),
+            tenants: BTreeMap::new(),
+            last_tenant: 0,
+            queued: FairShares::new(QUEUED_MAX),
+            waking: FairShares::new(WAKING_MAX),
+            woken: FairShares::new(entities_max.div_ceil(2)),
+        }
+    }
+
+    /// Advances the phase of a woken entity, and returns the time of its next change.
+    pub(super) fn follow(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        is_busy: bool,
+    ) -> Option<Instant> {
+        let (before, tenant) = (activation.wake?, address.kind_tenant_key());
+        let phase = match before {
+            _ if !is_busy => WakePhase::Slow,
+            WakePhase::Reading if activation.load == LoadPhase::Done => {
+                WakePhase::WakingUntil(now + WAKING_TIME)
+            }
+            WakePhase::WakingUntil(end) if end <= now => WakePhase::Slow,
+            phase => phase,
+        };
+        self.waking.release(tenant, usize::from(phase == WakePhase::Slow && before != phase));
+        self.woken.release(tenant, usize::from(!is_busy));
+        activation.wake = is_busy.then_some(phase);
+        if let WakePhase::WakingUntil(end) = phase { Some(end) } else { None }
     }
 
     /// Returns the entry of an entity; `None` if its tenant has no capacity for a new one.
@@ -63,14 +122,14 @@ impl WakeQueue {
     }
 
     fn pop(&mut self) -> Option<(EntityAddress, WakeReason)> {
-        if self.tenants.is_empty() || self.waking.is_full() {
+        if self.tenants.is_empty() || self.waking.is_full() || self.woken.is_full() {
             return None;
         }
         let after = self.last_tenant.wrapping_add(1);
         let in_turn = self.tenants.range(after..).chain(self.tenants.range(..after));
-        let tenant = in_turn
-            .map(|(tenant, _)| *tenant)
-            .find(|tenant| self.waking.has_capacity(*tenant, 1))?;
+        let tenant = in_turn.map(|(tenant, _)| *tenant).find(|tenant| {
+            self.waking.has_capacity(*tenant, 1) && self.woken.has_capacity(*tenant, 1)
+        })?;
         let queue = self.tenants.get_mut(&tenant)?;
         let address = queue.pop_front()?;
         if queue.is_empty() {
@@ -94,6 +153,9 @@ impl ShardHost {
     }
 
     pub(super) fn start_wakes(&mut self, now: Instant) {
+        while let Some(address) = self.suspects.pop() {
+            self.advance(now, &address);
+        }
         while self.activations.len() < self.config.entities_max || !self.idle.is_empty() {
             let Some((address, reason)) = self.wakes.pop() else { return };
             let is_new = !self.activations.contains_key(&address);
@@ -106,15 +168,11 @@ impl ShardHost {
                 activation.inbox.has_unread |= reason.has_messages;
                 if is_new {
                     activation.indexed_due = reason.due_ms;
-                    activation.is_waking = host.wakes.waking.take(address.kind_tenant_key(), 1);
+                    activation.wake = Some(WakePhase::Reading);
+                    host.wakes.waking.take(address.kind_tenant_key(), 1);
+                    host.wakes.woken.take(address.kind_tenant_key(), 1);
                 }
             });
-        }
-    }
-
-    pub(super) fn release_wake(&mut self, address: &EntityAddress, activation: &mut Activation) {
-        if std::mem::take(&mut activation.is_waking) {
-            self.wakes.waking.release(address.kind_tenant_key(), 1);
         }
     }
 
@@ -123,14 +181,19 @@ impl ShardHost {
         else {
             return;
         };
-        if std::mem::replace(&mut owned.is_scanning, true) {
+        if std::mem::replace(&mut owned.scan.is_running, true) {
             return self.timers.set(Timer::Scan(shard), now + RESCAN_DELAY / 20);
         }
-        self.read_range(RangePurpose::Dues { shard, epoch }, None);
+        // The backlog is read again when the queue can take a good part of it.
+        let from_ms = owned.scan.backlog_ms.filter(|_| self.wakes.queued.used() > QUEUED_MAX / 2);
+        owned.scan.has_skipped = from_ms.is_some();
+        let from = from_ms.map(|from_ms| rows::dues_at(&shard, from_ms));
+        self.outputs.push_back(Output::range(RangePurpose::Dues { shard, epoch }, from));
     }
 
     pub(super) fn start_sweep(&mut self, now: Instant, kind: Arc<str>) {
         self.report(now, &kind);
+        self.quotas.prune(now);
         self.timers.set(Timer::Sweep(Arc::clone(&kind)), now + SWEEP_INTERVAL);
         let has_shards = self.shards.keys().any(|shard| shard.kind == kind);
         let sweeps = has_shards && !planted!(self.bug, crate::bug::EntityDefect::NoSweep);
@@ -138,62 +201,11 @@ impl ShardHost {
             self.kinds.get_mut(&kind).filter(|hosted| sweeps && !hosted.is_sweeping)
         {
             hosted.is_sweeping = true;
-            self.read_range(RangePurpose::Inboxes(kind), None);
+            self.outputs.push_back(Output::range(RangePurpose::Inboxes(kind), None));
         }
     }
 
-    /// Requests a page of the rows for a purpose: the first page, or the one from a key on.
-    pub(super) fn read_range(&mut self, purpose: RangePurpose, from: Option<String>) {
-        let prefix = match &purpose {
-            RangePurpose::Inbox(id) => rows::inbox(&id.address),
-            RangePurpose::Dues { shard, .. } => rows::dues(shard),
-            RangePurpose::Inboxes(kind) => rows::kind_inboxes(kind),
-        };
-        let to = rows::end_of(&prefix);
-        self.outputs.push_back(Output::Range { purpose, from: from.unwrap_or(prefix), to });
-    }
-
-    pub(super) fn on_range(
-        &mut self,
-        now: Instant,
-        purpose: RangePurpose,
-        result: Result<RowPage, EntityStoreError>,
-    ) {
-        match purpose {
-            RangePurpose::Inbox(id) => self.on_inbox(now, &id, result.unwrap_or_default()),
-            RangePurpose::Inboxes(kind) => {
-                self.on_inboxes(now, kind, &result.unwrap_or_default());
-            }
-            RangePurpose::Dues { shard, epoch } if self.open_epoch(&shard) == Some(epoch) => {
-                let next = match result {
-                    Ok(page) => self.on_dues(now, &shard, &page),
-                    Err(_) => {
-                        self.set_timer_by(Timer::Scan(shard.clone()), now + RESCAN_DELAY);
-                        None
-                    }
-                };
-                if next.is_some() {
-                    self.read_range(RangePurpose::Dues { shard, epoch }, next);
-                } else {
-                    self.shards.entry(shard).and_modify(|owned| owned.is_scanning = false);
-                }
-            }
-            RangePurpose::Dues { .. } => {}
-        }
-    }
-
-    /// Queues the messages of an entity. After a failed read, the next sweep finds them.
-    fn on_inbox(&mut self, now: Instant, id: &ActivationId, page: RowPage) {
-        if self.current(id).is_some() {
-            self.change(now, &id.address, |_, activation| {
-                let inbox = &mut activation.inbox;
-                (inbox.is_reading, inbox.queue) = (false, page.rows.into());
-                inbox.has_unread |= page.has_more;
-            });
-        }
-    }
-
-    fn on_inboxes(&mut self, now: Instant, kind: Arc<str>, page: &RowPage) {
+    pub(super) fn on_inboxes(&mut self, now: Instant, kind: Arc<str>, page: &RowPage) {
         let mut receivers: Vec<_> =
             page.rows.iter().filter_map(|(key, _)| rows::parse_message(key)).collect();
         receivers.dedup();
@@ -206,35 +218,73 @@ impl ShardHost {
             }
         });
         if next.is_some() {
-            self.read_range(RangePurpose::Inboxes(kind), next);
+            self.outputs.push_back(Output::range(RangePurpose::Inboxes(kind), next));
         } else {
             self.kinds.entry(kind).and_modify(|hosted| hosted.is_sweeping = false);
         }
     }
 
-    /// Queues the entities that are due, and returns the key at which the scan continues.
-    fn on_dues(&mut self, now: Instant, shard: &ShardId, page: &RowPage) -> Option<String> {
-        let (wall_ms, mut last_due) = (self.wall_ms(now), 0);
-        for (address, due_ms) in page.rows.iter().filter_map(|(key, _)| rows::parse_due(key)) {
-            last_due = due_ms;
+    /// Continues or ends a scan. `page` is `None` if the read has failed.
+    pub(super) fn on_dues(
+        &mut self,
+        now: Instant,
+        shard: ShardId,
+        epoch: u64,
+        page: Option<RowPage>,
+    ) {
+        let owned = self.shards.get(&shard).filter(|_| self.open_epoch(&shard) == Some(epoch));
+        let Some(mut scan) = owned.map(|owned| owned.scan) else { return };
+        let next = page.as_ref().and_then(|page| self.queue_dues(now, &shard, &mut scan, page));
+        scan.is_running = next.is_some();
+        if scan.is_running {
+            let purpose = RangePurpose::Dues { shard: shard.clone(), epoch };
+            self.outputs.push_back(Output::range(purpose, next));
+        } else if page.is_none() || scan.has_skipped {
+            scan.backlog_ms = page.map(|_| self.wall_ms(now)).or(scan.backlog_ms);
+            self.set_timer_by(Timer::Scan(shard.clone()), now + RESCAN_DELAY);
+        } else {
+            (scan.backlog_ms, scan.full_scans) = (None, scan.full_scans.saturating_sub(1));
+        }
+        self.shards.entry(shard).and_modify(|owned| owned.scan = scan);
+    }
+
+    /// Queues the entities that are due or were set by a wrong clock, and returns the key at which the scan continues.
+    fn queue_dues(
+        &mut self,
+        now: Instant,
+        shard: &ShardId,
+        scan: &mut DueScan,
+        page: &RowPage,
+    ) -> Option<String> {
+        let (wall_ms, mut last_ms, mut next_ms) = (self.wall_ms(now), 0, None);
+        let mut has_wrong_time = false;
+        for (key, value) in &page.rows {
+            let is_wrong = !value.is_empty()
+                && wire::decode(value).is_ok_and(|set_ms| is_ahead(set_ms, wall_ms));
+            has_wrong_time |= is_wrong;
+            let parsed = (next_ms.is_none() || is_wrong).then(|| rows::parse_due(key));
+            let Some((address, due_ms)) = parsed.flatten() else { continue };
+            last_ms = due_ms;
             // An entity in memory has its own timer.
             if self.activations.contains_key(&address) {
                 continue;
             }
-            if due_ms > wall_ms {
-                self.set_timer_by(Timer::Scan(shard.clone()), self.instant_of(now, due_ms));
-                return None;
-            }
-            match self.wakes.entry(&address) {
-                Some(reason) => reason.due_ms = Some(due_ms),
-                None => self.set_timer_by(Timer::Scan(shard.clone()), now + RESCAN_DELAY),
+            if due_ms > wall_ms && !is_wrong {
+                next_ms = Some(due_ms);
+            } else if let Some(reason) = self.wakes.entry(&address) {
+                reason.due_ms = Some(due_ms);
+            } else {
+                scan.has_skipped = true;
             }
         }
-        let (last, _) = page.rows.last().filter(|_| page.has_more)?;
-        if last_due > wall_ms {
-            self.set_timer_by(Timer::Scan(shard.clone()), self.instant_of(now, last_due));
-            return None;
+        let is_past_now = last_ms > wall_ms;
+        if let Some(at_ms) = next_ms.or_else(|| (is_past_now && page.has_more).then_some(last_ms)) {
+            self.set_timer_by(Timer::Scan(shard.clone()), self.instant_of(now, at_ms));
         }
-        Some(rows::after(last))
+        let continues =
+            !is_past_now || (!scan.has_skipped && (has_wrong_time || scan.full_scans > 0));
+        let (last, _) = page.rows.last().filter(|_| page.has_more && continues)?;
+        let backlog_ms = scan.backlog_ms.filter(|_| scan.has_skipped);
+        backlog_ms.map(|end_ms| rows::dues_at(shard, end_ms)).max(Some(rows::after(last)))
     }
 }

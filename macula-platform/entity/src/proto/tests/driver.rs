@@ -7,9 +7,11 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::machine::Machine as _;
 use macula_core::settings::ms;
+use macula_core::supervision::Backoff;
 use macula_core::wire;
 
 use crate::address::ShardId;
+use crate::limits::RETRY_BACKOFF;
 use crate::proto::host::{
     ActivationId, ActorEvent, CallResponder, Input, KindReport, Output, RangePurpose, ShardHost,
 };
@@ -53,7 +55,10 @@ pub(super) fn record(len: usize) -> EntityRecord {
 /// Returns a record with the reminder `tick`.
 pub(super) fn reminder(due_ms: u64) -> EntityRecord {
     let (mut record, message) = (record(1), message("tick"));
-    record.reminders.insert("tick".to_owned(), ReminderEntry { due_ms, period_ms: None, message });
+    record.reminders.insert(
+        "tick".to_owned(),
+        ReminderEntry { due_ms, period_ms: None, message, set_ms: None },
+    );
     record
 }
 
@@ -106,7 +111,11 @@ impl HostDriver {
     pub(super) fn with_capacity(entities_max: usize) -> Self {
         let now = TokioClock.now();
         let mut driver = Self {
-            host: ShardHost::new(Config { entities_max, ..Config::default() }, (now, ms(START_MS))),
+            host: ShardHost::new(
+                Config { entities_max, ..Config::default() },
+                (now, ms(START_MS)),
+                1,
+            ),
             now,
             client: 1,
             serial: 0,
@@ -122,18 +131,19 @@ impl HostDriver {
             last_report: None,
             sweeps: 0,
         };
-        driver.handle(Input::Kind(KIND.into(), KindOptions::default()));
+        driver.set_options(KindOptions::default());
         driver.open("a");
         driver
     }
 
     pub(super) fn with_idle_timeout(idle_ms: u64) -> Self {
         let mut driver = Self::new();
-        driver.handle(Input::Kind(
-            KIND.into(),
-            KindOptions { idle: ms(idle_ms), ..KindOptions::default() },
-        ));
+        driver.set_options(KindOptions { idle: ms(idle_ms), ..KindOptions::default() });
         driver
+    }
+
+    pub(super) fn set_options(&mut self, options: KindOptions) {
+        self.handle(Input::Kind(KIND.into(), options, Backoff { jitter: 0.0, ..RETRY_BACKOFF }));
     }
 
     pub(super) fn handle(&mut self, input: Input) -> String {
@@ -205,6 +215,7 @@ impl HostDriver {
             is_retry,
             chain: vec![address("caller")],
             timeout_ms: 500,
+            digest: None,
         };
         self.handle(Input::Call(Box::new(attempt), CallResponder(Box::new(drop))))
     }
@@ -296,6 +307,7 @@ impl HostDriver {
                 match purpose {
                     RangePurpose::Inbox(id) => format!("inbox {}", id.address.id()),
                     RangePurpose::Dues { shard, .. } => format!("scan {}", self.shards[&shard]),
+                    RangePurpose::Reply(..) | RangePurpose::Replies(_) => "replies".to_owned(),
                     RangePurpose::Inboxes(_) => {
                         self.sweeps += 1;
                         return None;
@@ -306,6 +318,7 @@ impl HostDriver {
                 self.commits.push_back((number, commit));
                 "commit".to_owned()
             }
+            Output::Measure(tenant) => format!("measure {tenant}"),
             Output::StartActor(id) => format!("start {}", id.address.id()),
             Output::Run(_, job) => {
                 let text = format!("run {} {}", job.address.id(), job.message.name);

@@ -2,9 +2,9 @@
 
 use macula_core::settings::ms;
 
-use super::driver::{HostDriver, KIND, START_MS, address, message, read, record, with, write};
+use super::driver::{HostDriver, START_MS, address, message, read, record, with, write};
 use crate::limits::{RECORD_LEN_MAX, REMINDERS_MAX};
-use crate::proto::host::{ActorEvent, Input};
+use crate::proto::host::ActorEvent;
 use crate::record::ENTRY_OVERHEAD;
 use crate::wire::Response;
 use crate::{Error, JobOutcome, KindOptions};
@@ -54,10 +54,7 @@ fn reply_to_read_is_committed_if_call_has_key_or_is_retry() {
 #[test]
 fn volatile_entity_commits_reminders_but_no_state() {
     let mut host = HostDriver::new();
-    host.handle(Input::Kind(
-        KIND.into(),
-        KindOptions { is_volatile: true, ..KindOptions::default() },
-    ));
+    host.set_options(KindOptions { is_volatile: true, ..KindOptions::default() });
     host.running("a", &record(0));
     assert_eq!(host.finish("a", write(3)), "done");
     host.call("a");

@@ -8,8 +8,10 @@ use super::driver::{
 use crate::RowPage;
 use crate::address::ShardId;
 use crate::limits::millis;
+use crate::proto::host::clock::CLOCK_STEP_MS;
+use crate::proto::host::failures::PROBLEM_TTL;
 use crate::proto::host::wakeups::SWEEP_INTERVAL;
-use crate::proto::host::{ActorEvent, CLOCK_STEP_MS, Input, PROBLEM_TTL, RangePurpose};
+use crate::proto::host::{ActorEvent, Input, RangePurpose};
 use crate::proto::placement::ShardOrder;
 use crate::store::rows;
 

@@ -1,0 +1,89 @@
+//! Messages that an entity has read from its inbox.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use macula_core::wire::{self, BodyError};
+
+use crate::record::MessageRow;
+use crate::store::RowPage;
+use crate::wire::{EntityCallId, EntityMessage};
+
+/// Time after which a failed read is repeated.
+const REREAD_DELAY: Duration = Duration::from_millis(500);
+
+#[derive(Debug)]
+pub(super) struct QueuedMessage {
+    pub(super) key: String,
+    /// Time by which the message is ordered among reminders and the expiry.
+    pub(super) sent_ms: u64,
+    pub(super) message: Result<EntityMessage, BodyError>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct EntityInbox {
+    /// True if the store may have messages that are not in the queue.
+    pub(super) has_unread: bool,
+    /// Wall clock at the start of the read in flight.
+    reading_ms: Option<u64>,
+    /// Wall clock up to which all messages were read.
+    read_ms: u64,
+    /// Time of the next read, if the last one has failed.
+    pub(super) retry_at: Option<Instant>,
+    /// Last call for which the queue was read again.
+    refreshed_for: Option<EntityCallId>,
+    pub(super) queue: VecDeque<QueuedMessage>,
+}
+
+impl EntityInbox {
+    pub(super) const fn is_reading(&self) -> bool {
+        self.reading_ms.is_some()
+    }
+
+    /// Returns true if the store may have an unknown message from before a time, which would be the next one.
+    pub(super) fn may_have_message_before(&self, wall_ms: u64) -> bool {
+        self.queue.is_empty() && self.read_ms < wall_ms
+    }
+
+    /// Reads the queue again for a call. Returns true once that is done.
+    pub(super) fn refresh(&mut self, call: EntityCallId) -> bool {
+        if !self.is_reading() && self.refreshed_for.replace(call) != Some(call) {
+            (self.queue, self.read_ms, self.has_unread) = (VecDeque::new(), 0, true);
+        }
+        !self.is_reading() && !self.may_have_message_before(1)
+    }
+
+    /// Notes that the wall clock was set back.
+    pub(super) fn reset_times(&mut self) {
+        (self.read_ms, self.reading_ms) = (0, self.reading_ms.map(|_| 0));
+    }
+
+    /// Starts a read, unless it has to wait.
+    pub(super) fn start_read(&mut self, now: Instant, wall_ms: u64) -> bool {
+        let starts =
+            !self.is_reading() && self.queue.is_empty() && self.retry_at.is_none_or(|at| at <= now);
+        if starts {
+            (self.has_unread, self.reading_ms) = (false, Some(wall_ms));
+        }
+        starts
+    }
+
+    pub(super) fn fail_read(&mut self, now: Instant) {
+        (self.has_unread, self.reading_ms, self.retry_at) = (true, None, Some(now + REREAD_DELAY));
+    }
+
+    pub(super) fn finish_read(&mut self, page: RowPage) {
+        let mut sent_ms = self.reading_ms.take().unwrap_or_default();
+        if !page.has_more {
+            self.read_ms = sent_ms;
+        }
+        (self.has_unread, self.retry_at) = (self.has_unread || page.has_more, None);
+        // Whatever its sender's clock says, a message is no later than this read, or than the messages that wait for it.
+        for (key, value) in page.rows.into_iter().rev() {
+            let row = wire::decode::<MessageRow>(&value);
+            sent_ms = sent_ms.min(MessageRow::time_ms(&key, row.as_ref().ok()));
+            let message = row.map(|row| EntityMessage { name: row.name, body: row.body });
+            self.queue.push_front(QueuedMessage { key, sent_ms, message });
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Choice of an entity's next job.
+//!
+//! Messages, reminders and the expiry follow their times, and take turns with calls. A message or a reminder starts only on a
+//! committed record, because no caller holds back its effects.
+
+use std::time::Instant;
+
+use super::activation::{Activation, ActorPhase, HeldReply, JobSource, RunningJob};
+use super::messages::{ActivationId, Output};
+use super::{ShardHost, overflow};
+use crate::address::EntityAddress;
+use crate::error::Error;
+use crate::job::EntityJob;
+use crate::record::failures::EntityWork;
+use crate::wire::{EntityMessage, Response};
+use crate::worker::CommitBarrier;
+
+impl ShardHost {
+    /// Starts the next job, or settles a request without one. Returns false if nothing could be done.
+    pub(super) fn start_job(
+        &mut self,
+        now: Instant,
+        id: &ActivationId,
+        activation: &mut Activation,
+    ) -> bool {
+        let wall_ms = self.wall_ms(now);
+        self.remove_expired(&id.address, activation, wall_ms);
+        if activation.calls.front().is_some_and(|call| call.attempt.is_repair()) {
+            return self.start_call(now, id, activation);
+        }
+        let (next, inbox) = (activation.next_background(wall_ms), &activation.inbox);
+        // No call sees an entity that is about to expire.
+        let expiry_ms = activation.record.expires_ms.filter(|at_ms| *at_ms <= wall_ms);
+        let is_expiring = expiry_ms.is_some_and(|at_ms| {
+            inbox.may_have_message_before(at_ms) || next.as_ref().is_some_and(|it| it.0 <= at_ms)
+        });
+        let has_calls = !activation.calls.is_empty() && !is_expiring;
+        // Calls also use the time in which the last message or reminder is committed.
+        let prefers_calls = activation.prefers_calls
+            || inbox.retry_at.is_some()
+            || activation.uncommitted().any(|changes| !changes.background.is_empty());
+        if let Some((due_ms, work)) = next.filter(|_| !(has_calls && prefers_calls)) {
+            if !self.has_actor(id, activation) || activation.inbox.may_have_message_before(due_ms) {
+                return false;
+            }
+            if self.suspects.admit(&id.address, activation.record.failures.crashes(&work)) {
+                return self.start_background(now, &id.address, activation, work, due_ms);
+            }
+        }
+        has_calls && self.has_actor(id, activation) && self.start_call(now, id, activation)
+    }
+
+    /// Returns true if the actor runs, and requests it if necessary.
+    pub(super) fn has_actor(&mut self, id: &ActivationId, activation: &mut Activation) -> bool {
+        if activation.actor == ActorPhase::NotRequested {
+            activation.actor = ActorPhase::Awaited;
+            self.outputs.push_back(Output::StartActor(id.clone()));
+        }
+        activation.actor == ActorPhase::Running
+    }
+
+    fn start_background(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        work: EntityWork,
+        due_ms: u64,
+    ) -> bool {
+        let is_inherited = self.shards.get(address.shard()).is_some_and(|it| due_ms < it.opened_ms);
+        self.record_start(activation, &work, is_inherited);
+        if activation.uncommitted().any(|changes| changes.has_record)
+            && !planted!(self.bug, crate::bug::EntityDefect::RunsBeforeCommit)
+        {
+            return false;
+        }
+        let message = match &work {
+            EntityWork::Reminder { name, .. } => {
+                activation.record.reminders.get(name).map(|reminder| Ok(&reminder.message))
+            }
+            _ => activation.inbox.queue.front().map(|first| first.message.as_ref()),
+        };
+        match message.map(Result::<&_, _>::cloned) {
+            Some(Ok(message)) => {
+                self.run(now, address, activation, message, JobSource::Background(work))
+            }
+            Some(Err(error)) => {
+                let reason = format!("it cannot be decoded: {error}");
+                self.fail_background(now, address, activation, work, reason);
+            }
+            None => return false,
+        }
+        true
+    }
+
+    fn start_call(&mut self, now: Instant, id: &ActivationId, activation: &mut Activation) -> bool {
+        let (address, wall_ms) = (&id.address, self.wall_ms(now));
+        self.expire_calls(now, address, activation);
+        let is_known = overflow::look_up(id, activation, &mut self.outputs);
+        let Some(call) = activation.calls.pop_front_if(|_| is_known) else { return false };
+        let forgets = planted!(self.bug, crate::bug::EntityDefect::ForgetsReplies);
+        let stored = activation.record.outcome_of(call.stored.as_deref(), &call.attempt, wall_ms);
+        if let Some(outcome) = stored.filter(|_| !forgets) {
+            (activation.prefers_calls, activation.last_used) = (false, now);
+            let held = HeldReply { responder: call.responder, outcome, has_written: false };
+            self.reply(address, activation, held);
+            return true;
+        }
+        if call.attempt.is_repair() {
+            return self.repair(now, address, activation, call);
+        }
+        if call.attempt.is_retry || !activation.record.failures.is_empty() {
+            let work = EntityWork::Call(call.attempt.message.name.clone());
+            if let Some(failure) = activation.record.failures.delaying(&work, wall_ms) {
+                let error = Error::Unavailable(format!("{address}: {}", failure.describe(&work)));
+                self.respond(address, call.responder, Response::Refused(error));
+                return true;
+            }
+            let is_admitted =
+                self.suspects.admit(address, activation.record.failures.crashes(&work));
+            if is_admitted {
+                self.record_start(activation, &work, call.attempt.is_retry);
+            }
+            if !is_admitted || activation.uncommitted().any(|changes| changes.has_start) {
+                activation.calls.push_front(call);
+                return false;
+            }
+        }
+        self.run(now, address, activation, call.attempt.message.clone(), JobSource::Call(call));
+        true
+    }
+
+    fn run(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        message: EntityMessage,
+        source: JobSource,
+    ) {
+        let is_volatile = self.options(address.kind()).is_volatile;
+        let state = if is_volatile { &activation.volatile_state } else { &activation.record.state };
+        let (number, call) = (self.next_number(), source.call());
+        let job = EntityJob {
+            address: address.clone(),
+            message,
+            state: state.clone(),
+            attempt: match &source {
+                JobSource::Call(_) => 1,
+                JobSource::Background(work) => activation.record.failures.next_attempt(work),
+            },
+            barrier: CommitBarrier::default(),
+            number,
+            chain: call.map(|call| call.attempt.chain.clone()).unwrap_or_default(),
+            deadline: call.map(|call| call.deadline),
+        };
+        (activation.prefers_calls, activation.last_used) = (call.is_none(), now);
+        activation.running = Some(RunningJob { number, source, result: None });
+        self.outputs.push_back(Output::Run(activation.number, Box::new(job)));
+    }
+
+    /// Deletes an entity whose time is over, and a record that is no longer needed.
+    fn remove_expired(
+        &mut self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        wall_ms: u64,
+    ) {
+        let is_over = |at_ms| at_ms <= wall_ms && !activation.has_work_before(at_ms);
+        if activation.record.expires_ms.is_some_and(is_over) {
+            activation.pending.is_deletion |= activation.is_stored;
+            (activation.volatile_state, activation.pending.has_record) = (None, true);
+            activation.record.delete();
+            self.clear_problem(address, activation);
+        }
+        if activation.record.obsolete_ms().is_some_and(|at| at <= wall_ms) {
+            activation.record.clear_history();
+            activation.pending.has_record |= activation.is_stored;
+        }
+    }
+}

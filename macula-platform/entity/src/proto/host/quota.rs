@@ -1,0 +1,139 @@
+//! Quotas of tenants. A host measures a tenant in the store, and adds its own changes until the next measurement.
+//!
+//! No counter is stored, so no commit waits for that of another entity, and no count can drift.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use crate::address::EntityAddress;
+use crate::error::{EntityStoreError, Error};
+
+/// A host measures a tenant again when it has added this fraction of the quota.
+const SLACK_DIVISOR: i64 = 16;
+
+/// Minimum time for which a measurement refuses requests.
+const FRESH_MIN: Duration = Duration::from_secs(1);
+
+/// Ratio of that time to the duration of the measurement.
+const FRESH_RATIO: u32 = 10;
+
+/// Time after which a measurement is forgotten.
+const MEASUREMENT_TTL: Duration = Duration::from_secs(600);
+
+#[derive(Debug)]
+pub(super) struct TenantQuotas {
+    /// Quota of each tenant in bytes, or 0.
+    quota: i64,
+    tenants: BTreeMap<String, TenantUsage>,
+    requests: VecDeque<String>,
+}
+
+#[derive(Debug, Default)]
+struct TenantUsage {
+    /// Last measurement, and the time until which it is fresh.
+    measured: Option<(Result<i64, EntityStoreError>, Instant)>,
+    /// Bytes that this host has committed since that measurement began.
+    committed: i64,
+    uncommitted: i64,
+    /// Start of the measurement in flight, and `committed` at that time.
+    measuring: Option<(Instant, i64)>,
+    waiting: BTreeSet<EntityAddress>,
+}
+
+impl TenantQuotas {
+    pub(super) fn new(quota_kib: u64) -> Self {
+        let quota = i64::try_from(quota_kib.saturating_mul(1_024)).unwrap_or(i64::MAX);
+        Self { quota, tenants: BTreeMap::new(), requests: VecDeque::new() }
+    }
+
+    /// Checks whether the tenant of an entity may grow. If that is pending, a measurement has been requested.
+    pub(super) fn check(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        growth: i64,
+    ) -> Poll<Result<(), Error>> {
+        let (quota, tenant) = (self.quota, address.tenant());
+        let Some(usage) = self.usage(address, growth.max(0)) else { return Poll::Ready(Ok(())) };
+        let (added, slack) = (usage.committed + usage.uncommitted + growth, quota / SLACK_DIVISOR);
+        let is_fresh = |until: &Instant| now < *until && usage.committed <= slack;
+        match &usage.measured {
+            Some((Ok(len), until))
+                if len + added <= quota && (added <= slack || is_fresh(until)) =>
+            {
+                return Poll::Ready(Ok(()));
+            }
+            Some((Ok(len), until)) if is_fresh(until) => {
+                return Poll::Ready(Err(Error::Full(format!(
+                    "the tenant {tenant:?} would have {} bytes, and its quota is {quota} (entities.tenant_quota_kib): \
+                     delete some of its entities",
+                    len + added
+                ))));
+            }
+            Some((Err(error), until)) if is_fresh(until) => {
+                let reason = format!("cannot check the quota of the tenant {tenant:?}: {error}");
+                return Poll::Ready(Err(Error::Unavailable(reason)));
+            }
+            _ => {}
+        }
+        usage.waiting.insert(address.clone());
+        if usage.measuring.is_none() {
+            usage.measuring = Some((now, usage.committed));
+            self.requests.push_back(tenant.to_owned());
+        }
+        Poll::Pending
+    }
+
+    /// Counts a change that waits for its commit.
+    pub(super) fn reserve(&mut self, address: &EntityAddress, growth: i64) {
+        if let Some(usage) = self.usage(address, growth) {
+            usage.uncommitted += growth;
+        }
+    }
+
+    /// Counts a reserved change as ended. Without a known commit, growth counts and shrinking does not.
+    pub(super) fn settle(&mut self, address: &EntityAddress, growth: i64, is_committed: bool) {
+        if let Some(usage) = self.usage(address, growth) {
+            usage.uncommitted -= growth;
+            // The measurement in flight may see the same change.
+            let is_exact = is_committed && usage.measuring.is_none();
+            usage.committed += if is_exact { growth } else { growth.max(0) };
+        }
+    }
+
+    /// Returns a tenant that has to be measured.
+    pub(super) fn poll_request(&mut self) -> Option<String> {
+        self.requests.pop_front()
+    }
+
+    /// Takes a measurement, and returns the entities that have waited for it.
+    pub(super) fn set_measured(
+        &mut self,
+        now: Instant,
+        tenant: &str,
+        result: Result<u64, EntityStoreError>,
+    ) -> BTreeSet<EntityAddress> {
+        let Some(usage) = self.tenants.get_mut(tenant) else { return BTreeSet::new() };
+        let (began, included) = usage.measuring.take().unwrap_or((now, 0));
+        let took = if result.is_ok() { now - began } else { Duration::ZERO };
+        let until = now + FRESH_MIN.max(took * FRESH_RATIO);
+        usage.measured = Some((result.map(u64::cast_signed), until));
+        usage.committed -= included;
+        std::mem::take(&mut usage.waiting)
+    }
+
+    /// Forgets old measurements.
+    pub(super) fn prune(&mut self, now: Instant) {
+        self.tenants.retain(|_, usage| {
+            usage.measured.take_if(|(_, until)| *until + MEASUREMENT_TTL <= now);
+            usage.measured.is_some() || usage.measuring.is_some() || usage.uncommitted != 0
+        });
+    }
+
+    /// Returns the usage that a change of an entity counts against, if there is one.
+    fn usage(&mut self, address: &EntityAddress, growth: i64) -> Option<&mut TenantUsage> {
+        let counts = self.quota > 0 && growth != 0 && !address.tenant().is_empty();
+        counts.then(|| self.tenants.entry(address.tenant().to_owned()).or_default())
+    }
+}

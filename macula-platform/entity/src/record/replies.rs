@@ -1,0 +1,200 @@
+//! Replies that an entity stores, so that a repeated call is not handled again.
+//!
+//! The replies are in the record while they fit. Then the oldest ones move to rows of their own, each a record with one entry.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{ENTRY_OVERHEAD, EntityRecord};
+use crate::error::Error;
+use crate::limits::{SESSION_TTL, millis};
+use crate::wire::{CallAttempt, RequestDigest};
+
+/// Outcome that replaces a reply which fits into no row.
+const DISCARDED: &str = "the reply was too long to be stored";
+
+/// Identity of an entry. Its text is part of the key of its row.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+pub(crate) enum ReplyKey {
+    #[display("once/{_0}")]
+    Once(String),
+    #[display("client/{_0:016x}")]
+    Client(u64),
+}
+
+/// Times of the replies that have rows of their own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReplyOverflow {
+    /// Time at which the last of them expires.
+    pub(crate) until_ms: u64,
+    /// Time at which expired rows are deleted next.
+    pub(crate) collect_ms: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct CallerSession {
+    done_below: u64,
+    outcomes: BTreeMap<u64, Result<Bytes, Error>>,
+    until_ms: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct KeyedReply {
+    request: String,
+    reply: Bytes,
+    until_ms: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    digest: Option<RequestDigest>,
+}
+
+impl CallerSession {
+    fn len(&self) -> usize {
+        ENTRY_OVERHEAD + self.outcomes.values().map(outcome_len).sum::<usize>()
+    }
+
+    /// Discards the oldest replies until the session fits. A retry of such a call is still not handled again.
+    fn shrink(&mut self, len_max: usize) {
+        let (mut len, discarded) = (self.len(), Err(Error::Unknown(DISCARDED.to_owned())));
+        for outcome in self.outcomes.values_mut() {
+            if len > len_max
+                && let Some(saved) = outcome_len(outcome).checked_sub(outcome_len(&discarded))
+            {
+                (len, *outcome) = (len - saved, discarded.clone());
+            }
+        }
+        while len > len_max
+            && let Some((serial, outcome)) = self.outcomes.pop_first()
+        {
+            (len, self.done_below) = (len - outcome_len(&outcome), serial.saturating_add(1));
+        }
+    }
+}
+
+impl EntityRecord {
+    /// Returns the outcome of a call that must not be handled again. `rows` has the call's entries that are not in the record.
+    pub(crate) fn outcome_of(
+        &self,
+        rows: Option<&Self>,
+        call: &CallAttempt,
+        now_ms: u64,
+    ) -> Option<Result<Bytes, Error>> {
+        let records = || std::iter::once(self).chain(rows);
+        if let Some(key) = &call.once
+            && let Some(stored) = records().find_map(|record| record.once.get(key))
+            && stored.until_ms > now_ms
+        {
+            let has_body = stored.digest.zip(call.digest).is_none_or(|(old, new)| old.matches(new));
+            if stored.request == call.message.name && has_body {
+                return Some(Ok(stored.reply.clone()));
+            }
+            return Some(Err(Error::Conflict(format!(
+                "{} has used the key {key:?} for another request ({}): give each request its own key",
+                call.to, stored.request
+            ))));
+        }
+        let session = records().find_map(|record| record.sessions.get(&call.id.client))?;
+        if call.id.serial < session.done_below {
+            return Some(Err(Error::Unknown("the caller has given up".to_owned())));
+        }
+        session.outcomes.get(&call.id.serial).cloned()
+    }
+
+    /// Removes the outcomes for which the client of a call no longer waits.
+    pub(crate) fn acknowledge(&mut self, call: &CallAttempt) {
+        if let Some(session) = self.sessions.get_mut(&call.id.client) {
+            session.done_below = session.done_below.max(call.done_below);
+            session.outcomes.retain(|serial, _| *serial >= session.done_below);
+        }
+    }
+
+    /// Stores the outcome of a call for its other attempts, and its reply for later calls with its key.
+    pub(crate) fn store_outcome(
+        &mut self,
+        call: &CallAttempt,
+        outcome: &Result<Bytes, Error>,
+        now_ms: u64,
+        once_ttl_ms: u64,
+    ) {
+        let new = CallerSession { done_below: call.done_below, ..CallerSession::default() };
+        let session = self.sessions.entry(call.id.client).or_insert(new);
+        session.outcomes.insert(call.id.serial, outcome.clone());
+        session.until_ms = now_ms.saturating_add(millis(SESSION_TTL));
+        if let (Some(key), Ok(reply)) = (&call.once, outcome) {
+            let keyed = KeyedReply {
+                request: call.message.name.clone(),
+                reply: reply.clone(),
+                until_ms: now_ms.saturating_add(once_ttl_ms),
+                digest: call.digest,
+            };
+            self.once.insert(key.clone(), keyed);
+        }
+    }
+
+    /// Removes the replies whose time is over.
+    pub(crate) fn prune(&mut self, now_ms: u64) {
+        self.sessions.retain(|_, session| session.until_ms > now_ms);
+        self.once.retain(|_, stored| stored.until_ms > now_ms);
+    }
+
+    /// Returns the time at which the last reply in the record expires.
+    pub(crate) fn replies_until_ms(&self) -> Option<u64> {
+        let sessions = self.sessions.values().map(|session| session.until_ms);
+        sessions.chain(self.once.values().map(|stored| stored.until_ms)).max()
+    }
+
+    /// Returns an upper bound of the length of the replies in the record.
+    pub(crate) fn replies_len(&self) -> usize {
+        let keyed = self.once.iter().map(|(key, it)| keyed_len(key, &it.request, &it.reply));
+        self.sessions.values().map(CallerSession::len).chain(keyed).sum()
+    }
+
+    /// Returns the entries that may have the outcome of a call, and are not in the record.
+    pub(crate) fn missing_replies(&self, call: &CallAttempt) -> Vec<ReplyKey> {
+        let client = Some(call.id.client).filter(|client| !self.sessions.contains_key(client));
+        let once = call.once.clone().filter(|key| !self.once.contains_key(key));
+        client.map(ReplyKey::Client).into_iter().chain(once.map(ReplyKey::Once)).collect()
+    }
+
+    /// Returns all entries: those with a key, and then the sessions, each in the order in which they expire.
+    pub(crate) fn oldest_replies(&self) -> impl Iterator<Item = ReplyKey> + use<> {
+        let keyed = self.once.iter().map(|(key, it)| (it.until_ms, ReplyKey::Once(key.clone())));
+        let sessions = self.sessions.iter().map(|(id, it)| (it.until_ms, ReplyKey::Client(*id)));
+        let mut all: Vec<_> = keyed.chain(sessions).collect();
+        all.sort_by_key(|(until_ms, key)| (matches!(key, ReplyKey::Client(_)), *until_ms));
+        all.into_iter().map(|(_, key)| key)
+    }
+
+    /// Removes an entry, and returns the record for its row.
+    pub(crate) fn take_reply(&mut self, key: &ReplyKey, session_len_max: usize) -> Self {
+        let mut row = Self::default();
+        match key {
+            ReplyKey::Once(key) => row.once.extend(self.once.remove_entry(key)),
+            ReplyKey::Client(client) => row.sessions.extend(self.sessions.remove_entry(client)),
+        }
+        row.sessions.values_mut().for_each(|session| session.shrink(session_len_max));
+        row
+    }
+
+    /// Adds the entries of a row.
+    pub(crate) fn add_replies(&mut self, row: Self) {
+        self.sessions.extend(row.sessions);
+        self.once.extend(row.once);
+    }
+}
+
+/// Returns an upper bound of the length that the outcome of a call adds to a record.
+pub(crate) fn stored_len(call: &CallAttempt, outcome: &Result<Bytes, Error>) -> usize {
+    let keyed = call.once.as_ref().zip(outcome.as_ref().ok());
+    let keyed = keyed.map_or(0, |(key, reply)| keyed_len(key, &call.message.name, reply));
+    ENTRY_OVERHEAD + outcome_len(outcome) + keyed
+}
+
+fn outcome_len(outcome: &Result<Bytes, Error>) -> usize {
+    ENTRY_OVERHEAD + outcome.as_ref().map_or_else(|error| error.to_string().len(), Bytes::len)
+}
+
+const fn keyed_len(key: &str, request: &str, reply: &Bytes) -> usize {
+    ENTRY_OVERHEAD + key.len() + request.len() + reply.len()
+}

@@ -1,0 +1,185 @@
+//! Changes that operators make to an entity, from any node.
+//!
+//! A repair is a call with a reserved name, so it reaches the owner and is committed as any other call is. If no node can own
+//! the entity, the operator's node takes an epoch of the shard, and writes to the store itself.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::wire;
+use serde::{Deserialize, Serialize};
+
+use super::address::EntityAddress;
+use super::client::EntityRequest;
+use super::error::{EntityStoreError, Error};
+use super::limits::{MESSAGES_MAX, RECORD_LEN_MAX};
+use super::record::failures::EntityWork;
+use super::record::{EntityRecord, encode};
+use super::runtime::EntityRuntime;
+use super::store::{EntityStore, StoreCommit, rows};
+use super::table::PlacementTable;
+use super::wire::EntityMessage;
+
+/// Name of the request, which no type has.
+pub(super) const REPAIR_REQUEST: &str = "$repair";
+
+/// Maximum number of messages that one commit drops.
+pub(super) const DROPS_MAX: usize = MESSAGES_MAX;
+
+/// Time limit of a repair, which waits for a running handler.
+const TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Change of an entity that needs none of its handlers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum EntityRepair {
+    /// Drops the messages with these [ids](super::StoredMessage::id), among the first 256 that wait.
+    DropMessages(Vec<String>),
+    /// Repeats all work at once that backs off or was set aside.
+    Retry,
+    /// Removes the reminder with this name.
+    RemoveReminder(String),
+    /// Replaces the state by this MessagePack. The owner refuses a state that it cannot decode.
+    ReplaceState(Bytes),
+    /// Deletes the state, the reminders and the expiry. Waiting messages stay.
+    Delete,
+}
+
+impl EntityRepair {
+    pub(super) fn decode(message: &EntityMessage) -> Result<Self, Error> {
+        wire::decode(&message.body).map_err(|error| Error::Unsupported(error.to_string()))
+    }
+
+    /// Returns true if the repair also applies to a record that cannot be decoded.
+    pub(super) const fn overwrites_state(&self) -> bool {
+        matches!(self, Self::ReplaceState(_) | Self::Delete)
+    }
+}
+
+impl EntityRuntime {
+    /// Repairs an entity, and returns the number of messages, reminders or states that the repair has found.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Forbidden`] without the right to all entities of the kind, and the errors of a call.
+    pub async fn repair(
+        &self,
+        address: &EntityAddress,
+        repair: EntityRepair,
+    ) -> Result<usize, Error> {
+        self.check_kind_access(address.kind())?;
+        let steps = match repair {
+            EntityRepair::DropMessages(ids) => {
+                ids.chunks(DROPS_MAX).map(|ids| EntityRepair::DropMessages(ids.into())).collect()
+            }
+            EntityRepair::ReplaceState(state) if state.len() > RECORD_LEN_MAX => {
+                return Err(too_long(state.len()));
+            }
+            repair => vec![repair],
+        };
+        let mut count = 0;
+        for step in steps {
+            count +=
+                Box::pin(self.repair_once(address, step)).await.map_err(|error| match count {
+                    0 => error,
+                    _ => {
+                        Error::Unknown(format!("{count} messages were dropped, and then: {error}"))
+                    }
+                })?;
+        }
+        Ok(count)
+    }
+
+    async fn repair_once(&self, to: &EntityAddress, repair: EntityRepair) -> Result<usize, Error> {
+        let table = self.read_table().await?;
+        if let Some((marker, _)) = table.marker.as_ref().filter(|_| is_unhosted(&table, to)) {
+            let store = self.0.parts.stores.open_marked(marker).await?;
+            let epoch = store.acquire(vec![rows::fence(to.shard())]).await?;
+            // A host that comes after this check takes a later epoch.
+            let later = self.read_table().await?;
+            if later.marker == table.marker && is_unhosted(&later, to) {
+                return repair_rows(&*store, epoch, to, repair).await;
+            }
+        }
+        let message = EntityMessage { name: REPAIR_REQUEST.to_owned(), body: encode(&repair) };
+        let request = EntityRequest { to: to.clone(), message, once: None, timeout: TIMEOUT };
+        match self.call_with_retries(request).await {
+            Ok(reply) => wire::decode(&reply).map_err(|error| Error::Unknown(error.to_string())),
+            Err(Error::Unsupported(_)) => Err(Error::Unsupported(format!(
+                "the owner of {to} has a release without this repair: upgrade or drain that node"
+            ))),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Returns true if no node owns an entity, or is about to.
+fn is_unhosted(table: &PlacementTable, address: &EntityAddress) -> bool {
+    let mut hosts = table.kinds.get(address.kind()).into_iter().flat_map(|it| it.hosts.values());
+    !table.is_copying
+        && table.claim(address.shard()).is_none()
+        && hosts.all(|it| it.offer.is_leaving)
+}
+
+fn too_long(len: usize) -> Error {
+    Error::Full(format!(
+        "the entity would have {len} bytes, and at most {RECORD_LEN_MAX} are allowed"
+    ))
+}
+
+async fn repair_rows(
+    store: &dyn EntityStore,
+    epoch: u64,
+    address: &EntityAddress,
+    repair: EntityRepair,
+) -> Result<usize, Error> {
+    let row = store.get(rows::state(address)).await?;
+    let mut record = match EntityRecord::decode(address, row.as_deref()) {
+        Err(_) if repair.overwrites_state() => EntityRecord::default(),
+        decoded => decoded?,
+    };
+    let mut writes = BTreeMap::from_iter(record.due_row(address).map(|(key, _)| (key, None)));
+    let count = match repair {
+        EntityRepair::DropMessages(ids) => {
+            let before = writes.len();
+            for key in ids.iter().map(|id| rows::inbox(address) + id) {
+                record.failures.retain(|work| *work != EntityWork::Message(key.clone()));
+                writes.extend(store.get(key.clone()).await?.map(|_| (key, None)));
+            }
+            writes.len() - before
+        }
+        EntityRepair::Retry => record.failures.retry_now(),
+        EntityRepair::RemoveReminder(name) => record.reminders.remove(&name).is_some().into(),
+        EntityRepair::ReplaceState(_) if row.is_none() => {
+            let kind = address.kind();
+            return Err(Error::Invalid(format!(
+                "nothing is stored for {address}, and no node hosts the kind {kind:?}"
+            )));
+        }
+        EntityRepair::ReplaceState(state) => {
+            record.state = Some(state);
+            1
+        }
+        EntityRepair::Delete => {
+            // No owner would remove the stored replies later.
+            record = EntityRecord::default();
+            row.is_some().into()
+        }
+    };
+    record.prune_failures();
+    let len = record.data_len() + record.replies_len();
+    if len > RECORD_LEN_MAX {
+        return Err(too_long(len));
+    }
+    writes.extend(
+        record.due_row(address).into_iter().chain([(rows::state(address), record.to_row())]),
+    );
+    let (fences, writes) = (vec![(rows::fence(address.shard()), epoch)], Vec::from_iter(writes));
+    match store.commit(StoreCommit { fences, writes, is_deletion: false }).await {
+        Ok(()) => Ok(count),
+        Err(error @ EntityStoreError::Failed(_)) => Err(Error::Unknown(error.to_string())),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,11 +1,10 @@
 //! Entities: supervised actors that are addressed by kind and id, and continue on another node with their state.
 //!
-//! An entity runs on at most one node, and loses nothing that it has acknowledged. Its state is a type with [`Entity`], and each
-//! of its requests a type with [`Request`].
+//! An entity runs on at most one node, and loses nothing that it has acknowledged. Its state is a type, and its requests are the
+//! async methods of an `impl` block with [`#[entity]`](macro@crate::entity).
 //!
 //! ```
-//! use macula_workload::entity::{Entities, Entity, EntityContext, Request};
-//! use macula_workload::{Node, Result};
+//! use macula_workload::{Node, Result, entity};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Default, Serialize, Deserialize)]
@@ -13,35 +12,31 @@
 //!     balance: u64,
 //! }
 //!
-//! impl Entity for Account {
-//!     const KIND: &str = "account";
-//! }
-//!
-//! #[derive(Serialize, Deserialize)]
-//! struct Deposit(u64);
-//!
-//! impl Request<Account> for Deposit {
-//!     type Reply = u64;
-//!
-//!     async fn handle(self, account: &mut Account, _: &mut EntityContext<Account>) -> Result<u64> {
-//!         account.balance += self.0;
-//!         Ok(account.balance)
+//! #[entity(kind = "account")]
+//! impl Account {
+//!     async fn deposit(&mut self, amount: u64) -> u64 {
+//!         self.balance += amount;
+//!         self.balance
 //!     }
 //! }
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<()> {
 //! let node = Node::start().await?;
-//! node.spawn_entities(Entities::<Account>::new().on::<Deposit>()).await?;
+//! node.spawn_entities(Account::entities()).await?;
 //!
 //! let ada = node.entity::<Account>("ada");
-//! assert_eq!(ada.call(&Deposit(5)).once("payment-1").await?, 5);
+//! assert_eq!(ada.deposit(5).once("payment-1").await?, 5);
 //! // The same key again: the request is not handled twice.
-//! assert_eq!(ada.call(&Deposit(5)).once("payment-1").await?, 5);
+//! assert_eq!(ada.deposit(5).once("payment-1").await?, 5);
+//! assert_eq!(ada.state().await?.balance, 5);
 //! # node.shutdown().await?;
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! A method gets reminders, messages and the expiry from an [`EntityContext`]. The attribute implements [`Entity`] and
+//! [`Request`]. Implement these yourself for a generic state or request.
 //!
 //! The page on entities in the manual has the guarantees, the stores and the limits.
 
@@ -49,13 +44,15 @@
 
 mod call;
 mod context;
+#[doc(hidden)]
+pub mod generated;
 mod hosting;
 mod instance;
 mod request;
 #[cfg(test)]
 mod tests;
 
-pub use call::{EntityCall, EntityRef};
+pub use call::{EntityCall, EntityRef, StateRead};
 pub use context::EntityContext;
 pub use hosting::Entities;
 #[doc(inline)]

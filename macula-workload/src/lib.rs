@@ -60,7 +60,7 @@
 //! | [`prelude`] | common imports |
 //! | [`node`] | start and stop of a node |
 //! | [`supervision`] | tasks, worker pools, actors, and their restarts |
-//! | [`entity`] | actors with stored state, which continue on another node |
+//! | [`mod@entity`] | actors with stored state, which continue on another node |
 //! | [`rpc`] | procedures that any node can provide |
 //! | [`names`], [`remote`] | calls of actors on other nodes |
 //! | [`pubsub`], [`topic`] | messages for all subscribers of a topic |
@@ -132,5 +132,7 @@ pub use config::Config;
 pub use error::{Error, Result};
 pub use macula_core::error_code::ErrorCode;
 pub use macula_core::identity::NodeId;
+#[doc(inline)]
+pub use macula_macros::entity;
 pub use node::Node;
 pub use ractor;

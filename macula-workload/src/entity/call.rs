@@ -5,15 +5,20 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use macula_core::wire;
-use macula_platform::entity::{EntityAddress, EntityRequest, EntityRuntime, Error, REPLY_LIMITS};
+use macula_platform::entity::{
+    EntityAddress, EntityMessage, EntityRequest, EntityRuntime, Error, REPLY_LIMITS,
+};
 use serde::de::DeserializeOwned;
 
-use super::request::{self, Entity, Request};
+use super::request::{self, Entity, Request, STATE_REQUEST};
 
 /// Time limit of a call without [`EntityCall::timeout`]: enough for a takeover after a crash.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reference to an entity, wherever it runs. It is cheap to make, and stays valid.
+///
+/// For a kind with [`#[entity]`](macro@crate::entity), the reference has a method for each request that is not private:
+/// `cart.add(item)` is `cart.call(&CartAdd { item })`.
 #[derive(derive_more::Debug)]
 #[debug("EntityRef({address:?})")]
 pub struct EntityRef<E> {
@@ -45,13 +50,31 @@ impl<E: Entity> EntityRef<E> {
     ///
     /// If the future is dropped, the request is handled once or not at all.
     pub fn call<R: Request<E>>(&self, request: &R) -> EntityCall<R::Reply> {
+        self.call_with(request::encode(request))
+    }
+
+    /// Reads the state from the entity's owner. An id without a state has the default.
+    ///
+    /// The read waits for its turn as a call does, and writes nothing. The state has all changes that were acknowledged before
+    /// the read began, and only committed ones.
+    ///
+    /// Awaiting it gives the state, or an [`Error`]: [`Forbidden`](Error::Forbidden) for a
+    /// [private state](super::Entities::private_state), and [`Unsupported`](Error::Unsupported) while the owner runs a release
+    /// of Macula without this method.
+    ///
+    /// # Cancel safety
+    ///
+    /// The future can be dropped at any time.
+    pub fn state(&self) -> StateRead<E> {
+        let body = wire::encode(&()).map_err(|error| Error::Invalid(error.to_string()));
+        StateRead(
+            self.call_with(body.map(|body| EntityMessage { name: STATE_REQUEST.to_owned(), body })),
+        )
+    }
+
+    fn call_with<T>(&self, message: Result<EntityMessage, Error>) -> EntityCall<T> {
         let request = self.address.clone().and_then(|to| {
-            Ok(EntityRequest {
-                to,
-                message: request::encode(request)?,
-                once: None,
-                timeout: TIMEOUT,
-            })
+            Ok(EntityRequest { to, message: message?, once: None, timeout: TIMEOUT })
         });
         EntityCall { runtime: self.runtime.clone(), request, reply: PhantomData }
     }
@@ -98,6 +121,49 @@ impl<T: DeserializeOwned + 'static> IntoFuture for EntityCall<T> {
                 ))
             })
         })
+    }
+}
+
+/// Read of the state of an entity, which begins when it is awaited.
+#[derive(derive_more::Debug)]
+#[debug("StateRead({:?})", _0.request)]
+#[must_use = "a read does nothing unless it is awaited"]
+pub struct StateRead<E>(EntityCall<E>);
+
+impl<E> StateRead<E> {
+    /// Sets the time limit, which is 10 s by default.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self(self.0.timeout(timeout))
+    }
+}
+
+impl<E: Entity> IntoFuture for StateRead<E> {
+    type Output = Result<E, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let request = self.0.request?;
+            let address = request.to.clone();
+            let state = send(&self.0.runtime, request).await;
+            let state = state.map_err(|error| read_error(&address, error))?;
+            wire::from_body(&state, &REPLY_LIMITS).map_err(|error| {
+                let name = std::any::type_name::<E>();
+                Error::Undecodable(format!("the state of {address} is no {name}: {error}"))
+            })
+        })
+    }
+}
+
+fn read_error(address: &EntityAddress, error: Error) -> Error {
+    match error {
+        Error::Unsupported(_) => Error::Unsupported(format!(
+            "the owner of {address} runs a release of Macula without `state()`: \
+             upgrade all hosts of the kind, and use a request until then"
+        )),
+        // A read has no effect that could be unknown.
+        Error::Unknown(reason) => Error::Unavailable(reason),
+        error => error,
     }
 }
 

@@ -22,6 +22,31 @@ pub(super) type ProvidedValues = Arc<[Box<dyn Any + Send + Sync>]>;
 /// Context of one request to an entity of kind `E`.
 ///
 /// Reminders, messages and the expiry take effect with the commit of the request, and not at all if its handler fails.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use macula_workload::entity::EntityContext;
+/// use macula_workload::{Result, entity};
+///
+/// #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// struct Seat {
+///     guest: Option<String>,
+/// }
+///
+/// #[entity(kind = "seat")]
+/// impl Seat {
+///     async fn reserve(&mut self, guest: String, cx: &EntityContext<Self>) -> Result<()> {
+///         self.guest = Some(guest);
+///         Ok(cx.remind("release", Duration::from_secs(600), &SeatRelease)?)
+///     }
+///
+///     #[request(private)]
+///     async fn release(&mut self) {
+///         self.guest = None;
+///     }
+/// }
+/// ```
 #[derive(derive_more::Debug)]
 #[debug("EntityContext {{ address: {address:?}, .. }}")]
 pub struct EntityContext<E> {

@@ -1,7 +1,7 @@
 //! Description of a kind, and the methods by which a node hosts and calls entities.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -14,7 +14,7 @@ use macula_platform::entity::{EntityBehavior, EntityRuntime, Error, KindOptions}
 
 use super::call::EntityRef;
 use super::instance::{KindHandlers, RequestFn, TypedBehavior, handle};
-use super::request::{Entity, Request};
+use super::request::{Entity, Request, STATE_REQUEST};
 use crate::node::{Node, WORKLOADS_MAX};
 
 /// Immediate restarts of one entity within a period.
@@ -44,9 +44,12 @@ fn version_of(program: io::Result<File>) -> String {
 }
 
 /// Requests and options of the kind `E`, for [`Node::spawn_entities`].
+///
+/// [`#[entity]`](macro@crate::entity) gives `E` a function `entities()`, which returns this with all of its requests.
 #[must_use]
 pub struct Entities<E> {
     handlers: Vec<(&'static str, RequestFn<E>)>,
+    private: BTreeSet<&'static str>,
     provided: Vec<Box<dyn Any + Send + Sync>>,
     options: KindOptions,
 }
@@ -68,14 +71,28 @@ impl<E: Entity> Default for Entities<E> {
 }
 
 impl<E: Entity> Entities<E> {
-    /// Returns a kind without requests.
+    /// Returns a kind without requests. For a kind with `#[entity]`, begin with its `entities()` instead.
     pub fn new() -> Self {
-        Self { handlers: Vec::new(), provided: Vec::new(), options: KindOptions::default() }
+        Self {
+            handlers: Vec::new(),
+            private: BTreeSet::new(),
+            provided: Vec::new(),
+            options: KindOptions::default(),
+        }
     }
 
-    /// Adds a type of request. Those of messages and reminders need this too.
+    /// Adds a request that is no method of `#[entity]`. Those of messages and reminders need this too.
     pub fn on<R: Request<E>>(mut self) -> Self {
         self.handlers.push((R::name(), handle::<E, R>));
+        self.private.extend(R::IS_PRIVATE.then(R::name));
+        self
+    }
+
+    /// Refuses [`EntityRef::state`] with [`Error::Forbidden`], so that callers see only the replies of requests.
+    ///
+    /// Nodes and operators that may read the store still see the state there.
+    pub fn private_state(mut self) -> Self {
+        self.private.insert(STATE_REQUEST);
         self
     }
 
@@ -129,6 +146,10 @@ impl Node {
     ) -> crate::Result<SupervisorHandle> {
         let mut handlers = BTreeMap::new();
         for (name, handler) in entities.handlers {
+            if name == STATE_REQUEST {
+                let reason = format!("the name {name} is reserved: change `Request::name`");
+                return Err(Error::Invalid(reason).into());
+            }
             if handlers.insert(name, handler).is_some() {
                 let reason = format!(
                     "the kind {:?} has two requests named {name}: override `Request::name`",
@@ -140,12 +161,13 @@ impl Node {
         let kind = KindHandlers {
             runtime: self.entities().clone(),
             handlers,
+            private: entities.private,
             provided: entities.provided.into(),
         };
         self.host_kind(E::KIND, entities.options, Arc::new(TypedBehavior(Arc::new(kind)))).await
     }
 
-    fn host_kind(
+    pub(super) fn host_kind(
         &self,
         kind: &'static str,
         options: KindOptions,

@@ -1,6 +1,6 @@
 //! Typed handlers behind the byte interface of the runtime.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use macula_platform::entity::{
 };
 
 use super::context::{EntityContext, ProvidedValues};
-use super::request::{Entity, Request};
+use super::request::{self, Entity, Request, STATE_REQUEST};
 
 /// Function that decodes a request, handles it, and encodes the reply.
 pub(super) type RequestFn<E> =
@@ -26,9 +26,7 @@ pub(super) fn handle<'a, E: Entity, R: Request<E>>(
 ) -> BoxFuture<'a, Result<Bytes, Error>> {
     Box::pin(async move {
         let (kind, name) = (E::KIND, R::name());
-        let request: R = wire::decode(&body).map_err(|error| {
-            Error::Invalid(format!("the request is no {name} of the kind {kind:?}: {error}"))
-        })?;
+        let request = request::decode::<E, R>(&body)?;
         let reason = match request.handle(state, cx).await {
             Ok(reply) => match wire::encode_readable(&reply) {
                 Ok(reply) => match wire::validate(&reply, &REPLY_LIMITS) {
@@ -47,7 +45,36 @@ pub(super) fn handle<'a, E: Entity, R: Request<E>>(
 pub(super) struct KindHandlers<E> {
     pub(super) runtime: EntityRuntime,
     pub(super) handlers: BTreeMap<&'static str, RequestFn<E>>,
+    /// Names of the requests that are refused as calls.
+    pub(super) private: BTreeSet<&'static str>,
     pub(super) provided: ProvidedValues,
+}
+
+impl<E> KindHandlers<E> {
+    /// Returns the handler of a job; `None` if the job reads the state.
+    fn handler_of(&self, job: &EntityJob) -> Result<Option<RequestFn<E>>, Error> {
+        let (address, name) = (&job.address, job.message.name.as_str());
+        let is_refused = |name: &str| job.is_call() && self.private.contains(name);
+        if is_refused(name) {
+            return Err(Error::Forbidden(match name {
+                STATE_REQUEST => format!("the state of {address} is private: call a request"),
+                _ => format!(
+                    "the request {name} of {address} is private: only reminders and messages of entities can send it"
+                ),
+            }));
+        }
+        let handler = self.handlers.get(name).copied();
+        if handler.is_none() && name != STATE_REQUEST {
+            let known: Vec<_> =
+                self.handlers.keys().copied().filter(|it| !is_refused(it)).collect();
+            return Err(Error::Unsupported(format!(
+                "the owner of {address} has no handler for {name}, only for: {}. \
+                 Host the kind with its `entities()`, or add the request with `Entities::on`",
+                known.join(", ")
+            )));
+        }
+        Ok(handler)
+    }
 }
 
 pub(super) struct TypedBehavior<E>(pub(super) Arc<KindHandlers<E>>);
@@ -116,15 +143,18 @@ fn unencodable(address: &EntityAddress, error: &SerializeError) -> Error {
 impl<E: Entity> EntityInstance for TypedInstance<E> {
     fn handle(&mut self, job: EntityJob) -> BoxFuture<'_, Result<JobOutcome, Error>> {
         Box::pin(async move {
-            let (kind, address, name) = (&self.kind, &job.address, job.message.name.as_str());
-            let handler = kind.handlers.get(name).ok_or_else(|| {
-                let known = kind.handlers.keys().copied().collect::<Vec<_>>().join(", ");
-                Error::Unsupported(format!(
-                    "the owner of {address} has no handler for {name}, only for: {known}. Add it with `Entities::on`"
-                ))
-            })?;
+            let (kind, address) = (&self.kind, &job.address);
+            let handler = kind.handler_of(&job)?;
             let cached = self.decoded.take().filter(|decoded| decoded.stored == job.state);
             let mut state = cached.map_or_else(|| DecodedState::new(address, job.state), Ok)?;
+            let Some(handler) = handler else {
+                // The stored bytes also have the fields that only the caller's version knows.
+                let state = self.decoded.insert(state);
+                let reply =
+                    state.stored.clone().map_or_else(|| wire::encode_readable(&state.value), Ok);
+                let reply = reply.map_err(|error| unencodable(address, &error))?;
+                return Ok(JobOutcome { reply, ..JobOutcome::default() });
+            };
             let mut cx = EntityContext::new(
                 kind.runtime.clone(),
                 address.clone(),

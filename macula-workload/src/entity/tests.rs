@@ -1,8 +1,11 @@
 //! Entities on whole nodes.
 
 mod access;
+mod attribute;
 mod cart;
+mod compiler;
 mod encoding;
+mod state;
 mod stores;
 mod times;
 
@@ -72,7 +75,8 @@ async fn invalid_kinds_ids_and_requests_are_named() {
     let unknown = node.entity::<Cart>("a").call(&Items).await.unwrap_err();
     assert_eq!(
         unknown.to_string(),
-        "the owner of cart/a has no handler for Items, only for: Add. Add it with `Entities::on`"
+        "the owner of cart/a has no handler for Items, only for: Add. \
+         Host the kind with its `entities()`, or add the request with `Entities::on`"
     );
     let (tea, long) = (Add("tea".to_owned()), Add("x".repeat(300_000)));
     for call in [

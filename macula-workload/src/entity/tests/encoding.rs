@@ -102,6 +102,7 @@ async fn entity_handles_show_their_address_or_requests() {
     let kind = KindHandlers {
         runtime: node.entities().clone(),
         handlers: [("Add", add)].into(),
+        private: [].into(),
         provided: Arc::default(),
     };
     assert_eq!(format!("{:?}", TypedBehavior(Arc::new(kind))), r#"{"Add"}"#);

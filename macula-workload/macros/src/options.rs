@@ -1,0 +1,108 @@
+//! Options of `#[entity(…)]` and of `#[request(…)]`.
+//!
+//! A node checks names too. The checks here report the same mistakes at their line.
+
+use proc_macro2::{Span, TokenStream};
+use syn::meta::ParseNestedMeta;
+use syn::parse::{Parse, Parser as _};
+use syn::{Attribute, Error, Ident, LitStr, Path, Result, parse_quote};
+
+const KIND_LEN_MAX: usize = 64;
+const NAME_LEN_MAX: usize = 256;
+
+/// Options of `#[entity(…)]`.
+pub(crate) struct BlockOptions {
+    pub(crate) kind: String,
+    /// Path of `macula_workload`.
+    pub(crate) library: Path,
+}
+
+impl BlockOptions {
+    pub(crate) fn parse(tokens: TokenStream, errors: &mut Vec<Error>) -> Self {
+        let (mut kind, mut library) = (None, None);
+        let parser = syn::meta::parser(|option| match key_of(&option).as_str() {
+            "kind" => set(&mut kind, &option),
+            "crate" => set(&mut library, &option),
+            _ => Err(option.error("unknown option: `#[entity]` has `kind` and `crate`")),
+        });
+        let kind = parser.parse2(tokens).and_then(|()| checked_kind(kind));
+        Self {
+            kind: kind.map_err(|error| errors.push(error)).unwrap_or_default(),
+            library: library.unwrap_or_else(|| parse_quote!(::macula_workload)),
+        }
+    }
+}
+
+/// Options of `#[request(…)]`.
+#[derive(Default)]
+pub(crate) struct MethodOptions {
+    pub(crate) name: Option<LitStr>,
+    pub(crate) type_name: Option<Ident>,
+    pub(crate) is_private: bool,
+    pub(crate) is_tuple: bool,
+}
+
+impl MethodOptions {
+    pub(crate) fn parse(attributes: &[Attribute]) -> Result<Self> {
+        let mut options = Self::default();
+        for attribute in attributes {
+            attribute.parse_nested_meta(|option| match key_of(&option).as_str() {
+                "name" => set(&mut options.name, &option),
+                "type" => set(&mut options.type_name, &option),
+                "private" => enable(&mut options.is_private, &option),
+                "tuple" => enable(&mut options.is_tuple, &option),
+                _ => Err(option.error(
+                    "unknown option: `#[request]` has `name`, `private`, `tuple` and `type`",
+                )),
+            })?;
+        }
+        options.name.as_ref().map_or(Ok(()), check_name)?;
+        Ok(options)
+    }
+}
+
+fn key_of(option: &ParseNestedMeta<'_>) -> String {
+    option.path.get_ident().map(Ident::to_string).unwrap_or_default()
+}
+
+fn set<T: Parse>(value: &mut Option<T>, option: &ParseNestedMeta<'_>) -> Result<()> {
+    match value.replace(option.value()?.parse()?) {
+        Some(_) => Err(option.error("the option is given twice")),
+        None => Ok(()),
+    }
+}
+
+fn enable(flag: &mut bool, option: &ParseNestedMeta<'_>) -> Result<()> {
+    if option.input.peek(syn::Token![=]) {
+        return Err(option.error("the option takes no value"));
+    }
+    *flag = true;
+    Ok(())
+}
+
+fn checked_kind(literal: Option<LitStr>) -> Result<String> {
+    let missing = "stored data needs a name for the kind: write `#[entity(kind = \"NAME\")]`";
+    let literal = literal.ok_or_else(|| Error::new(Span::call_site(), missing))?;
+    let kind = literal.value();
+    let is_legal = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
+    let text = if !(1..=KIND_LEN_MAX).contains(&kind.len()) || !kind.chars().all(is_legal) {
+        format!("a kind has 1 to {KIND_LEN_MAX} ASCII letters, digits, `_` and `-`")
+    } else if kind == "entities" {
+        format!("the kind {kind:?} is reserved")
+    } else {
+        return Ok(kind);
+    };
+    Err(Error::new(literal.span(), text))
+}
+
+fn check_name(literal: &LitStr) -> Result<()> {
+    let name = literal.value();
+    let text = if !(1..=NAME_LEN_MAX).contains(&name.len()) || name.contains(char::is_control) {
+        format!("the name of a request has 1 to {NAME_LEN_MAX} bytes, and no control character")
+    } else if name.starts_with("macula.") {
+        "names that begin with `macula.` are reserved".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Error::new(literal.span(), text))
+}

@@ -1,0 +1,51 @@
+//! Items for the code that `#[entity]` writes. They are no part of the public API.
+
+use std::ops::Deref;
+
+pub use serde;
+use serde::{Deserialize, Deserializer};
+
+use super::call::EntityRef;
+
+/// Kind whose references have a method for each call.
+pub trait TypedCalls: Sized {
+    /// Type that has these methods.
+    type Calls: ?Sized;
+
+    /// Returns a reference as that type.
+    fn __calls(entity: &EntityRef<Self>) -> &Self::Calls;
+}
+
+impl<E: TypedCalls> Deref for EntityRef<E> {
+    type Target = E::Calls;
+
+    fn deref(&self) -> &E::Calls {
+        E::__calls(self)
+    }
+}
+
+/// Error with which the method of a request can fail.
+#[diagnostic::on_unimplemented(
+    message = "a request cannot fail with `{Self}`, which does not convert into `macula_workload::Error`",
+    label = "return `macula_workload::Result` from this method",
+    note = "for an outcome that callers handle, return `Result<Result<T, {Self}>>`",
+    note = "for a failure that commits nothing, use `.map_err(macula_workload::Error::other)`"
+)]
+pub trait MethodError: Into<crate::Error> {}
+
+#[diagnostic::do_not_recommend]
+impl<T: Into<crate::Error>> MethodError for T {}
+
+/// Converts the result of a method into that of a request.
+pub fn convert_error<T>(result: Result<T, impl MethodError>) -> crate::Result<T> {
+    result.map_err(Into::into)
+}
+
+/// Decodes a request without parameters: a unit, or a struct with any fields.
+pub fn skip_fields<'de, D: Deserializer<'de>>(from: D) -> Result<(), D::Error> {
+    #[derive(Deserialize)]
+    #[serde(expecting = "a request without parameters")]
+    struct NoFields {}
+
+    Option::<NoFields>::deserialize(from).map(drop)
+}

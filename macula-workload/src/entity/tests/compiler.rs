@@ -1,0 +1,91 @@
+//! Output of the compiler for the programs in `macros/tests/programs/`.
+//!
+//! A line with `//~ TEXT` has an error with that text, and no other line has an error or a warning. The programs are checked
+//! outside of the workspace, with the library that cargo has built for these tests as their only dependency.
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+use std::sync::LazyLock;
+
+use serde_json::Value;
+use test_needs::needs;
+
+/// The latest build of this library that the compiler accepts. The folder also has those of other features and compilers.
+static LIBRARY: LazyLock<PathBuf> = LazyLock::new(|| {
+    let folder = std::fs::read_dir(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+    let mut builds: Vec<_> = folder.map(|entry| entry.unwrap().path()).collect();
+    builds.retain(|path| {
+        let name = path.file_name().unwrap().to_string_lossy();
+        name.starts_with("libmacula_workload-") && name.ends_with(".rlib")
+    });
+    builds.sort_by_key(|path| path.metadata().unwrap().modified().unwrap());
+    let is_accepted =
+        |build: &PathBuf| compile("rustc", build, "pub use macula_workload;").status.success();
+    builds.into_iter().rfind(is_accepted).expect("no build of the library is beside the test")
+});
+
+fn compile(compiler: &str, library: &Path, program: &str) -> Output {
+    let mut command = Command::new(compiler);
+    command
+        .args([
+            "-",
+            "--edition=2024",
+            "--crate-type=lib",
+            "--emit=metadata=-",
+            "--error-format=json",
+        ])
+        .arg(format!("--extern=macula_workload={}", library.display()))
+        .arg(format!("-Ldependency={}", library.parent().unwrap().display()))
+        .current_dir(std::env::temp_dir());
+    let mut process =
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    process.stdin.take().unwrap().write_all(program.as_bytes()).unwrap();
+    process.wait_with_output().unwrap()
+}
+
+fn check(compiler: &str, name: &str) {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("macros/tests/programs");
+    let program = std::fs::read_to_string(folder.join(name)).unwrap();
+    let output = compile(compiler, &LIBRARY, &program);
+    let errors = String::from_utf8(output.stderr).unwrap();
+    let mut messages = BTreeMap::<u64, String>::new();
+    for diagnostic in errors.lines().map(|line| serde_json::from_str::<Value>(line).expect(line)) {
+        let spans = diagnostic["spans"].as_array().unwrap();
+        if let Some(span) = spans.iter().find(|span| span["is_primary"] == true) {
+            let line = span["line_start"].as_u64().unwrap();
+            *messages.entry(line).or_default() += &format!("{} ", diagnostic["message"]);
+        }
+    }
+    let mut faults = Vec::new();
+    for (number, line) in (1..).zip(program.lines()) {
+        if let Some((_, expected)) = line.split_once("//~ ") {
+            let found = messages.remove(&number).unwrap_or_default();
+            if !found.contains(expected) {
+                faults.push(format!("{name}:{number}: no {expected:?} in: {found}"));
+            }
+        }
+    }
+    faults.extend(messages.iter().map(|(number, found)| format!("{name}:{number}: {found}")));
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+    assert_eq!(output.status.success(), !program.contains("//~ "), "{errors}");
+}
+
+#[needs(rustc)]
+#[test]
+fn attribute_reports_each_mistake_at_its_line() {
+    check("rustc", "refused.rs");
+}
+
+#[needs(rustc)]
+#[test]
+fn compiler_reports_each_wrong_type_at_its_line() {
+    check("rustc", "mistyped.rs");
+}
+
+#[needs(rustc, clippy-driver)]
+#[test]
+fn generated_code_passes_strict_lints() {
+    check("clippy-driver", "strict.rs");
+}

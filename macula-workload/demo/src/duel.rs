@@ -2,7 +2,8 @@
 
 use anyhow::{Context as _, ensure};
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_workload::entity::{Entities, Entity, EntityAddress, EntityContext, Request};
+use macula_workload::entity;
+use macula_workload::entity::{Entity as _, EntityAddress};
 use serde::{Deserialize, Serialize};
 
 use super::cluster::{DemoCluster, DemoRole, TIMEOUT};
@@ -16,23 +17,11 @@ const MOVES: [[&str; 2]; 2] = [["e4", "e5"], ["Nf3", "Nc6"]];
 #[derive(Default, Serialize, Deserialize)]
 struct Duel(Vec<String>);
 
-impl Entity for Duel {
-    const KIND: &str = "match";
-}
-
-#[derive(Serialize, Deserialize)]
-struct DuelMove(String);
-
-impl Request<Duel> for DuelMove {
-    type Reply = Vec<String>;
-
-    async fn handle(
-        self,
-        duel: &mut Duel,
-        _: &mut EntityContext<Duel>,
-    ) -> macula_workload::Result<Self::Reply> {
-        duel.0.push(self.0);
-        Ok(duel.0.clone())
+#[entity(kind = "match")]
+impl Duel {
+    async fn play(&mut self, turn: String) -> Vec<String> {
+        self.0.push(turn);
+        self.0.clone()
     }
 }
 
@@ -47,14 +36,10 @@ pub(super) async fn play(cluster: &mut DemoCluster, narrator: Narrator) -> anyho
             narrator.kill(cluster.name(DemoRole::Rooms)?)?;
             cluster.kill(DemoRole::Rooms).await?;
         }
-        cluster.node(host)?.spawn_entities(Entities::<Duel>::new().on::<DuelMove>()).await?;
+        cluster.node(host)?.spawn_entities(Duel::entities()).await?;
         for turn in turns {
             let began = TokioClock.now();
-            moves = players
-                .entity::<Duel>(ID)
-                .call(&DuelMove(turn.to_owned()))
-                .timeout(TIMEOUT)
-                .await?;
+            moves = players.entity::<Duel>(ID).play(turn.to_owned()).timeout(TIMEOUT).await?;
             let took = TokioClock.now() - began;
             let owner = players.entities().owner(&EntityAddress::new(Duel::KIND, ID)?).await?;
             let (name, _) = cluster

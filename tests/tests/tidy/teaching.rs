@@ -3,8 +3,11 @@
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::collections::BTreeSet;
+use std::io::Write as _;
+use std::process::{Command, Stdio};
 
 use macula_tests::sources::{none, sources, top};
+use test_needs::needs;
 
 use crate::documents::documents;
 
@@ -127,4 +130,29 @@ fn first_example_of_readme_is_short() {
     let (_imports, code) = example.split_once("\n\n").unwrap();
     assert!(code.lines().count() <= 30 && code.lines().all(|line| line.len() <= 100), "{code}");
     assert!(["clone", "Arc", "tokio::spawn"].iter().all(|word| !code.contains(word)), "{code}");
+}
+
+#[needs(rustfmt)]
+#[test]
+fn entity_of_readme_has_at_most_ten_formatted_lines() {
+    let readme = std::fs::read_to_string(top().join("README.md")).unwrap();
+    let example = readme.split("```").find(|block| block.contains("#[entity(")).unwrap();
+    let (_imports, code) = example.split_once("\n\n").unwrap();
+    let (entity, _caller) = code.split_once("\nasync fn ").unwrap();
+    assert!(entity.contains("struct ") && entity.contains("#[entity("), "{entity}");
+    let mut rustfmt = Command::new("rustfmt");
+    rustfmt.current_dir(top()).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut rustfmt = rustfmt.spawn().unwrap();
+    rustfmt.stdin.take().unwrap().write_all(entity.as_bytes()).unwrap();
+    assert_eq!(String::from_utf8(rustfmt.wait_with_output().unwrap().stdout).unwrap(), entity);
+    assert!(entity.lines().count() <= 10, "{entity}");
+}
+
+/// Comments and blank lines count too.
+#[test]
+fn arena_has_at_most_a_hundred_lines_beside_its_front_door() {
+    let mut files = sources();
+    files.retain(|file| file.is_in("examples/arena") && !file.is_in("examples/arena/door"));
+    let lines: usize = files.iter().map(|file| file.text.lines().count()).sum();
+    assert!((1..=100).contains(&lines), "{lines} lines");
 }

@@ -48,7 +48,7 @@ impl Shelf {
     }
 
     #[request(tuple)]
-    async fn pair(&mut self, _left: u8, _right: u8) {}
+    async fn pair(&self, _left: u8, _right: u8) {}
 
     #[serde(rename_all = "camelCase")]
     async fn label(&mut self, _type: u8, r#in: u32, #[serde(rename = "old")] _new: u8, _a_b: u8) {
@@ -90,7 +90,7 @@ impl Basket {
     }
 
     #[request(name = "CartOp", tuple, type = Operation)]
-    async fn apply(&mut self, operation: CartOp, cx: &EntityContext<Self>) {
+    async fn apply(&self, operation: CartOp, cx: &EntityContext<Self>) {
         if matches!(operation, CartOp::Unsubscribe) {
             cx.forget("tea");
         }

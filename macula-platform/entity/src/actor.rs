@@ -1,5 +1,9 @@
 //! Actor that hosts the entities of a node: it does the IO of the [machines](super::proto).
 
+mod placement_client;
+mod shard_log;
+mod store_check;
+
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,12 +14,12 @@ use macula_core::metrics::gauge_value;
 use macula_core::path::InvalidId;
 use macula_core::stopping::DrainHold;
 use macula_core::supervision::{ChildSpec, Shutdown, SupervisorHandle, Worker};
-use macula_platform_store::kv::command::{KvRejection, Revision};
-use macula_platform_store::kv::{self, Kv};
+use macula_platform_store::kv::command::Revision;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use super::address::{EntityAddress, check_kind};
+use super::condition::HostOperation;
 use super::config::KindOptions;
 use super::directory::owner_in;
 use super::error::{EntityStoreError, Error};
@@ -23,13 +27,16 @@ use super::job::EntityBehavior;
 use super::limits::{HOST_INPUTS_MAX, PAGE_ROWS};
 use super::metrics::{ACTIVE, COMMIT_DURATION, COMMITS, FAILING, SHARDS};
 use super::proto::host::{self, KindReport, ShardHost};
-use super::proto::placement::{self, LeaseRenewal, ShardPlacement};
+use super::proto::placement::{self, ShardPlacement};
 use super::proto::{EntityNode, Input, Output};
 use super::runtime::EntityRuntime;
 use super::store::{EntityStore, StoreCommit, rows};
 use super::table::StoreMarker;
-use super::wire::Request;
+use super::wire::{Request, Response};
 use super::worker::{EntityWorker, KindRuntime};
+use placement_client::PlacementClient;
+use shard_log::ShardLog;
+use store_check::StoreCheck;
 
 /// Id of the host in its supervisor.
 pub const HOST_ID: &str = "entities";
@@ -89,35 +96,6 @@ impl EntityRuntime {
         kinds.insert(kind.into(), hosted);
         kind_inputs(kind.into(), options).into_iter().for_each(|input| self.send_to_host(input));
     }
-
-    /// Returns the store of a marker, or chooses a store for a cluster without one.
-    async fn open_store(
-        &self,
-        marker: Option<&StoreMarker>,
-    ) -> Result<Option<Arc<dyn EntityStore>>, Error> {
-        let parts = &self.0.parts;
-        let kinds: Vec<Arc<str>> = self.0.kinds.read().keys().cloned().collect();
-        let Some(marker) = marker else {
-            return parts
-                .stores
-                .choose(&parts.kv.for_new_user(), kinds.first())
-                .await
-                .map(|()| None);
-        };
-        let store = parts.stores.open_marked(marker).await?;
-        // Access rules may keep this node from the rows.
-        for kind in kinds {
-            store.get(rows::states(&kind)).await?;
-        }
-        Ok(Some(store))
-    }
-
-    fn set_store_problem(&self, problem: Option<String>) {
-        let before = std::mem::replace(&mut *self.0.store_problem.lock(), problem.clone());
-        if let (None, Some(reason)) = (before, problem) {
-            tracing::warn!(why = %reason, "this node takes no shards of entities, because it cannot use their store");
-        }
-    }
 }
 
 /// Returns the monotonic time, and the wall clock just before it.
@@ -134,7 +112,8 @@ fn kind_inputs(kind: Arc<str>, options: KindOptions) -> [Input; 2] {
 
 struct HostEffects {
     runtime: EntityRuntime,
-    kv: Kv,
+    voters: PlacementClient,
+    shard_log: ShardLog,
     /// Store that has last passed its check.
     store: Arc<Mutex<Option<Arc<dyn EntityStore>>>>,
     workers: HashMap<u64, EntityWorker>,
@@ -172,14 +151,24 @@ impl HostEffects {
                     Ok(table) => {
                         tables.push_unbounded(Input::Placement(placement::Input::Table(table)));
                     }
-                    Err(Error::Forbidden(reason)) => own.set_store_problem(Some(reason)),
+                    Err(Error::Forbidden(reason)) => own.record(HostOperation::Check, Some(reason)),
                     Err(_) => {}
                 }
             }
         });
-        let kv = shared.parts.kv.for_new_user().timeout(shared.parts.config.lease_ttl);
+        let (voters, shard_log) = (PlacementClient::new(runtime.clone()), ShardLog::default());
         let (store, workers, inbox) = (Arc::default(), HashMap::new(), inbox.clone());
-        Self { runtime, kv, store, workers, drain_hold: None, inbox, tasks, is_stopped: false }
+        Self {
+            runtime,
+            voters,
+            shard_log,
+            store,
+            workers,
+            drain_hold: None,
+            inbox,
+            tasks,
+            is_stopped: false,
+        }
     }
 
     fn spawn(&mut self, work: impl Future<Output = Input> + Send + 'static) {
@@ -201,54 +190,46 @@ impl HostEffects {
         operation: impl FnOnce(Arc<dyn EntityStore>) -> F + Send + 'static,
         input: impl FnOnce(Result<T, EntityStoreError>) -> host::Input + Send + 'static,
     ) {
-        let store = self.store.lock().clone();
+        let (runtime, store) = (self.runtime.clone(), self.store.lock().clone());
         self.spawn(async move {
-            Input::Host(input(match store {
+            let result = match store {
                 Some(store) => operation(store).await,
                 None => Err(EntityStoreError::Failed("it is not open".to_owned())),
-            }))
+            };
+            // A store that refuses an earlier owner works.
+            let failure = result.as_ref().err().filter(|error| **error != EntityStoreError::Fenced);
+            let (failure, input) = (failure.cloned(), input(result));
+            let operation = match input {
+                host::Input::Acquired(..) => HostOperation::Acquire,
+                host::Input::Committed(..) => HostOperation::Commit,
+                _ => HostOperation::Read,
+            };
+            runtime.record(operation, failure);
+            Input::Host(input)
         });
     }
 
     fn apply_placement(&mut self, output: placement::Output) {
-        let kv = self.kv.clone();
+        let voters = self.voters.clone();
         if matches!(output, placement::Output::Grant(_) | placement::Output::Renew(_)) {
             self.observe_node();
         }
         match output {
-            placement::Output::Grant(ttl) => self.spawn_for_placement(async move {
-                let granted = kv
-                    .grant_private(ttl)
-                    .await
-                    .inspect_err(|error| tracing::debug!(%error, "no lease for entities"));
-                placement::Input::Granted(granted.ok().map(|grant| (grant.lease, grant.until)))
-            }),
-            placement::Output::Renew(lease) => {
-                // A voter that has died must not use up the lease.
-                let kv = kv.timeout(self.runtime.0.parts.config.lease_ttl / 3);
-                self.spawn_for_placement(async move {
-                    let renewal = match kv.keep_alive(lease).await {
-                        Ok(grant) => LeaseRenewal::Until(grant.until),
-                        Err(
-                            kv::Error::Refused(KvRejection::NoLease(_))
-                            | kv::Error::ClusterReplaced { .. },
-                        ) => LeaseRenewal::Ended,
-                        Err(_) => LeaseRenewal::Failed,
-                    };
-                    placement::Input::Renewed { lease, renewal }
-                });
+            placement::Output::Grant(ttl) => self.spawn_for_placement(voters.grant(ttl)),
+            placement::Output::Renew(lease) => self.spawn_for_placement(voters.renew(lease)),
+            placement::Output::Revoke(lease) => self.spawn_for_placement(voters.revoke(lease)),
+            placement::Output::RevokeLapsed(lease) => {
+                self.tasks.spawn(async move { drop(voters.revoke(lease).await) });
             }
-            // If this fails, the lease expires.
-            placement::Output::Revoke(lease) => self.spawn_for_placement(async move {
-                drop(kv.revoke(lease).await);
-                placement::Input::Revoked
-            }),
-            placement::Output::Txn(txn) => self.spawn_for_placement(async move {
-                if let Err(error) = kv.txn(txn).await {
-                    tracing::debug!(%error, "a change of the placement of entities has failed");
-                }
-                placement::Input::TxnDone
-            }),
+            placement::Output::Lapsed => {
+                tracing::warn!(
+                    "the entities of this node have stopped, because their lease was not renewed in time"
+                );
+            }
+            placement::Output::Txn(txn) => self.spawn_for_placement(voters.txn(txn)),
+            placement::Output::Joined(kind) => {
+                self.runtime.0.condition.lock().joined.insert(kind);
+            }
             placement::Output::CheckStore(marker) => self.check_store(marker),
             placement::Output::RefreshTable => self.runtime.0.directory.refresh(),
             placement::Output::HoldDrain(holds) => {
@@ -273,17 +254,26 @@ impl HostEffects {
     }
 
     fn check_store(&mut self, marker: Option<(StoreMarker, Revision)>) {
-        let (runtime, store) = (self.runtime.clone(), Arc::clone(&self.store));
+        let (runtime, inbox) = (self.runtime.clone(), self.inbox.clone());
+        let check = StoreCheck { runtime, inbox, store: Arc::clone(&self.store) };
         self.spawn_for_placement(async move {
-            let opened = runtime.open_store(marker.as_ref().map(|(marker, _)| marker)).await;
-            runtime.set_store_problem(opened.as_ref().err().map(ToString::to_string));
-            let is_usable =
-                opened.ok().flatten().map(|opened| store.lock().replace(opened)).is_some();
+            let (marker, revision) = marker.unzip();
             placement::Input::StoreChecked {
-                marker: marker.map(|(_, revision)| revision),
-                is_usable,
+                marker: revision,
+                result: check.run(marker.as_ref()).await,
             }
         });
+    }
+
+    /// Returns the response to a call for a shard that this node does not own. Without a lease, no shard is moving.
+    fn not_owner(&self) -> Response {
+        let (condition, node) = (self.runtime.0.condition.lock(), self.runtime.0.parts.node);
+        condition.failure_of(HostOperation::Lease).map_or(Response::NotOwner, |cause| {
+            Response::Retry {
+                reason: format!("its owner {} has no lease: {cause}", node.short()),
+                may_have_run: false,
+            }
+        })
     }
 
     fn apply_host(&mut self, output: host::Output) {
@@ -351,23 +341,14 @@ impl HostEffects {
         }
     }
 
-    fn record(&self, report: KindReport) {
+    fn record(&mut self, report: KindReport) {
         for (name, value) in
             [(ACTIVE, report.active), (SHARDS, report.shards), (FAILING, report.problems.len())]
         {
             metrics::gauge!(name, "kind" => Arc::clone(&report.kind)).set(gauge_value(value));
         }
-        let (kind, shards) = (Arc::clone(&report.kind), report.shards);
-        let before = self
-            .runtime
-            .0
-            .reports
-            .lock()
-            .insert(Arc::clone(&kind), report)
-            .map_or(0, |before| before.shards);
-        if shards != before {
-            tracing::info!(%kind, shards, before, "the number of shards on this node has changed");
-        }
+        self.shard_log.observe(TokioClock.now(), &report.kind, report.shards);
+        self.runtime.0.reports.lock().insert(Arc::clone(&report.kind), report);
     }
 }
 
@@ -392,6 +373,9 @@ impl Effects<EntityNode> for HostEffects {
     fn apply(&mut self, _now: Instant, output: Output, _inbox: &InputQueue<Input>) {
         match output {
             Output::Placement(output) => self.apply_placement(output),
+            Output::Host(host::Output::Respond(responder, Response::NotOwner)) => {
+                responder.0(self.not_owner());
+            }
             Output::Host(output) => self.apply_host(output),
         }
     }

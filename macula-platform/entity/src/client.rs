@@ -121,11 +121,9 @@ impl EntityRuntime {
                     if may_have_run && !std::mem::replace(&mut attempt.is_retry, true) {
                         deadline = deadline.min(sent + RETRY_WINDOW);
                     }
-                    reason
+                    Some(reason)
                 }
-                Response::NotOwner | Response::Waiters(_) | Response::Accepted => {
-                    "its shard moves".to_owned()
-                }
+                Response::NotOwner | Response::Waiters(_) | Response::Accepted => None,
             };
             failures += 1;
             let resume =
@@ -134,6 +132,9 @@ impl EntityRuntime {
             let now = TokioClock.now();
             // Without time for its response, a further attempt could only have an unknown outcome.
             if now + margin >= deadline {
+                // The next call learns the cause, even if its time limit is short.
+                self.0.directory.refresh();
+                let reason = self.with_cause(&attempt.to, reason);
                 let reason = format!(
                     "no reply from {} within {}: {reason}",
                     attempt.to,
@@ -148,6 +149,19 @@ impl EntityRuntime {
             if now >= began + REFRESH_DELAY {
                 self.0.directory.refresh();
             }
+        }
+    }
+
+    /// Completes the reason of the last attempt by the failure of the voters, or by the problem that the owner reports.
+    fn with_cause(&self, to: &EntityAddress, reason: Option<String>) -> String {
+        let reported = || {
+            let table = self.0.directory.view().ok()?;
+            let owner = table.claim(to.shard())?.node;
+            table.kinds.get(to.kind())?.hosts.get(&owner)?.offer.problem.clone()
+        };
+        match (reason, self.0.directory.failure().or_else(reported)) {
+            (Some(reason), Some(cause)) if !reason.contains(&cause) => format!("{reason}; {cause}"),
+            (reason, cause) => reason.or(cause).unwrap_or_else(|| "its shard moves".to_owned()),
         }
     }
 

@@ -1,11 +1,12 @@
 //! Copy of the placement table on a node, which follows the key-value store once something uses it.
 
+use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_platform_store::kv::command::Event;
-use macula_platform_store::kv::limits::PLACEMENT;
+use macula_platform_store::kv::limits::{ENTITY_STORE, PLACEMENT};
 use macula_platform_store::kv::{Kv, Watch};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -14,10 +15,16 @@ use tokio::time::sleep;
 use super::address::EntityAddress;
 use super::error::Error;
 use super::limits::millis;
-use super::table::{PlacementTable, ShardClaim};
+use super::table::{KindTable, PlacementTable, ShardClaim};
 
 /// Minimum time between two reads of the whole table.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time limit of the request that finds out why a read of the table takes long.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Reason why the voters do not respond.
+type VoterFailure = Arc<parking_lot::Mutex<Option<String>>>;
 
 /// The table as last seen, or the reason why there is none.
 pub(super) type TableView = Result<Arc<PlacementTable>, Error>;
@@ -27,6 +34,7 @@ pub(super) struct PlacementDirectory {
     kv: Kv,
     view: watch::Sender<TableView>,
     refresh: Arc<Notify>,
+    failure: VoterFailure,
     /// Runtime of the node, which outlives the runtimes of callers.
     runtime: Option<tokio::runtime::Handle>,
     follower: OnceLock<parking_lot::Mutex<JoinSet<()>>>,
@@ -39,6 +47,7 @@ impl PlacementDirectory {
             kv: kv.for_new_user(),
             view: watch::Sender::new(Err(unread)),
             refresh: Arc::default(),
+            failure: Arc::default(),
             runtime: tokio::runtime::Handle::try_current().ok(),
             follower: OnceLock::new(),
         }
@@ -47,7 +56,8 @@ impl PlacementDirectory {
     /// Returns a receiver of the table, and starts to follow it if necessary.
     pub(super) fn subscribe(&self) -> watch::Receiver<TableView> {
         self.follower.get_or_init(|| {
-            let follower = follow(self.kv.clone(), self.view.clone(), Arc::clone(&self.refresh));
+            let (refresh, failure) = (Arc::clone(&self.refresh), Arc::clone(&self.failure));
+            let follower = follow(self.kv.clone(), self.view.clone(), refresh, failure);
             let runtime = self.runtime.clone().unwrap_or_else(tokio::runtime::Handle::current);
             let mut tasks = JoinSet::new();
             tasks.spawn_on(follower, &runtime);
@@ -58,6 +68,11 @@ impl PlacementDirectory {
 
     pub(super) fn view(&self) -> TableView {
         self.view.borrow().clone()
+    }
+
+    /// Returns the reason why the voters do not respond to the read of the table.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.failure.lock().clone()
     }
 
     /// Reads the table again soon, because the voter of the watch may be behind.
@@ -79,17 +94,26 @@ pub(super) fn owner_in(view: &TableView, address: &EntityAddress) -> Result<Shar
         let kind = address.kind();
         Error::Unavailable(match table.kinds.get(kind) {
             _ if table.is_copying => "the entities are being copied to another store".to_owned(),
-            Some(table) if table.hosts.values().any(|host| !host.offer.is_leaving) => "its shard has no owner".to_owned(),
-            Some(table) if !table.hosts.is_empty() => {
-                format!("the hosts of {kind:?} are drained, or cannot use their store: see `macula status` there")
-            }
-            _ => {
-                let hosted = table.kinds.iter().filter(|(_, table)| !table.hosts.is_empty());
-                let hosted = hosted.map(|(kind, _)| &**kind).collect::<Vec<_>>().join(", ");
-                format!("no node hosts the kind {kind:?}{}{hosted}", if hosted.is_empty() { "" } else { ", only: " })
-            }
+            Some(table) if table.staying().next().is_some() => "its shard has no owner".to_owned(),
+            Some(table) if !table.hosts.is_empty() => no_working_host(kind, table),
+            _ => no_host(kind, table),
         })
     })
+}
+
+fn no_working_host(kind: &str, table: &KindTable) -> String {
+    let reported = table.hosts.iter().find_map(|(node, host)| {
+        Some(format!("{} reports: {}", node.short(), host.offer.problem.as_ref()?))
+    });
+    let cause = reported.as_deref().unwrap_or("see `macula status` there");
+    format!("the hosts of {kind:?} are drained, or cannot use their store: {cause}")
+}
+
+/// Returns the message for a kind without hosts.
+pub(super) fn no_host(kind: &str, table: &PlacementTable) -> String {
+    let hosted = table.hosted_kinds().collect::<Vec<_>>().join(", ");
+    let separator = if hosted.is_empty() { "" } else { ", only: " };
+    format!("no node hosts the kind {kind:?}{separator}{hosted}")
 }
 
 /// Reads the table at one revision, and returns it with the watch of its changes.
@@ -123,10 +147,33 @@ fn apply(table: &mut PlacementTable, events: &[Event]) {
     }
 }
 
-async fn follow(kv: Kv, view: watch::Sender<TableView>, refresh: Arc<Notify>) {
+/// Finds out why a read takes long. The read's own error would come after the time limit of most calls.
+async fn probe(kv: &Kv, failure: &VoterFailure) -> Infallible {
+    loop {
+        sleep(READ_INTERVAL).await;
+        let read = kv.clone().timeout(PROBE_TIMEOUT).get(ENTITY_STORE).await;
+        *failure.lock() = read.err().map(|error| error.to_string());
+    }
+}
+
+async fn follow(
+    kv: Kv,
+    view: watch::Sender<TableView>,
+    refresh: Arc<Notify>,
+    failure: VoterFailure,
+) {
     loop {
         let mut pause = std::pin::pin!(sleep(READ_INTERVAL));
-        match read(&kv).await {
+        let result = tokio::select! {
+            biased;
+            result = read(&kv) => result,
+            never = Box::pin(probe(&kv, &failure)) => match never {},
+        };
+        *failure.lock() = match &result {
+            Err(Error::Unavailable(reason)) => Some(reason.clone()),
+            _ => None,
+        };
+        match result {
             Ok((mut table, watch)) => {
                 if let Ok(before) = &*view.borrow() {
                     table.inherit_moves(before, millis(TokioClock.since_epoch()));

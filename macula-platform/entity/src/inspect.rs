@@ -8,6 +8,7 @@ use macula_core::wire;
 use macula_platform_store::kv::limits::PAGE_MAX;
 
 use super::address::{EntityAddress, check_kind};
+use super::condition::HostObstacle;
 use super::directory;
 use super::error::Error;
 use super::limits::{PAGE_ROWS, SHARDS};
@@ -51,8 +52,10 @@ pub struct HostShards {
     pub node: NodeId,
     /// Version of its program.
     pub version: String,
-    /// True if it hands its shards over, because it drains or cannot use the store.
+    /// True if it hands its shards over, because it drains or cannot work.
     pub is_leaving: bool,
+    /// Reason why it cannot work.
+    pub problem: Option<String>,
     /// Number of its shards.
     pub shards: usize,
 }
@@ -112,6 +115,7 @@ fn kind_shards(kind: &str, table: &KindTable) -> KindShards {
         node: *node,
         version: host.offer.version.clone(),
         is_leaving: host.offer.is_leaving,
+        problem: host.offer.problem.clone(),
         shards: table.claims.values().filter(|claim| claim.node == *node).count(),
     });
     KindShards {
@@ -156,16 +160,20 @@ impl EntityRuntime {
     ///
     /// # Errors
     ///
-    /// As [`placement`](Self::placement).
+    /// As [`placement`](Self::placement), and [`Error::Unavailable`] for a kind without hosts and stored data.
     pub async fn owner(&self, address: &EntityAddress) -> Result<Option<NodeId>, Error> {
-        Ok(self.read_table().await?.claim(address.shard()).map(|claim| claim.node))
+        let owner = self.read_table().await?.claim(address.shard()).map(|claim| claim.node);
+        if owner.is_none() {
+            self.check_known(address.kind()).await?;
+        }
+        Ok(owner)
     }
 
     /// Reads an entity from the store, without starting it; `None` if nothing is stored for it.
     ///
     /// # Errors
     ///
-    /// [`Error`] if the store cannot be read, or the record cannot be decoded.
+    /// [`Error`] if the kind is unknown, the store cannot be read, or the record cannot be decoded.
     pub async fn stored(&self, address: &EntityAddress) -> Result<Option<StoredEntity>, Error> {
         self.check_access(address)?;
         let Some(store) = self.current_store().await? else { return Ok(None) };
@@ -187,6 +195,9 @@ impl EntityRuntime {
             expires_ms: record.expires_ms,
             messages: messages.into_iter().map(|(key, _)| key).collect(),
         };
+        if stored == StoredEntity::default() {
+            self.check_known(address.kind()).await?;
+        }
         Ok((stored != StoredEntity::default()).then_some(stored))
     }
 
@@ -194,7 +205,7 @@ impl EntityRuntime {
     ///
     /// # Errors
     ///
-    /// [`Error`] if the kind is invalid, or the store cannot be read.
+    /// [`Error`] if the kind is invalid or unknown, or the store cannot be read.
     pub async fn list(
         &self,
         kind: &str,
@@ -212,6 +223,9 @@ impl EntityRuntime {
             .unwrap_or_default()
             .max(first.clone());
         let page = store.range(from, rows::end_of(&first), max.clamp(1, PAGE_MAX)).await?;
+        if page.rows.is_empty() {
+            self.check_known(kind).await?;
+        }
         let id = |(key, _): &(String, Bytes)| key.strip_prefix(&states).map(str::to_owned);
         // An entity that has expired keeps its replies for some minutes.
         let exists = |(_, value): &&(String, Bytes)| {
@@ -244,9 +258,22 @@ impl EntityRuntime {
         status.collect()
     }
 
-    /// Returns the reason why this node, as a host, cannot use the store of the entities.
+    /// Returns the reason why this node, as a host, cannot use the store of the entities or keep its lease.
     #[must_use]
     pub fn store_problem(&self) -> Option<String> {
-        self.0.store_problem.lock().clone()
+        self.0.condition.lock().problem()
+    }
+
+    /// Returns the reasons why kinds that this node hosts have never worked here.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn obstacles(&self) -> Vec<HostObstacle> {
+        let unread = self.0.directory.failure();
+        let (kinds, condition) = (self.0.kinds.read(), self.0.condition.lock());
+        let hosted = kinds.iter().filter(|(_, hosted)| hosted.has_supervisor());
+        let mut obstacles: Vec<_> =
+            hosted.filter_map(|(kind, _)| condition.obstacle(kind, unread.as_deref())).collect();
+        obstacles.dedup();
+        obstacles
     }
 }

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | who owns a shard | `table`, `directory`, `proto::placement` |
 //! | what an owner does | `proto::host`; its IO is `actor` and `worker` |
+//! | whether a host can work | `condition`, `sample` |
 //! | calls | `client`, `session`, `cycles`, `service` |
 //! | storage | `record`, `store` |
 
@@ -18,6 +19,7 @@ mod address;
 #[cfg(test)]
 mod bug;
 mod client;
+mod condition;
 mod config;
 mod cycles;
 mod directory;
@@ -31,18 +33,22 @@ pub mod metrics;
 mod proto;
 mod record;
 mod runtime;
+mod sample;
 mod service;
 mod session;
 mod store;
 mod table;
 #[cfg(test)]
 mod tests;
+mod unknown_kinds;
 mod wire;
 mod worker;
 
 pub use actor::HOST_ID;
 pub use address::EntityAddress;
 pub use client::EntityRequest;
+#[doc(hidden)]
+pub use condition::HostObstacle;
 pub use config::{Config, KindOptions};
 pub use error::{EntityStoreError, Error};
 pub use inspect::{

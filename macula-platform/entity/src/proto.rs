@@ -3,7 +3,9 @@
 //! [`placement`] decides which shards the node owns, and [`host`] runs the entities of those shards.
 
 pub(super) mod balance;
+mod deploy;
 pub(super) mod host;
+mod offer;
 pub(super) mod placement;
 #[cfg(test)]
 mod tests;

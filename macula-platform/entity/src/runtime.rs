@@ -1,10 +1,11 @@
 //! State that the parts of entities on one node share.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
+use std::fmt::{Debug, Display};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::InputQueue;
 use macula_core::identity::NodeId;
 use macula_core::network::{CallerRights, RequestClient};
@@ -14,6 +15,7 @@ use macula_platform_store::kv::Kv;
 use parking_lot::{Mutex, RwLock};
 
 use super::address::EntityAddress;
+use super::condition::{HostCondition, HostOperation};
 use super::config::Config;
 use super::directory::PlacementDirectory;
 use super::error::Error;
@@ -64,8 +66,7 @@ pub(super) struct Shared {
     pub(super) host: RwLock<Option<InputQueue<proto::Input>>>,
     pub(super) kinds: RwLock<BTreeMap<Arc<str>, Arc<KindRuntime>>>,
     pub(super) reports: Mutex<BTreeMap<Arc<str>, KindReport>>,
-    /// Reason why the host cannot use its store.
-    pub(super) store_problem: Mutex<Option<String>>,
+    pub(super) condition: Mutex<HostCondition>,
     #[cfg(test)]
     pub(super) bug: Mutex<Option<super::bug::EntityDefect>>,
 }
@@ -83,7 +84,7 @@ impl EntityRuntime {
             host: RwLock::default(),
             kinds: RwLock::default(),
             reports: Mutex::default(),
-            store_problem: Mutex::default(),
+            condition: Mutex::default(),
             #[cfg(test)]
             bug: Mutex::default(),
         }))
@@ -115,6 +116,12 @@ impl EntityRuntime {
     pub fn close(&self) {
         self.0.directory.close();
         drop(std::mem::take(&mut *self.0.kinds.write()));
+    }
+
+    /// Notes the result of an operation of the host, for the status and the log.
+    pub(super) fn record(&self, operation: HostOperation, failure: Option<impl Display>) {
+        let failure = failure.map(|error| error.to_string());
+        self.0.condition.lock().record(TokioClock.now(), operation, failure);
     }
 
     /// Gives an input to the host, if one runs.

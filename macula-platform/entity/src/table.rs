@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `store` | the store that has the entities | none |
 //! | `copy` | none: entities are being copied | that of the copy |
-//! | `kinds/KIND/host/NODE` | version of the host, and whether it leaves | that of the host |
+//! | `kinds/KIND/host/NODE` | version of the host, whether it leaves, and why | that of the host |
 //! | `kinds/KIND/shard/NUMBER` | the owner | that of the owner |
 
 use std::collections::{BTreeMap, VecDeque};
@@ -60,10 +60,27 @@ pub(super) struct HostEntry {
 }
 
 /// Value of a host's key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HostOffer {
     pub(super) version: String,
     pub(super) is_leaving: bool,
+    /// Reason why the host cannot work. Such a host also leaves, which hosts of all releases understand.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) problem: Option<String>,
+    /// `None` for a host whose release plans without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) start: Option<VersionStart>,
+}
+
+/// Latest start of a host of one version. All fields are zero for a host that has never worked.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct VersionStart {
+    /// Revision that is greater than all that the starting host has seen.
+    pub(super) revision: Revision,
+    /// Number of the version's staying hosts after the start.
+    pub(super) hosts: usize,
+    /// Greatest such number so far, and the revision of the start that has reached it.
+    pub(super) peak: (usize, Revision),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,7 +114,23 @@ pub(super) fn shard_key(shard: &ShardId) -> Bytes {
     format!("{PLACEMENT}kinds/{}/shard/{:03}", shard.kind, shard.number).into()
 }
 
+impl KindTable {
+    /// Returns the hosts that work and do not drain.
+    pub(super) fn staying(&self) -> impl Iterator<Item = (&NodeId, &HostEntry)> + Clone {
+        self.hosts.iter().filter(|(_, host)| !host.offer.is_leaving)
+    }
+
+    /// Returns true if another host can take the shards of a node.
+    pub(super) fn has_successor(&self, node: NodeId) -> bool {
+        self.staying().any(|(other, _)| *other != node)
+    }
+}
+
 impl PlacementTable {
+    pub(super) fn hosted_kinds(&self) -> impl Iterator<Item = &str> {
+        self.kinds.iter().filter(|(_, table)| !table.hosts.is_empty()).map(|(kind, _)| &**kind)
+    }
+
     pub(super) fn claim(&self, shard: &ShardId) -> Option<&ShardClaim> {
         self.kinds.get(&shard.kind)?.claims.get(&shard.number)
     }

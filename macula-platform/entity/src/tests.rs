@@ -3,9 +3,13 @@
 mod account;
 mod addresses;
 mod balance;
+mod causes;
 mod cluster;
+mod deploys;
 mod failures;
+mod host_faults;
 mod limits;
+mod log;
 mod moves;
 mod stores;
 mod worlds;

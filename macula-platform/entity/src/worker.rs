@@ -44,7 +44,7 @@ pub(super) struct CallingJob {
 #[derive(Debug)]
 pub(super) struct KindRuntime {
     pub(super) options: KindOptions,
-    behavior: Arc<dyn EntityBehavior>,
+    pub(super) behavior: Arc<dyn EntityBehavior>,
     supervisor: SupervisorHandle,
     succeeded: Counter,
     failed: Counter,

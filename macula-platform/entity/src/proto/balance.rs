@@ -2,6 +2,7 @@
 
 use macula_platform_store::kv::command::LeaseId;
 
+use super::deploy::target_version;
 use crate::limits::SHARDS;
 use crate::table::KindTable;
 
@@ -26,7 +27,7 @@ pub(crate) fn free_shards(table: &KindTable) -> impl Iterator<Item = u8> {
     (0..SHARDS).filter(|shard| !table.claims.contains_key(shard))
 }
 
-/// Returns the part of the host with a lease. During a deploy, only hosts of the version that joined last receive shards.
+/// Returns the part of the host with a lease. During a deploy, only hosts of the version that is being started receive shards.
 pub(crate) fn plan(
     table: &KindTable,
     own: LeaseId,
@@ -69,18 +70,14 @@ pub(crate) fn plan(
 fn loads(table: &KindTable, is_deploying: bool) -> Vec<HostLoad> {
     let mut hosts: Vec<_> = table.hosts.values().collect();
     hosts.sort_by_key(|host| host.joined);
-    // A version is as old as its first host, so an old host that restarts does not make its version the newest.
-    let first_of =
-        |version: &&String| hosts.iter().position(|host| host.offer.version == **version);
-    let staying = hosts.iter().filter(|host| !host.offer.is_leaving);
-    let newest = staying.map(|host| &host.offer.version).max_by_key(first_of);
+    let target = target_version(table);
     let loads = hosts.iter().map(|host| HostLoad {
         lease: host.lease,
         shards: table.claims.values().filter(|claim| claim.lease == host.lease).count(),
         is_leaving: host.offer.is_leaving,
         // If all hosts leave, they serve as long as they run.
-        receives: newest.is_none_or(|newest| {
-            !host.offer.is_leaving && (!is_deploying || host.offer.version == *newest)
+        receives: target.is_none_or(|target| {
+            !host.offer.is_leaving && (!is_deploying || host.offer.version == target)
         }),
     });
     loads.collect()

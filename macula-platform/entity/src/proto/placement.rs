@@ -3,6 +3,8 @@
 //! Each step compares the table with what should be, and sends at most one idempotent transaction. So no step depends on
 //! another node, or on the response to an earlier transaction.
 
+mod messages;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,11 +18,12 @@ use macula_platform_store::kv::command::{Compare, LeaseId, Revision, Txn, TxnCon
 use macula_platform_store::kv::limits::ENTITY_STORE;
 
 use super::balance::{self, BalancePlan};
+use super::offer::OwnOffer;
 use crate::address::ShardId;
 use crate::config::Config;
-use crate::table::{
-    COPY_KEY, HostOffer, KindTable, PlacementTable, StoreMarker, host_key, shard_key,
-};
+use crate::table::{COPY_KEY, KindTable, PlacementTable, host_key, shard_key};
+
+pub(crate) use messages::{Input, LeaseRenewal, Output, SampledKinds, ShardOrder};
 
 /// Number of renewals of the lease within its time to live.
 const RENEWALS: u32 = 5;
@@ -31,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Time between two checks of the store.
 const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Time after a change of the hosts during which only the newest version receives shards.
+/// Time after a change of the hosts during which only the version that is being started receives shards.
 const DEPLOY_WINDOW: Duration = Duration::from_secs(600);
 
 /// Time after which a host claims free shards that the plan gives to others.
@@ -39,65 +42,6 @@ const CLAIM_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of shards in a transaction.
 const CLAIMS_MAX: usize = 64;
-
-#[derive(Debug)]
-pub(crate) enum Input {
-    Table(Arc<PlacementTable>),
-    /// The node hosts this kind, or no longer does.
-    Kind {
-        kind: Arc<str>,
-        is_hosted: bool,
-    },
-    Drain(bool),
-    Stop,
-    /// A new lease and its end, unless the grant has failed.
-    Granted(Option<(LeaseId, Instant)>),
-    Renewed {
-        lease: LeaseId,
-        renewal: LeaseRenewal,
-    },
-    TxnDone,
-    Revoked,
-    /// Result of checking the store of the marker with this revision.
-    StoreChecked {
-        marker: Option<Revision>,
-        is_usable: bool,
-    },
-    /// No entity of this shard runs any longer.
-    Closed(ShardId),
-}
-
-#[derive(Debug)]
-pub(crate) enum LeaseRenewal {
-    Until(Instant),
-    Failed,
-    /// The lease no longer exists.
-    Ended,
-}
-
-#[derive(Debug)]
-pub(crate) enum Output {
-    Grant(Duration),
-    Renew(LeaseId),
-    Revoke(LeaseId),
-    Txn(Txn),
-    /// Opens and checks the store of a marker, or chooses a store.
-    CheckStore(Option<(StoreMarker, Revision)>),
-    RefreshTable,
-    /// True while a drain has to wait for this node's shards.
-    HoldDrain(bool),
-    Stopped,
-}
-
-/// Order to the host.
-#[derive(Debug)]
-pub(crate) enum ShardOrder {
-    Open(ShardId),
-    /// Finishes running requests, and reports the end.
-    Close(ShardId),
-    /// Stops at once.
-    Abort(ShardId),
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
@@ -121,6 +65,8 @@ enum Ownership {
 #[derive(Debug, Default)]
 struct KindPlacement {
     is_hosted: bool,
+    offer: OwnOffer,
+    has_joined: bool,
     /// Own shards, each with the revision of its claim.
     shards: BTreeMap<u8, (Revision, Ownership)>,
     /// Hosts as last seen, and the end of the deploy that their change may belong to.
@@ -128,6 +74,17 @@ struct KindPlacement {
     deploy_until: Option<Instant>,
     /// Time from which free shards are overdue.
     claim_at: Option<Instant>,
+}
+
+impl KindPlacement {
+    /// Marks all shards as closed, and returns the orders that stop them.
+    fn abort(&mut self, kind: &Arc<str>) -> impl Iterator<Item = ShardOrder> {
+        let running = self.shards.iter_mut().filter(|(_, (_, state))| *state != Ownership::Closed);
+        running.map(|(number, (_, ownership))| {
+            *ownership = Ownership::Closed;
+            ShardOrder::Abort(ShardId { number: *number, kind: Arc::clone(kind) })
+        })
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -147,9 +104,13 @@ pub(crate) struct ShardPlacement {
     table: Option<Arc<PlacementTable>>,
     kinds: BTreeMap<Arc<str>, KindPlacement>,
     lease: Option<LeaseId>,
+    /// Lease that has ended for this node, and may still exist at the voters.
+    lapsed: Option<LeaseId>,
     /// Revision of the marker whose store has passed its last check.
     usable_store: Option<Revision>,
-    has_checked_store: bool,
+    store_problem: Option<String>,
+    is_store_silent: bool,
+    sampled: SampledKinds,
     /// Timers whose requests are in flight.
     in_flight: BTreeSet<Timer>,
     holds_drain: bool,
@@ -170,8 +131,11 @@ impl ShardPlacement {
             table: None,
             kinds: BTreeMap::new(),
             lease: None,
+            lapsed: None,
             usable_store: None,
-            has_checked_store: false,
+            store_problem: None,
+            is_store_silent: false,
+            sampled: SampledKinds::new(),
             in_flight: BTreeSet::new(),
             holds_drain: false,
             timers: TimerQueue::new(),
@@ -214,23 +178,46 @@ impl ShardPlacement {
 
     fn abort_shards(&mut self) {
         for (kind, state) in &mut self.kinds {
-            for (number, (_, ownership)) in &mut state.shards {
-                *ownership = Ownership::Closed;
-                self.orders.push_back(ShardOrder::Abort(ShardId {
-                    number: *number,
-                    kind: Arc::clone(kind),
-                }));
-            }
+            self.orders.extend(state.abort(kind));
         }
     }
 
-    /// Stops all shards at once. Their claims end with the lease, by which time their handlers have been cancelled.
+    /// Stops all shards at once. Their claims end with the lease.
     fn drop_lease(&mut self) {
         self.abort_shards();
         self.kinds.values_mut().for_each(|kind| kind.shards.clear());
         self.timers.clear(Timer::Lapse);
         self.timers.clear(Timer::Renew);
         self.lease = None;
+    }
+
+    /// Gives up a lease that was not renewed in time. A late renewal or a new leader would prolong its claims.
+    fn lapse(&mut self) {
+        self.lapsed = self.lease;
+        self.drop_lease();
+        self.outputs.push_back(Output::Lapsed);
+        self.outputs.extend(self.lapsed.map(Output::RevokeLapsed));
+    }
+
+    fn set_kind(&mut self, kind: Arc<str>, is_hosted: bool) {
+        let state = self.kinds.entry(kind).or_insert_with(|| {
+            self.timers.clear(Timer::CheckStore);
+            KindPlacement { offer: OwnOffer::new(self.version.clone()), ..KindPlacement::default() }
+        });
+        state.is_hosted = is_hosted;
+    }
+
+    fn set_store(&mut self, now: Instant, result: Result<SampledKinds, String>) {
+        self.usable_store = self.marker_revision().filter(|_| result.is_ok());
+        self.is_store_silent &= result.is_err();
+        self.store_problem = result.map(|sampled| self.sampled = sampled).err();
+        let delay = match self.usable_store {
+            None => RETRY_DELAY,
+            // A kind was added during the check.
+            Some(_) if self.sampled.len() < self.kinds.len() => RETRY_DELAY / 20,
+            Some(_) => STORE_CHECK_INTERVAL,
+        };
+        self.timers.set(Timer::CheckStore, now + delay);
     }
 
     /// Sends a request, unless one of its type is in flight or has to wait.
@@ -276,12 +263,8 @@ impl ShardPlacement {
     }
 
     fn has_successor(&self, kind: &str) -> bool {
-        let mut hosts = self
-            .table
-            .iter()
-            .filter_map(|table| table.kinds.get(kind))
-            .flat_map(|kind| &kind.hosts);
-        hosts.any(|(node, host)| *node != self.node && !host.offer.is_leaving)
+        let table = self.table.as_ref().and_then(|table| table.kinds.get(kind));
+        table.is_some_and(|table| table.has_successor(self.node))
     }
 
     fn reconcile_kinds(&mut self, now: Instant, table: &PlacementTable, lease: LeaseId) {
@@ -292,7 +275,12 @@ impl ShardPlacement {
                 KindStep { now, lease, kind, table: table.kinds.get(kind).unwrap_or(&empty) };
             let serves = state.is_hosted && self.phase != HostPhase::Stopping && !table.is_copying;
             step.observe_hosts(state);
+            self.update_offer(&step, state, table.revision);
             self.follow_claims(&step, state, serves && self.usable_store.is_some());
+            if self.is_store_silent && step.table.has_successor(self.node) {
+                // Running requests would only wait for the store.
+                self.orders.extend(state.abort(kind));
+            }
             let is_deploying = state.deploy_until.is_some();
             let plan = balance::plan(step.table, lease, is_deploying, self.config.moves_max);
             self.close_shards(&step, state, if serves { plan.release } else { usize::MAX });
@@ -344,19 +332,36 @@ impl ShardPlacement {
         }
     }
 
+    fn update_offer(&mut self, step: &KindStep<'_>, state: &mut KindPlacement, revision: Revision) {
+        let sample = self.sampled.get(step.kind);
+        let works = self.usable_store.is_some() && sample == Some(&None);
+        let problem = self.store_problem.as_deref().or_else(|| sample?.as_deref());
+        state.offer.set_condition(self.phase != HostPhase::Running || !works, problem);
+        state.offer.observe_starts(self.node, step.table, revision);
+        if works && !state.has_joined && self.is_offered(step, state) {
+            state.has_joined = true;
+            self.outputs.push_back(Output::Joined(Arc::clone(step.kind)));
+        }
+    }
+
+    fn is_offered(&self, step: &KindStep<'_>, state: &KindPlacement) -> bool {
+        let found = step.table.hosts.get(&self.node).filter(|found| found.lease == step.lease);
+        found.is_some_and(|found| state.offer.matches(&found.offer, step.table))
+    }
+
     /// Returns the transaction that corrects this node's key as a host.
     fn offer_txn(&self, step: &KindStep<'_>, state: &KindPlacement) -> Option<Txn> {
         let (key, found) = (host_key(step.kind, self.node), step.table.hosts.get(&self.node));
-        let is_leaving = self.phase != HostPhase::Running || self.usable_store.is_none();
-        let offer = HostOffer { version: self.version.clone(), is_leaving };
+        let offer = &state.offer.value;
         let op = match found {
             Some(found) if !state.is_hosted && found.lease == step.lease => TxnOp::Delete(key),
-            _ if !state.is_hosted => return None,
-            Some(found) if found.offer == offer && found.lease == step.lease => return None,
+            _ if !state.is_hosted || self.is_offered(step, state) => return None,
             // The key of an earlier lease would keep its place in the order of joining.
             Some(found) if found.lease != step.lease => TxnOp::Delete(key),
-            None if !self.has_checked_store => return None,
-            _ => TxnOp::Put { key, value: wire::encode(&offer).ok()?, lease: Some(step.lease) },
+            None if offer.problem.is_none() && !self.sampled.contains_key(step.kind) => {
+                return None;
+            }
+            _ => TxnOp::Put { key, value: wire::encode(offer).ok()?, lease: Some(step.lease) },
         };
         Some(Txn { then: vec![op], ..Txn::default() })
     }
@@ -367,9 +372,12 @@ impl ShardPlacement {
         state: &KindPlacement,
         plan: BalancePlan,
     ) -> Option<Txn> {
-        let marker = self.usable_store?;
-        let is_overdue =
-            state.claim_at.is_some_and(|at| at <= step.now) && self.phase == HostPhase::Running;
+        let marker = self.usable_store.filter(|_| self.sampled.contains_key(step.kind))?;
+        // A host that drains, or cannot decode the states, is only better than none.
+        if state.offer.value.is_leaving && step.table.has_successor(self.node) {
+            return None;
+        }
+        let is_overdue = state.claim_at.is_some_and(|at| at <= step.now);
         let shards = match plan.claim {
             own if own.is_empty() && is_overdue => balance::free_shards(step.table).collect(),
             own => own,
@@ -441,9 +449,7 @@ impl Machine for ShardPlacement {
                 }
                 self.set_table(table);
             }
-            Input::Kind { kind, is_hosted } => {
-                self.kinds.entry(kind).or_default().is_hosted = is_hosted;
-            }
+            Input::Kind { kind, is_hosted } => self.set_kind(kind, is_hosted),
             Input::Drain(is_draining)
                 if matches!(self.phase, HostPhase::Running | HostPhase::Draining) =>
             {
@@ -457,7 +463,11 @@ impl Machine for ShardPlacement {
             Input::Granted(granted) => {
                 self.in_flight.remove(&Timer::Grant);
                 match granted {
-                    Some((lease, until)) => self.set_lease(now, lease, until),
+                    Some((lease, until)) => {
+                        // The first attempt may have found no leader.
+                        self.outputs.extend(self.lapsed.take().map(Output::RevokeLapsed));
+                        self.set_lease(now, lease, until);
+                    }
                     None => self.timers.set(Timer::Grant, now + RETRY_DELAY),
                 }
             }
@@ -471,18 +481,15 @@ impl Machine for ShardPlacement {
                 }
             }
             Input::TxnDone => drop(self.in_flight.remove(&Timer::Retry)),
-            Input::StoreChecked { marker, is_usable } => {
+            Input::StoreChecked { marker, result } => {
                 self.in_flight.remove(&Timer::CheckStore);
                 if marker == self.marker_revision() {
-                    (self.usable_store, self.has_checked_store) =
-                        (marker.filter(|_| is_usable), true);
-                    let delay = if self.usable_store.is_some() {
-                        STORE_CHECK_INTERVAL
-                    } else {
-                        RETRY_DELAY
-                    };
-                    self.timers.set(Timer::CheckStore, now + delay);
+                    self.set_store(now, result);
                 }
+            }
+            Input::StoreSilent(reason) => {
+                self.is_store_silent = true;
+                self.set_store(now, Err(reason));
             }
             Input::Closed(shard) => {
                 let owned = self
@@ -503,7 +510,7 @@ impl Machine for ShardPlacement {
             is_due = true;
             match timer {
                 Timer::Lapse if planted!(self.bug, crate::bug::EntityDefect::IgnoresLease) => {}
-                Timer::Lapse => self.drop_lease(),
+                Timer::Lapse => self.lapse(),
                 Timer::Retry => self.outputs.push_back(Output::RefreshTable),
                 Timer::Grant | Timer::Renew | Timer::CheckStore | Timer::Plan => {}
             }

@@ -2,6 +2,7 @@
 
 mod background;
 mod commits;
+mod deploys;
 mod driver;
 mod lifecycle;
 mod outcomes;

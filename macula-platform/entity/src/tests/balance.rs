@@ -20,7 +20,7 @@ proptest! {
         let mut table = KindTable::default();
         let hosts: Vec<(u8, bool)> = (1..).zip(leaving.into_iter().chain([false])).collect();
         for (number, is_leaving) in &hosts {
-            let offer = HostOffer { version: String::new(), is_leaving: *is_leaving };
+            let offer = HostOffer { is_leaving: *is_leaving, ..HostOffer::default() };
             table.hosts.insert(node(*number), HostEntry { offer, lease: (*number).into(), joined: (*number).into() });
         }
         let claim = |number: u8| ShardClaim { node: node(number), lease: number.into(), created: 0 };

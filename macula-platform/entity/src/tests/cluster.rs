@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::account::{Account, Accounts, HandlerProbe, KIND, address};
+use super::host_faults::{HostFaults, WithFaults};
 use crate::bug::EntityDefect;
 use crate::wire::Request;
 use crate::{
@@ -262,6 +263,7 @@ pub(super) struct ClusterSetup {
     /// True if the entities begin in the key-value store, and not in the [`MemoryStore`].
     pub(super) is_embedded: bool,
     pub(super) bug: Option<EntityDefect>,
+    pub(super) faults: Arc<Mutex<HostFaults>>,
 }
 
 pub(super) const CALLER: u8 = 10;
@@ -276,7 +278,7 @@ fn runtime(
     let faulty = |store: Arc<dyn EntityStore>| Arc::new(FaultyStore(store, Arc::clone(rates)));
     let mut stores = [
         ("kv", faulty(Arc::new(EmbeddedStore::new(&kv)))),
-        ("memory", faulty(Arc::clone(memory) as _)),
+        ("memory", faulty(Arc::new(WithFaults(Arc::clone(memory), Arc::clone(&setup.faults))))),
     ];
     stores.rotate_left(usize::from(setup.is_embedded));
     let port = From(Arc::clone(&world.group.wires), node(number), Lane::Entity);
@@ -367,6 +369,7 @@ impl AccountCluster {
         };
         let tree = root.start_in(options, Default::default()).await.unwrap();
         let accounts = Accounts { runtime: runtime.clone(), probe: Arc::clone(&self.probe) };
+        let accounts = WithFaults(accounts, Arc::clone(&self.setup.faults));
         runtime.host_kind(KIND, self.setup.options, Arc::new(accounts), supervisor);
         let drain = runtime.0.parts.drain.clone();
         self.hosts.insert(self.last_number, AccountHost { runtime, tree, drain });

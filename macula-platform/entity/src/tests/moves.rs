@@ -293,9 +293,9 @@ fn owner_refuses_call_after_pause_before_its_timers_have_run() {
         let claims = &mut table.kinds.entry(Arc::clone(&kind)).or_default().claims;
         claims.insert(number, ShardClaim { node: node(1), lease: 7, created: 2 });
         for input in [
-            placement::Input::Kind { kind, is_hosted: true },
+            placement::Input::Kind { kind: Arc::clone(&kind), is_hosted: true },
             placement::Input::Table(Arc::new(table)),
-            placement::Input::StoreChecked { marker: Some(1), is_usable: true },
+            placement::Input::StoreChecked { marker: Some(1), result: Ok([(kind, None)].into()) },
             placement::Input::Granted(Some((7, now + config.lease_ttl))),
         ] {
             machine.handle(now, Input::Placement(input));

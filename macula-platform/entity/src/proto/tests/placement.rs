@@ -55,7 +55,9 @@ impl PlacementDriver {
     }
 
     fn store_checked(&mut self, is_usable: bool) -> String {
-        self.handle(Input::StoreChecked { marker: Some(MARKER), is_usable })
+        let result =
+            is_usable.then(|| [(KIND.into(), None)].into()).ok_or_else(|| "down".to_owned());
+        self.handle(Input::StoreChecked { marker: Some(MARKER), result })
     }
 
     /// Grants a lease that needs no renewal during a test.
@@ -110,7 +112,8 @@ impl PlacementDriver {
             texts.push(match output {
                 Output::Grant(_) => "grant".to_owned(),
                 Output::Renew(lease) => format!("renew {lease}"),
-                Output::Revoke(lease) => format!("revoke {lease}"),
+                Output::Joined(_) | Output::Lapsed => continue,
+                Output::Revoke(lease) | Output::RevokeLapsed(lease) => format!("revoke {lease}"),
                 Output::Txn(Txn { conditions, then, .. }) => {
                     self.conditions = conditions;
                     describe(&then)
@@ -186,7 +189,8 @@ fn lease_is_renewed_after_a_fifth_of_its_ttl_and_aborts_shards_when_it_lapses() 
     assert_eq!(host.renewed(1, LeaseRenewal::Until(host.now + ms(2_500))), "");
     assert_eq!(host.after(500), "renew 1");
     assert_eq!(host.after(950), "check store");
-    assert_eq!(host.after(1_050), "abort 0..64, grant, allow drain");
+    assert_eq!(host.after(1_050), "abort 0..64, revoke 1, grant, allow drain");
+    assert_eq!(host.granted(9), "revoke 1, delete offer");
 }
 
 #[test]
@@ -232,7 +236,10 @@ fn host_with_unusable_store_releases_shards_without_opening_them() {
     host.store_checked(false);
     assert_eq!(host.after(200), "check store");
     assert_eq!(host.granted(1), "offer as leaving, hold drain");
-    assert_eq!(host.set_hosts(&[Leaving(64), Staying(64)]), "release 0..64");
+    let mut offered = table(&[Leaving(64), Staying(64)]);
+    offered.hosts.get_mut(&node(1)).unwrap().offer.problem = Some("down".to_owned());
+    host.table.kinds.insert(KIND.into(), offered);
+    assert_eq!(host.publish(), "release 0..64");
 }
 
 #[test]
@@ -293,4 +300,29 @@ fn old_version_receives_shards_ten_minutes_after_last_change_of_hosts() {
     let mut host = PlacementDriver::serving(&[Staying(64), Staying(0), Upgraded(64)]);
     assert_eq!(host.after(2_000), "check store");
     assert_eq!(host.after(598_000), "close 0..4");
+}
+
+#[test]
+fn draining_host_claims_overdue_shards_if_no_other_host_works() {
+    let mut host = PlacementDriver::serving(&[Leaving(64), Leaving(0)]);
+    host.handle(Input::Drain(true));
+    assert_eq!(host.publish(), "");
+    assert_eq!(host.after(1_000), "claim 64..128");
+}
+
+#[test]
+fn further_kind_is_sampled_at_once_and_not_offered_before() {
+    let mut host = PlacementDriver::serving(EVEN);
+    assert_eq!(host.handle(Input::Kind { kind: "other".into(), is_hosted: true }), "check store");
+    assert_eq!(host.store_checked(true), "");
+    assert_eq!(host.after(10), "check store");
+}
+
+#[test]
+fn silent_store_aborts_shards_only_if_another_host_works() {
+    for (other, aborted) in [(Staying(64), "abort 0..64, "), (Leaving(64), "")] {
+        let mut host = PlacementDriver::serving(&[Staying(64), other]);
+        let outputs = host.handle(Input::StoreSilent("silent".to_owned()));
+        assert_eq!(outputs, format!("{aborted}offer as leaving"));
+    }
 }

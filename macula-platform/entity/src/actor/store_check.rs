@@ -1,0 +1,105 @@
+//! Periodic check whether this host can use the store of the entities, and decode their states.
+
+use std::sync::Arc;
+
+use macula_core::clock::{Clock as _, TokioClock, format_duration};
+use macula_core::driver::InputQueue;
+use parking_lot::Mutex;
+use tokio::time::{sleep, sleep_until};
+
+use crate::condition::HostOperation;
+use crate::error::Error;
+use crate::proto::Input;
+use crate::proto::placement::{self, SampledKinds};
+use crate::runtime::EntityRuntime;
+use crate::sample::StateSample;
+use crate::store::{EntityStore, rows};
+use crate::table::StoreMarker;
+use crate::worker::KindRuntime;
+
+pub(super) struct StoreCheck {
+    pub(super) runtime: EntityRuntime,
+    pub(super) inbox: InputQueue<Input>,
+    /// Store that has last passed its check.
+    pub(super) store: Arc<Mutex<Option<Arc<dyn EntityStore>>>>,
+}
+
+impl StoreCheck {
+    /// Checks the store of a marker, or chooses a store for a cluster without one.
+    pub(super) async fn run(&self, marker: Option<&StoreMarker>) -> Result<SampledKinds, String> {
+        let result = self.check(marker).await.map_err(|error| error.to_string());
+        self.runtime.record(HostOperation::Check, result.as_ref().err());
+        result
+    }
+
+    async fn check(&self, marker: Option<&StoreMarker>) -> Result<SampledKinds, Error> {
+        let parts = &self.runtime.0.parts;
+        let kinds = self.runtime.0.kinds.read().clone();
+        let mut sampled = SampledKinds::new();
+        let Some(marker) = marker else {
+            parts.stores.choose(&parts.kv.for_new_user(), kinds.keys().next()).await?;
+            return Ok(sampled);
+        };
+        let mut open = std::pin::pin!(async {
+            let store = parts.stores.open_marked(marker).await?;
+            // Access rules may keep this node from the rows.
+            for kind in kinds.keys() {
+                self.runtime.0.condition.lock().store_responded = Some(TokioClock.now());
+                store.get(rows::states(kind)).await?;
+            }
+            Ok::<_, Error>(store)
+        });
+        let store = tokio::select! {
+            biased;
+            store = &mut open => store,
+            // The embedded store has no id. If that store is silent, the lease ends.
+            () = self.report_silence(), if !marker.id.is_empty() => open.await,
+        }?;
+        for (kind, hosted) in &kinds {
+            sampled.insert(Arc::clone(kind), self.sample(&*store, kind, hosted).await?);
+        }
+        *self.store.lock() = Some(store);
+        Ok(sampled)
+    }
+
+    /// Tells the placement when a store that has worked responds to nothing. A store that is only busy still responds.
+    async fn report_silence(&self) {
+        let (condition, ttl) = (&self.runtime.0.condition, self.runtime.0.parts.config.lease_ttl);
+        sleep(ttl / 2).await;
+        if self.store.lock().is_none()
+            || condition.lock().failure_of(HostOperation::Check).is_some()
+        {
+            return;
+        }
+        let silent_from = || condition.lock().store_responded.map(|at| at + ttl);
+        while let Some(at) = silent_from().filter(|at| *at > TokioClock.now()) {
+            sleep_until(at.into()).await;
+        }
+        let reason = format!("the entity store has not responded for {}", format_duration(ttl));
+        self.runtime.record(HostOperation::Check, Some(&reason));
+        self.inbox.push_unbounded(Input::Placement(placement::Input::StoreSilent(reason)));
+    }
+
+    /// Returns the reason if the program cannot decode the states of a kind. A kind that has passed is not read again.
+    async fn sample(
+        &self,
+        store: &dyn EntityStore,
+        kind: &Arc<str>,
+        hosted: &KindRuntime,
+    ) -> Result<Option<String>, Error> {
+        if hosted.options.is_volatile {
+            return Ok(None);
+        }
+        let (condition, now) = (&self.runtime.0.condition, TokioClock.now());
+        let earlier = condition.lock().samples.get(kind).cloned();
+        let sample = match earlier.filter(|earlier| earlier.is_current(now)) {
+            Some(earlier) => earlier,
+            None => StateSample::take(now, store, kind, &*hosted.behavior).await?,
+        };
+        let is_first = condition.lock().samples.insert(Arc::clone(kind), sample.clone()).is_none();
+        if is_first && sample.undecodable > 0 {
+            tracing::warn!(why = %sample.details(kind), "calls of some entities would fail on this node");
+        }
+        Ok(sample.has_failed().then(|| sample.summary(kind)))
+    }
+}

@@ -1,0 +1,36 @@
+//! Direction of a deploy: the version to which shards move.
+//!
+//! The target is the version of the host that has started last, unless that start is a restart in the deploy of another
+//! version. After a restart, the host's version has no more hosts than it once had, and the other version has lost none.
+//!
+//! The target does not depend on the claims, so no move of a shard changes it.
+
+use crate::table::{HostEntry, KindTable};
+
+/// Returns the version that is being started; `None` if all hosts leave.
+pub(super) fn target_version(table: &KindTable) -> Option<&str> {
+    let staying = table.staying().map(|(_, host)| host);
+    let first_joined = |host: &&HostEntry| {
+        let same = table.hosts.values().filter(|other| other.offer.version == host.offer.version);
+        same.map(|other| other.joined).min()
+    };
+    if !compares_starts(table) {
+        // All hosts need the same plan. For a host without `start`, a version is as old as its first host.
+        return staying.max_by_key(first_joined).map(|host| &*host.offer.version);
+    }
+    let order = |host: &&HostEntry| (host.offer.start, host.joined);
+    let last = staying.clone().max_by_key(order)?;
+    let rival = staying.filter(|host| host.offer.version != last.offer.version).max_by_key(order);
+    let continues = |rival: &&HostEntry| {
+        let [own, other] = [last, *rival].map(|host| host.offer.start.unwrap_or_default());
+        let (_, grown_at) = own.peak;
+        let hosts = table.staying().filter(|(_, host)| host.offer.version == rival.offer.version);
+        grown_at < other.revision && hosts.count() >= other.hosts
+    };
+    Some(&rival.filter(continues).unwrap_or(last).offer.version)
+}
+
+/// Returns true if all hosts plan by their starts.
+pub(super) fn compares_starts(table: &KindTable) -> bool {
+    table.hosts.values().all(|host| host.offer.start.is_some())
+}

@@ -1,0 +1,101 @@
+//! Sample of the stored states of a kind, by which a starting host finds out whether its program can decode them.
+
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
+
+use macula_core::wire;
+
+use super::address::EntityAddress;
+use super::error::EntityStoreError;
+use super::job::EntityBehavior;
+use super::record::EntityRecord;
+use super::store::{EntityStore, rows};
+
+/// Maximum number of reads for a sample. The store limits the bytes of each.
+const READS_MAX: usize = 8;
+
+/// Maximum number of rows in each read.
+const READ_ROWS_MAX: usize = 16;
+
+/// Time after which a sample that has failed is taken again.
+const REPEAT_DELAY: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone)]
+pub(super) struct StateSample {
+    taken: Instant,
+    states: usize,
+    pub(super) undecodable: usize,
+    first_error: Option<String>,
+}
+
+impl StateSample {
+    /// Reads some states of a kind, and decodes them.
+    pub(super) async fn take(
+        now: Instant,
+        store: &dyn EntityStore,
+        kind: &str,
+        behavior: &dyn EntityBehavior,
+    ) -> Result<Self, EntityStoreError> {
+        let mut sample = Self { taken: now, states: 0, undecodable: 0, first_error: None };
+        let prefix = rows::states(kind);
+        let mut ranges = VecDeque::from([(prefix.clone(), rows::end_of(&prefix))]);
+        for _ in 0..READS_MAX {
+            let Some((from, to)) = ranges.pop_front() else { break };
+            let page = store.range(from, to.clone(), READ_ROWS_MAX).await?;
+            for (key, value) in &page.rows {
+                if let Some(Ok(address)) =
+                    key.strip_prefix(&prefix).map(|id| EntityAddress::new(kind, id))
+                {
+                    sample.add(&address, value, behavior);
+                }
+            }
+            // Ids with other first characters come next, so that the first tenant does not fill the sample.
+            if let Some((last, _)) = page.rows.last().filter(|_| page.has_more) {
+                let split = rows::end_of(&last.chars().take(prefix.len() + 1).collect::<String>());
+                ranges.push_back((rows::after(last), split.clone()));
+                if split < to {
+                    ranges.push_front((split, to));
+                }
+            }
+        }
+        Ok(sample)
+    }
+
+    fn add(&mut self, address: &EntityAddress, row: &[u8], behavior: &dyn EntityBehavior) {
+        let error = match wire::decode::<EntityRecord>(row).map(|record| record.state) {
+            Ok(None) => return,
+            Ok(Some(state)) => {
+                match catch_unwind(AssertUnwindSafe(|| behavior.check_state(address, state))) {
+                    Ok(checked) => checked.err().map(|error| error.to_string()),
+                    Err(_) => Some(format!("the decoding of {address} has panicked")),
+                }
+            }
+            Err(error) => Some(format!("the record of {address} cannot be decoded: {error}")),
+        };
+        self.states += 1;
+        self.undecodable += usize::from(error.is_some());
+        self.first_error = self.first_error.take().or(error);
+    }
+
+    /// Returns true if more than a quarter of the states cannot be decoded. A single state may be damaged, or be the work
+    /// of the version that is being rolled back.
+    pub(super) const fn has_failed(&self) -> bool {
+        self.undecodable > 1 && self.undecodable * 4 > self.states
+    }
+
+    /// Returns false if the sample has to be taken again, because the states may have been repaired.
+    pub(super) fn is_current(&self, now: Instant) -> bool {
+        !self.has_failed() || now < self.taken + REPEAT_DELAY
+    }
+
+    /// Returns the result without ids and contents, so that all members may read it.
+    pub(super) fn summary(&self, kind: &str) -> String {
+        let Self { states, undecodable, .. } = self;
+        format!("the program cannot decode {undecodable} of {states} sampled states of {kind:?}")
+    }
+
+    pub(super) fn details(&self, kind: &str) -> String {
+        format!("{}: {}", self.summary(kind), self.first_error.as_deref().unwrap_or_default())
+    }
+}

@@ -27,6 +27,8 @@ mod limits;
 mod metrics;
 mod monitor;
 mod store;
+#[cfg(test)]
+mod tests;
 mod threads;
 
 pub(crate) use certificates::endpoint_certificate;

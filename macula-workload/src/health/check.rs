@@ -7,7 +7,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::supervision::{ChildKind, ChildState, ExitReason, Observer, TreeNode};
 use macula_infra::mesh::Mesh;
 use macula_platform::consensus::{Consensus, VoterHandles, VoterProblem};
-use macula_platform::entity::EntityRuntime;
+use macula_platform::entity::{EntityRuntime, HostObstacle};
 
 use super::finding::{Health, NodeFinding, ReportedFindings};
 use super::kind::FindingKind;
@@ -104,10 +104,17 @@ fn entity_findings(entities: &EntityRuntime) -> impl Iterator<Item = NodeFinding
         };
         NodeFinding::new(FindingKind::EntityFailing, format!("{first}{others}: {reason}"))
     });
+    let obstacles = entities.obstacles();
     let store = entities
         .store_problem()
+        .filter(|reason| !obstacles.contains(&HostObstacle::Store(reason.clone())))
         .map(|reason| NodeFinding::new(FindingKind::EntityStoreFailing, reason));
-    failing.into_iter().chain(store)
+    let obstacles = obstacles.into_iter().map(|obstacle| match obstacle {
+        HostObstacle::Waiting(reason) => NodeFinding::new(FindingKind::EntityHostWaiting, reason),
+        HostObstacle::Store(reason) => NodeFinding::new(FindingKind::EntityStoreUnreached, reason),
+        HostObstacle::States(reason) => NodeFinding::new(FindingKind::EntitiesUndecodable, reason),
+    });
+    failing.into_iter().chain(store).chain(obstacles)
 }
 
 /// Returns the condition that keeps the node's voter from its work.

@@ -105,6 +105,7 @@ const fn waits_for_peers(kind: FindingKind) -> bool {
             | Kind::VoterWithoutCluster
             | Kind::VoterNotMember
             | Kind::VoterWithoutLeader
+            | Kind::EntityHostWaiting
             | Kind::NoPeers
             | Kind::StoreWithoutQuorum
             | Kind::VotersLost

@@ -84,6 +84,15 @@ kinds! {
         VoterWithoutLeader = "voter_without_leader", "raft", "start the voters that `macula raft status` shows without a response";
         /// The node's voter lacks many entries of the log.
         VoterBehind = "voter_behind", "raft", "wait until the voter has caught up; `macula raft status` shows its progress";
+        /// The node hosts entities, and has waited for the voters or their store since its start.
+        EntityHostWaiting = "entity_host_waiting", "entities",
+            "wait; if the state lasts, start the voters that `macula raft status` shows without a response";
+        /// The node hosts entities, and has failed to use their store since its start.
+        EntityStoreUnreached = "entity_store_unreached", "entities",
+            "keep the working hosts running; correct entities.postgres_url_file, the rights of this node, or the database";
+        /// The program cannot decode a sample of the stored states of a kind.
+        EntitiesUndecodable = "entities_undecodable", "entities",
+            "start a version that decodes them, for instance with `#[serde(default)]` on new fields; or repair the states, and the node continues by itself";
     }
     false => {
         /// A certificate of the node or of its realm expires within 30 days.
@@ -147,7 +156,7 @@ kinds! {
             "find out what its `pre_start` waits for; `liveness` in its policy limits the time of a start";
         /// An entity of this node has crashed, cannot be decoded, or repeats a message or a reminder.
         EntityFailing = "entity_failing", "entities", "`macula entity list` names all of them; deploy a version that handles them";
-        /// The node hosts entities, and cannot use their store.
+        /// The node hosts entities, and operations of their store or of its lease fail.
         EntityStoreFailing = "entity_store_failing", "entities", "repair the voters or the database, and the node continues by itself; after a change of the URL, restart the node";
         /// The admin endpoint or the admin socket refuses clients at a limit.
         AdminLimit = "admin_limit", "admin", "close clients, or raise admin.streams_max and admin.connections_max";

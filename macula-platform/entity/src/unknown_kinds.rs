@@ -34,7 +34,7 @@ impl EntityRuntime {
     pub(super) async fn check_known(&self, kind: &str) -> Result<(), Error> {
         let Some(table) = Box::pin(self.table_without(kind)).await else { return Ok(()) };
         let advice = similar_kind(kind, &table).map_or_else(
-            || "`macula entity list` shows whether a node hosts the kind later".to_owned(),
+            || "Check the spelling, and whether a node hosts the kind".to_owned(),
             |similar| format!("Did you mean {similar:?}?"),
         );
         let reason = no_host(kind, &table);

@@ -28,7 +28,7 @@ impl Subscriber for ThreadLog {
     fn event(&self, event: &Event<'_>) {
         let mut fields = Vec::new();
         event.record(&mut |name: &Field, value: &dyn Debug| {
-            fields.push(format!("{name}={value:?}"))
+            fields.push(format!("{name}={value:?}"));
         });
         LINES.with_borrow_mut(|lines| lines.push(fields.join(" ")));
     }

@@ -13,7 +13,8 @@ use crate::table::{HostEntry, KindTable};
 fn targets(steps: &str) -> String {
     let (mut table, mut offers) = (KindTable::default(), BTreeMap::new());
     let targets = steps.split(' ').zip(1..).map(|(step, revision)| {
-        let (action, version, host) = (&step[..1], &step[1..2], node(step[2..].parse().unwrap()));
+        let (change, number) = step.split_at(2);
+        let ((action, version), host) = (change.split_at(1), node(number.parse().unwrap()));
         table.hosts.remove(&host);
         if action == "+" {
             offers.insert(host, OwnOffer::new(version.to_owned()));

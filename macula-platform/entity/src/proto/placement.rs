@@ -113,6 +113,8 @@ pub(crate) struct ShardPlacement {
     sampled: SampledKinds,
     /// Timers whose requests are in flight.
     in_flight: BTreeSet<Timer>,
+    /// Kind of the last transaction.
+    last_kind: Arc<str>,
     holds_drain: bool,
     timers: TimerQueue<Timer>,
     orders: VecDeque<ShardOrder>,
@@ -137,6 +139,7 @@ impl ShardPlacement {
             is_store_silent: false,
             sampled: SampledKinds::new(),
             in_flight: BTreeSet::new(),
+            last_kind: Arc::default(),
             holds_drain: false,
             timers: TimerQueue::new(),
             orders: VecDeque::new(),
@@ -269,7 +272,7 @@ impl ShardPlacement {
 
     fn reconcile_kinds(&mut self, now: Instant, table: &PlacementTable, lease: LeaseId) {
         let (mut kinds, empty) = (std::mem::take(&mut self.kinds), KindTable::default());
-        let mut next = None;
+        let mut txns = Vec::new();
         for (kind, state) in &mut kinds {
             let step =
                 KindStep { now, lease, kind, table: table.kinds.get(kind).unwrap_or(&empty) };
@@ -284,10 +287,11 @@ impl ShardPlacement {
             let is_deploying = state.deploy_until.is_some();
             let plan = balance::plan(step.table, lease, is_deploying, self.config.moves_max);
             self.close_shards(&step, state, if serves { plan.release } else { usize::MAX });
-            next = next
-                .or_else(|| self.offer_txn(&step, state))
+            let txn = self
+                .offer_txn(&step, state)
                 .or_else(|| step.release_txn(state))
                 .or_else(|| self.claim_txn(&step, state, plan).filter(|_| serves));
+            txns.extend(txn.map(|txn| (Arc::clone(kind), txn)));
         }
         let times = kinds.values().flat_map(|state| [state.deploy_until, state.claim_at]);
         if let Some(at) = times.flatten().filter(|at| *at > now).min() {
@@ -295,7 +299,11 @@ impl ShardPlacement {
         }
         self.kinds = kinds;
         let may_send = self.timers.get(Timer::Retry).is_none();
-        if let Some(txn) = next.filter(|_| may_send && self.in_flight.insert(Timer::Retry)) {
+        // The kinds take turns. Otherwise the released shards of one kind stay free until all moves of another are done.
+        let next = txns.into_iter().min_by_key(|(kind, _)| *kind <= self.last_kind);
+        if let Some((kind, txn)) = next.filter(|_| may_send && self.in_flight.insert(Timer::Retry))
+        {
+            self.last_kind = kind;
             // A newer table clears the timer.
             self.timers.set(Timer::Retry, now + RETRY_DELAY);
             self.outputs.push_back(Output::Txn(txn));

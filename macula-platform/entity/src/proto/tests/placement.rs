@@ -326,3 +326,16 @@ fn silent_store_aborts_shards_only_if_another_host_works() {
         assert_eq!(outputs, format!("{aborted}offer as leaving"));
     }
 }
+
+#[test]
+fn kinds_take_turns_with_their_transactions() {
+    let mut host = PlacementDriver::serving(&[Staying(120)]);
+    host.table.kinds.insert("other".into(), table(&[Staying(127)]));
+    host.handle(Input::Table(Arc::new(host.table.clone())));
+    host.handle(Input::Kind { kind: "other".into(), is_hosted: true });
+    let result = Ok([(KIND.into(), None), ("other".into(), None)].into());
+    host.handle(Input::StoreChecked { marker: Some(MARKER), result });
+    for expected in ["claim 127..128", "claim 120..128", "claim 127..128"] {
+        assert_eq!(host.publish(), expected);
+    }
+}

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | who owns a shard | `table`, `directory`, `proto::placement` |
 //! | what an owner does | `proto::host`; its IO is `actor` and `worker` |
+//! | whether a host can work | `condition`, `sample` |
 //! | calls | `client`, `session`, `cycles`, `service` |
 //! | storage | `record`, `store` |
 //! | operators | `inspect`, `stored`, `repair` |
@@ -19,6 +20,7 @@ mod address;
 #[cfg(test)]
 mod bug;
 mod client;
+mod condition;
 mod config;
 mod cycles;
 mod directory;
@@ -33,6 +35,7 @@ mod proto;
 mod record;
 mod repair;
 mod runtime;
+mod sample;
 mod service;
 mod session;
 mod store;
@@ -40,12 +43,15 @@ mod stored;
 mod table;
 #[cfg(test)]
 mod tests;
+mod unknown_kinds;
 mod wire;
 mod worker;
 
 pub use actor::HOST_ID;
 pub use address::EntityAddress;
 pub use client::EntityRequest;
+#[doc(hidden)]
+pub use condition::HostObstacle;
 pub use config::{Config, KindOptions};
 pub use error::{EntityStoreError, Error};
 pub use inspect::{EntityPage, EntityPlacement, HostShards, KindShards, KindStatus};

@@ -229,7 +229,7 @@ impl EntityRuntime {
     /// [`Error::Conflict`] if that store has entities and the copy is not forced. After any error but [`Error::Unknown`], the
     /// cluster continues with its old store.
     pub async fn copy_to(&self, store: &str, is_forced: bool) -> Result<CopyReport, Error> {
-        copy(&self.0.parts.kv.for_new_user(), &self.0.parts.stores, store, is_forced).await
+        copy(self, store, is_forced).await
     }
 
     /// Returns the kinds of which this node has had shards.

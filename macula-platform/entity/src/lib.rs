@@ -52,8 +52,9 @@ pub use job::{EntityBehavior, EntityInstance, EntityJob, JobActions, JobOutcome}
 pub use runtime::{EntityPublisher, EntityRuntime, EntityRuntimeParts};
 pub use store::copy::CopyReport;
 pub use store::embedded::EmbeddedStore;
+pub use store::ownership::OWNER_KEY;
 pub use store::selection::EntityStores;
-pub use store::{EntityStore, RowPage, StoreCommit, StoreFuture};
+pub use store::{EntityStore, RowPage, SharedEntityStore, StoreCommit, StoreFinding, StoreFuture};
 pub use table::ShardMove;
 pub use wire::EntityMessage;
 #[doc(hidden)]

@@ -15,6 +15,8 @@ use super::error::Error;
 use super::proto::Input;
 use super::proto::host::{self, CallResponder};
 use super::runtime::EntityRuntime;
+use super::store::rows;
+use super::table::StoreMarker;
 use super::wire::{NOTICE_LEN_MAX, REPLY_LIMITS, REQUEST_LIMITS, Request, Response};
 
 impl EntityRuntime {
@@ -58,6 +60,16 @@ impl EntityRuntime {
         }
     }
 
+    /// Checks that this node reaches the rows of its kinds in a store.
+    async fn check_target(&self, marker: &StoreMarker) -> Result<(), Error> {
+        let store = self.0.parts.stores.open_marked(marker).await?;
+        let keys: Vec<_> = self.0.kinds.read().keys().map(|kind| rows::states(kind)).collect();
+        for key in keys {
+            store.get(key).await?;
+        }
+        Ok(())
+    }
+
     async fn execute(&self, request: Request) -> Response {
         let (sender, response) = oneshot::channel();
         let responder = CallResponder(Box::new(|response| drop(sender.send(response))));
@@ -66,6 +78,10 @@ impl EntityRuntime {
             Request::Waiters(entity) => (host::Input::Waiters(entity, responder), true),
             Request::Notify(receivers) => (host::Input::Notify(receivers), false),
             Request::Withdraw { to, id, cycle } => (host::Input::Withdraw { to, id, cycle }, false),
+            Request::CheckStore(marker) => {
+                let checked = Box::pin(self.check_target(&marker)).await;
+                return checked.map_or_else(Response::Refused, |()| Response::Accepted);
+            }
         };
         let ended =
             |_| Response::Retry { reason: "its host has ended".to_owned(), may_have_run: true };
@@ -97,6 +113,13 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
             std::slice::from_ref(address)
         }
         Request::Notify(addresses) => addresses,
+        // A copy concerns all entities.
+        Request::CheckStore(_) => {
+            if caller.has_part_rules() {
+                caller.check_part("**").map_err(RequestRefusal::Forbidden)?;
+            }
+            &[]
+        }
     };
     for address in addresses.iter().filter(|_| caller.has_part_rules()) {
         caller.check_part(&address.access_name()).map_err(RequestRefusal::Forbidden)?;
@@ -190,7 +213,10 @@ mod tests {
 
     #[test]
     fn each_request_needs_the_right_to_all_its_entities() {
-        let kinds: HashSet<_> = requests("acme/2", 1).iter().map(std::mem::discriminant).collect();
+        let check = Request::CheckStore(super::StoreMarker::default());
+        assert_eq!(refusal(&check), Some(RequestRefusal::Forbidden("**".to_owned())));
+        let kinds: HashSet<_> =
+            requests("acme/2", 1).iter().chain([&check]).map(std::mem::discriminant).collect();
         assert_eq!(kinds.len(), variant_names::<Request>().len(), "a request is not tried");
         for (own, foreign) in requests("acme/2", 1).iter().zip(&requests("globex/1", 1)) {
             assert_eq!(refusal(own), None);

@@ -1,7 +1,9 @@
 //! Storage of entities: ordered rows, with commits that are atomic and fenced.
 
+mod adoption;
 pub(super) mod copy;
 pub(super) mod embedded;
+pub(super) mod ownership;
 pub(super) mod rows;
 pub(super) mod selection;
 
@@ -17,7 +19,8 @@ pub type StoreFuture<'a, T> = BoxedFuture<'a, Result<T, EntityStoreError>>;
 
 /// Map from text keys to bytes, ordered by the bytes of the keys. Each operation is linearizable, and ends within seconds.
 pub trait EntityStore: Debug + Send + Sync {
-    /// Returns a text that identifies the data: the same on all nodes that reach it. Creates the store if necessary.
+    /// Returns a text that identifies the data: the same on all nodes that reach it. Creates the store if necessary, and
+    /// fails if it would refuse or lose commits.
     fn id(&self) -> StoreFuture<'_, String>;
 
     /// Gives these fences an epoch that none of them has had, and returns it.
@@ -31,6 +34,43 @@ pub trait EntityStore: Debug + Send + Sync {
 
     /// Writes all rows if all fences have their epochs, and none otherwise.
     fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()>;
+
+    /// Returns the further operations of a store that other clusters can reach. Such a store remembers its cluster.
+    fn shared(&self) -> Option<&dyn SharedEntityStore> {
+        None
+    }
+}
+
+/// Operations of a store outside of the cluster.
+pub trait SharedEntityStore: Send + Sync {
+    /// Returns true if the store exists, and has a row or a fence beside [`OWNER_KEY`](crate::OWNER_KEY).
+    fn is_used(&self) -> StoreFuture<'_, bool>;
+
+    /// Gives all fences a new epoch and the store a new id, atomically. Returns the id.
+    fn renew(&self) -> StoreFuture<'_, String>;
+
+    /// Returns the problems of the store, and changes nothing.
+    fn diagnose(&self) -> BoxedFuture<'_, Vec<StoreFinding>>;
+}
+
+/// Problem of a store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoreFinding {
+    /// True if entities do not work, or can lose commits.
+    pub is_error: bool,
+    /// Description of the problem.
+    pub found: String,
+    /// Next step for the operator.
+    pub advice: String,
+}
+
+impl StoreFinding {
+    /// Returns a finding.
+    #[must_use]
+    pub fn new(is_error: bool, found: &str, advice: &str) -> Self {
+        Self { is_error, found: found.to_owned(), advice: advice.to_owned() }
+    }
 }
 
 /// Rows of a range, in order.

@@ -7,5 +7,6 @@ mod cluster;
 mod failures;
 mod limits;
 mod moves;
+mod ownership;
 mod stores;
 mod worlds;

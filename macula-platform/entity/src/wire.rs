@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::address::{EntityAddress, check_name};
 use super::error::Error;
 use super::limits::REQUEST_LEN_MAX;
+use super::table::StoreMarker;
 
 /// Limits of a request of another node. Beside its message, a call has its key and the chain of its callers.
 pub(super) const REQUEST_LIMITS: Limits = Limits::for_body(REQUEST_LEN_MAX + (64 << 10));
@@ -102,6 +103,8 @@ pub(super) enum Request {
         id: EntityCallId,
         cycle: Vec<String>,
     },
+    /// Asks whether the node can use the target of a copy.
+    CheckStore(StoreMarker),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,19 +8,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::{self, Stream};
+use macula_core::identity::NodeId;
 use macula_platform_store::kv::Kv;
 use macula_platform_store::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
 use macula_platform_store::kv::limits::ENTITY_STORE;
 use tokio::time::sleep;
 
-use super::selection::{EntityStores, put_marker};
+use super::ownership::{check_owner, claim};
+use super::selection::put_marker;
 use super::{EntityStore, StoreCommit, rows};
 use crate::address::ShardId;
 use crate::directory;
 use crate::error::Error;
 use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX, SHARDS};
-use crate::table::{COPY_KEY, PlacementTable};
+use crate::runtime::EntityRuntime;
+use crate::table::{COPY_KEY, PlacementTable, StoreMarker};
+use crate::wire::{Request, Response};
 
 const LEASE_TTL: Duration = Duration::from_secs(5);
 
@@ -29,6 +34,12 @@ const OWNER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of these checks.
 const OWNER_POLLS_MAX: u32 = 1_200;
+
+/// Time limit for a host to check the target.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Maximum number of requests to a host that does not respond.
+const CHECK_ATTEMPTS_MAX: usize = 2;
 
 /// Fence in the target, which stops the writes of an earlier copy.
 const COPY_FENCE: &str = "copy";
@@ -43,34 +54,38 @@ pub struct CopyReport {
     pub entities: u64,
     /// Number of messages that wait for their entities.
     pub messages: u64,
+    /// Hosts whose release cannot say whether they reach the new store.
+    pub unchecked_hosts: Vec<NodeId>,
 }
 
 type Row = (String, Bytes);
 
 pub(crate) async fn copy(
-    kv: &Kv,
-    stores: &EntityStores,
+    runtime: &EntityRuntime,
     to: &str,
     is_forced: bool,
 ) -> Result<CopyReport, Error> {
+    let (kv, stores) = (&runtime.0.parts.kv.for_new_user(), &runtime.0.parts.stores);
     let (table, _) = directory::read(kv).await?;
     let (marker, chosen) = table
         .marker
+        .clone()
         .ok_or_else(|| Error::Conflict("the cluster has no entities to copy".to_owned()))?;
     if marker.name == to {
         return Err(Error::Conflict(format!("the entities are already in the store {to:?}")));
     }
     let (source, (target, new_marker)) =
         (stores.open_marked(&marker).await?, stores.open_named(to).await?);
+    check_owner(&*target, kv).await?;
     let first = std::pin::pin!(pages(&*target)).try_next().await?;
     if let Some((key, _)) = first.iter().flatten().next().filter(|_| !is_forced) {
         return Err(Error::Conflict(format!(
             "the store {to:?} has entities, such as {key:?}: force the copy (--force) to delete them"
         )));
     }
-    let lease = kv.grant_private(LEASE_TTL).await?.lease;
-    let work = async {
-        let began = pause(kv, lease, chosen).await?;
+    let target = claim(target, kv).await?;
+    let unchecked_hosts = check_hosts(runtime, &table, &new_marker).await?;
+    while_paused(kv, Some(chosen), async |began| {
         fence_owners(&*source, &wait_for_owners(kv).await?, &table.kinds.into_keys().collect())
             .await?;
         let epoch = target.acquire(vec![COPY_FENCE.to_owned()]).await?;
@@ -79,23 +94,73 @@ pub(crate) async fn copy(
             return Err(lost_lease());
         }
         let (entities, messages) = replace_rows(&*source, &*target, epoch).await?;
-        let conditions =
-            vec![TxnCondition { key: COPY_KEY.into(), holds: Compare::CreatedAt(began) }];
-        let txn = Txn { conditions, then: vec![put_marker(&new_marker)?], ..Txn::default() };
-        match kv.txn(txn).await {
-            Ok(done) if done.held => Ok(CopyReport { from: marker.name, entities, messages }),
-            Ok(_) => Err(lost_lease()),
-            Err(error) => Err(Error::Unknown(format!("the last step of the copy failed: {error}"))),
+        switch(kv, began, &new_marker).await?;
+        Ok(CopyReport { from: marker.name, entities, messages, unchecked_hosts })
+    })
+    .await
+}
+
+/// Checks that each host can use the target. Returns the hosts that do not know the request.
+async fn check_hosts(
+    runtime: &EntityRuntime,
+    table: &PlacementTable,
+    target: &StoreMarker,
+) -> Result<Vec<NodeId>, Error> {
+    let hosts: BTreeSet<_> =
+        table.kinds.values().flat_map(|kind| kind.hosts.keys().copied()).collect();
+    let ask = |host| async move {
+        let mut attempts = 1;
+        loop {
+            match runtime.request(host, Request::CheckStore(target.clone()), CHECK_TIMEOUT).await {
+                Response::Retry { .. } if attempts < CHECK_ATTEMPTS_MAX => attempts += 1,
+                response => return (host, response),
+            }
         }
     };
-    let copied = tokio::select! {
+    let (mut unchecked, mut failures) = (Vec::new(), Vec::new());
+    for (host, response) in join_all(hosts.into_iter().map(ask)).await {
+        match response {
+            Response::Accepted => {}
+            Response::Refused(Error::Unsupported(_)) => unchecked.push(host),
+            Response::Refused(error) => failures.push(format!("{}: {error}", host.short())),
+            _ => failures.push(format!("{} has not responded", host.short())),
+        }
+    }
+    if failures.is_empty() {
+        return Ok(unchecked);
+    }
+    Err(Error::Conflict(format!(
+        "nothing was copied, because not all hosts can use the store {:?}. Correct or stop them: {}",
+        target.name,
+        failures.join("; ")
+    )))
+}
+
+/// Does some work while hosts take no shards. The work gets the revision at which the pause began.
+pub(super) async fn while_paused<T>(
+    kv: &Kv,
+    chosen: Option<Revision>,
+    work: impl AsyncFnOnce(Revision) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let lease = kv.grant_private(LEASE_TTL).await?.lease;
+    let done = tokio::select! {
         biased;
-        copied = work => copied,
+        done = async { work(pause(kv, lease, chosen).await?).await } => done,
         error = keep_alive(kv, lease) => Err(error),
     };
     // If this fails, the lease expires.
     drop(kv.revoke(lease).await);
-    copied
+    done
+}
+
+/// Writes the marker, unless the pause has ended.
+pub(super) async fn switch(kv: &Kv, began: Revision, marker: &StoreMarker) -> Result<(), Error> {
+    let conditions = vec![TxnCondition { key: COPY_KEY.into(), holds: Compare::CreatedAt(began) }];
+    match kv.txn(Txn { conditions, then: vec![put_marker(marker)?], ..Txn::default() }).await {
+        Ok(done) if done.held => Ok(()),
+        Ok(_) => Err(lost_lease()),
+        Err(error) => Err(Error::Unknown(format!("the last step of the copy failed: {error}"))),
+    }
 }
 
 fn lost_lease() -> Error {
@@ -112,10 +177,13 @@ async fn keep_alive(kv: &Kv, lease: LeaseId) -> Error {
 }
 
 /// Tells the hosts to give up their shards, and returns the revision of that key.
-async fn pause(kv: &Kv, lease: LeaseId, chosen: Revision) -> Result<Revision, Error> {
+async fn pause(kv: &Kv, lease: LeaseId, chosen: Option<Revision>) -> Result<Revision, Error> {
     let conditions = vec![
         TxnCondition { key: COPY_KEY.into(), holds: Compare::Absent },
-        TxnCondition { key: ENTITY_STORE.into(), holds: Compare::ModifiedAt(chosen) },
+        TxnCondition {
+            key: ENTITY_STORE.into(),
+            holds: chosen.map_or(Compare::Absent, Compare::ModifiedAt),
+        },
     ];
     let put = TxnOp::Put { key: COPY_KEY.into(), value: Bytes::new(), lease: Some(lease) };
     let done = kv.txn(Txn { conditions, then: vec![put], ..Txn::default() }).await?;

@@ -10,6 +10,7 @@ use macula_platform_store::kv::limits::{ENTITY_STORE, PLACEMENT, RESTORING};
 
 use super::EntityStore;
 use super::embedded::EmbeddedStore;
+use super::ownership::{check_owner, check_unclaimed, claim};
 use crate::error::Error;
 use crate::table::StoreMarker;
 
@@ -18,55 +19,69 @@ const EMBEDDED: &str = "embedded";
 
 /// Stores that a node can reach, by name. A cluster without entities begins with the last one.
 #[derive(Debug, Clone)]
-pub struct EntityStores(Vec<(&'static str, Arc<dyn EntityStore>)>);
+pub struct EntityStores {
+    named: Vec<(&'static str, Arc<dyn EntityStore>)>,
+    kv: Kv,
+}
 
 impl EntityStores {
     /// Returns the store named `embedded`, and no other.
     #[must_use]
     pub fn new(kv: &Kv) -> Self {
-        Self(vec![(EMBEDDED, Arc::new(EmbeddedStore::new(kv)))])
+        Self { named: vec![(EMBEDDED, Arc::new(EmbeddedStore::new(kv)))], kv: kv.clone() }
     }
 
     /// Adds a store.
     #[must_use]
     pub fn with(mut self, name: &'static str, store: Arc<dyn EntityStore>) -> Self {
-        self.0.push((name, store));
+        self.named.push((name, store));
         self
     }
 
-    /// Returns a store, and its marker.
-    pub(crate) async fn open_named(
-        &self,
-        name: &str,
-    ) -> Result<(Arc<dyn EntityStore>, StoreMarker), Error> {
-        let Some((_, store)) = self.0.iter().find(|(known, _)| *known == name) else {
-            let known = self.0.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
+    pub(super) fn find(&self, name: &str) -> Result<Arc<dyn EntityStore>, Error> {
+        let Some((_, store)) = self.named.iter().find(|(known, _)| *known == name) else {
+            let known = self.named.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
             return Err(Error::Conflict(format!(
                 "this node has no entity store {name:?}, only: {known}. For PostgreSQL, set entities.postgres_url_file"
             )));
         };
-        Ok((Arc::clone(store), StoreMarker { name: name.to_owned(), id: store.id().await? }))
+        Ok(Arc::clone(store))
     }
 
-    /// Returns the store of a marker, after checking that it has the same data.
+    /// Returns a store and its marker, whichever cluster owns it.
+    pub(super) async fn open_named(
+        &self,
+        name: &str,
+    ) -> Result<(Arc<dyn EntityStore>, StoreMarker), Error> {
+        let store = self.find(name)?;
+        let id = store.id().await?;
+        Ok((store, StoreMarker { name: name.to_owned(), id }))
+    }
+
+    /// Returns the store of a marker, after checking that it has the same data, and belongs to this cluster.
     pub(crate) async fn open_marked(
         &self,
         marker: &StoreMarker,
     ) -> Result<Arc<dyn EntityStore>, Error> {
         let (store, found) = self.open_named(&marker.name).await?;
         if found != *marker {
+            // An adoption changes the id too.
+            check_owner(&*store, &self.kv).await?;
             return Err(Error::Conflict(format!(
                 "the entities of this cluster are in the {} database with the id {}, and this node reaches the one with the id {}: \
                  correct its URL, or delete the key {ENTITY_STORE} to begin without them",
                 marker.name, marker.id, found.id
             )));
         }
-        Ok(store)
+        claim(store, &self.kv).await
     }
 
     /// Chooses the store of a cluster, unless another node has done so. The right to a hosted kind allows that.
     pub(crate) async fn choose(&self, kv: &Kv, kind: Option<&Arc<str>>) -> Result<(), Error> {
-        let (_, marker) = self.open_named(self.0.last().map_or(EMBEDDED, |(name, _)| name)).await?;
+        let (store, marker) =
+            self.open_named(self.named.last().map_or(EMBEDDED, |(name, _)| name)).await?;
+        check_unclaimed(&*store).await?;
+        claim(store, kv).await?;
         let absent =
             |key: &str| TxnCondition { key: key.to_owned().into(), holds: Compare::Absent };
         let mut conditions = vec![absent(ENTITY_STORE), absent(RESTORING)];

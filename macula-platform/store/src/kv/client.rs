@@ -336,6 +336,14 @@ impl Kv {
         expected!(result, KvCommandResult::Compacted(_) => ())
     }
 
+    /// Returns the id of the cluster that requests go to, in a form that is stored. A recovery changes the id.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<String> {
+        let cluster = self.inner.router.voters.cluster()?;
+        Some(format!("{}/{:x}", cluster.node().ok()?, cluster.incarnation()))
+    }
+
     /// Returns the cluster that the users of this handle have used.
     pub(super) fn used_cluster(&self) -> Option<MemberId> {
         *self.used_cluster.lock()

@@ -35,6 +35,7 @@ mod error;
 mod keys;
 mod layers;
 mod metered;
+mod postgres;
 mod reference;
 mod secret_files;
 mod sections;

@@ -113,8 +113,6 @@ pub mod identity;
 mod manual;
 pub mod node;
 mod os;
-#[cfg(feature = "postgres")]
-mod postgres;
 pub mod prelude;
 mod setting;
 pub mod telemetry;

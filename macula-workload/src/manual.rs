@@ -27,6 +27,7 @@ pages! {
     Network "../../docs/network.md"
     Operating "../../docs/operating.md"
     Platforms "../../docs/platforms.md"
+    Postgres "../../docs/postgres.md"
     PublishSubscribe "../../docs/publish-subscribe.md"
     ReplicatedData "../../docs/replicated-data.md"
     Supervision "../../docs/supervision.md"

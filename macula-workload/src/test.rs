@@ -50,7 +50,6 @@ mod builder;
 mod error;
 mod loopback;
 mod mesh;
-mod postgres;
 mod setup;
 mod simulated;
 // Mechanism of simulations, for the tests of Macula itself.
@@ -62,6 +61,7 @@ mod tests;
 
 pub use builder::MeshBuilder;
 pub use error::{BoxError, Failure, NodeDown, NotReached, StartFailed, TestResult as Result};
-pub use mesh::LocalMesh;
 #[doc(hidden)]
-pub use postgres::PostgresServer;
+#[cfg(feature = "postgres")]
+pub use macula_postgres::harness::PostgresServer;
+pub use mesh::LocalMesh;

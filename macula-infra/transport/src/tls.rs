@@ -30,7 +30,7 @@ pub use credentials::{
 pub use join_token::{InvalidJoinToken, JoinToken};
 pub use lists::UnusableList;
 #[cfg(feature = "postgres")]
-pub use postgres::postgres_connector;
+pub use postgres::{PostgresConnector, PostgresTrust};
 pub use refusal::PeerVerifyError;
 pub use trust::{Enforcement, RealmAuthorities, Trust};
 pub use verify::{VerifiedPeer, verify_peer};

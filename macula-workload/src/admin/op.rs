@@ -10,6 +10,7 @@ pub mod crdt;
 pub mod dht;
 pub mod election;
 pub mod entity;
+pub mod entity_store;
 pub mod fields;
 pub mod kv;
 pub mod mesh;
@@ -28,6 +29,7 @@ pub use crdt::{CrdtChange, CrdtGet, CrdtKeys, CrdtRelease, CrdtRetire, CrdtUpdat
 pub use dht::{DhtGet, DhtLookup, DhtProviders, DhtPut, DhtTable};
 pub use election::{ElectionCampaign, ElectionList, ElectionObserve, ElectionResign};
 pub use entity::{EntityCopy, EntityGet, EntityInvoke, EntityKinds, EntityList, EntityWhere};
+pub use entity_store::{EntityAdopt, EntityDiagnose};
 pub use kv::backup::{KvBackup, KvRestore};
 pub use kv::leases::{KvGrant, KvKeepAlive, KvLeases, KvRevoke};
 pub use kv::ranges::{KvDeletePrefix, KvRange};

@@ -5,7 +5,9 @@
 use http::Method;
 use serde_json::Value;
 
-use super::op::{self, crdt, dht, election, entity, kv, mesh, node, raft, rpc, topics, tree};
+use super::op::{
+    self, crdt, dht, election, entity, entity_store, kv, mesh, node, raft, rpc, topics, tree,
+};
 use super::operation::{Operation, OperationEntry, UnaryOperation};
 use super::scope::AdminScope;
 
@@ -121,4 +123,6 @@ operations! {
     single EntityGet        "entity_get"        Data    [GET "/entities/{kind}/{*id}"] -> entity::EntityData;
     single EntityInvoke     "entity_call"       Data    [POST "/entities/{kind}/{*id}"] -> Value;
     single EntityCopy       "entity_copy"       Operate [] -> entity::EntityCopyResult;
+    single EntityAdopt      "entity_adopt"      Operate [] -> entity_store::EntityAdoptResult;
+    single EntityDiagnose   "entity_diagnose"   Read    [] -> entity_store::DatabaseReport;
 }

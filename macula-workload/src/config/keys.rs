@@ -260,6 +260,7 @@ fn entities() -> Table<EntitiesSection> {
         .key("postgres_ca_file", NONE, |entities, entry| {
             set(&mut entities.postgres_ca_file, entry.file_or_none())
         })
+        .settings(|entities| entities)
 }
 
 fn admin() -> Table<AdminSection> {

@@ -311,11 +311,14 @@ macula_core::settings! {
         pub version: Option<String> = None;
         /// File with the URL of a PostgreSQL database, such as `postgresql://USER:PASSWORD@HOST/DATABASE`. The program
         /// needs the feature `postgres`. A cluster without entities stores them there, and `macula entity copy` moves
-        /// existing ones. Connections use TLS, unless the URL has `sslmode=disable`.
+        /// existing ones. Connections use TLS, unless the URL has `sslmode=disable` or names a Unix socket. Each new
+        /// connection reads the password from the file again.
         pub postgres_url_file: Option<PathBuf> = None;
         /// File with the authorities, in PEM, that may have issued the certificate of the database server. "none":
-        /// those of the system.
+        /// those of the system. `sslrootcert` in the URL overrides this key.
         pub postgres_ca_file: Option<PathBuf> = None;
+        /// Maximum number of connections of this node to the database.
+        pub postgres_connections_max: usize = 12, 1..=1_000;
         /// All other settings.
         pub settings: entity::Config = entity::Config::default();
     }

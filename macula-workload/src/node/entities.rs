@@ -38,20 +38,10 @@ pub(super) fn serve(mesh: &Mesh, runtime: &EntityRuntime) -> Result<(), Error> {
 }
 
 fn stores(config: &EntitiesSection, kv: &Kv) -> Result<EntityStores, Error> {
-    match &config.postgres_url_file {
-        None => Ok(EntityStores::new(kv)),
-        #[cfg(feature = "postgres")]
-        Some(url_file) => {
-            let ca_file = config.postgres_ca_file.as_deref();
-            let store = crate::postgres::PostgresStore::open(url_file, ca_file);
-            Ok(EntityStores::new(kv).with("postgres", Arc::new(store.map_err(Error::EntityStore)?)))
-        }
-        #[cfg(not(feature = "postgres"))]
-        Some(_) => Err(Error::EntityStore(
-            "the file is not used, because the program was built without the feature `postgres`"
-                .to_owned(),
-        )),
-    }
+    Ok(match config.open_postgres().map_err(Error::EntityStore)? {
+        Some(store) => EntityStores::new(kv).with("postgres", store),
+        None => EntityStores::new(kv),
+    })
 }
 
 /// Closes the runtime when it is dropped: the handlers of its kinds refer to it.

@@ -1,38 +1,164 @@
 //! TLS for connections to a database server.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::{ClientConfig, RootCertStore};
-use rustls_pki_types::CertificateDer;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::server::ParsedCertificate;
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+};
 use rustls_pki_types::pem::PemObject as _;
-use tokio_postgres_rustls::MakeRustlsConnect;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+pub use tokio_postgres_rustls::MakeRustlsConnect as PostgresConnector;
 
 use super::acceptor::pem_error;
 
-/// Returns a connector that verifies the name and the certificate of a server: against the authorities in a PEM file,
-/// or else against those of the system.
-///
-/// # Errors
-///
-/// [`io::Error`] if the file cannot be read, or has no valid certificate.
-pub fn postgres_connector(authorities: Option<&Path>) -> io::Result<MakeRustlsConnect> {
-    let mut roots = RootCertStore::empty();
-    if let Some(path) = authorities {
-        for certificate in CertificateDer::pem_file_iter(path).map_err(pem_error)? {
-            roots.add(certificate.map_err(pem_error)?).map_err(io::Error::other)?;
+/// Settings of TLS towards a database server. All files are in PEM.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PostgresTrust {
+    /// File with the trusted authorities, or with the server's own certificate. `None`: the authorities of the system.
+    pub authorities: Option<PathBuf>,
+    /// True if the certificate need not have the name of the server.
+    pub accepts_any_name: bool,
+    /// Files with the certificate and the key of the client.
+    pub identity: Option<(PathBuf, PathBuf)>,
+    /// True if the connection begins with the handshake, which then has to name the protocol.
+    pub is_direct: bool,
+}
+
+impl PostgresTrust {
+    /// Reads the files, and returns a connector that verifies the server.
+    ///
+    /// # Errors
+    ///
+    /// [`io::Error`] with the name of a file that cannot be read, or is not valid.
+    pub fn connector(&self) -> io::Result<PostgresConnector> {
+        let (mut roots, mut trusted) = (RootCertStore::empty(), Vec::new());
+        if let Some(path) = &self.authorities {
+            trusted = certificates(path)?;
+            for certificate in &trusted {
+                roots.add(certificate.clone()).map_err(|error| in_file(path, &error))?;
+            }
+        } else {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
-        if roots.is_empty() {
-            return Err(io::Error::other("the file has no certificate in PEM"));
-        }
-    } else {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let verifier = DatabaseVerifier {
+            roots,
+            trusted,
+            accepts_any_name: self.accepts_any_name,
+            algorithms: provider.signature_verification_algorithms,
+        };
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        let mut config = match &self.identity {
+            None => builder.with_no_client_auth(),
+            Some((certificate, key)) => builder
+                .with_client_auth_cert(certificates(certificate)?, private_key(key)?)
+                .map_err(|error| in_file(certificate, &error))?,
+        };
+        config.alpn_protocols.extend(self.is_direct.then(|| b"postgresql".to_vec()));
+        Ok(PostgresConnector::new(config))
     }
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let versions =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config =
-        versions.map_err(io::Error::other)?.with_root_certificates(roots).with_no_client_auth();
-    Ok(MakeRustlsConnect::new(config))
+}
+
+fn in_file(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
+    io::Error::other(format!("{}: {error}", path.display()))
+}
+
+fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    let found: Vec<_> = CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect)
+        .map_err(|error| in_file(path, &pem_error(error)))?;
+    if found.is_empty() {
+        return Err(in_file(path, &"the file has no certificate in PEM"));
+    }
+    Ok(found)
+}
+
+fn private_key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
+    PrivateKeyDer::pem_file_iter(path)
+        .and_then(|mut keys| keys.next().transpose())
+        .map_err(|error| in_file(path, &pem_error(error)))?
+        .ok_or_else(|| {
+            in_file(path, &"the file has no unencrypted key in PEM: convert it with `openssl pkey`")
+        })
+}
+
+#[derive(Debug)]
+struct DatabaseVerifier {
+    roots: RootCertStore,
+    /// Certificates of the file of authorities. A self-signed server presents one of them, often marked as an authority.
+    trusted: Vec<CertificateDer<'static>>,
+    accepts_any_name: bool,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+/// Checks the validity of a certificate that is itself trusted. Returns true if its only name is this common name.
+fn check_trusted(der: &[u8], name: &str, now: UnixTime) -> Result<bool, CertificateError> {
+    let (_, certificate) =
+        x509_parser::parse_x509_certificate(der).or(Err(CertificateError::BadEncoding))?;
+    let (validity, now) = (certificate.validity(), now.as_secs().cast_signed());
+    if now < validity.not_before.timestamp() {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now > validity.not_after.timestamp() {
+        return Err(CertificateError::Expired);
+    }
+    let common = certificate.subject().iter_common_name().next().and_then(|it| it.as_str().ok());
+    Ok(matches!(certificate.subject_alternative_name(), Ok(None))
+        && common.is_some_and(|common| common.eq_ignore_ascii_case(name)))
+}
+
+impl ServerCertVerifier for DatabaseVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        let has_common_name = if self.trusted.iter().any(|trusted| trusted == certificate) {
+            check_trusted(certificate, &name.to_str(), now)?
+        } else {
+            let all = self.algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, issuers, now, all)?;
+            false
+        };
+        if !has_common_name && !self.accepts_any_name {
+            verify_server_name(&parsed, name)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
 }

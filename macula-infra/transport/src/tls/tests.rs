@@ -120,8 +120,12 @@ fn pem_file_without_expected_item_is_rejected() {
     }
     #[cfg(feature = "postgres")]
     assert_eq!(
-        super::postgres_connector(Some(&key)).map(drop).unwrap_err().to_string(),
-        "the file has no certificate in PEM"
+        super::PostgresTrust { authorities: Some(key.clone()), ..Default::default() }
+            .connector()
+            .map(drop)
+            .unwrap_err()
+            .to_string(),
+        format!("{}: the file has no certificate in PEM", key.display())
     );
     std::fs::remove_dir_all(directory).unwrap();
 }

@@ -4,6 +4,7 @@ mod disk;
 mod exposure;
 mod failures;
 mod mesh;
+mod postgres;
 mod system;
 
 use std::path::{Path, PathBuf};
@@ -101,6 +102,7 @@ const CHECKS: &[(&str, Check)] = &[
     (NAT, mesh::nat),
     ("clock", mesh::clock),
     ("voters", mesh::voters),
+    ("database", postgres::database),
     ("readiness", mesh::readiness),
     ("limits", mesh::limits),
     ("failures", failures::failures),

@@ -79,13 +79,26 @@ pub(super) enum EntityCommand {
     /// Copy all entities to another store, which the cluster uses from then on.
     ///
     /// Calls wait during the copy. The old store keeps its rows. All hosts, and the node that copies, need
-    /// `entities.postgres_url_file`.
+    /// `entities.postgres_url_file`. The copy begins only if each host can use the new store. Hosts of release 0.2.0
+    /// cannot be asked, and the result names them.
     #[command(after_help = "Example:\n  macula entity copy --to postgres")]
     Copy {
         /// The new store.
         #[arg(long, value_name = "STORE", value_parser = ["embedded", "postgres"])]
         to: String,
         /// Delete the entities that the new store has.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        target: TargetArgs,
+    },
+    /// Take the PostgreSQL database over from another cluster, whose entities stop.
+    ///
+    /// A database serves one cluster. Use this command after the loss of a cluster, or after a restore into a new one.
+    /// The entities in the database stay. The command takes ten seconds, in which the other cluster stops.
+    #[command(after_help = "Example:\n  macula entity adopt --force")]
+    Adopt {
+        /// Confirm the adoption. Otherwise the command only names the owner of the database.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -122,16 +135,26 @@ pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
             let call = op::EntityInvoke { kind, id, request, body, once, within_ms };
             Ok(print_json(&send(&target, call)?)?)
         }
-        EntityCommand::Copy { to, force, target } => query(&target, op::EntityCopy { to, force })?
+        EntityCommand::Copy { to, force, target } => {
+            query(&target, op::EntityCopy { to, force })?.print(&target, |done| copied(done))
+        }
+        EntityCommand::Adopt { force, target } => query(&target, op::EntityAdopt { force })?
             .print(&target, |done| {
-                let entities = count(done.entities, "entity", "entities");
-                let messages = count(done.messages, "message", "messages");
-                let (from, to) = (&done.from, &done.to);
-                format!(
-                    "copied {entities} and {messages} from {from} to {to}, which is the store now"
-                )
+                format!("the database belongs to this cluster, whose store is {}", done.store)
             }),
     }
+}
+
+fn copied(done: &op::entity::EntityCopyResult) -> String {
+    let entities = count(done.entities, "entity", "entities");
+    let messages = count(done.messages, "message", "messages");
+    let (from, to) = (&done.from, &done.to);
+    let verdict =
+        format!("copied {entities} and {messages} from {from} to {to}, which is the store now");
+    let advice = "its release cannot be asked: see whether `macula entity list` shows it serving";
+    let row = |host| json!({ "unchecked": host, "reason": advice });
+    let rows: Vec<_> = done.unchecked_hosts.iter().map(row).collect();
+    report(&verdict, "", &table(&["unchecked", "reason"], &rows))
 }
 
 fn kinds(found: &EntityKindList) -> String {

@@ -90,6 +90,7 @@ const CASES: &[(&str, &[&str], Answers)] = &[
     ("entity where", &["a", "b"], With(r#"{ "node": "HOSTILE" }"#)),
     ("entity get", &["a", "b"], With(r#"{ "state": "HOSTILE", "messages": ["HOSTILE"] }"#)),
     ("entity call", &["a", "b", "C"], With("{}")),
+    ("entity adopt", &["--force"], With(r#"{ "store": "HOSTILE" }"#)),
     ("entity copy", &["--to", "postgres"], With(r#"{ "from": "HOSTILE" }"#)),
     ("dht get", &["a"], With(r#"{ "found": true }"#)),
     ("dht put", &["a", "b"], With(r#"{ "reached": true }"#)),

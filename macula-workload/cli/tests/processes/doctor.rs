@@ -178,11 +178,19 @@ fn doctor_names_each_secret_file_that_others_can_read_or_change() {
         command.env("OTEL_EXPORTER_OTLP_CLIENT_KEY", file("otlp.key"));
         command
     };
-    assert_eq!(found(command()), []);
+    // The file of the database has no URL.
+    finds(
+        command(),
+        "database",
+        if cfg!(feature = "postgres") { "invalid" } else { "not checked" },
+    );
     for name in added.into_iter().chain(["node.key", "realm.key"]) {
         for mode in [0o604, 0o620] {
             set_mode(name, mode);
-            finds(command(), "key", &format!("{name} (mode {mode:04o})"));
+            let found = found(command());
+            let checks: Vec<_> = found.iter().map(|(check, _)| check.as_str()).collect();
+            assert_eq!(checks, ["key", "database"], "{found:?}");
+            assert!(found[0].1.contains(&format!("{name} (mode {mode:04o})")), "{found:?}");
         }
         set_mode(name, 0o640);
     }

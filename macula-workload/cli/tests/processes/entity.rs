@@ -1,6 +1,8 @@
 //! `macula entity`, and the same over HTTP.
 
 #[cfg(feature = "postgres")]
+mod ownership;
+#[cfg(feature = "postgres")]
 mod postgres;
 
 use std::process::Output;

@@ -308,6 +308,9 @@ pub struct EntityCopyResult {
     pub to: String,
     pub entities: u64,
     pub messages: u64,
+    /// Hosts whose release cannot say whether they reach the new store.
+    #[serde(default)]
+    pub unchecked_hosts: Vec<String>,
 }
 
 impl Handler for EntityCopy {
@@ -318,6 +321,7 @@ impl Handler for EntityCopy {
             to: self.to,
             entities: copied.entities,
             messages: copied.messages,
+            unchecked_hosts: copied.unchecked_hosts.iter().map(ToString::to_string).collect(),
         })
     }
 }

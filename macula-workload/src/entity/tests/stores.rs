@@ -5,12 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_platform::entity::{EmbeddedStore, EntityStore, EntityStoreError, StoreCommit};
 #[cfg(feature = "postgres")]
+use macula_postgres::PostgresStore;
+#[cfg(feature = "postgres")]
 use test_needs::needs;
 
 use super::cart::{Add, Cart, CartOp, Items, carts};
 use crate::entity::Error;
-#[cfg(feature = "postgres")]
-use crate::postgres::PostgresStore;
 #[cfg(feature = "postgres")]
 use crate::test::PostgresServer;
 use crate::{Config, Node};
@@ -128,14 +128,14 @@ async fn embedded_store_passes_the_tests_of_stores() {
 async fn postgres_passes_the_tests_of_stores_and_loses_nothing_in_a_crash() {
     let server = PostgresServer::start(None).unwrap();
     let (mut config, url_file) = (Config::default(), server.url_file().unwrap());
-    let stores = [(); 4].map(|()| PostgresStore::open(&url_file, None).unwrap());
+    let stores = [(); 4].map(|()| PostgresStore::open(&url_file, None, 12).unwrap());
     // All of them create the schema at once.
     let ids = futures_util::future::try_join_all(stores.iter().map(EntityStore::id)).await.unwrap();
     assert!(ids.iter().all(|id| *id == ids[0]));
-    check_store(&stores[0]).await;
 
     config.entities.postgres_url_file = Some(url_file);
     let node = check_entities(config, "postgres").await;
+    check_store(&stores[0]).await;
     server.crash().unwrap();
     let add = tokio::spawn(
         node.entity::<Cart>("eve").call(&Add("milk".to_owned())).timeout(PATIENCE).into_future(),

@@ -73,30 +73,3 @@ impl NotifySocket {
         self.socket.send_to_addr(bytes, &self.address)
     }
 }
-
-/// User of a test's PostgreSQL server, which refuses to run as root.
-#[cfg(feature = "test-util")]
-pub(crate) mod unprivileged {
-    use std::os::unix::process::CommandExt as _;
-
-    /// User `nobody`.
-    const NOBODY: u32 = 65_534;
-
-    /// Makes a command run as that user.
-    pub(crate) fn command(program: &std::path::Path) -> std::process::Command {
-        let mut command = std::process::Command::new(program);
-        if let Some(user) = user() {
-            command.uid(user).gid(user);
-        }
-        command
-    }
-
-    /// Gives a file to that user.
-    pub(crate) fn give_away(path: &std::path::Path) -> std::io::Result<()> {
-        std::os::unix::fs::chown(path, user(), user())
-    }
-
-    fn user() -> Option<u32> {
-        rustix::process::geteuid().is_root().then_some(NOBODY)
-    }
-}

@@ -60,15 +60,3 @@ impl NoNotifySocket {
         match *self {}
     }
 }
-
-/// User of a test's PostgreSQL server: that of the test, because the server drops its privileges itself.
-#[cfg(feature = "test-util")]
-pub(crate) mod unprivileged {
-    pub(crate) fn command(program: &std::path::Path) -> std::process::Command {
-        std::process::Command::new(program)
-    }
-
-    pub(crate) const fn give_away(_path: &std::path::Path) -> std::io::Result<()> {
-        Ok(())
-    }
-}

@@ -1,17 +1,27 @@
 //! Failures of the entity store in PostgreSQL.
 
+mod failover;
+mod fixture;
+mod rights;
+mod sessions;
+mod urls;
+
+use std::path::Path;
+
+use macula_platform_entity::{EntityStore as _, EntityStoreError};
 use test_needs::needs;
 
-use super::*;
-use crate::test::PostgresServer;
-use crate::tests::{TestFolder, assert_contains};
+use self::fixture::{TestFolder, assert_contains, until_ok};
+use crate::PostgresStore;
+use crate::harness::PostgresServer;
 
 const FULL_DISK: &str = "
 CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';
 CREATE TRIGGER refuse BEFORE INSERT ON macula_entity_fences EXECUTE FUNCTION refuse();";
 
 fn open(url: &str) -> Result<PostgresStore, String> {
-    PostgresStore::open(&TestFolder::new().write("url", url), None)
+    PostgresStore::open(&TestFolder::new().write("url", url), None, 1)
+        .map_err(|error| error.to_string())
 }
 
 #[test]
@@ -29,13 +39,19 @@ fn postgres_store_hides_the_password_of_an_invalid_url() {
         ("postgresql+asyncpg://shop:hunter2@127.0.0.1/shop?sslmode=require", "wrong syntax"),
         ("\"postgresql://shop:hunter2@127.0.0.1/shop?sslmode=require\"", "wrong syntax"),
         ("postgresql://shop:a@hunter2@127.0.0.1/shop", "more than one `@`"),
+        ("postgresql://shop:a@b/hunter2@127.0.0.1/shop", "more than one `@`"),
         ("postgresql://shop:a@b?hunter2@127.0.0.1/shop?sslmode=require", "wrong syntax"),
         ("postgresql://shop:hunter2@127.0.0.1/shop?sslmode=on", "option `sslmode`"),
         ("postgresql://shop:hunter2@127.0.0.1/shop?sslcrl=a.pem", "option `sslcrl`"),
     ] {
         let error = open(url).unwrap_err();
         assert!(error.contains(reason) && !error.contains("hunter2"), "{url}: {error}");
-        assert!(!PostgresStore::open(Path::new(url), None).unwrap_err().contains("hunter2"));
+        assert!(
+            !PostgresStore::open(Path::new(url), None, 1)
+                .unwrap_err()
+                .to_string()
+                .contains("hunter2")
+        );
     }
 }
 
@@ -44,7 +60,7 @@ fn postgres_store_quotes_nothing_of_a_malformed_authorities_file() {
     let folder = TestFolder::new();
     let url = folder.write("url", "postgresql://shop@127.0.0.1/shop");
     let key = folder.write("key", "-----BEGIN PRIVATE KEY----- hunter2 -----END PRIVATE KEY-----");
-    let error = PostgresStore::open(&url, Some(&key)).unwrap_err();
+    let error = PostgresStore::open(&url, Some(&key), 1).unwrap_err().to_string();
     assert!(error.ends_with("check its line breaks and its END line"), "{error}");
 }
 
@@ -66,11 +82,11 @@ async fn postgres_store_reports_servers_that_cannot_keep_commits() {
         matches!(&early, Err(EntityStoreError::Failed(why)) if why.contains("does not exist")),
         "{early:?}"
     );
-    crate::tests::until(async || store.id().await.is_ok()).await;
+    until_ok(async || store.id().await).await;
     let unsynced = open(&format!("{url}&options=-csynchronous_commit%3Doff")).unwrap();
     assert_contains(unsynced.id().await.unwrap_err(), "can lose commits");
 
-    store.0.get().await.unwrap().batch_execute(FULL_DISK).await.unwrap();
+    server.sql(FULL_DISK).unwrap();
     let full = store.acquire(vec!["a".to_owned()]).await;
     assert!(matches!(full, Err(EntityStoreError::Full(_))), "{full:?}");
 

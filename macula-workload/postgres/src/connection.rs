@@ -1,0 +1,218 @@
+//! Connection to a primary, directly or through a pooler.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_postgres::config::SslMode;
+use tokio_postgres::types::{FromSql, ToSql, Type};
+use tokio_postgres::{AsyncMessage, Client, Connection, NoTls, Row, Socket, Statement};
+
+use crate::cancel::StatementCanceller;
+use crate::error::Error;
+use crate::settings::{DatabaseHost, DatabaseSettings};
+
+/// Time limit of a request to cancel.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time between two such requests. The server ignores one that arrives before its statement.
+const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of such requests before the socket is closed.
+const CANCELS_MAX: usize = 2;
+
+const GREETING: &str = "
+    SELECT pg_is_in_recovery(), current_setting('transaction_read_only')::bool, pg_backend_pid(),
+        concat(extract(epoch FROM pg_postmaster_start_time()), ' ', current_database())";
+
+/// Returns the id and the start of the process. With a time limit, its wait for a lock also ends if the node has died.
+const BEGIN_SESSION: &str = "
+    SELECT concat(pid, ' ', extract(epoch FROM backend_start)),
+        CASE current_setting('lock_timeout') WHEN '0' THEN set_config('lock_timeout', '4s', false) END
+    FROM pg_stat_get_activity(pg_backend_pid())";
+
+/// The start tells a process from a later one with its id.
+const PROCESSES: &str = "
+    SELECT name, pid FROM pg_stat_get_activity(NULL), concat(pid, ' ', extract(epoch FROM backend_start)) AS name
+    WHERE name = ANY ($1) AND backend_start IS NOT NULL";
+
+const TERMINATE: &str = "SELECT pg_terminate_backend($1)";
+
+/// Clause that makes a read fail on a standby, to which a pooler can move an open connection.
+const ON_PRIMARY: &str = " OFFSET CASE WHEN pg_is_in_recovery() THEN txid_current() END";
+
+pub(crate) type SqlValues<'a> = [(&'a (dyn ToSql + Sync), Type)];
+
+/// Warning of the server that it has stopped waiting for a standby. The server then reports the commit as a success.
+type ReplicationWarning = Arc<Mutex<Option<String>>>;
+
+pub(crate) struct DatabaseConnection {
+    client: Client,
+    /// Task that has the socket. Its result is true if all statements have ended.
+    driver: JoinSet<bool>,
+    canceller: StatementCanceller,
+    warning: ReplicationWarning,
+    prepared: Mutex<BTreeMap<&'static str, Statement>>,
+    /// Text that differs between servers, and after a restart.
+    pub(crate) server: String,
+    /// Process at the server. `None` behind a pooler, where each statement may get another one.
+    pub(crate) process: Option<String>,
+}
+
+pub(crate) fn column<'a, T: FromSql<'a>>(row: Option<&'a Row>, index: usize) -> Result<T, Error> {
+    let row = row.ok_or_else(|| Error::Unusable("the server has returned no row".to_owned()))?;
+    Ok(row.try_get(index)?)
+}
+
+/// Checks a row whose first columns say whether the server is a standby, and whether it is read-only.
+pub(crate) fn check_primary(row: Option<&Row>) -> Result<(), Error> {
+    match (column(row, 0)?, column(row, 1)?) {
+        (true, _) => Err(Error::Standby),
+        (_, true) => Err(Error::ReadOnly),
+        _ => Ok(()),
+    }
+}
+
+fn drive<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    (client, mut connection): (Client, Connection<Socket, T>),
+    warning: &ReplicationWarning,
+) -> (Client, JoinSet<bool>) {
+    let (mut driver, warning) = (JoinSet::new(), Arc::clone(warning));
+    driver.spawn(async move {
+        while let Some(message) = poll_fn(|cx| connection.poll_message(cx)).await {
+            match message {
+                // The warning has no code of its own, and its text depends on the language of the server.
+                Ok(AsyncMessage::Notice(notice))
+                    if notice.routine() == Some("SyncRepWaitForLSN") =>
+                {
+                    *warning.lock() = Some(notice.message().to_owned());
+                }
+                Ok(_) => {}
+                Err(_) => return false,
+            }
+        }
+        true
+    });
+    (client, driver)
+}
+
+impl DatabaseConnection {
+    /// Connects to a socket or to a host with an address, and checks that the server takes writes.
+    pub(crate) async fn open(
+        host: &DatabaseHost,
+        settings: &DatabaseSettings,
+    ) -> Result<Self, Error> {
+        let (mut config, warning) = (settings.driver.clone(), ReplicationWarning::default());
+        config.host(&host.name).port(host.port);
+        if let Some(address) = host.address {
+            config.hostaddr(address);
+        }
+        let (client, driver) = match settings.tls.clone().filter(|_| !host.is_socket()) {
+            Some(tls) => drive(config.ssl_mode(SslMode::Require).connect(tls).await?, &warning),
+            None => drive(config.ssl_mode(SslMode::Disable).connect(NoTls).await?, &warning),
+        };
+        let canceller = StatementCanceller::new(&client, host, settings).await?;
+        let greeting = client.query_typed(GREETING, &[]).await?;
+        check_primary(greeting.first())?;
+        let (server, mut process) = (column(greeting.first(), 3)?, None);
+        if canceller.names_process(column(greeting.first(), 2)?) {
+            process = Some(column(client.query_typed(BEGIN_SESSION, &[]).await?.first(), 0)?);
+        }
+        Ok(Self { client, driver, canceller, warning, prepared: Mutex::default(), server, process })
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.client.is_closed()
+    }
+
+    /// Runs a statement as a transaction of its own.
+    pub(crate) async fn query(
+        &self,
+        sql: &'static str,
+        values: &SqlValues<'_>,
+    ) -> Result<Vec<Row>, Error> {
+        if self.process.is_none() {
+            return self.confirmed(self.client.query_typed(sql, values).await);
+        }
+        let known = self.prepared.lock().get(sql).cloned();
+        let statement = match known {
+            Some(statement) => statement,
+            None => {
+                let types: Vec<_> = values.iter().map(|(_, kind)| kind.clone()).collect();
+                let statement = self.client.prepare_typed(sql, &types).await?;
+                self.prepared.lock().insert(sql, statement.clone());
+                statement
+            }
+        };
+        let values: Vec<_> = values.iter().map(|(value, _)| *value).collect();
+        self.confirmed(self.client.query(&statement, &values).await)
+    }
+
+    /// Runs a `SELECT` whose rows have to be those of the primary.
+    pub(crate) async fn read(
+        &self,
+        sql: &'static str,
+        values: &SqlValues<'_>,
+    ) -> Result<Vec<Row>, Error> {
+        match self.process {
+            Some(_) => self.query(sql, values).await,
+            None => Ok(self.client.query_typed(&[sql, ON_PRIMARY].concat(), values).await?),
+        }
+    }
+
+    /// Runs several statements as one transaction.
+    pub(crate) async fn batch(&self, sql: &str) -> Result<(), Error> {
+        self.confirmed(self.client.batch_execute(sql).await)
+    }
+
+    fn confirmed<T>(&self, result: Result<T, tokio_postgres::Error>) -> Result<T, Error> {
+        let warning = self.warning.lock().take();
+        warning.map_or_else(|| Ok(result?), |warning| Err(Error::Unreplicated(warning)))
+    }
+
+    /// Tells the processes of lost connections to end, and returns those that the server has.
+    pub(crate) async fn terminate(&self, processes: &[String]) -> Result<Vec<String>, Error> {
+        let rows = self.query(PROCESSES, &[(&processes, Type::TEXT_ARRAY)]).await?;
+        let mut found = Vec::new();
+        for row in &rows {
+            found.push(row.try_get(0)?);
+            // Without the right to this function, the process stays and counts.
+            drop(self.query(TERMINATE, &[(&row.try_get::<_, i32>(1)?, Type::INT4)]).await);
+        }
+        Ok(found)
+    }
+
+    /// Asks the server to cancel the running statement. The request may arrive late, so start no further statement.
+    pub(crate) fn cancel(&self) {
+        cancel(&self.canceller);
+    }
+
+    /// Ends the session, and its statement if one may run. Returns the process if the server may still have it.
+    pub(crate) async fn close(self, is_busy: bool) -> Option<String> {
+        let Self { client, mut driver, canceller, process, .. } = self;
+        drop(client);
+        for _ in 0..CANCELS_MAX {
+            if is_busy {
+                cancel(&canceller);
+            }
+            if let Ok(ended) = timeout(CANCEL_INTERVAL, driver.join_next()).await {
+                return process.filter(|_| !matches!(ended, Some(Ok(true))));
+            }
+        }
+        process
+    }
+}
+
+fn cancel(canceller: &StatementCanceller) {
+    let sent = timeout(CANCEL_TIMEOUT, canceller.clone().send());
+    tokio::spawn(async move {
+        if let Err(error) = sent.await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            tracing::debug!(%error, "failed to cancel a statement in PostgreSQL");
+        }
+    });
+}

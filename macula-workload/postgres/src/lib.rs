@@ -1,0 +1,28 @@
+//! Store of entities in PostgreSQL. Programs use it through the feature `postgres` of `macula-workload`.
+//!
+//! | part | files |
+//! |---|---|
+//! | statements | `store`, `checks` |
+//! | the limit on connections, and time limits | `pool` |
+//! | one session, and the end of its statements | `connection`, `cancel` |
+//! | the search for the primary | `dialer` |
+//! | the URL and its options | `url`, `settings` |
+
+mod cancel;
+mod checks;
+mod connection;
+mod dialer;
+mod error;
+#[cfg(any(test, feature = "harness"))]
+#[doc(hidden)]
+pub mod harness;
+mod os;
+mod pool;
+mod settings;
+mod store;
+#[cfg(test)]
+mod tests;
+mod url;
+
+pub use error::InvalidDatabaseUrl;
+pub use store::PostgresStore;

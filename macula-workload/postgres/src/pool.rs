@@ -1,0 +1,256 @@
+//! Connections of a node, all to one server.
+//!
+//! A server notices a closed socket only when it replies. So a connection counts against the limit until the server has ended
+//! its statement, and not only while a caller waits for it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use macula_core::clock::{Clock as _, TokioClock};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{timeout, timeout_at};
+use tokio_postgres::error::SqlState;
+
+use crate::connection::DatabaseConnection;
+use crate::dialer::PrimaryDialer;
+use crate::error::Error;
+
+/// Time limit of an operation, with the wait for a connection.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time for which a caller waits for the response to a cancelled statement, which names the cause.
+const CANCEL_GRACE: Duration = Duration::from_millis(500);
+
+/// Time after a failure to connect in which operations get its error, and make no attempt of their own.
+const REDIAL_DELAY: Duration = Duration::from_millis(250);
+
+#[derive(derive_more::Debug)]
+#[debug("DatabasePool {{ .. }}")]
+pub(crate) struct DatabasePool {
+    connections_max: usize,
+    /// Connections are made one at a time, so that they agree on the server.
+    pub(crate) dialer: Arc<tokio::sync::Mutex<PrimaryDialer>>,
+    timeout: Duration,
+    /// A connection has a permit unless it is idle, and is only made if none is idle.
+    permits: Arc<Semaphore>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    idle: Vec<DatabaseConnection>,
+    /// Number of connections, idle or not.
+    open: usize,
+    /// Server of the latest connection; `None` after a sign of a failover.
+    server: Option<String>,
+    /// Processes of connections that were lost, which the server may still have.
+    orphans: Vec<String>,
+    /// Time and text of the last attempt to connect, if that has failed.
+    failure: Option<(Instant, String)>,
+}
+
+impl State {
+    fn set_server(&mut self, server: Option<String>) {
+        if self.server != server {
+            self.server = server;
+            std::mem::take(&mut self.idle).into_iter().for_each(|idle| self.discard(idle.process));
+        }
+    }
+
+    fn discard(&mut self, orphan: Option<String>) {
+        self.open -= 1;
+        self.orphans.extend(orphan);
+    }
+
+    fn take_idle(&mut self) -> Option<DatabaseConnection> {
+        loop {
+            let connection = self.idle.pop()?;
+            if !connection.is_closed() {
+                return Some(connection);
+            }
+            self.discard(connection.process);
+        }
+    }
+}
+
+/// Fate of a connection after its use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AfterUse {
+    Reuse,
+    Close,
+    /// A statement may still run.
+    Cancel,
+}
+
+struct BorrowedConnection {
+    pool: Arc<DatabasePool>,
+    held: Option<(DatabaseConnection, OwnedSemaphorePermit)>,
+    after: AfterUse,
+}
+
+impl Drop for BorrowedConnection {
+    fn drop(&mut self) {
+        let Some((connection, permit)) = self.held.take() else { return };
+        let mut state = self.pool.state.lock();
+        if self.after == AfterUse::Reuse && state.server.as_ref() == Some(&connection.server) {
+            return state.idle.push(connection);
+        }
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else {
+            return state.discard(connection.process);
+        };
+        drop(state);
+        let (pool, is_busy) = (Arc::clone(&self.pool), self.after == AfterUse::Cancel);
+        runtime.spawn(async move {
+            let orphan = connection.close(is_busy).await;
+            pool.state.lock().discard(orphan);
+            drop(permit);
+        });
+    }
+}
+
+impl DatabasePool {
+    pub(crate) fn new(
+        dialer: PrimaryDialer,
+        connections_max: usize,
+        timeout: Duration,
+    ) -> Arc<Self> {
+        let connections_max = connections_max.clamp(1, Semaphore::MAX_PERMITS);
+        Arc::new(Self {
+            connections_max,
+            dialer: Arc::new(dialer.into()),
+            timeout,
+            permits: Arc::new(Semaphore::new(connections_max)),
+            state: Mutex::default(),
+        })
+    }
+
+    /// Runs an operation within the time limit. If the future is dropped, the statement is cancelled too.
+    pub(crate) async fn run<T>(
+        self: &Arc<Self>,
+        work: impl AsyncFnOnce(&DatabaseConnection) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let deadline = (TokioClock.now() + self.timeout).into();
+        let mut borrowed = timeout_at(deadline, self.borrow())
+            .await
+            .map_err(|_elapsed| self.no_connection())??;
+        let (connection, _) = borrowed.held.as_ref().ok_or_else(|| self.no_connection())?;
+        borrowed.after = AfterUse::Cancel;
+        let mut work = std::pin::pin!(work(connection));
+        let (result, is_late) = match timeout_at(deadline, &mut work).await {
+            Ok(result) => (result, false),
+            Err(_elapsed) => {
+                connection.cancel();
+                (
+                    timeout(CANCEL_GRACE, work).await.unwrap_or(Err(Error::Silent(self.timeout))),
+                    true,
+                )
+            }
+        };
+        if result.as_ref().is_err_and(may_be_failover) {
+            // Each idle connection to a server that is gone would cost another operation.
+            let mut state = self.state.lock();
+            if state.server.as_ref() == Some(&connection.server) {
+                state.set_server(None);
+            }
+            return result;
+        }
+        borrowed.after = if is_late { AfterUse::Close } else { AfterUse::Reuse };
+        match result {
+            Err(error) if is_late && error.rollback_code() == Some(&SqlState::QUERY_CANCELED) => {
+                Err(Error::Unusable(format!(
+                    "{}, and `macula doctor` shows whether it waits for a lock: {error}",
+                    Error::Silent(self.timeout)
+                )))
+            }
+            result => result,
+        }
+    }
+
+    fn no_connection(&self) -> Error {
+        let (state, silent) = (self.state.lock(), Error::Silent(self.timeout));
+        match &state.failure {
+            Some((_, failure)) => Error::Unusable(failure.clone()),
+            None if state.open < self.connections_max => silent,
+            None => Error::Unusable(format!(
+                "{silent}, and all {} connections of entities.postgres_connections_max are busy",
+                self.connections_max
+            )),
+        }
+    }
+
+    fn lend(
+        self: &Arc<Self>,
+        connection: DatabaseConnection,
+        permit: OwnedSemaphorePermit,
+    ) -> BorrowedConnection {
+        BorrowedConnection {
+            pool: Arc::clone(self),
+            held: Some((connection, permit)),
+            after: AfterUse::Reuse,
+        }
+    }
+
+    async fn borrow(self: &Arc<Self>) -> Result<BorrowedConnection, Error> {
+        let ended = |error: &dyn std::error::Error| Error::Unusable(error.to_string());
+        let permit =
+            Arc::clone(&self.permits).acquire_owned().await.map_err(|error| ended(&error))?;
+        let take_idle = || self.state.lock().take_idle();
+        if let Some(connection) = take_idle() {
+            return Ok(self.lend(connection, permit));
+        }
+        let mut dialer = Arc::clone(&self.dialer).lock_owned().await;
+        if let Some(connection) = take_idle() {
+            return Ok(self.lend(connection, permit));
+        }
+        let failure = self.state.lock().failure.clone();
+        if let Some((_, failure)) = failure.filter(|(at, _)| TokioClock.now() < *at + REDIAL_DELAY)
+        {
+            return Err(Error::Unusable(failure));
+        }
+        let pool = Arc::clone(self);
+        // The search may outlast its caller. A later operation then gets the connection.
+        let search = tokio::spawn(async move {
+            let connected = Box::pin(pool.connect(&mut dialer)).await;
+            pool.state.lock().failure =
+                connected.as_ref().err().map(|error| (TokioClock.now(), error.to_string()));
+            Ok(pool.lend(connected?, permit))
+        });
+        search.await.map_err(|error| ended(&error))?
+    }
+
+    async fn connect(&self, dialer: &mut PrimaryDialer) -> Result<DatabaseConnection, Error> {
+        let connection = dialer.dial().await?;
+        let orphans = self.state.lock().orphans.clone();
+        if !orphans.is_empty() {
+            let found = timeout(self.timeout, connection.terminate(&orphans)).await;
+            let found = found.unwrap_or(Err(Error::Silent(self.timeout)))?;
+            self.state
+                .lock()
+                .orphans
+                .retain(|orphan| found.contains(orphan) || !orphans.contains(orphan));
+        }
+        let mut state = self.state.lock();
+        if state.open + state.orphans.len() >= self.connections_max {
+            return Err(Error::Unusable(format!(
+                "the server has not ended {} sessions that this node gave up, and they count against \
+                 entities.postgres_connections_max",
+                state.orphans.len()
+            )));
+        }
+        state.set_server(Some(connection.server.clone()));
+        state.open += 1;
+        Ok(connection)
+    }
+}
+
+/// Returns true unless the error is the response of a primary, whose session continues.
+fn may_be_failover(error: &Error) -> bool {
+    match error {
+        Error::Driver(_) => {
+            error.rollback_code().is_none_or(|code| *code == SqlState::READ_ONLY_SQL_TRANSACTION)
+        }
+        Error::Standby | Error::ReadOnly | Error::Silent(_) => true,
+        Error::Unreplicated(_) | Error::Unusable(_) => false,
+    }
+}

@@ -1,0 +1,201 @@
+//! Tables of the entities, and their statements.
+//!
+//! Each operation is one statement, so a node that is paused holds no lock. A commit takes shared locks on its fences, for
+//! which a new owner waits. Each write enables warnings, since only a warning says that no standby has the commit.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use macula_core::network::BoxedFuture;
+use macula_platform_entity::{
+    EntityStore, EntityStoreError, OWNER_KEY, RowPage, SharedEntityStore, StoreCommit,
+    StoreFinding, StoreFuture,
+};
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use crate::checks::{check_usable, diagnose};
+use crate::connection::{DatabaseConnection, SqlValues, column};
+use crate::dialer::PrimaryDialer;
+use crate::error::{Error, InvalidDatabaseUrl};
+use crate::pool::{DatabasePool, TIMEOUT};
+use crate::settings::DatabaseFiles;
+
+/// Length of the values in a page, after which no further row is read.
+const PAGE_LEN_MAX: i64 = 1 << 20;
+
+/// The lock keeps nodes that start together from creating the same tables.
+const SCHEMA: &str = "
+    SELECT pg_advisory_xact_lock(hashtext('macula_entity_store')), set_config('client_min_messages', 'warning', true);
+    CREATE TABLE IF NOT EXISTS macula_entity_rows (key bytea PRIMARY KEY, value bytea NOT NULL) WITH (fillfactor = 70);
+    CREATE TABLE IF NOT EXISTS macula_entity_fences (name bytea PRIMARY KEY, epoch bigint NOT NULL);
+    CREATE SEQUENCE IF NOT EXISTS macula_entity_epochs;
+    CREATE TABLE IF NOT EXISTS macula_entity_store (format integer PRIMARY KEY, id text NOT NULL);
+    INSERT INTO macula_entity_store VALUES (1, gen_random_uuid()::text) ON CONFLICT DO NOTHING;";
+
+const ID: &str = "SELECT id FROM macula_entity_store WHERE format = 1";
+
+const IS_USED: &str = "
+    SELECT EXISTS (SELECT FROM macula_entity_fences WHERE name <> $1) OR EXISTS (SELECT FROM macula_entity_rows WHERE key <> $1)";
+
+const RENEW: &str = "
+    WITH next AS (SELECT nextval('macula_entity_epochs') AS epoch),
+    written AS (
+        INSERT INTO macula_entity_fences SELECT name, next.epoch FROM macula_entity_fences, next ORDER BY name
+        ON CONFLICT (name) DO UPDATE SET epoch = excluded.epoch)
+    UPDATE macula_entity_store SET id = gen_random_uuid()::text WHERE format = 1
+    RETURNING id, set_config('client_min_messages', 'warning', true)";
+
+/// All statements lock the fences in the order of their names.
+const ACQUIRE: &str = "
+    WITH next AS (SELECT nextval('macula_entity_epochs') AS epoch),
+    written AS (
+        INSERT INTO macula_entity_fences SELECT name, epoch FROM unnest($1::bytea[]) AS name, next ORDER BY name
+        ON CONFLICT (name) DO UPDATE SET epoch = excluded.epoch)
+    SELECT epoch, set_config('client_min_messages', 'warning', true) FROM next";
+
+const GET: &str = "SELECT value FROM macula_entity_rows WHERE key = $1";
+
+const RANGE: &str = "
+    SELECT key, value, count FROM (
+        SELECT key, value, count(*) OVER () AS count, sum(length(value)) OVER (ORDER BY key) - length(value) AS before
+        FROM (SELECT key, value FROM macula_entity_rows WHERE key >= $1 AND key < $2 ORDER BY key LIMIT $3) AS page) AS sums
+    WHERE before < $4 ORDER BY key";
+
+const COMMIT: &str = "
+    WITH held AS (
+        SELECT 1 FROM macula_entity_fences AS fence
+        JOIN unnest($1::bytea[], $2::bigint[]) AS wanted (name, epoch) USING (name, epoch)
+        ORDER BY name FOR SHARE OF fence),
+    checked AS (SELECT count(*) = cardinality($1::bytea[]) AS holds FROM held),
+    written AS (
+        INSERT INTO macula_entity_rows SELECT * FROM unnest($3::bytea[], $4::bytea[]) WHERE (SELECT holds FROM checked)
+        ON CONFLICT (key) DO UPDATE SET value = excluded.value),
+    deleted AS (DELETE FROM macula_entity_rows WHERE key = ANY ($5::bytea[]) AND (SELECT holds FROM checked))
+    SELECT holds, set_config('client_min_messages', 'warning', true) FROM checked";
+
+/// Store of entities in a PostgreSQL database.
+#[derive(Debug)]
+pub struct PostgresStore(pub(crate) Arc<DatabasePool>);
+
+impl PostgresStore {
+    /// Reads the URL, and connects later. `ca_file` has the authorities for a URL that names none.
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidDatabaseUrl`], which never has the password.
+    pub fn open(
+        url_file: &Path,
+        ca_file: Option<&Path>,
+        connections_max: usize,
+    ) -> Result<Self, InvalidDatabaseUrl> {
+        let files =
+            DatabaseFiles { url: url_file.to_owned(), authorities: ca_file.map(Path::to_owned) };
+        Ok(Self(DatabasePool::new(PrimaryDialer::new(files)?, connections_max, TIMEOUT)))
+    }
+
+    async fn write(&self, sql: &'static str, values: &SqlValues<'_>) -> Result<Vec<Row>, Error> {
+        self.0.run(async |connection| connection.query(sql, values).await).await
+    }
+
+    async fn read(&self, sql: &'static str, values: &SqlValues<'_>) -> Result<Vec<Row>, Error> {
+        self.0.run(async |connection| connection.read(sql, values).await).await
+    }
+}
+
+impl EntityStore for PostgresStore {
+    fn id(&self) -> StoreFuture<'_, String> {
+        let read = async |connection: &DatabaseConnection| {
+            if !check_usable(connection).await? {
+                connection.batch(SCHEMA).await?;
+            }
+            column(connection.read(ID, &[]).await?.first(), 0)
+        };
+        Box::pin(async move { Ok(self.0.run(read).await?) })
+    }
+
+    fn acquire(&self, fences: Vec<String>) -> StoreFuture<'_, u64> {
+        Box::pin(async move {
+            let names: Vec<_> = fences.iter().map(String::as_bytes).collect();
+            let rows = self.write(ACQUIRE, &[(&names, Type::BYTEA_ARRAY)]).await?;
+            Ok(column::<i64>(rows.first(), 0)?.cast_unsigned())
+        })
+    }
+
+    fn get(&self, key: String) -> StoreFuture<'_, Option<Bytes>> {
+        Box::pin(async move {
+            let rows = self.read(GET, &[(&key.as_bytes(), Type::BYTEA)]).await?;
+            let value = rows.first().map(|row| column(Some(row), 0)).transpose()?;
+            Ok(value.map(Bytes::copy_from_slice))
+        })
+    }
+
+    fn range(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+        Box::pin(async move {
+            let limit = i64::try_from(max).unwrap_or(i64::MAX).saturating_add(1);
+            let values: &SqlValues<'_> = &[
+                (&from.as_bytes(), Type::BYTEA),
+                (&to.as_bytes(), Type::BYTEA),
+                (&limit, Type::INT8),
+                (&PAGE_LEN_MAX, Type::INT8),
+            ];
+            let found = self.read(RANGE, values).await?;
+            let mut page = RowPage::default();
+            for (row, number) in found.iter().take(max).zip(1..) {
+                let key = String::from_utf8_lossy(column(Some(row), 0)?).into_owned();
+                page.rows.push((key, Bytes::copy_from_slice(column(Some(row), 1)?)));
+                page.has_more = column::<i64>(Some(row), 2)? > number;
+            }
+            Ok(page)
+        })
+    }
+
+    fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
+        Box::pin(async move {
+            let fences =
+                commit.fences.iter().map(|(name, epoch)| (name.as_bytes(), epoch.cast_signed()));
+            let (names, epochs): (Vec<_>, Vec<_>) = fences.unzip();
+            let puts = commit
+                .writes
+                .iter()
+                .filter_map(|(key, value)| Some((key.as_bytes(), value.as_deref()?)));
+            let (keys, values): (Vec<_>, Vec<_>) = puts.unzip();
+            let deletions = commit.writes.iter().filter(|(_, value)| value.is_none());
+            let deletions: Vec<_> = deletions.map(|(key, _)| key.as_bytes()).collect();
+            let values: &SqlValues<'_> = &[
+                (&names, Type::BYTEA_ARRAY),
+                (&epochs, Type::INT8_ARRAY),
+                (&keys, Type::BYTEA_ARRAY),
+                (&values, Type::BYTEA_ARRAY),
+                (&deletions, Type::BYTEA_ARRAY),
+            ];
+            let rows = self.write(COMMIT, values).await?;
+            column::<bool>(rows.first(), 0)?.then_some(()).ok_or(EntityStoreError::Fenced)
+        })
+    }
+
+    fn shared(&self) -> Option<&dyn SharedEntityStore> {
+        Some(self)
+    }
+}
+
+impl SharedEntityStore for PostgresStore {
+    fn is_used(&self) -> StoreFuture<'_, bool> {
+        Box::pin(async move {
+            if !self.0.run(async |connection| check_usable(connection).await).await? {
+                return Ok(false);
+            }
+            let rows = self.read(IS_USED, &[(&OWNER_KEY.as_bytes(), Type::BYTEA)]).await?;
+            Ok(column(rows.first(), 0)?)
+        })
+    }
+
+    fn renew(&self) -> StoreFuture<'_, String> {
+        Box::pin(async move { Ok(column(self.write(RENEW, &[]).await?.first(), 0)?) })
+    }
+
+    fn diagnose(&self) -> BoxedFuture<'_, Vec<StoreFinding>> {
+        Box::pin(diagnose(&self.0))
+    }
+}

@@ -1,0 +1,99 @@
+//! Passwords, rights and settings of a database.
+
+use macula_platform_entity::{
+    EntityStore as _, EntityStoreError, SharedEntityStore as _, StoreCommit,
+};
+use test_needs::needs;
+
+use super::fixture::{TestFolder, assert_contains, findings, put, until_ok, until_says, url_of};
+use crate::harness::PostgresServer;
+
+#[needs(MACULA_SLOW, postgres)]
+#[tokio::test]
+async fn checks_name_missing_rights_and_settings_that_lose_commits() {
+    let (server, folders) =
+        (PostgresServer::start(None).unwrap(), [(); 2].map(|()| TestFolder::new()));
+    server.sql("CREATE ROLE app LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC").unwrap();
+    let url = url_of(&[server.port()]);
+    let (owner, app) = (folders[0].open(&url), folders[1].open(&(url + "&user=app")));
+    assert_eq!((findings(&owner).await.as_str(), owner.is_used().await), ("", Ok(false)));
+    assert_contains(findings(&app).await, "may not create them");
+    assert_contains(app.id().await.unwrap_err(), "GRANT USAGE, CREATE ON SCHEMA");
+    let id = owner.id().await.unwrap();
+    // The statements in the error are all that the role needs.
+    let refusal = app.id().await.unwrap_err().to_string();
+    assert_contains(&refusal, "permission denied for macula_entity_epochs");
+    server.sql(&refusal.split('`').skip(1).step_by(2).collect::<Vec<_>>().join(";")).unwrap();
+    assert_eq!((app.id().await.as_ref(), app.is_used().await), (Ok(&id), Ok(false)));
+    let fences = vec![("a".to_owned(), app.acquire(vec!["a".to_owned()]).await.unwrap())];
+    assert_eq!((findings(&app).await.as_str(), app.is_used().await), ("", Ok(true)));
+    assert_contains(app.renew().await.unwrap_err(), "permission denied");
+    let commit = StoreCommit { fences, ..StoreCommit::default() };
+    app.commit(commit.clone()).await.unwrap();
+    assert_ne!(owner.renew().await.unwrap(), id);
+    assert_eq!(app.commit(commit).await, Err(EntityStoreError::Fenced));
+
+    server.sql("ALTER TABLE macula_entity_rows SET UNLOGGED").unwrap();
+    assert_contains(findings(&app).await, "unlogged");
+    for (setting, value, found) in [
+        ("fsync", "off", "fsync = off"),
+        ("full_page_writes", "off", "full_page_writes = off"),
+        ("default_transaction_isolation", "serializable", "isolation"),
+        ("synchronous_standby_names", "absent", "none is connected"),
+        ("synchronous_commit", "local", "a failover can lose"),
+        ("default_transaction_read_only", "on", "read-only"),
+    ] {
+        server.set(setting, value).unwrap();
+        until_says(found, async || findings(&app).await).await;
+    }
+    until_says("read-only", async || owner.id().await).await;
+}
+
+#[needs(MACULA_SLOW, postgres)]
+#[tokio::test]
+async fn changed_password_is_read_again_and_another_database_is_not() {
+    let (server, folder) = (PostgresServer::start(None).unwrap(), TestFolder::new());
+    server
+        .write("pg_hba.conf", "host all macula 127.0.0.1/32 trust\nhost all app 127.0.0.1/32 md5\n")
+        .unwrap();
+    server
+        .sql("CREATE ROLE app LOGIN SUPERUSER PASSWORD 'hunter1'; SELECT pg_reload_conf()")
+        .unwrap();
+    let url = |password: &str| format!("{}&user=app&password={password}", url_of(&[server.port()]));
+    let disconnect = || {
+        server
+            .sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'")
+            .unwrap()
+    };
+    let store = folder.open(&url("hunter1"));
+    let id = until_ok(async || store.id().await).await;
+    server.sql("ALTER ROLE app PASSWORD 'hunter2'").unwrap();
+    disconnect();
+    until_says("password authentication failed", async || store.id().await).await;
+    assert!(!format!("{store:?} {:?}", store.id().await).contains("hunter"));
+    folder.write("url", &url("hunter2"));
+    until_ok(async || put(&store, "a").await).await;
+    for text in [String::new(), url("hunter2&dbname=template1")] {
+        folder.write("url", &text);
+        disconnect();
+        assert_eq!(until_ok(async || store.id().await).await, id);
+    }
+}
+
+#[tokio::test]
+async fn panic_of_the_server_for_a_full_disk_has_an_unknown_outcome() {
+    use tokio::io::AsyncWriteExt as _;
+
+    for (severity, is_full) in [("ERROR", true), ("PANIC", false)] {
+        let (client, mut server) = tokio::io::duplex(1_024);
+        let fields = format!("S{severity}\0V{severity}\0C53100\0Mno space\0\0");
+        let header = [b'E', 0, 0, 0, u8::try_from(fields.len() + 4).unwrap()];
+        server.write_all(&[&header, fields.as_bytes()].concat()).await.unwrap();
+        let failed = tokio_postgres::Config::new()
+            .user("app")
+            .connect_raw(client, tokio_postgres::NoTls)
+            .await;
+        let error = EntityStoreError::from(crate::error::Error::from(failed.err().unwrap()));
+        assert_eq!(matches!(error, EntityStoreError::Full(_)), is_full, "{error}");
+    }
+}

@@ -1,0 +1,103 @@
+//! Syntax of libpq's connection strings: a URL, or pairs of `key=value`.
+//!
+//! The parser of the driver refuses options such as `sslrootcert`, and its errors quote the text.
+
+use std::collections::BTreeMap;
+
+use percent_encoding::percent_decode_str;
+
+use crate::error::InvalidDatabaseUrl;
+
+/// Options by name. A password need not be UTF-8.
+pub(crate) type UrlOptions = BTreeMap<String, Vec<u8>>;
+
+pub(crate) fn invalid(reason: &str) -> InvalidDatabaseUrl {
+    InvalidDatabaseUrl(format!("invalid connection string: {reason}"))
+}
+
+pub(crate) fn malformed(reason: &str) -> InvalidDatabaseUrl {
+    invalid(&format!(
+        "{reason}: write postgresql://USER:PASSWORD@HOST/DATABASE, and percent-encode the password"
+    ))
+}
+
+pub(crate) fn wrong_syntax() -> InvalidDatabaseUrl {
+    malformed("unknown option or wrong syntax")
+}
+
+/// Returns the options that have a value.
+pub(crate) fn parse(text: &str) -> Result<UrlOptions, InvalidDatabaseUrl> {
+    let text = text.trim_start_matches('\u{feff}').trim();
+    let url = text.strip_prefix("postgresql://").or_else(|| text.strip_prefix("postgres://"));
+    let mut options = url.map_or_else(|| parse_pairs(text).ok_or_else(wrong_syntax), parse_url)?;
+    options.retain(|_, value| !value.is_empty());
+    Ok(options)
+}
+
+/// Sets an option. Hosts and ports that are repeated form a list.
+fn add(options: &mut UrlOptions, key: &str, value: Vec<u8>) {
+    match options.get_mut(key).filter(|_| ["host", "hostaddr", "port"].contains(&key)) {
+        Some(list) => list.extend([b','].into_iter().chain(value)),
+        None => drop(options.insert(key.to_owned(), value)),
+    }
+}
+
+fn split(text: &str, at: char) -> (&str, &str) {
+    text.split_once(at).unwrap_or((text, ""))
+}
+
+fn parse_url(url: &str) -> Result<UrlOptions, InvalidDatabaseUrl> {
+    let decode = |text| percent_decode_str(text).collect();
+    let reaches_query = |text| split(split(text, '/').1, '?').1.contains('=');
+    let (login, rest) =
+        url.split_once('@').filter(|(login, _)| !reaches_query(*login)).unwrap_or(("", url));
+    let ((user, password), (rest, query)) = (split(login, ':'), split(rest, '?'));
+    let (hosts, database) = split(rest, '/');
+    // A part of the password would go to a name server.
+    if hosts.contains('@') || split(database, '@').1.contains(['/', ':', '.']) {
+        return Err(malformed("more than one `@`"));
+    }
+    let (mut options, mut overrides) = (UrlOptions::new(), UrlOptions::new());
+    for (key, value) in [("user", user), ("password", password), ("dbname", database)] {
+        add(&mut options, key, decode(value));
+    }
+    for host in hosts.split(',') {
+        let (host, port) = match host.strip_prefix('[') {
+            Some(rest) => {
+                let without_port = rest.strip_suffix(']').map(|address| (address, ""));
+                rest.split_once("]:").or(without_port).ok_or_else(wrong_syntax)?
+            }
+            None => split(host, ':'),
+        };
+        add(&mut options, "host", decode(host));
+        add(&mut options, "port", decode(port));
+    }
+    for pair in query.split_terminator('&') {
+        let (key, value) = pair.split_once('=').ok_or_else(wrong_syntax)?;
+        let (key, value) = if pair == "ssl=true" { ("sslmode", "require") } else { (key, value) };
+        add(&mut overrides, &percent_decode_str(key).decode_utf8_lossy(), decode(value));
+    }
+    options.extend(overrides);
+    Ok(options)
+}
+
+fn parse_pairs(mut text: &str) -> Option<UrlOptions> {
+    let mut options = UrlOptions::new();
+    while !text.is_empty() {
+        let (key, rest) = text.split_once('=')?;
+        let rest = rest.trim_start();
+        let quoted = rest.strip_prefix('\'');
+        let (mut characters, mut value) = (quoted.unwrap_or(rest).chars(), String::new());
+        loop {
+            match characters.next() {
+                Some('\\') => value.extend(characters.next()),
+                Some('\'') if quoted.is_some() => break,
+                next if quoted.is_none() && next.is_none_or(char::is_whitespace) => break,
+                next => value.push(next?),
+            }
+        }
+        add(&mut options, key.trim_end(), value.into_bytes());
+        text = characters.as_str().trim_start();
+    }
+    Some(options)
+}

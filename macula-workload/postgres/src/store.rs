@@ -39,6 +39,15 @@ const ID: &str = "SELECT id FROM macula_entity_store WHERE format = 1";
 const IS_USED: &str = "
     SELECT EXISTS (SELECT FROM macula_entity_fences WHERE name <> $1) OR EXISTS (SELECT FROM macula_entity_rows WHERE key <> $1)";
 
+/// Finds the statements of release 0.2.0 by their ends, which no statement here has. A host sends some every 2 s.
+const HAS_EARLIER_HOSTS: &str = "
+    SELECT EXISTS (
+        SELECT FROM pg_stat_activity
+        WHERE datname = current_database() AND (state = 'active' OR state_change > now() - interval '5s')
+            AND query LIKE '%macula_entity_%' AND query LIKE ANY (ARRAY[
+                '%''off'' FROM macula_entity_store WHERE format = 1', '%SELECT epoch FROM next', '%WHERE key = $1',
+                '%$4 ORDER BY key', '%SELECT holds FROM checked']))";
+
 const RENEW: &str = "
     WITH next AS (SELECT nextval('macula_entity_epochs') AS epoch),
     written AS (
@@ -55,13 +64,13 @@ const ACQUIRE: &str = "
         ON CONFLICT (name) DO UPDATE SET epoch = excluded.epoch)
     SELECT epoch, set_config('client_min_messages', 'warning', true) FROM next";
 
-const GET: &str = "SELECT value FROM macula_entity_rows WHERE key = $1";
+const GET: &str = "SELECT value FROM macula_entity_rows WHERE key = $1::bytea";
 
 const RANGE: &str = "
     SELECT key, value, count FROM (
         SELECT key, value, count(*) OVER () AS count, sum(length(value)) OVER (ORDER BY key) - length(value) AS before
         FROM (SELECT key, value FROM macula_entity_rows WHERE key >= $1 AND key < $2 ORDER BY key LIMIT $3) AS page) AS sums
-    WHERE before < $4 ORDER BY key";
+    WHERE before < $4 ORDER BY sums.key";
 
 const COMMIT: &str = "
     WITH held AS (
@@ -189,6 +198,10 @@ impl SharedEntityStore for PostgresStore {
             let rows = self.read(IS_USED, &[(&OWNER_KEY.as_bytes(), Type::BYTEA)]).await?;
             Ok(column(rows.first(), 0)?)
         })
+    }
+
+    fn has_earlier_hosts(&self) -> StoreFuture<'_, bool> {
+        Box::pin(async move { Ok(column(self.read(HAS_EARLIER_HOSTS, &[]).await?.first(), 0)?) })
     }
 
     fn renew(&self) -> StoreFuture<'_, String> {

@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::runtime::EntityRuntime;
 use crate::table::StoreMarker;
 
-/// Time in which a host of the other cluster checks its store, or fails to, and then stops answering from memory.
+/// Time in which a host of the other cluster checks its store, and stops answering from memory.
 const NOTICE_TIME: Duration = Duration::from_secs(10);
 
 /// Time limit for reading the marks of the cluster in a diagnosis.
@@ -43,11 +43,17 @@ impl EntityRuntime {
                  cluster that uses it"
             )));
         }
+        if shared.has_earlier_hosts().await? {
+            return Err(Error::Conflict(
+                "hosts of release 0.2.0 use the database, and cannot be fenced while they run. Nothing was changed: stop or \
+                 upgrade them first".to_owned(),
+            ));
+        }
         let chosen = marker.as_ref().map(|(_, revision)| *revision);
         let current = marker.map_or_else(|| name.to_owned(), |(marker, _)| marker.name);
         while_paused(&kv, chosen, async |began| {
             let adopted = async {
-                // Hosts of release 0.2.0 know no owner, and stop because of the new id.
+                // Hosts of release 0.2.0 know no owner. The new id keeps them from starting.
                 shared.renew().await?;
                 local.seize(&*store).await?;
                 tokio::time::sleep(NOTICE_TIME).await;

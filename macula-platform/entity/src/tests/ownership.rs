@@ -50,6 +50,10 @@ impl SharedEntityStore for Database {
         Box::pin(async { Ok(self.0.rows.lock().keys().any(|key| key != OWNER_KEY)) })
     }
 
+    fn has_earlier_hosts(&self) -> StoreFuture<'_, bool> {
+        Box::pin(async { Ok(false) })
+    }
+
     fn renew(&self) -> StoreFuture<'_, String> {
         self.0.id()
     }

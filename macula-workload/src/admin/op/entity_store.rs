@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::admin::dispatch::AdminCall;
 use crate::admin::failure::RequestFailure;
 use crate::admin::operation::Handler;
-use crate::config::EntitiesSection;
 
 const STORE: &str = "postgres";
 
@@ -59,34 +58,12 @@ impl Handler for EntityDiagnose {
 }
 
 impl DatabaseReport {
-    fn new(findings: Vec<StoreFinding>) -> Self {
+    pub(crate) fn new(findings: Vec<StoreFinding>) -> Self {
         let convert = |StoreFinding { is_error, found, advice, .. }| DatabaseFinding {
             is_error,
             found,
             advice,
         };
         Self { findings: findings.into_iter().map(convert).collect() }
-    }
-
-    /// Checks the database of a configuration without a node, and so not its owner.
-    pub async fn of(config: &EntitiesSection) -> Self {
-        Self::new(match config.open_postgres() {
-            Ok(store) => match store.as_ref().and_then(|store| store.shared()) {
-                Some(shared) => shared.diagnose().await,
-                None => Vec::new(),
-            },
-            Err(found) if cfg!(feature = "postgres") => {
-                vec![StoreFinding::new(
-                    true,
-                    &found,
-                    "correct the file of `entities.postgres_url_file`",
-                )]
-            }
-            Err(_) => vec![StoreFinding::new(
-                false,
-                "the database was not checked, because this command lacks the feature `postgres`",
-                "start the node, and run the command again",
-            )],
-        })
     }
 }

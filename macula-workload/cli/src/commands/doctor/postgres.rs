@@ -1,6 +1,6 @@
 //! Checks the database of the entities.
 
-use macula_workload::admin::op::entity_store::{DatabaseFinding, DatabaseReport};
+use macula_workload::admin::op::entity_store::DatabaseFinding;
 use macula_workload::admin::{AdminRequest, op};
 
 use super::super::client::read;
@@ -15,7 +15,7 @@ pub(super) fn database(context: &CheckContext) -> Vec<Finding> {
     let report = match response.and_then(|response| read(&response).ok()) {
         Some(report) => Ok(report),
         None => {
-            runtime().map(|runtime| runtime.block_on(DatabaseReport::of(&context.config.entities)))
+            runtime().map(|runtime| runtime.block_on(context.config.entities.diagnose_postgres()))
         }
     };
     let convert = |DatabaseFinding { is_error, found, advice }| Finding { is_error, found, advice };

@@ -31,6 +31,9 @@ const MOVE_GRACE: Duration = Duration::from_millis(50);
 /// Part of the time limit that is kept for the way back, so that the owner can say that a call has not run.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(200);
 
+/// Name of the request that reads a state. Each kind handles it.
+pub const STATE_REQUEST: &str = "macula.state";
+
 /// Call to an entity.
 #[derive(Debug, Clone)]
 pub struct EntityRequest {
@@ -126,7 +129,9 @@ impl EntityRuntime {
                 }
                 Response::Refused(error) => return Err(error),
                 Response::Retry { reason, may_have_run } => {
-                    if may_have_run && !std::mem::replace(&mut attempt.is_retry, true) {
+                    // The owner stores the reply to a retry, which a read of the state does not need.
+                    let has_effect = may_have_run && attempt.message.name != STATE_REQUEST;
+                    if has_effect && !std::mem::replace(&mut attempt.is_retry, true) {
                         deadline = deadline.min(sent + RETRY_WINDOW);
                     }
                     Some(reason)

@@ -49,7 +49,7 @@ mod worker;
 
 pub use actor::HOST_ID;
 pub use address::EntityAddress;
-pub use client::EntityRequest;
+pub use client::{EntityRequest, STATE_REQUEST};
 #[doc(hidden)]
 pub use condition::HostObstacle;
 pub use config::{Config, KindOptions};
@@ -60,8 +60,9 @@ pub use repair::EntityRepair;
 pub use runtime::{EntityPublisher, EntityRuntime, EntityRuntimeParts};
 pub use store::copy::CopyReport;
 pub use store::embedded::EmbeddedStore;
+pub use store::ownership::OWNER_KEY;
 pub use store::selection::EntityStores;
-pub use store::{EntityStore, RowPage, StoreCommit, StoreFuture};
+pub use store::{EntityStore, RowPage, SharedEntityStore, StoreCommit, StoreFinding, StoreFuture};
 pub use stored::{StoredEntity, StoredFailure, StoredMessage, StoredReminder, UnhostedKind};
 pub use table::ShardMove;
 pub use wire::EntityMessage;

@@ -22,7 +22,7 @@ use super::table::PlacementTable;
 use super::wire::EntityMessage;
 
 /// Name of the request, which no type has.
-pub(super) const REPAIR_REQUEST: &str = "$repair";
+pub(super) const REPAIR_REQUEST: &str = "macula.repair";
 
 /// Maximum number of messages that one commit drops.
 pub(super) const DROPS_MAX: usize = MESSAGES_MAX;
@@ -70,6 +70,7 @@ impl EntityRuntime {
         repair: EntityRepair,
     ) -> Result<usize, Error> {
         self.check_kind_access(address.kind())?;
+        self.check_known(address.kind()).await?;
         let steps = match repair {
             EntityRepair::DropMessages(ids) => {
                 ids.chunks(DROPS_MAX).map(|ids| EntityRepair::DropMessages(ids.into())).collect()

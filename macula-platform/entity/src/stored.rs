@@ -180,6 +180,7 @@ impl EntityRuntime {
     ) -> Result<Vec<EntityAddress>, Error> {
         check_kind(kind)?;
         self.check_kind_access(kind)?;
+        self.check_known(kind).await?;
         let after = match after {
             Some(id) => EntityAddress::new(kind, id)?,
             None => EntityAddress::before(&ShardId { number: 0, kind: kind.into() }),

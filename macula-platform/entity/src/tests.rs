@@ -11,5 +11,6 @@ mod host_faults;
 mod limits;
 mod log;
 mod moves;
+mod ownership;
 mod stores;
 mod worlds;

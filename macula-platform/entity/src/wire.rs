@@ -8,6 +8,7 @@ use super::address::{EntityAddress, check_name};
 use super::error::Error;
 use super::limits::{RECORD_LEN_MAX, REQUEST_LEN_MAX};
 use super::repair::REPAIR_REQUEST;
+use super::table::StoreMarker;
 
 /// Limits of a request of another node. The longest one replaces a state.
 pub(super) const REQUEST_LIMITS: Limits = Limits::for_body(RECORD_LEN_MAX + (64 << 10));
@@ -134,6 +135,8 @@ pub(super) enum Request {
         id: EntityCallId,
         cycle: Vec<String>,
     },
+    /// Asks whether the node can use the target of a copy.
+    CheckStore(StoreMarker),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,15 +1,13 @@
 //! Traits that `#[entity]` or a program implements: the state of an entity, and its requests.
 
 use macula_core::wire;
+pub(super) use macula_platform::entity::STATE_REQUEST;
 use macula_platform::entity::{EntityMessage, Error};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde::de::value::{self, MapDeserializer};
 
 use super::context::EntityContext;
-
-/// Name of the request that reads a state. Each kind handles it.
-pub(super) const STATE_REQUEST: &str = "macula.state";
 
 /// Bodies without fields, in MessagePack: the nil of a command without a body, and the empty array of a unit struct.
 const EMPTY_BODIES: [&[u8]; 2] = [&[0xc0], &[0x90]];

@@ -27,7 +27,11 @@ pub(super) struct StoreCheck {
 impl StoreCheck {
     /// Checks the store of a marker, or chooses a store for a cluster without one.
     pub(super) async fn run(&self, marker: Option<&StoreMarker>) -> Result<SampledKinds, String> {
-        let result = self.check(marker).await.map_err(|error| error.to_string());
+        let result = self.check(marker).await;
+        if matches!(result, Err(Error::Conflict(_))) {
+            self.inbox.push_unbounded(Input::Placement(placement::Input::StoreLost));
+        }
+        let result = result.map_err(|error| error.to_string());
         self.runtime.record(HostOperation::Check, result.as_ref().err());
         result
     }

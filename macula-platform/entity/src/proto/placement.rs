@@ -488,6 +488,10 @@ impl Machine for ShardPlacement {
                     LeaseRenewal::Ended => self.drop_lease(),
                 }
             }
+            Input::StoreLost => {
+                self.abort_shards();
+                self.usable_store = None;
+            }
             Input::TxnDone => drop(self.in_flight.remove(&Timer::Retry)),
             Input::StoreChecked { marker, result } => {
                 self.in_flight.remove(&Timer::CheckStore);

@@ -46,14 +46,16 @@ fn state_is_current_on_any_node_and_writes_nothing() -> test::Result {
 }
 
 #[test]
-fn state_is_read_through_a_crash_of_its_owner() -> test::Result {
+fn state_is_read_through_a_crash_of_its_owner_without_a_write() -> test::Result {
     let start = async |node: Node| node.spawn_entities(Note::entities()).await.map(drop);
     LocalMesh::simulated(3).program(start).run(async |mesh| {
         let owner = mesh.owner_of::<Note>("a").await?;
         let node = mesh.node((owner + 1) % 3);
         node.entity::<Note>("a").append("x".to_owned(), 1).await?;
+        let row = node.kv().get(ROW).await?;
         mesh.crash(owner).await;
         assert_eq!(node.entity::<Note>("a").state().await?.text, "x");
+        assert_eq!(node.kv().get(ROW).await?, row);
         Ok(())
     })
 }

@@ -49,7 +49,8 @@ impl JobChanges {
             reminders.as_ref().unwrap_or(&record.reminders),
         );
         let sent = actions.messages.iter();
-        let messages_len: usize = sent.map(|(to, it)| usage::of_message(address, to, it.len())).sum();
+        let messages_len: usize =
+            sent.map(|(to, it)| usage::of_message(address, to, it.len())).sum();
         let kept_len = if actions.expiry == Some(Some(0)) { 0 } else { data_len };
         let after = usage::of_record(address.id(), kept_len) + messages_len;
         let before = usage::of_record(address.id(), record.data_len())

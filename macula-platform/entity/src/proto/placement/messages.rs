@@ -29,6 +29,8 @@ pub(crate) enum Input {
         renewal: LeaseRenewal,
     },
     TxnDone,
+    /// The store has other data, or belongs to another cluster. So memory no longer matches it.
+    StoreLost,
     Revoked,
     /// Result of checking the store of the marker with this revision.
     StoreChecked {

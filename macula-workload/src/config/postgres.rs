@@ -1,0 +1,50 @@
+//! Store of entities that a configuration names.
+
+use std::sync::Arc;
+
+use macula_platform::entity::{EntityStore, StoreFinding};
+
+use super::sections::EntitiesSection;
+use crate::admin::op::entity_store::DatabaseReport;
+
+impl EntitiesSection {
+    /// Checks the database of a configuration without a node, and so not its owner.
+    #[doc(hidden)]
+    pub async fn diagnose_postgres(&self) -> DatabaseReport {
+        DatabaseReport::new(match self.open_postgres() {
+            Ok(store) => match store.as_ref().and_then(|store| store.shared()) {
+                Some(shared) => shared.diagnose().await,
+                None => Vec::new(),
+            },
+            Err(found) if cfg!(feature = "postgres") => {
+                vec![StoreFinding::new(
+                    true,
+                    &found,
+                    "correct the file of `entities.postgres_url_file`",
+                )]
+            }
+            Err(_) => vec![StoreFinding::new(
+                false,
+                "the database was not checked, because this command lacks the feature `postgres`",
+                "start the node, and run the command again",
+            )],
+        })
+    }
+
+    /// Reads the URL of the database, if there is one. The store connects when it is used.
+    pub(crate) fn open_postgres(&self) -> Result<Option<Arc<dyn EntityStore>>, String> {
+        match &self.postgres_url_file {
+            None => Ok(None),
+            #[cfg(feature = "postgres")]
+            Some(url_file) => {
+                let (ca_file, max) = (self.postgres_ca_file.as_deref(), self.postgres_connections_max);
+                let store = macula_postgres::PostgresStore::open(url_file, ca_file, max);
+                Ok(Some(Arc::new(store.map_err(|error| error.to_string())?)))
+            }
+            #[cfg(not(feature = "postgres"))]
+            Some(_) => Err(
+                "the file is not used, because the program was built without the feature `postgres`".to_owned(),
+            ),
+        }
+    }
+}

@@ -57,7 +57,8 @@ pub use context::EntityContext;
 pub use hosting::Entities;
 #[doc(inline)]
 pub use macula_platform::entity::{
-    Config, CopyReport, EntityAddress, EntityPage, EntityPlacement, EntityRuntime, Error,
-    HostShards, KindShards, KindStatus, ShardMove, StoredEntity, StoredReminder, limits,
+    Config, CopyReport, EntityAddress, EntityPage, EntityPlacement, EntityRepair, EntityRuntime,
+    Error, HostShards, KindShards, KindStatus, ShardMove, StoredEntity, StoredFailure,
+    StoredMessage, StoredReminder, UnhostedKind, limits,
 };
 pub use request::{Entity, Request};

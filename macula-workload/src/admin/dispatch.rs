@@ -86,7 +86,9 @@ impl<O: Handler> SingleRequest for O {
     }
 
     fn audited_fields(&self, scope: AdminScope) -> Option<Map<String, Value>> {
-        self.is_audited(scope).then(|| fields_of(self))
+        let mut fields = self.is_audited(scope).then(|| fields_of(self))?;
+        fields.retain(|name, _| !O::UNAUDITED.contains(&name.as_str()));
+        Some(fields)
     }
 
     fn run<'a>(

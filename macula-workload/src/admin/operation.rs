@@ -38,6 +38,9 @@ pub(super) trait Handler:
     /// True if the response is a value of a program, to which no names of nodes are added.
     const HAS_USER_DATA: bool = false;
 
+    /// Fields of the request with values of a program, which the log, the events and the audit omit.
+    const UNAUDITED: &[&str] = &[];
+
     fn handle(
         self,
         call: &mut AdminCall<'_>,

@@ -6,7 +6,8 @@ use http::Method;
 use serde_json::Value;
 
 use super::op::{
-    self, crdt, dht, election, entity, entity_store, kv, mesh, node, raft, rpc, topics, tree,
+    self, crdt, dht, election, entity, entity_data, entity_repair, entity_store, kv, mesh, node,
+    raft, rpc, topics, tree,
 };
 use super::operation::{Operation, OperationEntry, UnaryOperation};
 use super::scope::AdminScope;
@@ -120,8 +121,15 @@ operations! {
     single EntityKinds      "entity_kinds"      Read    [GET "/entities"] -> entity::EntityKindList;
     single EntityWhere      "entity_where"      Read    [GET "/entity-owners/{kind}/{*id}"] -> entity::EntityOwner;
     single EntityList       "entity_list"       Data    [GET "/entities/{kind}"] -> entity::EntityIdPage;
-    single EntityGet        "entity_get"        Data    [GET "/entities/{kind}/{*id}"] -> entity::EntityData;
+    single EntityGet        "entity_get"        Data    [GET "/entities/{kind}/{*id}"] -> entity_data::EntityData;
     single EntityInvoke     "entity_call"       Data    [POST "/entities/{kind}/{*id}"] -> Value;
+    single EntityWaiting    "entity_waiting"    Data    [GET "/entity-waiting/{kind}"] -> entity_data::WaitingEntityPage;
+    single EntityExport     "entity_export"     Data    [GET "/entity-states/{kind}/{*id}"] -> Value;
+    single EntityReplace    "entity_replace"    Operate [PUT "/entity-states/{kind}/{*id}"] -> entity_repair::EntityRepairResult;
+    single EntityDelete     "entity_delete"     Operate [DELETE "/entity-states/{kind}/{*id}"] -> entity_repair::EntityRepairResult;
+    single EntityDrop       "entity_drop"       Operate [POST "/entity-repairs/drop/{kind}/{*id}"] -> entity_repair::EntityRepairResult;
+    single EntityRetry      "entity_retry"      Operate [POST "/entity-repairs/retry/{kind}/{*id}"] -> entity_repair::EntityRepairResult;
+    single EntityForget     "entity_forget"     Operate [POST "/entity-repairs/forget/{kind}/{*id}"] -> entity_repair::EntityRepairResult;
     single EntityCopy       "entity_copy"       Operate [] -> entity::EntityCopyResult;
     single EntityAdopt      "entity_adopt"      Operate [] -> entity_store::EntityAdoptResult;
     single EntityDiagnose   "entity_diagnose"   Read    [] -> entity_store::DatabaseReport;

@@ -93,6 +93,8 @@ pub struct EntityCall<T> {
 impl<T> EntityCall<T> {
     /// Gives the request a key. A later call to this entity with the same key gets the same reply, and is not handled.
     ///
+    /// Another request with the same key fails with [`Error::Conflict`].
+    ///
     /// The entity keeps the reply for [`once_ttl`](super::Entities::once_ttl), by default ten minutes.
     pub fn once(mut self, key: impl Into<String>) -> Self {
         self.request =

@@ -9,7 +9,9 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::topic::Topic;
 use macula_core::wire;
 use macula_infra::pubsub::PAYLOAD_LEN_MAX;
-use macula_platform::entity::{EntityAddress, EntityRuntime, Error, JobActions};
+use macula_platform::entity::{
+    CommitBarrier, EntityAddress, EntityJob, EntityRuntime, Error, JobActions,
+};
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -53,6 +55,8 @@ pub struct EntityContext<E> {
     runtime: EntityRuntime,
     address: EntityAddress,
     provided: ProvidedValues,
+    attempt: u32,
+    barrier: CommitBarrier,
     /// Behind a lock, so that `cx.tell(cx.tenant(), …)` compiles.
     pub(super) actions: Mutex<JobActions>,
     kind: PhantomData<fn() -> E>,
@@ -63,12 +67,17 @@ fn from_now(delay: Duration) -> Duration {
 }
 
 impl<E: Entity> EntityContext<E> {
-    pub(super) fn new(
-        runtime: EntityRuntime,
-        address: EntityAddress,
-        provided: ProvidedValues,
-    ) -> Self {
-        Self { runtime, address, provided, actions: Mutex::default(), kind: PhantomData }
+    pub(super) fn new(runtime: EntityRuntime, job: &EntityJob, provided: ProvidedValues) -> Self {
+        let (address, attempt, barrier) = (job.address.clone(), job.attempt, job.barrier.clone());
+        Self {
+            runtime,
+            address,
+            provided,
+            attempt,
+            barrier,
+            actions: Mutex::default(),
+            kind: PhantomData,
+        }
     }
 
     /// Returns the id of this entity.
@@ -87,6 +96,26 @@ impl<E: Entity> EntityContext<E> {
     #[must_use]
     pub fn wall_clock(&self) -> SystemTime {
         UNIX_EPOCH + TokioClock.since_epoch()
+    }
+
+    /// Returns the number of this attempt of a message or a reminder, from 1. In a call, the number is 1.
+    ///
+    /// Use it to give up. After a crash or a move, two attempts can have the same number.
+    #[must_use]
+    pub const fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
+    /// Waits until the state with which this handler began is committed. The handler's own changes are committed after its end.
+    ///
+    /// A call starts while earlier requests are still being committed. So await this before an effect outside of Macula that
+    /// depends on the state. Messages and reminders always begin with a committed state.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] if that commit has failed. The call then runs again, on the stored state.
+    pub async fn committed(&self) -> Result<(), Error> {
+        self.barrier.wait().await
     }
 
     /// Returns the value of this type that the program has [provided](super::Entities::provide).
@@ -117,7 +146,7 @@ impl<E: Entity> EntityContext<E> {
         delay: Duration,
         request: &R,
     ) -> Result<(), Error> {
-        self.actions.lock().remind(name, from_now(delay), None, request::encode(request)?)
+        self.actions.lock().remind_after(name, delay, request::encode(request)?)
     }
 
     /// As [`remind`](Self::remind), again and again with a period. Ticks that were missed become one request.

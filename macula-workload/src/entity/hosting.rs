@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use macula_core::supervision::{AdminError, Backoff, Supervisor, SupervisorHandle};
+use macula_platform::entity::limits::RETRY_BACKOFF;
 use macula_platform::entity::{EntityBehavior, EntityRuntime, Error, KindOptions};
 
 use super::call::EntityRef;
-use super::instance::{KindHandlers, RequestFn, TypedBehavior, handle};
+use super::instance::{KindHandlers, NormalFormFn, RequestFn, TypedBehavior, handle, normal_form};
 use super::request::{Entity, Request, STATE_REQUEST};
 use crate::node::{Node, WORKLOADS_MAX};
 
@@ -50,6 +51,8 @@ fn version_of(program: io::Result<File>) -> String {
 pub struct Entities<E> {
     handlers: Vec<(&'static str, RequestFn<E>)>,
     private: BTreeSet<&'static str>,
+    normal_forms: BTreeMap<&'static str, NormalFormFn>,
+    backoff: Backoff,
     provided: Vec<Box<dyn Any + Send + Sync>>,
     options: KindOptions,
 }
@@ -76,6 +79,8 @@ impl<E: Entity> Entities<E> {
         Self {
             handlers: Vec::new(),
             private: BTreeSet::new(),
+            normal_forms: BTreeMap::new(),
+            backoff: RETRY_BACKOFF,
             provided: Vec::new(),
             options: KindOptions::default(),
         }
@@ -84,6 +89,7 @@ impl<E: Entity> Entities<E> {
     /// Adds a request that is no method of `#[entity]`. Those of messages and reminders need this too.
     pub fn on<R: Request<E>>(mut self) -> Self {
         self.handlers.push((R::name(), handle::<E, R>));
+        self.normal_forms.insert(R::name(), normal_form::<E, R>);
         self.private.extend(R::IS_PRIVATE.then(R::name));
         self
     }
@@ -118,6 +124,14 @@ impl<E: Entity> Entities<E> {
     /// Sets the time after which a handler is cancelled, and its actor is restarted. The default is 30 s.
     pub const fn handler_timeout(mut self, timeout: Duration) -> Self {
         self.options.handler_timeout = timeout;
+        self
+    }
+
+    /// Sets the delays between the attempts of a message or a reminder that fails. The default is from 0.1 to 30 s.
+    ///
+    /// No delay is shorter than 10 ms, and [`Backoff::reset_after`] has no effect.
+    pub const fn backoff(mut self, backoff: Backoff) -> Self {
+        self.backoff = backoff;
         self
     }
 
@@ -162,6 +176,8 @@ impl Node {
             runtime: self.entities().clone(),
             handlers,
             private: entities.private,
+            normal_forms: entities.normal_forms,
+            backoff: entities.backoff,
             provided: entities.provided.into(),
         };
         self.host_kind(E::KIND, entities.options, Arc::new(TypedBehavior(Arc::new(kind)))).await

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use macula_core::supervision::Backoff;
 use macula_core::wire::{self, SerializeError};
 use macula_platform::entity::{
-    EntityAddress, EntityBehavior, EntityInstance, EntityJob, EntityRuntime, Error, JobOutcome,
-    REPLY_LIMITS,
+    EntityAddress, EntityBehavior, EntityInstance, EntityJob, EntityMessage, EntityRuntime, Error,
+    JobOutcome, REPLY_LIMITS,
 };
 
 use super::context::{EntityContext, ProvidedValues};
@@ -42,11 +43,20 @@ pub(super) fn handle<'a, E: Entity, R: Request<E>>(
     })
 }
 
+/// Function that returns the same bytes for all encodings of a request.
+pub(super) type NormalFormFn = fn(&Bytes) -> Option<Vec<u8>>;
+
+pub(super) fn normal_form<E: Entity, R: Request<E>>(body: &Bytes) -> Option<Vec<u8>> {
+    wire::normal_form(&request::decode::<E, R>(body).ok()?).ok()
+}
+
 pub(super) struct KindHandlers<E> {
     pub(super) runtime: EntityRuntime,
     pub(super) handlers: BTreeMap<&'static str, RequestFn<E>>,
     /// Names of the requests that are refused as calls.
     pub(super) private: BTreeSet<&'static str>,
+    pub(super) normal_forms: BTreeMap<&'static str, NormalFormFn>,
+    pub(super) backoff: Backoff,
     pub(super) provided: ProvidedValues,
 }
 
@@ -92,6 +102,14 @@ impl<E: Entity> EntityBehavior for TypedBehavior<E> {
 
     fn check_state(&self, address: &EntityAddress, state: Bytes) -> Result<(), Error> {
         DecodedState::<E>::new(address, Some(state)).map(drop)
+    }
+
+    fn normal_form(&self, request: &EntityMessage) -> Option<Vec<u8>> {
+        self.0.normal_forms.get(request.name.as_str())?(&request.body)
+    }
+
+    fn backoff(&self) -> Backoff {
+        self.0.backoff
     }
 }
 
@@ -146,7 +164,8 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
             let (kind, address) = (&self.kind, &job.address);
             let handler = kind.handler_of(&job)?;
             let cached = self.decoded.take().filter(|decoded| decoded.stored == job.state);
-            let mut state = cached.map_or_else(|| DecodedState::new(address, job.state), Ok)?;
+            let mut state =
+                cached.map_or_else(|| DecodedState::new(address, job.state.clone()), Ok)?;
             let Some(handler) = handler else {
                 // The stored bytes also have the fields that only the caller's version knows.
                 let state = self.decoded.insert(state);
@@ -155,11 +174,7 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
                 let reply = reply.map_err(|error| unencodable(address, &error))?;
                 return Ok(JobOutcome { reply, ..JobOutcome::default() });
             };
-            let mut cx = EntityContext::new(
-                kind.runtime.clone(),
-                address.clone(),
-                Arc::clone(&kind.provided),
-            );
+            let mut cx = EntityContext::new(kind.runtime.clone(), &job, Arc::clone(&kind.provided));
             let reply = handler(job.message.body, &mut state.value, &mut cx).await?;
             let change = state.take_change().map_err(|error| unencodable(address, &error))?;
             self.decoded = Some(state);

@@ -1,6 +1,7 @@
 //! Entities on whole nodes.
 
 mod access;
+mod attempts;
 mod attribute;
 mod cart;
 mod compiler;

@@ -1,10 +1,13 @@
 //! `macula entity`: entities, through a running node.
 
+mod repair;
+
 use std::time::Duration;
 
 use macula_core::escape;
 use macula_workload::admin::op;
-use macula_workload::admin::op::entity::{EntityData, EntityIdPage, EntityKindList};
+use macula_workload::admin::op::entity::{EntityIdPage, EntityKindList};
+use macula_workload::admin::op::entity_data::{EntityData, WaitingEntityPage, WorkFailureStatus};
 use serde_json::json;
 
 use super::client::{TargetArgs, ensure, millis, query, send, within};
@@ -64,7 +67,7 @@ pub(super) enum EntityCommand {
     Call {
         #[command(flatten)]
         entity: EntityArgs,
-        /// Name of the request's type.
+        /// Stored name of the request, such as `AddItem` for the method `add_item`.
         request: String,
         /// The request, as JSON. A unit struct needs none.
         #[arg(value_name = "JSON", default_value = "null")]
@@ -76,6 +79,22 @@ pub(super) enum EntityCommand {
         #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = within)]
         within: Duration,
     },
+    /// List the entities of a kind that have waiting messages or are overdue, with their last errors.
+    #[command(after_help = "Example:\n  macula entity waiting match")]
+    Waiting {
+        /// Kind of the entities.
+        kind: String,
+        /// Begin after this id.
+        #[arg(long, value_name = "ID")]
+        after: Option<String>,
+        #[command(flatten)]
+        target: TargetArgs,
+    },
+    /// Print the committed state of an entity as JSON that loses nothing.
+    #[command(after_help = "Example:\n  macula entity export match acme/7")]
+    Export(EntityArgs),
+    #[command(flatten)]
+    Repair(repair::RepairCommand),
     /// Copy all entities to another store, which the cluster uses from then on.
     ///
     /// Calls wait during the copy. The old store keeps its rows. All hosts, and the node that copies, need
@@ -135,6 +154,13 @@ pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
             let call = op::EntityInvoke { kind, id, request, body, once, within_ms };
             Ok(print_json(&send(&target, call)?)?)
         }
+        EntityCommand::Waiting { kind, after, target } => {
+            query(&target, op::EntityWaiting { kind, after })?.print(&target, |page| waiting(page))
+        }
+        EntityCommand::Export(EntityArgs { kind, id, target }) => {
+            Ok(print_json(&send(&target, op::EntityExport { kind, id })?)?)
+        }
+        EntityCommand::Repair(command) => repair::run(command),
         EntityCommand::Copy { to, force, target } => {
             query(&target, op::EntityCopy { to, force })?.print(&target, |done| copied(done))
         }
@@ -177,6 +203,10 @@ fn kinds(found: &EntityKindList) -> String {
             );
         }
     }
+    for unhosted in found.unhosted.iter().flatten() {
+        let state = if unhosted.has_work { "no host for its waiting work" } else { "no host" };
+        hosts.push(json!({ "kind": unhosted.kind, "state": state }));
+    }
     let store = found.store.as_deref().unwrap_or_default();
     let verdict = match found.kinds.len() {
         0 => "no node hosts entities".to_owned(),
@@ -190,19 +220,50 @@ fn kinds(found: &EntityKindList) -> String {
 
 fn ids(EntityIdPage { ids, next }: &EntityIdPage) -> String {
     let rows: Vec<_> = ids.iter().map(|id| json!({ "id": id })).collect();
+    page(&["id"], &rows, next.as_deref())
+}
+
+fn waiting(WaitingEntityPage { entities, next }: &WaitingEntityPage) -> String {
+    let rows: Vec<_> = entities.iter().map(|entity| json!(entity)).collect();
+    page(&["id", "messages", "error"], &rows, next.as_deref())
+}
+
+fn page(columns: &[&str], rows: &[serde_json::Value], next: Option<&str>) -> String {
     let more = |next: &str| format!(", and more with --after {}", escape::shell_argument(next));
-    let more = next.as_deref().map(more).unwrap_or_default();
-    report(&(count(ids.len(), "entity", "entities") + &more), "", &table(&["id"], &rows))
+    let more = next.map(more).unwrap_or_default();
+    report(&(count(rows.len(), "entity", "entities") + &more), "", &table(columns, rows))
 }
 
 fn stored(entity: &EntityData) -> String {
-    let row = |waiting: &str, due: &str| json!({ "waiting": waiting, "due": due });
-    let reminders = entity.reminders.iter().map(|reminder| {
-        let waiting = format!("reminder {} ({})", reminder.name, reminder.request);
-        row(&waiting, &time(reminder.due_ms / 1_000))
+    let row =
+        |waiting: String, due_ms: u64, content: String, failure: Option<&WorkFailureStatus>| {
+            let due = time(failure.map_or(due_ms, |it| it.retry_ms.max(due_ms)) / 1_000);
+            let error = failure.map(|it| {
+                let aside = if it.set_aside { ", set aside" } else { "" };
+                format!("attempt {}{aside}: {}", it.attempts, it.error)
+            });
+            json!({ "waiting": waiting, "due": due, "content": content, "error": error })
+        };
+    let reminders = entity.reminders.iter().map(|it| {
+        let waiting = format!("reminder {} ({})", it.name, it.request);
+        row(waiting, it.due_ms, line(&it.body), it.failure.as_ref())
     });
-    let expiry = entity.expires_ms.map(|at_ms| row("expiry", &time(at_ms / 1_000)));
-    let messages = entity.messages.iter().map(|key| row(&format!("message {key}"), "now"));
-    let rows: Vec<_> = reminders.chain(expiry).chain(messages).collect();
-    report(&line(&entity.state), "", &table(&["waiting", "due"], &rows))
+    let expiry =
+        entity.expires_ms.map(|at_ms| row("expiry".to_owned(), at_ms, String::new(), None));
+    // The id of a message ends with its sender.
+    let messages = entity.inbox.iter().map(|it| {
+        let waiting = format!("message {} ({})", it.id, it.request);
+        row(waiting, it.sent_ms, line(&it.body), it.failure.as_ref())
+    });
+    // A node of an earlier release reports only the keys.
+    let keys = entity.messages.iter().skip(entity.inbox.len());
+    let keys = keys.map(|key| json!({ "waiting": format!("message {key}"), "due": "now" }));
+    let calls = entity
+        .crashed_calls
+        .iter()
+        .map(|it| row(format!("calls ({})", it.request), 0, String::new(), Some(&it.failure)));
+    let rows: Vec<_> = reminders.chain(expiry).chain(messages).chain(keys).chain(calls).collect();
+    let state =
+        if entity.has_default_state { "the default state".to_owned() } else { line(&entity.state) };
+    report(&state, "", &table(&["waiting", "due", "content", "error"], &rows))
 }

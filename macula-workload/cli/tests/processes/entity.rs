@@ -131,3 +131,27 @@ fn deletion_of_a_prefix_with_live_entities_has_to_be_forced() {
     assert!(delete(&["macula/entities/", "--force"]).status.success());
     node.stop();
 }
+
+#[test]
+fn state_is_exported_deleted_and_replaced_and_stays_out_of_the_audit() {
+    let folders = Folders::new("entity-repair");
+    folders.init("a", None);
+    let node = host(&folders, &[]);
+    write(&folders, "1");
+    let state = entity(&folders, &["export", "hot", "1"]);
+    entity(&folders, &["forget", "hot", "1", "tomorrow"]);
+    assert!(refusal(&folders, &["forget", "hot", "1", "tomorrow"], 1).contains("no such reminder"));
+    assert!(refusal(&folders, &["drop", "hot", "1", "x"], 1).contains("no such message"));
+    assert!(refusal(&folders, &["retry", "hot", "1"], 1).contains("no failing work"));
+    assert!(entity(&folders, &["waiting", "hot"]).starts_with("0 entities"));
+    entity(&folders, &["delete", "hot", "1"]);
+    assert!(refusal(&folders, &["export", "hot", "1"], 1).contains("nothing is stored"));
+    assert!(refusal(&folders, &["replace", "hot", "1", "7"], 2).contains("state is refused"));
+    assert!(refusal(&folders, &["call", "hot", "1", "macula.repair"], 2).contains("reserved"));
+    assert!(refusal(&folders, &["call", "hto", "1", "Work"], 1).contains("Did you mean"));
+    entity(&folders, &["replace", "hot", "1", &state]);
+    assert_eq!(write(&folders, "1"), "2\n");
+    let audit = text(&run(&folders, &["audit", "--json"]).stdout);
+    assert!(audit.contains("entity_replace") && !audit.contains("writes"), "{audit}");
+    node.stop();
+}

@@ -1,10 +1,11 @@
 //! Operations on entities.
 
+use std::time::Duration;
+
 use macula_core::error_code::ErrorCode;
 use macula_core::wire;
 use macula_platform::entity::{
     EntityAddress, EntityMessage, EntityRequest, HostShards, KindShards, KindStatus, ShardMove,
-    StoredReminder,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,10 @@ use crate::admin::json_value::AnyValue;
 use crate::admin::operation::Handler;
 use crate::admin::scope::DataResource;
 
-fn to_json(bytes: &[u8], code: ErrorCode) -> Result<Value, RequestFailure> {
+/// Time for which the list of kinds waits for the store. The placement is also of use while the store hangs.
+const UNHOSTED_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) fn to_json(bytes: &[u8], code: ErrorCode) -> Result<Value, RequestFailure> {
     let value = wire::decode(bytes).map(|AnyValue(value)| value);
     value.map_err(|error| {
         RequestFailure::new(code, format!("the value has no form in JSON: {error}"))
@@ -38,6 +42,15 @@ pub struct EntityKindList {
     pub kinds: Vec<EntityKindStatus>,
     /// The latest moves that this node has seen since it first hosted or called an entity, the oldest first.
     pub moves: Vec<ShardMoveStatus>,
+    /// Kinds that have stored data and no host; null if the node cannot read all of the store.
+    pub unhosted: Option<Vec<UnhostedKindStatus>>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct UnhostedKindStatus {
+    pub kind: String,
+    /// True if messages, reminders or expiries wait for a host.
+    pub has_work: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -117,7 +130,13 @@ impl Handler for EntityKinds {
             to: MoveEnd { node: moved.to.to_string() },
             at_ms: moved.at_ms,
         };
+        let unhosted = Box::pin(call.node.entities.unhosted_kinds());
+        let unhosted = tokio::time::timeout(UNHOSTED_TIMEOUT, unhosted).await;
+        let unhosted = unhosted.ok().and_then(Result::ok).map(|all| {
+            all.into_iter().map(|it| UnhostedKindStatus { kind: it.kind, has_work: it.has_work })
+        });
         Ok(EntityKindList {
+            unhosted: unhosted.map(Iterator::collect),
             store: placement.store,
             copying: placement.is_copying,
             kinds: placement.kinds.into_iter().map(|kind| kind_status(kind, &local)).collect(),
@@ -192,65 +211,6 @@ impl Handler for EntityWhere {
     }
 }
 
-/// Committed state of an entity, read from the store. The entity is not started.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct EntityGet {
-    /// The kind.
-    pub kind: String,
-    /// The id.
-    pub id: String,
-}
-
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct EntityData {
-    /// Null if the entity has only reminders or messages.
-    pub state: Value,
-    pub reminders: Vec<ReminderStatus>,
-    /// Time at which the entity is deleted, in milliseconds since the Unix epoch.
-    pub expires_ms: Option<u64>,
-    /// Keys of the first messages that wait for the entity.
-    pub messages: Vec<String>,
-}
-
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct ReminderStatus {
-    pub name: String,
-    pub request: String,
-    /// Milliseconds since the Unix epoch.
-    pub due_ms: u64,
-    pub period_ms: Option<u64>,
-}
-
-impl Handler for EntityGet {
-    const HAS_USER_DATA: bool = true;
-
-    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let address = EntityAddress::new(&self.kind, &self.id)?;
-        let missing =
-            || RequestFailure::new(ErrorCode::NotFound, format!("nothing is stored for {address}"));
-        let stored = call.node.entities.stored(&address).await?.ok_or_else(missing)?;
-        let status = |StoredReminder { name, request, due_ms, period_ms, .. }| ReminderStatus {
-            name,
-            request,
-            due_ms,
-            period_ms,
-        };
-        Ok(EntityData {
-            state: stored
-                .state
-                .map_or(Ok(Value::Null), |state| to_json(&state, ErrorCode::Undecodable))?,
-            reminders: stored.reminders.into_iter().map(status).collect(),
-            expires_ms: stored.expires_ms,
-            messages: stored.messages,
-        })
-    }
-
-    fn resources(&self) -> Vec<DataResource<'_>> {
-        vec![DataResource::Entity { kind: &self.kind, id: &self.id }]
-    }
-}
-
 /// Call an entity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -259,7 +219,7 @@ pub struct EntityInvoke {
     pub kind: String,
     /// The id.
     pub id: String,
-    /// Name of the request's type.
+    /// Stored name of the request, such as `AddItem` for the method `add_item`.
     pub request: String,
     /// The request. One without fields needs none.
     #[serde(default)]
@@ -283,6 +243,7 @@ impl Handler for EntityInvoke {
             once: self.once,
             timeout: timeout(self.within_ms)?,
         };
+        call.node.entities.check_spelling(&self.kind).await?;
         to_json(&call.node.entities.call(request).await?, ErrorCode::Unknown)
     }
 

@@ -177,7 +177,7 @@ impl ShardHost {
             RangePurpose::Inbox(id) => {
                 self.change_current(now, &id, |host, activation| match result {
                     Ok(page) => {
-                        activation.inbox.finish_read(page);
+                        activation.inbox.finish_read(page, host.wall_ms(now));
                         activation.prune_message_failures();
                     }
                     Err(error) => {

@@ -72,10 +72,10 @@ impl EntityInbox {
         (self.has_unread, self.reading_ms, self.retry_at) = (true, None, Some(now + REREAD_DELAY));
     }
 
-    pub(super) fn finish_read(&mut self, page: RowPage) {
-        let mut sent_ms = self.reading_ms.take().unwrap_or_default();
+    pub(super) fn finish_read(&mut self, page: RowPage, wall_ms: u64) {
+        let (began_ms, mut sent_ms) = (self.reading_ms.take().unwrap_or_default(), wall_ms);
         if !page.has_more {
-            self.read_ms = sent_ms;
+            self.read_ms = began_ms;
         }
         (self.has_unread, self.retry_at) = (self.has_unread || page.has_more, None);
         // Whatever its sender's clock says, a message is no later than this read, or than the messages that wait for it.

@@ -1,0 +1,81 @@
+//! Commands of `macula entity` that change an entity without its handlers.
+
+use macula_workload::admin::op;
+use macula_workload::entity::limits::RECORD_LEN_MAX;
+
+use super::super::client::query;
+use super::super::report::{count, report};
+use super::super::typed::argument;
+use super::super::{CommandFailure, input_bytes};
+use super::EntityArgs;
+
+/// Maximum length of a state as JSON, in which a byte can take six characters.
+const STATE_JSON_LEN_MAX: usize = 6 * RECORD_LEN_MAX;
+
+#[derive(Debug, clap::Subcommand)]
+pub(in crate::commands) enum RepairCommand {
+    /// Drop waiting messages of an entity.
+    #[command(
+        after_help = "Example:\n  macula entity drop match acme/7 00066517289880c8-lobby/acme"
+    )]
+    Drop {
+        #[command(flatten)]
+        entity: EntityArgs,
+        /// Ids of the messages, as `macula entity get` shows them.
+        #[arg(value_name = "MESSAGE", required = true)]
+        messages: Vec<String>,
+    },
+    /// Repeat the failing messages and reminders of an entity now, also those that are set aside.
+    #[command(after_help = "Example:\n  macula entity retry match acme/7")]
+    Retry(EntityArgs),
+    /// Remove a reminder of an entity.
+    #[command(after_help = "Example:\n  macula entity forget match acme/7 turn")]
+    Forget {
+        #[command(flatten)]
+        entity: EntityArgs,
+        /// Name of the reminder.
+        reminder: String,
+    },
+    /// Replace the state of an entity. Its owner refuses a state that it cannot decode.
+    #[command(after_help = "Example:\n  macula entity replace cart ada '{\"items\": []}'")]
+    Replace {
+        #[command(flatten)]
+        entity: EntityArgs,
+        /// The new state, as `macula entity export` prints it. `-` reads standard input.
+        #[arg(value_name = "JSON")]
+        state: String,
+    },
+    /// Delete the state, the reminders and the expiry of an entity. Its waiting messages stay.
+    #[command(after_help = "Example:\n  macula entity delete match acme/7")]
+    Delete(EntityArgs),
+}
+
+pub(super) fn run(command: RepairCommand) -> Result<(), CommandFailure> {
+    let (done, target, action) = match command {
+        RepairCommand::Drop { entity: EntityArgs { kind, id, target }, messages } => {
+            let done = query(&target, op::EntityDrop { kind, id, messages })?;
+            let action = format!("dropped {} of", count(done.count, "message", "messages"));
+            (done, target, action)
+        }
+        RepairCommand::Retry(EntityArgs { kind, id, target }) => {
+            (query(&target, op::EntityRetry { kind, id })?, target, "ended the back-off of".into())
+        }
+        RepairCommand::Forget { entity: EntityArgs { kind, id, target }, reminder } => {
+            let done = query(&target, op::EntityForget { kind, id, reminder })?;
+            (done, target, "removed the reminder of".into())
+        }
+        RepairCommand::Replace { entity: EntityArgs { kind, id, target }, mut state } => {
+            if state == "-" {
+                let text = String::from_utf8(input_bytes(STATE_JSON_LEN_MAX)?);
+                state = text.map_err(|error| CommandFailure::Usage(error.into()))?;
+            }
+            let state = argument(state.trim_start_matches('\u{feff}'))?;
+            let done = query(&target, op::EntityReplace { kind, id, state })?;
+            (done, target, "replaced the state of".into())
+        }
+        RepairCommand::Delete(EntityArgs { kind, id, target }) => {
+            (query(&target, op::EntityDelete { kind, id })?, target, "deleted".into())
+        }
+    };
+    done.print(&target, |done| report(&format!("{action} {}", done.entity), "", ""))
+}

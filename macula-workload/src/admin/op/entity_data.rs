@@ -1,0 +1,224 @@
+//! Operations that read the stored data of entities.
+
+use macula_core::error_code::ErrorCode;
+use macula_core::wire;
+use macula_platform::entity::{
+    EntityAddress, StoredEntity, StoredFailure, StoredMessage, StoredReminder,
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::entity::to_json;
+use crate::admin::dispatch::AdminCall;
+use crate::admin::failure::RequestFailure;
+use crate::admin::json_value::ExactValue;
+use crate::admin::operation::Handler;
+use crate::admin::scope::DataResource;
+
+/// Number of entities on a page of those with waiting work.
+const WAITING_MAX: usize = 100;
+
+/// Committed state of an entity, read from the store. The entity is not started.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EntityGet {
+    /// The kind.
+    pub kind: String,
+    /// The id.
+    pub id: String,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct EntityData {
+    /// Null if the entity has the default state of its kind, which is not stored.
+    pub state: Value,
+    /// True if no state is stored.
+    pub has_default_state: bool,
+    pub reminders: Vec<ReminderStatus>,
+    /// Time at which the entity is deleted, in milliseconds since the Unix epoch.
+    pub expires_ms: Option<u64>,
+    /// Keys of the first messages that wait for the entity.
+    pub messages: Vec<String>,
+    /// The same messages, with their content.
+    pub inbox: Vec<InboxMessageStatus>,
+    /// Requests during whose calls hosts have ended.
+    pub crashed_calls: Vec<CrashedCallStatus>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ReminderStatus {
+    pub name: String,
+    pub request: String,
+    /// The request; null if it has no form in JSON.
+    pub body: Value,
+    /// Milliseconds since the Unix epoch.
+    pub due_ms: u64,
+    pub period_ms: Option<u64>,
+    pub failure: Option<WorkFailureStatus>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct InboxMessageStatus {
+    pub id: String,
+    /// The entity that has sent the message, as `KIND/ID`.
+    pub sender: Option<String>,
+    /// Milliseconds since the Unix epoch.
+    pub sent_ms: u64,
+    pub request: String,
+    /// The request; null if it has no form in JSON.
+    pub body: Value,
+    pub failure: Option<WorkFailureStatus>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CrashedCallStatus {
+    pub request: String,
+    pub failure: WorkFailureStatus,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct WorkFailureStatus {
+    /// Number of attempts that have failed.
+    pub attempts: u32,
+    /// Beginning of the last error.
+    pub error: String,
+    /// Earliest time of the next attempt, in milliseconds since the Unix epoch.
+    pub retry_ms: u64,
+    /// True if the work waits for hours, because its hosts keep ending.
+    pub set_aside: bool,
+}
+
+impl Handler for EntityGet {
+    const HAS_USER_DATA: bool = true;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let stored = read(call, &self.kind, &self.id).await?;
+        let body = |bytes: &[u8]| to_json(bytes, ErrorCode::Undecodable).unwrap_or_default();
+        let reminder = |it: StoredReminder| ReminderStatus {
+            name: it.name,
+            request: it.request,
+            body: body(&it.body),
+            due_ms: it.due_ms,
+            period_ms: it.period_ms,
+            failure: it.failure.map(failure_status),
+        };
+        let message = |it: StoredMessage| InboxMessageStatus {
+            id: it.id,
+            sender: it.sender.map(String::from),
+            sent_ms: it.sent_ms,
+            request: it.request,
+            body: body(&it.body),
+            failure: it.failure.map(failure_status),
+        };
+        let crashed = |(request, it)| CrashedCallStatus { request, failure: failure_status(it) };
+        Ok(EntityData {
+            has_default_state: stored.state.is_none(),
+            state: stored
+                .state
+                .map_or(Ok(Value::Null), |state| to_json(&state, ErrorCode::Undecodable))?,
+            reminders: stored.reminders.into_iter().map(reminder).collect(),
+            expires_ms: stored.expires_ms,
+            messages: stored.messages,
+            inbox: stored.inbox.into_iter().map(message).collect(),
+            crashed_calls: stored.crashed_calls.into_iter().map(crashed).collect(),
+        })
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Entity { kind: &self.kind, id: &self.id }]
+    }
+}
+
+/// Committed state of an entity, as JSON that loses nothing. `entity_replace` takes this form.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EntityExport {
+    /// The kind.
+    pub kind: String,
+    /// The id.
+    pub id: String,
+}
+
+impl Handler for EntityExport {
+    const HAS_USER_DATA: bool = true;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let Some(state) = read(call, &self.kind, &self.id).await?.state else {
+            let reason = "the entity has the default state of its kind, which is not stored";
+            return Err(RequestFailure::new(ErrorCode::NotFound, reason));
+        };
+        let state = wire::decode(&state).map(|ExactValue(value)| value);
+        state.map_err(|error| RequestFailure::new(ErrorCode::Undecodable, error))
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Entity { kind: &self.kind, id: &self.id }]
+    }
+}
+
+/// Entities of a kind that have waiting messages or are overdue, 100 on a page.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EntityWaiting {
+    /// The kind.
+    pub kind: String,
+    /// `next` of the previous page.
+    #[serde(default)]
+    pub after: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct WaitingEntityPage {
+    pub entities: Vec<WaitingEntity>,
+    /// Value of `after` for the next page; null on the last page.
+    pub next: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct WaitingEntity {
+    pub id: String,
+    /// Number of waiting messages, counted up to 256.
+    pub messages: usize,
+    /// Last error of a message or a reminder, or the reason why the entity cannot be read.
+    pub error: Option<String>,
+}
+
+impl Handler for EntityWaiting {
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let (runtime, mut entities) = (&call.node.entities, Vec::new());
+        let found = runtime.waiting(&self.kind, self.after.as_deref(), WAITING_MAX).await?;
+        for address in &found {
+            let (messages, error) = match runtime.stored(address).await {
+                Ok(Some(StoredEntity { inbox, reminders, .. })) => {
+                    let of_reminders = reminders.iter().map(|it| &it.failure);
+                    let first =
+                        inbox.iter().map(|it| &it.failure).chain(of_reminders).flatten().next();
+                    (inbox.len(), first.map(|failure| failure.error.clone()))
+                }
+                Ok(None) => continue,
+                Err(macula_platform::entity::Error::Undecodable(reason)) => (0, Some(reason)),
+                Err(error) => return Err(error.into()),
+            };
+            entities.push(WaitingEntity { id: address.id().to_owned(), messages, error });
+        }
+        let next = found.get(WAITING_MAX - 1).map(|last| last.id().to_owned());
+        Ok(WaitingEntityPage { entities, next })
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Entities { kind: &self.kind, prefix: "" }]
+    }
+}
+
+async fn read(call: &AdminCall<'_>, kind: &str, id: &str) -> Result<StoredEntity, RequestFailure> {
+    let address = EntityAddress::new(kind, id)?;
+    let missing =
+        || RequestFailure::new(ErrorCode::NotFound, format!("nothing is stored for {address}"));
+    call.node.entities.stored(&address).await?.ok_or_else(missing)
+}
+
+fn failure_status(failure: StoredFailure) -> WorkFailureStatus {
+    let StoredFailure { attempts, error, retry_ms, is_set_aside, .. } = failure;
+    WorkFailureStatus { attempts, error, retry_ms, set_aside: is_set_aside }
+}

@@ -116,6 +116,7 @@ impl JobActions {
             period_ms: period.map(millis),
             message,
             set_ms: None,
+            shift_ms: None,
         };
         self.reminders.push((name.to_owned(), Some(reminder)));
         Ok(())

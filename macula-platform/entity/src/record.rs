@@ -55,6 +55,9 @@ pub(super) struct ReminderEntry {
     /// Time at which the delay began; `None` for a fixed time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) set_ms: Option<u64>,
+    /// Span by which both times were moved back, to a clock that may itself be the wrong one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) shift_ms: Option<u64>,
 }
 
 /// Value of a row in an inbox.
@@ -137,8 +140,10 @@ impl EntityRecord {
         self.deadlines_ms().chain(self.obsolete_ms()).chain(collection)
     }
 
+    /// Returns the time in the index. A host of release 0.2.0 deletes a row with a time that it does not expect.
     pub(super) fn due_ms(&self) -> Option<u64> {
-        self.due_times_ms().min()
+        let collection = self.overflow.map(|overflow| overflow.collect_ms);
+        self.deadlines_ms().chain(self.obsolete_ms()).min().or(collection)
     }
 
     /// Returns the latest time at which the delay of a reminder began.
@@ -197,7 +202,8 @@ pub(super) fn advance_reminder(
     now_ms: u64,
 ) {
     match reminders.get_mut(name) {
-        Some(ReminderEntry { due_ms, period_ms: Some(period), .. }) => {
+        Some(ReminderEntry { due_ms, period_ms: Some(period), shift_ms, .. }) => {
+            *shift_ms = None;
             let missed = now_ms.saturating_sub(*due_ms).checked_div(*period).unwrap_or(0);
             *due_ms = due_ms.saturating_add(period.saturating_mul(missed + 1));
         }

@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
 use serde::{Deserialize, Serialize};
 
 use super::address::EntityAddress;
 use super::client::EntityRequest;
 use super::error::{EntityStoreError, Error};
-use super::limits::{MESSAGES_MAX, RECORD_LEN_MAX};
+use super::limits::{MESSAGES_MAX, RECORD_LEN_MAX, millis};
 use super::record::failures::EntityWork;
 use super::record::{EntityRecord, encode};
 use super::runtime::EntityRuntime;
@@ -164,12 +165,16 @@ async fn repair_rows(
             1
         }
         EntityRepair::Delete => {
-            // No owner would remove the stored replies later.
-            record = EntityRecord::default();
+            record.delete();
             row.is_some().into()
         }
     };
+    let now_ms = millis(TokioClock.since_epoch());
+    record.prune(now_ms);
     record.prune_failures();
+    if record.obsolete_ms().is_some_and(|at_ms| at_ms <= now_ms) {
+        record.clear_history();
+    }
     let len = record.data_len() + record.replies_len();
     if len > RECORD_LEN_MAX {
         return Err(too_long(len));

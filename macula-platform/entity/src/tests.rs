@@ -12,5 +12,6 @@ mod limits;
 mod log;
 mod moves;
 mod ownership;
+mod repairs;
 mod stores;
 mod worlds;

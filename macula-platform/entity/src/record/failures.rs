@@ -155,6 +155,18 @@ impl WorkFailures {
         has_changed
     }
 
+    /// Forgets the crashes of calls that no caller has repeated for long. Returns true if there were any.
+    pub(crate) fn expire_calls(&mut self, now_ms: u64) -> bool {
+        let before = self.0.len();
+        self.0.retain(|(work, failure)| {
+            let until_ms = failure.retry_ms.saturating_add(millis(ASIDE_DELAYS.0));
+            !matches!(work, EntityWork::Call(_))
+                || failure.started_by.is_some()
+                || until_ms > now_ms
+        });
+        self.0.len() < before
+    }
+
     /// Ends all back-offs, and returns their number. Work that was set aside gets one attempt.
     pub(crate) fn retry_now(&mut self) -> usize {
         for (_, failure) in &mut self.0 {

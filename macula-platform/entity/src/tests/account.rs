@@ -65,6 +65,8 @@ pub(super) enum AccountOp {
     Pad(usize),
     /// Waits, and then does the rest.
     Slow(u64, Box<Self>),
+    /// Sets a reminder with a delay.
+    Later(u64, Box<Self>),
     /// Calls another account.
     Forward(String, Box<Self>),
 }
@@ -104,12 +106,14 @@ pub(super) async fn call(
 /// Observations of all handlers in a cluster.
 #[derive(Debug, Default)]
 pub(super) struct HandlerProbe {
-    running: BTreeSet<EntityAddress>,
+    pub(super) running: BTreeSet<EntityAddress>,
     /// Number of handlers that began while another one of their entity ran.
     pub(super) overlaps: u64,
     pub(super) runs: u64,
     /// True if messages and reminders fail.
     pub(super) is_poisoned: bool,
+    /// Accounts and their logs, as seen by the handlers that may have an effect outside.
+    pub(super) effects: Vec<(String, Vec<u64>)>,
 }
 
 #[derive(Debug, Clone)]
@@ -142,6 +146,13 @@ impl EntityInstance for Accounts {
             let before = job.state.as_deref().map_or_else(|| Ok(Account::default()), wire::decode);
             let before: Account = before.map_err(|error| Error::Undecodable(error.to_string()))?;
             let (mut account, mut op) = (before.clone(), wire::decode(&job.message.body).unwrap());
+            let awaits_commit = matches!(op, AccountOp::Slow(..));
+            if awaits_commit {
+                job.barrier.wait().await?;
+            }
+            if awaits_commit || !job.is_call() {
+                self.probe.lock().effects.push((job.address.id().to_owned(), before.log.clone()));
+            }
             while let AccountOp::Slow(ms, rest) = op {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
                 op = *rest;
@@ -218,6 +229,9 @@ impl Account {
             }
             AccountOp::Panic(token) => {
                 std::panic::resume_unwind(Box::new(format!("request {token}")))
+            }
+            AccountOp::Later(ms, op) => {
+                actions.remind_after("later", Duration::from_millis(ms), message(&op))?
             }
             AccountOp::Pad(len) => self.padding = "x".repeat(len),
         }

@@ -28,7 +28,7 @@ fn shards_keys_and_records_never_change() {
     let message = EntityMessage { name: "Tick".to_owned(), body: "b".into() };
     record.reminders.insert(
         "turn".to_owned(),
-        ReminderEntry { due_ms: 5, period_ms: None, message, set_ms: None },
+        ReminderEntry { due_ms: 5, period_ms: None, message, set_ms: None, shift_ms: None },
     );
     let record = wire::encode(&record).unwrap();
     insta::assert_snapshot!(format!("{shards:?}\n{keys:#?}\n{record:?}"));

@@ -18,7 +18,7 @@ use crate::{Config, EntityMessage, EntityRequest, Error, JobActions, KindOptions
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn slow(ms: u64, op: AccountOp) -> AccountOp {
+pub(super) fn slow(ms: u64, op: AccountOp) -> AccountOp {
     AccountOp::Slow(ms, Box::new(op))
 }
 
@@ -26,7 +26,7 @@ fn forward(to: &str, op: AccountOp) -> AccountOp {
     AccountOp::Forward(to.to_owned(), Box::new(op))
 }
 
-fn failing(cluster: &AccountCluster) -> Vec<String> {
+pub(super) fn failing(cluster: &AccountCluster) -> Vec<String> {
     let kinds = cluster.hosts.values().flat_map(|host| host.runtime.local_kinds());
     kinds.flat_map(|kind| kind.failing).map(|(entity, why)| format!("{entity}: {why}")).collect()
 }
@@ -197,6 +197,8 @@ async fn reply_to_key_is_repeated_by_next_owner_until_its_ttl() {
     let mut other = keyed.clone();
     other.message.name = "Other".to_owned();
     assert!(matches!(send(&cluster.caller, other).await, Err(Error::Conflict(_))));
+    let other = EntityRequest { once: keyed.once.clone(), ..request("a", &AccountOp::Append(9)) };
+    assert!(matches!(send(&cluster.caller, other).await, Err(Error::Conflict(_))));
     sleep(30 * SECOND).await;
     assert_eq!(send(&cluster.caller, keyed).await, Ok((3, Some(1))));
 }
@@ -354,5 +356,57 @@ async fn call_names_the_failing_store_of_a_distant_owner() {
             matches!(&error, Error::Unavailable(why) if why.contains("store")),
             "{timeout:?}: {error}"
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn corrected_clock_delays_no_reminder() {
+    for (idle, is_replaced) in [(60 * SECOND, false), (Duration::ZERO, false), (SECOND, true)] {
+        let options = KindOptions { idle, ..KindOptions::default() };
+        let mut cluster =
+            AccountCluster::start(1, ClusterSetup { options, ..ClusterSetup::default() }).await;
+        call(&cluster.caller, "a", AccountOp::Every { period_ms: 5_000 }).await.unwrap();
+        call(&cluster.caller, "b", AccountOp::Later(5_000, AccountOp::Append(1).into()))
+            .await
+            .unwrap();
+        if is_replaced {
+            cluster.stop(11).await;
+        }
+        *cluster.wall_start.lock() -= 3_600 * SECOND;
+        if is_replaced {
+            cluster.add_host().await;
+        }
+        for count in [0, 1] {
+            sleep(4 * SECOND).await;
+            let fired =
+                (cluster.stored("a").await.fired, cluster.stored("b").await.log.iter().sum());
+            assert_eq!(fired, (count, count), "{idle:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reminder_whose_commit_is_refused_backs_off_and_is_named() {
+    let cluster = AccountCluster::of(1).await;
+    call(&cluster.caller, "a", AccountOp::Remind { token: 1, delay_ms: 100 }).await.unwrap();
+    cluster.rates.lock().is_full = true;
+    sleep(25 * SECOND).await;
+    let (runs, named) = (cluster.probe.lock().runs, failing(&cluster).concat());
+    assert!(runs < 12 && named.contains("its commit has failed"), "{runs} runs: {named}");
+    cluster.rates.lock().is_full = false;
+    sleep(33 * SECOND).await;
+    assert_eq!((cluster.stored("a").await.fired, failing(&cluster)), (1, Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn clock_that_is_behind_for_a_while_causes_no_early_reminder() {
+    let cluster = AccountCluster::of(1).await;
+    call(&cluster.caller, "a", AccountOp::Later(8_000, AccountOp::Append(1).into())).await.unwrap();
+    *cluster.wall_start.lock() -= 3_600 * SECOND;
+    sleep(2 * SECOND).await;
+    *cluster.wall_start.lock() += 3_600 * SECOND;
+    for count in [0, 1] {
+        sleep(4 * SECOND).await;
+        assert_eq!(cluster.stored("a").await.log.len(), count);
     }
 }

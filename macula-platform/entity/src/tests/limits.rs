@@ -8,10 +8,11 @@ use test_needs::needs;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::account::{AccountOp, LogEnd, call};
+use super::account::{AccountOp, LogEnd, call, request, send};
 use super::cluster::{AccountCluster, ClusterSetup};
 use crate::limits::{HOST_INPUTS_MAX, RECORD_LEN_MAX, REMINDERS_MAX};
-use crate::{Config, Error, KindOptions};
+use crate::session::ENTITY_CALLS_MAX;
+use crate::{Config, EntityRequest, Error, KindOptions};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -203,4 +204,65 @@ async fn cancelled_local_calls_do_not_fill_memory_while_the_host_does_not_run() 
     }
     assert_eq!(runtime.0.host.read().as_ref().unwrap().len(), HOST_INPUTS_MAX);
     assert_eq!(call(runtime, "other/a", AccountOp::Append(1)).await, Ok((1, Some(1))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_of_one_entity_leave_capacity_for_its_tenant() {
+    // First the owner refuses calls, and then the caller holds them back.
+    for (calls_max, is_refused) in [(64, true), (2 * ENTITY_CALLS_MAX, false)] {
+        let cluster = with(Config { calls_max, ..Config::default() }, KindOptions::default()).await;
+        let slow = ("hot".to_owned(), AccountOp::Slow(1_000, Box::new(AccountOp::Read)));
+        let mut flood = spawn_calls(&cluster, std::iter::repeat_n(slow, calls_max));
+        sleep(SECOND / 10).await;
+        assert_eq!(call(&cluster.caller, "quiet", AccountOp::Append(1)).await, Ok((1, Some(1))));
+        assert_eq!(flood.try_join_next().is_some(), is_refused);
+    }
+}
+
+#[needs(MACULA_SLOW)]
+#[tokio::test(start_paused = true)]
+async fn replies_beside_the_largest_state_survive_a_crash_and_leave_no_row() {
+    let options = KindOptions { once_ttl: 30 * SECOND, ..KindOptions::default() };
+    let mut cluster = with(Config::default(), options).await;
+    let caller = cluster.caller.clone();
+    let append_all = async || {
+        for (len, token) in (1..).zip(0..300) {
+            let once = Some(token.to_string());
+            let keyed = EntityRequest { once, ..request("a", &AccountOp::Append(token)) };
+            assert_eq!(send(&caller, keyed).await, Ok((len, Some(token))));
+        }
+    };
+    append_all().await;
+    call(&caller, "a", AccountOp::Pad(RECORD_LEN_MAX - 1_000)).await.unwrap();
+    cluster.kill(11);
+    cluster.add_host().await;
+    append_all().await;
+    assert!(cluster.memory.rows.lock().len() > 290);
+    sleep(100 * SECOND).await;
+    assert_eq!(Vec::from_iter(cluster.memory.rows.lock().keys()), ["state/account/a"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tenant_at_its_quota_cannot_grow_and_disturbs_no_other() {
+    let config = Config { tenant_quota_kib: 100, ..Config::default() };
+    let cluster =
+        AccountCluster::start(2, ClusterSetup { config, ..ClusterSetup::default() }).await;
+    let pad = async |id: &str, len| call(&cluster.caller, id, AccountOp::Pad(len)).await;
+    let mut stored = 0;
+    for id in 0..130 {
+        match pad(&format!("acme/{id}"), 850).await {
+            Ok(_) => stored += 1,
+            Err(error) => {
+                assert!(matches!(&error, Error::Full(why) if why.contains("quota")), "{error}")
+            }
+        }
+    }
+    assert!((95..=108).contains(&stored), "{stored} entities of 1 KiB");
+    pad("zeta/1", 50_000).await.unwrap();
+    pad("without-tenant", 200_000).await.unwrap();
+    for id in 0..30 {
+        pad(&format!("acme/{id}"), 0).await.unwrap();
+    }
+    sleep(2 * SECOND).await;
+    pad("acme/new", 15_000).await.unwrap();
 }

@@ -31,7 +31,8 @@ async fn copy_moves_state_reminders_and_messages_and_fails_no_call() {
         .await
         .unwrap();
     let copied = cluster.caller.copy_to("memory", false).await.unwrap();
-    assert_eq!((copied.from.as_str(), copied.entities, copied.messages), ("kv", 33, 1));
+    // The record of the receiver has the failure of its message.
+    assert_eq!((copied.from.as_str(), copied.entities, copied.messages), ("kv", 34, 1));
     cluster.probe.lock().is_poisoned = false;
     sleep(3 * SECOND).await;
     assert_eq!((cluster.stored("a").await.fired, cluster.stored("b").await.balance), (1, 5));

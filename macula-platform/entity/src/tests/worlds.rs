@@ -1,5 +1,5 @@
 //! Seeded worlds with all kinds of fault. The history of each account is linearizable, transfers keep their sum, and each
-//! reminder fires once.
+//! reminder fires once. No message or reminder runs on a state that is never committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -75,7 +75,9 @@ async fn client(
             12..=15 => {
                 AccountOp::Transfer { token, to: rng.gen_range(ACCOUNTS).to_string(), amount: 7 }
             }
-            16 | 17 => AccountOp::Remind { token, delay_ms: rng.gen_range(6_000) },
+            16 | 17 => {
+                AccountOp::Remind { token, delay_ms: rng.gen_range(8_000).saturating_sub(2_000) }
+            }
             18 => AccountOp::Fail(token),
             _ => AccountOp::Panic(token),
         };
@@ -317,6 +319,16 @@ fn check_accounts(
     }
 }
 
+fn check_effects(
+    accounts: &BTreeMap<String, Account>,
+    effects: &[(String, Vec<u64>)],
+) -> Result<(), String> {
+    let wrong = effects.iter().find(|(id, seen)| !accounts[id].log.starts_with(seen));
+    wrong.map_or(Ok(()), |(id, seen)| {
+        Err(format!("account {id} has acted on a state that was never committed: {seen:?}"))
+    })
+}
+
 /// Runs a world, and returns the number of calls that have succeeded.
 async fn run(seed: u64, bug: Option<EntityDefect>) -> Result<usize, String> {
     let mut rng = SeededRng::from_seed(seed);
@@ -361,6 +373,7 @@ async fn run(seed: u64, bug: Option<EntityDefect>) -> Result<usize, String> {
         accounts.insert(id.clone(), storm.cluster.stored(&id).await);
     }
     check_accounts(&accounts, &storm.history)?;
+    check_effects(&accounts, &storm.cluster.probe.lock().effects)?;
     for (id, account) in &accounts {
         let healed = call(&storm.cluster.caller, id, AccountOp::Append(u64::MAX)).await;
         if healed != Ok((account.log.len() + 1, Some(u64::MAX))) {
@@ -442,4 +455,10 @@ fn entity_worlds_detect_reminder_lost_at_eviction() {
 #[test]
 fn entity_worlds_detect_message_that_is_never_found() {
     finds(EntityDefect::NoSweep);
+}
+
+#[needs(MACULA_SLOW)]
+#[test]
+fn entity_worlds_detect_effect_of_uncommitted_state() {
+    finds(EntityDefect::RunsBeforeCommit);
 }

@@ -57,10 +57,27 @@ impl HostClock {
                 let shift_ms = if began_ms <= from_ms { step_ms } else { began_ms - wall_ms };
                 reminder.due_ms = reminder.due_ms.saturating_sub(shift_ms);
                 reminder.set_ms = reminder.set_ms.map(|at| at.saturating_sub(shift_ms));
+                reminder.shift_ms = Some(reminder.shift_ms.unwrap_or(0).saturating_add(shift_ms));
                 has_changed = true;
             }
         }
         record.prune_failures();
         has_changed
     }
+}
+
+/// Undoes each correction for which the clock no longer gives a reason. Returns true if there were any.
+pub(super) fn restore(record: &mut EntityRecord, wall_ms: u64) -> bool {
+    let mut has_changed = false;
+    for reminder in record.reminders.values_mut() {
+        let began_ms = reminder.began_ms().unwrap_or_default();
+        let is_over = |shift_ms: &mut u64| !is_ahead(began_ms.saturating_add(*shift_ms), wall_ms);
+        if let Some(shift_ms) = reminder.shift_ms.take_if(is_over) {
+            reminder.due_ms = reminder.due_ms.saturating_add(shift_ms);
+            reminder.set_ms = reminder.set_ms.map(|at| at.saturating_add(shift_ms));
+            has_changed = true;
+        }
+    }
+    record.prune_failures();
+    has_changed
 }

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use super::activation::{Activation, ActorPhase, HeldReply, JobSource, RunningJob};
 use super::messages::{ActivationId, Output};
-use super::{ShardHost, overflow};
+use super::{ShardHost, clock, overflow};
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::job::EntityJob;
@@ -24,17 +24,18 @@ impl ShardHost {
         activation: &mut Activation,
     ) -> bool {
         let wall_ms = self.wall_ms(now);
+        if clock::restore(&mut activation.record, wall_ms) {
+            (activation.pending.has_record, activation.pending.has_reminders) = (true, true);
+        }
         self.remove_expired(&id.address, activation, wall_ms);
         if activation.calls.front().is_some_and(|call| call.attempt.is_repair()) {
             return self.start_call(now, id, activation);
         }
         let (next, inbox) = (activation.next_background(wall_ms), &activation.inbox);
-        // No call sees an entity that is about to expire.
+        // An expiry that waits for earlier work would delete the changes of all later work.
         let expiry_ms = activation.record.expires_ms.filter(|at_ms| *at_ms <= wall_ms);
-        let is_expiring = expiry_ms.is_some_and(|at_ms| {
-            inbox.may_have_message_before(at_ms) || next.as_ref().is_some_and(|it| it.0 <= at_ms)
-        });
-        let has_calls = !activation.calls.is_empty() && !is_expiring;
+        let next = next.filter(|(due_ms, _)| expiry_ms.is_none_or(|at_ms| *due_ms <= at_ms));
+        let has_calls = !activation.calls.is_empty() && expiry_ms.is_none();
         // Calls also use the time in which the last message or reminder is committed.
         let prefers_calls = activation.prefers_calls
             || inbox.retry_at.is_some()
@@ -166,6 +167,7 @@ impl ShardHost {
         activation: &mut Activation,
         wall_ms: u64,
     ) {
+        activation.pending.has_record |= activation.record.failures.expire_calls(wall_ms);
         let is_over = |at_ms| at_ms <= wall_ms && !activation.has_work_before(at_ms);
         if activation.record.expires_ms.is_some_and(is_over) {
             activation.pending.is_deletion |= activation.is_stored;

@@ -161,11 +161,14 @@ fn fits_commit(activation: &Activation, needed: NeededSpace, replies_len: usize)
 /// Moves the outcome of the last call to rows, as far as it does not fit into the record by itself.
 pub(super) fn move_excess(address: &EntityAddress, activation: &mut Activation) {
     let data_len = activation.record.data_len();
-    while data_len + activation.record.replies_len() > RECORD_LEN_MAX
+    let free_len = |activation: &Activation| {
+        COMMIT_DATA_LEN_MAX.saturating_sub(data_len + activation.pending.rows_len())
+    };
+    while activation.record.replies_len()
+        > free_len(activation).min(RECORD_LEN_MAX.saturating_sub(data_len))
         && let Some(key) = activation.record.oldest_replies().next()
     {
-        let free_len = COMMIT_DATA_LEN_MAX.saturating_sub(data_len + activation.pending.rows_len());
-        move_reply(address, activation, &key, free_len.min(RECORD_LEN_MAX));
+        move_reply(address, activation, &key, free_len(activation).min(RECORD_LEN_MAX));
     }
 }
 

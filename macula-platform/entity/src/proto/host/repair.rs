@@ -46,6 +46,9 @@ impl ShardHost {
                 activation.record.reminders.contains_key(&name).into()
             }
             Ok(EntityRepair::ReplaceState(state)) => {
+                if activation.record.expires_ms.is_some_and(|at_ms| at_ms <= self.wall_ms(now)) {
+                    outcome.actions.expire(None);
+                }
                 outcome.state = Some(state);
                 1_usize
             }

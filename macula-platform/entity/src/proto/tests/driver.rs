@@ -57,7 +57,7 @@ pub(super) fn reminder(due_ms: u64) -> EntityRecord {
     let (mut record, message) = (record(1), message("tick"));
     record.reminders.insert(
         "tick".to_owned(),
-        ReminderEntry { due_ms, period_ms: None, message, set_ms: None },
+        ReminderEntry { due_ms, period_ms: None, message, set_ms: None, shift_ms: None },
     );
     record
 }
@@ -199,6 +199,13 @@ impl HostDriver {
         self.handle(Input::Range(RangePurpose::Inbox(self.activations[id].clone()), Ok(page)))
     }
 
+    /// Returns the outputs for a reminder or an expiry that is due after a span, with no earlier message.
+    #[track_caller]
+    pub(super) fn due_after(&mut self, span_ms: u64) -> String {
+        assert_eq!(self.after(span_ms), "inbox a");
+        self.inbox("a", &[], false)
+    }
+
     /// Sends a call with a timeout of 500 ms, which acknowledges all earlier ones.
     pub(super) fn call(&mut self, id: &str) -> String {
         self.call_with(id, None, false)
@@ -217,7 +224,9 @@ impl HostDriver {
             timeout_ms: 500,
             digest: None,
         };
-        self.handle(Input::Call(Box::new(attempt), CallResponder(Box::new(drop))))
+        let outputs = self.handle(Input::Call(Box::new(attempt), CallResponder(Box::new(drop))));
+        // The start of a retry is committed first.
+        if is_retry && outputs == "commit" { self.committed(Ok(())) } else { outputs }
     }
 
     pub(super) fn loaded(

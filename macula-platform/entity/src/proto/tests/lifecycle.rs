@@ -56,7 +56,8 @@ fn full_host_evicts_no_entity_with_work() {
 fn full_host_evicts_starting_entity_only_after_start_has_failed() {
     let mut host = HostDriver::with_capacity(1);
     host.open("b");
-    assert_eq!(host.wake("a", &reminder(START_MS)), "start a");
+    assert_eq!(host.wake("a", &reminder(START_MS)), "start a, inbox a");
+    host.inbox("a", &[], false);
     assert_eq!(host.call("b"), "Overloaded");
     host.actor("a", start_failure());
     assert_eq!(host.call("b"), "stop a, load b, start b");
@@ -66,6 +67,7 @@ fn full_host_evicts_starting_entity_only_after_start_has_failed() {
 fn entity_with_due_reminder_waits_for_its_actor_beyond_idle_timeout() {
     let mut host = HostDriver::with_idle_timeout(1_000);
     host.wake("a", &reminder(START_MS));
+    host.inbox("a", &[], false);
     host.actor("a", start_failure());
     assert_eq!(host.pass(5_000), "");
     assert_eq!(host.actor("a", ActorEvent::Started), "run a tick");

@@ -1,13 +1,14 @@
 //! Outcomes of jobs: which ones are stored, and the limits of a record.
 
 use macula_core::settings::ms;
+use macula_platform_store::kv::limits::VALUE_LEN_MAX;
 
 use super::driver::{HostDriver, START_MS, address, message, read, record, with, write};
-use crate::limits::{RECORD_LEN_MAX, REMINDERS_MAX};
-use crate::proto::host::ActorEvent;
+use crate::limits::{COMMIT_LEN_MAX, RECORD_LEN_MAX, REMINDERS_MAX};
+use crate::proto::host::{ActorEvent, Input, RangePurpose};
 use crate::record::ENTRY_OVERHEAD;
 use crate::wire::Response;
-use crate::{Error, JobOutcome, KindOptions};
+use crate::{JobOutcome, KindOptions, RowPage};
 
 fn with_reminders(mut outcome: JobOutcome, count: usize) -> JobOutcome {
     for name in 0..count {
@@ -72,31 +73,26 @@ fn record_limits_number_of_reminders() {
 }
 
 #[test]
-fn record_limit_counts_state_reminders_and_each_copy_of_reply() {
+fn record_limit_counts_state_and_reminders_and_no_reply() {
     let free_len = RECORD_LEN_MAX - "0tick".len() - ENTRY_OVERHEAD;
-    for (once, state_len, expected) in [
-        (None, free_len - 5, "commit"),
-        (None, free_len - 4, "Full"),
-        (Some("key"), free_len - 10, "commit"),
-        (Some("key"), free_len - 9, "Full"),
+    for (once, state_len, reply_len, expected) in [
+        (None, free_len, 2 * RECORD_LEN_MAX, "commit"),
+        (None, free_len + 1, 0, "Full"),
+        (Some("key"), free_len, 700_000, "commit"),
+        (Some("key"), 1, 990_000, "commit"),
+        (Some("key"), 1, RECORD_LEN_MAX + 1, "Full"),
     ] {
         let mut host = HostDriver::new();
         host.idle("a", &record(1));
         host.call_with("a", once, false);
-        let outcome = JobOutcome { reply: "reply".into(), ..write(state_len) };
+        let mut outcome = JobOutcome { reply: vec![0; reply_len].into(), ..write(state_len) };
+        let long = crate::EntityMessage { body: vec![0; 250_000].into(), ..message("message") };
+        outcome.actions.tell(address("b"), long).unwrap();
         assert_eq!(host.finish("a", with_reminders(outcome, 1)), expected, "{state_len}");
-    }
-}
-
-#[test]
-fn record_limit_counts_sessions_of_earlier_calls() {
-    let mut host = HostDriver::new();
-    host.running("a", &record(1));
-    host.finish("a", write(1));
-    host.committed(Ok(()));
-    for (excess, expected) in [(1, "Overloaded"), (0, "commit")] {
-        host.call("a");
-        assert_eq!(host.finish("a", write(RECORD_LEN_MAX - ENTRY_OVERHEAD + excess)), expected);
+        let rows = host.commits.iter().flat_map(|(_, commit)| &commit.writes);
+        let lens: Vec<_> = rows.filter_map(|(_, value)| Some(value.as_ref()?.len())).collect();
+        let fits = lens.iter().all(|len| *len <= VALUE_LEN_MAX);
+        assert!(fits && lens.iter().sum::<usize>() <= COMMIT_LEN_MAX, "{lens:?}");
     }
 }
 
@@ -108,13 +104,18 @@ fn record_beyond_limit_still_answers_reads() {
 }
 
 #[test]
-fn error_of_retry_is_stored_only_if_it_fits() {
-    for (excess, expected) in [(0, "commit"), (1, "Unknown")] {
-        let mut host = HostDriver::new();
-        host.idle("a", &record(RECORD_LEN_MAX - "oops".len() + excess));
-        host.call_with("a", None, true);
-        assert_eq!(host.fail("a"), expected);
-    }
+fn error_of_retry_is_stored_beside_the_largest_state() {
+    let mut host = HostDriver::new();
+    host.idle("a", &record(RECORD_LEN_MAX));
+    host.call_with("a", None, true);
+    assert_eq!(host.fail("a"), "commit");
+    let (key, value) = host.last_commit().writes[0].clone();
+    assert_eq!(host.committed(Ok(())), "Failed");
+    host.serial -= 1;
+    assert_eq!(host.call("a"), "replies");
+    let purpose = RangePurpose::Reply(host.activations["a"].clone(), key.clone());
+    let page = RowPage { rows: vec![(key, value.unwrap())], has_more: false };
+    assert_eq!(host.handle(Input::Range(purpose, Ok(page))), "Failed");
 }
 
 #[test]
@@ -135,15 +136,22 @@ fn publication_without_changes_needs_no_commit() {
 }
 
 #[test]
-fn record_full_of_replies_stores_no_further_reply_or_error() {
+fn large_replies_to_many_callers_refuse_no_call() {
     let (mut host, half) = (HostDriver::notified(), "x".repeat(RECORD_LEN_MAX / 2));
-    for expected in ["done", "Overloaded"] {
-        host.call_with("a", None, true);
-        assert_eq!(host.finish("a", JobOutcome { reply: half.clone().into(), ..read() }), "commit");
-        assert_eq!(host.committed(Ok(())), expected);
-        host.client += 1;
+    for client in 0..12 {
+        host.client = client;
+        if host.call("a") == "replies" {
+            let purpose = RangePurpose::Reply(host.activations["a"].clone(), String::new());
+            host.handle(Input::Range(purpose, Ok(RowPage::default())));
+        }
+        host.finish("a", JobOutcome { reply: half.clone().into(), ..write(1) });
+        assert_eq!(host.committed(Ok(())), "done");
     }
-    host.call_with("a", None, true);
-    let failed = ActorEvent::Finished(host.jobs["a"].number, Err(Error::Failed(half)));
-    assert_eq!(host.actor("a", failed), "Unknown");
+}
+
+#[test]
+fn collection_of_replies_does_not_change_the_indexed_time_of_a_reminder() {
+    let mut record = super::driver::reminder(9);
+    record.overflow = Some(crate::record::replies::ReplyOverflow { until_ms: 5, collect_ms: 5 });
+    assert_eq!(record.due_ms(), Some(9));
 }

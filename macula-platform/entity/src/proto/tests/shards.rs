@@ -111,8 +111,7 @@ fn scan_follows_a_second_after_failed_load_unless_it_is_due_earlier() {
 
 #[test]
 fn clock_step_beyond_250_ms_starts_due_work_at_once() {
-    for (step_ms, job, scan) in
-        [(CLOCK_STEP_MS, "", ""), (CLOCK_STEP_MS + 1, "run a tick", "scan a")]
+    for (step_ms, job, scan) in [(CLOCK_STEP_MS, "", ""), (CLOCK_STEP_MS + 1, "inbox a", "scan a")]
     {
         let mut host = HostDriver::new();
         host.idle("a", &reminder(START_MS + 200));

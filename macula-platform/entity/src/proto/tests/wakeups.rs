@@ -28,12 +28,12 @@ fn scan_reads_next_page_only_while_rows_are_due() {
 }
 
 #[test]
-fn scan_is_repeated_when_too_many_entities_are_due() {
+fn scan_skips_the_backlog_while_the_queue_is_full() {
     let mut host = HostDriver::new();
     let due = |id: u32| (rows::due(&address(&id.to_string()), 1), Bytes::new());
     host.handle(dues(RowPage { rows: (0..16_385).map(due).collect(), has_more: false }));
     assert_eq!(host.after(1_000), "scan a");
-    assert_eq!(host.last_range.0, rows::dues(&shard("a")));
+    assert_eq!(host.last_range.0, rows::dues_at(&shard("a"), START_MS));
 }
 
 #[test]
@@ -62,12 +62,12 @@ fn host_deletes_due_row_of_missing_record() {
 #[test]
 fn undecodable_message_is_reported_and_blocks_no_call() {
     let mut host = HostDriver::notified();
-    let key = rows::message(&address("a"), 1, &address("b"));
+    let key = rows::message(&address("a"), START_MS * 1_000, &address("b"));
     let inbox = RangePurpose::Inbox(host.activations["a"].clone());
-    assert_eq!(host.handle(Input::Range(inbox, Ok(page(&key, false)))), "problem a");
+    assert_eq!(host.handle(Input::Range(inbox, Ok(page(&key, false)))), "problem a, commit");
     let problem = &host.last_problem;
     assert!(
-        problem.contains(&format!("{key:?}")) && problem.contains("cannot be decoded"),
+        problem.contains(rows::message_id(&key)) && problem.contains("cannot be decoded"),
         "{problem}"
     );
     assert_eq!(host.call("a"), "run a call");

@@ -1,0 +1,108 @@
+//! Work that never succeeds, and what operators see and do.
+
+use macula_core::settings::{ms, secs};
+use macula_core::wire;
+use tokio::time::sleep;
+
+use super::account::{Account, AccountOp, KIND, address, call, request, send};
+use super::cluster::AccountCluster;
+use super::failures::{failing, slow};
+use crate::store::rows;
+use crate::{EntityRepair, EntityRequest, Error, UnhostedKind};
+
+/// Replaces the only host whenever it runs a handler of the entity `a`, and returns how often that was.
+async fn replace_hosts(cluster: &mut AccountCluster, is_crash: bool) -> usize {
+    let mut count = 0;
+    for _ in 0..200 {
+        sleep(ms(100)).await;
+        if cluster.probe.lock().running.contains(&address("a")) {
+            let host = *cluster.hosts.keys().next().unwrap();
+            if is_crash {
+                cluster.kill(host);
+            } else {
+                cluster.stop(host).await;
+            }
+            cluster.add_host().await;
+            count += 1;
+        }
+        if count == 5 {
+            break;
+        }
+    }
+    count
+}
+
+#[tokio::test(start_paused = true)]
+async fn reminder_that_ends_its_hosts_is_set_aside_and_deploys_do_not_count() {
+    let mut cluster = AccountCluster::of(1).await;
+    let later = AccountOp::Later(1, slow(3_000, AccountOp::Append(1)).into());
+    call(&cluster.caller, "a", later).await.unwrap();
+    assert_eq!(replace_hosts(&mut cluster, false).await, 5);
+    assert_eq!(replace_hosts(&mut cluster, true).await, 3);
+    assert!(
+        failing(&cluster).concat().contains("\"later\" is set aside"),
+        "{:?}",
+        failing(&cluster)
+    );
+    assert_eq!(cluster.caller.waiting(KIND, None, 10).await, Ok(vec![address("a")]));
+    assert_eq!(call(&cluster.caller, "a", AccountOp::Read).await, Ok((0, None)));
+    assert_eq!(cluster.caller.repair(&address("a"), EntityRepair::Retry).await, Ok(1));
+    sleep(secs(6)).await;
+    assert_eq!((cluster.stored("a").await.log, failing(&cluster)), (vec![1], Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_that_ends_its_hosts_is_set_aside() {
+    let mut cluster = AccountCluster::of(1).await;
+    let fatal = EntityRequest { timeout: secs(60), ..request("a", &slow(3_000, AccountOp::Read)) };
+    let caller = cluster.caller.clone();
+    let (result, crashes) = tokio::join!(send(&caller, fatal), replace_hosts(&mut cluster, true));
+    assert!(matches!(&result, Err(Error::Unknown(why)) if why.contains("set aside")), "{result:?}");
+    assert_eq!((crashes, call(&caller, "b", AccountOp::Read).await), (4, Ok((0, None))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_message_is_shown_and_dropped_from_any_node_also_without_a_host() {
+    for has_host in [true, false] {
+        let mut cluster = AccountCluster::of(1).await;
+        let (operator, b) = (cluster.caller.clone(), address("b"));
+        cluster.probe.lock().is_poisoned = true;
+        for amount in [1, 10, 100] {
+            let transfer = AccountOp::Transfer { token: 1, to: "b".to_owned(), amount };
+            call(&operator, "a", transfer).await.unwrap();
+        }
+        sleep(secs(1)).await;
+        if !has_host {
+            cluster.stop(11).await;
+        }
+        let unhosted = (!has_host).then(|| UnhostedKind { kind: KIND.to_owned(), has_work: true });
+        assert_eq!(operator.unhosted_kinds().await, Ok(Vec::from_iter(unhosted)));
+        assert_eq!(operator.waiting(KIND, None, 1).await, Ok(vec![b.clone()]));
+        assert_eq!(operator.waiting(KIND, Some("b"), 1).await, Ok(Vec::new()));
+        let inbox = operator.stored(&b).await.unwrap().unwrap().inbox;
+        assert_eq!((inbox[0].request.as_str(), &inbox[0].sender), ("Op", &Some(address("a"))));
+        assert_eq!(inbox[0].failure.as_ref().unwrap().error, "poisoned");
+        for count in [2, 0] {
+            let drop = EntityRepair::DropMessages(vec![inbox[0].id.clone(), inbox[2].id.clone()]);
+            assert_eq!(operator.repair(&b, drop).await, Ok(count));
+        }
+        cluster.probe.lock().is_poisoned = false;
+        cluster.add_host().await;
+        sleep(secs(4)).await;
+        assert_eq!((cluster.stored("b").await.balance, failing(&cluster)), (10, Vec::new()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn damaged_record_is_replaced_or_deleted() {
+    let cluster = AccountCluster::of(1).await;
+    let state = wire::encode(&Account { log: vec![7], ..Account::default() }).unwrap();
+    for (id, repair, end) in [
+        ("a", EntityRepair::ReplaceState(state), (1, Some(7))),
+        ("b", EntityRepair::Delete, (0, None)),
+    ] {
+        cluster.memory.rows.lock().insert(rows::state(&address(id)), "junk".into());
+        assert_eq!(cluster.caller.repair(&address(id), repair).await, Ok(1));
+        assert_eq!(call(&cluster.caller, id, AccountOp::Read).await, Ok(end));
+    }
+}

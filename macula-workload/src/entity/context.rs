@@ -9,9 +9,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::topic::Topic;
 use macula_core::wire;
 use macula_infra::pubsub::PAYLOAD_LEN_MAX;
-use macula_platform::entity::{
-    CommitBarrier, EntityAddress, EntityJob, EntityRuntime, Error, JobActions,
-};
+use macula_platform::entity::{CommitBarrier, EntityAddress, EntityRuntime, Error, JobActions};
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -67,8 +65,13 @@ fn from_now(delay: Duration) -> Duration {
 }
 
 impl<E: Entity> EntityContext<E> {
-    pub(super) fn new(runtime: EntityRuntime, job: &EntityJob, provided: ProvidedValues) -> Self {
-        let (address, attempt, barrier) = (job.address.clone(), job.attempt, job.barrier.clone());
+    pub(super) fn new(
+        runtime: EntityRuntime,
+        address: EntityAddress,
+        provided: ProvidedValues,
+        attempt: u32,
+        barrier: CommitBarrier,
+    ) -> Self {
         Self {
             runtime,
             address,

@@ -164,8 +164,7 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
             let (kind, address) = (&self.kind, &job.address);
             let handler = kind.handler_of(&job)?;
             let cached = self.decoded.take().filter(|decoded| decoded.stored == job.state);
-            let mut state =
-                cached.map_or_else(|| DecodedState::new(address, job.state.clone()), Ok)?;
+            let mut state = cached.map_or_else(|| DecodedState::new(address, job.state), Ok)?;
             let Some(handler) = handler else {
                 // The stored bytes also have the fields that only the caller's version knows.
                 let state = self.decoded.insert(state);
@@ -174,7 +173,13 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
                 let reply = reply.map_err(|error| unencodable(address, &error))?;
                 return Ok(JobOutcome { reply, ..JobOutcome::default() });
             };
-            let mut cx = EntityContext::new(kind.runtime.clone(), &job, Arc::clone(&kind.provided));
+            let mut cx = EntityContext::new(
+                kind.runtime.clone(),
+                address.clone(),
+                Arc::clone(&kind.provided),
+                job.attempt,
+                job.barrier,
+            );
             let reply = handler(job.message.body, &mut state.value, &mut cx).await?;
             let change = state.take_change().map_err(|error| unencodable(address, &error))?;
             self.decoded = Some(state);

@@ -194,7 +194,13 @@ fn earlier_version_keeps_fields_that_it_does_not_know() -> test::Result {
 async fn entity_context_has_the_clock_of_its_node_and_names_a_missing_value() {
     let node = Node::start().await.unwrap();
     let address = super::EntityAddress::new("cart", "ada").unwrap();
-    let cx = EntityContext::<Cart>::new(node.entities().clone(), address.clone(), [].into());
+    let cx = EntityContext::<Cart>::new(
+        node.entities().clone(),
+        address.clone(),
+        [].into(),
+        1,
+        Default::default(),
+    );
     assert!([node.wall_clock(), cx.wall_clock(), node.wall_clock()].is_sorted());
     assert_eq!(format!("{cx:?}"), format!("EntityContext {{ address: {address:?}, .. }}"));
     let missing = "the kind \"cart\" has no u32: call `Entities::provide`";

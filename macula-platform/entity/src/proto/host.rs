@@ -351,7 +351,7 @@ impl Machine for ShardHost {
             }
             Input::Clock(at, since_epoch) => self.set_clock(now, (at, since_epoch)),
             Input::Shard(order) => self.order(now, order),
-            Input::Call(call, responder) => self.admit(now, *call, responder),
+            Input::Call(call, responder) => self.admit(now, call, responder),
             Input::Withdraw { to, id, cycle } => self.withdraw(&to, id, cycle),
             Input::Waiters(entity, responder) => self.report_waiters(now, &entity, responder),
             Input::Notify(addresses) => addresses.iter().for_each(|to| self.notify(now, to)),

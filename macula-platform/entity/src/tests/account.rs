@@ -231,7 +231,7 @@ impl Account {
                 std::panic::resume_unwind(Box::new(format!("request {token}")))
             }
             AccountOp::Later(ms, op) => {
-                actions.remind_after("later", Duration::from_millis(ms), message(&op))?
+                actions.remind_after("later", Duration::from_millis(ms), message(&op))?;
             }
             AccountOp::Pad(len) => self.padding = "x".repeat(len),
         }

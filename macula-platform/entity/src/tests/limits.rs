@@ -253,7 +253,7 @@ async fn tenant_at_its_quota_cannot_grow_and_disturbs_no_other() {
         match pad(&format!("acme/{id}"), 850).await {
             Ok(_) => stored += 1,
             Err(error) => {
-                assert!(matches!(&error, Error::Full(why) if why.contains("quota")), "{error}")
+                assert!(matches!(&error, Error::Full(why) if why.contains("quota")), "{error}");
             }
         }
     }

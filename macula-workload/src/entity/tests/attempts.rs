@@ -18,14 +18,14 @@ struct Parcel {
 
 #[entity(kind = "parcel", crate = crate)]
 impl Parcel {
-    async fn order(&mut self, cx: &mut EntityContext<Self>, items: HashSet<u32>) -> Result<usize> {
+    async fn order(&mut self, cx: &EntityContext<Self>, items: HashSet<u32>) -> Result<usize> {
         cx.committed().await?;
         self.orders += 1;
         cx.remind("ship", Duration::ZERO, &ParcelShip { failures: 2 })?;
         Ok(items.len())
     }
 
-    async fn ship(&mut self, cx: &mut EntityContext<Self>, failures: u32) -> Result<()> {
+    async fn ship(&mut self, cx: &EntityContext<Self>, failures: u32) -> Result<()> {
         self.shipped_at_attempt = cx.attempt();
         if cx.attempt() > failures { Ok(()) } else { Err(crate::Error::other("no carrier")) }
     }

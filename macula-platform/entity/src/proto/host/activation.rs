@@ -37,7 +37,7 @@ pub(super) enum ActorPhase {
 
 #[derive(Debug)]
 pub(super) struct WaitingCall {
-    pub(super) attempt: CallAttempt,
+    pub(super) attempt: Box<CallAttempt>,
     pub(super) responder: CallResponder,
     pub(super) deadline: Instant,
     /// Replies to the caller that were read from their rows.

@@ -184,7 +184,7 @@ impl ShardHost {
                         activation.inbox.fail_read(now);
                         host.store_error = Some(error);
                     }
-                })
+                });
             }
             RangePurpose::Reply(id, _) => self.change_current(now, &id, |host, activation| {
                 if let Err(error) = &result

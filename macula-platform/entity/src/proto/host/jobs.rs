@@ -83,7 +83,7 @@ impl ShardHost {
         };
         match message.map(Result::<&_, _>::cloned) {
             Some(Ok(message)) => {
-                self.run(now, address, activation, message, JobSource::Background(work))
+                self.run(now, address, activation, message, JobSource::Background(work));
             }
             Some(Err(error)) => {
                 let reason = format!("it cannot be decoded: {error}");

@@ -23,7 +23,12 @@ const REWAKE_DELAY: Duration = Duration::from_secs(1);
 const UNDECODABLE_DELAY: Duration = Duration::from_secs(60);
 
 impl ShardHost {
-    pub(super) fn admit(&mut self, now: Instant, attempt: CallAttempt, responder: CallResponder) {
+    pub(super) fn admit(
+        &mut self,
+        now: Instant,
+        attempt: Box<CallAttempt>,
+        responder: CallResponder,
+    ) {
         let address = attempt.to.clone();
         if self.shards.get(address.shard()).is_none_or(|owned| owned.is_closing) {
             return self.outputs.push_back(Output::Respond(responder, Response::NotOwner));

@@ -28,12 +28,17 @@ fn scan_reads_next_page_only_while_rows_are_due() {
 }
 
 #[test]
-fn scan_skips_the_backlog_while_the_queue_is_full() {
-    let mut host = HostDriver::new();
-    let due = |id: u32| (rows::due(&address(&id.to_string()), 1), Bytes::new());
-    host.handle(dues(RowPage { rows: (0..16_385).map(due).collect(), has_more: false }));
-    assert_eq!(host.after(1_000), "scan a");
-    assert_eq!(host.last_range.0, rows::dues_at(&shard("a"), START_MS));
+fn scan_is_repeated_when_too_many_entities_are_due_and_skips_them_while_the_queue_is_full() {
+    let own = shard("a");
+    for (opened, from) in [(0, rows::dues(&own)), (1_000, rows::dues_at(&own, START_MS))] {
+        let mut host = HostDriver::new();
+        // The queue drops the entities of shards that are not open.
+        (0..opened).for_each(|id: u32| host.open(&id.to_string()));
+        let due = |id: u32| (rows::due(&address(&id.to_string()), 1), Bytes::new());
+        host.handle(dues(RowPage { rows: (0..16_385).map(due).collect(), has_more: false }));
+        assert_eq!(host.after(1_000), "scan a");
+        assert_eq!(host.last_range.0, from);
+    }
 }
 
 #[test]

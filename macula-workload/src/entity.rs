@@ -58,7 +58,7 @@ pub use hosting::Entities;
 #[doc(inline)]
 pub use macula_platform::entity::{
     Config, CopyReport, EntityAddress, EntityPage, EntityPlacement, EntityRepair, EntityRuntime,
-    Error, HostShards, KindShards, KindStatus, ShardMove, StoredEntity, StoredFailure,
-    StoredMessage, StoredReminder, UnhostedKind, limits,
+    Error, HostShards, InboxMessage, KindShards, KindStatus, ShardMove, StoredEntity,
+    StoredFailure, StoredReminder, UnhostedKind, limits,
 };
 pub use request::{Entity, Request};

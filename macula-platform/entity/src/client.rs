@@ -13,10 +13,9 @@ use super::directory::{TableView, owner_in};
 use super::error::Error;
 use super::limits::{RETRY_WINDOW, millis};
 use super::metrics::CALL_ERRORS;
-use super::repair::REPAIR_REQUEST;
 use super::runtime::EntityRuntime;
 use super::table::ShardClaim;
-use super::wire::{CallAttempt, EntityMessage, Request, Response};
+use super::wire::{CallAttempt, EntityMessage, REPAIR_REQUEST, Request, Response};
 use super::worker::CALLER;
 
 /// Shortest and longest delay between two attempts, unless the placement changes.

@@ -1,19 +1,20 @@
 //! Interface between the runtime and the handlers of a kind: a job, and its outcome.
 
 use std::fmt::Debug;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::network::BoxedFuture;
 use macula_core::supervision::Backoff;
+use tokio::sync::oneshot;
 
 use super::address::{EntityAddress, check_name};
 use super::error::Error;
 use super::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, RETRY_BACKOFF, millis};
 use super::record::ReminderEntry;
 use super::wire::EntityMessage;
-use super::worker::CommitBarrier;
 
 /// Handlers of a kind.
 pub trait EntityBehavior: Debug + Send + Sync {
@@ -69,6 +70,27 @@ impl EntityJob {
     #[must_use]
     pub const fn is_call(&self) -> bool {
         self.deadline.is_some()
+    }
+}
+
+/// Means of a handler to wait for the commit of all earlier requests of its entity.
+#[derive(derive_more::Debug, Clone, Default)]
+#[debug("CommitBarrier")]
+pub struct CommitBarrier(pub(super) Option<Arc<dyn Fn(oneshot::Sender<()>) + Send + Sync>>);
+
+impl CommitBarrier {
+    /// Waits until the state with which the handler began is committed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] if that commit has failed, or the node has lost the entity.
+    pub async fn wait(&self) -> Result<(), Error> {
+        let Some(ask_host) = &self.0 else { return Ok(()) };
+        let (sender, committed) = oneshot::channel();
+        ask_host(sender);
+        committed.await.map_err(|_dropped| {
+            Error::Unavailable("the state of the entity may not be committed".to_owned())
+        })
     }
 }
 

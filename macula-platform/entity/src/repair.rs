@@ -20,10 +20,7 @@ use super::record::{EntityRecord, encode};
 use super::runtime::EntityRuntime;
 use super::store::{EntityStore, StoreCommit, rows};
 use super::table::PlacementTable;
-use super::wire::EntityMessage;
-
-/// Name of the request, which no type has.
-pub(super) const REPAIR_REQUEST: &str = "macula.repair";
+use super::wire::{EntityMessage, REPAIR_REQUEST};
 
 /// Maximum number of messages that one commit drops.
 pub(super) const DROPS_MAX: usize = MESSAGES_MAX;
@@ -36,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(45);
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum EntityRepair {
-    /// Drops the messages with these [ids](super::StoredMessage::id), among the first 256 that wait.
+    /// Drops the messages with these [ids](super::InboxMessage::id), among the first 256 that wait.
     DropMessages(Vec<String>),
     /// Repeats all work at once that backs off or was set aside.
     Retry,

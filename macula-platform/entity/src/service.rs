@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn repair_needs_the_right_to_the_whole_kind() {
         let [Request::Call(mut call), ..] = requests("acme/2", 1) else { unreachable!() };
-        call.message.name = crate::repair::REPAIR_REQUEST.to_owned();
+        call.message.name = crate::wire::REPAIR_REQUEST.to_owned();
         let forbidden = RequestRefusal::Forbidden("cart.**".to_owned());
         assert_eq!(refusal(&Request::Call(call)), Some(forbidden));
     }

@@ -30,7 +30,7 @@ pub struct StoredEntity {
     /// Keys of the first 256 messages that wait for the entity.
     pub messages: Vec<String>,
     /// The same messages, with their content.
-    pub inbox: Vec<StoredMessage>,
+    pub inbox: Vec<InboxMessage>,
     /// Requests during whose calls hosts have ended, by name.
     pub crashed_calls: Vec<(String, StoredFailure)>,
 }
@@ -47,7 +47,7 @@ pub struct StoredReminder {
     pub due_ms: u64,
     /// The period, if it repeats.
     pub period_ms: Option<u64>,
-    /// Its request, in MessagePack.
+    /// The request, in MessagePack.
     pub body: Bytes,
     /// The last failure, if the reminder is being repeated.
     pub failure: Option<StoredFailure>,
@@ -56,7 +56,7 @@ pub struct StoredReminder {
 /// Message that waits for an entity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct StoredMessage {
+pub struct InboxMessage {
     /// Id of the message in its inbox.
     pub id: String,
     /// The entity that has sent it; `None` if the key is damaged.
@@ -123,7 +123,7 @@ impl StoredEntity {
         });
         let inbox = messages.iter().map(|(key, value)| {
             let row = wire::decode::<MessageRow>(value).ok();
-            StoredMessage {
+            InboxMessage {
                 id: rows::message_id(key).to_owned(),
                 sender: rows::parse_sender(key),
                 sent_ms: MessageRow::time_ms(key, row.as_ref()),

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use super::address::{EntityAddress, check_name};
 use super::error::Error;
 use super::limits::{RECORD_LEN_MAX, REQUEST_LEN_MAX};
-use super::repair::REPAIR_REQUEST;
 use super::table::StoreMarker;
 
 /// Limits of a request of another node. The longest one replaces a state.
@@ -21,6 +20,9 @@ pub(super) const NOTICE_LEN_MAX: usize = 64 << 10;
 
 /// Limits of a response, and of the reply in it.
 pub const REPLY_LIMITS: Limits = Limits::for_body(64 << 20);
+
+/// Name of the request of an operator, which no type has.
+pub(super) const REPAIR_REQUEST: &str = "macula.repair";
 
 /// Encoded request to an entity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

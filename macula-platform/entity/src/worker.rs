@@ -17,8 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::address::EntityAddress;
 use super::config::KindOptions;
-use super::error::Error;
-use super::job::{EntityBehavior, EntityInstance, EntityJob};
+use super::job::{CommitBarrier, EntityBehavior, EntityInstance, EntityJob};
 use super::metrics::{HANDLER_DURATION, REQUESTS};
 use super::proto::Input;
 use super::proto::host::{self, ActivationId, ActorEvent, CallResponder};
@@ -39,28 +38,6 @@ pub(super) struct CallingJob {
     /// Entities that wait for the calls of this handler. The last one is its own.
     pub(super) chain: Vec<EntityAddress>,
     pub(super) deadline: Option<Instant>,
-}
-
-/// Means of a handler to wait for the commit of all earlier requests of its entity.
-#[derive(Debug, Clone, Default)]
-pub struct CommitBarrier(Option<(ActivationId, InputQueue<Input>)>);
-
-impl CommitBarrier {
-    /// Waits until the state with which the handler began is committed.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Unavailable`] if that commit has failed, or the node has lost the entity.
-    pub async fn wait(&self) -> Result<(), Error> {
-        let Some((id, host)) = &self.0 else { return Ok(()) };
-        let (sender, committed) = oneshot::channel();
-        let responder = CallResponder(Box::new(|response| drop(sender.send(response))));
-        let event = ActorEvent::AwaitsCommit(responder);
-        host.push_unbounded(Input::Host(host::Input::Actor(id.clone(), event)));
-        committed.await.map(drop).map_err(|_dropped| {
-            Error::Unavailable(format!("the state of {} may not be committed", id.address))
-        })
-    }
 }
 
 /// Kind that this node hosts.
@@ -141,7 +118,11 @@ impl EntityActor {
             (job.number, TokioClock.now(), self.kind.options.handler_timeout);
         let mut chain = std::mem::take(&mut job.chain);
         chain.push(job.address.clone());
-        job.barrier = CommitBarrier(Some((self.id.clone(), self.host.clone())));
+        let actor = self.clone();
+        job.barrier = CommitBarrier(Some(Arc::new(move |committed| {
+            let respond = |_| committed.send(()).unwrap_or_default();
+            actor.report(ActorEvent::AwaitsCommit(CallResponder(Box::new(respond))));
+        })));
         let handler =
             CALLER.scope(CallingJob { chain, deadline: job.deadline }, instance.handle(job));
         let Ok(result) = timeout(limit, handler).await else {

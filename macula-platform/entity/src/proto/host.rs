@@ -17,6 +17,7 @@ mod outcome;
 mod overflow;
 mod quota;
 mod repair;
+mod suspects;
 pub(super) mod wakeups;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -40,8 +41,8 @@ use crate::wire::Response;
 use activation::Activation;
 use clock::{ClockStep, HostClock};
 use commits::CommitQueue;
-use failures::CrashSuspects;
 use quota::TenantQuotas;
+use suspects::CrashSuspects;
 use wakeups::{DueScan, WakeQueue};
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ pub(crate) enum EntityWork {
     /// The message with this key.
     #[display("the message {:?}", crate::store::rows::message_id(_0))]
     Message(String),
-    /// One tick of a reminder.
+    /// A single tick of a reminder.
     #[display("the reminder {name:?}")]
     Reminder { name: String, due_ms: u64 },
     /// Calls with the request of this name. Only their crashes count.

@@ -3,7 +3,7 @@
 use macula_core::error_code::ErrorCode;
 use macula_core::wire;
 use macula_platform::entity::{
-    EntityAddress, StoredEntity, StoredFailure, StoredMessage, StoredReminder,
+    EntityAddress, InboxMessage, StoredEntity, StoredFailure, StoredReminder,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -103,7 +103,7 @@ impl Handler for EntityGet {
             period_ms: it.period_ms,
             failure: it.failure.map(failure_status),
         };
-        let message = |it: StoredMessage| InboxMessageStatus {
+        let message = |it: InboxMessage| InboxMessageStatus {
             id: it.id,
             sender: it.sender.map(String::from),
             sent_ms: it.sent_ms,

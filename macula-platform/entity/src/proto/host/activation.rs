@@ -9,7 +9,6 @@ use super::inbox::EntityInbox;
 use super::job_changes::JobChanges;
 use super::messages::CallResponder;
 use super::overflow::ReplyRows;
-use super::wakeups::WakePhase;
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::limits::{COMMIT_ROWS_MAX, MESSAGES_MAX, REQUEST_LEN_MAX};
@@ -35,6 +34,15 @@ pub(super) enum ActorPhase {
     Running,
 }
 
+/// Phase of an entity that was woken, and has been busy since.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WakePhase {
+    Reading,
+    WakingUntil(Instant),
+    /// The entity only takes memory.
+    Slow,
+}
+
 #[derive(Debug)]
 pub(super) struct WaitingCall {
     pub(super) attempt: Box<CallAttempt>,
@@ -52,7 +60,7 @@ pub(super) enum JobSource {
 }
 
 #[derive(Debug)]
-pub(super) struct RunningJob {
+pub(super) struct CurrentJob {
     pub(super) number: u64,
     pub(super) source: JobSource,
     /// Result of the handler, until the quota and the next commit can take it.
@@ -130,7 +138,7 @@ pub(super) struct Activation {
     pub(super) is_stored: bool,
     pub(super) calls: VecDeque<WaitingCall>,
     pub(super) inbox: EntityInbox,
-    pub(super) running: Option<RunningJob>,
+    pub(super) running: Option<CurrentJob>,
     /// Calls and background work take turns.
     pub(super) prefers_calls: bool,
     pub(super) reply_rows: ReplyRows,

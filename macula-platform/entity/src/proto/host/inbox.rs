@@ -13,7 +13,7 @@ use crate::wire::{EntityCallId, EntityMessage};
 const REREAD_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
-pub(super) struct QueuedMessage {
+pub(super) struct InboxEntry {
     pub(super) key: String,
     /// Time by which the message is ordered among reminders and the expiry.
     pub(super) sent_ms: u64,
@@ -32,7 +32,7 @@ pub(super) struct EntityInbox {
     pub(super) retry_at: Option<Instant>,
     /// Last call for which the queue was read again.
     refreshed_for: Option<EntityCallId>,
-    pub(super) queue: VecDeque<QueuedMessage>,
+    pub(super) queue: VecDeque<InboxEntry>,
 }
 
 impl EntityInbox {
@@ -83,7 +83,7 @@ impl EntityInbox {
             let row = wire::decode::<MessageRow>(&value);
             sent_ms = sent_ms.min(MessageRow::time_ms(&key, row.as_ref().ok()));
             let message = row.map(|row| EntityMessage { name: row.name, body: row.body });
-            self.queue.push_front(QueuedMessage { key, sent_ms, message });
+            self.queue.push_front(InboxEntry { key, sent_ms, message });
         }
     }
 }

@@ -5,15 +5,14 @@
 
 use std::time::Instant;
 
-use super::activation::{Activation, ActorPhase, HeldReply, JobSource, RunningJob};
+use super::activation::{Activation, ActorPhase, CurrentJob, HeldReply, JobSource};
 use super::messages::{ActivationId, Output};
 use super::{ShardHost, clock, overflow};
 use crate::address::EntityAddress;
 use crate::error::Error;
-use crate::job::EntityJob;
+use crate::job::{CommitBarrier, EntityJob};
 use crate::record::failures::EntityWork;
 use crate::wire::{EntityMessage, Response};
-use crate::worker::CommitBarrier;
 
 impl ShardHost {
     /// Starts the next job, or settles a request without one. Returns false if nothing could be done.
@@ -156,7 +155,7 @@ impl ShardHost {
             deadline: call.map(|call| call.deadline),
         };
         (activation.prefers_calls, activation.last_used) = (call.is_none(), now);
-        activation.running = Some(RunningJob { number, source, result: None });
+        activation.running = Some(CurrentJob { number, source, result: None });
         self.outputs.push_back(Output::Run(activation.number, Box::new(job)));
     }
 

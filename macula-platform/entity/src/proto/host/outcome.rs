@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::ShardHost;
-use super::activation::{Activation, ActorPhase, HeldReply, JobSource, RunningJob, WaitingCall};
+use super::activation::{Activation, ActorPhase, CurrentJob, HeldReply, JobSource, WaitingCall};
 use super::job_changes::JobChanges;
 use super::messages::{ActivationId, ActorEvent, Output};
 use super::overflow::{self, NeededSpace};
@@ -69,7 +69,7 @@ impl ShardHost {
         let result = result.and_then(|outcome| {
             JobChanges::new(address, activation, &job.source, outcome, is_volatile, wall_ms)
         });
-        activation.running = Some(RunningJob { result: Some(Box::new(result)), ..job });
+        activation.running = Some(CurrentJob { result: Some(Box::new(result)), ..job });
     }
 
     /// Ends a job that has a result, unless it has to wait for its tenant's quota or for space in the record.
@@ -79,7 +79,7 @@ impl ShardHost {
         address: &EntityAddress,
         activation: &mut Activation,
     ) {
-        let Some(RunningJob { number, mut source, result: Some(mut result) }) =
+        let Some(CurrentJob { number, mut source, result: Some(mut result) }) =
             activation.running.take_if(|job| job.result.is_some())
         else {
             return;
@@ -91,7 +91,7 @@ impl ShardHost {
         }
         let wall_ms = self.wall_ms(now);
         if quota.is_pending() || !make_space(address, activation, &mut source, &result, wall_ms) {
-            activation.running = Some(RunningJob { number, source, result: Some(result) });
+            activation.running = Some(CurrentJob { number, source, result: Some(result) });
             return;
         }
         activation.last_used = now;

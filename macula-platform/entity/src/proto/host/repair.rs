@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::ShardHost;
-use super::activation::{Activation, HeldReply, JobSource, RunningJob, WaitingCall};
+use super::activation::{Activation, CurrentJob, HeldReply, JobSource, WaitingCall};
 use crate::address::EntityAddress;
 use crate::job::JobOutcome;
 use crate::record::encode;
@@ -59,7 +59,7 @@ impl ShardHost {
         };
         // These changes end as those of a handler do, so they have the same limits, and are committed once.
         activation.running =
-            Some(RunningJob { number: 0, source: JobSource::Call(call), result: None });
+            Some(CurrentJob { number: 0, source: JobSource::Call(call), result: None });
         self.set_result(
             now,
             address,

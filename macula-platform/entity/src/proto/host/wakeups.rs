@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use macula_core::fair_shares::FairShares;
 use macula_core::wire;
 
-use super::activation::{Activation, LoadPhase};
+use super::activation::{Activation, LoadPhase, WakePhase};
 use super::messages::{Output, RangePurpose};
 use super::{ShardHost, Timer};
 use crate::address::{EntityAddress, ShardId};
@@ -30,15 +30,6 @@ const WAKING_MAX: usize = 256;
 
 /// Time after its read for which a busy entity counts against that limit.
 const WAKING_TIME: Duration = Duration::from_millis(100);
-
-/// Phase of an entity that was woken, and has been busy since.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum WakePhase {
-    Reading,
-    WakingUntil(Instant),
-    /// The entity only takes memory.
-    Slow,
-}
 
 /// Progress of a shard through its index of due times.
 #[derive(Debug, Clone, Copy, Default)]

@@ -143,7 +143,7 @@ fn state_is_exported_deleted_and_replaced_and_stays_out_of_the_audit() {
     assert!(refusal(&folders, &["forget", "hot", "1", "tomorrow"], 1).contains("no such reminder"));
     assert!(refusal(&folders, &["drop", "hot", "1", "x"], 1).contains("no such message"));
     assert!(refusal(&folders, &["retry", "hot", "1"], 1).contains("no failing work"));
-    assert!(entity(&folders, &["waiting", "hot"]).starts_with("0 entities"));
+    assert!(entity(&folders, &["waiting", "hot"]).starts_with("no entities"));
     entity(&folders, &["delete", "hot", "1"]);
     assert!(refusal(&folders, &["export", "hot", "1"], 1).contains("nothing is stored"));
     assert!(refusal(&folders, &["replace", "hot", "1", "7"], 2).contains("state is refused"));

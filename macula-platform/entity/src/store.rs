@@ -47,7 +47,7 @@ pub trait SharedEntityStore: Send + Sync {
     /// Returns true if the store exists, and has a row or a fence beside [`OWNER_KEY`](crate::OWNER_KEY).
     fn is_used(&self) -> StoreFuture<'_, bool>;
 
-    /// Returns true if the store sees a running host of release 0.2.0, which takes new epochs whoever owns the store.
+    /// Returns true if the store sees a running host of release 0.2.0, which takes new epochs without checking the owner.
     fn has_earlier_hosts(&self) -> StoreFuture<'_, bool>;
 
     /// Gives all fences a new epoch and the store a new id, atomically. Returns the id.

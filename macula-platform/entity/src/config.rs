@@ -19,8 +19,8 @@ macula_core::settings! {
         pub calls_max: usize = 16_384, 8..=10_000_000;
         /// Maximum number of shards of a kind that move at the same time, when a node joins or drains.
         pub moves_max: usize = 8, 1..=128;
-        /// Maximum size of the states, reminders and waiting messages of each tenant, in KiB. 0 means no quota. Give all hosts
-        /// the same value.
+        /// Maximum size of the states, reminders, waiting messages and replies with a key of each tenant, in KiB. 0 means no
+        /// quota. Give all hosts the same value.
         pub tenant_quota_kib: u64 = 0, 0..=1_073_741_824;
     }
 }

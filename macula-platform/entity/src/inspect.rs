@@ -1,6 +1,7 @@
 //! Views for operators: the placement, stored entities, and the kinds of this node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::identity::NodeId;
@@ -18,6 +19,10 @@ use super::store::copy::{CopyReport, copy};
 use super::store::{EntityStore, rows};
 use super::stored::StoredEntity;
 use super::table::{KindTable, PlacementTable, ShardMove};
+use super::wire::{Request, Response};
+
+/// Time for which the read of an entity waits for the report of its owner.
+const OWNER_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Placement of all kinds in a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -149,12 +154,20 @@ impl EntityRuntime {
     /// [`Error`] if the kind is unknown, the store cannot be read, or the record cannot be decoded.
     pub async fn stored(&self, address: &EntityAddress) -> Result<Option<StoredEntity>, Error> {
         self.check_access(address)?;
-        let Some(store) = self.current_store().await? else { return Ok(None) };
-        let stored = StoredEntity::read(&*store, address).await?;
+        let table = self.read_table().await?;
+        let Some((marker, _)) = &table.marker else { return Ok(None) };
+        let store = self.0.parts.stores.open_marked(marker).await?;
+        let mut stored = StoredEntity::read(&*store, address).await?;
         if stored == StoredEntity::default() {
-            self.check_known(address.kind()).await?;
+            return self.check_known(address.kind()).await.map(|()| None);
         }
-        Ok((stored != StoredEntity::default()).then_some(stored))
+        if let Some(owner) = table.claim(address.shard())
+            && let Response::Refused(Error::Failed(reason)) =
+                self.request(owner.node, Request::Problem(address.clone()), OWNER_TIMEOUT).await
+        {
+            stored.problem = Some(reason);
+        }
+        Ok(Some(stored))
     }
 
     /// Reads at most `max` ids of a kind that have a prefix, and come after an id.

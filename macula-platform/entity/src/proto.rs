@@ -66,6 +66,11 @@ impl Machine for EntityNode {
         if self.poll_timeout().is_some_and(|(at, _)| at <= now) {
             self.handle_timeout(now);
         }
+        if let Input::Placement(placement::Input::Table(table)) = &input {
+            let mixed = table.kinds.iter().filter(|(_, kind)| kind.has_earlier_release());
+            let mixed = mixed.map(|(kind, _)| kind.clone()).collect();
+            self.host.handle(now, host::Input::MixedKinds(mixed));
+        }
         match input {
             Input::Placement(input) => self.placement.handle(now, input),
             Input::Host(input) => self.host.handle(now, input),

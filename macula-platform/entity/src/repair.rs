@@ -140,6 +140,7 @@ async fn repair_rows(
         decoded => decoded?,
     };
     let mut writes = BTreeMap::from_iter(record.due_row(address).map(|(key, _)| (key, None)));
+    let now_ms = millis(TokioClock.since_epoch());
     let count = match repair {
         EntityRepair::DropMessages(ids) => {
             let before = writes.len();
@@ -159,6 +160,7 @@ async fn repair_rows(
         }
         EntityRepair::ReplaceState(state) => {
             record.state = Some(state);
+            record.expires_ms.take_if(|at_ms| *at_ms <= now_ms);
             1
         }
         EntityRepair::Delete => {
@@ -166,7 +168,6 @@ async fn repair_rows(
             row.is_some().into()
         }
     };
-    let now_ms = millis(TokioClock.since_epoch());
     record.prune(now_ms);
     record.prune_failures();
     if record.obsolete_ms().is_some_and(|at_ms| at_ms <= now_ms) {

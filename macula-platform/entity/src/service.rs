@@ -106,6 +106,14 @@ impl EntityRuntime {
             Request::Waiters(entity) => (host::Input::Waiters(entity, responder), true),
             Request::Notify(receivers) => (host::Input::Notify(receivers), false),
             Request::Withdraw { to, id, cycle } => (host::Input::Withdraw { to, id, cycle }, false),
+            Request::Problem(entity) => {
+                let reports = self.0.reports.lock();
+                let mut all = reports.get(entity.kind()).into_iter().flat_map(|it| &it.problems);
+                return match all.find(|(failing, _)| *failing == entity) {
+                    Some((_, reason)) => Response::Refused(Error::Failed(reason.clone())),
+                    None => Response::Accepted,
+                };
+            }
             Request::CheckStore(marker) => {
                 let checked = Box::pin(self.check_target(&marker)).await;
                 return checked.map_or_else(Response::Refused, |()| Response::Accepted);
@@ -142,9 +150,9 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
         }
         Request::Call(_) => return Err(failed(&"the call is too long")),
         _ if encoded.len() > NOTICE_LEN_MAX => return Err(failed(&"the request is too long")),
-        Request::Waiters(address) | Request::Withdraw { to: address, .. } => {
-            std::slice::from_ref(address)
-        }
+        Request::Waiters(address)
+        | Request::Problem(address)
+        | Request::Withdraw { to: address, .. } => std::slice::from_ref(address),
         Request::Notify(addresses) => addresses,
         // A copy concerns all entities.
         Request::CheckStore(_) => {
@@ -215,7 +223,7 @@ mod tests {
     }
 
     /// Returns a request of each kind to an entity. The message of the call has nested arrays.
-    fn requests(id: &str, depth: usize) -> [Request; 4] {
+    fn requests(id: &str, depth: usize) -> [Request; 5] {
         let [own, to] = ["acme/1", id].map(|id| EntityAddress::new("cart", id).unwrap());
         let id = EntityCallId { client: 1, serial: 1 };
         let message = EntityMessage {
@@ -237,6 +245,7 @@ mod tests {
             }),
             Request::Notify(vec![own, to.clone()]),
             Request::Waiters(to.clone()),
+            Request::Problem(to.clone()),
             Request::Withdraw { to, id, cycle: Vec::new() },
         ]
     }

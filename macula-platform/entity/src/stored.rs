@@ -33,6 +33,8 @@ pub struct StoredEntity {
     pub inbox: Vec<InboxMessage>,
     /// Requests during whose calls hosts have ended, by name.
     pub crashed_calls: Vec<(String, StoredFailure)>,
+    /// Last failure that the owner reports, if it responds. Only the owner knows of a commit that fails.
+    pub problem: Option<String>,
 }
 
 /// Reminder of a stored entity.
@@ -142,6 +144,7 @@ impl StoredEntity {
             expires_ms: record.expires_ms,
             inbox: inbox.collect(),
             crashed_calls: calls.collect(),
+            problem: None,
             messages: messages.into_iter().map(|(key, _)| key).collect(),
         })
     }

@@ -120,6 +120,11 @@ impl KindTable {
         self.hosts.iter().filter(|(_, host)| !host.offer.is_leaving)
     }
 
+    /// Returns true if a host has release 0.2.0, which plans without starts, and reads only the replies in a record.
+    pub(super) fn has_earlier_release(&self) -> bool {
+        self.hosts.values().any(|host| host.offer.start.is_none())
+    }
+
     /// Returns true if another host can take the shards of a node.
     pub(super) fn has_successor(&self, node: NodeId) -> bool {
         self.staying().any(|(other, _)| *other != node)

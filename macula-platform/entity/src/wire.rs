@@ -139,6 +139,8 @@ pub(super) enum Request {
     },
     /// Asks whether the node can use the target of a copy.
     CheckStore(StoreMarker),
+    /// Asks why an entity fails. The reason is the error of a refusal.
+    Problem(EntityAddress),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ pub(super) fn target_version(table: &KindTable) -> Option<&str> {
         let same = table.hosts.values().filter(|other| other.offer.version == host.offer.version);
         same.map(|other| other.joined).min()
     };
-    if !compares_starts(table) {
+    if table.has_earlier_release() {
         // All hosts need the same plan. For a host without `start`, a version is as old as its first host.
         return staying.max_by_key(first_joined).map(|host| &*host.offer.version);
     }
@@ -28,9 +28,4 @@ pub(super) fn target_version(table: &KindTable) -> Option<&str> {
         grown_at < other.revision && hosts.count() >= other.hosts
     };
     Some(&rival.filter(continues).unwrap_or(last).offer.version)
-}
-
-/// Returns true if all hosts plan by their starts.
-pub(super) fn compares_starts(table: &KindTable) -> bool {
-    table.hosts.values().all(|host| host.offer.start.is_some())
 }

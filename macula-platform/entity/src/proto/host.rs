@@ -93,6 +93,8 @@ struct HostedKind {
 pub(crate) struct ShardHost {
     config: Config,
     kinds: BTreeMap<Arc<str>, HostedKind>,
+    /// Kinds with a host that would not find the replies in rows of their own.
+    mixed_kinds: Vec<Arc<str>>,
     shards: BTreeMap<ShardId, OwnedShard>,
     activations: BTreeMap<EntityAddress, Box<Activation>>,
     /// Entities without work, in the order in which their work ended.
@@ -131,6 +133,7 @@ impl ShardHost {
         Self {
             config,
             kinds: BTreeMap::new(),
+            mixed_kinds: Vec::new(),
             shards: BTreeMap::new(),
             activations: BTreeMap::new(),
             idle: BTreeMap::new(),
@@ -351,6 +354,7 @@ impl Machine for ShardHost {
                 (hosted.options, hosted.backoff) = (options, backoff);
             }
             Input::Clock(at, since_epoch) => self.set_clock(now, (at, since_epoch)),
+            Input::MixedKinds(kinds) => self.mixed_kinds = kinds,
             Input::Shard(order) => self.order(now, order),
             Input::Call(call, responder) => self.admit(now, call, responder),
             Input::Withdraw { to, id, cycle } => self.withdraw(&to, id, cycle),

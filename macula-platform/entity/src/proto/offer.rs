@@ -3,7 +3,6 @@
 use macula_core::identity::NodeId;
 use macula_platform_store::kv::command::Revision;
 
-use super::deploy::compares_starts;
 use crate::table::{HostOffer, KindTable, VersionStart};
 
 /// Maximum length of the problem in an offer, in characters.
@@ -54,7 +53,7 @@ impl OwnOffer {
 
     /// Returns true if the offer in a table needs no write.
     pub(super) fn matches(&self, found: &HostOffer, table: &KindTable) -> bool {
-        let start = if compares_starts(table) { self.value.start } else { found.start };
+        let start = if table.has_earlier_release() { found.start } else { self.value.start };
         *found == HostOffer { start, ..self.value.clone() }
     }
 }

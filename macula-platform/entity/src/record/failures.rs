@@ -144,7 +144,9 @@ impl WorkFailures {
                 *failure = WorkFailure {
                     attempts: failure.attempts.saturating_add(1),
                     crashes,
-                    error: format!("its host has ended during {crashes} of its attempts in a row"),
+                    error: format!(
+                        "its host has ended during at least {crashes} of its attempts in a row"
+                    ),
                     failed_ms: now_ms,
                     retry_ms: now_ms.saturating_add(millis(aside_delay(crashes))),
                     started_by: None,

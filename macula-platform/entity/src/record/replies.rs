@@ -146,8 +146,13 @@ impl EntityRecord {
 
     /// Returns an upper bound of the length of the replies in the record.
     pub(crate) fn replies_len(&self) -> usize {
-        let keyed = self.once.iter().map(|(key, it)| keyed_len(key, &it.request, &it.reply));
-        self.sessions.values().map(CallerSession::len).chain(keyed).sum()
+        self.sessions.values().map(CallerSession::len).sum::<usize>() + self.keyed_replies_len(0)
+    }
+
+    /// Returns an upper bound of the length of the replies with a key that are still valid at a time.
+    pub(crate) fn keyed_replies_len(&self, at_ms: u64) -> usize {
+        let valid = self.once.iter().filter(|(_, it)| it.until_ms > at_ms);
+        valid.map(|(key, it)| keyed_len(key, &it.request, &it.reply)).sum()
     }
 
     /// Returns the entries that may have the outcome of a call, and are not in the record.
@@ -195,6 +200,7 @@ fn outcome_len(outcome: &Result<Bytes, Error>) -> usize {
     ENTRY_OVERHEAD + outcome.as_ref().map_or_else(|error| error.to_string().len(), Bytes::len)
 }
 
-const fn keyed_len(key: &str, request: &str, reply: &Bytes) -> usize {
+/// Returns an upper bound of the length of a reply with a key.
+pub(crate) const fn keyed_len(key: &str, request: &str, reply: &Bytes) -> usize {
     ENTRY_OVERHEAD + key.len() + request.len() + reply.len()
 }

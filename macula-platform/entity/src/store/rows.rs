@@ -24,6 +24,10 @@ pub(crate) fn state(address: &EntityAddress) -> String {
     ["state/", address.kind(), "/", address.id()].concat()
 }
 
+pub(crate) fn kind_replies(kind: &str) -> String {
+    format!("reply/{kind}/")
+}
+
 pub(crate) fn replies(address: &EntityAddress) -> String {
     format!("reply/{address}\t")
 }

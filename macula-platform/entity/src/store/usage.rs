@@ -1,14 +1,16 @@
-//! Bytes that count against the quota of a tenant: its states, its reminders, and the waiting messages that it has sent.
+//! Bytes that count against the quota of a tenant: its states, reminders and replies with a key, and the waiting messages
+//! that it has sent.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
 
 use super::{EntityStore, rows};
 use crate::address::EntityAddress;
 use crate::error::EntityStoreError;
-use crate::limits::PAGE_ROWS;
+use crate::limits::{PAGE_ROWS, millis};
 use crate::record::{ENTRY_OVERHEAD, EntityRecord};
 use crate::wire::EntityMessage;
 
@@ -33,14 +35,17 @@ pub(crate) async fn measure(
         let len = wire::decode::<EntityMessage>(value).map_or(value.len(), |it| it.len());
         Some(of_message(&from, &rows::parse_message(key)?, len))
     };
-    let mut len = 0;
+    let (mut len, now_ms) = (0, millis(TokioClock.since_epoch()));
     for kind in kinds {
         let states = rows::states(&kind);
         let record = |key: &str, value: &Bytes| {
-            let len = wire::decode::<EntityRecord>(value).map_or(value.len(), |it| it.data_len());
-            Some(of_record(key.strip_prefix(&states)?, len))
+            let id = key.strip_prefix(&states).unwrap_or_default();
+            let len =
+                |it: EntityRecord| of_record(id, it.data_len()) + it.keyed_replies_len(now_ms);
+            Some(wire::decode(value).map_or(value.len(), len))
         };
         len += sum(store, format!("{states}{tenant}/"), record).await?;
+        len += sum(store, format!("{}{tenant}/", rows::kind_replies(&kind)), record).await?;
         len += sum(store, rows::kind_inboxes(&kind), message).await?;
     }
     Ok(len)

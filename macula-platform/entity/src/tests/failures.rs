@@ -393,6 +393,8 @@ async fn reminder_whose_commit_is_refused_backs_off_and_is_named() {
     sleep(25 * SECOND).await;
     let (runs, named) = (cluster.probe.lock().runs, failing(&cluster).concat());
     assert!(runs < 12 && named.contains("its commit has failed"), "{runs} runs: {named}");
+    let shown = cluster.caller.stored(&address("a")).await.unwrap().unwrap().problem;
+    assert!(shown.unwrap().contains("its commit has failed"));
     cluster.rates.lock().is_full = false;
     sleep(33 * SECOND).await;
     assert_eq!((cluster.stored("a").await.fired, failing(&cluster)), (1, Vec::new()));
@@ -407,6 +409,17 @@ async fn clock_that_is_behind_for_a_while_causes_no_early_reminder() {
     *cluster.wall_start.lock() += 3_600 * SECOND;
     for count in [0, 1] {
         sleep(4 * SECOND).await;
+        assert_eq!(cluster.stored("a").await.log.len(), count);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn corrected_clock_delays_no_reminder_that_is_longer_than_the_step() {
+    let cluster = AccountCluster::of(1).await;
+    call(&cluster.caller, "a", AccountOp::Later(9_000, AccountOp::Append(1).into())).await.unwrap();
+    *cluster.wall_start.lock() -= 5 * SECOND;
+    for (seconds, count) in [(8, 0), (2, 1)] {
+        sleep(seconds * SECOND).await;
         assert_eq!(cluster.stored("a").await.log.len(), count);
     }
 }

@@ -266,3 +266,25 @@ async fn tenant_at_its_quota_cannot_grow_and_disturbs_no_other() {
     sleep(2 * SECOND).await;
     pad("acme/new", 15_000).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn replies_with_a_key_count_against_the_quota_until_they_expire() {
+    // Beside the larger state, the replies have rows of their own.
+    for (state_len, tenant_quota_kib) in [(900, 5), (RECORD_LEN_MAX - 600, 980)] {
+        let options = KindOptions { once_ttl: 20 * SECOND, ..KindOptions::default() };
+        let cluster = with(Config { tenant_quota_kib, ..Config::default() }, options).await;
+        let keyed = async |key: u32, op| {
+            let once = Some(format!("{key:0>200}"));
+            send(&cluster.caller, EntityRequest { once, ..request("acme/a", &op) }).await
+        };
+        keyed(100, AccountOp::Pad(state_len)).await.unwrap();
+        for key in 0..20 {
+            assert!(keyed(key, AccountOp::Read).await.is_ok() || key >= 10, "{key}");
+        }
+        sleep(2 * SECOND).await;
+        assert!(matches!(keyed(20, AccountOp::Read).await, Err(Error::Full(_))));
+        keyed(21, AccountOp::Pad(state_len - 1)).await.unwrap();
+        sleep(20 * SECOND).await;
+        keyed(22, AccountOp::Read).await.unwrap();
+    }
+}

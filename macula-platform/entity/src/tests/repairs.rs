@@ -59,6 +59,10 @@ async fn call_that_ends_its_hosts_is_set_aside() {
     let (result, crashes) = tokio::join!(send(&caller, fatal), replace_hosts(&mut cluster, true));
     assert!(matches!(&result, Err(Error::Unknown(why)) if why.contains("set aside")), "{result:?}");
     assert_eq!((crashes, call(&caller, "b", AccountOp::Read).await), (4, Ok((0, None))));
+    // The count ends, also if no caller repeats the request.
+    *cluster.wall_start.lock() += secs(7_201);
+    sleep(secs(2)).await;
+    assert_eq!(caller.stored(&address("a")).await, Ok(None));
 }
 
 #[tokio::test(start_paused = true)]
@@ -105,4 +109,33 @@ async fn damaged_record_is_replaced_or_deleted() {
         assert_eq!(cluster.caller.repair(&address(id), repair).await, Ok(1));
         assert_eq!(call(&cluster.caller, id, AccountOp::Read).await, Ok(end));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_state_survives_an_expiry_that_has_waited() {
+    for has_host in [true, false] {
+        let mut cluster = AccountCluster::of(1).await;
+        let (operator, a) = (cluster.caller.clone(), address("a"));
+        call(&operator, "a", AccountOp::Later(1, AccountOp::Fail(1).into())).await.unwrap();
+        call(&operator, "a", AccountOp::Expire { delay_ms: 100 }).await.unwrap();
+        sleep(secs(1)).await;
+        if !has_host {
+            cluster.stop(11).await;
+        }
+        let state = wire::encode(&Account::default()).unwrap();
+        operator.repair(&a, EntityRepair::ReplaceState(state)).await.unwrap();
+        assert_eq!(operator.stored(&a).await.unwrap().unwrap().expires_ms, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_without_a_host_keeps_the_replies_with_a_key() {
+    let mut cluster = AccountCluster::of(1).await;
+    let keyed = EntityRequest { once: Some("k".into()), ..request("a", &AccountOp::Append(1)) };
+    send(&cluster.caller, keyed.clone()).await.unwrap();
+    cluster.stop(11).await;
+    cluster.caller.repair(&address("a"), EntityRepair::Delete).await.unwrap();
+    cluster.add_host().await;
+    send(&cluster.caller, keyed).await.unwrap();
+    assert_eq!(call(&cluster.caller, "a", AccountOp::Read).await, Ok((0, None)));
 }

@@ -1,10 +1,10 @@
 //! `macula doctor`: checks of a node, with advice for each problem.
 
 mod disk;
+mod entities;
 mod exposure;
 mod failures;
 mod mesh;
-mod postgres;
 mod system;
 
 use std::path::{Path, PathBuf};
@@ -102,7 +102,8 @@ const CHECKS: &[(&str, Check)] = &[
     (NAT, mesh::nat),
     ("clock", mesh::clock),
     ("voters", mesh::voters),
-    ("database", postgres::database),
+    ("database", entities::database),
+    ("entities", entities::hosts),
     ("readiness", mesh::readiness),
     ("limits", mesh::limits),
     ("failures", failures::failures),

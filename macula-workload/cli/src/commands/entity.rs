@@ -193,6 +193,9 @@ fn kinds(found: &EntityKindList) -> String {
             hosts.push(json!({
                 "kind": kind, "host": name, "shards": host.shards, "state": state, "version": host.version,
             }));
+            let problem =
+                |reason| json!({ "failing": format!("{kind} on {name}"), "reason": reason });
+            failing.extend(host.problem.as_ref().map(problem));
         }
         hosts.extend(
             (free > 0).then(|| json!({ "kind": kind, "shards": free, "state": "no owner" })),
@@ -265,5 +268,7 @@ fn stored(entity: &EntityData) -> String {
     let rows: Vec<_> = reminders.chain(expiry).chain(messages).chain(keys).chain(calls).collect();
     let state =
         if entity.has_default_state { "the default state".to_owned() } else { line(&entity.state) };
-    report(&state, "", &table(&["waiting", "due", "content", "error"], &rows))
+    let summary = report(&state, "", &table(&["waiting", "due", "content", "error"], &rows));
+    let problem = Vec::from_iter(entity.problem.as_ref().map(|it| json!({ "problem": it })));
+    report(&summary, "", &table(&["problem"], &problem))
 }

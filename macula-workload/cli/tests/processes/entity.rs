@@ -10,7 +10,7 @@ use std::process::Output;
 use serde_json::json;
 use test_needs::needs;
 
-use super::{Folders, Running, http, macula, text};
+use super::{Folders, Running, http, macula, text, until};
 
 /// Starts a node that hosts the kind `hot`, whose request `Work` counts writes.
 fn host(folders: &Folders, sets: &[String]) -> Running {
@@ -153,5 +153,20 @@ fn state_is_exported_deleted_and_replaced_and_stays_out_of_the_audit() {
     assert_eq!(write(&folders, "1"), "2\n");
     let audit = text(&run(&folders, &["audit", "--json"]).stdout);
     assert!(audit.contains("entity_replace") && !audit.contains("writes"), "{audit}");
+    node.stop();
+}
+
+#[test]
+fn doctor_names_a_kind_whose_work_has_no_host() {
+    let folders = Folders::new("entity-unhosted");
+    folders.init("a", None);
+    let is_named = || text(&run(&folders, &["doctor"]).stdout).contains("kind \"hot\" wait");
+    let node = host(&folders, &[]);
+    write(&folders, "1");
+    assert!(!is_named());
+    node.stop();
+    let node =
+        Running::run(macula(&["run", "--config", &folders.configuration("a")]), String::new());
+    until("the finding of the doctor", is_named);
     node.stop();
 }

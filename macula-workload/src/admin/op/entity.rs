@@ -73,6 +73,8 @@ pub struct EntityHostStatus {
     pub version: String,
     /// True if the node hands its shards over, because it drains or cannot use the store.
     pub leaving: bool,
+    /// Reason why the node cannot work.
+    pub problem: Option<String>,
     pub shards: usize,
 }
 
@@ -108,6 +110,7 @@ fn kind_status(kind: KindShards, local: &[KindStatus]) -> EntityKindStatus {
         node_name: None,
         version: host.version,
         leaving: host.is_leaving,
+        problem: host.problem,
         shards: host.shards,
     };
     EntityKindStatus {

@@ -44,6 +44,8 @@ pub struct EntityData {
     pub inbox: Vec<InboxMessageStatus>,
     /// Requests during whose calls hosts have ended.
     pub crashed_calls: Vec<CrashedCallStatus>,
+    /// Last failure that the owner reports, such as a commit that fails.
+    pub problem: Option<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -122,6 +124,7 @@ impl Handler for EntityGet {
             messages: stored.messages,
             inbox: stored.inbox.into_iter().map(message).collect(),
             crashed_calls: stored.crashed_calls.into_iter().map(crashed).collect(),
+            problem: stored.problem,
         })
     }
 
@@ -190,11 +193,11 @@ impl Handler for EntityWaiting {
         let found = runtime.waiting(&self.kind, self.after.as_deref(), WAITING_MAX).await?;
         for address in &found {
             let (messages, error) = match runtime.stored(address).await {
-                Ok(Some(StoredEntity { inbox, reminders, .. })) => {
+                Ok(Some(StoredEntity { inbox, reminders, problem, .. })) => {
                     let of_reminders = reminders.iter().map(|it| &it.failure);
                     let first =
                         inbox.iter().map(|it| &it.failure).chain(of_reminders).flatten().next();
-                    (inbox.len(), first.map(|failure| failure.error.clone()))
+                    (inbox.len(), first.map(|failure| failure.error.clone()).or(problem))
                 }
                 Ok(None) => continue,
                 Err(macula_platform::entity::Error::Undecodable(reason)) => (0, Some(reason)),

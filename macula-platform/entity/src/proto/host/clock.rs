@@ -19,7 +19,7 @@ pub(super) enum ClockStep {
 pub(super) struct HostClock {
     /// Monotonic time, and the wall clock just before it.
     sample: (Instant, Duration),
-    /// Time from which the clock was last set back, and the length of that step, in milliseconds.
+    /// Time from which the clock was last set back, and the length of that step, in milliseconds. A step forward clears it.
     step_back: (u64, u64),
     /// Entities with a reminder that was set in the future. The sample may be out of date, so the next one decides.
     pub(super) ahead: BTreeSet<EntityAddress>,
@@ -44,7 +44,11 @@ impl HostClock {
             self.step_back = (expected_ms, expected_ms - wall_ms);
             return Some(ClockStep::Back);
         }
-        (wall_ms.saturating_sub(expected_ms) > CLOCK_STEP_MS).then_some(ClockStep::Forward)
+        if wall_ms.saturating_sub(expected_ms) > CLOCK_STEP_MS {
+            self.step_back = (0, 0);
+            return Some(ClockStep::Forward);
+        }
+        None
     }
 
     /// Moves the reminders that were set in the future to this clock. Returns true if there were any.
@@ -64,20 +68,25 @@ impl HostClock {
         record.prune_failures();
         has_changed
     }
-}
 
-/// Undoes each correction for which the clock no longer gives a reason. Returns true if there were any.
-pub(super) fn restore(record: &mut EntityRecord, wall_ms: u64) -> bool {
-    let mut has_changed = false;
-    for reminder in record.reminders.values_mut() {
-        let began_ms = reminder.began_ms().unwrap_or_default();
-        let is_over = |shift_ms: &mut u64| !is_ahead(began_ms.saturating_add(*shift_ms), wall_ms);
-        if let Some(shift_ms) = reminder.shift_ms.take_if(is_over) {
-            reminder.due_ms = reminder.due_ms.saturating_add(shift_ms);
-            reminder.set_ms = reminder.set_ms.map(|at| at.saturating_add(shift_ms));
-            has_changed = true;
+    /// Undoes each correction for which the clock no longer gives a reason. Returns true if there were any.
+    ///
+    /// A correction by the step that this host has measured stays: it is exact, whichever time was the right one.
+    pub(super) fn restore(&self, record: &mut EntityRecord, wall_ms: u64) -> bool {
+        let mut has_changed = false;
+        for reminder in record.reminders.values_mut() {
+            let began_ms = reminder.began_ms().unwrap_or_default();
+            let is_over = |shift_ms: &mut u64| {
+                *shift_ms != self.step_back.1
+                    && !is_ahead(began_ms.saturating_add(*shift_ms), wall_ms)
+            };
+            if let Some(shift_ms) = reminder.shift_ms.take_if(is_over) {
+                reminder.due_ms = reminder.due_ms.saturating_add(shift_ms);
+                reminder.set_ms = reminder.set_ms.map(|at| at.saturating_add(shift_ms));
+                has_changed = true;
+            }
         }
+        record.prune_failures();
+        has_changed
     }
-    record.prune_failures();
-    has_changed
 }

@@ -9,6 +9,7 @@ use crate::error::Error;
 use crate::job::JobOutcome;
 use crate::limits::{RECORD_LEN_MAX, REMINDERS_MAX};
 use crate::record::failures::EntityWork;
+use crate::record::replies::keyed_len;
 use crate::record::{ReminderEntry, advance_reminder, data_len};
 use crate::store::{rows, usage};
 
@@ -55,6 +56,10 @@ impl JobChanges {
         let after = usage::of_record(address.id(), kept_len) + messages_len;
         let before = usage::of_record(address.id(), record.data_len())
             + handled_len(address, activation, source).unwrap_or(0);
+        // A tenant at its quota can also delete with a key.
+        let call = source.call().filter(|_| after >= before && !is_volatile).map(|it| &it.attempt);
+        let keyed = call.and_then(|it| Some((it.once.as_ref()?, &it.message.name)));
+        let after = after + keyed.map_or(0, |(key, name)| keyed_len(key, name, &outcome.reply));
         let growth = i64::try_from(after.cast_signed() - before.cast_signed()).unwrap_or(0);
         let changes =
             Self { outcome, reminders, is_volatile, has_rows, data_len, messages_len, growth };

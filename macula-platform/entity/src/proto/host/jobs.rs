@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use super::activation::{Activation, ActorPhase, CurrentJob, HeldReply, JobSource};
 use super::messages::{ActivationId, Output};
-use super::{ShardHost, clock, overflow};
+use super::{ShardHost, overflow};
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::job::{CommitBarrier, EntityJob};
@@ -23,7 +23,7 @@ impl ShardHost {
         activation: &mut Activation,
     ) -> bool {
         let wall_ms = self.wall_ms(now);
-        if clock::restore(&mut activation.record, wall_ms) {
+        if self.clock.restore(&mut activation.record, wall_ms) {
             (activation.pending.has_record, activation.pending.has_reminders) = (true, true);
         }
         self.remove_expired(&id.address, activation, wall_ms);

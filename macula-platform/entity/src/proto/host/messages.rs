@@ -61,6 +61,8 @@ pub(crate) enum Input {
     Kind(Arc<str>, KindOptions, Backoff),
     /// Monotonic time, and the wall clock just before it.
     Clock(Instant, Duration),
+    /// Kinds that also have a host of release 0.2.0.
+    MixedKinds(Vec<Arc<str>>),
     Shard(ShardOrder),
     Call(Box<CallAttempt>, CallResponder),
     Withdraw {

@@ -90,7 +90,15 @@ impl ShardHost {
             *result = Err(error.clone());
         }
         let wall_ms = self.wall_ms(now);
-        if quota.is_pending() || !make_space(address, activation, &mut source, &result, wall_ms) {
+        let needed = needed_space(activation, &mut source, &result, wall_ms);
+        if self.mixed_kinds.contains(&address.shard().kind)
+            && needed.is_some_and(|needed| overflow::would_begin(&activation.record, needed))
+        {
+            return self.refuse_overflow(now, address, activation, source);
+        }
+        if quota.is_pending()
+            || needed.is_some_and(|needed| !overflow::make_space(address, activation, needed))
+        {
             activation.running = Some(CurrentJob { number, source, result: Some(result) });
             return;
         }
@@ -110,6 +118,28 @@ impl ShardHost {
         }
         if has_succeeded {
             self.clear_problem(address, activation);
+        }
+    }
+
+    /// Discards the result of a job, because the next owner might not find the stored replies.
+    fn refuse_overflow(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        source: JobSource,
+    ) {
+        let reason = format!(
+            "the stored replies of {address} do not fit beside its state, as a host of release 0.2.0 requires: \
+             upgrade all hosts of the kind"
+        );
+        match source {
+            JobSource::Call(call) => {
+                self.respond(address, call.responder, Response::Refused(Error::Overloaded(reason)));
+            }
+            JobSource::Background(work) => {
+                self.fail_background(now, address, activation, work, reason);
+            }
         }
     }
 
@@ -201,14 +231,13 @@ fn is_stored(attempt: &CallAttempt, result: &JobResult) -> bool {
     attempt.is_retry || result.as_ref().is_ok_and(counts)
 }
 
-/// Moves stored replies out of the way of a result. Returns false if that needs a commit first.
-fn make_space(
-    address: &EntityAddress,
+/// Removes the replies that are no longer needed, and returns the space for a result that is stored.
+fn needed_space(
     activation: &mut Activation,
     source: &mut JobSource,
     result: &JobResult,
     wall_ms: u64,
-) -> bool {
+) -> Option<NeededSpace> {
     let (changes, record) = (result.as_ref().ok(), &mut activation.record);
     let mut needed = NeededSpace {
         record_len: changes.map_or_else(|| record.data_len(), |changes| changes.data_len),
@@ -227,8 +256,8 @@ fn make_space(
             needed.client = Some(attempt.id.client);
         }
         _ if changes.is_some_and(|changes| changes.has_rows) => {}
-        _ => return true,
+        _ => return None,
     }
     record.prune(wall_ms);
-    overflow::make_space(address, activation, needed)
+    Some(needed)
 }

@@ -130,6 +130,11 @@ pub(super) fn look_up(
     true
 }
 
+/// Returns true if a result needs the first row with replies.
+pub(super) fn would_begin(record: &EntityRecord, needed: NeededSpace) -> bool {
+    record.overflow.is_none() && needed.record_len + record.replies_len() > RECORD_LEN_MAX
+}
+
 /// Moves the oldest replies to rows, if the record is full or was so. Returns false if a commit has to come first.
 pub(super) fn make_space(
     address: &EntityAddress,

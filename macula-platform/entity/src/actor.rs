@@ -194,6 +194,7 @@ impl HostEffects {
         input: impl FnOnce(Result<T, EntityStoreError>) -> host::Input + Send + 'static,
     ) {
         let (runtime, store) = (self.runtime.clone(), self.store.lock().clone());
+        runtime.0.condition.lock().note_request(TokioClock.now());
         self.spawn(async move {
             let result = match store {
                 Some(store) => operation(store).await,

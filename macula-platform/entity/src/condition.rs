@@ -57,8 +57,9 @@ pub(super) struct HostCondition {
     logged: BTreeMap<String, Instant>,
     /// True if the last line in the log is about a failure.
     has_warned: bool,
-    /// Time at which an operation of the entity store has last succeeded.
-    pub(super) store_responded: Option<Instant>,
+    /// Time of the store's last success, or of the first request after that.
+    pub(super) silent_since: Option<Instant>,
+    has_requested: bool,
     pub(super) samples: BTreeMap<Arc<str>, StateSample>,
     /// Kinds for which this node has been a working host.
     pub(super) joined: BTreeSet<Arc<str>>,
@@ -76,7 +77,7 @@ impl HostCondition {
         self.logged.retain(|_, at| now < *at + FAILURE_TTL);
         let Some(reason) = failure else {
             if !matches!(operation, HostOperation::Lease | HostOperation::Placement) {
-                self.store_responded = Some(now);
+                self.note_response(now);
             }
             if self.failures.is_empty() && std::mem::take(&mut self.has_warned) {
                 tracing::info!("the operations of this host of entities no longer fail");
@@ -84,13 +85,27 @@ impl HostCondition {
             return;
         };
         if let Some(at) = self.logged.get_mut(&reason) {
-            *at = now;
+            // After a recovery, the entry expires, so that a new outage is logged.
+            if self.has_warned {
+                *at = now;
+            }
         } else if self.logged.len() < LOGGED_MAX {
             tracing::warn!(why = %reason, "{}", operation.failure());
             self.logged.insert(reason.clone(), now);
             self.has_warned = true;
         }
         self.failures.insert(operation, (reason, now));
+    }
+
+    /// Notes a request to the store. A store that was not asked is not silent.
+    pub(super) const fn note_request(&mut self, now: Instant) {
+        if !std::mem::replace(&mut self.has_requested, true) {
+            self.silent_since = Some(now);
+        }
+    }
+
+    pub(super) const fn note_response(&mut self, now: Instant) {
+        (self.silent_since, self.has_requested) = (Some(now), false);
     }
 
     pub(super) fn failure_of(&self, operation: HostOperation) -> Option<&str> {

@@ -22,6 +22,9 @@ macula_core::settings! {
         /// Maximum size of the states, reminders, waiting messages and replies with a key of each tenant, in KiB. 0 means no
         /// quota. Give all hosts the same value.
         pub tenant_quota_kib: u64 = 0, 0..=1_073_741_824;
+        /// Percentage of the sampled states of a kind that a starting host may fail to decode. Beyond it, the host is not
+        /// ready. With 100, the host only warns.
+        pub undecodable_percent_max: usize = 25, 0..=100;
     }
 }
 

@@ -1,6 +1,5 @@
 //! Sample of the stored states of a kind, by which a starting host finds out whether its program can decode them.
 
-use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
@@ -13,7 +12,10 @@ use super::record::EntityRecord;
 use super::store::{EntityStore, rows};
 
 /// Maximum number of reads for a sample. The store limits the bytes of each.
-const READS_MAX: usize = 8;
+const READS_MAX: usize = 64;
+
+/// Maximum number of those reads that return rows.
+const PAGES_MAX: usize = 8;
 
 /// Maximum number of rows in each read.
 const READ_ROWS_MAX: usize = 16;
@@ -25,6 +27,7 @@ const REPEAT_DELAY: Duration = Duration::from_secs(5);
 pub(super) struct StateSample {
     taken: Instant,
     states: usize,
+    percent_max: usize,
     pub(super) undecodable: usize,
     first_error: Option<String>,
 }
@@ -36,12 +39,15 @@ impl StateSample {
         store: &dyn EntityStore,
         kind: &str,
         behavior: &dyn EntityBehavior,
+        percent_max: usize,
     ) -> Result<Self, EntityStoreError> {
-        let mut sample = Self { taken: now, states: 0, undecodable: 0, first_error: None };
+        let mut sample =
+            Self { taken: now, states: 0, percent_max, undecodable: 0, first_error: None };
         let prefix = rows::states(kind);
-        let mut ranges = VecDeque::from([(prefix.clone(), rows::end_of(&prefix))]);
+        let mut ranges = vec![(prefix.clone(), rows::end_of(&prefix))];
+        let mut pages = 0;
         for _ in 0..READS_MAX {
-            let Some((from, to)) = ranges.pop_front() else { break };
+            let Some((from, to)) = ranges.pop_if(|_| pages < PAGES_MAX) else { break };
             let page = store.range(from, to.clone(), READ_ROWS_MAX).await?;
             for (key, value) in &page.rows {
                 if let Some(Ok(address)) =
@@ -50,12 +56,13 @@ impl StateSample {
                     sample.add(&address, value, behavior);
                 }
             }
-            // Ids with other first characters come next, so that the first tenant does not fill the sample.
+            pages += usize::from(!page.rows.is_empty());
+            // The ids that have least in common with the last one come next, so that no tenant or period fills the sample.
             if let Some((last, _)) = page.rows.last().filter(|_| page.has_more) {
-                let split = rows::end_of(&last.chars().take(prefix.len() + 1).collect::<String>());
-                ranges.push_back((rows::after(last), split.clone()));
-                if split < to {
-                    ranges.push_front((split, to));
+                let splits = (prefix.len()..last.len()).rev().filter_map(|len| last.get(..len));
+                let mut from = rows::after(last);
+                for split in splits.map(rows::end_of).take_while(|split| *split <= to) {
+                    ranges.push((std::mem::replace(&mut from, split.clone()), split));
                 }
             }
         }
@@ -78,10 +85,10 @@ impl StateSample {
         self.first_error = self.first_error.take().or(error);
     }
 
-    /// Returns true if more than a quarter of the states cannot be decoded. A single state may be damaged, or be the work
+    /// Returns true if too many states cannot be decoded. A single state may be damaged, or be the work
     /// of the version that is being rolled back.
     pub(super) const fn has_failed(&self) -> bool {
-        self.undecodable > 1 && self.undecodable * 4 > self.states
+        self.undecodable > 1 && self.undecodable * 100 > self.states * self.percent_max
     }
 
     /// Returns false if the sample has to be taken again, because the states may have been repaired.

@@ -44,7 +44,10 @@ pub trait EntityStore: Debug + Send + Sync {
 
 /// Operations of a store outside of the cluster.
 pub trait SharedEntityStore: Send + Sync {
-    /// Returns true if the store exists, and has a row or a fence beside [`OWNER_KEY`](crate::OWNER_KEY).
+    /// Returns true if the store was created. Its first [`id`](EntityStore::id) does that.
+    fn exists(&self) -> StoreFuture<'_, bool>;
+
+    /// Returns true if the store has a row or a fence beside [`OWNER_KEY`](crate::OWNER_KEY).
     fn is_used(&self) -> StoreFuture<'_, bool>;
 
     /// Returns true if the store sees a running host of release 0.2.0, which takes new epochs without checking the owner.

@@ -83,7 +83,7 @@ const RULES: [DatabaseRule; 8] = [
         condition: "SELECT current_setting('default_transaction_isolation') IN ('repeatable read', 'serializable')",
         is_error: false,
         found: "the level of isolation makes concurrent commits fail",
-        advice: "run `ALTER ROLE … SET default_transaction_isolation = 'read committed'`",
+        advice: "run `ALTER ROLE … SET default_transaction_isolation = 'read committed'`, and restart the hosts",
     },
 ];
 

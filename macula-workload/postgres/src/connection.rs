@@ -28,7 +28,7 @@ const CANCELS_MAX: usize = 2;
 
 const GREETING: &str = "
     SELECT pg_is_in_recovery(), current_setting('transaction_read_only')::bool, pg_backend_pid(),
-        concat(extract(epoch FROM pg_postmaster_start_time()), ' ', current_database())";
+        extract(epoch FROM pg_postmaster_start_time())::text, concat(current_database(), ' ', current_schemas(false))";
 
 /// Returns the id and the start of the process. With a time limit, its wait for a lock also ends if the node has died.
 const BEGIN_SESSION: &str = "
@@ -43,8 +43,9 @@ const PROCESSES: &str = "
 
 const TERMINATE: &str = "SELECT pg_terminate_backend($1)";
 
-/// Clause that makes a read fail on a standby, to which a pooler can move an open connection.
-const ON_PRIMARY: &str = " OFFSET CASE WHEN pg_is_in_recovery() THEN txid_current() END";
+/// Clause that makes a read fail on a standby, to which a pooler can move an open connection. Without the subquery, the planner
+/// would use up a transaction id for its estimate.
+const ON_PRIMARY: &str = " OFFSET (SELECT CASE WHEN pg_is_in_recovery() THEN txid_current() END)";
 
 pub(crate) type SqlValues<'a> = [(&'a (dyn ToSql + Sync), Type)];
 
@@ -58,8 +59,10 @@ pub(crate) struct DatabaseConnection {
     canceller: StatementCanceller,
     warning: ReplicationWarning,
     prepared: Mutex<BTreeMap<&'static str, Statement>>,
-    /// Text that differs between servers, and after a restart.
+    /// Text that differs between servers, between schemas, and after a restart.
     pub(crate) server: String,
+    /// Database and schemas in which the session finds tables.
+    pub(crate) schemas: String,
     /// Process at the server. `None` behind a pooler, where each statement may get another one.
     pub(crate) process: Option<String>,
 }
@@ -119,11 +122,21 @@ impl DatabaseConnection {
         let canceller = StatementCanceller::new(&client, host, settings).await?;
         let greeting = client.query_typed(GREETING, &[]).await?;
         check_primary(greeting.first())?;
-        let (server, mut process) = (column(greeting.first(), 3)?, None);
+        let schemas: String = column(greeting.first(), 4)?;
+        let (server, mut process) = (column::<String>(greeting.first(), 3)? + &schemas, None);
         if canceller.names_process(column(greeting.first(), 2)?) {
             process = Some(column(client.query_typed(BEGIN_SESSION, &[]).await?.first(), 0)?);
         }
-        Ok(Self { client, driver, canceller, warning, prepared: Mutex::default(), server, process })
+        Ok(Self {
+            client,
+            driver,
+            canceller,
+            warning,
+            prepared: Mutex::default(),
+            server,
+            schemas,
+            process,
+        })
     }
 
     pub(crate) fn is_closed(&self) -> bool {

@@ -3,13 +3,13 @@
 //! A server notices a closed socket only when it replies. So a connection counts against the limit until the server has ended
 //! its statement, and not only while a caller waits for it.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{timeout, timeout_at};
+use tokio::time::{sleep, timeout, timeout_at};
 use tokio_postgres::error::SqlState;
 
 use crate::connection::DatabaseConnection;
@@ -31,6 +31,8 @@ pub(crate) struct DatabasePool {
     connections_max: usize,
     /// Connections are made one at a time, so that they agree on the server.
     pub(crate) dialer: Arc<tokio::sync::Mutex<PrimaryDialer>>,
+    /// Database and schemas in which the store was found. With another role, a session can have other tables of the same names.
+    pub(crate) schemas: OnceLock<String>,
     timeout: Duration,
     /// A connection has a permit unless it is idle, and is only made if none is idle.
     permits: Arc<Semaphore>,
@@ -119,6 +121,7 @@ impl DatabasePool {
         Arc::new(Self {
             connections_max,
             dialer: Arc::new(dialer.into()),
+            schemas: OnceLock::new(),
             timeout,
             permits: Arc::new(Semaphore::new(connections_max)),
             state: Mutex::default(),
@@ -155,7 +158,8 @@ impl DatabasePool {
             }
             return result;
         }
-        borrowed.after = if is_late { AfterUse::Close } else { AfterUse::Reuse };
+        let ends = is_late || result.as_ref().is_err_and(may_need_new_session);
+        borrowed.after = if ends { AfterUse::Close } else { AfterUse::Reuse };
         match result {
             Err(error) if is_late && error.rollback_code() == Some(&SqlState::QUERY_CANCELED) => {
                 Err(Error::Unusable(format!(
@@ -191,7 +195,17 @@ impl DatabasePool {
         }
     }
 
+    /// Returns a connection. If the server refuses a further one, the operation waits for one that is open.
     async fn borrow(self: &Arc<Self>) -> Result<BorrowedConnection, Error> {
+        loop {
+            match self.try_borrow().await {
+                Err(_) if self.state.lock().open > 0 => sleep(REDIAL_DELAY / 25).await,
+                result => return result,
+            }
+        }
+    }
+
+    async fn try_borrow(self: &Arc<Self>) -> Result<BorrowedConnection, Error> {
         let ended = |error: &dyn std::error::Error| Error::Unusable(error.to_string());
         let permit =
             Arc::clone(&self.permits).acquire_owned().await.map_err(|error| ended(&error))?;
@@ -221,6 +235,13 @@ impl DatabasePool {
 
     async fn connect(&self, dialer: &mut PrimaryDialer) -> Result<DatabaseConnection, Error> {
         let connection = dialer.dial().await?;
+        if let Some(known) = self.schemas.get().filter(|known| **known != connection.schemas) {
+            return Err(Error::Unusable(format!(
+                "the entities were found in the database and schemas {known}, and a new session has {}: correct the \
+                 `search_path` of the role, or restart the node",
+                connection.schemas
+            )));
+        }
         let orphans = self.state.lock().orphans.clone();
         if !orphans.is_empty() {
             let found = timeout(self.timeout, connection.terminate(&orphans)).await;
@@ -253,4 +274,11 @@ fn may_be_failover(error: &Error) -> bool {
         Error::Standby | Error::ReadOnly | Error::Silent(_) => true,
         Error::Unreplicated(_) | Error::Unusable(_) => false,
     }
+}
+
+/// Returns true if the remedy may be a setting of the role, which only new sessions get.
+fn may_need_new_session(error: &Error) -> bool {
+    let codes = [SqlState::INSUFFICIENT_PRIVILEGE, SqlState::INVALID_SCHEMA_NAME];
+    matches!(error, Error::Unusable(_))
+        || error.rollback_code().is_some_and(|it| codes.contains(it))
 }

@@ -119,6 +119,7 @@ impl EntityStore for PostgresStore {
             if !check_usable(connection).await? {
                 connection.batch(SCHEMA).await?;
             }
+            self.0.schemas.get_or_init(|| connection.schemas.clone());
             column(connection.read(ID, &[]).await?.first(), 0)
         };
         Box::pin(async move { Ok(self.0.run(read).await?) })
@@ -190,11 +191,12 @@ impl EntityStore for PostgresStore {
 }
 
 impl SharedEntityStore for PostgresStore {
+    fn exists(&self) -> StoreFuture<'_, bool> {
+        Box::pin(async move { Ok(self.0.run(async |it| check_usable(it).await).await?) })
+    }
+
     fn is_used(&self) -> StoreFuture<'_, bool> {
         Box::pin(async move {
-            if !self.0.run(async |connection| check_usable(connection).await).await? {
-                return Ok(false);
-            }
             let rows = self.read(IS_USED, &[(&OWNER_KEY.as_bytes(), Type::BYTEA)]).await?;
             Ok(column(rows.first(), 0)?)
         })

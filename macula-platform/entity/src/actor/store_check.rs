@@ -48,7 +48,7 @@ impl StoreCheck {
             let store = parts.stores.open_marked(marker).await?;
             // Access rules may keep this node from the rows.
             for kind in kinds.keys() {
-                self.runtime.0.condition.lock().store_responded = Some(TokioClock.now());
+                self.runtime.0.condition.lock().note_response(TokioClock.now());
                 store.get(rows::states(kind)).await?;
             }
             Ok::<_, Error>(store)
@@ -69,13 +69,14 @@ impl StoreCheck {
     /// Tells the placement when a store that has worked responds to nothing. A store that is only busy still responds.
     async fn report_silence(&self) {
         let (condition, ttl) = (&self.runtime.0.condition, self.runtime.0.parts.config.lease_ttl);
+        condition.lock().note_request(TokioClock.now());
         sleep(ttl / 2).await;
         if self.store.lock().is_none()
             || condition.lock().failure_of(HostOperation::Check).is_some()
         {
             return;
         }
-        let silent_from = || condition.lock().store_responded.map(|at| at + ttl);
+        let silent_from = || condition.lock().silent_since.map(|at| at + ttl);
         while let Some(at) = silent_from().filter(|at| *at > TokioClock.now()) {
             sleep_until(at.into()).await;
         }
@@ -96,9 +97,10 @@ impl StoreCheck {
         }
         let (condition, now) = (&self.runtime.0.condition, TokioClock.now());
         let earlier = condition.lock().samples.get(kind).cloned();
+        let percent_max = self.runtime.0.parts.config.undecodable_percent_max;
         let sample = match earlier.filter(|earlier| earlier.is_current(now)) {
             Some(earlier) => earlier,
-            None => StateSample::take(now, store, kind, &*hosted.behavior).await?,
+            None => StateSample::take(now, store, kind, &*hosted.behavior, percent_max).await?,
         };
         let is_first = condition.lock().samples.insert(Arc::clone(kind), sample.clone()).is_none();
         if is_first && sample.undecodable > 0 {

@@ -78,8 +78,8 @@ impl EntityRuntime {
         let Some(shared) = store.shared() else { return Ok(Vec::new()) };
         let mut findings = shared.diagnose().await;
         if findings.iter().all(|finding| !finding.is_error) {
-            findings.extend(self.diagnose_owner(&*store, shared).await.err().map(
-                |error| match error {
+            findings.extend(self.diagnose_owner(name, &*store, shared).await.err().map(|error| {
+                match error {
                     Error::Conflict(found) => {
                         StoreFinding::new(true, &found, "see `macula entity adopt --help`")
                     }
@@ -88,24 +88,32 @@ impl EntityRuntime {
                         &format!("the cluster of the database is unknown: {error}"),
                         "try again",
                     ),
-                },
-            ));
+                }
+            }));
         }
         Ok(findings)
     }
 
     async fn diagnose_owner(
         &self,
+        name: &str,
         store: &dyn EntityStore,
         shared: &dyn SharedEntityStore,
     ) -> Result<(), Error> {
-        if !shared.is_used().await? {
-            return Ok(());
-        }
         let kv = self.0.parts.kv.for_new_user().timeout(DIAGNOSIS_TIMEOUT);
-        if directory::read(&kv).await?.0.marker.is_none() {
-            check_unclaimed(store).await?;
+        let marker = directory::read(&kv).await?.0.marker.filter(|(it, _)| it.name == name);
+        let mut id = None;
+        if shared.exists().await? {
+            if marker.is_none() {
+                check_unclaimed(store).await?;
+            }
+            check_owner(store, &kv).await?;
+            id = Some(store.id().await?);
         }
-        check_owner(store, &kv).await
+        if marker.is_some_and(|(marker, _)| Some(marker.id) != id) {
+            let reason = "the entities of this cluster are in another database: correct the URL";
+            return Err(Error::Conflict(reason.to_owned()));
+        }
+        Ok(())
     }
 }

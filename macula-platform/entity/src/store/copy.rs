@@ -16,7 +16,7 @@ use macula_platform_store::kv::command::{Compare, LeaseId, Revision, Txn, TxnCon
 use macula_platform_store::kv::limits::ENTITY_STORE;
 use tokio::time::sleep;
 
-use super::ownership::{check_owner, claim};
+use super::ownership::{check_owner, check_unclaimed, claim};
 use super::selection::put_marker;
 use super::{EntityStore, StoreCommit, rows};
 use crate::address::ShardId;
@@ -76,6 +76,7 @@ pub(crate) async fn copy(
     }
     let (source, (target, new_marker)) =
         (stores.open_marked(&marker).await?, stores.open_named(to).await?);
+    check_unclaimed(&*target).await?;
     check_owner(&*target, kv).await?;
     let first = std::pin::pin!(pages(&*target)).try_next().await?;
     if let Some((key, _)) = first.iter().flatten().next().filter(|_| !is_forced) {

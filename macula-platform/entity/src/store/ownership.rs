@@ -126,7 +126,7 @@ pub(super) async fn check_owner(store: &dyn EntityStore, kv: &Kv) -> Result<(), 
     OwningCluster::local(kv).await?.succeed(OwningCluster::read(store).await?.as_ref()).map(drop)
 }
 
-/// Checks, for a cluster without entities, that no cluster of a release without owners has used the store.
+/// Checks, before a cluster begins to use a store, that no release without owners has used it.
 pub(super) async fn check_unclaimed(store: &dyn EntityStore) -> Result<(), Error> {
     let Some(shared) = store.shared() else { return Ok(()) };
     // Hosts write the owner before they use the store, so the reads have the opposite order.

@@ -107,3 +107,14 @@ async fn join_logs_one_line_on_each_host() {
     let log = take_log();
     assert_eq!((log.len(), count(&log, "shards=64")), (2, 2), "{log:#?}");
 }
+
+#[test]
+fn outage_soon_after_a_short_one_is_logged_too() {
+    let (mut condition, now) = (HostCondition::default(), TokioClock.now());
+    take_log();
+    for second in 0..100 {
+        let failure = (second != 1).then(|| "refused".to_owned());
+        condition.record(now + secs(second), HostOperation::Check, failure);
+    }
+    assert_eq!(count(&take_log(), "refused"), 2);
+}

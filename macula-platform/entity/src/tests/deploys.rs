@@ -106,6 +106,21 @@ async fn sample_is_bounded_and_tolerates_few_undecodable_states() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn sample_spreads_over_ids_with_one_prefix_and_can_be_overruled() {
+    let mut cluster = AccountCluster::of(0).await;
+    for year in 2020..2028 {
+        store_states(&cluster, &format!("order-{year}"), 200);
+    }
+    for (prefix, percent_max, is_ready) in
+        [("order-2020", 25, true), ("order-2027", 0, false), ("order", 100, true)]
+    {
+        cluster.setup.config.undecodable_percent_max = percent_max;
+        let faults = HostFaults { undecodable: Some(prefix), ..HostFaults::default() };
+        assert_eq!(deploy(&mut cluster, faults).await.is_empty(), is_ready, "{prefix}");
+    }
+}
+
 /// akka-core#29667.
 #[tokio::test(start_paused = true)]
 async fn rollback_moves_shards_only_to_the_version_that_is_being_started() {
@@ -125,16 +140,16 @@ async fn rollback_moves_shards_only_to_the_version_that_is_being_started() {
 async fn host_hands_shards_over_if_its_database_is_silent_and_not_if_it_is_slow() {
     let mut cluster = AccountCluster::of(1).await;
     deploy(&mut cluster, HostFaults::default()).await;
-    cluster.setup.faults.lock().delay = secs(1);
-    for _ in 0..12 {
-        sleep(ms(500)).await;
+    cluster.setup.faults.lock().delay = secs(2);
+    for _ in 0..60 {
+        sleep(ms(200)).await;
         assert_eq!(cluster.hosts[&12].runtime.store_problem(), None);
     }
     assert_eq!(cluster.shards().await, [64, 64]);
     *cluster.setup.faults.lock() =
         HostFaults { failing: ALL_OPERATIONS, delay: secs(5), undecodable: None };
-    // An operation may still succeed in the first second.
-    sleep(ms(4_400)).await;
+    // An operation may still succeed in the first two seconds.
+    sleep(ms(5_400)).await;
     assert_eq!(cluster.shards().await, [128, 0]);
 }
 

@@ -46,6 +46,10 @@ impl EntityStore for Database {
 }
 
 impl SharedEntityStore for Database {
+    fn exists(&self) -> StoreFuture<'_, bool> {
+        Box::pin(async { Ok(true) })
+    }
+
     fn is_used(&self) -> StoreFuture<'_, bool> {
         Box::pin(async { Ok(self.0.rows.lock().keys().any(|key| key != OWNER_KEY)) })
     }

@@ -10,7 +10,8 @@ use std::process::Output;
 use serde_json::json;
 use test_needs::needs;
 
-use super::{Folders, Running, http, macula, text, until};
+use super::{Folders, Running, http, macula, text};
+use crate::harness::until;
 
 /// Starts a node that hosts the kind `hot`, whose request `Work` counts writes.
 fn host(folders: &Folders, sets: &[String]) -> Running {

@@ -17,7 +17,7 @@ async fn checks_name_missing_rights_and_settings_that_lose_commits() {
     server.sql("CREATE ROLE app LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC").unwrap();
     let url = url_of(&[server.port()]);
     let (owner, app) = (folders[0].open(&url), folders[1].open(&(url + "&user=app")));
-    assert_eq!((findings(&owner).await.as_str(), owner.is_used().await), ("", Ok(false)));
+    assert_eq!((findings(&owner).await.as_str(), owner.exists().await), ("", Ok(false)));
     assert_contains(findings(&app).await, "may not create them");
     assert_contains(app.id().await.unwrap_err(), "GRANT USAGE, CREATE ON SCHEMA");
     let id = owner.id().await.unwrap();
@@ -86,6 +86,25 @@ async fn changed_password_is_read_again_and_another_database_is_not() {
         disconnect();
         assert_eq!(until_ok(async || store.id().await).await, id);
     }
+}
+
+#[needs(MACULA_SLOW, postgres)]
+#[tokio::test]
+async fn settings_of_the_role_repair_a_store_and_never_change_its_tables() {
+    let (server, folder) = (PostgresServer::start(None).unwrap(), TestFolder::new());
+    server.sql("ALTER ROLE macula SET synchronous_commit = off; CREATE SCHEMA other").unwrap();
+    let store = folder.open(&url_of(&[server.port()]));
+    assert_contains(store.id().await.unwrap_err(), "for this role");
+    server.sql("ALTER ROLE macula SET synchronous_commit = on").unwrap();
+    let id = store.id().await.unwrap();
+
+    // The second operation gets no session of its own, and waits for the first one.
+    server.sql("ALTER ROLE macula SET search_path = other").unwrap();
+    let slow = store.0.run(async |it| it.batch("SELECT pg_sleep(0.5)").await);
+    assert_eq!(tokio::join!(slow, store.id()).1, Ok(id));
+    server.crash().unwrap();
+    server.resume().unwrap();
+    until_says("a new session has postgres {other}", async || store.id().await).await;
 }
 
 #[tokio::test]

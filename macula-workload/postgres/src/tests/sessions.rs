@@ -83,6 +83,9 @@ async fn store_works_behind_a_pooler_in_transaction_mode() {
     }))
     .await;
     assert_eq!(findings(&stores[0]).await, "");
+    let id = "SELECT txid_current_if_assigned()";
+    let rows = stores[0].0.run(async |it| it.read(id, &[]).await).await.unwrap();
+    assert_eq!(rows[0].get::<_, Option<i64>>(0), None, "a read uses up a transaction id");
 
     // The connections to the pooler outlast the primary.
     server.crash().unwrap();

@@ -14,6 +14,10 @@ use crate::job::{CommitBarrier, EntityJob};
 use crate::record::failures::EntityWork;
 use crate::wire::{EntityMessage, Response};
 
+/// Age from which a message may belong to a commit that its sender has given up. A database can show such a commit before its
+/// standby has it. A later commit confirms all earlier ones, so the message waits for one.
+const UNCONFIRMED_AGE_MS: u64 = 3_000;
+
 impl ShardHost {
     /// Starts the next job, or settles a request without one. Returns false if nothing could be done.
     pub(super) fn start_job(
@@ -68,7 +72,10 @@ impl ShardHost {
         due_ms: u64,
     ) -> bool {
         let is_inherited = self.shards.get(address.shard()).is_some_and(|it| due_ms < it.opened_ms);
-        self.record_start(activation, &work, is_inherited);
+        let is_unconfirmed = matches!(work, EntityWork::Message(_))
+            && due_ms + UNCONFIRMED_AGE_MS < self.wall_ms(now)
+            && activation.record.failures.get(&work).is_none();
+        self.record_start(activation, &work, is_inherited || is_unconfirmed);
         if activation.uncommitted().any(|changes| changes.has_record)
             && !planted!(self.bug, crate::bug::EntityDefect::RunsBeforeCommit)
         {

@@ -202,3 +202,11 @@ fn wake_waits_until_full_host_has_idle_entity() {
     assert_eq!(host.notify("a"), "");
     assert_eq!(host.finish("b", read()), "done, stop b, load a, inbox a");
 }
+
+#[test]
+fn message_that_appears_late_waits_for_a_commit_of_its_receiver() {
+    let mut host = HostDriver::notified();
+    host.pass(5_000);
+    assert_eq!(host.inbox("a", &[START_MS], false), "commit");
+    assert_eq!(host.committed(Ok(())), "run a message");
+}

@@ -69,6 +69,12 @@ fn copy_needs_all_hosts_and_the_database_stays_with_a_recovered_cluster() {
     let copy = ["entity", "copy", "--to", "postgres", "--force"];
     until_failed(&folders, "a", &copy, "this node has no entity store");
     b.stop();
+    // Without the row of its owner, the database may be in use by a cluster of release 0.2.0.
+    let rename =
+        |from, to| format!("UPDATE macula_entity_rows SET key = '{to}' WHERE key = '{from}'");
+    server.sql(&rename("cluster", "saved")).unwrap();
+    assert!(refusal(&folders, &copy[1..], 1).contains(FOREIGN));
+    server.sql(&rename("saved", "cluster")).unwrap();
     until_done(&folders, "a", &copy);
 
     let b = Running::start_with(&folders, "b", ids[1].clone(), &[&seed, "consensus.role=voter"]);
@@ -78,5 +84,12 @@ fn copy_needs_all_hosts_and_the_database_stays_with_a_recovered_cluster() {
     until_done(&folders, "a", &["raft", "recover", "--yes"]);
     entity(&folders, &["get", "hot", "1"]);
     assert_eq!(write(&folders, "1"), "2\n");
+    server.sql("UPDATE macula_entity_store SET id = 'other'").unwrap();
+    until_failed(
+        &folders,
+        "a",
+        &["doctor"],
+        "database: the entities of this cluster are in another",
+    );
     a.stop();
 }

@@ -140,16 +140,17 @@ async fn rollback_moves_shards_only_to_the_version_that_is_being_started() {
 async fn host_hands_shards_over_if_its_database_is_silent_and_not_if_it_is_slow() {
     let mut cluster = AccountCluster::of(1).await;
     deploy(&mut cluster, HostFaults::default()).await;
-    cluster.setup.faults.lock().delay = secs(2);
-    for _ in 0..60 {
-        sleep(ms(200)).await;
+    // The stall follows a time in which the quiet host has asked nothing.
+    for delay_ms in [0, 2_300, 1_000].into_iter().flat_map(|delay_ms| [delay_ms; 70]) {
+        cluster.setup.faults.lock().delay = ms(delay_ms);
+        sleep(ms(100)).await;
         assert_eq!(cluster.hosts[&12].runtime.store_problem(), None);
     }
     assert_eq!(cluster.shards().await, [64, 64]);
     *cluster.setup.faults.lock() =
         HostFaults { failing: ALL_OPERATIONS, delay: secs(5), undecodable: None };
-    // An operation may still succeed in the first two seconds.
-    sleep(ms(5_400)).await;
+    // An operation may still succeed in the first second.
+    sleep(ms(4_400)).await;
     assert_eq!(cluster.shards().await, [128, 0]);
 }
 

@@ -1,7 +1,7 @@
 //! Clock and timer of the QUIC library's event loops.
 
 use core::pin::Pin;
-use core::task::{Context, Poll};
+use core::task::{Context, Poll, ready};
 
 use s2n_quic_core::time::Timestamp;
 use s2n_quic_core::time::clock::{Clock, ClockWithTimer, NoopClock, Timer};
@@ -45,21 +45,22 @@ pub(super) struct TaskTimer {
 
 impl Timer for TaskTimer {
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.target.is_none() {
-            return Poll::Pending;
+        let Some(target) = self.target else { return Poll::Pending };
+        loop {
+            ready!(self.sleep.as_mut().poll(cx));
+            if self.sleep.deadline() >= target {
+                self.target = None;
+                return Poll::Ready(());
+            }
+            self.sleep.as_mut().reset(target);
         }
-        let elapsed = self.sleep.as_mut().poll(cx);
-        if elapsed.is_ready() {
-            self.target = None;
-        }
-        elapsed
     }
 
+    /// A timer that is too early stays. Each packet moves the time back and forth, and each move back can wake a thread.
     fn update(&mut self, at: Timestamp) {
         let target = self.base + at.saturating_duration_since(epoch());
-        if Some(target) != self.target {
+        if self.target.replace(target).is_none() || target < self.sleep.deadline() {
             self.sleep.as_mut().reset(target);
-            self.target = Some(target);
         }
     }
 }

@@ -18,6 +18,7 @@ use s2n_quic_core::path::{Config as MtuConfig, Handle as _};
 use super::clock::TaskClock;
 use super::datagrams::{DatagramAddresses, DatagramSocket, Segments};
 use super::event_loop::{EventLoop, EventLoopHandle};
+use super::shared_loop;
 use super::sockets::canonical;
 
 /// Maximum number of datagrams that the endpoint sends at once.
@@ -67,7 +68,7 @@ impl quic_io::Provider for DatagramIo {
             cooldown: s2n_quic_core::task::cooldown::Cooldown::default(),
             stats: NoStats,
         };
-        self.event_loop.attach(tokio::spawn(event_loop.start(local.into())));
+        self.event_loop.attach(shared_loop::spawn(Box::pin(event_loop.start(local.into()))));
         Ok(local.into())
     }
 }
@@ -84,6 +85,10 @@ impl rx::Rx for Receiving {
     type Error = io::Error;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // The waker of the last poll is still registered, or has woken the task.
+        if shared_loop::is_polled_by_sender() {
+            return Poll::Pending;
+        }
         // Without the budget, a steady flow of datagrams would keep the other tasks of the thread waiting.
         let budget = ready!(tokio::task::coop::poll_proceed(cx));
         let readable = ready!(self.socket.poll_readable(cx));

@@ -45,6 +45,7 @@ mod peer;
 #[cfg(any(test, feature = "test-util"))]
 pub mod raw;
 mod send_windows;
+mod shared_loop;
 mod shared_socket;
 #[cfg(feature = "turmoil")]
 mod simulated;

@@ -3,4 +3,5 @@
 mod baseline;
 mod bodies;
 mod close;
+mod program;
 mod sockets;

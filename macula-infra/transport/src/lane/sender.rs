@@ -1,5 +1,7 @@
 //! The sending end of a lane.
 
+mod program;
+
 use std::fmt::Debug;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -23,6 +25,7 @@ use crate::close::Closed;
 use crate::config::ConnectionLimits;
 use crate::peer::PeerHandle;
 use crate::wire::Lane;
+use program::ProgramBatch;
 
 /// Maximum time since the last write for which a lane counts as under load.
 const LOAD_WINDOW: Duration = Duration::from_micros(25);
@@ -72,6 +75,15 @@ struct LaneQueue {
     pending: BytesMut,
     stream: State,
     last_write: Option<Instant>,
+    batch: ProgramBatch,
+}
+
+impl LaneQueue {
+    /// Returns true if a write should wait for further frames.
+    fn is_loaded(&self) -> bool {
+        self.pending.len() < WRITE_LEN
+            && self.last_write.is_some_and(|at| TokioClock.now() < at + LOAD_WINDOW)
+    }
 }
 
 /// State of the stream.
@@ -95,7 +107,8 @@ impl FrameWriter {
         stream: Option<SendStream>,
     ) -> Self {
         let stream = stream.map_or(State::Unopened, State::Idle);
-        let queue = Mutex::new(LaneQueue { pending: BytesMut::new(), stream, last_write: None });
+        let (pending, batch) = Default::default();
+        let queue = Mutex::new(LaneQueue { pending, stream, last_write: None, batch });
         let (capacity, runtime) = (Notify::new(), Handle::current());
         Self(Arc::new(Shared { lane, peer, limits, queue, capacity, runtime }))
     }
@@ -174,20 +187,21 @@ impl FrameWriter {
             queue.pending.reserve(BUFFER_LEN);
         }
         encode(&mut queue.pending, &shared.limits.limits)?;
-        shared.flush(queue);
+        match shared.sending_runtime(&queue) {
+            Some(program) => shared.flush_on(&program, queue),
+            None => shared.flush(queue, true),
+        }
         Ok(())
     }
 }
 
 impl Shared {
     /// Writes the pending frames at once, or has a task write them.
-    fn flush(self: &Arc<Self>, mut queue: MutexGuard<'_, LaneQueue>) {
+    fn flush(self: &Arc<Self>, mut queue: MutexGuard<'_, LaneQueue>, may_wait: bool) {
         match std::mem::replace(&mut queue.stream, State::Busy) {
             State::Idle(mut stream) => {
-                let now = TokioClock.now();
-                let last_write = queue.last_write.replace(now);
-                let is_loaded = queue.pending.len() < WRITE_LEN
-                    && last_write.is_some_and(|at| now.duration_since(at) < LOAD_WINDOW);
+                let is_loaded = may_wait && queue.is_loaded();
+                queue.last_write = Some(TokioClock.now());
                 let written =
                     if is_loaded { Ok(false) } else { write(&mut stream, &mut queue.pending) };
                 match written {

@@ -33,7 +33,7 @@ use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
 use macula_core::settings::InvalidValue;
 use macula_core::supervision::{
-    ChildSpec, Handle, Strategy, Supervisor, SupervisorHandle, TaskSupervisor, Worker,
+    ChildSpec, Handle, HandlerTasks, Strategy, Supervisor, SupervisorHandle, Worker,
 };
 use macula_infra_calls::names::Resolver;
 use macula_infra_calls::remote::metrics::CallMetrics;
@@ -311,7 +311,7 @@ fn build(
         served.close();
     }
     let subscriptions = Arc::new(dht.in_space(space::SUB));
-    let (handlers, tasks) = TaskSupervisor::new("handlers", rpc::TASKS_MAX)?.split();
+    let (handlers, tasks) = HandlerTasks::new("handlers", rpc::TASKS_MAX)?;
     let drain = served.drain_signal().clone();
     let host = pubsub::SubscriberHost { tasks: tasks.clone(), drain, quota };
     let pubsub = PubSub::new(node, realm, access.clone(), subscriptions, discovery.pubsub, host);

@@ -87,6 +87,7 @@ pub mod event;
 pub mod exit;
 mod forward;
 mod guard;
+mod handlers;
 pub mod machine;
 mod mailbox;
 pub mod metrics;
@@ -138,6 +139,7 @@ pub use worker::{ActorCallError, Handle, RunTask, Start, TaskWorker, Worker};
 pub use {
     blocking::{BlockingDetector, named_job},
     context::TreeEnvironment,
+    handlers::{HandlerPermit, HandlerTasks},
     watchdog::StopWatchdog,
     worker::{background, catch_panic, watched},
 };

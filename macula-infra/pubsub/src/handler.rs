@@ -204,8 +204,8 @@ impl MessageHandler {
             return tracing::warn!(%topic, count, ?why, "subscription missed messages");
         };
         // The supervisor logs a panic.
-        if let Ok(task) = subscription.shared.host.tasks.spawn(async move { on_gap(gap) }).await {
-            drop(task.join().await);
+        if let Ok(permit) = subscription.shared.host.tasks.reserve() {
+            drop(permit.spawn(Box::pin(async move { on_gap(gap) })).await);
         }
     }
 
@@ -245,10 +245,11 @@ impl MessageHandler {
                 Err(AttemptFailure::Failed(format!("timeout after {}", format_duration(timeout))))
             })
         };
-        let Ok(task) = subscription.shared.host.tasks.spawn(call).await else {
+        let Ok(permit) = subscription.shared.host.tasks.reserve() else {
             return Err(AttemptFailure::Interrupted);
         };
-        task.join().await.unwrap_or_else(|reason| match reason {
+        let ended = permit.spawn(Box::pin(call)).await.unwrap_or(Err(ExitReason::Cancelled));
+        ended.unwrap_or_else(|reason| match reason {
             ExitReason::Panic { .. } => Err(AttemptFailure::Failed(reason.to_string())),
             _ => Err(AttemptFailure::Interrupted),
         })

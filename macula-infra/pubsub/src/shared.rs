@@ -9,7 +9,7 @@ use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::network::NameStore;
 use macula_core::stopping::DrainSignal;
-use macula_core::supervision::Tasks;
+use macula_core::supervision::HandlerTasks;
 use macula_core::topic::Topic;
 use macula_infra_discovery::registration::{
     ProviderPermit, ProviderQuota, RegisteredNames, RegistrationChange,
@@ -45,7 +45,7 @@ pub const DEAD_LETTERS_MAX: usize = 64;
 #[derive(Debug)]
 pub struct SubscriberHost {
     /// Supervisor of handlers.
-    pub tasks: Tasks,
+    pub tasks: HandlerTasks,
     /// Drain of the node.
     pub drain: DrainSignal,
     /// Quota of the announcements of subscriptions.

@@ -10,7 +10,7 @@ use macula_core::identity::{Keypair, NodeId};
 use macula_core::path::ChildId;
 use macula_core::random::SeededRng;
 use macula_core::stopping::DrainSignal;
-use macula_core::supervision::TaskSupervisor;
+use macula_core::supervision::HandlerTasks;
 use macula_core::topic::Topic;
 use macula_infra_discovery::dht::validation::space;
 use macula_infra_discovery::harness::{dht_of, start_dht};
@@ -29,7 +29,7 @@ pub(crate) async fn start() -> (PoolNode, PubSub) {
 pub(crate) async fn start_with_seed(seed: u8) -> (PoolNode, PubSub) {
     let parts = PoolNodeParts::new(seed);
     let (id, access, dht) = (parts.credentials.node(), parts.access.clone(), dht_of(&parts));
-    let (handlers, tasks) = TaskSupervisor::new("handlers", 1_000).unwrap().split();
+    let (handlers, tasks) = HandlerTasks::new("handlers", 1_000).unwrap();
     let host = SubscriberHost { tasks, drain: DrainSignal::default(), quota: dht.quota().clone() };
     let directory = Arc::new(dht.in_space(space::SUB));
     let pubsub = PubSub::new(id, REALM, access, directory, Config::default(), host);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use macula_core::clock::{Clock as _, TokioClock, millis};
 use macula_core::path::Path;
 use macula_core::supervision::proto::LifecycleChange;
-use macula_core::supervision::{Event, ExitReason, TreeEventKind};
+use macula_core::supervision::{Event, TreeEventKind};
 use macula_infra::membership;
 use parking_lot::Mutex;
 use schemars::JsonSchema;
@@ -26,9 +26,6 @@ const EVENTS_MAX: usize = 2_048;
 
 /// Maximum number of decoded events that one following client holds.
 const BATCH_MAX: usize = 32;
-
-/// Path of the tasks that each handle one call of another node.
-const HANDLERS: &str = "infrastructure/services/handlers/";
 
 /// Latest events of a node. Clones share them.
 #[derive(Debug, Clone)]
@@ -157,7 +154,7 @@ impl EventLog {
                     Ok(event) => {
                         let kind = supervisor_of_entity(&event.path);
                         counting.count(&event, kind);
-                        if is_routine(&event) || (kind.is_some() && is_start_or_stop(&event)) {
+                        if kind.is_some() && is_start_or_stop(&event) {
                             continue;
                         }
                         self.push("supervision", serde_json::to_value(&event).unwrap_or_default());
@@ -177,20 +174,6 @@ impl EventLog {
 
 fn now_ms() -> u64 {
     millis(TokioClock.since_epoch())
-}
-
-/// Returns true for the start and the normal end of a task that handles a call. Under load they would displace all
-/// other events within seconds.
-fn is_routine(event: &Event) -> bool {
-    let TreeEventKind::Life(change) = &event.what else { return false };
-    let is_normal = match change {
-        LifecycleChange::Started => true,
-        LifecycleChange::Exited { reason } | LifecycleChange::Stopped { reason } => {
-            matches!(reason, ExitReason::Normal | ExitReason::Shutdown)
-        }
-        _ => false,
-    };
-    is_normal && event.path.as_str().starts_with(HANDLERS)
 }
 
 /// Returns true for the events with which entities enter and leave memory.
@@ -262,15 +245,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn event_log_has_only_failures_of_call_handlers_and_entities() {
+    async fn event_log_has_only_failures_of_entities() {
         let (tree, events) = broadcast::channel(8);
         let (_members, changes) = broadcast::channel(1);
         let killed = LifecycleChange::Exited { reason: ExitReason::Killed };
         let normal = LifecycleChange::Exited { reason: ExitReason::Normal };
         for (path, change) in [
-            ("infrastructure/services/handlers/#1", LifecycleChange::Started),
-            ("infrastructure/services/handlers/#1", normal.clone()),
-            ("infrastructure/services/handlers/#2", killed),
+            ("workload/match/acme:7", killed),
             ("workload/task", normal),
             ("workload/match/acme:7", LifecycleChange::Started),
             ("workload/match/acme:7", LifecycleChange::Stopped { reason: ExitReason::Killed }),
@@ -286,7 +267,7 @@ mod tests {
             })
             .await;
         let paths: Vec<_> = log.after(0).iter().map(|event| event.event["path"].clone()).collect();
-        assert_eq!(paths, ["infrastructure/services/handlers/#2", "workload/task"]);
+        assert_eq!(paths, ["workload/match/acme:7", "workload/task"]);
     }
 
     #[tokio::test]

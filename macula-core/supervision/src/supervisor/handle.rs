@@ -7,6 +7,7 @@ use ractor::ActorCell;
 
 use crate::blocking::current_actor;
 use crate::child::{ChildSpec, Launcher};
+use crate::context::SharedTreeContext;
 use crate::error::AdminError;
 use crate::exit::ExitReason;
 use crate::forward::is_in_actor_task;
@@ -123,6 +124,11 @@ impl SupervisorHandle {
     pub(crate) fn hold_drain(&self) -> Option<DrainHold> {
         let (path, tree) = self.0.position.with_tree()?;
         tree.hold_drain(&path)
+    }
+
+    /// Returns the path with the tree, while the tree exists.
+    pub(crate) fn position(&self) -> Option<(Path, Arc<SharedTreeContext>)> {
+        self.0.position.with_tree()
     }
 
     pub(super) async fn request(

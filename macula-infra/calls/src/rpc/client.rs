@@ -7,7 +7,7 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::network::AnnouncedProvider;
-use macula_core::supervision::Tasks;
+use macula_core::supervision::HandlerTasks;
 use macula_core::topic::Topic;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -46,7 +46,7 @@ pub struct Rpc(Arc<Shared>);
 
 struct Shared {
     names: Resolver,
-    tasks: Tasks,
+    tasks: HandlerTasks,
     metrics: CallMetrics,
 }
 
@@ -90,13 +90,13 @@ impl Advertisement {
 
 impl Rpc {
     #[doc(hidden)]
-    pub fn new(names: Resolver, tasks: Tasks) -> Self {
+    pub fn new(names: Resolver, tasks: HandlerTasks) -> Self {
         let metrics = CallMetrics::new(metrics::CALLS, metrics::CALL_DURATION);
         Self(Arc::new(Shared { names, tasks, metrics }))
     }
 
     /// Returns the supervisor of the tasks that handle calls.
-    pub(super) fn tasks(&self) -> Tasks {
+    pub(super) fn tasks(&self) -> HandlerTasks {
         self.0.tasks.clone()
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use macula_core::identity::NodeId;
-use macula_core::supervision::{AdminError, Tasks};
+use macula_core::supervision::{AdminError, HandlerTasks};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -44,7 +44,7 @@ struct Shared<T> {
     limits: Mutex<BTreeMap<u8, ConcurrencyLimit<NodeId, T>>>,
     concurrency_max: usize,
     queue_max: usize,
-    tasks: Tasks,
+    tasks: HandlerTasks,
     run: Box<HandlerFn<T>>,
 }
 
@@ -52,7 +52,7 @@ struct Shared<T> {
 pub(super) type HandlerFn<T> = dyn Fn(T) -> BoxFuture<'static, ()> + Send + Sync;
 
 impl<T: ProcedureTask> ProcedureTaskPool<T> {
-    pub(super) fn new(tasks: Tasks, options: &Options, run: Box<HandlerFn<T>>) -> Self {
+    pub(super) fn new(tasks: HandlerTasks, options: &Options, run: Box<HandlerFn<T>>) -> Self {
         let Options { concurrency_max, queue_max, .. } = *options;
         Self(Arc::new(Shared { limits: Mutex::default(), concurrency_max, queue_max, tasks, run }))
     }
@@ -89,24 +89,26 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
     }
 
     fn run(&self, caller: NodeId, level: u8, task: T) {
-        let permit = ProcedurePermit { pool: Self(Arc::clone(&self.0)), caller, level };
-        // Without a runtime, the node is stopping.
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        drop(runtime.spawn(async move {
-            let (pool, call) = (&permit.pool.0, Arc::clone(task.call()));
-            if call.is_over() {
-                return call.refuse(&call.timed_out());
-            }
-            match pool.tasks.spawn((pool.run)(task)).await {
-                // A killed task has not notified the caller.
-                Ok(task) => {
-                    if task.join().await.is_err() {
-                        call.fail(&CallError::Interrupted(Interruption::Dropped));
-                    }
+        let (pool, unfinished) = (Self(Arc::clone(&self.0)), Some(Arc::clone(task.call())));
+        let mut permit = ProcedurePermit { pool, caller, level, unfinished };
+        match self.0.tasks.reserve() {
+            Ok(reserved) => drop(reserved.spawn(Box::pin(async move {
+                if task.call().is_over() {
+                    task.call().refuse(&task.call().timed_out());
+                } else {
+                    (permit.pool.0.run)(task).await;
                 }
-                Err(error) => call.refuse(&not_started(&error)),
+                permit.unfinished = None;
+                drop(permit);
+            }))),
+            Err(error) => {
+                task.call().refuse(&not_started(&error));
+                // The drop runs the next task, so a long queue would overflow this stack.
+                if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+                    runtime.spawn(async move { drop(permit) });
+                }
             }
-        }));
+        }
     }
 }
 
@@ -124,10 +126,15 @@ struct ProcedurePermit<T: ProcedureTask> {
     pool: ProcedureTaskPool<T>,
     caller: NodeId,
     level: u8,
+    /// Call whose task has not ended by itself. A task that is cancelled does not notify its caller.
+    unfinished: Option<Arc<InboundCall>>,
 }
 
 impl<T: ProcedureTask> Drop for ProcedurePermit<T> {
     fn drop(&mut self) {
+        if let Some(call) = self.unfinished.take() {
+            call.fail(&CallError::Interrupted(Interruption::Dropped));
+        }
         let next = self
             .pool
             .0
@@ -149,7 +156,7 @@ impl CallHandler for ProcedureTaskPool<InboundRequest> {
 
 /// Returns the request handler for an async function.
 pub(super) fn function<Q, R, E, F>(
-    tasks: Tasks,
+    tasks: HandlerTasks,
     options: &Options,
     function: impl Fn(Q, Context) -> F + Send + Sync + 'static,
 ) -> Arc<dyn CallHandler>
@@ -178,7 +185,7 @@ where
 /// Has no type parameter and is not inlined, so that programs do not compile the pool again.
 #[inline(never)]
 fn handler(
-    tasks: Tasks,
+    tasks: HandlerTasks,
     options: &Options,
     run: Box<HandlerFn<InboundRequest>>,
 ) -> Arc<dyn CallHandler> {

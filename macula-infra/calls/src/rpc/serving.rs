@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use macula_core::supervision::{Handle, Tasks};
+use macula_core::supervision::{Handle, HandlerTasks};
 use macula_core::topic::Topic;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -148,7 +148,7 @@ pub struct ProcedureBuilder<'a> {
     handler: Box<HandlerFactory>,
 }
 
-type HandlerFactory = dyn FnOnce(Tasks, &Options) -> Arc<dyn CallHandler> + Send;
+type HandlerFactory = dyn FnOnce(HandlerTasks, &Options) -> Arc<dyn CallHandler> + Send;
 
 impl ProcedureBuilder<'_> {
     /// Declares that a request may be handled more than once. Callers then retry after a failure.

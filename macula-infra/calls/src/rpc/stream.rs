@@ -31,7 +31,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock, WAIT_MAX, millis};
 use macula_core::identity::NodeId;
-use macula_core::supervision::Tasks;
+use macula_core::supervision::HandlerTasks;
 use macula_core::topic::Topic;
 use macula_core::wire::HeaderFlags;
 use serde::Serialize;
@@ -52,7 +52,7 @@ const BUFFER_LEN_MAX: usize = 4 * 1024;
 
 /// Returns the stream handler for an async function.
 pub(super) fn handler<Q, R, E, F>(
-    tasks: Tasks,
+    tasks: HandlerTasks,
     options: &Options,
     function: impl Fn(StreamReceiver<Q>, StreamSender<R>, Context) -> F + Send + Sync + 'static,
 ) -> Arc<dyn CallHandler>

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock, WAIT_MAX};
 use macula_core::identity::NodeId;
-use macula_core::supervision::Tasks;
+use macula_core::supervision::HandlerTasks;
 use macula_core::wire::{Frame, MessageKind, from_body, to_body};
 use macula_infra_peers::link::{
     ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight, unsupported,
@@ -128,7 +128,7 @@ impl CallHandler for ProcedureStreamHandler {
 /// programs do not compile the pool again.
 #[inline(never)]
 pub(super) fn handler(
-    tasks: Tasks,
+    tasks: HandlerTasks,
     options: &Options,
     run: Box<HandlerFn<InboundStreamRequest>>,
 ) -> Arc<dyn CallHandler> {

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use macula_core::path::ChildId;
-use macula_core::supervision::TaskSupervisor;
+use macula_core::supervision::HandlerTasks;
 use macula_infra_calls::remote::{
     CallError, CallRefusal, HEADERS_LEN_MAX, Headers, Unavailability,
 };
@@ -65,7 +65,7 @@ async fn procedure_queues_call_in_place_of_expired_one() {
 #[tokio::test(start_paused = true)]
 async fn procedure_refuses_call_when_its_task_cannot_start() {
     let node = node(&authority(), 1).await;
-    let (supervisor, tasks) = TaskSupervisor::new("tasks", 1).unwrap().split();
+    let (supervisor, tasks) = HandlerTasks::new("tasks", 1).unwrap();
     node.root.handle().start_child(supervisor).await.unwrap();
     Rpc::new(node.infra.mesh.names.clone(), tasks).serve("hang", hang).await.unwrap();
     let _running = begin(&node, &node, WITHIN).await;

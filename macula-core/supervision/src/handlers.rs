@@ -3,8 +3,10 @@
 //! An actor for each call would cost more than most handlers. So only a panic becomes an event of the tree.
 
 use std::fmt::Debug;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::Poll;
 
 use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
@@ -90,15 +92,15 @@ impl HandlerPermit {
     /// Runs a handler to its result, its panic, or the end of the owner.
     pub fn spawn<T: Send + 'static>(
         self,
-        handler: BoxFuture<'static, T>,
+        mut handler: BoxFuture<'static, T>,
     ) -> JoinHandle<Result<T, ExitReason>> {
         self.0.runtime.clone().spawn(async move {
             let Self(owner, shared) = &self;
             let has_ended = || owner.has_ended.load(Ordering::Acquire);
-            if has_ended() {
-                drop(handler);
-                return Err(ExitReason::Killed);
-            }
+            // A handler that is cancelled does not run up to its next await.
+            let handler = poll_fn(move |context| {
+                if has_ended() { Poll::Pending } else { handler.as_mut().poll(context) }
+            });
             // A handler that does not wait needs no entry in the list of waiters.
             tokio::select! {
                 biased;

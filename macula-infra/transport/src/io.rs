@@ -61,7 +61,7 @@ impl quic_io::Provider for DatagramIo {
         endpoint.set_mtu_config(self.mtu);
         let (socket, local) = (Arc::clone(&self.socket), self.socket.local()?);
         let event_loop = QuicEventLoop {
-            endpoint,
+            endpoint: shared_loop::YieldingEndpoint(endpoint),
             clock: TaskClock::default(),
             rx: Receiving { socket, local, buffer: Vec::new() },
             tx: Sending::new(self.socket, self.mtu.max_mtu().into()),

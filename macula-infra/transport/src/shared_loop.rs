@@ -12,8 +12,15 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
+use s2n_quic_core::endpoint::{self, CloseError, Endpoint};
+use s2n_quic_core::io::{rx, tx};
+use s2n_quic_core::path::Config as MtuConfig;
+use s2n_quic_core::time::{Clock, Timestamp};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+
+/// Maximum number of times that a loop looks for writes on a sender's thread. Other senders could keep it there.
+const TURNS_MAX: u8 = 3;
 
 thread_local! {
     static ROLE: Cell<SenderRole> = const { Cell::new(SenderRole::None) };
@@ -21,11 +28,12 @@ thread_local! {
     static WOKEN: RefCell<Option<Arc<SharedLoop>>> = const { RefCell::new(None) };
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 enum SenderRole {
     None,
     Writing,
-    Polling,
+    /// The sender polls a loop, which may look for writes so many more times.
+    Polling(u8),
 }
 
 struct SharedLoop {
@@ -55,7 +63,7 @@ pub(crate) fn send_here<T>(write: impl FnOnce() -> T) -> T {
     let _turn = SenderTurn;
     ROLE.set(SenderRole::Writing);
     let written = write();
-    ROLE.set(SenderRole::Polling);
+    ROLE.set(SenderRole::Polling(TURNS_MAX));
     if let Some(shared) = WOKEN.with_borrow(Clone::clone)
         && let Some(mut future) = shared.future.try_lock()
     {
@@ -71,7 +79,7 @@ pub(crate) fn send_here<T>(write: impl FnOnce() -> T) -> T {
 
 /// Returns true while a sender polls a loop on this thread.
 pub(crate) fn is_polled_by_sender() -> bool {
-    ROLE.get() == SenderRole::Polling
+    matches!(ROLE.get(), SenderRole::Polling(_))
 }
 
 impl SharedLoop {
@@ -88,7 +96,7 @@ impl Wake for SharedLoop {
     fn wake(self: Arc<Self>) {
         let woken = match ROLE.get() {
             SenderRole::Writing => WOKEN.replace(Some(self)),
-            SenderRole::None | SenderRole::Polling => Some(self),
+            SenderRole::None | SenderRole::Polling(_) => Some(self),
         };
         woken.inspect(|shared| shared.task.wake());
     }
@@ -110,5 +118,51 @@ impl Drop for SenderTurn {
     fn drop(&mut self) {
         ROLE.set(SenderRole::None);
         WOKEN.take().inspect(|shared| shared.task.wake());
+    }
+}
+
+/// Endpoint whose loop returns to its task after [`TURNS_MAX`] turns on a sender's thread.
+pub(crate) struct YieldingEndpoint<E>(pub(crate) E);
+
+impl<E: Endpoint> Endpoint for YieldingEndpoint<E> {
+    type PathHandle = E::PathHandle;
+    type Subscriber = E::Subscriber;
+
+    const ENDPOINT_TYPE: endpoint::Type = E::ENDPOINT_TYPE;
+
+    fn poll_wakeups<C: Clock>(
+        &mut self,
+        cx: &mut Context<'_>,
+        clock: &C,
+    ) -> Poll<Result<usize, CloseError>> {
+        match ROLE.get() {
+            SenderRole::Polling(0) => {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            SenderRole::Polling(left) => ROLE.set(SenderRole::Polling(left - 1)),
+            SenderRole::None | SenderRole::Writing => {}
+        }
+        self.0.poll_wakeups(cx, clock)
+    }
+
+    fn receive<Q: rx::Queue<Handle = E::PathHandle>, C: Clock>(&mut self, rx: &mut Q, clock: &C) {
+        self.0.receive(rx, clock);
+    }
+
+    fn transmit<Q: tx::Queue<Handle = E::PathHandle>, C: Clock>(&mut self, tx: &mut Q, clock: &C) {
+        self.0.transmit(tx, clock);
+    }
+
+    fn timeout(&self) -> Option<Timestamp> {
+        self.0.timeout()
+    }
+
+    fn set_mtu_config(&mut self, config: MtuConfig) {
+        self.0.set_mtu_config(config);
+    }
+
+    fn subscriber(&mut self) -> &mut E::Subscriber {
+        self.0.subscriber()
     }
 }

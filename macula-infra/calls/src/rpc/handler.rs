@@ -74,7 +74,7 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
             task.call().refuse(&CallError::Refused(CallRefusal::Overloaded(reason.to_owned())));
         };
         match decision {
-            ConcurrencyDecision::Runs(task) => self.run(caller, level, task),
+            ConcurrencyDecision::Runs(task) => self.run(level, Some((caller, task)), true),
             ConcurrencyDecision::Waits => {}
             ConcurrencyDecision::Replaces(task) => {
                 overloaded(
@@ -88,27 +88,36 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
         }
     }
 
-    fn run(&self, caller: NodeId, level: u8, task: T) {
-        let (pool, unfinished) = (Self(Arc::clone(&self.0)), Some(Arc::clone(task.call())));
-        let mut permit = ProcedurePermit { pool, caller, level, unfinished };
-        match self.0.tasks.reserve() {
-            Ok(reserved) => drop(reserved.spawn(Box::pin(async move {
-                if task.call().is_over() {
-                    task.call().refuse(&task.call().timed_out());
-                } else {
-                    (permit.pool.0.run)(task).await;
-                }
-                permit.unfinished = None;
-                drop(permit);
-            }))),
-            Err(error) => {
-                task.call().refuse(&not_started(&error));
-                // The drop runs the next task, so a long queue would overflow this stack.
-                if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-                    runtime.spawn(async move { drop(permit) });
-                }
+    /// Starts a task that has a place. If that fails, its place goes to the next one.
+    fn run(&self, level: u8, mut next: Option<(NodeId, T)>, can_start: bool) {
+        while let Some((caller, task)) = next {
+            match if can_start { self.0.tasks.reserve() } else { Err(AdminError::Unavailable) } {
+                Ok(reserved) => return drop(reserved.spawn(self.handle(caller, level, task))),
+                Err(error) => task.call().refuse(&not_started(&error)),
             }
+            next = self.leave(caller, level);
         }
+    }
+
+    fn handle(&self, caller: NodeId, level: u8, task: T) -> BoxFuture<'static, ()> {
+        let (pool, call) = (Self(Arc::clone(&self.0)), Arc::clone(task.call()));
+        let mut permit =
+            ProcedurePermit { pool, caller, level, call, phase: HandlerPhase::Spawned };
+        Box::pin(async move {
+            permit.phase = HandlerPhase::Running;
+            if permit.call.is_over() {
+                permit.call.refuse(&permit.call.timed_out());
+            } else {
+                (permit.pool.0.run)(task).await;
+            }
+            permit.phase = HandlerPhase::Finished;
+            drop(permit);
+        })
+    }
+
+    /// Frees a place, and returns the task that gets it.
+    fn leave(&self, caller: NodeId, level: u8) -> Option<(NodeId, T)> {
+        self.0.limits.lock().get_mut(&level)?.leave(caller)
     }
 }
 
@@ -126,25 +135,27 @@ struct ProcedurePermit<T: ProcedureTask> {
     pool: ProcedureTaskPool<T>,
     caller: NodeId,
     level: u8,
-    /// Call whose task has not ended by itself. A task that is cancelled does not notify its caller.
-    unfinished: Option<Arc<InboundCall>>,
+    call: Arc<InboundCall>,
+    phase: HandlerPhase,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HandlerPhase {
+    Spawned,
+    Running,
+    Finished,
 }
 
 impl<T: ProcedureTask> Drop for ProcedurePermit<T> {
     fn drop(&mut self) {
-        if let Some(call) = self.unfinished.take() {
-            call.fail(&CallError::Interrupted(Interruption::Dropped));
+        match self.phase {
+            HandlerPhase::Spawned => self.call.refuse(&not_started(&AdminError::Unavailable)),
+            HandlerPhase::Running => self.call.fail(&CallError::Interrupted(Interruption::Dropped)),
+            HandlerPhase::Finished => {}
         }
-        let next = self
-            .pool
-            .0
-            .limits
-            .lock()
-            .get_mut(&self.level)
-            .and_then(|limit| limit.leave(self.caller));
-        if let Some((caller, task)) = next {
-            self.pool.run(caller, self.level, task);
-        }
+        // A runtime that ends drops each new task at once, so further starts would recurse through the whole queue.
+        let can_start = self.phase != HandlerPhase::Spawned;
+        self.pool.run(self.level, self.pool.leave(self.caller, self.level), can_start);
     }
 }
 

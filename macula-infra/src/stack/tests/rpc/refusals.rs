@@ -3,12 +3,14 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use macula_core::path::ChildId;
-use macula_core::supervision::HandlerTasks;
+use macula_core::supervision::{HandlerTasks, Supervisor, TreeOptions};
 use macula_infra_calls::remote::{
     CallError, CallRefusal, HEADERS_LEN_MAX, Headers, Unavailability,
 };
 use macula_infra_calls::rpc::{CallOptions, Rpc};
+use tokio::runtime::Builder;
 use tokio::task::JoinHandle;
 
 use super::super::discovery::WITHIN;
@@ -92,5 +94,28 @@ async fn call_is_not_sent_when_merged_headers_are_too_long() {
     assert_eq!(request.await.err(), refused);
     let stream = rpc.stream::<(), ()>("any").options(with("a")).options(with("b"));
     assert_eq!(stream.await.err(), refused);
+    node.root.stop().await;
+}
+
+#[tokio::test]
+async fn long_queue_is_refused_when_the_runtime_of_its_handlers_ends() {
+    const CALLS: u16 = 5_000;
+    let node = node(&authority(), 1).await;
+    let program = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let (spec, tasks) = HandlerTasks::new("tasks", CALLS.into()).unwrap();
+    let start = Supervisor::new("root").unwrap().child(spec).start(TreeOptions::default());
+    let _tree = program.spawn(start).await.unwrap().unwrap();
+    let rpc = Rpc::new(node.infra.mesh.names.clone(), tasks);
+    let _served = rpc.serve("hang", hang).concurrency_max(1).queue_max(CALLS.into()).scoped();
+    let call = |_| rpc.request::<_, ()>("hang", &()).timeout(WITHIN).into_future();
+    let end = async {
+        while node.infra.mesh.open_calls() < CALLS.into() {
+            tokio::task::yield_now().await;
+        }
+        program.shutdown_background();
+    };
+    let all = async { tokio::join!(join_all((0..CALLS).map(call)), end).0 };
+    let results = tokio::time::timeout(WITHIN, all).await.unwrap();
+    assert!(results.into_iter().filter(|it| it.as_ref().unwrap_err().may_have_run()).count() <= 1);
     node.root.stop().await;
 }

@@ -28,7 +28,10 @@ const CANCELS_MAX: usize = 2;
 
 const GREETING: &str = "
     SELECT pg_is_in_recovery(), current_setting('transaction_read_only')::bool, pg_backend_pid(),
-        extract(epoch FROM pg_postmaster_start_time())::text, concat(current_database(), ' ', current_schemas(false))";
+        extract(epoch FROM pg_postmaster_start_time())::text,
+        concat(current_database(), '.', coalesce(
+            (SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass('macula_entity_store')),
+            quote_ident(current_schema())))";
 
 /// Returns the id and the start of the process. With a time limit, its wait for a lock also ends if the node has died.
 const BEGIN_SESSION: &str = "
@@ -61,8 +64,8 @@ pub(crate) struct DatabaseConnection {
     prepared: Mutex<BTreeMap<&'static str, Statement>>,
     /// Text that differs between servers, between schemas, and after a restart.
     pub(crate) server: String,
-    /// Database and schemas in which the session finds tables.
-    pub(crate) schemas: String,
+    /// Database and schema in which the session finds or creates the tables.
+    pub(crate) schema: String,
     /// Process at the server. `None` behind a pooler, where each statement may get another one.
     pub(crate) process: Option<String>,
 }
@@ -122,8 +125,8 @@ impl DatabaseConnection {
         let canceller = StatementCanceller::new(&client, host, settings).await?;
         let greeting = client.query_typed(GREETING, &[]).await?;
         check_primary(greeting.first())?;
-        let schemas: String = column(greeting.first(), 4)?;
-        let (server, mut process) = (column::<String>(greeting.first(), 3)? + &schemas, None);
+        let schema: String = column(greeting.first(), 4)?;
+        let (server, mut process) = (column::<String>(greeting.first(), 3)? + &schema, None);
         if canceller.names_process(column(greeting.first(), 2)?) {
             process = Some(column(client.query_typed(BEGIN_SESSION, &[]).await?.first(), 0)?);
         }
@@ -134,7 +137,7 @@ impl DatabaseConnection {
             warning,
             prepared: Mutex::default(),
             server,
-            schemas,
+            schema,
             process,
         })
     }

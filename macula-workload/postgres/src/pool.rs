@@ -31,8 +31,8 @@ pub(crate) struct DatabasePool {
     connections_max: usize,
     /// Connections are made one at a time, so that they agree on the server.
     pub(crate) dialer: Arc<tokio::sync::Mutex<PrimaryDialer>>,
-    /// Database and schemas in which the store was found. With another role, a session can have other tables of the same names.
-    pub(crate) schemas: OnceLock<String>,
+    /// Database and schema in which the store was found. With another role, a session can have other tables of the same names.
+    pub(crate) schema: OnceLock<String>,
     timeout: Duration,
     /// A connection has a permit unless it is idle, and is only made if none is idle.
     permits: Arc<Semaphore>,
@@ -121,7 +121,7 @@ impl DatabasePool {
         Arc::new(Self {
             connections_max,
             dialer: Arc::new(dialer.into()),
-            schemas: OnceLock::new(),
+            schema: OnceLock::new(),
             timeout,
             permits: Arc::new(Semaphore::new(connections_max)),
             state: Mutex::default(),
@@ -235,11 +235,11 @@ impl DatabasePool {
 
     async fn connect(&self, dialer: &mut PrimaryDialer) -> Result<DatabaseConnection, Error> {
         let connection = dialer.dial().await?;
-        if let Some(known) = self.schemas.get().filter(|known| **known != connection.schemas) {
+        if let Some(known) = self.schema.get().filter(|known| **known != connection.schema) {
             return Err(Error::Unusable(format!(
-                "the entities were found in the database and schemas {known}, and a new session has {}: correct the \
+                "the entities were found in {known}, and a new session has {}: correct the \
                  `search_path` of the role, or restart the node",
-                connection.schemas
+                connection.schema
             )));
         }
         let orphans = self.state.lock().orphans.clone();

@@ -119,7 +119,7 @@ impl EntityStore for PostgresStore {
             if !check_usable(connection).await? {
                 connection.batch(SCHEMA).await?;
             }
-            self.0.schemas.get_or_init(|| connection.schemas.clone());
+            self.0.schema.get_or_init(|| connection.schema.clone());
             column(connection.read(ID, &[]).await?.first(), 0)
         };
         Box::pin(async move { Ok(self.0.run(read).await?) })

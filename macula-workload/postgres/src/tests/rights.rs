@@ -104,7 +104,9 @@ async fn settings_of_the_role_repair_a_store_and_never_change_its_tables() {
     assert_eq!(tokio::join!(slow, store.id()).1, Ok(id));
     server.crash().unwrap();
     server.resume().unwrap();
-    until_says("a new session has postgres {other}", async || store.id().await).await;
+    until_says("a new session has postgres.other", async || store.id().await).await;
+    server.sql("ALTER ROLE macula SET search_path = other, public").unwrap();
+    until_ok(async || store.id().await).await;
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Operations that read the stored data of entities.
 
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use macula_core::error_code::ErrorCode;
 use macula_core::wire;
 use macula_platform::entity::{
@@ -18,6 +19,9 @@ use crate::admin::scope::DataResource;
 
 /// Number of entities on a page of those with waiting work.
 const WAITING_MAX: usize = 100;
+
+/// Number of these entities that are read at the same time. Each read may wait for an owner that does not respond.
+const READS_MAX: usize = 10;
 
 /// Committed state of an entity, read from the store. The entity is not started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -191,8 +195,11 @@ impl Handler for EntityWaiting {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let (runtime, mut entities) = (&call.node.entities, Vec::new());
         let found = runtime.waiting(&self.kind, self.after.as_deref(), WAITING_MAX).await?;
-        for address in &found {
-            let (messages, error) = match runtime.stored(address).await {
+        let reads: Vec<_> = found.iter().map(|address| runtime.stored(address).boxed()).collect();
+        let (mut reads, mut addresses) =
+            (stream::iter(reads).buffered(READS_MAX).boxed(), found.iter());
+        while let Some((stored, address)) = reads.next().await.zip(addresses.next()) {
+            let (messages, error) = match stored {
                 Ok(Some(StoredEntity { inbox, reminders, problem, .. })) => {
                     let of_reminders = reminders.iter().map(|it| &it.failure);
                     let first =

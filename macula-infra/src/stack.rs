@@ -10,7 +10,7 @@
 //! │  ├─ membership                  tracks the members
 //! │  ├─ dht                         finds nodes, records and providers
 //! │  ├─ names                       announces the actors and procedures that are served
-//! │  ├─ handlers    one_for_one     the owner of all running handlers of a procedure
+//! │  ├─ handlers    one_for_one     the owner of all running handlers
 //! │  ├─ topics                      announces the subscriptions
 //! │  ├─ pubsub                      publishes and subscribes
 //! │  ├─ relay                       reserves at relays, and relays for others if configured

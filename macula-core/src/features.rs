@@ -26,11 +26,14 @@ pub enum Feature {
     KvForwarding = 1,
     /// A transfer of leadership does not wait for half a lease before its election.
     KvFastTransfer = 2,
+    /// The writes of a batch share one entry of the Raft log. From the first such entry on, earlier releases cannot vote.
+    KvSharedEntries = 3,
 }
 
 impl Feature {
     /// All features of this release.
-    pub const ALL: &[Self] = &[Self::KvBatches, Self::KvForwarding, Self::KvFastTransfer];
+    pub const ALL: &[Self] =
+        &[Self::KvBatches, Self::KvForwarding, Self::KvFastTransfer, Self::KvSharedEntries];
 
     /// Returns the name in the configuration and in `macula status`.
     #[must_use]
@@ -39,6 +42,7 @@ impl Feature {
             Self::KvBatches => "kv-batches",
             Self::KvForwarding => "kv-forwarding",
             Self::KvFastTransfer => "kv-fast-transfer",
+            Self::KvSharedEntries => "kv-shared-entries",
         }
     }
 

@@ -14,7 +14,6 @@ use macula_core::supervision::{Backoff, Shutdown, Worker};
 use macula_platform_storage::media::{StoreError, archive};
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::bootstrap::RaftCounters;
@@ -225,9 +224,10 @@ pub struct RaftRunnerState {
 }
 
 /// Records the last applied index from time to time, so that a later cluster of this node begins after it.
-async fn record_applied(applied: watch::Receiver<u64>, counters: RaftCounters) {
+async fn record_applied<R: ReplicatedState>(member: Arc<ConsensusNode<R>>, counters: RaftCounters) {
     loop {
-        let (index, counters) = (*applied.borrow(), counters.clone());
+        let applied = *member.applied().borrow();
+        let (index, counters) = (applied + member.state().index_offset(), counters.clone());
         // If the index cannot be recorded now, a later attempt records it.
         drop(tokio::task::spawn_blocking(move || counters.reached(index)).await);
         tokio::time::sleep(RECORD_INTERVAL).await;
@@ -321,7 +321,7 @@ impl<R: ReplicatedState> Actor for RaftRunner<R> {
             // The actor may have ended.
             drop(myself.cast(RaftMsg::Failed(reason)));
         });
-        tasks.spawn(record_applied(member.applied(), self.slot.counters().clone()));
+        tasks.spawn(record_applied(Arc::clone(&member), self.slot.counters().clone()));
         self.slot.0.status.store(Arc::new(RaftNodeStatus::Here(member)));
         Ok(RaftRunnerState { _tasks: tasks })
     }

@@ -1,6 +1,6 @@
 //! Start of a cluster: a snapshot whose index is greater than any that an earlier cluster issued.
 //!
-//! Revisions, leases and fencing tokens are indexes of entries. A cluster that began at 0 would
+//! Revisions, leases and fencing tokens follow the indexes of entries. A cluster that began at 0 would
 //! issue the tokens of its predecessor once more. So the first entry of a cluster follows a
 //! snapshot. The snapshot is empty if a node founds a cluster, or has the data of a survivor if
 //! most voters are lost. Voters join by that snapshot, as by any other.
@@ -20,7 +20,7 @@ pub struct Beginning {
     pub unknown_ttl_ms: Option<u64>,
 }
 
-/// Counter of indexes, in microseconds since the Unix epoch: no cluster writes entries faster than
+/// Counter of indexes, in microseconds since the Unix epoch: no cluster issues revisions faster than
 /// the clock advances. JavaScript can read them exactly up to the year 2255.
 const INDEX: &str = "raft_index";
 

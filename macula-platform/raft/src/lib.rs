@@ -51,6 +51,7 @@ mod admission;
 pub mod bootstrap;
 #[cfg(any(test, feature = "harness"))]
 pub(crate) mod bug;
+mod command;
 mod commit_notice;
 mod compaction;
 mod compat;

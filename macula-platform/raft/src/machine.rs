@@ -25,6 +25,17 @@ pub trait ReplicatedState: Debug + Default + Clone + Send + Sync + 'static {
     /// Applies the command of the entry at an index, and returns its result.
     fn apply(&mut self, index: u64, command: &Bytes) -> Bytes;
 
+    /// Applies a command for whose result no caller of this member waits.
+    fn apply_unanswered(&mut self, index: u64, command: &Bytes) {
+        drop(self.apply(index, command));
+    }
+
+    /// Returns by how much the numbers that the state has issued exceed the indexes of its entries. A new
+    /// [beginning](Beginning) lies beyond these numbers.
+    fn index_offset(&self) -> u64 {
+        0
+    }
+
     /// Records that the entries up to this index have no further command.
     fn skip_to(&mut self, index: u64);
 
@@ -75,18 +86,21 @@ struct Applied<R> {
 }
 
 impl<R: ReplicatedState> Applied<R> {
-    /// Applies an entry, and returns its result.
-    fn apply(&mut self, entry: RaftEntry) -> Bytes {
+    /// Applies an entry. Returns its result if that is awaited, and no bytes otherwise.
+    fn apply(&mut self, entry: RaftEntry, is_awaited: bool) -> Bytes {
         let index = entry.log_id.index;
         self.last = Some(entry.log_id);
         match entry.payload {
-            EntryPayload::Normal(command) => return self.state.apply(index, &command.0),
-            EntryPayload::Blank => {}
+            EntryPayload::Normal(command) if is_awaited => {
+                return self.state.apply(index, &command.0);
+            }
+            EntryPayload::Normal(command) => self.state.apply_unanswered(index, &command.0),
+            EntryPayload::Blank => self.state.skip_to(index),
             EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
+                self.state.skip_to(index);
             }
         }
-        self.state.skip_to(index);
         Bytes::new()
     }
 }
@@ -145,7 +159,7 @@ impl<R: ReplicatedState> StateMachineStore<R> {
         let mut applied = self.0.state.read().clone();
         let from = applied.last.map_or(0, |last| last.index + 1);
         for entry in log.entries_from(from).await? {
-            drop(applied.apply(entry));
+            drop(applied.apply(entry, false));
         }
         Ok(applied.state)
     }
@@ -167,9 +181,9 @@ impl<R: ReplicatedState> StateMachineStore<R> {
         let machine = self.clone();
         let skipped = tokio::task::spawn_blocking(move || {
             // Each entry on the disk of a single voter is committed.
-            entries.into_iter().for_each(|entry| drop(applied.apply(entry)));
+            entries.into_iter().for_each(|entry| drop(applied.apply(entry, false)));
             let Some(last) = applied.last else { return Ok(()) };
-            let at = next(last.index);
+            let at = next(last.index + applied.state.index_offset());
             applied.state.resume(at);
             applied.last = Some(LogId::new(last.leader_id, at.index));
             build(&applied, &machine.0.snapshots)?;
@@ -238,7 +252,11 @@ impl<R: ReplicatedState> RaftStateMachine<Types> for StateMachineStore<R> {
             flushed.map_err(|error| StorageIOError::apply(last.log_id, &error))?;
         }
         let mut applied = self.0.state.write();
-        let replies = entries.into_iter().map(|entry| applied.apply(entry)).collect();
+        let replies = entries.into_iter().map(|entry| {
+            let proposer = entry.log_id.leader_id.node_id;
+            applied.apply(entry, self.0.log.as_ref().is_none_or(|log| log.member() == proposer))
+        });
+        let replies = replies.collect();
         let last = applied.last.map_or(0, |last| last.index);
         drop(applied);
         self.0.index.send_replace(last);

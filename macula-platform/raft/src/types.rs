@@ -7,6 +7,7 @@ use macula_core::identity::{InvalidNodeId, NodeId};
 use openraft::EmptyNode;
 use serde::{Deserialize, Serialize};
 
+pub use super::command::Command;
 pub use super::runtime::RaftRuntime;
 use super::snapshots::SnapshotReader;
 
@@ -96,15 +97,5 @@ impl Debug for MemberId {
 impl From<u64> for MemberId {
     fn from(number: u64) -> Self {
         Self { node: [0; 32], incarnation: number }
-    }
-}
-
-/// Command of an entry: bytes that the state machine decodes.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Command(pub Bytes);
-
-impl Debug for Command {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Command({} bytes)", self.0.len())
     }
 }

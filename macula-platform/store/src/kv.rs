@@ -1,8 +1,8 @@
 //! Key-value store that is replicated by Raft.
 //!
 //! The [`state`] is derived from the Raft log only: it has no clock and no randomness. A *revision*
-//! is the index of the log entry that changed something. So revisions only grow, and two changes of
-//! one entry have the same one. Previous values are not stored. Changes are stored as events, up to
+//! is the position in the log of the command that changed something. So revisions only grow, and two changes of
+//! one command have the same one. Previous values are not stored. Changes are stored as events, up to
 //! a limit, so that a watch can resume at a revision that it knows.
 //!
 //! A client that does not know whether a command was applied sends it again with the same serial
@@ -32,6 +32,7 @@
 pub(crate) mod claims;
 pub(crate) mod client;
 pub mod command;
+mod compact_put;
 mod config;
 #[cfg(any(test, feature = "harness"))]
 #[doc(hidden)]

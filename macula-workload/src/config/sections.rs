@@ -156,7 +156,7 @@ macula_core::settings! {
         /// `transport.keep_alive` and `idle_timeout`, of `pool.lifetime` and of `dht.provider_ttl_max`. Set it on all
         /// nodes of the mesh, once none runs release 0.1.0: those may not find the names of metered nodes.
         pub metered: bool = false, false..=true;
-        /// Features that this node neither announces nor uses: "kv-batches", "kv-forwarding", "kv-fast-transfer".
+        /// Features that this node neither announces nor uses: "kv-batches", "kv-forwarding", "kv-fast-transfer", "kv-shared-entries".
         /// A feature of the store begins by itself once all voters announce it. `macula status` shows the state of each.
         pub held_features: Vec<Feature> = Vec::new();
     }

@@ -61,12 +61,12 @@ impl Tail {
         match record {
             LogRecord::Append(entries) => entries.iter().for_each(|entry| self.push(entry)),
             LogRecord::Truncate(from, before) => {
-                self.retain(..*from);
+                self.remove(*from..);
                 self.flushed = self.flushed.min(*from);
                 self.last = before.or(self.purged);
             }
             LogRecord::Purge(to) => {
-                self.retain(to.index + 1..);
+                self.remove(..=to.index);
                 self.purged = Some(*to);
                 self.last = self.last.filter(|last| last.index > to.index).or(self.purged);
             }
@@ -107,9 +107,9 @@ impl Tail {
         self.entries.insert(entry.log_id.index, (entry.clone(), len));
     }
 
-    fn retain(&mut self, range: impl RangeBounds<u64>) {
-        self.entries.retain(|index, _| range.contains(index));
-        self.len = self.entries.values().map(|(_, len)| len).sum();
+    fn remove(&mut self, range: impl RangeBounds<u64>) {
+        let removed = self.entries.extract_if(range, |_, _| true);
+        self.len -= removed.map(|(_, (_, len))| len).sum::<usize>();
     }
 
     /// Removes entries that are on disk, if there are more than the cache holds.

@@ -150,7 +150,7 @@ impl Departures {
     pub(super) async fn release_silent(&self, member: &ConsensusNode<State>) {
         let Some(silent) = member.lost_voters() else { return };
         self.delete_oldest_key(member).await;
-        let has_key = |node: &NodeId| member.state().get(&departed_key(*node)).is_some();
+        let has_key = |node: &NodeId| member.state().item(&departed_key(*node)).is_some();
         let silent = silent.iter().filter_map(|(voter, time)| Some((*time, voter.node().ok()?)));
         let departed: Vec<_> = silent.filter(|(_, node)| has_key(node)).collect();
         let Some(&(silent_for, node)) = departed.iter().max() else { return };

@@ -68,7 +68,7 @@ impl VoterHandles {
             is_working: has_leader && self.service.awaited_voters(member).is_none(),
             is_empty: is_unused || member.last_entry().is_none(),
             departure: node
-                .and_then(|node| Some(member.state().get(&departed_key(node))?.modified)),
+                .and_then(|node| Some(member.state().item(&departed_key(node))?.modified)),
         }
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use macula_platform_raft::ReplicatedState as _;
 use macula_platform_raft::actor::{RaftMsg, RaftNodeStatus, Rebuild};
 use macula_platform_raft::types::MemberId;
 use macula_platform_raft::{ConsensusNode, ProposeError};
@@ -217,8 +218,9 @@ impl Consensus {
         let before = self.recovery().await?;
         let (voter, member) = self.survivor()?;
         let counters = voter.group.counters().clone();
+        let last = before.last_index + member.state().index_offset();
         let numbers = tokio::task::spawn_blocking(move || {
-            (counters.recovering(before.last_index), counters.next_incarnation())
+            (counters.recovering(last), counters.next_incarnation())
         });
         let (at, incarnation) =
             numbers.await.map_err(|panic| RecoverError::Failed(panic.to_string()))?;

@@ -20,12 +20,12 @@ mod session;
 pub(super) mod ttl;
 pub(super) mod value;
 pub(super) mod watch;
+mod writes;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::clock::deadline_after;
 use macula_core::identity::NodeId;
@@ -35,17 +35,17 @@ use macula_platform_raft::types::MemberId;
 use parking_lot::Mutex;
 
 use super::command::{
-    Command, Compare, KeyValue, KvCommandResult, KvRejection, KvSessionRequest, LeaseId, Revision,
-    Txn, TxnCondition, TxnOp,
+    Command, Compare, KeyValue, KvCommandResult, LeaseId, Revision, Txn, TxnCondition, TxnOp,
 };
 use super::config::{Config, InvalidStoreConfig};
 use super::state::{KeyPage, after_prefix};
 use super::validate;
-use super::wire::{self, Apply, Consistency, KvRequest, KvResponse, LeaseUse};
+use super::wire::{Consistency, KvRequest, KvResponse, LeaseUse};
+use batches::{BatchQueues, Batchable};
 use discovery::{KvRequestTarget, StoreClientParts};
 use error::{Error, expected};
 use router::{Answered, VoterRouter};
-use session::{InFlightCommand, KvSessionPool, OPENING};
+use session::KvSessionPool;
 
 /// Time that a request leaves to the call within which it is made, so that the caller gets the reason of a failure.
 /// Short calls leave a quarter of their time.
@@ -88,7 +88,8 @@ pub struct Kv {
 
 #[derive(Debug)]
 pub(super) struct Inner {
-    pub(super) router: VoterRouter,
+    pub(super) router: Arc<VoterRouter>,
+    batches: BatchQueues,
     pub(super) config: Config,
     sessions: KvSessionPool,
 }
@@ -139,10 +140,12 @@ impl Kv {
         founder: Option<NodeId>,
     ) -> Result<Self, InvalidStoreConfig> {
         config.check()?;
-        let router = VoterRouter::new(parts, founder, Duration::from_millis(config.attempt_ms));
+        let router =
+            Arc::new(VoterRouter::new(parts, founder, Duration::from_millis(config.attempt_ms)));
         let sessions = KvSessionPool::new(config.sessions_max);
         let timeout = Duration::from_millis(config.within_ms);
-        let inner = Arc::new(Inner { router, config, sessions });
+        let inner =
+            Arc::new(Inner { batches: BatchQueues::new(&router), router, config, sessions });
         Ok(Self { inner, timeout, used_cluster: Arc::default(), drain: DrainSignal::default() })
     }
 
@@ -304,7 +307,7 @@ impl Kv {
     ///
     /// # Errors
     ///
-    /// [`KvRejection::NoLease`] if the lease has ended, or is about to. After any other [`Error`] the
+    /// [`NoLease`](super::command::KvRejection::NoLease) if the lease has ended, or is about to. After any other [`Error`] the
     /// lease may or may not be renewed.
     pub async fn keep_alive(&self, lease: LeaseId) -> Result<LeaseGrant, Error> {
         // The TTL counts from the first attempt, though maybe only the last one arrived.
@@ -365,14 +368,31 @@ impl Kv {
     ) -> Result<Answered, Error> {
         let used = self.used_cluster();
         let answered = self.inner.router.send(request, target, until, Duration::ZERO, used).await;
-        match &answered {
+        self.record_cluster(&answered);
+        answered
+    }
+
+    /// Sends the read of a key with a consistency, or a write.
+    async fn send_batched(
+        &self,
+        request: &dyn Batchable,
+        level: Option<Consistency>,
+        until: Instant,
+    ) -> Result<Answered, Error> {
+        let answered = self.inner.batches.of(level).send(request, until, self.used_cluster()).await;
+        self.record_cluster(&answered);
+        answered
+    }
+
+    /// Records the cluster of which the users of this handle learn by a result.
+    fn record_cluster(&self, answered: &Result<Answered, Error>) {
+        match answered {
             Ok(Answered { cluster: Some(cluster), .. }) => {
                 self.used_cluster.lock().get_or_insert(*cluster);
             }
             Err(Error::ClusterReplaced { found, .. }) => self.set_used_cluster(*found),
             Ok(_) | Err(_) => {}
         }
-        answered
     }
 
     /// Records that the users of this handle were notified of the new cluster.
@@ -388,95 +408,8 @@ impl Kv {
         request: &KvRequest,
         level: Consistency,
     ) -> Result<KvResponse, Error> {
-        let target = if level == Consistency::Stale {
-            KvRequestTarget::Any
-        } else {
-            KvRequestTarget::Leader
-        };
-        let answered = self.send(request, target, self.until()).await;
+        let answered = self.send(request, KvRequestTarget::of(Some(level)), self.until()).await;
         answered.map(|answered| answered.reply).map_err(Error::of_read)
-    }
-
-    /// Applies a command once, in a session of this client.
-    fn apply(&self, command: Command) -> BoxFuture<'_, Result<KvCommandResult, Error>> {
-        self.apply_marked(command, LeaseUse::Program)
-    }
-
-    fn apply_marked(
-        &self,
-        command: Command,
-        purpose: LeaseUse,
-    ) -> BoxFuture<'_, Result<KvCommandResult, Error>> {
-        // Boxed, so that programs do not compile it again.
-        Box::pin(self.apply_in_session(command, purpose))
-    }
-
-    async fn apply_in_session(
-        &self,
-        command: Command,
-        purpose: LeaseUse,
-    ) -> Result<KvCommandResult, Error> {
-        validate::command(&command)?;
-        let until = self.until();
-        let random = || self.inner.router.voters.random.lock().next_u64();
-        let new_id = || u128::from(random()) << 64 | u128::from(random() | 1);
-        loop {
-            let sessions = &self.inner.sessions;
-            let begun = async { (sessions.reserve(&command).await, sessions.begin(new_id).await) };
-            let Ok((_values, in_flight)) = tokio::time::timeout_at(until.into(), begun).await
-            else {
-                return Err(Error::NotDone("too many commands are in flight".to_owned()));
-            };
-            let opened = self.open(&in_flight, until).await?;
-            let (session, serial, done_below) =
-                (in_flight.session.id, in_flight.serial, in_flight.done_below);
-            let command = command.clone();
-            let once = KvSessionRequest { session, opened, serial, done_below, command };
-            match self.apply_once(Apply::new(once, purpose), until).await? {
-                (KvCommandResult::Refused(KvRejection::Forgotten), was_tried) => {
-                    self.inner.sessions.forget(&in_flight.session);
-                    if was_tried {
-                        return Err(Error::Unknown(KvRejection::Forgotten.to_string()));
-                    }
-                }
-                (KvCommandResult::Refused(refusal), _) => return Err(Error::Refused(refusal)),
-                (result, _) => return Ok(result),
-            }
-        }
-    }
-
-    /// Opens a session, unless it is open. Returns the index at which it was opened.
-    async fn open(&self, in_flight: &InFlightCommand<'_>, until: Instant) -> Result<u64, Error> {
-        let open = || async {
-            let (session, serial, command) = (in_flight.session.id, OPENING, Command::Open);
-            let once =
-                KvSessionRequest { session, opened: 0, serial, done_below: OPENING, command };
-            // An unused session has no visible effect.
-            match self.apply_once(once.into(), until).await.map_err(Error::of_read)?.0 {
-                KvCommandResult::Opened { at } => Ok(at),
-                // The id is in use. The next session has another one.
-                KvCommandResult::Refused(KvRejection::Forgotten) => {
-                    self.inner.sessions.forget(&in_flight.session);
-                    Err(Error::NotDone("the session id belongs to another client".to_owned()))
-                }
-                other => Err(Error::unexpected(&other)),
-            }
-        };
-        in_flight.session.opened.get_or_try_init(open).await.copied()
-    }
-
-    /// Sends a command to the leader. Returns its result, and whether an earlier attempt may have been applied.
-    async fn apply_once(
-        &self,
-        apply: Apply,
-        until: Instant,
-    ) -> Result<(KvCommandResult, bool), Error> {
-        let request = KvRequest::Apply(apply);
-        let answered = self.send(&request, KvRequestTarget::Leader, until).await?;
-        let result = wire::read(&expected!(answered.reply, KvResponse::Applied(result) => result)?);
-        let result =
-            result.map_err(|reason| Error::Unknown(format!("invalid response: {reason}")))?;
-        Ok((result, answered.was_tried))
     }
 }
 

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A revision: the index of the entry that made a change.
+/// A revision: the position in the log of the command that made a change.
 pub type Revision = u64;
 
-/// A lease: the index of the entry that granted it.
+/// A lease: the position in the log of the command that granted it.
 pub type LeaseId = u64;
 
 /// Session of clients that need none, because their commands are idempotent.
@@ -33,6 +33,27 @@ pub struct KvSessionRequest {
     pub done_below: u64,
     /// Command to apply.
     pub command: Command,
+}
+
+/// The fields of a [`KvSessionRequest`] by which voters detect a retry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct SessionHeader {
+    pub(super) session: u128,
+    pub(super) opened: u64,
+    pub(super) serial: u64,
+    pub(super) done_below: u64,
+}
+
+impl SessionHeader {
+    pub(super) const fn of(request: &KvSessionRequest) -> Self {
+        let KvSessionRequest { session, opened, serial, done_below, .. } = *request;
+        Self { session, opened, serial, done_below }
+    }
+
+    pub(super) const fn with(self, command: Command) -> KvSessionRequest {
+        let Self { session, opened, serial, done_below } = self;
+        KvSessionRequest { session, opened, serial, done_below, command }
+    }
 }
 
 /// Command to the replicated state machine.

@@ -15,6 +15,8 @@ pub const OPS_MAX: usize = 128;
 /// Maximum size of a transaction, in bytes.
 pub const TXN_LEN_MAX: usize = 2 << 20;
 
+/// Maximum size of an encoded command in a batch, in bytes.
+pub(super) const BATCH_COMMAND_LEN_MAX: usize = 16 << 10;
 /// Prefix of lease-bound keys. Each is put with a lease, stays on it, and is deleted only with it.
 /// Holders depend on that, for instance the leader of an election.
 pub const CLAIMS: &str = "macula/election/";

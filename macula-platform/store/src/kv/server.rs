@@ -397,7 +397,7 @@ pub(super) async fn read<T>(
 
 /// Returns the response to the read of one key.
 fn read_key(state: &State, key: &[u8]) -> KvResponse {
-    KvResponse::Got { item: state.get(key).cloned(), revision: state.revision() }
+    KvResponse::Got { item: state.item(key), revision: state.revision() }
 }
 
 /// Time for which a watch waits for an event.
@@ -464,6 +464,7 @@ fn len_of(response: &KvResponse) -> usize {
         }
         KvResponse::Batch(responses) => responses.iter().map(len_of).sum(),
         KvResponse::Kept { .. }
+        | KvResponse::Put(_)
         | KvResponse::Deferred
         | KvResponse::Status(_)
         | KvResponse::Report(_)

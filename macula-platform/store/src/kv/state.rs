@@ -1,15 +1,18 @@
 //! Replicated state: keys, events, leases and sessions.
 
 mod applying;
+mod item;
+mod items;
 pub(super) mod log_entry;
 pub(super) mod quota;
+mod results;
 mod sessions;
+mod snapshot;
 mod storing;
 #[cfg(test)]
 mod tests;
 
 use std::cmp::Ordering;
-use std::ops::Bound;
 
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet, Vector};
@@ -17,8 +20,9 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{Event, KeyValue, KvRejection, LeaseId, Revision};
 use super::limits::{EVENTS_SCAN_MAX, PAGE_LEN_MAX, PAGE_MAX};
-use super::validate::event_len;
 use crate::kv::wire::RawNodeId;
+use item::StoredItem;
+use items::ItemTable;
 use sessions::KvSessionTable;
 
 /// Raft member that replicates this state.
@@ -27,8 +31,10 @@ pub(super) type KvMember = std::sync::Arc<macula_platform_raft::ConsensusNode<St
 /// Replicated state. Clones share their data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
-    /// Index of the last applied entry.
+    /// Position of the last applied entry: its index in the log, plus `offset`.
     index: u64,
+    /// Number of commands in shared entries since the last beginning. Each takes a position of its own.
+    offset: u64,
     /// Revision of the last change.
     revision: Revision,
     /// Last revision whose events are deleted.
@@ -38,10 +44,10 @@ pub struct State {
     /// Ranges that a single voter has skipped at its starts, without both ends. A revision in one of
     /// them was issued after the backup from which the voter was restored.
     skipped: Vector<(Revision, Revision)>,
-    items: OrdMap<Bytes, KeyValue>,
+    items: ItemTable,
     /// Size of all keys and values, in bytes.
     len: u64,
-    events: Vector<Event>,
+    events: Vector<StoredItem>,
     events_len: u64,
     leases: OrdMap<LeaseId, Lease>,
     /// Lease that represents all unknown leases of an earlier cluster; 0 if there is none. Its id
@@ -195,25 +201,35 @@ impl State {
     /// Returns the value of a key.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&KeyValue> {
-        self.items.get(key)
+        self.items.lend(key)
+    }
+
+    /// Returns the value of a key. Unlike [`get`](Self::get), this keeps no copy until the next change.
+    pub(crate) fn item(&self, key: &[u8]) -> Option<KeyValue> {
+        self.items.get(key).map(|item| item.to_key_value())
+    }
+
+    /// Returns true if a member needs the feature `kv-shared-entries` to follow this state.
+    pub(super) const fn has_shared_entries(&self) -> bool {
+        self.offset > 0
     }
 
     /// Returns the keys from `from` on, and before `to`: at most `max`, and as many as fit on a page.
     #[must_use]
     pub fn range(&self, from: &Bytes, to: Option<&Bytes>, max: usize) -> KeyPage {
-        let end = to.map_or(Bound::Unbounded, Bound::Excluded);
         let max = max.min(PAGE_MAX);
         let (mut items, mut len, mut has_more) = (Vec::new(), 0, false);
-        if to.is_some_and(|to| to <= from) {
-            return KeyPage { items, has_more, revision: self.revision };
-        }
-        for (key, item) in self.items.range::<_, Bytes>((Bound::Included(from), end)) {
-            len += key.len() + item.value.len();
+        for item in self
+            .items
+            .iter_from(from)
+            .take_while(|item| to.is_none_or(|to| item.key() < to.as_ref()))
+        {
+            len += item.len();
             if items.len() >= max || (len > PAGE_LEN_MAX && !items.is_empty()) {
                 has_more = true;
                 break;
             }
-            items.push((key.clone(), item.clone()));
+            items.push((Bytes::copy_from_slice(item.key()), item.to_key_value()));
         }
         KeyPage { items, has_more, revision: self.revision }
     }
@@ -242,18 +258,18 @@ impl State {
             return Err(KvRejection::NoRevision { revision, oldest, newest });
         }
         // Events are in the order of their revisions.
-        let order = |event: &Event| event.revision.cmp(&revision).then(Ordering::Less);
+        let order = |event: &StoredItem| event.revision().cmp(&revision).then(Ordering::Less);
         let first = self.events.binary_search_by(order).unwrap_or_else(|first| first);
         let (mut found, mut len, mut upto) = (Vec::new(), 0, revision);
         for (seen, event) in self.events.skip(first).iter().enumerate() {
             let is_full = found.len() >= max || len >= PAGE_LEN_MAX || seen >= EVENTS_SCAN_MAX;
-            if is_full && event.revision != upto {
+            if is_full && event.revision() != upto {
                 return Ok(Events { events: found, upto, has_more: true });
             }
-            upto = event.revision;
-            if event.key.starts_with(prefix) {
-                len += event_len(event);
-                found.push(event.clone());
+            upto = event.revision();
+            if event.key().starts_with(prefix) {
+                len += event.len();
+                found.push(event.to_event());
             }
         }
         Ok(Events { events: found, upto: self.revision, has_more: false })
@@ -275,10 +291,10 @@ impl State {
     pub(super) fn last_revision_beyond(&self, kept_len: u64) -> Option<Revision> {
         let mut left = self.events_len;
         let first_kept = self.events.iter().find(|event| {
-            left = left.saturating_sub(event_len(event) as u64);
+            left = left.saturating_sub(event.len() as u64);
             left < kept_len
         })?;
-        Some(first_kept.revision - 1).filter(|revision| *revision > self.compacted)
+        Some(first_kept.revision() - 1).filter(|revision| *revision > self.compacted)
     }
 
     /// Returns the last revision whose events are deleted.

@@ -21,6 +21,7 @@ mod reserved;
 mod retries;
 mod rights;
 mod scripted;
+mod shared_entries;
 mod sizes;
 mod states;
 mod storm;

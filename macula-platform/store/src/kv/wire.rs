@@ -8,10 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::{InvalidNodeId, NodeId};
 use macula_core::network::{RequestClient, RequestClientError};
+use macula_core::wire::body_len;
 use macula_platform_raft::types::MemberId;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Command, KeyValue, KvRejection, KvSessionRequest, LeaseId, Revision, TxnOp};
+use super::limits::BATCH_COMMAND_LEN_MAX;
 use super::reserved_keys::RESERVED;
 use super::state::{Events, KeyPage};
 pub(super) use macula_platform_raft::wire::{read, write};
@@ -20,9 +22,6 @@ pub(super) use raw_node_id::RawNodeId;
 
 /// Maximum number of reads or writes in a batch.
 pub(super) const BATCH_COUNT_MAX: usize = 256;
-
-/// Maximum size of an encoded command in a batch, in bytes.
-const BATCH_COMMAND_LEN_MAX: usize = 16 << 10;
 
 /// Returns true if a command of `len` bytes may be part of a batch. Changes of reserved keys may be audited, so they are in none.
 pub(super) fn fits_batch(command: &Command, len: usize) -> bool {
@@ -109,7 +108,7 @@ pub(super) enum KvRequest {
     Change(ClusterChange),
     /// Make a snapshot at this member, whether or not it leads.
     Snapshot,
-    /// Apply encoded [`KvSessionRequest`]s. Needs the feature `kv-batches`.
+    /// Apply encoded [`KvSessionRequest`]s and [compact puts](super::compact_put). Needs the feature `kv-batches`.
     Writes { commands: Vec<Bytes>, group: Option<MemberId> },
     /// Read keys. Needs the feature `kv-batches`.
     Reads { keys: Vec<Bytes>, level: Consistency, group: Option<MemberId> },
@@ -208,8 +207,8 @@ impl Apply {
 
     /// Encodes the command as the log has it, if it may be part of a batch.
     pub(super) fn encode_for_batch(&self) -> Option<Bytes> {
-        let encoded = write(&KvSessionRequest::from(self.clone())).ok()?;
-        fits_batch(&self.command, encoded.len()).then_some(encoded)
+        let fits = fits_batch(&self.command, 0) && body_len(self).ok()? <= BATCH_COMMAND_LEN_MAX;
+        fits.then(|| write(self).ok())?
     }
 }
 
@@ -276,6 +275,11 @@ impl KvRequest {
         )
     }
 
+    /// Returns whether the request contains several reads or writes.
+    pub(super) const fn is_batch(&self) -> bool {
+        matches!(self, Self::Writes { .. } | Self::Reads { .. })
+    }
+
     /// Returns whether the request is for cluster administration, which has its own service name.
     pub(super) const fn is_admin(&self) -> bool {
         matches!(self, Self::Change(_) | Self::Snapshot)
@@ -303,6 +307,8 @@ pub(super) enum ClusterChange {
 #[serde(rename_all = "snake_case")]
 pub(super) enum KvResponse {
     Applied(Bytes),
+    /// Revision of a [compact put](super::compact_put).
+    Put(Revision),
     Got {
         item: Option<KeyValue>,
         revision: Revision,

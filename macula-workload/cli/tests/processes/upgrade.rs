@@ -1,6 +1,6 @@
 //! Rolling upgrade of the voters, and the features that begin with it.
 //!
-//! `MACULA_OLD=FILE cargo test -p macula --test processes upgrade` needs the command of release 0.1.0.
+//! `MACULA_OLD=FILE cargo test -p macula --test processes upgrade` needs the command of an earlier release.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,12 +20,17 @@ fn ask(folders: &Folders, through: &str, words: &[&str]) -> Value {
         .unwrap_or_default()
 }
 
-/// Waits until a node shows these states of its features.
-fn until_features(folders: &Folders, through: &str, expected: [&str; 3]) {
+/// Waits until a node shows these states of its last features.
+fn until_features(folders: &Folders, through: &str, expected: &[&str]) {
     Polling::SLOW.until(&format!("{expected:?} at {through}"), || {
         let features = &ask(folders, through, &["status"])["features"];
-        let is_expected = [0, 1, 2].map(|at| &features[at]["state"]) == expected;
-        if is_expected { Ok(()) } else { Err(features.to_string()) }
+        let states: Vec<_> = features
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|feature| feature["state"].as_str())
+            .collect();
+        if states.ends_with(expected) { Ok(()) } else { Err(features.to_string()) }
     });
 }
 
@@ -36,8 +41,8 @@ fn status_shows_feature_that_a_voter_holds_back() {
     let a = Running::start_with(&folders, "a", a, &["node.held_features=kv-batches"]);
     let b = Running::start_with(&folders, "b", b, &[&format!("mesh.seeds={}", a.address)]);
     until_done(&folders, "b", &["kv", "put", "key", "1"]);
-    until_features(&folders, "a", ["held", "active", "active"]);
-    until_features(&folders, "b", ["waiting", "active", "active"]);
+    until_features(&folders, "a", &["held", "active", "active", "active"]);
+    until_features(&folders, "b", &["waiting", "active", "active", "active"]);
     let shown = until_done(&folders, "b", &["status"]);
     assert!(shown.contains("kv-batches (waits for a), kv-forwarding"), "{shown}");
     let config = folders.configuration("a");
@@ -55,6 +60,8 @@ struct MixedCluster<'a> {
     old: String,
     ids: [String; 3],
     voters: [Option<Running>; 3],
+    /// True if new voters hold back the feature that changes their files.
+    keeps_way_back: bool,
     /// Number of acknowledged writes.
     written: &'a AtomicU64,
 }
@@ -68,6 +75,9 @@ impl MixedCluster<'_> {
         let seeds = format!("mesh.seeds={}", json!(others));
         let sets = [&seeds, "consensus.role=voter", "admin.listen=none"];
         command.args(sets.iter().chain(&SHORT_LOG).flat_map(|set| ["--set", set]));
+        if self.keeps_way_back && !is_old {
+            command.args(["--set", "node.held_features=kv-shared-entries"]);
+        }
         self.voters[number] = Some(Running::run(command, self.ids[number].clone()));
     }
 
@@ -106,15 +116,25 @@ impl MixedCluster<'_> {
         self.replace(1, true);
         // The new leader fails, and only old voters remain.
         self.replace(2, false);
-        until_features(self.folders, "client", ["waiting"; 3]);
+        until_features(self.folders, "client", &["waiting"]);
         self.replace(1, false);
         // The old leader fails, and only new voters remain.
         self.transfer(0);
         self.replace(0, false);
-        until_features(self.folders, "client", ["active"; 3]);
+        until_features(self.folders, "client", &["active", "active", "active", "waiting"]);
         // One voter is rolled back.
         self.replace(1, true);
         self.transfer(1);
+        self.keeps_way_back = false;
+        (0..3).for_each(|number| self.replace(number, false));
+        until_features(self.folders, "client", &["active"; 4]);
+        until("a shared entry", || {
+            let status = ask(self.folders, "client", &["raft", "status"]);
+            status["revision"].as_u64() > status["applied"].as_u64().map(|applied| applied + 10)
+        });
+        // A voter catches up by a snapshot in the new format, and leads.
+        self.replace(0, false);
+        self.transfer(0);
     }
 }
 
@@ -149,8 +169,14 @@ fn voters_are_upgraded_one_after_the_other_under_load() {
             .unwrap()
             .to_owned()
     });
-    let mut cluster =
-        MixedCluster { folders: &folders, old, ids, voters: [None, None, None], written: &written };
+    let mut cluster = MixedCluster {
+        folders: &folders,
+        old,
+        ids,
+        voters: [None, None, None],
+        keeps_way_back: true,
+        written: &written,
+    };
     (0..3).for_each(|number| cluster.start(number, true));
     let seeds: Vec<_> =
         cluster.voters.iter().flatten().map(|voter| voter.address.to_string()).collect();
@@ -169,8 +195,10 @@ fn voters_are_upgraded_one_after_the_other_under_load() {
         keys.collect::<Vec<_>>()
     };
     let keys = std::thread::scope(|scope| {
-        let (end, writers) =
-            (SetOnDrop(&is_over), [0, 1, 2].map(|writer| scope.spawn(move || write(writer))));
+        let (end, writers) = (
+            SetOnDrop(&is_over),
+            [0, 1, 2, 3, 4, 5].map(|writer| scope.spawn(move || write(writer))),
+        );
         cluster.upgrade();
         drop(end);
         writers.map(|writer| writer.join().unwrap()).concat()

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use futures_util::future::try_join_all;
 use macula_core::counters::Counters;
 use macula_platform_storage::harness::Files;
 
@@ -46,4 +47,19 @@ async fn restored_single_voter_reuses_no_revision_and_only_lost_revisions_are_ga
     assert!(matches!(gap, Err(WatchError::Gap { after, .. }) if after == lost), "{gap:?}");
     assert_eq!(kv.watch("a", Some(kept)).await.unwrap().next().await.unwrap().revision, next);
     voter.root.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn single_voter_reuses_no_revision_of_shared_entries_if_its_clock_stands_still() {
+    let files = Files::new("single-shared");
+    let config = Config { folder: Some(files.0.clone()), ..Config::default() };
+    let mut last = 0;
+    for _ in 0..2 {
+        let voter = Realm::default().start(1, &config, false).await;
+        let kv = &voter.consensus.kv;
+        assert!(kv.put("a", "1").await.unwrap() > last);
+        try_join_all((0..60).map(|_| kv.put("a", "1"))).await.unwrap();
+        last = kv.put("a", "1").await.unwrap();
+        voter.root.stop().await;
+    }
 }

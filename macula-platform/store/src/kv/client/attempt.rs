@@ -1,21 +1,17 @@
-//! Attempt of a request: directly, in a batch, or through another voter.
+//! Attempt of a request: directly, or through another voter.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use macula_core::features::Feature;
 use macula_core::identity::NodeId;
-use macula_core::network::{RequestClient, RequestClientError};
+use macula_core::network::RequestClientError;
 use macula_core::wire::body_len;
 use macula_platform_raft::transfer_time;
 use macula_platform_raft::types::MemberId;
 
-use super::batches::{BatchQueue, BatchTarget, CallResult};
-use super::discovery::{StoreClientParts, VoterDirectory};
+use super::discovery::StoreClientParts;
 use super::error::Error;
 use crate::kv::voters::NO_MEMBER;
-use crate::kv::wire::{self, Consistency, KvErrorResponse, KvRequest, KvResponse, RawNodeId};
+use crate::kv::wire::{self, KvErrorResponse, KvRequest, KvResponse, RawNodeId};
 
 /// Delay before an overloaded voter is asked again.
 const BUSY_WAIT: Duration = Duration::from_millis(10);
@@ -29,8 +25,8 @@ pub(super) struct KvAttempt<'a> {
     pub(super) to: NodeId,
     /// Voter that forwards the request.
     pub(super) via: Option<NodeId>,
-    /// False for a retry, so that no batch fails a request twice.
-    pub(super) may_batch: bool,
+    /// False for a retry.
+    pub(super) is_first: bool,
     /// Time limit, without the time for the length and for the distance.
     pub(super) timeout: Duration,
     /// Time that is left for the request.
@@ -38,6 +34,7 @@ pub(super) struct KvAttempt<'a> {
 }
 
 /// Result of one attempt.
+#[derive(Debug, Clone)]
 pub(super) enum KvAttemptResult {
     Answered(KvResponse),
     /// Another voter may answer, or the same one later.
@@ -60,34 +57,11 @@ pub(super) enum KvAttemptResult {
     Failed(Error),
 }
 
-/// Sender of attempts, with the queues of their batches.
-#[derive(Debug)]
-pub(super) struct AttemptSender {
-    writes: Arc<BatchQueue>,
-    linearizable_reads: Arc<BatchQueue>,
-    lease_reads: Arc<BatchQueue>,
-    stale_reads: Arc<BatchQueue>,
-}
-
-impl AttemptSender {
-    pub(super) fn new(call: &Arc<dyn RequestClient>, timeout: Duration) -> Self {
-        let queue = || BatchQueue::new(Arc::clone(call), timeout);
-        Self {
-            writes: queue(),
-            linearizable_reads: queue(),
-            lease_reads: queue(),
-            stale_reads: queue(),
-        }
-    }
-
-    /// Makes an attempt.
-    pub(super) async fn send(
-        &self,
-        voters: &VoterDirectory,
-        attempt: KvAttempt<'_>,
-    ) -> KvAttemptResult {
-        let KvAttempt { request, cluster, to, via, may_batch, timeout, left } = attempt;
-        let StoreClientParts { node, local, change, call, .. } = &voters.parts;
+impl KvAttempt<'_> {
+    /// Makes the attempt.
+    pub(super) async fn send(self, parts: &StoreClientParts) -> KvAttemptResult {
+        let KvAttempt { request, cluster, to, via, timeout, left, .. } = self;
+        let StoreClientParts { node, local, change, call, .. } = parts;
         // Administration requests always pass the access rules, even on this node.
         let client = if request.is_admin() { &**change } else { &**call };
         let receiver = via.unwrap_or(to);
@@ -100,50 +74,21 @@ impl AttemptSender {
                 .await
             {
                 Ok(response) => classify_response(response, cluster),
-                Err(_elapsed) => silent("no response in time".to_owned(), true),
-            };
-        }
-        let queue = self.queue(sent).filter(|_| may_batch);
-        let alone = queue.and_then(|(queue, _)| queue.begin_alone());
-        if let Some((queue, level)) = queue.filter(|_| alone.is_none())
-            && voters.can_use(Feature::KvBatches, to)
-            && let Some(item) = batch_item(request)
-        {
-            let sent = queue.send(BatchTarget { voter: to, cluster, level }, item);
-            return match tokio::time::timeout(left, sent).await {
-                // The voter has been replaced by one of an earlier release.
-                Ok(Err(RequestClientError::Refused(_))) => KvAttemptResult::Repeat,
-                Ok(result) => classify_result(result, request, cluster),
-                Err(_elapsed) => silent("no response in time".to_owned(), true),
+                Err(_elapsed) => KvAttemptResult::late(),
             };
         }
         classify_result(
-            Box::pin(wire::exchange(client, receiver, sent, timeout, left)).await,
+            wire::exchange(client, receiver, sent, timeout, left).await,
             request,
             cluster,
         )
     }
-
-    /// Returns the queue for a kind of request, with the consistency of its reads.
-    const fn queue(&self, request: &KvRequest) -> Option<(&Arc<BatchQueue>, Option<Consistency>)> {
-        Some(match *request {
-            KvRequest::Apply(_) => (&self.writes, None),
-            KvRequest::Get { level, .. } => match level {
-                Consistency::Linearizable => (&self.linearizable_reads, Some(level)),
-                Consistency::Lease => (&self.lease_reads, Some(level)),
-                Consistency::Stale => (&self.stale_reads, Some(level)),
-            },
-            _ => return None,
-        })
-    }
 }
 
-/// Returns the key or the encoded command of a request that can be part of a batch.
-fn batch_item(request: &KvRequest) -> Option<Bytes> {
-    match request {
-        KvRequest::Get { key, .. } => Some(key.clone()),
-        KvRequest::Apply(apply) => apply.encode_for_batch(),
-        _ => None,
+impl KvAttemptResult {
+    /// Returns the result of an attempt whose time is over.
+    pub(super) fn late() -> Self {
+        silent("no response in time".to_owned(), true)
     }
 }
 
@@ -153,7 +98,7 @@ const fn silent(reason: String, may_have_run: bool) -> KvAttemptResult {
 
 /// Converts the result of a call.
 fn classify_result(
-    result: CallResult,
+    result: Result<KvResponse, RequestClientError>,
     request: &KvRequest,
     cluster: Option<MemberId>,
 ) -> KvAttemptResult {
@@ -169,6 +114,8 @@ fn classify_result(
         Err(RequestClientError::Refused(reason)) if request.is_unknown_lease_query(&reason) => {
             KvAttemptResult::Failed(Error::Unsupported("list leases".to_owned()))
         }
+        // The voter has been replaced by one of an earlier release.
+        Err(RequestClientError::Refused(_)) if request.is_batch() => KvAttemptResult::Repeat,
         Err(RequestClientError::Refused(reason)) => retry(reason),
         Err(RequestClientError::NotServed(_)) => retry(NO_MEMBER.to_owned()),
         Err(other) => silent(other.to_string(), true),
@@ -176,7 +123,10 @@ fn classify_result(
 }
 
 /// Converts the response to a request that named a cluster.
-fn classify_response(response: KvResponse, requested: Option<MemberId>) -> KvAttemptResult {
+pub(super) fn classify_response(
+    response: KvResponse,
+    requested: Option<MemberId>,
+) -> KvAttemptResult {
     let declined = match response {
         KvResponse::Declined(declined) => declined,
         KvResponse::Kept { group: Some(cluster), .. }

@@ -1,49 +1,50 @@
 //! Reads and writes of one node that share a request.
 //!
 //! A request is sent alone if no other one is in flight. Otherwise it joins the next batch, which leaves when an earlier
-//! request has ended. No request waits for later ones.
+//! request has ended. A batch has one route, one timer and one attempt. Retries leave alone, so that no batch fails a
+//! request twice.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use macula_core::identity::NodeId;
-use macula_core::network::{RequestClient, RequestClientError};
+use futures_util::future::BoxFuture;
+use macula_core::features::Feature;
+use macula_platform_raft::timer;
 use macula_platform_raft::types::MemberId;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
+use super::attempt::{KvAttemptResult, classify_response};
+use super::discovery::KvRequestTarget;
+use super::error::Error;
+use super::router::{Answered, KvRoute, VoterRouter};
+use crate::kv::command::KvRejection;
+use crate::kv::compact_put::CompactPut;
 use crate::kv::wire::{self, BATCH_COUNT_MAX, Consistency, KvRequest, KvResponse};
 
 /// Number of requests in flight from which on a batch waits.
-const IN_FLIGHT_MAX: usize = 2;
-
+static IN_FLIGHT_MAX: std::sync::LazyLock<usize> =
+    std::sync::LazyLock::new(|| std::env::var("KF").map_or(2, |it| it.len()));
 /// Maximum time for which a batch waits, so that a distant voter costs no second round trip.
 const WAIT_MAX: Duration = Duration::from_millis(2);
-
 /// Maximum size of a batch in bytes. A longer request would need a stream of its own.
 const BATCH_LEN_MAX: usize = 60 << 10;
 
-/// Response of a voter, or the reason why there is none.
-pub(super) type CallResult = Result<KvResponse, RequestClientError>;
-
-/// Properties that all requests of a batch have in common.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct BatchTarget {
-    pub(super) voter: NodeId,
-    pub(super) cluster: Option<MemberId>,
-    /// Consistency of reads; `None` for writes.
-    pub(super) level: Option<Consistency>,
-}
+/// Queues of a client.
+#[derive(Debug)]
+pub(super) struct BatchQueues([Arc<BatchQueue>; 4]);
 
 /// Queue of the reads with one consistency, or of the writes.
 #[derive(Debug)]
 pub(super) struct BatchQueue {
-    call: Arc<dyn RequestClient>,
-    /// Time limit of a batch, without the time for its length and for the distance.
-    timeout: Duration,
+    router: Arc<VoterRouter>,
+    /// Consistency of reads; `None` for writes.
+    level: Option<Consistency>,
     /// Runtime of the node. That of a caller may be blocked, and others wait for the same batch.
     runtime: Option<Handle>,
     state: Mutex<QueueState>,
@@ -60,15 +61,26 @@ struct QueueState {
 
 #[derive(Debug)]
 struct WaitingRequest {
-    target: BatchTarget,
+    cluster: MemberId,
     /// Key to read, or encoded command.
     item: Bytes,
-    respond: oneshot::Sender<CallResult>,
+    until: Instant,
+    respond: oneshot::Sender<BatchedAttempt>,
+}
+
+/// Attempt of a request in a batch; `None` if the request was not applied, and has to leave alone.
+type BatchedAttempt = Option<(Arc<SentBatch>, KvAttemptResult)>;
+
+/// Batch whose callers have not all taken their results.
+#[derive(Debug)]
+struct SentBatch {
+    route: KvRoute,
+    _on_drop: oneshot::Sender<()>,
 }
 
 /// Counts a request as in flight as long as it exists.
 #[derive(Debug)]
-pub(super) struct InFlightRequest(Arc<BatchQueue>);
+struct InFlightRequest(Arc<BatchQueue>);
 
 impl Drop for InFlightRequest {
     fn drop(&mut self) {
@@ -77,14 +89,93 @@ impl Drop for InFlightRequest {
     }
 }
 
+impl BatchQueues {
+    pub(super) fn new(router: &Arc<VoterRouter>) -> Self {
+        let levels = [
+            None,
+            Some(Consistency::Linearizable),
+            Some(Consistency::Lease),
+            Some(Consistency::Stale),
+        ];
+        Self(levels.map(|level| {
+            let (runtime, state, ended) =
+                (Handle::try_current().ok(), Mutex::default(), Notify::new());
+            Arc::new(BatchQueue { router: Arc::clone(router), level, runtime, state, ended })
+        }))
+    }
+
+    /// Returns the queue of the reads with a consistency, or of the writes.
+    pub(super) fn of(&self, level: Option<Consistency>) -> &Arc<BatchQueue> {
+        self.0.iter().find(|queue| queue.level == level).unwrap_or(&self.0[0])
+    }
+}
+
+/// Request that may be part of a batch.
+pub(super) trait Batchable: Sync {
+    /// Returns the key to read or the encoded command; `None` if the request has to leave alone.
+    fn item(&self) -> Option<Bytes>;
+
+    /// Returns the request for an attempt of its own.
+    fn alone(&self) -> Cow<'_, KvRequest>;
+}
+
+impl Batchable for KvRequest {
+    fn item(&self) -> Option<Bytes> {
+        match self {
+            Self::Get { key, .. } => Some(key.clone()),
+            Self::Apply(apply) => apply.encode_for_batch(),
+            _ => None,
+        }
+    }
+
+    fn alone(&self) -> Cow<'_, KvRequest> {
+        Cow::Borrowed(self)
+    }
+}
+
+impl Batchable for CompactPut<'_> {
+    fn item(&self) -> Option<Bytes> {
+        Some(self.encode())
+    }
+
+    fn alone(&self) -> Cow<'_, KvRequest> {
+        Cow::Owned(KvRequest::Apply(self.to_request().into()))
+    }
+}
+
 impl BatchQueue {
-    pub(super) fn new(call: Arc<dyn RequestClient>, timeout: Duration) -> Arc<Self> {
-        let (runtime, state, ended) = (Handle::try_current().ok(), Mutex::default(), Notify::new());
-        Arc::new(Self { call, timeout, runtime, state, ended })
+    /// Sends a request as [`VoterRouter::send`] does, with its first attempt in a batch if others are in flight.
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        request: &dyn Batchable,
+        until: Instant,
+        used: Option<MemberId>,
+    ) -> Result<Answered, Error> {
+        let alone = self.begin_alone();
+        let first = match alone.is_none().then(|| self.enqueue(request, until, used)).flatten() {
+            Some(queued) => {
+                queued.await.map_err(|_closed| Error::Unknown("the node has stopped".to_owned()))?
+            }
+            None => None,
+        };
+        let (router, target) = (&self.router, KvRequestTarget::of(self.level));
+        // The future of each request is allocated and copied, so the other cases are boxed.
+        let rest: BoxFuture<'_, _> = match first.map(|(batch, result)| (batch.route, result)) {
+            Some((route, KvAttemptResult::Answered(reply))) => {
+                return Ok(Answered { reply, was_tried: false, cluster: route.cluster });
+            }
+            Some((route, failed)) => Box::pin(async move {
+                router.retry(&request.alone(), target, until, route, failed).await
+            }),
+            None => Box::pin(async move {
+                router.send(&request.alone(), target, until, Duration::ZERO, used).await
+            }),
+        };
+        rest.await
     }
 
     /// Returns a guard for a request that is sent alone, if no other one is in flight.
-    pub(super) fn begin_alone(self: &Arc<Self>) -> Option<InFlightRequest> {
+    fn begin_alone(self: &Arc<Self>) -> Option<InFlightRequest> {
         let mut state = self.state.lock();
         let is_idle = state.in_flight == 0 && state.waiting.is_empty();
         state.in_flight += usize::from(is_idle);
@@ -92,75 +183,164 @@ impl BatchQueue {
         is_idle.then(|| InFlightRequest(Arc::clone(self)))
     }
 
-    /// Sends a key or a command with the next batch, and waits for its response.
-    pub(super) async fn send(self: &Arc<Self>, target: BatchTarget, item: Bytes) -> CallResult {
-        let (respond, response) = oneshot::channel();
+    /// Adds a request to the next batch, unless it has to leave alone.
+    fn enqueue(
+        self: &Arc<Self>,
+        request: &dyn Batchable,
+        until: Instant,
+        used: Option<MemberId>,
+    ) -> Option<oneshot::Receiver<BatchedAttempt>> {
+        let voters = &self.router.voters;
+        let is_local_read = self.level.is_some()
+            && voters.parts.local.is_some()
+            && voters.next_known(KvRequestTarget::of(self.level)) == Some(voters.parts.node);
+        let cluster = used.or_else(|| voters.used_cluster()).filter(|_| !is_local_read)?;
+        let (item, (respond, response)) = (request.item()?, oneshot::channel());
         let is_first = {
             let mut state = self.state.lock();
-            state.waiting.push_back(WaitingRequest { target, item, respond });
+            state.waiting.push_back(WaitingRequest { cluster, item, until, respond });
             state.waiting.len() == 1
         };
         if is_first {
-            self.runtime.clone().unwrap_or_else(Handle::current).spawn(Arc::clone(self).run());
+            let queued = QueuedRequests(Some(Arc::clone(self)));
+            self.runtime.clone().unwrap_or_else(Handle::current).spawn(queued.run());
         }
-        let stopped =
-            |_closed| Err(RequestClientError::NoAnswer("the node has stopped".to_owned()));
-        response.await.unwrap_or_else(stopped)
+        Some(response)
+    }
+
+    async fn wait_for_capacity(&self) {
+        loop {
+            let ended = self.ended.notified();
+            if self.state.lock().in_flight < *IN_FLIGHT_MAX {
+                return;
+            }
+            ended.await;
+        }
     }
 
     /// Sends all waiting requests.
-    async fn run(self: Arc<Self>) {
-        let has_capacity = async {
-            loop {
-                let ended = self.ended.notified();
-                if self.state.lock().in_flight < IN_FLIGHT_MAX {
-                    return;
-                }
-                ended.await;
+    fn flush(self: &Arc<Self>) {
+        let (route, now) = (self.router.batch_route(KvRequestTarget::of(self.level)), timer::now());
+        let Some(route) = route else { return self.release() };
+        let (mut state, mut batches, mut len) = (self.state.lock(), Vec::<Vec<_>>::new(), 0);
+        let count = state.waiting.len().min(BATCH_COUNT_MAX);
+        for request in state.waiting.drain(..) {
+            if route.cluster != Some(request.cluster)
+                || request.until <= now
+                || request.respond.is_closed()
+            {
+                drop(request.respond.send(None));
+                continue;
             }
-        };
-        drop(tokio::time::timeout(WAIT_MAX, has_capacity).await);
-        // The callers that the last response has woken add their requests meanwhile.
-        tokio::task::yield_now().await;
-        let mut state = self.state.lock();
-        let (mut waiting, mut batches) = (std::mem::take(&mut state.waiting), Vec::new());
-        waiting.retain(|request| !request.respond.is_closed());
-        while let Some(target) = waiting.front().map(|first| first.target) {
-            let mut len = 0;
-            let fits = waiting.iter().take(BATCH_COUNT_MAX).take_while(|request| {
-                len += request.item.len();
-                request.target == target && len <= BATCH_LEN_MAX
-            });
-            let count = fits.count().max(1);
-            batches.push((target, waiting.drain(..count).collect()));
+            len += request.item.len();
+            if len > BATCH_LEN_MAX
+                || batches.last().is_none_or(|last| last.len() == BATCH_COUNT_MAX)
+            {
+                batches.push(Vec::with_capacity(count));
+                len = request.item.len();
+            }
+            if let Some(last) = batches.last_mut() {
+                last.push(request);
+            }
         }
         state.in_flight += batches.len();
         drop(state);
-        for (target, requests) in batches {
-            tokio::spawn(exchange(InFlightRequest(Arc::clone(&self)), target, requests));
+        for requests in batches {
+            tokio::spawn(exchange(InFlightRequest(Arc::clone(self)), route, requests));
         }
+    }
+
+    /// Lets all waiting requests leave alone.
+    fn release(&self) {
+        let waiting = std::mem::take(&mut self.state.lock().waiting);
+        waiting.into_iter().for_each(|request| drop(request.respond.send(None)));
+    }
+
+    /// Returns the request for some keys or commands, in a form that the recipient knows.
+    fn request(&self, route: KvRoute, mut items: Vec<Bytes>) -> KvRequest {
+        if let Some(level) = self.level {
+            return KvRequest::Reads { keys: items, level, group: route.cluster };
+        }
+        if !self.router.voters.can_use(Feature::KvSharedEntries, route.to) {
+            for item in &mut items {
+                if let Some(Ok(txn)) =
+                    CompactPut::decode(item).map(|put| wire::write(&put.to_request()))
+                {
+                    *item = txn;
+                }
+            }
+        }
+        KvRequest::Writes { commands: items, group: route.cluster }
     }
 }
 
-/// Sends a batch, and passes each response to its caller.
-async fn exchange(in_flight: InFlightRequest, target: BatchTarget, requests: Vec<WaitingRequest>) {
-    let BatchTarget { voter, cluster, level } = target;
-    let (items, callers): (Vec<_>, Vec<_>) =
-        requests.into_iter().map(|request| (request.item, request.respond)).unzip();
-    let batch = match level {
-        Some(level) => KvRequest::Reads { keys: items, level, group: cluster },
-        None => KvRequest::Writes { commands: items, group: cluster },
-    };
-    let BatchQueue { call, timeout, .. } = &*in_flight.0;
-    let responses = match wire::exchange(&**call, voter, &batch, *timeout, Duration::MAX).await {
-        Ok(KvResponse::Batch(responses)) if responses.len() == callers.len() => {
-            responses.into_iter().map(Ok).collect()
+/// Task for the waiting requests of a queue. These have no timers, so they are released if the runtime drops the task.
+struct QueuedRequests(Option<Arc<BatchQueue>>);
+
+impl QueuedRequests {
+    async fn run(mut self) {
+        if let Some(queue) = &self.0 {
+            drop(tokio::time::timeout(WAIT_MAX, queue.wait_for_capacity()).await);
+            // The callers that are ready to run add their requests meanwhile.
+            tokio::task::yield_now().await;
+            queue.flush();
         }
-        result @ (Ok(KvResponse::Declined(_)) | Err(_)) => vec![result; callers.len()],
-        Ok(_unexpected) => vec![Ok(KvResponse::Deferred); callers.len()],
+        self.0 = None;
+    }
+}
+
+impl Drop for QueuedRequests {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|queue| queue.release());
+    }
+}
+
+/// Sends a batch, and passes each result to its caller.
+async fn exchange(in_flight: InFlightRequest, route: KvRoute, requests: Vec<WaitingRequest>) {
+    let (queue, count) = (Arc::clone(&in_flight.0), requests.len());
+    let (items, mut callers): (Vec<_>, Vec<_>) = requests
+        .into_iter()
+        .map(|request| (request.item, Some((request.until, request.respond))))
+        .unzip();
+    let (request, (on_drop, taken)) = (queue.request(route, items), oneshot::channel());
+    let batch = Arc::new(SentBatch { route, _on_drop: on_drop });
+    let mut sending =
+        pin!(queue.router.send_batch(&request, KvRequestTarget::of(queue.level), route));
+    let result = loop {
+        let Some(earliest) = callers.iter().flatten().map(|(until, _)| *until).min() else {
+            return;
+        };
+        if let Ok(result) = tokio::time::timeout_at(earliest.into(), &mut sending).await {
+            break result;
+        }
+        for (_, respond) in
+            callers.iter_mut().filter_map(|caller| caller.take_if(|(until, _)| *until <= earliest))
+        {
+            drop(respond.send(Some((Arc::clone(&batch), KvAttemptResult::late()))));
+        }
     };
-    for (caller, response) in callers.into_iter().zip(responses) {
+    let results = match result {
+        KvAttemptResult::Answered(KvResponse::Batch(responses)) if responses.len() == count => {
+            responses
+                .into_iter()
+                .map(|response| classify_response(response, route.cluster))
+                .collect()
+        }
+        KvAttemptResult::Answered(_unexpected) => vec![KvAttemptResult::Repeat; count],
+        failed => vec![failed; count],
+    };
+    // Several callers count as in flight until they have run, so that their next requests share a batch again.
+    let in_flight = (count > 1 && std::env::var_os("KN").is_none()).then_some(in_flight);
+    for (caller, result) in callers.into_iter().zip(results) {
+        let Some((_, respond)) = caller else { continue };
+        // A voter that has gone back to an earlier release cannot read compact puts.
+        let is_read =
+            !matches!(result, KvAttemptResult::Failed(Error::Refused(KvRejection::Unreadable(_))));
         // The caller may have been cancelled.
-        drop(caller.send(response));
+        drop(respond.send(is_read.then(|| (Arc::clone(&batch), result))));
+    }
+    drop(batch);
+    if in_flight.is_some() {
+        drop(tokio::time::timeout(WAIT_MAX, taken).await);
     }
 }

@@ -19,7 +19,7 @@ use crate::kv::metrics::FOREIGN_VOTERS;
 use crate::kv::server::StoreServer;
 use crate::kv::validate::size;
 use crate::kv::voters::{self, NAME, NoVoter, VOTERS_MAX, announced_cluster};
-use crate::kv::wire::ClusterMemberStatus;
+use crate::kv::wire::{ClusterMemberStatus, Consistency};
 
 /// Timeout of a leader, after which other voters are asked for a new one. Also the timeout of each
 /// of them.
@@ -60,6 +60,13 @@ pub(super) enum KvRequestTarget {
     Any,
     /// The given node.
     Node(NodeId),
+}
+
+impl KvRequestTarget {
+    /// Returns the recipient of a read with a consistency, or of a write.
+    pub(super) const fn of(level: Option<Consistency>) -> Self {
+        if matches!(level, Some(Consistency::Stale)) { Self::Any } else { Self::Leader }
+    }
 }
 
 /// Voters that a client knows, and the search for more.
@@ -167,6 +174,21 @@ impl VoterDirectory {
         }
     }
 
+    /// Returns the next voter to ask, unless that needs a search.
+    pub(super) fn next_known(&self, target: KvRequestTarget) -> Option<NodeId> {
+        if let KvRequestTarget::Node(node) = target {
+            return Some(node);
+        }
+        if target == KvRequestTarget::Any
+            && self.parts.local.as_ref().is_some_and(StoreServer::is_healthy)
+        {
+            return Some(self.parts.node);
+        }
+        let known = self.known.lock();
+        let leader = known.leader.filter(|_| target == KvRequestTarget::Leader);
+        leader.or_else(|| known.voters.get(known.next).copied())
+    }
+
     /// Returns the next voter to ask.
     ///
     /// # Errors
@@ -177,20 +199,10 @@ impl VoterDirectory {
         target: KvRequestTarget,
         timeout: Duration,
     ) -> Result<NodeId, NoVoter> {
-        if let KvRequestTarget::Node(node) = target {
-            return Ok(node);
+        if let Some(voter) = self.next_known(target) {
+            return Ok(voter);
         }
         let (own, local) = (self.parts.node, self.parts.local.as_ref());
-        if target == KvRequestTarget::Any && local.is_some_and(StoreServer::is_healthy) {
-            return Ok(own);
-        }
-        {
-            let known = self.known.lock();
-            let leader = known.leader.filter(|_| target == KvRequestTarget::Leader);
-            if let Some(voter) = leader.or_else(|| known.voters.get(known.next).copied()) {
-                return Ok(voter);
-            }
-        }
         // All known voters were asked, or none is known.
         let mut voters = match tokio::time::timeout(timeout, Box::pin(self.find())).await {
             Ok(Ok(voters)) => voters,

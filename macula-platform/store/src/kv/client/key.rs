@@ -3,6 +3,7 @@
 //! `get` and `put` were released as async functions. So their builders are futures themselves.
 
 use std::borrow::Cow;
+use std::mem::take;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use futures_util::future::BoxFuture;
 use super::Kv;
 use super::error::{Error, expected};
 use crate::kv::command::{KeyValue, LeaseId, Revision, Txn, TxnOp};
+use crate::kv::compact_put::CompactPut;
 use crate::kv::validate;
 use crate::kv::wire::{Consistency, KvRequest, KvResponse};
 
@@ -81,7 +83,7 @@ impl Future for GetBuilder<'_> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { kv, key, level, running } = self.get_mut();
-        let start = || Box::pin(read_key(kv.clone(), key.clone(), *level)) as _;
+        let start = || Box::pin(read_key(kv.clone(), take(key), *level)) as _;
         running.get_or_insert_with(start).as_mut().poll(context)
     }
 }
@@ -140,7 +142,7 @@ impl<const HAS_LEASE: bool> Future for PutBuilder<'_, HAS_LEASE> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { kv, key, value, lease, running } = self.get_mut();
-        let start = || Box::pin(write_key(kv.clone(), key.clone(), value.clone(), *lease)) as _;
+        let start = || Box::pin(write_key(kv.clone(), take(key), take(value), *lease)) as _;
         running.get_or_insert_with(start).as_mut().poll(context)
     }
 }
@@ -151,8 +153,10 @@ async fn read_key(
     level: Consistency,
 ) -> Result<Option<KeyValue>, Error> {
     validate::key(&key)?;
-    let response = kv.read(&KvRequest::Get { key, level, group: None }, level).await?;
-    expected!(response, KvResponse::Got { item, .. } => item)
+    let request = KvRequest::Get { key, level, group: None };
+    let answered =
+        kv.send_batched(&request, Some(level), kv.until()).await.map_err(Error::of_read)?;
+    expected!(answered.reply, KvResponse::Got { item, .. } => item)
 }
 
 async fn write_key(
@@ -162,7 +166,10 @@ async fn write_key(
     lease: KeyLease,
 ) -> Result<Revision, Error> {
     let response = match lease {
-        KeyLease::Ttl(ttl) => kv.put_with_ttl_if(key, value, ttl, None).await?.done,
+        KeyLease::Granted(None) if CompactPut::fits(&key, &value) => {
+            return kv.put_compact(&key, &value).await;
+        }
+        KeyLease::Ttl(ttl) => Box::pin(kv.put_with_ttl_if(key, value, ttl, None)).await?.done,
         KeyLease::Granted(lease) => {
             kv.txn(Txn { then: vec![TxnOp::Put { key, value, lease }], ..Txn::default() }).await?
         }

@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use macula_core::backoff::exponential_delay;
+use macula_core::features::Feature;
 use macula_core::identity::NodeId;
 use macula_platform_raft::timer;
 use macula_platform_raft::types::MemberId;
 
-use super::attempt::{AttemptSender, KvAttempt, KvAttemptResult};
+use super::attempt::{KvAttempt, KvAttemptResult};
 use super::discovery::{
     KvRequestTarget, PROBE_TIMEOUT, SEARCH_TIMEOUT, STATUS_TIMEOUT, StoreClientParts,
     VoterDirectory,
@@ -32,7 +33,6 @@ pub(in crate::kv) struct VoterRouter {
     attempt: Duration,
     /// Lock of the search for another leader, which one request makes for all.
     search_lock: tokio::sync::Mutex<()>,
-    sender: AttemptSender,
     forwarder: Forwarder,
 }
 
@@ -44,6 +44,15 @@ pub(in crate::kv) struct Answered {
     pub(super) was_tried: bool,
     /// The cluster that has answered, as far as is known.
     pub(in crate::kv) cluster: Option<MemberId>,
+}
+
+/// Recipient of an attempt.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct KvRoute {
+    pub(super) to: NodeId,
+    /// Voter that forwards the request.
+    via: Option<NodeId>,
+    pub(super) cluster: Option<MemberId>,
 }
 
 /// Reason why no voter has answered a request so far.
@@ -68,6 +77,10 @@ struct PendingKvRequest {
     waits: u32,
     /// Voter that has not responded to an attempt.
     silent: Option<NodeId>,
+    /// Cluster on which the request relies.
+    used: Option<MemberId>,
+    /// True if the caller has not used any cluster yet.
+    is_new_user: bool,
 }
 
 impl VoterRouter {
@@ -76,9 +89,8 @@ impl VoterRouter {
         founder: Option<NodeId>,
         attempt: Duration,
     ) -> Self {
-        let sender = AttemptSender::new(&parts.call, attempt);
         let (voters, forwarder) = (VoterDirectory::new(parts, founder), Forwarder::default());
-        Self { voters, attempt, search_lock: tokio::sync::Mutex::new(()), sender, forwarder }
+        Self { voters, attempt, search_lock: tokio::sync::Mutex::new(()), forwarder }
     }
 
     /// Sends a request until there is a response or the timeout has passed. `extra_timeout` extends the
@@ -97,8 +109,55 @@ impl VoterRouter {
         extra_timeout: Duration,
         used: Option<MemberId>,
     ) -> BoxFuture<'a, Result<Answered, Error>> {
+        let is_new_user = used.is_none();
+        let used =
+            used.or_else(|| self.voters.used_cluster()).filter(|_| request.is_data_request());
+        let pending = PendingKvRequest { used, is_new_user, ..PendingKvRequest::default() };
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.exchange(request, target, until, extra_timeout, used))
+        Box::pin(self.exchange(request, target, until, extra_timeout, pending))
+    }
+
+    /// Continues as [`send`](Self::send) with a request whose first attempt has failed in a batch.
+    pub(super) async fn retry(
+        &self,
+        request: &KvRequest,
+        target: KvRequestTarget,
+        until: Instant,
+        route: KvRoute,
+        failed: KvAttemptResult,
+    ) -> Result<Answered, Error> {
+        let mut pending = PendingKvRequest { used: route.cluster, ..PendingKvRequest::default() };
+        Box::pin(self.after_failure(route, failed, &mut pending, until)).await?;
+        self.exchange(request, target, until, Duration::ZERO, pending).await
+    }
+
+    /// Returns the recipient of a batch, if a known voter takes batches and is reached directly.
+    pub(super) fn batch_route(&self, target: KvRequestTarget) -> Option<KvRoute> {
+        let (voters, to) = (&self.voters, self.voters.next_known(target)?);
+        let is_direct =
+            target != KvRequestTarget::Leader || self.forwarder.to(to, voters).is_none();
+        (is_direct && voters.can_use(Feature::KvBatches, to)).then(|| KvRoute {
+            to,
+            via: None,
+            cluster: voters.cluster(),
+        })
+    }
+
+    /// Makes the only attempt of a batch.
+    pub(super) async fn send_batch(
+        &self,
+        request: &KvRequest,
+        target: KvRequestTarget,
+        route: KvRoute,
+    ) -> KvAttemptResult {
+        let (KvRoute { to, via, cluster }, timeout) = (route, self.attempt);
+        let attempt =
+            KvAttempt { request, cluster, to, via, is_first: true, timeout, left: Duration::MAX };
+        let result = self.attempt_or_reroute(attempt, target).await;
+        if target == KvRequestTarget::Leader && matches!(result, KvAttemptResult::Answered(_)) {
+            self.voters.on_leader_response(to, cluster);
+        }
+        result
     }
 
     async fn exchange(
@@ -107,12 +166,9 @@ impl VoterRouter {
         target: KvRequestTarget,
         until: Instant,
         extra_timeout: Duration,
-        used: Option<MemberId>,
+        mut pending: PendingKvRequest,
     ) -> Result<Answered, Error> {
-        let voters = &self.voters;
-        let is_new_user = used.is_none();
-        let used = used.or_else(|| voters.used_cluster()).filter(|_| request.is_data_request());
-        let mut pending = PendingKvRequest::default();
+        let (voters, used, is_new_user) = (&self.voters, pending.used, pending.is_new_user);
         let mut request = request.clone();
         loop {
             voters.check_cluster(used, pending.was_tried)?;
@@ -149,7 +205,7 @@ impl VoterRouter {
                 cluster,
                 to,
                 via,
-                may_batch: pending.attempts == 0,
+                is_first: pending.attempts == 0,
                 timeout,
                 left,
             };
@@ -161,7 +217,13 @@ impl VoterRouter {
                     return Ok(Answered { reply, was_tried: pending.was_tried, cluster });
                 }
                 failed => {
-                    Box::pin(self.after_failure(attempt, failed, &mut pending, until)).await?;
+                    Box::pin(self.after_failure(
+                        KvRoute { to, via, cluster },
+                        failed,
+                        &mut pending,
+                        until,
+                    ))
+                    .await?;
                 }
             }
         }
@@ -170,7 +232,7 @@ impl VoterRouter {
     /// Prepares the next attempt of a request, or returns its error.
     async fn after_failure(
         &self,
-        KvAttempt { to, via, cluster, .. }: KvAttempt<'_>,
+        KvRoute { to, via, cluster }: KvRoute,
         failed: KvAttemptResult,
         pending: &mut PendingKvRequest,
         until: Instant,
@@ -309,7 +371,7 @@ impl VoterRouter {
                     may_have_run: true,
                     wait: None,
                 },
-                () = self.forwarder.better_route(to, via, &self.voters), if request.can_be_forwarded() => KvAttemptResult::Repeat,
+                () = self.forwarder.better_route(to, via, &self.voters), if request.can_be_forwarded() || request.is_batch() => KvAttemptResult::Repeat,
             }
         };
         let interrupted = async {
@@ -318,7 +380,7 @@ impl VoterRouter {
         };
         tokio::select! {
             biased;
-            result = self.sender.send(&self.voters, attempt) => result,
+            result = attempt.send(&self.voters.parts) => result,
             result = interrupted, if target == KvRequestTarget::Leader => result,
             result = async { Box::pin(self.detect_silence(attempt)).await }, if matches!(request, KvRequest::Events { .. }) => result,
         }
@@ -329,7 +391,7 @@ impl VoterRouter {
     /// The voter is asked only while there are signs of a fault, so that an idle watch causes no further traffic.
     async fn detect_silence(
         &self,
-        KvAttempt { to, may_batch: is_first, .. }: KvAttempt<'_>,
+        KvAttempt { to, is_first, .. }: KvAttempt<'_>,
     ) -> KvAttemptResult {
         let voters = &self.voters;
         if to == voters.parts.node {

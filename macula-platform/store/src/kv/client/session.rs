@@ -1,17 +1,18 @@
 //! Sessions of a client. Few commands of a session are in flight, so that the voters can store all their results.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell, Semaphore, SemaphorePermit};
 
-use crate::kv::command::{Command, TxnOp};
+use crate::kv::command::SessionHeader;
 use crate::kv::limits::ANSWERS_MAX;
 
 /// Maximum distance between the commands of a session that are in flight. Voters store more
 /// results.
-const WINDOW: u64 = (ANSWERS_MAX / 2) as u64;
+const WINDOW: u64 = u64::BITS as u64;
+const _: () = assert!(2 * WINDOW <= ANSWERS_MAX as u64, "voters store the results of a window");
 
 /// Maximum size of the values in flight, in KiB. A stored result has the value that a put has replaced, so these values
 /// are part of each snapshot.
@@ -38,10 +39,12 @@ pub(super) struct KvSessionState {
     flight: Mutex<Flight>,
 }
 
+/// Serial numbers of a session.
 #[derive(Debug)]
 struct Flight {
     next: u64,
-    open: BTreeSet<u64>,
+    /// Commands in flight: bit `n` is the number `next - 1 - n`.
+    open: u64,
 }
 
 /// Command in flight. Dropped when the client has the result, or no longer needs it.
@@ -52,12 +55,25 @@ pub(super) struct InFlightCommand<'a> {
     pub(in crate::kv) serial: u64,
     /// First serial number whose result the client may still need.
     pub(in crate::kv) done_below: u64,
+    values: Option<SemaphorePermit<'a>>,
 }
 
 impl Drop for InFlightCommand<'_> {
     fn drop(&mut self) {
-        self.session.flight.lock().open.remove(&self.serial);
-        self.sessions.freed.notify_waiters();
+        let freed = self.session.flight.lock().end(self.serial);
+        (0..freed).for_each(|_| self.sessions.freed.notify_one());
+    }
+}
+
+impl InFlightCommand<'_> {
+    /// Returns the header of the command, in a session that was opened at this position.
+    pub(super) fn header(&self, opened: u64) -> SessionHeader {
+        SessionHeader {
+            session: self.session.id,
+            opened,
+            serial: self.serial,
+            done_below: self.done_below,
+        }
     }
 }
 
@@ -72,28 +88,35 @@ impl KvSessionPool {
         }
     }
 
-    /// Waits until the values of a valid command fit among those in flight.
-    pub(super) async fn reserve(&self, command: &Command) -> Option<SemaphorePermit<'_>> {
-        let Command::Txn(txn) = command else { return None };
-        let len = |op: &TxnOp| if let TxnOp::Put { value, .. } = op { value.len() } else { 0 };
-        let kib = txn.then.iter().chain(&txn.otherwise).map(len).sum::<usize>() >> 10;
-        self.values_kib.acquire_many(u32::try_from(kib).ok().filter(|kib| *kib > 0)?).await.ok()
+    /// Begins a command with values of `len` bytes, if there is capacity now. `id` generates the id of a new session.
+    pub(super) fn try_begin(
+        &self,
+        len: usize,
+        id: impl Fn() -> u128,
+    ) -> Option<InFlightCommand<'_>> {
+        let values = kib(len).map(|kib| self.values_kib.try_acquire_many(kib)).transpose().ok()?;
+        let mut command = self.take_serial(&id)?;
+        command.values = values;
+        Some(command)
     }
 
-    /// Begins a command as soon as a session has capacity. `id` generates the id of a new session.
-    pub(in crate::kv) async fn begin(&self, id: impl Fn() -> u128) -> InFlightCommand<'_> {
+    /// Begins a command as soon as there is capacity.
+    pub(super) async fn begin(&self, len: usize, id: impl Fn() -> u128) -> InFlightCommand<'_> {
+        let values =
+            OptionFuture::from(kib(len).map(|kib| self.values_kib.acquire_many(kib))).await;
         loop {
             let freed = self.freed.notified();
             tokio::pin!(freed);
             freed.as_mut().enable();
-            if let Some(ticket) = self.try_begin(&id) {
-                return ticket;
+            if let Some(mut command) = self.take_serial(&id) {
+                command.values = values.and_then(Result::ok);
+                return command;
             }
             freed.await;
         }
     }
 
-    fn try_begin(&self, id: &impl Fn() -> u128) -> Option<InFlightCommand<'_>> {
+    fn take_serial(&self, id: &impl Fn() -> u128) -> Option<InFlightCommand<'_>> {
         let mut list = self.list.lock();
         let ticket = |session: &Arc<KvSessionState>| {
             let (serial, done_below) = session.flight.lock().begin()?;
@@ -102,15 +125,19 @@ impl KvSessionPool {
                 session: Arc::clone(session),
                 serial,
                 done_below,
+                values: None,
             })
         };
-        if let Some(found) = list.iter().find_map(ticket) {
+        let found = list.iter().enumerate().find_map(|(at, session)| Some((at, ticket(session)?)));
+        if let Some((at, found)) = found {
+            // The next search begins with this session.
+            list.rotate_left(at);
             return Some(found);
         }
         if list.len() >= self.max {
             return None;
         }
-        let flight = Flight { next: OPENING + 1, open: BTreeSet::new() };
+        let flight = Flight { next: OPENING + 1, open: 0 };
         let (opened, flight) = (OnceCell::new(), Mutex::new(flight));
         list.push(Arc::new(KvSessionState { id: id(), opened, flight }));
         list.last().and_then(ticket)
@@ -125,19 +152,31 @@ impl KvSessionPool {
     /// Drops a session that the cluster has evicted.
     pub(super) fn forget(&self, session: &Arc<KvSessionState>) {
         self.list.lock().retain(|known| !Arc::ptr_eq(known, session));
+        self.freed.notify_waiters();
     }
 }
 
+/// Returns the whole KiB of a valid command's values, if there are any.
+fn kib(len: usize) -> Option<u32> {
+    u32::try_from(len >> 10).ok().filter(|kib| *kib > 0)
+}
+
 impl Flight {
+    /// Returns the next serial number and the first one in flight, unless they are too far apart.
     fn begin(&mut self) -> Option<(u64, u64)> {
-        let serial = self.next;
-        let done_below = self.open.first().copied().unwrap_or(serial);
-        if serial - done_below >= WINDOW {
+        let (serial, distance) = (self.next, u64::from(u64::BITS - self.open.leading_zeros()));
+        if distance >= WINDOW {
             return None;
         }
-        self.next += 1;
-        self.open.insert(serial);
-        Some((serial, done_below))
+        (self.next, self.open) = (serial + 1, self.open << 1 | 1);
+        Some((serial, serial - distance))
+    }
+
+    /// Ends a command, and returns how many further ones may begin because of that.
+    fn end(&mut self, serial: u64) -> u32 {
+        let before = self.open.leading_zeros();
+        self.open &= !(1 << (self.next - 1 - serial));
+        self.open.leading_zeros() - before
     }
 }
 
@@ -154,17 +193,17 @@ mod tests {
             *ids += 1;
             *ids
         };
-        let first = sessions.begin(&id).await;
+        let first = sessions.begin(0, id).await;
         assert_eq!((first.session.id, first.serial, first.done_below), (1, 2, 2));
         for _ in 1..WINDOW {
-            let next = sessions.begin(&id).await;
+            let next = sessions.begin(0, id).await;
             assert_eq!((next.session.id, next.done_below), (1, 2));
         }
-        let held: Vec<_> = (0..WINDOW).map(|_| sessions.try_begin(&id).unwrap()).collect();
+        let held: Vec<_> = (0..WINDOW).map(|_| sessions.try_begin(0, id).unwrap()).collect();
         assert!(held.iter().all(|ticket| ticket.session.id == 2));
-        assert!(sessions.try_begin(&id).is_none());
+        assert!(sessions.try_begin(0, id).is_none());
         // A waiting command begins when another one ends.
-        let (waited, ()) = tokio::join!(sessions.begin(&id), async { drop(first) });
+        let (waited, ()) = tokio::join!(sessions.begin(0, id), async { drop(first) });
         assert_eq!((waited.session.id, waited.serial), (1, WINDOW + 2));
         assert_eq!(waited.done_below, WINDOW + 2);
     }
@@ -172,8 +211,8 @@ mod tests {
     #[tokio::test]
     async fn session_pool_never_reuses_forgotten_session() {
         let sessions = KvSessionPool::new(1);
-        let first = sessions.begin(|| 1).await;
+        let first = sessions.begin(0, || 1).await;
         sessions.forget(&first.session);
-        assert_eq!(sessions.begin(|| 2).await.session.id, 2);
+        assert_eq!(sessions.begin(0, || 2).await.session.id, 2);
     }
 }

@@ -64,7 +64,7 @@ fn created_claim_ttl(state: &State, command: &Command) -> Option<u64> {
     let claims = txn.then.iter().chain(&txn.otherwise).filter_map(|op| match op {
         TxnOp::Put { key, lease: Some(lease), .. } if is_claim(key) => {
             let ttl_ms = state.lease(*lease).map_or(0, |lease| lease.ttl_ms);
-            state.get(key).is_none().then_some(ttl_ms)
+            state.item(key).is_none().then_some(ttl_ms)
         }
         TxnOp::Get(_) | TxnOp::Put { .. } | TxnOp::Delete(_) => None,
     });

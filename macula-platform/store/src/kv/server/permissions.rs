@@ -146,7 +146,7 @@ fn check_reserved_write(
     };
     let (key, is_voter) = (op.key(), || votes(member, caller.node()));
     let (is_put, is_restoring) =
-        (matches!(op, TxnOp::Put { .. }), || member.state().get(RESTORING.as_bytes()).is_some());
+        (matches!(op, TxnOp::Put { .. }), || member.state().item(RESTORING.as_bytes()).is_some());
     match row.writers {
         // The leader checks the lease.
         KeyUsers::Members | KeyUsers::LeaseOwner => Ok(()),
@@ -174,7 +174,7 @@ fn check_reserved_write(
             } else if !is_put && !is_guarded() && !is_restoring() {
                 caller.check_operation(cluster_change(member, caller))?;
             }
-            let is_new = is_put && member.state().get(key).is_none();
+            let is_new = is_put && member.state().item(key).is_none();
             let usage = if is_new { KeyUse::Create } else { KeyUse::Change };
             check_entities(
                 caller,

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use macula_core::features::Feature;
 use macula_core::network::{RequestClient, RequestClientError, VotingRight};
 use macula_platform_raft::timer;
 use macula_platform_raft::types::MemberId;
@@ -170,6 +171,14 @@ impl ClusterChanger {
         let members = member.members();
         if members.voters.contains(&id) {
             return Ok(id);
+        }
+        let features = id.node().ok().and_then(|node| self.call.features_of(node));
+        if member.state().has_shared_entries()
+            && features.is_some_and(|has| !has.contains(Feature::KvSharedEntries))
+        {
+            return Err(no_change(
+                "the log of this cluster needs the feature `kv-shared-entries`, and the node was not added: upgrade the node, or remove the feature from its `node.held_features`",
+            ));
         }
         let is_earlier = |other: &&MemberId| RawNodeId::from(**other) == node && **other != id;
         if let Some(voter) = members.voters.iter().find(is_earlier)

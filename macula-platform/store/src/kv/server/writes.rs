@@ -6,14 +6,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::features::Feature;
 use macula_core::identity::NodeId;
-use macula_core::network::Caller;
-use macula_platform_raft::{Proposal, ProposeError, timer, transfer_time};
+use macula_core::network::{Caller, PartPath};
+use macula_core::wire::body_len;
+use macula_platform_raft::{ProposeError, timer, transfer_time};
 
 use super::leases::APPLY_TIMEOUT;
 use super::shares::CapacityInUse;
 use super::{KvMember, StoreServer, permissions, rate_limited};
 use crate::kv::command::{Command, KvRejection, KvSessionRequest, Txn};
-use crate::kv::state::log_entry::LoggedCommand;
+use crate::kv::compact_put::CompactPut;
+use crate::kv::state::log_entry::{LoggedCommand, shared_entry};
 use crate::kv::state::quota::WriteLoad;
 use crate::kv::validate::{self, size};
 use crate::kv::wire::{self, Apply, KvErrorResponse, KvResponse};
@@ -24,12 +26,33 @@ const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(2);
 /// First byte of a command with exactly the fields of a [`KvSessionRequest`]: a map of five entries.
 const SESSION_REQUEST_MARKER: u8 = 0x85;
 
+/// Form of a batch in the log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BatchForm {
+    /// The commands share one entry.
+    Shared,
+    /// Each command is an entry.
+    Separate,
+    /// Each command is an entry that the leader has encoded, because release 0.1.0 has another decoder.
+    Reencoded,
+}
+
 /// Command after its checks.
-enum Admitted<'a> {
+enum Admitted {
     /// The command needs no log entry.
     Answered(KvResponse),
-    /// The command was proposed, and has a length in bytes. It holds capacity for its entry and its growth.
-    Proposed(Proposal, usize, (CapacityInUse<'a>, Option<CapacityInUse<'a>>)),
+    /// The command has this encoding in the log.
+    Logged(Bytes),
+}
+
+/// Checks of the commands in one request, with the capacity that they hold until they are applied.
+struct WriteAdmission<'a> {
+    server: &'a StoreServer,
+    member: &'a KvMember,
+    caller: &'a Caller,
+    held: Vec<CapacityInUse<'a>>,
+    /// True if the whole request is reserved as growth of the store, so that no command needs a check of the quota.
+    is_within_quota: bool,
 }
 
 impl StoreServer {
@@ -41,74 +64,84 @@ impl StoreServer {
         apply: Apply,
     ) -> Result<KvResponse, KvErrorResponse> {
         validate::command(apply.command())?;
-        member.may_propose(QUORUM_SILENCE_MAX)?;
-        let admitted = self.admit(member, caller, apply, None).await?;
-        Ok(results(member, vec![admitted]).await.pop().unwrap_or(KvResponse::Deferred))
+        let mut admission =
+            self.admission(member, caller, body_len(&apply).map_err(unreadable)?)?;
+        match admission.admit(apply, None).await? {
+            Admitted::Answered(response) => Ok(response),
+            Admitted::Logged(entry) => {
+                Ok(commit(member, vec![entry]).await.pop().unwrap_or(KvResponse::Deferred))
+            }
+        }
     }
 
-    /// Applies the encoded commands of a batch. Each has its own log entry, and its own response.
+    /// Applies the encoded commands of a batch. Each has its own revision, and its own response.
     pub(super) async fn apply_all(
         &self,
         member: &KvMember,
         caller: &Caller,
         commands: Vec<Bytes>,
     ) -> Result<Vec<KvResponse>, KvErrorResponse> {
-        member.may_propose(QUORUM_SILENCE_MAX)?;
-        // A member of an earlier release has another decoder, so it gets only entries that this one has encoded.
-        let members = member.members();
-        let is_new = |node| {
-            self.0.call.features_of(node).is_some_and(|has| has.contains(Feature::KvBatches))
-        };
-        let keeps_encoding =
-            members.voters.union(&members.learners).all(|member| member.node().is_ok_and(is_new));
-        let mut admitted = Vec::with_capacity(commands.len());
+        let mut admission =
+            self.admission(member, caller, commands.iter().map(Bytes::len).sum())?;
+        let form = self.batch_form(member, commands.len());
+        let (mut answers, mut logged) =
+            (Vec::with_capacity(commands.len()), Vec::with_capacity(commands.len()));
         for encoded in commands {
-            let checked = async {
-                let request: KvSessionRequest = wire::read(&encoded).map_err(unreadable)?;
-                if !wire::fits_batch(&request.command, encoded.len()) {
-                    return Ok(Admitted::Answered(KvResponse::Deferred));
+            answers.push(match admission.admit_encoded(encoded, form).await {
+                Ok(Admitted::Logged(command)) => {
+                    logged.push(command);
+                    None
                 }
-                validate::command(&request.command)?;
-                permissions::check_command_keys(member, caller, &request.command)?;
-                let is_entry = keeps_encoding && encoded.first() == Some(&SESSION_REQUEST_MARKER);
-                self.admit(member, caller, request.into(), is_entry.then_some(encoded)).await
-            };
-            let declined = |declined| Admitted::Answered(KvResponse::Declined(declined));
-            admitted.push(checked.await.unwrap_or_else(declined));
+                Ok(Admitted::Answered(response)) => Some(response),
+                Err(declined) => Some(KvResponse::Declined(declined)),
+            });
         }
-        Ok(results(member, admitted).await)
+        let is_shared = form == BatchForm::Shared && !logged.is_empty();
+        let committed = if is_shared {
+            commit_shared(member, logged).await
+        } else {
+            commit(member, logged).await
+        };
+        let mut committed = committed.into_iter();
+        let response =
+            |answer: Option<_>| answer.or_else(|| committed.next()).unwrap_or(KvResponse::Deferred);
+        Ok(answers.into_iter().map(response).collect())
     }
 
-    /// Checks a valid command against the state and the limits, and proposes it. `entry` is its encoding, if it has one.
-    async fn admit(
-        &self,
-        member: &KvMember,
-        caller: &Caller,
-        apply: Apply,
-        entry: Option<Bytes>,
-    ) -> Result<Admitted<'_>, KvErrorResponse> {
-        let (node, lease_use) = (caller.node(), apply.lease_use());
-        let request = KvSessionRequest::from(apply);
-        if request.command == Command::Open && node != self.0.node {
-            self.0.session_rates.lock().take(timer::now(), node, 1).map_err(rate_limited)?;
-        }
-        permissions::check_command(member, caller, &request.command).await?;
-        // A retry needs no further entry. Otherwise a command would never get its response while a commit takes
-        // longer than the client's attempt, and retries would add to the load that delays the commits.
-        let stored = member.state().stored_result(&request);
-        if let Some(result) = stored {
-            return Ok(Admitted::Answered(KvResponse::Applied(result)));
-        }
-        let growth = match &request.command {
-            Command::Grant { .. } => self.0.leases.check_share(node).map(|()| None)?,
-            Command::Txn(txn) => self.reserve_growth(member, node, txn)?,
-            _ => None,
+    /// Returns the form in which all members can apply a batch of `count` commands.
+    fn batch_form(&self, member: &KvMember, count: usize) -> BatchForm {
+        let (members, has_begun) = (member.members(), member.state().has_shared_entries());
+        // A member that has left the mesh may return with an earlier release, as long as that can follow the log.
+        let all_have = |feature| {
+            members.voters.union(&members.learners).all(|member| {
+                let announced = member.node().ok().and_then(|node| self.0.call.features_of(node));
+                announced.map_or(has_begun, |announced| announced.contains(feature))
+            })
         };
-        self.0.leases.check_claims(member, &request.command).await?;
-        let encode = || wire::write(&LoggedCommand::new(request, node, lease_use));
-        let entry = entry.map_or_else(encode, Ok).map_err(unreadable)?;
-        let (len, capacity) = (entry.len(), self.reserve(node, entry.len())?);
-        Ok(Admitted::Proposed(member.submit(entry).await, len, (capacity, growth)))
+        if (has_begun || (count > 1 && !members.is_changing)) && all_have(Feature::KvSharedEntries)
+        {
+            BatchForm::Shared
+        } else if all_have(Feature::KvBatches) {
+            BatchForm::Separate
+        } else {
+            BatchForm::Reencoded
+        }
+    }
+
+    /// Checks that this member may propose commands of `len` bytes, and reserves capacity for them.
+    fn admission<'a>(
+        &'a self,
+        member: &'a KvMember,
+        caller: &'a Caller,
+        len: usize,
+    ) -> Result<WriteAdmission<'a>, KvErrorResponse> {
+        member.may_propose(QUORUM_SILENCE_MAX)?;
+        let growing = &self.0.growing_len;
+        let (capacity, growth) =
+            (self.reserve(caller.node(), len)?, growing.take(caller.node(), len)?);
+        let is_within_quota = member.state().is_far_from_quota(self.quota(), size(growing.used()));
+        let held = if is_within_quota { vec![capacity, growth] } else { vec![capacity] };
+        Ok(WriteAdmission { server: self, member, caller, held, is_within_quota })
     }
 
     /// Reserves the bytes that a transaction adds to the store, within the quota. If only the writes under way would exceed
@@ -138,23 +171,91 @@ impl StoreServer {
     }
 }
 
-/// Waits for the results of commands, in their order.
-async fn results(member: &KvMember, commands: Vec<Admitted<'_>>) -> Vec<KvResponse> {
-    let len_of = |command: &Admitted<'_>| match command {
-        Admitted::Answered(_) => 0,
-        Admitted::Proposed(_, len, _) => *len,
-    };
-    let timeout = APPLY_TIMEOUT + transfer_time(commands.iter().map(len_of).sum());
+impl WriteAdmission<'_> {
+    /// Checks a command of a batch.
+    async fn admit_encoded(
+        &mut self,
+        encoded: Bytes,
+        form: BatchForm,
+    ) -> Result<Admitted, KvErrorResponse> {
+        let Self { member, caller, .. } = *self;
+        let request = match CompactPut::decode(&encoded) {
+            Some(put) if form == BatchForm::Shared && self.is_within_quota => {
+                // Such a put is valid, and has neither a lease nor a reserved key.
+                caller.check_path(PartPath::One(put.key)).map_err(KvErrorResponse::Forbidden)?;
+                return Ok(Admitted::Logged(encoded));
+            }
+            Some(put) => put.to_request(),
+            None => wire::read(&encoded).map_err(unreadable)?,
+        };
+        if !wire::fits_batch(&request.command, encoded.len()) {
+            return Ok(Admitted::Answered(KvResponse::Deferred));
+        }
+        validate::command(&request.command)?;
+        permissions::check_command_keys(member, caller, &request.command)?;
+        let is_entry =
+            form != BatchForm::Reencoded && encoded.first() == Some(&SESSION_REQUEST_MARKER);
+        self.admit(request.into(), is_entry.then_some(encoded)).await
+    }
+
+    /// Checks a valid command against the state and the limits. `entry` is its encoding, if it has one.
+    async fn admit(
+        &mut self,
+        apply: Apply,
+        entry: Option<Bytes>,
+    ) -> Result<Admitted, KvErrorResponse> {
+        let Self { server, member, caller, .. } = *self;
+        let (node, lease_use) = (caller.node(), apply.lease_use());
+        let request = KvSessionRequest::from(apply);
+        if request.command == Command::Open && node != server.0.node {
+            server.0.session_rates.lock().take(timer::now(), node, 1).map_err(rate_limited)?;
+        }
+        permissions::check_command(member, caller, &request.command).await?;
+        // A retry needs no further entry. Otherwise a command would never get its response while a commit takes
+        // longer than the client's attempt, and retries would add to the load that delays the commits.
+        let stored = member.state().stored_result(&request);
+        if let Some(result) = stored {
+            return Ok(Admitted::Answered(KvResponse::Applied(result)));
+        }
+        match &request.command {
+            Command::Grant { .. } => server.0.leases.check_share(node)?,
+            Command::Txn(txn) if !self.is_within_quota => {
+                self.held.extend(server.reserve_growth(member, node, txn)?);
+            }
+            _ => {}
+        }
+        server.0.leases.check_claims(member, &request.command).await?;
+        let encode = || wire::write(&LoggedCommand::new(request, node, lease_use));
+        Ok(Admitted::Logged(entry.map_or_else(encode, Ok).map_err(unreadable)?))
+    }
+}
+
+/// Proposes commands as one entry, and waits for their responses.
+async fn commit_shared(member: &KvMember, commands: Vec<Bytes>) -> Vec<KvResponse> {
+    let (count, entry) = (commands.len(), shared_entry(&commands));
+    drop(commands);
+    match commit(member, vec![entry]).await.pop() {
+        Some(KvResponse::Applied(responses)) => wire::read(&responses).unwrap_or_default(),
+        failure => vec![failure.unwrap_or(KvResponse::Deferred); count],
+    }
+}
+
+/// Proposes entries, and waits for their results.
+async fn commit(member: &KvMember, entries: Vec<Bytes>) -> Vec<KvResponse> {
+    let timeout = APPLY_TIMEOUT + transfer_time(entries.iter().map(Bytes::len).sum());
+    let mut proposals = Vec::with_capacity(entries.len());
+    for entry in entries {
+        proposals.push(member.submit(entry).await);
+    }
     // After a full disk, the commands are applied once it has space, unless the member ends before.
     let mut given_up = pin!(tokio::time::timeout(timeout, member.disk_filled()));
     let unknown =
         |reason, leader| KvResponse::Declined(KvErrorResponse::Unknown { reason, leader });
-    let (mut responses, mut failure) = (Vec::with_capacity(commands.len()), None);
-    for command in commands {
-        responses.push(match (command, &failure) {
-            (Admitted::Answered(response), _) => response,
-            (Admitted::Proposed(..), Some(failure)) => KvResponse::clone(failure),
-            (Admitted::Proposed(proposal, _, _capacity), None) => tokio::select! {
+    let (mut responses, mut failure) = (Vec::with_capacity(proposals.len()), None);
+    for proposal in proposals {
+        responses.push(match &failure {
+            Some(failure) => KvResponse::clone(failure),
+            None => tokio::select! {
                 biased;
                 applied = proposal.applied() => match applied {
                     Ok((_, result)) => KvResponse::Applied(result),

@@ -4,90 +4,114 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use imbl::OrdSet;
-use macula_platform_raft::wire;
-use serde::Serialize;
 
 use super::super::command::{
-    Command, Compare, Event, KeyValue, KvCommandResult, KvRejection, KvSessionRequest,
-    LeaseCheckpoint, LeaseId, Txn, TxnCondition, TxnOp,
+    Command, Compare, KvCommandResult, KvRejection, KvSessionRequest, LeaseCheckpoint, LeaseId,
+    SessionHeader, Txn, TxnCondition, TxnOp,
 };
 use super::super::limits::{
-    ALL_LEN_MAX, EVENTS_LEN_MAX, EVENTS_MAX, FOUND_LEN_MAX, LEASE_KEYS_MAX, LEASES_MAX, TXN_LEN_MAX,
+    ALL_LEN_MAX, CLAIMS, EVENTS_LEN_MAX, EVENTS_MAX, FOUND_LEN_MAX, LEASE_KEYS_MAX, LEASES_MAX,
+    TXN_LEN_MAX,
 };
-use super::super::validate::{self, event_len, item_len, size};
+use super::super::validate::{self, size};
+use super::item::{ItemView, StoredItem};
+use super::results::StoredResult;
 use super::sessions::DuplicateCheck;
 use super::{Lease, State, StoredCheckpoint};
+use crate::kv::compact_put::CompactPut;
 use crate::kv::wire::RawNodeId;
 
-pub(super) fn len_of(key: &Bytes, item: Option<&KeyValue>) -> u64 {
-    size(item_len(key, item))
-}
+/// Name of the store's size in errors.
+const ALL_LEN: &str = "bytes of keys and values";
+
+/// Receiver of the result of a command.
+pub(super) type OnResult<'a> = &'a mut dyn FnMut(&StoredResult);
 
 impl State {
     /// Returns the result of a command that was applied before, if it is still stored.
     pub(in crate::kv) fn stored_result(&self, request: &KvSessionRequest) -> Option<Bytes> {
-        match self.sessions.check_duplicate(request) {
-            DuplicateCheck::Applied(result) => Some(result),
+        match self
+            .sessions
+            .check_duplicate(SessionHeader::of(request), request.command == Command::Open)
+        {
+            DuplicateCheck::Applied(result) => Some(result.encode()),
             DuplicateCheck::Fresh | DuplicateCheck::Forgotten => None,
         }
     }
 
-    /// Applies the command of an entry, which `node` has sent. A command that was applied before has the
-    /// same result.
+    /// Applies a command that `node` has sent, at the current position.
     pub(super) fn command(
         &mut self,
-        index: u64,
         request: &KvSessionRequest,
         node: Option<RawNodeId>,
-    ) -> Bytes {
-        match self.sessions.check_duplicate(request) {
-            DuplicateCheck::Applied(result) => return result,
-            DuplicateCheck::Forgotten => {
-                return encode(&KvCommandResult::Refused(KvRejection::Forgotten));
-            }
-            DuplicateCheck::Fresh => {}
-        }
-        let result = match &request.command {
-            Command::Open => Ok(KvCommandResult::Opened { at: index }),
-            Command::Txn(txn) => self.txn(index, txn),
-            Command::Grant { ttl_ms } => self.grant(index, *ttl_ms, node),
-            Command::Revoke { lease } => self.revoke(index, *lease),
-            Command::Compact { revision } => self.compact(*revision),
-            Command::NoteLeft(left) => Ok(self.apply_checkpoint(left)),
-        };
-        let result = encode(&result.unwrap_or_else(KvCommandResult::Refused));
-        self.sessions.record(index, request, result.clone());
-        result
+        on_result: OnResult<'_>,
+    ) {
+        let (index, opens) = (self.index, request.command == Command::Open);
+        self.once(SessionHeader::of(request), opens, on_result, |state| {
+            let result = match &request.command {
+                Command::Txn(txn) => return state.txn(txn),
+                Command::Open => KvCommandResult::Opened { at: index },
+                Command::Grant { ttl_ms } => state.grant(index, *ttl_ms, node)?,
+                Command::Revoke { lease } => state.revoke(*lease)?,
+                Command::Compact { revision } => state.compact(*revision)?,
+                Command::NoteLeft(left) => state.apply_checkpoint(left),
+            };
+            Ok(result.into())
+        });
     }
 
-    fn txn(&mut self, index: u64, txn: &Txn) -> Result<KvCommandResult, KvRejection> {
+    /// Applies a put at the current position.
+    pub(super) fn compact_put(
+        &mut self,
+        CompactPut { header, key, value }: CompactPut<'_>,
+        on_result: OnResult<'_>,
+    ) {
+        self.once(header, false, on_result, |state| {
+            let growth = || size((key.len() + value.len()).saturating_sub(state.items.len_of(key)));
+            state.check_growth(growth, ALL_LEN_MAX, ALL_LEN)?;
+            state.put(key, value, None);
+            state.forget_events();
+            Ok(StoredResult::done(true, Vec::new(), state.revision))
+        });
+    }
+
+    /// Runs a command, unless it was applied before. Then it has the same result.
+    fn once(
+        &mut self,
+        header: SessionHeader,
+        opens: bool,
+        on_result: OnResult<'_>,
+        run: impl FnOnce(&mut Self) -> Result<StoredResult, KvRejection>,
+    ) {
+        match self.sessions.check_duplicate(header, opens) {
+            DuplicateCheck::Applied(result) => on_result(result),
+            DuplicateCheck::Forgotten => on_result(&KvRejection::Forgotten.into()),
+            DuplicateCheck::Fresh => {
+                let result = run(self).unwrap_or_else(Into::into);
+                on_result(&result);
+                self.sessions.record(self.index, header, result);
+            }
+        }
+    }
+
+    fn txn(&mut self, txn: &Txn) -> Result<StoredResult, KvRejection> {
         let Txn { conditions, then, otherwise } = txn;
         validate::txn(txn)?;
         let held = conditions.iter().all(|condition| self.holds(condition));
         let ops = if held { then } else { otherwise };
         self.check(ops)?;
-        let found = ops.iter().map(|op| {
-            let before = self.items.get(op.key()).cloned();
-            match op {
-                TxnOp::Get(_) => {}
-                TxnOp::Put { key, value, lease } => {
-                    let (created, version) =
-                        before.as_ref().map_or((index, 0), |item| (item.created, item.version));
-                    let (value, lease, version) = (value.clone(), *lease, version + 1);
-                    let item = KeyValue { value, created, modified: index, version, lease };
-                    self.change(index, key, Some(item));
-                }
-                TxnOp::Delete(key) => self.change(index, key, None),
-            }
-            before
+        let found = ops.iter().map(|op| match op {
+            TxnOp::Get(key) => self.items.get(key),
+            TxnOp::Put { key, value, lease } => self.put(key, value, *lease),
+            TxnOp::Delete(key) => self.change(StoredItem::deletion(key, self.index)),
         });
         let found = found.collect();
         self.forget_events();
-        Ok(KvCommandResult::Done { held, found, revision: self.revision })
+        Ok(StoredResult::done(held, found, self.revision))
     }
 
     fn holds(&self, TxnCondition { key, holds }: &TxnCondition) -> bool {
-        let item = self.items.get(key);
+        let item = self.items.view(key);
         match holds {
             Compare::Exists => item.is_some(),
             Compare::Absent => item.is_none(),
@@ -99,19 +123,22 @@ impl State {
 
     /// Checks the limits for the operations of a transaction.
     fn check(&self, ops: &[TxnOp]) -> Result<(), KvRejection> {
-        let found = ops.iter().map(|op| item_len(op.key(), self.items.get(op.key())));
-        validate::check_len("answer", found.sum(), FOUND_LEN_MAX)?;
-        for op in ops {
-            validate::claim(op, self.items.get(op.key()).and_then(|item| item.lease))?;
+        // Keys with packed values alone cannot reach the limit.
+        if ops.iter().any(|op| self.items.has_long_value(op.key())) {
+            let found = ops.iter().map(|op| self.items.len_of(op.key()));
+            validate::check_len("answer", found.sum(), FOUND_LEN_MAX)?;
+        }
+        for op in ops.iter().filter(|op| op.key().starts_with(CLAIMS.as_bytes())) {
+            validate::claim(op, self.items.view(op.key()).and_then(|item| item.lease))?;
         }
         self.check_leases(ops)?;
-        self.check_growth(ops, ALL_LEN_MAX, "bytes of keys and values")
+        self.check_growth(|| self.growth(ops), ALL_LEN_MAX, ALL_LEN)
     }
 
-    /// Checks that operations do not add to a store that is beyond `max` bytes then.
+    /// Checks that a command does not add to a store that is beyond `max` bytes then.
     pub(super) fn check_growth(
         &self,
-        ops: &[TxnOp],
+        growth: impl FnOnce() -> u64,
         max: u64,
         what: &str,
     ) -> Result<(), KvRejection> {
@@ -119,7 +146,7 @@ impl State {
         if self.len + size(TXN_LEN_MAX) <= max {
             return Ok(());
         }
-        let growth = self.growth(ops);
+        let growth = growth();
         let len = self.len.saturating_add(growth);
         if growth > 0 && len > max {
             return Err(KvRejection::Full { what: what.to_owned(), len, max });
@@ -136,7 +163,7 @@ impl State {
             TxnOp::Delete(key) => Some((key, 0)),
         });
         let after: BTreeMap<&Bytes, u64> = after.collect();
-        let before: u64 = after.keys().map(|key| len_of(key, self.items.get(*key))).sum();
+        let before: u64 = after.keys().map(|key| size(self.items.len_of(key))).sum();
         after.values().sum::<u64>().saturating_sub(before)
     }
 
@@ -157,27 +184,35 @@ impl State {
         Ok(())
     }
 
-    /// Sets or deletes the value of a key, and updates its lease, the sizes and the events.
-    fn change(&mut self, index: u64, key: &Bytes, item: Option<KeyValue>) {
-        let before = match item.clone() {
-            Some(item) => self.items.insert(key.clone(), item),
-            None => self.items.remove(key),
-        };
-        if before.is_none() && item.is_none() {
-            return;
+    /// Sets the value of a key, and returns its earlier version.
+    fn put(&mut self, key: &[u8], value: &[u8], lease: Option<LeaseId>) -> Option<StoredItem> {
+        let (modified, before) = (self.index, self.items.view(key));
+        let (created, version) =
+            before.map_or((modified, 1), |item| (item.created, item.version + 1));
+        self.change(StoredItem::new(key, ItemView { value, created, modified, version, lease }))
+    }
+
+    /// Stores or deletes a key, and updates its lease, the sizes and the events. Returns its earlier version.
+    fn change(&mut self, item: StoredItem) -> Option<StoredItem> {
+        let (before, is_deletion) = (self.items.apply(&item), item.is_deletion());
+        if before.is_none() && is_deletion {
+            return None;
         }
-        let lease_of = |item: &Option<KeyValue>| item.as_ref().and_then(|item| item.lease);
-        let (old, new) = (lease_of(&before), lease_of(&item));
+        let (old, new) =
+            (before.as_ref().and_then(|before| before.view().lease), item.view().lease);
         if old != new {
-            self.update_lease_keys(old, |keys| drop(keys.remove(key)));
-            self.update_lease_keys(new, |keys| drop(keys.insert(key.clone())));
+            self.update_lease_keys(old, |keys| drop(keys.remove(item.key())));
+            self.update_lease_keys(new, |keys| {
+                drop(keys.insert(Bytes::copy_from_slice(item.key())));
+            });
         }
-        self.len = self.len.saturating_sub(len_of(key, before.as_ref()));
-        self.len += len_of(key, item.as_ref());
-        self.revision = index;
-        let event = Event { revision: index, key: key.clone(), item };
-        self.events_len += size(event_len(&event));
-        self.events.push_back(event);
+        let len = size(item.len());
+        self.len = self.len.saturating_sub(size(before.as_ref().map_or(0, StoredItem::len)));
+        self.len += if is_deletion { 0 } else { len };
+        self.revision = self.index;
+        self.events_len += len;
+        self.events.push_back(item);
+        before
     }
 
     fn update_lease_keys(
@@ -194,14 +229,14 @@ impl State {
     /// Deletes the oldest events if there are too many, all of a revision together.
     fn forget_events(&mut self) {
         while self.events.len() > EVENTS_MAX || self.events_len > EVENTS_LEN_MAX {
-            let Some(oldest) = self.events.front().map(|event| event.revision) else { break };
+            let Some(oldest) = self.events.front().map(StoredItem::revision) else { break };
             self.forget_events_to(oldest);
         }
     }
 
     pub(super) fn forget_events_to(&mut self, revision: u64) {
-        while let Some(event) = self.events.front().filter(|event| event.revision <= revision) {
-            self.events_len = self.events_len.saturating_sub(size(event_len(event)));
+        while let Some(event) = self.events.front().filter(|event| event.revision() <= revision) {
+            self.events_len = self.events_len.saturating_sub(size(event.len()));
             self.events.pop_front();
         }
         self.compacted = self.compacted.max(revision);
@@ -233,9 +268,11 @@ impl State {
         KvCommandResult::Noted
     }
 
-    fn revoke(&mut self, index: u64, lease: LeaseId) -> Result<KvCommandResult, KvRejection> {
+    fn revoke(&mut self, lease: LeaseId) -> Result<KvCommandResult, KvRejection> {
         let Lease { keys, .. } = self.leases.remove(&lease).ok_or(KvRejection::NoLease(lease))?;
-        keys.iter().for_each(|key| self.change(index, key, None));
+        for key in &keys {
+            self.change(StoredItem::deletion(key, self.index));
+        }
         self.forget_events();
         Ok(KvCommandResult::Revoked(size(keys.len())))
     }
@@ -244,23 +281,5 @@ impl State {
         self.check_revision(revision)?;
         self.forget_events_to(revision);
         Ok(KvCommandResult::Compacted(revision))
-    }
-}
-
-/// Encodes a result or a chunk, which cannot fail.
-pub(super) fn encode<T: Serialize>(value: &T) -> Bytes {
-    wire::write(value).unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{KvRejection, LEASES_MAX, State, size};
-
-    #[test]
-    fn state_grants_no_lease_beyond_its_limit() {
-        let (mut state, max) = (State::default(), size(LEASES_MAX));
-        assert!((1..=max).all(|index| state.grant(index, 1_000, None).is_ok()));
-        let full = KvRejection::Full { what: "leases".to_owned(), len: max + 1, max };
-        assert_eq!(state.grant(max + 1, 1_000, None), Err(full));
     }
 }

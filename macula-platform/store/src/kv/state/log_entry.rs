@@ -1,10 +1,37 @@
 //! Commands in the Raft log.
 
+use bytes::{BufMut as _, Bytes};
 use macula_core::identity::NodeId;
+use macula_platform_raft::types;
 use serde::{Deserialize, Serialize};
 
 use crate::kv::command::{Command, KvSessionRequest};
 use crate::kv::wire::{LeaseUse, RawNodeId};
+
+/// Size of the big-endian length before each command of a shared entry, in bytes.
+const LENGTH_LEN: usize = 2;
+
+/// Returns one entry for the encoded commands of a batch. Needs the feature `kv-shared-entries` on all members.
+pub(in crate::kv) fn shared_entry(commands: &[Bytes]) -> Bytes {
+    let len: usize = commands.iter().map(|command| LENGTH_LEN + command.len()).sum();
+    let mut entry = Vec::with_capacity(types::Command::EXTENDED.len() + len);
+    entry.put_slice(types::Command::EXTENDED);
+    for command in commands {
+        entry.put_uint(command.len() as u64, LENGTH_LEN);
+        entry.put_slice(command);
+    }
+    entry.into()
+}
+
+/// Returns the commands of a shared entry; `None` for any other entry.
+pub(super) fn shared_commands(entry: &[u8]) -> Option<Vec<&[u8]>> {
+    let (mut rest, mut commands) = (entry.strip_prefix(types::Command::EXTENDED)?, Vec::new());
+    while let Some((len, after)) = rest.split_first_chunk() {
+        rest = after;
+        commands.push(rest.split_off(..usize::from(u16::from_be_bytes(*len)))?);
+    }
+    Some(commands)
+}
 
 /// Command of a log entry, with the node that has sent it.
 ///

@@ -6,7 +6,6 @@
 use macula_core::fair_shares::SHARES;
 
 use super::State;
-use super::applying::len_of;
 use crate::kv::command::{KvRejection, Txn, TxnOp};
 use crate::kv::limits::{ALL_LEN_MAX, DEPARTED, ENTITIES, ENTITY_DELETION};
 use crate::kv::reserved_keys::row_of;
@@ -41,6 +40,12 @@ fn has_reserve(key: &[u8]) -> bool {
 }
 
 impl State {
+    /// Returns true if any keys may add `len` bytes, so that their writes need no [check](Self::check_quota).
+    pub(in crate::kv) fn is_far_from_quota(&self, quota: u64, len: u64) -> bool {
+        let quota = quota.min(ALL_LEN_MAX - RESERVE_LEN);
+        self.len.saturating_add(len) <= quota - quota / 8
+    }
+
     /// Checks that a transaction would not add to a store that is beyond `quota` bytes then. Entities leave an eighth to
     /// other keys. Their deletions may use half of that.
     pub(in crate::kv) fn check_quota(
@@ -62,7 +67,9 @@ impl State {
         load: WriteLoad,
     ) -> Result<(), KvRejection> {
         let quota = quota.min(ALL_LEN_MAX - RESERVE_LEN);
-        let check = |max: u64, what| self.check_growth(ops, max.saturating_sub(load.all_len), what);
+        let check = |max: u64, what| {
+            self.check_growth(|| self.growth(ops), max.saturating_sub(load.all_len), what)
+        };
         let all = "bytes of keys and values (consensus.quota_kib; delete keys)";
         match ops.iter().find(|op| !has_reserve(op.key())) {
             None => {
@@ -91,7 +98,7 @@ impl State {
         }
         let leases = self.leases.values().filter(|lease| lease.owner == Some(load.node));
         let keys = leases.flat_map(|lease| &lease.keys).filter(|key| has_reserve(key));
-        let held_len: u64 = keys.map(|key| len_of(key, self.items.get(key))).sum();
+        let held_len: u64 = keys.map(|key| size(self.items.len_of(key))).sum();
         if held_len + load.own_len + leased_len <= SHARE_LEN { RESERVE_LEN } else { 0 }
     }
 }

@@ -1,11 +1,13 @@
 //! Stored results of clients' commands, so that a retry has the same result.
 
-use bytes::Bytes;
+use std::collections::BTreeMap;
+
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use super::super::command::{Command, KvSessionRequest, NO_SESSION};
+use super::super::command::{NO_SESSION, SessionHeader};
 use super::super::limits::{ANSWERS_LEN_MAX, ANSWERS_MAX, SESSIONS_MAX};
+use super::results::StoredResult;
 
 /// Stored sessions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,35 +28,38 @@ pub(super) struct ReplicatedSession {
     /// Results before this serial number are deleted, because the client has them.
     done_below: u64,
     #[serde(rename = "answers")]
-    results: OrdMap<u64, Bytes>,
+    results: BTreeMap<u64, StoredResult>,
 }
 
 /// Result of the search for a command.
-pub(super) enum DuplicateCheck {
+pub(super) enum DuplicateCheck<'a> {
     /// The command was not applied.
     Fresh,
     /// The command was applied, with this result.
-    Applied(Bytes),
+    Applied(&'a StoredResult),
     /// The result is deleted, so it is unknown whether the command was applied.
     Forgotten,
 }
 
 impl KvSessionTable {
-    /// Returns whether a command was applied.
-    pub(super) fn check_duplicate(&self, request: &KvSessionRequest) -> DuplicateCheck {
+    /// Returns whether a command was applied. `opens` is true for the command that opens the session.
+    pub(super) fn check_duplicate(
+        &self,
+        request: SessionHeader,
+        opens: bool,
+    ) -> DuplicateCheck<'_> {
         if request.session == NO_SESSION {
             return DuplicateCheck::Fresh;
         }
         let Some(session) = self.by_id.get(&request.session) else {
             // An unknown session may have been evicted, unless this command opens it.
-            let is_new = request.command == Command::Open;
-            return if is_new { DuplicateCheck::Fresh } else { DuplicateCheck::Forgotten };
+            return if opens { DuplicateCheck::Fresh } else { DuplicateCheck::Forgotten };
         };
-        if request.command != Command::Open && request.opened != session.opened {
+        if !opens && request.opened != session.opened {
             return DuplicateCheck::Forgotten;
         }
         if let Some(result) = session.results.get(&request.serial) {
-            return DuplicateCheck::Applied(result.clone());
+            return DuplicateCheck::Applied(result);
         }
         if request.serial < session.done_below {
             DuplicateCheck::Forgotten
@@ -64,21 +69,23 @@ impl KvSessionTable {
     }
 
     /// Stores the result of a command that was applied at an index.
-    pub(super) fn record(&mut self, index: u64, request: &KvSessionRequest, result: Bytes) {
+    pub(super) fn record(&mut self, index: u64, request: SessionHeader, result: StoredResult) {
         if request.session == NO_SESSION {
             return;
         }
         let new = || ReplicatedSession { opened: index, last_index: index, ..Default::default() };
         let session = self.by_id.entry(request.session).or_insert_with(new);
-        self.by_index.remove(&session.last_index);
+        // In this order, the map is never emptied and allocated again.
         self.by_index.insert(index, request.session);
+        if session.last_index != index {
+            self.by_index.remove(&session.last_index);
+        }
         session.last_index = index;
         session.done_below = session.done_below.max(request.done_below.min(request.serial));
         // A sum of all results for each command would take longer than the command.
         self.len += result.len() as u64;
         let mut removed = session.results.insert(request.serial, result).map_or(0, |old| old.len());
-        // Results are removed one by one, because splitting the map would copy it.
-        while let Some(serial) = session.results.get_min().map(|(serial, _)| *serial) {
+        while let Some(serial) = session.results.first_key_value().map(|(serial, _)| *serial) {
             if session.results.len() > ANSWERS_MAX {
                 session.done_below = session.done_below.max(serial + 1);
             }
@@ -119,11 +126,17 @@ impl KvSessionTable {
 
     /// Returns all sessions.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u128, ReplicatedSession)> + Send + '_ {
-        self.by_id.iter().map(|(id, session)| (*id, session.clone()))
+        self.by_id.iter().map(|(id, session)| (*id, session.encoded()))
     }
 }
 
 impl ReplicatedSession {
+    /// Returns a copy whose results are encoded.
+    fn encoded(&self) -> Self {
+        let results = self.results.iter().map(|(serial, result)| (*serial, result.encode().into()));
+        Self { results: results.collect(), ..*self }
+    }
+
     /// Returns the size of the session's results, in bytes.
     pub(super) fn len(&self) -> u64 {
         self.results.values().map(|result| result.len() as u64).sum()

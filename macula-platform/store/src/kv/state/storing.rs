@@ -1,88 +1,52 @@
-//! Replicated state machine: applies log entries, and writes snapshots in chunks.
+//! Replicated state machine: applies log entries, and begins clusters.
 
 use bytes::Bytes;
 use imbl::{OrdSet, Vector};
-use macula_core::wire::{body_len, decode};
+use macula_core::wire::decode;
 use macula_platform_raft::ReplicatedState;
 use macula_platform_raft::bootstrap::Beginning;
-use macula_platform_raft::snapshots::CHUNK_LEN_MAX;
-use serde::{Deserialize, Serialize};
 
-use super::super::command::{Event, KeyValue, KvCommandResult, KvRejection, LeaseId, Revision};
-use super::super::validate::{event_len, item_len, size};
-use super::applying::encode;
-use super::log_entry::LoggedCommand;
-use super::sessions::ReplicatedSession;
-use super::{Lease, State};
-
-/// Size of the page that a chunk fills, in bytes, unless its elements are large.
-const PAGE_LEN_MIN: usize = 64 << 10;
-
-/// Part of a page that the file needs beside the elements of a chunk, in bytes.
-const PAGE_OVERHEAD_LEN: usize = 256;
+use super::applying::OnResult;
+use super::log_entry::{LoggedCommand, shared_commands};
+use super::results::{StoredResult, TxnOutcome, encode};
+use super::{Lease, State, snapshot};
+use crate::kv::command::KvRejection;
+use crate::kv::compact_put::CompactPut;
+use crate::kv::limits::PAGE_LEN_MAX;
+use crate::kv::wire::KvResponse;
 
 /// Maximum number of skipped ranges. The events before an older one are deleted.
 const SKIPPED_MAX: usize = 1_024;
 
-/// A chunk of a state. The first is a `Head`.
-#[derive(Serialize, Deserialize)]
-enum KvSnapshotChunk {
-    Head(KvSnapshotHead),
-    Sessions(Vec<(u128, ReplicatedSession)>),
-    Leases(Vec<(LeaseId, Lease)>),
-    Items(Vec<(Bytes, KeyValue)>),
-    Events(Vec<Event>),
-}
-
-/// The fields of a [`State`] that have no chunks of their own.
-#[derive(Serialize, Deserialize)]
-struct KvSnapshotHead {
-    index: u64,
-    revision: Revision,
-    compacted: Revision,
-    #[serde(default)]
-    origin: Revision,
-    #[serde(default)]
-    unknown: LeaseId,
-    #[serde(default)]
-    leaders: u64,
-    #[serde(default, skip_serializing_if = "Vector::is_empty")]
-    skipped: Vector<(Revision, Revision)>,
-}
-
-impl KvSnapshotHead {
-    fn of(state: &State) -> Self {
-        let State { index, revision, compacted, origin, unknown, leaders, .. } = *state;
-        let skipped = state.skipped.clone();
-        Self { index, revision, compacted, origin, unknown, leaders, skipped }
-    }
-
-    fn apply_to(self, state: State) -> State {
-        let Self { index, revision, compacted, origin, unknown, leaders, skipped } = self;
-        State { index, revision, compacted, origin, unknown, leaders, skipped, ..state }
-    }
-}
-
-/// Groups elements into chunks. The file of snapshots gives each chunk a page whose size is a power of two. So a chunk
-/// ends where it fills most of such a page.
-fn grouped<T: Serialize>(elements: impl Iterator<Item = T>) -> impl Iterator<Item = Vec<T>> {
-    let mut elements =
-        elements.map(|element| (body_len(&element).unwrap_or(0), element)).peekable();
-    std::iter::from_fn(move || {
-        let (mut group, mut len) = (Vec::new(), PAGE_OVERHEAD_LEN);
-        while let Some((next_len, element)) = elements.next_if(|(next_len, _)| {
-            let page_len = len.next_power_of_two().max(PAGE_LEN_MIN);
-            let may_grow = len < page_len - page_len / 8 && len + next_len <= CHUNK_LEN_MAX;
-            group.is_empty() || len + next_len <= page_len || may_grow
-        }) {
-            len += next_len;
-            group.push(element);
-        }
-        (!group.is_empty()).then_some(group)
-    })
-}
-
 impl State {
+    /// Applies the command of an entry that has only one.
+    fn apply_single(&mut self, index: u64, command: &[u8], on_result: OnResult<'_>) {
+        self.index = index + self.offset;
+        let logged: LoggedCommand = match decode(command) {
+            Ok(logged) => logged,
+            Err(error) => return on_result(&KvRejection::Unreadable(error.to_string()).into()),
+        };
+        let LoggedCommand { is_for_key, is_private, .. } = logged;
+        let (request, node) = logged.into();
+        self.command(&request, node, on_result);
+        // The id of a lease is the position of its grant.
+        if (is_for_key || is_private)
+            && let Some(lease) = self.leases.get_mut(&self.index)
+        {
+            (lease.is_for_key, lease.is_private) = (is_for_key, is_private);
+        }
+    }
+
+    /// Applies the next command of a shared entry.
+    fn apply_shared(&mut self, index: u64, command: &[u8], on_result: OnResult<'_>) {
+        self.offset += 1;
+        let Some(put) = CompactPut::decode(command) else {
+            return self.apply_single(index, command, on_result);
+        };
+        self.index = index + self.offset;
+        self.compact_put(put, on_result);
+    }
+
     /// Adds a placeholder for the leases that this state may lack.
     fn add_unknown_lease(&mut self, at: Beginning) {
         if let Some(ttl_ms) = at.unknown_ttl_ms {
@@ -93,29 +57,47 @@ impl State {
 }
 
 impl ReplicatedState for State {
-    fn apply(&mut self, index: u64, command: &Bytes) -> Bytes {
-        self.index = index;
-        match decode::<LoggedCommand>(command) {
-            Ok(logged) => {
-                let LoggedCommand { is_for_key, is_private, .. } = logged;
-                let (request, node) = logged.into();
-                let result = self.command(index, &request, node);
-                // The id of a lease is the index of its grant.
-                if (is_for_key || is_private)
-                    && let Some(lease) = self.leases.get_mut(&index)
-                {
-                    (lease.is_for_key, lease.is_private) = (is_for_key, is_private);
-                }
-                result
+    /// Returns an encoded result. For a shared entry, that is a list of responses with at most the size of a page.
+    fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
+        let Some(commands) = shared_commands(entry) else {
+            let mut encoded = Bytes::new();
+            self.apply_single(index, entry, &mut |result| encoded = result.encode());
+            return encoded;
+        };
+        let (mut responses, mut left) = (Vec::with_capacity(commands.len()), PAGE_LEN_MAX);
+        for command in commands {
+            let is_compact = CompactPut::decode(command).is_some();
+            self.apply_shared(index, command, &mut |result| {
+                responses.push(match result {
+                    StoredResult::Txn(TxnOutcome::Done { revision, .. }, _) if is_compact => {
+                        KvResponse::Put(*revision)
+                    }
+                    _ if result.len() > left => KvResponse::Deferred,
+                    _ => {
+                        left -= result.len();
+                        KvResponse::Applied(result.encode())
+                    }
+                });
+            });
+        }
+        encode(&responses)
+    }
+
+    fn apply_unanswered(&mut self, index: u64, entry: &Bytes) {
+        match shared_commands(entry) {
+            Some(commands) => {
+                commands.iter().for_each(|command| self.apply_shared(index, command, &mut |_| {}));
             }
-            Err(error) => {
-                encode(&KvCommandResult::Refused(KvRejection::Unreadable(error.to_string())))
-            }
+            None => self.apply_single(index, entry, &mut |_| {}),
         }
     }
 
+    fn index_offset(&self) -> u64 {
+        self.offset
+    }
+
     fn skip_to(&mut self, index: u64) {
-        self.index = index;
+        self.index = index + self.offset;
         // Each leader begins with an empty entry. Membership changes are counted too, which is
         // harmless: leases then last longer.
         self.leaders += 1;
@@ -128,13 +110,13 @@ impl ReplicatedState for State {
         (self.events, self.events_len) = (Vector::new(), 0);
         // The checkpoint of a lease may be older than its last acknowledged keep-alive.
         self.leaders += 1;
-        (self.unknown, self.skipped) = (0, Vector::new());
+        (self.offset, self.unknown, self.skipped) = (0, 0, Vector::new());
         self.add_unknown_lease(at);
     }
 
     fn resume(&mut self, at: Beginning) {
         self.skipped.push_back((self.index, at.index));
-        (self.index, self.revision) = (at.index, at.index);
+        (self.index, self.revision, self.offset) = (at.index, at.index, 0);
         if self.skipped.len() > SKIPPED_MAX
             && let Some((_, end)) = self.skipped.pop_front()
         {
@@ -148,43 +130,10 @@ impl ReplicatedState for State {
     }
 
     fn chunks(&self) -> Box<dyn Iterator<Item = Bytes> + Send + '_> {
-        let head = KvSnapshotChunk::Head(KvSnapshotHead::of(self));
-        let sessions = grouped(self.sessions.iter());
-        let leases = grouped(self.leases.iter().map(|(id, lease)| (*id, lease.clone())));
-        let items = grouped(self.items.iter().map(|(key, item)| (key.clone(), item.clone())));
-        let events = grouped(self.events.iter().cloned());
-        let rest = sessions
-            .map(KvSnapshotChunk::Sessions)
-            .chain(leases.map(KvSnapshotChunk::Leases))
-            .chain(items.map(KvSnapshotChunk::Items))
-            .chain(events.map(KvSnapshotChunk::Events));
-        Box::new(std::iter::once(encode(&head)).chain(rest.map(|chunk| encode(&chunk))))
+        Box::new(snapshot::write(self))
     }
 
     fn restore(chunks: &mut dyn Iterator<Item = Bytes>) -> Result<Self, String> {
-        let mut state = Self::default();
-        for chunk in chunks {
-            let chunk = decode(&chunk).map_err(|error| error.to_string())?;
-            match chunk {
-                KvSnapshotChunk::Head(head) => state = head.apply_to(state),
-                KvSnapshotChunk::Sessions(sessions) => {
-                    sessions.into_iter().for_each(|(id, one)| state.sessions.put(id, one));
-                }
-                KvSnapshotChunk::Leases(leases) => state.leases.extend(leases),
-                KvSnapshotChunk::Items(items) => {
-                    for (key, item) in items {
-                        state.len += size(item_len(&key, Some(&item)));
-                        state.items.insert(key, item);
-                    }
-                }
-                KvSnapshotChunk::Events(events) => {
-                    let more: Vector<Event> = events.into();
-                    state.events_len +=
-                        more.iter().map(|event| size(event_len(event))).sum::<u64>();
-                    state.events.append(more);
-                }
-            }
-        }
-        Ok(state)
+        snapshot::read(chunks).map_err(|error| error.to_string())
     }
 }

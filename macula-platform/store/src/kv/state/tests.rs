@@ -8,12 +8,12 @@ use macula_platform_raft::bootstrap::Beginning;
 use macula_platform_storage::harness::node;
 
 use super::State;
-use super::applying::encode;
 use super::log_entry::LoggedCommand;
+use super::results::encode;
 use super::sessions::{DuplicateCheck, KvSessionTable};
 use crate::kv::command::{
     Command, Compare, KvCommandResult, KvRejection, KvSessionRequest, LeaseCheckpoint, LeaseId,
-    NO_SESSION, Txn, TxnCondition, TxnOp,
+    NO_SESSION, SessionHeader, Txn, TxnCondition, TxnOp,
 };
 use crate::kv::limits::{
     ALL_LEN_MAX, ANSWERS_LEN_MAX, ANSWERS_MAX, DEPARTED, ENTITIES, ENTITY_DELETION, ENTITY_FENCES,
@@ -30,10 +30,8 @@ fn request(command: Command) -> KvSessionRequest {
     KvSessionRequest { session: NO_SESSION, opened: 0, serial: 0, done_below: 0, command }
 }
 
-/// Applies a command without encoding it, so that large values are shared.
 fn apply(state: &mut State, command: Command) -> KvCommandResult {
-    state.index += 1;
-    decode(&state.command(state.index, &request(command), None)).unwrap()
+    decode(&state.apply(state.index + 1, &encode(&request(command)))).unwrap()
 }
 
 fn run(state: &mut State, then: Vec<TxnOp>) -> Result<(), KvRejection> {
@@ -264,11 +262,10 @@ fn session_stores_limited_number_of_unacknowledged_results() {
 #[test]
 fn session_accepts_overtaken_command_unless_client_has_given_it_up() {
     let mut sessions = KvSessionTable::default();
-    let grant =
-        |serial| KvSessionRequest { session: 7, opened: 1, serial, done_below: 3, command: GRANT };
-    sessions.record(1, &grant(4), Bytes::new());
-    assert!(matches!(sessions.check_duplicate(&grant(3)), DuplicateCheck::Fresh));
-    assert!(matches!(sessions.check_duplicate(&grant(2)), DuplicateCheck::Forgotten));
+    let grant = |serial| SessionHeader { session: 7, opened: 1, serial, done_below: 3 };
+    sessions.record(1, grant(4), Bytes::new().into());
+    assert!(matches!(sessions.check_duplicate(grant(3), false), DuplicateCheck::Fresh));
+    assert!(matches!(sessions.check_duplicate(grant(2), false), DuplicateCheck::Forgotten));
 }
 
 #[test]
@@ -281,7 +278,7 @@ fn sessions_beyond_length_limit_are_evicted_oldest_first_except_the_last() {
         for _ in 0..results {
             index += 1;
             let once = KvSessionRequest { session, serial: index, ..request(GRANT) };
-            sessions.record(index, &once, result.clone());
+            sessions.record(index, SessionHeader::of(&once), result.clone().into());
         }
         assert_eq!(sessions.iter().map(|(id, _)| id).collect::<Vec<_>>(), kept);
     }

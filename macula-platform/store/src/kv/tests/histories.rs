@@ -213,6 +213,7 @@ async fn run_faults(seed: u64, bug: Option<Bug>, faults: Faults) -> Result<usize
         let client = Client { id, serial: 0, dice: dice.split(), kv, history, bug };
         clients.spawn(client.run(until));
     }
+    let bursts = tokio::spawn(put_bursts(nodes[0].clone(), until));
     let refused =
         |error: ConsensusStartError| format!("seed {seed}: a member does not start: {error}");
     let storm = Storm { world: &mut world, dice: &mut dice, count, clocks, faults };
@@ -243,7 +244,44 @@ async fn run_faults(seed: u64, bug: Option<Bug>, faults: Faults) -> Result<usize
             return Err(format!("seed {seed}: key {key} is not linearizable"));
         }
     }
+    check_bursts(&kv, bursts.await.unwrap())
+        .await
+        .map_err(|violation| format!("seed {seed}: {violation}"))?;
     Ok(calls)
+}
+
+/// Puts new keys, several at once so that they share log entries. Returns the result of each.
+async fn put_bursts(kv: Kv, until: Instant) -> Vec<Result<u64, Error>> {
+    let mut results = Vec::new();
+    while TokioClock.now() < until {
+        tokio::time::sleep(Duration::from_millis(400)).await;
+        let puts = (results.len()..).take(4).map(|number| kv.put(format!("burst/{number}"), "1"));
+        results.extend(futures_util::future::join_all(puts).await);
+    }
+    results
+}
+
+/// Checks that each put was applied at most once, at a revision of its own, and as its result says.
+async fn check_bursts(kv: &Kv, results: Vec<Result<u64, Error>>) -> Result<(), String> {
+    let page = kv.prefix("burst/").next().await.map_err(|error| error.to_string())?;
+    let (items, mut revisions) =
+        (BTreeMap::from_iter(page.unwrap().items), std::collections::BTreeSet::new());
+    for (number, result) in results.into_iter().enumerate() {
+        let item = items.get(format!("burst/{number}").as_bytes());
+        let is_valid = item.map_or_else(
+            || result.is_err(),
+            |item| {
+                let is_reported = result
+                    .as_ref()
+                    .map_or_else(Error::may_have_run, |revision| *revision == item.modified);
+                is_reported && item.version == 1 && revisions.insert(item.modified)
+            },
+        );
+        if !is_valid {
+            return Err(format!("put {number} is not linearizable: {result:?}, {item:?}"));
+        }
+    }
+    Ok(())
 }
 
 fn in_virtual_time<T>(what: impl Future<Output = T>) -> T {

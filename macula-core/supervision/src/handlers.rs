@@ -25,6 +25,7 @@ use crate::policy::{ChildKind, Restart};
 use crate::proto::{LifecycleChange, ReportContext};
 use crate::record::wait_for;
 use crate::supervisor::{Supervisor, SupervisorHandle};
+use crate::wake_batch;
 use crate::worker::{Worker, watched};
 
 /// Starts handlers on the runtime of their owner. Its end cancels them, and its restart waits until they are dropped.
@@ -80,15 +81,30 @@ impl HandlerTasks {
     ///
     /// [`AdminError::ChildrenMax`] at the limit, and [`AdminError::Unavailable`] while the owner does not run.
     pub fn reserve(&self) -> Result<HandlerPermit, AdminError> {
-        let owner = self.0.owner.read().clone().ok_or(AdminError::Unavailable)?;
-        if Arc::strong_count(&owner) - 1 > self.0.tasks_max {
+        let permit = self.reserve_successor()?;
+        if Arc::strong_count(&permit.0) - 1 > self.0.tasks_max {
             return Err(AdminError::ChildrenMax(self.0.tasks_max));
         }
+        Ok(permit)
+    }
+
+    /// Takes a permit for the one handler that replaces an ending handler, which still has its own permit.
+    ///
+    /// # Errors
+    ///
+    /// [`AdminError::Unavailable`] while the owner does not run.
+    pub fn reserve_successor(&self) -> Result<HandlerPermit, AdminError> {
+        let owner = self.0.owner.read().clone().ok_or(AdminError::Unavailable)?;
         Ok(HandlerPermit(owner, Arc::clone(&self.0)))
     }
 }
 
 impl HandlerPermit {
+    /// Starts a handler without a result, together with the others of a [batch](wake_batch).
+    pub fn spawn_in_batch(self, handler: BoxFuture<'static, ()>) {
+        wake_batch::defer(&self.0.runtime.clone(), move || drop(self.spawn(handler)));
+    }
+
     /// Runs a handler to its result, its panic, or the end of the owner.
     pub fn spawn<T: Send + 'static>(
         self,

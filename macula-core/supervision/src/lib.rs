@@ -106,6 +106,8 @@ mod state;
 pub mod stopping;
 mod supervisor;
 mod task;
+#[doc(hidden)]
+pub mod wake_batch;
 mod watchdog;
 mod worker;
 

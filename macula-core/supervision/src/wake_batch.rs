@@ -1,0 +1,123 @@
+//! Wake-ups of the tasks of another runtime, in batches.
+//!
+//! A woken thread often takes the core of the thread that has woken it. With one wake-up for each item, the two threads
+//! then take turns item by item. So a task collects its wake-ups until the end of its poll. The first thing that it wakes
+//! is a task that completes the batch, in case the system runs that task first.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::runtime::{self, Handle};
+
+/// Maximum number of wake-ups in a batch.
+const WAKES_MAX: usize = 128;
+
+thread_local! {
+    static BATCH: RefCell<Option<CollectedWakes>> = const { RefCell::new(None) };
+}
+
+/// Temporary.
+pub fn knob(bit: u8) -> bool {
+    static K: std::sync::LazyLock<u8> = std::sync::LazyLock::new(|| {
+        std::env::var("KC").ok().and_then(|k| k.parse().ok()).unwrap_or(0)
+    });
+    *K & bit != 0
+}
+
+/// Runs a future, and collects the wake-ups that it [defers](defer) in each poll.
+pub async fn collecting<F: Future>(future: F) -> F::Output {
+    let (mut future, own) = (pin!(future), Handle::current().id());
+    poll_fn(|context| {
+        let _poll = CollectingPoll(BATCH.replace(Some(CollectedWakes::new(own))));
+        future.as_mut().poll(context)
+    })
+    .await
+}
+
+/// Runs a short function that wakes or starts a task of `runtime`: at once, unless another runtime is [collecting].
+pub fn defer(runtime: &Handle, wake: impl FnOnce() + Send + 'static) {
+    let mut wake = Some(wake);
+    let len = BATCH.try_with(|batch| {
+        let mut batch = batch.borrow_mut();
+        let batch = batch.as_mut().filter(|batch| batch.own != runtime.id() && !knob(1))?;
+        batch.other.get_or_insert_with(|| runtime.clone());
+        batch.wakes.push(Box::new(wake.take()?));
+        Some(batch.wakes.len())
+    });
+    match wake {
+        Some(wake) => wake(),
+        None if len == Ok(Some(WAKES_MAX)) => flush(),
+        None => {}
+    }
+}
+
+/// Runs the wake-ups that this thread has collected, in their order.
+pub fn flush() {
+    let Some(CollectedWakes { own, other, wakes }) = BATCH.take() else { return };
+    if let Some(other) = other.filter(|_| wakes.len() > 1 && !knob(2)) {
+        let wakes = Arc::new(Mutex::new(wakes));
+        let shared = Arc::clone(&wakes);
+        other.spawn(async move {
+            if let Some(mut wakes) = shared.try_lock() {
+                wakes.drain(..).for_each(|wake| wake());
+            }
+        });
+        // The other runtime may be blocked.
+        wakes.lock().drain(..).for_each(|wake| wake());
+    } else {
+        wakes.into_iter().for_each(|wake| wake());
+    }
+    BATCH.set(Some(CollectedWakes::new(own)));
+}
+
+struct CollectedWakes {
+    own: runtime::Id,
+    /// Runtime of the first wake-up.
+    other: Option<Handle>,
+    wakes: Vec<Box<dyn FnOnce() + Send>>,
+}
+
+impl CollectedWakes {
+    const fn new(own: runtime::Id) -> Self {
+        Self { own, other: None, wakes: Vec::new() }
+    }
+}
+
+/// Poll that collects, with the batch of the poll within which it runs.
+struct CollectingPoll(Option<CollectedWakes>);
+
+impl Drop for CollectingPoll {
+    fn drop(&mut self) {
+        flush();
+        BATCH.set(self.0.take());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::sync_channel;
+
+    use tokio::runtime::{Builder, Runtime};
+
+    use super::{WAKES_MAX, collecting, defer};
+
+    #[test]
+    fn wakes_of_a_blocked_runtime_run_in_order_at_the_limit_and_after_the_poll() {
+        let [own, blocked] = [(); 2].map(|()| Builder::new_current_thread().build().unwrap());
+        let (sender, woken) = sync_channel(2 * WAKES_MAX);
+        let wake = |runtime: &Runtime, number| {
+            let sender = sender.clone();
+            defer(runtime.handle(), move || sender.send(number).unwrap());
+        };
+        own.block_on(collecting(async {
+            wake(&own, 0);
+            (1..=WAKES_MAX + 2).for_each(|number| wake(&blocked, number));
+            assert!(woken.try_iter().eq(0..=WAKES_MAX));
+        }));
+        wake(&blocked, 0);
+        assert!(woken.try_iter().eq([WAKES_MAX + 1, WAKES_MAX + 2, 0]));
+    }
+}

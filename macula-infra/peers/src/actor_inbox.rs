@@ -52,6 +52,11 @@ impl<I> ActorSender<I> {
             inbox.push_unbounded(input);
         }
     }
+
+    /// Wakes the actor at once, for the inputs that wait.
+    pub fn wake(&self) {
+        self.0.read().iter().for_each(InputQueue::wake);
+    }
 }
 
 /// Reason why an input was not accepted.

@@ -6,7 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Wake, Waker, ready};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -135,14 +135,7 @@ impl<E: Endpoint> Endpoint for YieldingEndpoint<E> {
         cx: &mut Context<'_>,
         clock: &C,
     ) -> Poll<Result<usize, CloseError>> {
-        match ROLE.get() {
-            SenderRole::Polling(0) => {
-                cx.waker().wake_by_ref();
-                return Poll::Pending;
-            }
-            SenderRole::Polling(left) => ROLE.set(SenderRole::Polling(left - 1)),
-            SenderRole::None | SenderRole::Writing => {}
-        }
+        ready!(poll_turn(cx));
         self.0.poll_wakeups(cx, clock)
     }
 
@@ -164,5 +157,46 @@ impl<E: Endpoint> Endpoint for YieldingEndpoint<E> {
 
     fn subscriber(&mut self) -> &mut E::Subscriber {
         self.0.subscriber()
+    }
+}
+
+/// Counts a turn of a loop. After the last turn of a sender, wakes the task of the loop.
+fn poll_turn(cx: &Context<'_>) -> Poll<()> {
+    match ROLE.get() {
+        SenderRole::Polling(0) => {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        SenderRole::Polling(left) => ROLE.set(SenderRole::Polling(left - 1)),
+        SenderRole::None | SenderRole::Writing => {}
+    }
+    Poll::Ready(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::sync::mpsc::sync_channel;
+
+    use tokio::sync::oneshot;
+
+    use super::{TURNS_MAX, poll_turn, send_here, spawn};
+    use crate::harness::completes;
+
+    #[tokio::test]
+    async fn busy_loop_returns_to_its_task_after_the_turns_of_a_sender() {
+        let ((write, written), (turn, turns)) = (oneshot::channel(), sync_channel(100));
+        let task = spawn(Box::pin(async move {
+            written.await.unwrap();
+            for number in 0..100 {
+                poll_fn(|cx| poll_turn(cx)).await;
+                turn.send(number).unwrap();
+            }
+        }));
+        tokio::task::yield_now().await;
+        send_here(|| write.send(())).unwrap();
+        assert!(turns.try_iter().eq(0..TURNS_MAX));
+        completes(task).await.unwrap();
+        assert!(turns.try_iter().eq(TURNS_MAX..100));
     }
 }

@@ -323,6 +323,7 @@ impl PeerConnection {
 
     fn close_as(&self, closed: Closed, code: CloseCode) {
         self.set_closed(closed);
+        self.lanes.iter().for_each(FrameWriter::send_batch);
         self.peer.close(code);
         self.state_changed.notify_one();
     }

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use macula_core::supervision::wake_batch;
 use macula_core::wire::{Frame, MessageKind, from_body};
 use macula_infra_transport::lane::{BulkReader, FrameReader, Lane, ReadError, TypedStream};
 use macula_infra_transport::{
@@ -134,7 +135,9 @@ impl ConnectionReader {
 
 async fn read_stream(link: Arc<PeerConnection>, stream: UntypedStream) -> Result<(), ReadError> {
     match stream.named(*link.limits()).await {
-        Ok(TypedStream::Lane(lane, reader)) => read_lane(link, lane, reader).await,
+        Ok(TypedStream::Lane(lane, reader)) => {
+            wake_batch::collecting(read_lane(link, lane, reader)).await
+        }
         Ok(TypedStream::Bulk(bulk)) => read_bulk(link, bulk).await,
         Err(error) => unless_aborted(error),
     }

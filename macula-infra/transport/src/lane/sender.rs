@@ -144,6 +144,14 @@ impl FrameWriter {
         self.put(|pending, limits| encode_raw(pending, kind, flags, id, body, limits))
     }
 
+    /// Sends the frames of the program that wait for those of other tasks.
+    pub fn send_batch(&self) {
+        let queue = self.0.queue.lock();
+        if queue.batch.is_open {
+            self.0.send_here(queue);
+        }
+    }
+
     /// Waits until the lane has capacity, or has ended.
     ///
     /// # Cancel safety

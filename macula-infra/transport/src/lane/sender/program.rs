@@ -22,7 +22,7 @@ const SINGLES_MAX: u8 = 8;
 /// Frames that wait for those of other tasks.
 #[derive(Default)]
 pub(super) struct ProgramBatch {
-    is_open: bool,
+    pub(super) is_open: bool,
     singles_left: u8,
     has_timer: bool,
 }
@@ -59,12 +59,16 @@ impl Shared {
         }
         let shared = Arc::clone(self);
         program.spawn(async move {
-            after_ready_tasks().await;
+            if macula_core::supervision::wake_batch::knob(16) {
+                after_ready_tasks().await;
+            } else {
+                tokio::task::yield_now().await;
+            }
             shared.send_here(shared.queue.lock());
         });
     }
 
-    fn send_here(self: &Arc<Self>, mut queue: MutexGuard<'_, LaneQueue>) {
+    pub(super) fn send_here(self: &Arc<Self>, mut queue: MutexGuard<'_, LaneQueue>) {
         queue.batch.is_open = false;
         if !queue.pending.is_empty() {
             shared_loop::send_here(|| self.flush(queue, false));
@@ -86,5 +90,27 @@ impl Shared {
                 return;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use crate::Config;
+    use crate::harness::{BarePeer, endpoint};
+    use crate::lane::{FrameWriter, Lane};
+
+    #[tokio::test]
+    async fn open_batch_is_written_on_demand() {
+        let (endpoint, _incoming) = endpoint(1, 1).await;
+        let dialler = BarePeer::dial(2, 1, endpoint.listening()[0]).await;
+        let (stream, limits) =
+            (dialler.handle.open().await.ok(), Config::default().connection_limits());
+        let writer = FrameWriter::new(Arc::clone(&dialler.handle), Lane::Rpc, limits, stream);
+        writer.0.queue.lock().pending.extend_from_slice(b"frames");
+        writer.0.queue.lock().batch.is_open = true;
+        writer.send_batch();
+        assert!(writer.0.queue.lock().pending.is_empty());
     }
 }

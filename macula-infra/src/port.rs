@@ -16,7 +16,7 @@ use macula_core::network::{
 use macula_core::path::{InvalidId, Path};
 use macula_infra_calls::remote::{
     CallContext, CallError, CallHandler, CallRefusal, Context, InboundRequest, OutboundCall,
-    Remote, ServeError, ServiceRegistration, Unavailability, decode, encode, port, respond,
+    ServeError, ServiceRegistration, Unavailability, decode, encode, port, respond,
 };
 use macula_infra_peers::access::{Authorizer, ServiceRights};
 
@@ -72,8 +72,7 @@ impl RequestClient for RemotePortClient {
         Box::pin(async move {
             let len_max = self.calling.body_len_max();
             let body = encode(&request, len_max).map_err(port_error)?;
-            let remote = Remote { calling: self.calling.clone(), node };
-            let call = OutboundCall::new(remote, Arc::clone(&self.name), timeout);
+            let call = OutboundCall::new(&self.calling, node, &self.name, timeout);
             let response = call.send(body).await.map_err(port_error)?;
             decode(&response, len_max).map_err(port_error)
         })

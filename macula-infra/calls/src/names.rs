@@ -35,15 +35,16 @@ use macula_core::random::SeededRng;
 use macula_infra_discovery::dht::{ACTOR, Dht, PROCEDURE};
 use macula_infra_discovery::membership::Membership;
 use macula_infra_discovery::registration::RegisteredNames;
+use macula_infra_peers::link::ConnectionGuard;
 use parking_lot::Mutex;
 
 use crate::remote::{
     CallContext, CallError, DEFAULT_TIMEOUT, OutboundCall, Remote, Unavailability, as_procedure,
     is_peer_draining,
 };
-use caller::{ProviderSearch, ProviderShortage};
+use caller::{ProviderSearch, ProviderShortage, candidate};
 use found::{CachedNodes, FoundNodes, FoundReceiver, Freshness, NameLookup, ResolverCache};
-use proto::load_balancer::LoadBalancer;
+use proto::load_balancer::{CandidateProvider, LoadBalancer};
 
 /// Maximum age of a result on which all callers should agree.
 const RECENT: Duration = Duration::from_millis(1_500);
@@ -220,6 +221,16 @@ impl Resolver {
         providers
     }
 
+    /// Returns the same nodes as [`with_own`](Self::with_own), as the candidates of a call.
+    fn candidates(&self, name: &str, others: &[AnnouncedProvider]) -> Vec<CandidateProvider> {
+        let own = self.0.calling.served.metadata(name);
+        let own = own.map(|metadata| candidate(self.0.calling.node(), &metadata));
+        let others = others.iter().map(|other| candidate(other.node, &other.metadata));
+        let mut candidates: Vec<_> = others.chain(own).collect();
+        candidates.sort_unstable_by_key(|candidate| candidate.node);
+        candidates
+    }
+
     /// Returns the other nodes that are known to serve a name, without waiting for a lookup.
     pub fn cached_providers(&self, name: &str) -> Arc<[AnnouncedProvider]> {
         self.cached(name, Freshness::Within(found::TTL)).0.nodes
@@ -279,40 +290,52 @@ impl Resolver {
         target: &CallTarget,
         body: &Bytes,
     ) -> Result<Bytes, CallError> {
-        let call = async {
-            self.connected(node, left, target).await?;
-            let timeout = target.deadline.saturating_duration_since(TokioClock.now());
-            let call = OutboundCall::new(self.remote(node), Arc::clone(&target.name), timeout);
-            OutboundCall { headers: target.headers.clone(), ..call }.send(body.clone()).await
-        };
-        call.await.inspect_err(|error| self.invalidate_on(&target.name, node, error))
+        let invalidate = |error: &CallError| self.invalidate_on(&target.name, node, error);
+        let guard = self.connected(node, left, target).await.inspect_err(invalidate)?;
+        let now = TokioClock.now();
+        let timeout = target.deadline.saturating_duration_since(now);
+        let mut call = OutboundCall::new(&self.0.calling, node, &target.name, timeout);
+        call.headers = target.headers.clone();
+        call.exchange(now, guard, body).await.inspect_err(invalidate)
     }
 
     /// Connects to a node that may serve a name, of `left` that can be tried. Each gets an equal
-    /// share of the remaining time.
+    /// share of the remaining time. Returns `None` for this node.
     pub(crate) async fn connected(
         &self,
         node: NodeId,
         left: usize,
         target: &CallTarget,
-    ) -> Result<(), CallError> {
+    ) -> Result<Option<ConnectionGuard>, CallError> {
         let calling = &self.0.calling;
         if node == calling.node() {
-            return Ok(());
+            return Ok(None);
         }
-        let parts = u32::try_from(left.max(1)).unwrap_or(u32::MAX);
-        let timeout = target.deadline.saturating_duration_since(TokioClock.now()) / parts;
-        let Ok(connected) = tokio::time::timeout(timeout, calling.link(node)).await else {
-            let reason =
-                format!("no connection to {} within {}", node.short(), format_duration(timeout));
-            return Err(CallError::Unavailable(Unavailability::Unreachable(reason)));
+        let connected = match calling.pool.try_acquire(node) {
+            Some(connected) => connected,
+            // Boxed, since most calls find a connection.
+            None => Box::pin(self.dial(node, left, target.deadline)).await?,
         };
-        let connected = connected?;
         calling.served.may_serve(connected.link().peer(), &target.name)?;
         if is_peer_draining(connected.link()) {
             return Err(CallError::Unavailable(Unavailability::NotServed(target.name.to_string())));
         }
-        Ok(())
+        Ok(Some(connected))
+    }
+
+    async fn dial(
+        &self,
+        node: NodeId,
+        left: usize,
+        deadline: Instant,
+    ) -> Result<ConnectionGuard, CallError> {
+        let parts = u32::try_from(left.max(1)).unwrap_or(u32::MAX);
+        let timeout = deadline.saturating_duration_since(TokioClock.now()) / parts;
+        tokio::time::timeout(timeout, self.0.calling.link(node)).await.unwrap_or_else(|_elapsed| {
+            let reason =
+                format!("no connection to {} within {}", node.short(), format_duration(timeout));
+            Err(CallError::Unavailable(Unavailability::Unreachable(reason)))
+        })
     }
 
     /// Removes a node from the cached nodes of a name if its error proves that it does not serve

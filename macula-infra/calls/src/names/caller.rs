@@ -1,14 +1,15 @@
 //! Attempts of a call at all providers of a name, which is that of an actor or of a procedure.
 
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
-use macula_core::network::AnnouncedProvider;
 use parking_lot::Mutex;
 
 use super::description::Description;
@@ -62,18 +63,13 @@ pub(crate) struct NamedCall<'a> {
 impl<'a> NamedCall<'a> {
     /// Returns the providers that have not left the mesh, or all of them if all have left. The
     /// directory names a node for some minutes after it has left, and the node may be back.
-    fn candidates(&self, providers: &[AnnouncedProvider]) -> Vec<CandidateProvider> {
-        let candidate = |provider: &AnnouncedProvider| CandidateProvider {
-            node: provider.node,
-            is_idempotent: Description::decode(&provider.metadata).idempotent,
-        };
-        let present = providers.iter().filter(|provider| !self.names.has_gone(provider.node));
-        let mut candidates: Vec<CandidateProvider> = present.map(candidate).collect();
+    fn candidates(&self, mut candidates: Vec<CandidateProvider>) -> Vec<CandidateProvider> {
+        let gone: Vec<_> = candidates.extract_if(.., |one| self.names.has_gone(one.node)).collect();
         if candidates.is_empty() {
-            candidates.extend(providers.iter().map(candidate));
+            candidates = gone;
         }
         if self.policy.balance == Balance::First {
-            candidates.sort_by_key(|candidate| self.names.preference(candidate.node));
+            candidates.sort_by_cached_key(|candidate| self.names.preference(candidate.node));
         }
         candidates
     }
@@ -82,29 +78,29 @@ impl<'a> NamedCall<'a> {
     pub(crate) fn request(self, body: &'a Bytes) -> BoxFuture<'a, Result<Bytes, CallError>> {
         // Boxed, so that programs do not compile it again.
         Box::pin(async move {
-            self.run(|node, left| Box::pin(self.names.call_node(node, left, self.target, body)))
-                .await
+            self.run(|node, left| self.names.call_node(node, left, self.target, body)).await
         })
     }
 
     /// Runs the call to its end. `attempt` sends the request to one node. Its second argument is the
     /// number of nodes that can still respond.
-    pub(crate) async fn run<'f, T>(
+    pub(crate) async fn run<T, F: Future<Output = Result<T, CallError>>>(
         &self,
-        attempt: impl Fn(NodeId, usize) -> BoxFuture<'f, Result<T, CallError>>,
+        attempt: impl Fn(NodeId, usize) -> F,
     ) -> Result<T, CallError> {
         let Self { target, policy, .. } = *self;
         let mut search = ProviderSearch::new(self.names, &target.name, target.deadline);
         let plan = CallPlan {
             procedure: Arc::clone(&target.name),
-            candidates: self.candidates(&search.first(&policy.balance).await),
+            candidates: self.candidates(search.first(&policy.balance).await),
             balance: policy.balance.clone(),
             attempts_max: policy.attempts_max.max(1),
             hedges: policy.hedges,
         };
         let balancer = &self.names.0.balancer;
         let mut call = CallAttemptsGuard { balancer, attempts: CallAttempts::new(plan) };
-        let mut pending = FuturesUnordered::new();
+        let first = pin!(None);
+        let mut pending = PendingAttempts { first, first_node: None, hedged: Vec::new() };
         let mut step = call.step(CallAttempts::start);
         let (mut failure, mut reason) = (None, None);
         loop {
@@ -115,8 +111,7 @@ impl<'a> NamedCall<'a> {
                     }
                     // The providers of a repeated lookup have a share of the time too.
                     let left = call.attempts.left() + usize::from(!search.is_repeated());
-                    let response = attempt(node, left);
-                    pending.push(async move { (node, response.await) });
+                    pending.push(node, || attempt(node, left));
                 }
                 CallStep::Wait => {}
                 CallStep::Refuse(_) | CallStep::Return => {
@@ -125,7 +120,7 @@ impl<'a> NamedCall<'a> {
                     if call.attempts.may_resume()
                         && let Some(found) = Box::pin(search.again(shortage)).await
                     {
-                        let found = self.candidates(&found);
+                        let found = self.candidates(found);
                         step = call.step(|call, now, balancer| call.resume(now, balancer, found));
                         continue;
                     }
@@ -134,7 +129,8 @@ impl<'a> NamedCall<'a> {
             }
             let hedge_at = call.attempts.poll_timeout();
             tokio::select! {
-                Some((node, response)) = pending.next() => {
+                biased;
+                (node, response) = poll_fn(|context| pending.poll_next(context)) => {
                     let result = classify(response.as_ref().err(), || self.names.has_gone(node));
                     step = call.step(|call, now, balancer| call.ended(now, balancer, node, result));
                     match response {
@@ -148,11 +144,48 @@ impl<'a> NamedCall<'a> {
                 () = until(hedge_at) => {
                     reason = Some("hedge");
                     let found = self.names.cached_providers(&target.name);
-                    call.attempts.add_candidates(self.candidates(&found));
+                    let found = found.iter().map(|one| candidate(one.node, &one.metadata));
+                    call.attempts.add_candidates(self.candidates(found.collect()));
                     step = call.step(CallAttempts::handle_timeout);
                 }
             }
         }
+    }
+}
+
+/// Returns a provider with this description as the candidate of a call.
+pub(super) fn candidate(node: NodeId, description: &[u8]) -> CandidateProvider {
+    CandidateProvider { node, is_idempotent: Description::is_idempotent(description) }
+}
+
+/// Attempts under way. Most calls have one at a time, which needs no allocation.
+struct PendingAttempts<'a, F> {
+    first: Pin<&'a mut Option<F>>,
+    first_node: Option<NodeId>,
+    hedged: Vec<(NodeId, Pin<Box<F>>)>,
+}
+
+impl<F: Future> PendingAttempts<'_, F> {
+    fn push(&mut self, node: NodeId, attempt: impl FnOnce() -> F) {
+        if self.first.is_some() {
+            return self.hedged.push((node, Box::pin(attempt())));
+        }
+        self.first_node = Some(node);
+        self.first.set(Some(attempt()));
+    }
+
+    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<(NodeId, F::Output)> {
+        for (index, (_, attempt)) in self.hedged.iter_mut().enumerate() {
+            if let Poll::Ready(result) = attempt.as_mut().poll(context) {
+                return Poll::Ready((self.hedged.remove(index).0, result));
+            }
+        }
+        let Some((node, first)) = self.first_node.zip(self.first.as_mut().as_pin_mut()) else {
+            return Poll::Pending;
+        };
+        let result = ready!(first.poll(context));
+        self.first.set(None);
+        Poll::Ready((node, result))
     }
 }
 
@@ -173,7 +206,9 @@ impl CallAttemptsGuard<'_> {
 
 impl Drop for CallAttemptsGuard<'_> {
     fn drop(&mut self) {
-        self.attempts.cancel(TokioClock.now(), &mut self.balancer.lock());
+        if self.attempts.is_under_way() {
+            self.attempts.cancel(TokioClock.now(), &mut self.balancer.lock());
+        }
     }
 }
 
@@ -307,11 +342,11 @@ impl<'a> ProviderSearch<'a> {
     /// Returns the providers for the first attempt.
     ///
     /// A draining node is its own provider only if it knows no other.
-    pub(super) async fn first(&mut self, balance: &Balance) -> Vec<AnnouncedProvider> {
+    pub(super) async fn first(&mut self, balance: &Balance) -> Vec<CandidateProvider> {
         let is_draining = self.names.calling().served.is_draining();
         if *balance == Balance::First && !is_draining {
             // A node that serves the name itself needs no directory, unless it does not take the request.
-            let own = self.names.with_own(self.name, &[]);
+            let own = self.names.candidates(self.name, &[]);
             if !own.is_empty() {
                 self.is_local = true;
                 return own;
@@ -322,7 +357,7 @@ impl<'a> ProviderSearch<'a> {
     }
 
     /// Returns the providers of the cache, which is first renewed if it is too old.
-    async fn known(&self, is_recent: bool) -> Vec<AnnouncedProvider> {
+    async fn known(&self, is_recent: bool) -> Vec<CandidateProvider> {
         let needed = Freshness::Within(if is_recent { RECENT } else { TTL });
         let mut found = self.names.lookup(self.name, needed, Some(self.until)).await;
         if is_recent && found.checked_at.is_none() {
@@ -330,7 +365,7 @@ impl<'a> ProviderSearch<'a> {
             let needed = Freshness::Since(self.since);
             found = self.names.lookup(self.name, needed, Some(self.until)).await;
         }
-        let mut providers = self.names.with_own(self.name, &found.nodes);
+        let mut providers = self.names.candidates(self.name, &found.nodes);
         if providers.len() > 1 && self.names.calling().served.is_draining() {
             providers.retain(|provider| provider.node != self.names.calling().node());
         }
@@ -341,7 +376,7 @@ impl<'a> ProviderSearch<'a> {
     pub(super) async fn again(
         &mut self,
         shortage: ProviderShortage,
-    ) -> Option<Vec<AnnouncedProvider>> {
+    ) -> Option<Vec<CandidateProvider>> {
         if std::mem::take(&mut self.is_local) {
             return Some(self.known(false).await);
         }
@@ -368,7 +403,7 @@ impl<'a> ProviderSearch<'a> {
             }
             None => self.is_over = true,
         }
-        Some(self.names.with_own(self.name, &found.nodes))
+        Some(self.names.candidates(self.name, &found.nodes))
     }
 
     /// Returns true if the call has repeated its lookup.

@@ -27,6 +27,15 @@ impl Description {
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         from_body(bytes, &Limits::for_body(DESCRIPTION_LEN_MAX)).unwrap_or_default()
     }
+
+    /// Returns whether an encoded description is idempotent. Each call asks that of each provider, so the usual
+    /// encoding, which begins with that field, is not decoded.
+    pub(crate) fn is_idempotent(bytes: &[u8]) -> bool {
+        match bytes.strip_prefix(b"\x82\xaaidempotent") {
+            Some(value) => value.starts_with(b"\xc3"),
+            None => !bytes.is_empty() && Self::decode(bytes).idempotent,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -44,5 +53,15 @@ mod tests {
         for nonsense in [&b""[..], b"\xff", b"hello", &[0xc6; 2000]] {
             assert_eq!(Description::decode(nonsense), Description::default());
         }
+    }
+
+    #[test]
+    fn idempotence_is_read_from_any_encoding() {
+        for idempotent in [false, true] {
+            let bytes = Description { idempotent, metadata: "eu".into() }.encode().unwrap();
+            assert_eq!(Description::is_idempotent(&bytes), idempotent);
+        }
+        assert!(Description::is_idempotent(b"\x81\xaaidempotent\xc3"));
+        assert!(!Description::is_idempotent(b""));
     }
 }

@@ -109,7 +109,8 @@ impl<Q: Serialize, R: DeserializeOwned> RemoteHandle<Q, R> {
     async fn send_request(&self, waits_for_capacity: bool, request: &Q) -> Result<R, CallError> {
         let len_max = self.remote.calling.body_len_max();
         let body = encode(request, len_max)?;
-        let call = OutboundCall::new(self.remote.clone(), Arc::clone(&self.name), self.timeout);
+        let call =
+            OutboundCall::new(&self.remote.calling, self.remote.node, &self.name, self.timeout);
         let call = OutboundCall { waits_for_capacity, waits: self.waits, ..call };
         decode(&call.send(body).await?, len_max)
     }

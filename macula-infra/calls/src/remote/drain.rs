@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use macula_infra_peers::link::PeerConnection;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::node::CallContext;
@@ -35,7 +36,7 @@ impl CallContext {
         let hold = self.served.drain_signal().hold(HOLD);
         self.served.set_draining(true);
         // Without a runtime, the node is stopping.
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let Ok(runtime) = Handle::try_current() else { return };
         let context = self.clone();
         drop(runtime.spawn(async move {
             tokio::select! {
@@ -86,7 +87,8 @@ impl CallContext {
 async fn notify_peer(link: &Arc<PeerConnection>) {
     let Some(calls) = link.session::<Calls>(FIRST_KIND) else { return };
     let (id, (sender, confirmed)) = (calls.next_id(), oneshot::channel());
-    if calls.expect(link, id, ExpectedResponse::Reply(sender, CONFIRMATION_WAIT_MAX)).is_ok() {
+    let expected = ExpectedResponse::Reply(sender, CONFIRMATION_WAIT_MAX, Handle::current());
+    if calls.expect(link, id, expected).is_ok() {
         calls.send_drain_notice(link, id);
         drop(tokio::time::timeout(CONFIRMATION_WAIT_MAX, confirmed).await);
         calls.forget(id);

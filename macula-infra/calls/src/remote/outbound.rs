@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::NodeId;
 use macula_core::wire::{EncodeError, HeaderFlags, Limits, MessageKind, from_body, to_body};
 use macula_infra_peers::link::{ConnectionGuard, PeerConnection};
 use macula_infra_transport::EmptyBody;
@@ -17,6 +18,7 @@ use macula_infra_transport::lane::{BulkError, BulkSender, Lane, SendFrameError};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
@@ -24,7 +26,7 @@ use tracing::Instrument as _;
 use super::context::{inherited, nested_depth};
 use super::error::{CallError, Interruption, Unavailability};
 use super::headers::{Headers, TRACEPARENT};
-use super::node::Remote;
+use super::node::CallContext;
 use super::reply::{CallResponseSink, Encodes, InboundCall, InboundCallParts, encode_response};
 use super::serve::{InboundRequest, is_port};
 use super::session::{Calls, ExpectedResponse, lost};
@@ -36,11 +38,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Target and options of an outbound call.
 #[derive(Debug, Clone)]
-pub struct OutboundCall {
+pub struct OutboundCall<'a> {
+    /// Dependencies of the caller.
+    pub calling: &'a CallContext,
     /// Node that is called.
-    pub remote: Remote,
+    pub node: NodeId,
     /// Name under which the actor is served.
-    pub name: Arc<str>,
+    pub name: &'a str,
     /// Headers of the request.
     pub headers: Headers,
     /// Timeout of the call.
@@ -91,63 +95,85 @@ pub(crate) async fn send_frame<T: Serialize>(
     Ok(())
 }
 
-impl OutboundCall {
+impl<'a> OutboundCall<'a> {
     /// Creates a call without headers, which waits for capacity but not for an unreachable node.
     #[must_use]
-    pub fn new(remote: Remote, name: Arc<str>, timeout: Duration) -> Self {
+    pub fn new(calling: &'a CallContext, node: NodeId, name: &'a str, timeout: Duration) -> Self {
         let headers = Headers::default();
-        Self { remote, name, headers, timeout, waits_for_capacity: true, waits: false }
+        Self { calling, node, name, headers, timeout, waits_for_capacity: true, waits: false }
     }
 
     /// Sends the request and waits for the response.
-    pub fn send(self, body: Bytes) -> BoxFuture<'static, Result<Bytes, CallError>> {
+    pub fn send(mut self, body: Bytes) -> BoxFuture<'a, Result<Bytes, CallError>> {
         // Boxed, so that programs do not compile it again.
-        Box::pin(self.exchange(body))
+        Box::pin(async move {
+            (self.timeout, self.headers) = inherited(self.timeout, self.headers);
+            self.exchange(TokioClock.now(), None, &body).await
+        })
     }
 
-    async fn exchange(mut self, body: Bytes) -> Result<Bytes, CallError> {
-        (self.timeout, self.headers) = inherited(self.timeout, self.headers);
-        let began = TokioClock.now();
+    /// Makes a call that has inherited its timeout and its headers already, on the connection of `guard` if there is one.
+    pub(crate) async fn exchange(
+        &mut self,
+        began: Instant,
+        guard: Option<ConnectionGuard>,
+        body: &Bytes,
+    ) -> Result<Bytes, CallError> {
         let span = tracing::debug_span!(
             "call",
             otel.kind = "client",
-            name = &*self.name,
-            to = %self.remote.node.short(),
+            name = self.name,
+            to = %self.node.short(),
             trace = tracing::field::Empty
         );
         if let Some(trace) = trace::outgoing(&span, self.headers.get(TRACEPARENT)) {
             // A call whose headers have no space for the trace is not traced.
-            self.headers = self.headers.clone().with(TRACEPARENT, trace).unwrap_or(self.headers);
+            if let Ok(traced) = self.headers.clone().with(TRACEPARENT, trace) {
+                self.headers = traced;
+            }
         }
-        let response = pin!(self.call(body, began + self.timeout)).instrument(span.clone()).await;
+        let response =
+            pin!(self.call(guard, body, began + self.timeout)).instrument(span.clone()).await;
         let took = TokioClock.now().saturating_duration_since(began);
-        let outcome = self.remote.calling.metrics.record(took, &response);
+        let outcome = self.calling.metrics.record(took, &response);
         span.in_scope(|| tracing::debug!(outcome, ?took, "called"));
         response
     }
 
-    async fn call(&self, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
-        if self.remote.node == self.remote.calling.node() {
-            let response = Box::pin(self.call_local(body, deadline));
+    async fn call(
+        &self,
+        guard: Option<ConnectionGuard>,
+        body: &Bytes,
+        deadline: Instant,
+    ) -> Result<Bytes, CallError> {
+        if self.node == self.calling.node() {
+            let response = Box::pin(self.call_local(body.clone(), deadline));
             let response = tokio::time::timeout_at(deadline.into(), response);
             return response.await.unwrap_or(Err(CallError::TimedOut { within: self.timeout }));
         }
-        let guard = match self.remote.calling.pool.try_acquire(self.remote.node) {
+        let guard = match guard.or_else(|| self.calling.pool.try_acquire(self.node)) {
             Some(guard) => guard,
             None => Box::pin(self.connect(deadline)).await?,
         };
-        let link = Arc::clone(guard.link());
+        let link = guard.link();
         let unsupported = || CallError::Unsupported("calls".to_owned());
         let calls = link.session::<Calls>(FIRST_KIND).ok_or_else(unsupported)?;
         let (id, (sender, response)) = (calls.next_id(), oneshot::channel());
-        calls.expect(&link, id, ExpectedResponse::Reply(sender, self.timeout))?;
-        let request = PendingRemoteRequest { call: self, guard, id, deadline, is_open: false };
+        calls.expect(link, id, ExpectedResponse::Reply(sender, self.timeout, Handle::current()))?;
+        let mut request = PendingRemoteRequest {
+            call: self,
+            guard,
+            id,
+            deadline,
+            is_open: false,
+            is_answered: false,
+        };
         request.run(body, response).await
     }
 
     /// Returns the number of handlers that wait for this call. Ports call no procedures, so they do not count.
     fn depth(&self) -> u8 {
-        if is_port(&self.name) { 0 } else { nested_depth() }
+        if is_port(self.name) { 0 } else { nested_depth() }
     }
 
     /// Returns the connection to the node. A call that gets none in time has sent nothing.
@@ -155,7 +181,7 @@ impl OutboundCall {
         let mut last = None;
         let connecting = async {
             loop {
-                match self.remote.calling.link(self.remote.node).await {
+                match self.calling.link(self.node).await {
                     Err(CallError::Unavailable(reason)) if self.waits => match &reason {
                         Unavailability::NoAddress | Unavailability::Stopped => {
                             return Err(CallError::Unavailable(reason));
@@ -178,7 +204,7 @@ impl OutboundCall {
 
     /// Returns the error for a call that got no connection in time.
     fn unreachable(&self, last: Option<Unavailability>) -> CallError {
-        let Remote { calling, node } = &self.remote;
+        let Self { calling, node, .. } = self;
         let addresses = calling.pool.book().addresses(*node);
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         let last = last.map(|reason| format!("; previous error: {reason}")).unwrap_or_default();
@@ -192,8 +218,8 @@ impl OutboundCall {
 
     /// Calls an actor of this node without a network, with the same guarantees.
     async fn call_local(&self, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
-        let context = &self.remote.calling;
-        context.served.authorize_own_call(&self.name)?;
+        let context = self.calling;
+        context.served.authorize_own_call(self.name)?;
         let (sender, response) = oneshot::channel();
         let (cancelled, len_max) = (CancellationToken::new(), context.body_len_max());
         let call = Arc::new(InboundCall::new(InboundCallParts {
@@ -209,33 +235,35 @@ impl OutboundCall {
         }));
         // Notifies the handler when the caller has gone.
         let _guard = cancelled.drop_guard();
-        context.served.dispatch(&self.name, InboundRequest::new(call, body, len_max));
+        context.served.dispatch(self.name, InboundRequest::new(call, body, len_max));
         response.await.unwrap_or(Err(CallError::Interrupted(Interruption::Dropped)))
     }
 }
 
 /// Call under way. Dropping it without a response cancels the request at the other node.
 struct PendingRemoteRequest<'a> {
-    call: &'a OutboundCall,
+    call: &'a OutboundCall<'a>,
     guard: ConnectionGuard,
     id: u64,
     deadline: Instant,
     /// True while the other node may know the request and work on it.
     is_open: bool,
+    /// True once the response has come, so that the connection no longer expects it.
+    is_answered: bool,
 }
 
 impl PendingRemoteRequest<'_> {
     /// Sends the request, and waits for the response.
     async fn run(
-        mut self,
-        body: Bytes,
+        &mut self,
+        body: &Bytes,
         response: oneshot::Receiver<Result<Bytes, CallError>>,
     ) -> Result<Bytes, CallError> {
         let deadline = self.deadline.into();
-        let stream = if self.try_send(&body).is_ok() {
+        let stream = if self.try_send(body).is_ok() {
             None
         } else {
-            let sent = tokio::time::timeout_at(deadline, Box::pin(self.send(&body))).await;
+            let sent = tokio::time::timeout_at(deadline, Box::pin(self.send(body))).await;
             sent.map_err(|_elapsed| CallError::queue_full(self.guard.link().node()))??
         };
         self.is_open = true;
@@ -243,6 +271,7 @@ impl PendingRemoteRequest<'_> {
             tokio::time::timeout_at(deadline, pin!(self.receive(body, stream, response))).await;
         let timed_out = Err(CallError::TimedOut { within: self.call.timeout });
         let response = response.unwrap_or(timed_out);
+        self.is_answered = response.is_ok();
         self.is_open = matches!(response, Err(CallError::TimedOut { .. }));
         response
     }
@@ -286,14 +315,14 @@ impl PendingRemoteRequest<'_> {
         let headers = (!headers.is_empty()).then_some(Cow::Borrowed(headers));
         let body = serde_bytes::Bytes::new(body);
         let depth = Some(self.call.depth()).filter(|depth| *depth > 0);
-        CallRequest { to: &self.call.name, within_ms, body, bulk_len, headers, depth }
+        CallRequest { to: self.call.name, within_ms, body, bulk_len, headers, depth }
     }
 
     /// Sends the body of a long request and waits for the response. The response may come first: a
     /// node that rejects the request stops reading it and reports why.
     async fn receive(
         &self,
-        body: Bytes,
+        body: &Bytes,
         stream: Option<BulkSender>,
         mut response: oneshot::Receiver<Result<Bytes, CallError>>,
     ) -> Result<Bytes, CallError> {
@@ -301,7 +330,7 @@ impl PendingRemoteRequest<'_> {
         if let Some(stream) = stream {
             let sending = Box::pin(async {
                 let request = self.request(&[], u64::try_from(body.len()).ok());
-                stream.send((CALL, BULK, self.id), &request, body, link.limits()).await
+                stream.send((CALL, BULK, self.id), &request, body.clone(), link.limits()).await
             });
             tokio::select! {
                 biased;
@@ -321,6 +350,9 @@ impl PendingRemoteRequest<'_> {
 
 impl Drop for PendingRemoteRequest<'_> {
     fn drop(&mut self) {
+        if self.is_answered {
+            return;
+        }
         let link = self.guard.link();
         let was_expected =
             link.session::<Calls>(FIRST_KIND).is_some_and(|calls| calls.forget(self.id));

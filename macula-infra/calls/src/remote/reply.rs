@@ -1,8 +1,11 @@
 //! Responses of handlers to local and remote callers.
 
 use std::fmt::Display;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use ::metrics::Counter;
@@ -402,14 +405,23 @@ where
     // If the handler panics, unwinding drops this and reports the panic.
     let reply = ReplyTo::<R>::remote(Arc::clone(call));
     let context = call.context();
-    let handling = context.clone().scope(async { handler(context).await });
-    tokio::select! {
-        biased;
-        () = call.over() => drop(reply),
+    let mut handling = pin!(context.clone().scope(async { handler(context).await }));
+    // A handler that does not wait needs no timer.
+    let mut over = pin!(call.over());
+    let result = poll_fn(|context| {
+        if call.is_over() {
+            return Poll::Ready(None);
+        }
+        match handling.as_mut().poll(context) {
+            Poll::Ready(result) => Poll::Ready(Some(result)),
+            Poll::Pending => over.as_mut().poll(context).map(|()| None),
+        }
+    });
+    match result.await {
         // A caller that no longer waits is not notified.
-        result = handling => match result {
-            Ok(response) => drop(reply.send(response)),
-            Err(error) => reply.fail(error.to_string()),
-        },
+        Some(Ok(response)) => drop(reply.send(response)),
+        Some(Err(error)) => reply.fail(error.to_string()),
+        // The handler is dropped before the reply, which then ends the call.
+        None => {}
     }
 }

@@ -71,7 +71,7 @@ const PROCEDURE: char = '!';
 
 /// Returns the name under which a procedure is served.
 pub(crate) fn procedure(topic: &Topic) -> Arc<str> {
-    format!("{PROCEDURE}{topic}").into()
+    [PROCEDURE.encode_utf8(&mut [0; 4]), topic.as_str()].concat().into()
 }
 
 /// Returns the procedure of a name, if the name is that of a procedure.

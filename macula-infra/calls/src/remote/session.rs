@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use macula_core::supervision::ExitReason;
+use macula_core::supervision::{ExitReason, wake_batch};
 use macula_core::wire::{BodyError, Frame, HeaderFlags, MessageKind, from_body};
 use macula_infra_peers::link::{
     ConnectionGuard, ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight, unsupported,
@@ -71,8 +71,8 @@ impl ProtocolHandler for RemoteService {
 
 /// Response that an outbound request waits for.
 pub(super) enum ExpectedResponse {
-    /// The body of the response, or an error. The duration is the timeout of the call.
-    Reply(oneshot::Sender<Result<Bytes, CallError>>, Duration),
+    /// The body of the response, or an error. The call has this timeout, and waits on this runtime.
+    Reply(oneshot::Sender<Result<Bytes, CallError>>, Duration, Handle),
     /// First the monitored incarnation, then its end.
     Monitor(Option<oneshot::Sender<Result<u64, CallError>>>, oneshot::Sender<MonitorNotification>),
 }
@@ -128,7 +128,9 @@ impl Calls {
     fn on_response(&self, id: u64, response: Result<Bytes, CallError>) {
         match self.take(id) {
             // The caller may no longer wait.
-            Some(ExpectedResponse::Reply(caller, _)) => drop(caller.send(response)),
+            Some(ExpectedResponse::Reply(caller, _, runtime)) => {
+                wake_batch::defer(&runtime, move || drop(caller.send(response)));
+            }
             Some(ExpectedResponse::Monitor(Some(first), _)) => {
                 let dropped = CallError::Interrupted(Interruption::Dropped);
                 drop(first.send(Err(response.err().unwrap_or(dropped))));
@@ -140,7 +142,7 @@ impl Calls {
     fn failed(&self, link: &PeerConnection, frame: &Frame) {
         let failure: Result<CallFailure, _> = from_body(&frame.body, link.limits());
         let timeout = match self.outbound.lock().get(&frame.id) {
-            Some(ExpectedResponse::Reply(_, timeout)) => *timeout,
+            Some(ExpectedResponse::Reply(_, timeout, _)) => *timeout,
             Some(ExpectedResponse::Monitor(..)) | None => Duration::ZERO,
         };
         let error = match failure {
@@ -152,7 +154,7 @@ impl Calls {
 
     /// Reads a response on a stream of its own, for as long as its caller waits.
     async fn on_bulk_response(&self, link: &PeerConnection, about: &Frame, body: BodyReader) {
-        let Some(ExpectedResponse::Reply(mut caller, timeout)) = self.take(about.id) else {
+        let Some(ExpectedResponse::Reply(mut caller, timeout, _)) = self.take(about.id) else {
             return;
         };
         let response = match from_body::<BulkReply>(&about.body, link.limits()) {
@@ -251,6 +253,8 @@ impl Calls {
         if let Some(ExpectedResponse::Monitor(_, last)) = self.take(frame.id)
             && let Ok(ended) = from_body::<MonitorNotification>(&frame.body, link.limits())
         {
+            // The last responses of the actor come first.
+            wake_batch::flush();
             drop(last.send(ended));
         }
     }
@@ -310,7 +314,7 @@ impl ConnectionHandler for Calls {
         let outbound = std::mem::take(&mut *self.outbound.lock());
         for response in outbound.into_values() {
             match response {
-                ExpectedResponse::Reply(caller, _) => drop(caller.send(Err(lost(link)))),
+                ExpectedResponse::Reply(caller, ..) => drop(caller.send(Err(lost(link)))),
                 // A monitor sees from its dropped sender that no notification will come.
                 ExpectedResponse::Monitor(first, _) => {
                     drop(first.map(|first| first.send(Err(lost(link)))));

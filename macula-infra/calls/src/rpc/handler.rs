@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use macula_core::identity::NodeId;
-use macula_core::supervision::{AdminError, HandlerTasks};
+use macula_core::supervision::{AdminError, HandlerPermit, HandlerTasks};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -74,7 +74,9 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
             task.call().refuse(&CallError::Refused(CallRefusal::Overloaded(reason.to_owned())));
         };
         match decision {
-            ConcurrencyDecision::Runs(task) => self.run(level, Some((caller, task)), true),
+            ConcurrencyDecision::Runs(task) => {
+                self.run(level, Some((caller, task)), HandlerTasks::reserve);
+            }
             ConcurrencyDecision::Waits => {}
             ConcurrencyDecision::Replaces(task) => {
                 overloaded(
@@ -89,10 +91,15 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
     }
 
     /// Starts a task that has a place. If that fails, its place goes to the next one.
-    fn run(&self, level: u8, mut next: Option<(NodeId, T)>, can_start: bool) {
+    fn run(
+        &self,
+        level: u8,
+        mut next: Option<(NodeId, T)>,
+        reserve: fn(&HandlerTasks) -> Result<HandlerPermit, AdminError>,
+    ) {
         while let Some((caller, task)) = next {
-            match if can_start { self.0.tasks.reserve() } else { Err(AdminError::Unavailable) } {
-                Ok(reserved) => return drop(reserved.spawn(self.handle(caller, level, task))),
+            match reserve(&self.0.tasks) {
+                Ok(reserved) => return reserved.spawn_in_batch(self.handle(caller, level, task)),
                 Err(error) => task.call().refuse(&not_started(&error)),
             }
             next = self.leave(caller, level);
@@ -154,8 +161,11 @@ impl<T: ProcedureTask> Drop for ProcedurePermit<T> {
             HandlerPhase::Finished => {}
         }
         // A runtime that ends drops each new task at once, so further starts would recurse through the whole queue.
-        let can_start = self.phase != HandlerPhase::Spawned;
-        self.pool.run(self.level, self.pool.leave(self.caller, self.level), can_start);
+        let reserve = match self.phase {
+            HandlerPhase::Spawned => |_: &HandlerTasks| Err(AdminError::Unavailable),
+            HandlerPhase::Running | HandlerPhase::Finished => HandlerTasks::reserve_successor,
+        };
+        self.pool.run(self.level, self.pool.leave(self.caller, self.level), reserve);
     }
 }
 
@@ -201,4 +211,68 @@ fn handler(
     run: Box<HandlerFn<InboundRequest>>,
 ) -> Arc<dyn CallHandler> {
     Arc::new(ProcedureTaskPool::new(tasks, options, run))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use macula_core::clock::{Clock as _, TokioClock};
+    use macula_core::random::SeededRng;
+    use macula_core::supervision::{HandlerTasks, Supervisor, TreeOptions};
+    use macula_infra_discovery::dht::simulated::node_id;
+    use tokio::sync::oneshot;
+
+    use super::{Options, ProcedureTask, ProcedureTaskPool};
+    use crate::remote::{CallError, CallResponseSink, Encodes, InboundCall, InboundCallParts};
+
+    impl CallResponseSink for () {
+        fn reply(&self, _id: u64, _response: &dyn Encodes) -> Result<(), CallError> {
+            Ok(())
+        }
+
+        fn fail(&self, _id: u64, _error: &CallError) {}
+    }
+
+    impl ProcedureTask for (Arc<InboundCall>, oneshot::Sender<()>) {
+        fn call(&self) -> &Arc<InboundCall> {
+            &self.0
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn queued_calls_run_at_the_limit_of_all_handlers() {
+        let (spec, tasks) = HandlerTasks::new("handlers", 1).unwrap();
+        let root = Supervisor::new("root").unwrap().child(spec);
+        let tree = root.start(TreeOptions::default()).await.unwrap();
+        let pool = ProcedureTaskPool::<(_, oneshot::Sender<()>)>::new(
+            tasks,
+            &Options { concurrency_max: 1, ..Options::default() },
+            Box::new(|(_call, ran)| Box::pin(async { ran.send(()).unwrap() })),
+        );
+        let (caller, timeout) = (node_id(&mut SeededRng::from_seed(1)), Duration::from_secs(5));
+        let calls = [1, 2, 3].map(|id| {
+            let (peer, headers, depth, cancelled) = Default::default();
+            let (deadline, sink, (ran, has_run)) =
+                (TokioClock.now() + timeout, Arc::new(()), oneshot::channel());
+            let parts = InboundCallParts {
+                id,
+                caller,
+                peer,
+                timeout,
+                deadline,
+                headers,
+                depth,
+                cancelled,
+                sink,
+            };
+            pool.submit((Arc::new(InboundCall::new(parts)), ran));
+            has_run
+        });
+        for has_run in calls {
+            has_run.await.expect("a queued call was refused");
+        }
+        tree.stop().await;
+    }
 }

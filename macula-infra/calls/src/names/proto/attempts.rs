@@ -1,6 +1,6 @@
 //! State machine of one call: its attempts, and the end.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -93,14 +93,14 @@ pub(crate) enum CallStep {
 #[derive(Debug, Default)]
 pub(crate) struct CallAttempts {
     plan: CallPlan,
-    tried: BTreeSet<NodeId>,
+    tried: Vec<NodeId>,
     /// Providers that were missing. They are tried again if a repeated lookup has no others.
     missing: BTreeSet<NodeId>,
     /// Number of attempts that count towards the maximum.
     attempts: usize,
     /// Reason of the next attempt. `None` while no provider has taken the request.
     next_reason: Option<AttemptReason>,
-    in_flight: BTreeMap<NodeId, Pick>,
+    in_flight: Vec<Pick>,
     /// Time of the next hedged request, or of the next check for silent providers.
     hedge_at: Option<Instant>,
     /// True if a second provider may be tried while the first is under way.
@@ -172,7 +172,8 @@ impl CallAttempts {
         node: NodeId,
         result: AttemptResult,
     ) -> CallStep {
-        let Some(pick) = self.in_flight.remove(&node) else { return CallStep::Wait };
+        let ended = self.in_flight.extract_if(.., |pick| pick.node == node).next();
+        let Some(pick) = ended else { return CallStep::Wait };
         let (mut outcome, may_have_run) = result.outcome();
         let is_unreached = result == AttemptResult::Lost { may_have_run: false };
         let is_missing = is_unreached || result == AttemptResult::Skipped { is_temporary: true };
@@ -254,8 +255,13 @@ impl CallAttempts {
 
     /// Time at which all providers under way count as silent, unless one answers before.
     fn silent_at(&self, balancer: &LoadBalancer) -> Option<Instant> {
-        let asked = self.in_flight.keys();
-        asked.filter_map(|node| balancer.silent_at(&self.plan.procedure, *node)).max()
+        let asked = self.in_flight.iter().map(|pick| pick.node);
+        asked.filter_map(|node| balancer.silent_at(&self.plan.procedure, node)).max()
+    }
+
+    /// Returns true while an attempt has not ended.
+    pub(crate) const fn is_under_way(&self) -> bool {
+        !self.in_flight.is_empty()
     }
 
     /// Abandons the attempts that are under way.
@@ -265,7 +271,7 @@ impl CallAttempts {
 
     fn end_all(&mut self, now: Instant, balancer: &mut LoadBalancer, outcome: CallOutcome) {
         self.hedge_at = None;
-        for pick in std::mem::take(&mut self.in_flight).into_values() {
+        for pick in std::mem::take(&mut self.in_flight) {
             balancer.ended(now, &self.plan.procedure, &pick, outcome);
         }
     }
@@ -296,13 +302,15 @@ impl CallAttempts {
         let may = |one: &CandidateProvider| {
             !self.tried.contains(&one.node) && (one.is_idempotent || !only_idempotent)
         };
-        let untried: Vec<CandidateProvider> =
-            self.plan.candidates.iter().copied().filter(may).collect();
-        let CallPlan { procedure, balance, .. } = &self.plan;
-        let pick = balancer.choose(now, procedure, balance, &untried, reason)?;
-        self.tried.insert(pick.node);
+        let CallPlan { procedure, balance, candidates, .. } = &self.plan;
+        let untried = match candidates.iter().all(may) {
+            true => candidates,
+            false => &candidates.iter().copied().filter(may).collect(),
+        };
+        let pick = balancer.choose(now, procedure, balance, untried, reason)?;
+        self.tried.push(pick.node);
         self.attempts += 1;
-        self.in_flight.insert(pick.node, pick);
+        self.in_flight.push(pick);
         Ok(pick.node)
     }
 }

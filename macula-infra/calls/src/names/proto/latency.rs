@@ -92,9 +92,9 @@ impl Latencies {
         self.samples.push_back(latency);
         self.since += 1;
         if self.samples.len() >= SAMPLES_MIN && self.since >= SAMPLES_MIN {
-            let mut sorted: Vec<Duration> = self.samples.iter().copied().collect();
-            sorted.sort_unstable();
-            (self.slow, self.since) = (sorted.get(sorted.len() * 95 / 100).copied(), 0);
+            let mut samples = Vec::from(self.samples.clone());
+            let (_, slow, _) = samples.select_nth_unstable(self.samples.len() * 95 / 100);
+            (self.slow, self.since) = (Some(*slow), 0);
         }
     }
 

@@ -81,7 +81,7 @@ pub fn worker(
     Worker::with("pubsub", move |_: &_| {
         let PubSubParts { pubsub, frames, incarnation, is_alone } = &parts;
         let shared = Arc::clone(&pubsub.0);
-        let inbox = InputQueue::new(INBOX_LEN_MAX);
+        let inbox = InputQueue::batching(INBOX_LEN_MAX);
         let actor = shared.incarnations.fetch_add(1, Ordering::Relaxed) + 1;
         // Skips the sequence numbers that a crashed actor may have used in its last turn.
         let skip = if actor > 1 { TURN_MESSAGES_MAX } else { 0 };
@@ -134,6 +134,7 @@ pub fn worker(
             unclaimed: BTreeMap::new(),
             lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
             counts: Arc::new(Semaphore::new(COUNTS_MAX)),
+            gauges: gauges(),
             _attached: attached,
         };
         let parts = MachineParts::new(machine, effects, TokioClock, inbox);
@@ -170,7 +171,18 @@ pub(crate) struct PubSubEffects {
     lookups: Arc<Semaphore>,
     /// Limit of concurrent lookups that count subscribers.
     counts: Arc<Semaphore>,
+    gauges: [::metrics::Gauge; 4],
     _attached: AttachGuard<Input>,
+}
+
+/// Returns the gauges that each turn sets.
+fn gauges() -> [::metrics::Gauge; 4] {
+    [
+        ::metrics::gauge!(metrics::SUBSCRIPTIONS),
+        ::metrics::gauge!(metrics::ARCHIVE_BYTES),
+        ::metrics::gauge!(metrics::SESSIONS, "end" => "publisher"),
+        ::metrics::gauge!(metrics::SESSIONS, "end" => "subscriber"),
+    ]
 }
 
 /// Returns the lane of a flow.
@@ -379,12 +391,10 @@ impl Effects<PubSubState> for PubSubEffects {
         self.shared.has_handed_over.store(state.has_handed_over(), Ordering::Release);
         self.shared.sequence.store(state.sequence(), Ordering::Relaxed);
         self.shared.publishers.turn.notify_waiters();
-        ::metrics::gauge!(metrics::SUBSCRIPTIONS).set(gauge_value(state.subscriptions()));
-        ::metrics::gauge!(metrics::ARCHIVE_BYTES)
-            .set(gauge_value(self.shared.archive.lock().len()));
         let (senders, receivers) = state.sessions();
-        for (end, count) in [("publisher", senders), ("subscriber", receivers)] {
-            ::metrics::gauge!(metrics::SESSIONS, "end" => end).set(gauge_value(count));
+        let values = [state.subscriptions(), self.shared.archive.lock().len(), senders, receivers];
+        for (gauge, value) in self.gauges.iter().zip(values) {
+            gauge.set(gauge_value(value));
         }
     }
 }

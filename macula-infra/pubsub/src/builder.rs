@@ -1,5 +1,6 @@
 //! Publishing and subscribing by name, with the options as methods.
 
+use std::cell::Cell;
 use std::future::{Ready, ready};
 use std::time::Duration;
 
@@ -39,15 +40,14 @@ impl PubSub {
     ///
     /// If the future is dropped before it is ready, the message is not delivered.
     pub fn send<T: Serialize + ?Sized>(&self, topic: &str, payload: &T) -> PublishBuilder<'_> {
-        let message = Topic::new(topic).map_err(PublishError::from);
-        let message = message.and_then(|topic| Ok((topic, to_body(payload, PAYLOAD_LEN_MAX)?)));
+        let message =
+            parse_topic(topic).and_then(|topic| Ok((topic, to_body(payload, PAYLOAD_LEN_MAX)?)));
         PublishBuilder { pubsub: self, message, options: PublishOptions::default(), timeout: None }
     }
 
     /// Publishes bytes without encoding them. Otherwise the same as [`send`](Self::send).
     pub fn send_bytes(&self, topic: &str, payload: impl Into<Bytes>) -> PublishBuilder<'_> {
-        let message =
-            Topic::new(topic).map(|topic| (topic, payload.into())).map_err(PublishError::from);
+        let message = parse_topic(topic).map(|topic| (topic, payload.into()));
         PublishBuilder { pubsub: self, message, options: PublishOptions::default(), timeout: None }
     }
 
@@ -164,7 +164,10 @@ impl PublishBuilder<'_> {
     /// If the future is dropped before it is ready, the message is not delivered.
     pub async fn outcome(self) -> Result<PublishOutcome, PublishError> {
         let (topic, payload) = self.message?;
-        with_timeout(self.timeout, self.pubsub.publish_waiting(&topic, payload, self.options)).await
+        let published =
+            self.pubsub.begin_publish(&topic, payload, self.options, self.timeout).await;
+        keep_topic(topic);
+        published
     }
 
     /// Publishes the message if its subscribers are known and the queue has capacity, without waiting.
@@ -174,7 +177,9 @@ impl PublishBuilder<'_> {
     /// [`PublishError`]; the message is not delivered.
     pub fn try_send(self) -> Result<PublishOutcome, PublishError> {
         let (topic, payload) = self.message?;
-        self.pubsub.publish_now(&topic, payload, self.options)
+        let published = self.pubsub.publish_now(&topic, payload, self.options);
+        keep_topic(topic);
+        published
     }
 }
 
@@ -186,8 +191,8 @@ impl<'a> IntoFuture for PublishBuilder<'a> {
         let Self { pubsub, message, options, timeout } = self;
         Box::pin(async move {
             let (topic, payload) = message?;
-            let publish = pubsub.publish_waiting(&topic, payload, options);
-            let uncertainty = match with_timeout(timeout, publish).await? {
+            let publish = pubsub.begin_publish(&topic, payload, options, timeout);
+            let uncertainty = match publish.await? {
                 _ if options.qos == Qos::AtMostOnce => None,
                 PublishOutcome::Accepted { .. } => None,
                 PublishOutcome::NoSubscribers => pubsub.uncertainty(&topic),
@@ -195,18 +200,26 @@ impl<'a> IntoFuture for PublishBuilder<'a> {
                     Some(pubsub.uncertainty(&topic).unwrap_or(SubscriberUncertainty::Unsearched))
                 }
             };
+            keep_topic(topic);
             uncertainty
                 .map_or(Ok(()), |uncertainty| Err(PublishError::SubscribersUnknown(uncertainty)))
         })
     }
 }
 
-async fn with_timeout(
-    timeout: Option<Duration>,
-    publish: impl Future<Output = Result<PublishOutcome, PublishError>>,
-) -> Result<PublishOutcome, PublishError> {
-    let Some(timeout) = timeout else { return publish.await };
-    tokio::time::timeout(timeout, publish).await.unwrap_or(Err(PublishError::TimedOut { timeout }))
+thread_local! {
+    /// Topic of the last message of this thread. Most messages have the topic of the one before.
+    static LAST_TOPIC: Cell<Option<Topic>> = const { Cell::new(None) };
+}
+
+fn parse_topic(text: &str) -> Result<Topic, PublishError> {
+    let last = LAST_TOPIC.try_with(Cell::take).ok().flatten().filter(|last| last.as_str() == text);
+    Ok(last.map_or_else(|| Topic::new(text), Ok)?)
+}
+
+fn keep_topic(topic: Topic) {
+    // A thread that ends needs no topic.
+    LAST_TOPIC.try_with(|last| last.set(Some(topic))).ok();
 }
 
 /// Subscription that begins when this is awaited. See [`PubSub::receive`].

@@ -1,10 +1,12 @@
 //! Publishing and subscribing, as users of the node have it.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{Either, FutureExt as _};
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::topic::{InvalidTopic, Pattern, Topic};
@@ -143,14 +145,19 @@ fn outgoing_trace(span: &Span) -> Option<Arc<str>> {
 }
 
 impl PubSub {
-    /// Publishes a message, and waits for its subscribers to be known and for capacity.
-    pub(super) async fn publish_waiting(
-        &self,
-        topic: &Topic,
+    /// Checks a message, and queues it if that needs no wait and no trace. Otherwise returns the future that publishes it.
+    ///
+    /// The future is large and rarely needed, so the caller's own future has only a box for it.
+    pub(super) fn begin_publish<'a>(
+        &'a self,
+        topic: &'a Topic,
         payload: Bytes,
         options: PublishOptions,
-    ) -> Result<PublishOutcome, PublishError> {
-        let payload = self.check(topic, payload)?;
+        timeout: Option<Duration>,
+    ) -> impl Future<Output = Result<PublishOutcome, PublishError>> + 'a {
+        if let Err(error) = self.check(topic, &payload) {
+            return Either::Left(ready(Err(error)));
+        }
         let span = tracing::debug_span!(
             "publish",
             otel.kind = "producer",
@@ -162,8 +169,27 @@ impl PubSub {
         if span.is_disabled()
             && let Some(published) = self.queue_now(topic, &mut request)
         {
-            return Ok(published);
+            return Either::Left(ready(Ok(published)));
         }
+        Either::Right(
+            async move {
+                let publish = self.publish_waiting(topic, request, span);
+                let Some(timeout) = timeout else { return publish.await };
+                let published = tokio::time::timeout(timeout, publish).await;
+                published.unwrap_or(Err(PublishError::TimedOut { timeout }))
+            }
+            .boxed(),
+        )
+    }
+
+    /// Publishes a message, and waits for its subscribers to be known and for capacity.
+    async fn publish_waiting(
+        &self,
+        topic: &Topic,
+        request: PublishRequest,
+        span: Span,
+    ) -> Result<PublishOutcome, PublishError> {
+        let options = request.options;
         let publish = async {
             let published = self.queue(topic, request).await;
             tracing::debug!(?published, "published");
@@ -185,15 +211,19 @@ impl PubSub {
         payload: Bytes,
         options: PublishOptions,
     ) -> Result<PublishOutcome, PublishError> {
-        let payload = self.check(topic, payload)?;
+        self.check(topic, &payload)?;
         let mut request = PublishRequest { payload, options, ..PublishRequest::default() };
         let Some(publisher) = self.open(topic)? else { return Ok(PublishOutcome::WouldBlock) };
         let subscribers = publisher.subscribers().map(|audience| audience.count_for(options.qos));
         let queued = subscribers.map(|count| self.try_queue(&publisher, count, &mut request));
-        Ok(queued.and_then(Result::ok).unwrap_or(PublishOutcome::WouldBlock))
+        Ok(queued.and_then(Result::ok).unwrap_or_else(|| {
+            // The caller may try again without yielding.
+            self.0.actor.wake();
+            PublishOutcome::WouldBlock
+        }))
     }
 
-    fn check(&self, topic: &Topic, payload: Bytes) -> Result<Bytes, PublishError> {
+    fn check(&self, topic: &Topic, payload: &[u8]) -> Result<(), PublishError> {
         let len = payload.len();
         if len > PAYLOAD_LEN_MAX {
             return Err(PublishError::TooLarge { len });
@@ -201,7 +231,7 @@ impl PubSub {
         self.authorize(Action::Publish, topic.as_str())
             .map_err(|reason| PublishError::Forbidden(reason.to_string()))?;
         self.0.payloads.record(gauge_value(len));
-        Ok(payload)
+        Ok(())
     }
 
     fn authorize(&self, action: Action, name: &str) -> Result<(), Forbidden> {

@@ -24,6 +24,9 @@ const TAKEN_MAX: usize = 1_024;
 /// Maximum number of messages of a run.
 const RUN_LEN_MAX: usize = 256;
 
+/// Length of its payloads at which a run ends, in bytes. Each payload keeps the memory of the whole run.
+const RUN_PAYLOAD_LEN: usize = 28 * 1024;
+
 /// Weight of a short message.
 const SHORT: Weight = Weight { messages: 1, cost: 1 };
 
@@ -47,12 +50,12 @@ impl QueuedRuns {
         self.queued += 1;
         match self.runs.back_mut() {
             Some(last) if is_followed(last, topic, request, weight) => {
-                last.more.push(std::mem::take(&mut request.payload));
+                last.more.push(&std::mem::take(&mut request.payload));
                 last.weight.messages += 1;
                 last.weight.cost += 1;
             }
             _ => {
-                let (request, more) = (std::mem::take(request), Vec::new());
+                let (request, more) = (std::mem::take(request), <_>::default());
                 self.runs.push_back(QueuedMessage { topic, request, more, weight });
             }
         }
@@ -84,6 +87,7 @@ fn is_followed(
         && last.request.group.is_none()
         && next.group.is_none()
         && last.more.len() + 1 < RUN_LEN_MAX
+        && last.more.payload_len() < RUN_PAYLOAD_LEN
 }
 
 /// Queue of published messages.
@@ -217,7 +221,7 @@ mod tests {
         assert!(!queue.take(|runs| taken = runs));
         let counts: Vec<usize> = taken.iter().map(|run| 1 + run.more.len()).collect();
         assert_eq!(counts, [3, 1, 1, 1, 1, 1, 1, RUN_LEN_MAX, 1]);
-        assert_eq!(taken[0].more, ["b", "c"]);
+        assert_eq!(taken[0].more, ["b", "c"].into_iter().collect());
         assert_eq!(taken[0].weight, Weight { messages: 3, cost: 3 });
     }
 

@@ -287,7 +287,8 @@ fn copy_payloads(events: &mut [EventRun]) {
             continue;
         }
         let mut copies = BytesMut::new();
-        for payload in events.iter().flat_map(EventRun::payloads).filter(is_short) {
+        let firsts = events.iter().filter_map(EventRun::message).map(|first| &first.payload);
+        for payload in firsts.filter(is_short) {
             copies.extend_from_slice(payload);
         }
         let mut copies = copies.freeze();

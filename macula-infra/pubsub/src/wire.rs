@@ -166,10 +166,10 @@ fn encode_batch(batch: &FlowBatch) -> Result<Bytes, EncodeError> {
     for entry in &batch.entries {
         let entry = match entry {
             FlowEntry::Message(message) => {
-                for payload in message.payloads() {
-                    payloads.extend_from_slice(payload);
-                    lens::write(&mut lens, payload.len());
-                }
+                payloads.extend_from_slice(&message.payload);
+                payloads.extend_from_slice(message.more.bytes());
+                lens::write(&mut lens, message.payload.len());
+                message.more.lens().for_each(|len| lens::write(&mut lens, len));
                 let messages = u32::try_from(message.count()).unwrap_or(u32::MAX);
                 let topic = topics.index(message.topic.as_str());
                 let extra = encode_target(message);
@@ -353,8 +353,7 @@ fn decode_batch(bytes: &[u8], limits: &Limits) -> Result<FlowBatch, PubSubDecode
                     let payload = payloads.next()?;
                     let mut message = RoutedMessage { sequence, payload, ..message.clone() };
                     if is_plain {
-                        let more = sequences.by_ref().map(|_| payloads.next());
-                        message.more = more.collect::<Result<Vec<_>, _>>()?.into();
+                        message.more = payloads.following(sequences.by_ref().count())?;
                     }
                     entries.push(FlowEntry::Message(message));
                 }
@@ -386,9 +385,25 @@ struct Payloads<'a> {
 
 impl Payloads<'_> {
     fn next(&mut self) -> Result<Bytes, PubSubDecodeError> {
-        let max = self.rest.len().min(PAYLOAD_LEN_MAX);
-        let len = lens::read(&mut self.lens).filter(|len| *len <= max);
-        Ok(self.rest.split_to(len.ok_or(PubSubDecodeError::Invalid("length"))?))
+        let end = self.next_end(0)?;
+        Ok(self.rest.split_to(end))
+    }
+
+    fn following(&mut self, count: usize) -> Result<FollowingPayloads, PubSubDecodeError> {
+        let (mut ends, mut end) = (Vec::with_capacity(count), 0);
+        for _ in 0..count {
+            end = self.next_end(end)?;
+            ends.push(end);
+        }
+        Ok(FollowingPayloads::new(self.rest.split_to(end), ends))
+    }
+
+    /// Reads the length of the payload that begins at `start`, and returns its end.
+    fn next_end(&mut self, start: usize) -> Result<usize, PubSubDecodeError> {
+        match lens::read(&mut self.lens) {
+            Some(len) if len <= (self.rest.len() - start).min(PAYLOAD_LEN_MAX) => Ok(start + len),
+            _ => Err(PubSubDecodeError::Invalid("length")),
+        }
     }
 }
 

@@ -19,6 +19,7 @@ use super::message::SessionMessage;
 use super::progress::SkippedCounter;
 use super::receipt::ReceiptQueue;
 use super::rights::TopicRights;
+use super::stored::PayloadBuffer;
 use super::subscribers::{Replayed, SubscriberCapacity, SubscriptionSpec};
 
 /// Identity and settings of a node's pub/sub.
@@ -145,7 +146,7 @@ pub(crate) struct QueuedMessage {
     pub(crate) request: PublishRequest,
     /// Payloads of the short messages that follow with the same options. Only a message with
     /// subscribers, and without an expiry, storage or a trace, is followed by others.
-    pub(crate) more: Vec<Bytes>,
+    pub(crate) more: PayloadBuffer,
     /// Weight of all these messages. Each has the same.
     pub(crate) weight: Weight,
 }

@@ -50,19 +50,12 @@ impl EventRun {
         if let Event::Message(message) = &self.first { Some(message) } else { None }
     }
 
-    /// Returns all payloads.
-    pub(crate) fn payloads(&self) -> impl Iterator<Item = &Bytes> {
-        self.message().map(|message| &message.payload).into_iter().chain(self.more.as_slice())
-    }
-
-    /// Replaces all payloads by copies.
-    pub(crate) fn copy_payloads(&mut self, mut copy: impl FnMut(&Bytes) -> Bytes) {
+    /// Replaces all payloads by copies. `copy` makes that of the first one.
+    pub(crate) fn copy_payloads(&mut self, copy: impl FnOnce(&Bytes) -> Bytes) {
         if let Event::Message(message) = &mut self.first {
             message.payload = copy(&message.payload);
         }
-        if !self.more.is_empty() {
-            self.more = self.more.as_slice().iter().map(copy).collect::<Vec<_>>().into();
-        }
+        self.more = self.more.copied();
     }
 
     /// Removes and returns the first message, if others follow it.

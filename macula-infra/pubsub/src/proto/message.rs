@@ -113,11 +113,6 @@ impl RoutedMessage {
         self.payload.len() + self.more.payload_len()
     }
 
-    /// Returns all payloads.
-    pub(crate) fn payloads(&self) -> impl Iterator<Item = &Bytes> {
-        std::iter::once(&self.payload).chain(self.more.as_slice())
-    }
-
     /// Removes the first `count` messages. Returns `false`, and changes nothing, if none would be
     /// left.
     pub(crate) fn skip(&mut self, count: usize) -> bool {

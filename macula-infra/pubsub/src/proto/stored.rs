@@ -47,23 +47,82 @@ impl StoredMessage {
     }
 }
 
-/// Payloads of the messages of a run after the first one. Clones and parts share the memory.
-#[derive(Clone, Default)]
-pub(crate) struct FollowingPayloads {
-    all: Option<Arc<[Bytes]>>,
-    from: usize,
-    to: usize,
-    /// Length of the payloads from `from` to `to`, in bytes.
-    payload_len: usize,
+/// Payloads in one buffer, to which further ones can be added.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub(crate) struct PayloadBuffer {
+    bytes: Vec<u8>,
+    /// End of each payload in the bytes.
+    ends: Vec<usize>,
 }
 
-fn len_of(payloads: &[Bytes]) -> usize {
-    payloads.iter().map(Bytes::len).sum()
+impl PayloadBuffer {
+    pub(crate) fn push(&mut self, payload: &[u8]) {
+        self.bytes.extend_from_slice(payload);
+        self.ends.push(self.bytes.len());
+    }
+
+    pub(crate) const fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// Returns the length of all payloads, in bytes.
+    pub(crate) const fn payload_len(&self) -> usize {
+        self.bytes.len()
+    }
+}
+
+#[cfg(test)]
+impl<P: AsRef<[u8]>> FromIterator<P> for PayloadBuffer {
+    fn from_iter<I: IntoIterator<Item = P>>(payloads: I) -> Self {
+        let mut buffer = Self::default();
+        payloads.into_iter().for_each(|payload| buffer.push(payload.as_ref()));
+        buffer
+    }
+}
+
+/// Payloads of the messages of a run after the first one, in one buffer. Clones and parts share the memory.
+#[derive(Clone, Default)]
+pub(crate) struct FollowingPayloads {
+    /// Bytes of all payloads, and the end of each payload in them.
+    all: Option<Arc<(Bytes, Vec<usize>)>>,
+    from: usize,
+    to: usize,
+    /// Offset of the payload `from` in the bytes.
+    start: usize,
 }
 
 impl FollowingPayloads {
-    pub(crate) fn as_slice(&self) -> &[Bytes] {
-        self.all.as_ref().and_then(|all| all.get(self.from..self.to)).unwrap_or_default()
+    /// Returns the payloads that have these ascending ends in `bytes`.
+    pub(crate) fn new(bytes: Bytes, ends: Vec<usize>) -> Self {
+        let to = ends.len();
+        Self { all: (to > 0).then(|| Arc::new((bytes, ends))), from: 0, to, start: 0 }
+    }
+
+    fn ends(&self) -> &[usize] {
+        self.all.as_ref().and_then(|all| all.1.get(self.from..self.to)).unwrap_or_default()
+    }
+
+    /// Returns the length of each payload, in bytes.
+    pub(crate) fn lens(&self) -> impl Iterator<Item = usize> {
+        let mut start = self.start;
+        self.ends().iter().map(move |end| end - std::mem::replace(&mut start, *end))
+    }
+
+    /// Returns the bytes of all payloads.
+    pub(crate) fn bytes(&self) -> &[u8] {
+        let range = self.start..self.start + self.payload_len();
+        self.all.as_ref().and_then(|all| all.0.get(range)).unwrap_or_default()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Bytes> + use<> {
+        let mut left = self.clone();
+        std::iter::from_fn(move || left.skip(1))
+    }
+
+    /// Returns the same payloads in memory of their own.
+    pub(crate) fn copied(&self) -> Self {
+        let ends = self.ends().iter().map(|end| end - self.start).collect();
+        Self::new(Bytes::copy_from_slice(self.bytes()), ends)
     }
 
     pub(crate) const fn len(&self) -> usize {
@@ -75,47 +134,47 @@ impl FollowingPayloads {
     }
 
     /// Returns the length of all payloads, in bytes.
-    pub(crate) const fn payload_len(&self) -> usize {
-        self.payload_len
+    pub(crate) fn payload_len(&self) -> usize {
+        self.ends().last().map_or(0, |end| end - self.start)
     }
 
     /// Returns the first `count` payloads.
     pub(crate) fn front(&self, count: usize) -> Self {
-        if count >= self.len() {
-            return self.clone();
-        }
-        let to = self.from + count;
-        let payload_len = self.as_slice().get(..to - self.from).map_or(0, len_of);
-        Self { all: self.all.clone(), from: self.from, to, payload_len }
+        Self { to: self.from + count.min(self.len()), ..self.clone() }
     }
 
     /// Removes the first `count` payloads, and returns the last one of them. `None`, without a
     /// change, if there are fewer.
     pub(crate) fn skip(&mut self, count: usize) -> Option<Bytes> {
-        let skipped = self.as_slice().get(..count)?;
-        let (last, len) = (skipped.last()?.clone(), len_of(skipped));
-        self.from += count;
-        self.payload_len -= len;
+        let (&end, before) = self.ends().get(..count)?.split_last()?;
+        let last = self.all.as_ref()?.0.slice(before.last().copied().unwrap_or(self.start)..end);
+        (self.from, self.start) = (self.from + count, end);
         Some(last)
     }
 }
 
+impl From<PayloadBuffer> for FollowingPayloads {
+    fn from(PayloadBuffer { bytes, ends }: PayloadBuffer) -> Self {
+        Self::new(bytes.into(), ends)
+    }
+}
+
+#[cfg(test)]
 impl From<Vec<Bytes>> for FollowingPayloads {
     fn from(payloads: Vec<Bytes>) -> Self {
-        let (from, to, payload_len) = (0, payloads.len(), len_of(&payloads));
-        Self { all: (to > 0).then(|| payloads.into()), from, to, payload_len }
+        PayloadBuffer::from_iter(payloads).into()
     }
 }
 
 impl Debug for FollowingPayloads {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_list().entries(self.as_slice()).finish()
+        f.debug_list().entries(self.iter()).finish()
     }
 }
 
 impl PartialEq for FollowingPayloads {
     fn eq(&self, other: &Self) -> bool {
-        self.as_slice() == other.as_slice()
+        self.iter().eq(other.iter())
     }
 }
 
@@ -123,7 +182,8 @@ impl Eq for FollowingPayloads {}
 
 impl Hash for FollowingPayloads {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        self.as_slice().hash(state);
+        self.len().hash(state);
+        self.iter().for_each(|payload| payload.hash(state));
     }
 }
 
@@ -177,10 +237,10 @@ impl MessageRun {
     /// the last one. At least 1.
     pub(crate) fn fitting(&self, count_max: usize, len_max: usize) -> usize {
         let (mut len, overhead) = (0_usize, self.overhead());
-        let payloads = std::iter::once(&self.stored.payload).chain(self.more.as_slice());
-        let fits = |payload: &&Bytes| {
+        let payloads = std::iter::once(self.stored.payload.len()).chain(self.more.lens());
+        let fits = |payload_len: &usize| {
             let is_free = len < len_max;
-            len += payload.len() + overhead;
+            len += payload_len + overhead;
             is_free
         };
         payloads.take(count_max).take_while(fits).count().max(1)
@@ -262,5 +322,14 @@ mod tests {
     #[test]
     fn following_payloads_show_only_their_range() {
         assert_eq!(format!("{:?}", run(3).front(2).more()), r#"[b"\0\0"]"#);
+    }
+
+    #[test]
+    fn copy_of_following_payloads_has_only_their_range() {
+        let mut part = run(6).more().front(4);
+        assert_eq!(part.skip(2).unwrap().len(), 3);
+        let copy = part.copied();
+        assert!(copy.lens().eq([4, 5]));
+        assert_eq!(copy.all.unwrap().0.len(), 9);
     }
 }

@@ -35,7 +35,8 @@ fn messages_of_one_input_keep_their_topics() {
     node.open(TopicId(2), "other");
     node.subscribe(1, interest("*", None), 9, Replay::default());
     let weight = Weight { messages: 1, cost: 1 };
-    let queued = |topic| QueuedMessage { topic, request: <_>::default(), more: Vec::new(), weight };
+    let queued =
+        |topic| QueuedMessage { topic, request: <_>::default(), more: <_>::default(), weight };
     node.input(Input::Publish { messages: [FEED, TopicId(2)].map(queued).into() });
     let [Event::Message(first), Event::Message(second)] = &node.events[..] else {
         panic!("{:?}", node.events)
@@ -49,7 +50,7 @@ fn stored_message_reaches_subscribers_that_its_publisher_has_not_seen() {
     node.subscribe_to_feed(None, 9);
     let options = PublishOptions { keep: true, ..PublishOptions::default() };
     let (request, weight) = (PublishRequest { options, ..<_>::default() }, Weight::default());
-    let messages = vec![QueuedMessage { topic: FEED, request, more: Vec::new(), weight }];
+    let messages = vec![QueuedMessage { topic: FEED, request, more: <_>::default(), weight }];
     node.input(Input::Publish { messages });
     assert_eq!((node.take_sequences(peer(1)), node.delivered()), (vec![1], vec![Ok(1)]));
     assert_eq!((node.report.accepted, node.freed, node.freed_cost), (2, 0, 0));

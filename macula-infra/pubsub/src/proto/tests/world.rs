@@ -432,7 +432,8 @@ impl World {
         drop(records);
         let (payload, more) = payloads.split_first().unwrap();
         let request = PublishRequest { payload: payload.clone(), options, ..<_>::default() };
-        let messages = vec![QueuedMessage { topic: id, request, more: more.to_vec(), weight }];
+        let messages =
+            vec![QueuedMessage { topic: id, request, more: more.iter().collect(), weight }];
         self.sim.input(address, |_| Input::Publish { messages });
         true
     }

@@ -53,9 +53,14 @@ fn delivered_run_takes_capacity_of_all_its_events() {
 fn copied_run_keeps_no_original_payload() {
     let mut table = SubscriptionTable::new(vec![spec("feed", None)]);
     table.deliver_run(&plain(1, 3, 10));
-    let (mut run, copy) = (table.runs(ONE).remove(0), Bytes::from("copy"));
-    run.copy_payloads(|_| copy.clone());
-    assert_eq!(run.payloads().collect::<Vec<_>>(), [&copy; 3]);
+    let run = table.runs(ONE).remove(0);
+    let mut copied = run.clone();
+    copied.copy_payloads(|payload| Bytes::copy_from_slice(payload));
+    assert_eq!((copied.count(), &copied), (3, &run));
+    for pair in run.into_events().zip(copied.into_events()) {
+        let (Event::Message(original), Event::Message(copy)) = pair else { panic!("{pair:?}") };
+        assert_ne!(original.payload.as_ptr(), copy.payload.as_ptr());
+    }
 }
 
 #[test]

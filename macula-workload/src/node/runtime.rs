@@ -1,7 +1,8 @@
 //! The runtime of the infrastructure and platform tiers, apart from that of the program.
 //!
 //! A node starts within this runtime, so its sockets, timers and tasks belong to it. Only the workload tier and the
-//! handlers of procedures go back to the runtime of the program. All nodes of one program runtime share one runtime.
+//! handlers of procedures go back to the runtime of the program. The runtime has half as many threads as that of the
+//! program, since idle threads cost wake-ups. Several nodes of one program share two such runtimes.
 //!
 //! A task of the program owns the runtime. So the runtime ends after its last node, or with the runtime of the program.
 
@@ -29,7 +30,10 @@ const TASKS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for which the end of the runtime waits for threads that write to a disk.
 const THREADS_END_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Leases of the process, at most one for each runtime of the program.
+/// Maximum number of runtimes for the nodes of one program runtime. Together they have about as many threads as that one.
+const RUNTIMES_MAX: usize = 2;
+
+/// Leases of the process.
 static LEASES: Mutex<Vec<Weak<RuntimeLease>>> = Mutex::new(Vec::new());
 
 /// Returns true if a node that starts on the current runtime can have another one.
@@ -55,18 +59,23 @@ pub(super) struct RuntimeLease {
 }
 
 impl RuntimeLease {
-    /// Returns the lease of the current runtime. Starts a runtime with as many threads if there is none.
+    /// Starts a runtime for a node of the current one. At the limit, returns the lease with the fewest nodes.
     pub(super) fn acquire() -> io::Result<Arc<Self>> {
         let (program, mut leases) = (Handle::current(), LEASES.lock());
         leases.retain(|lease| lease.strong_count() > 0);
         let is_own = |lease: &Arc<Self>| lease.program.id() == program.id();
-        if let Some(lease) = leases.iter().filter_map(Weak::upgrade).find(is_own) {
+        let own: Vec<_> = leases.iter().filter_map(Weak::upgrade).filter(is_own).collect();
+        let workers = program.metrics().num_workers();
+        let runtimes_max =
+            if macula_core::supervision::wake_batch::knob(8) { 1 } else { RUNTIMES_MAX };
+        if own.len() >= runtimes_max.min(workers)
+            && let Some(lease) = own.into_iter().min_by_key(Arc::strong_count)
+        {
             return Ok(lease);
         }
-        let workers = program.metrics().num_workers();
         check_thread_limit(workers)?;
         let runtime = runtime::Builder::new_multi_thread()
-            .worker_threads(workers)
+            .worker_threads(workers.div_ceil(runtimes_max))
             .thread_name("macula-node")
             .enable_all()
             .build()?;
@@ -156,7 +165,7 @@ mod tests {
     }
 
     #[needs(MACULA_SLOW)]
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn nodes_share_one_runtime_which_ends_after_the_last_of_them() {
         let (first, second) = (Node::start().await.unwrap(), Node::start().await.unwrap());
         let lease = RuntimeLease::acquire().unwrap();
@@ -179,5 +188,13 @@ mod tests {
         let node = Node::builder().config(config).start().await.unwrap();
         assert!(node.0.runtime.0.upgrade().is_none());
         node.shutdown().await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn nodes_alternate_between_two_runtimes_with_half_of_the_threads() {
+        let leases = [(); 4].map(|()| RuntimeLease::acquire().unwrap());
+        for lease in &leases {
+            assert_eq!((Arc::strong_count(lease), lease.nodes.metrics().num_workers()), (2, 2));
+        }
     }
 }

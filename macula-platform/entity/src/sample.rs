@@ -8,13 +8,14 @@ use macula_core::wire;
 use super::address::EntityAddress;
 use super::error::EntityStoreError;
 use super::job::EntityBehavior;
+use super::limits::ID_LEN_MAX;
 use super::record::EntityRecord;
 use super::store::{EntityStore, rows};
 
-/// Maximum number of reads for a sample. The store limits the bytes of each.
-const READS_MAX: usize = 64;
+/// Maximum number of reads for a sample. Each byte of a prefix that all ids share costs one read without rows.
+const READS_MAX: usize = ID_LEN_MAX + 64;
 
-/// Maximum number of those reads that return rows.
+/// Maximum number of those reads that return rows. The store limits the bytes of each.
 const PAGES_MAX: usize = 8;
 
 /// Maximum number of rows in each read.

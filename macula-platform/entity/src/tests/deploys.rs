@@ -121,6 +121,14 @@ async fn sample_spreads_over_ids_with_one_prefix_and_can_be_overruled() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn sample_spreads_over_ids_with_a_long_prefix() {
+    let mut cluster = AccountCluster::of(0).await;
+    store_states(&cluster, &"z".repeat(250), 1_000);
+    let obstacles = format!("{:?}", deploy(&mut cluster, bad_release()).await);
+    assert!(obstacles.contains("128 of 128"), "{obstacles}");
+}
+
 /// akka-core#29667.
 #[tokio::test(start_paused = true)]
 async fn rollback_moves_shards_only_to_the_version_that_is_being_started() {
@@ -180,10 +188,12 @@ async fn replies_get_rows_of_their_own_only_when_all_hosts_read_them() {
     let value = wire::encode(&HostOffer { is_leaving: true, ..HostOffer::default() }).unwrap();
     let put = TxnOp::Put { key: host_key(KIND, node(99)), value, lease: Some(lease) };
     kv.txn(Txn { then: vec![put], ..Txn::default() }).await.unwrap();
-    sleep(secs(1)).await;
+    let directory = &cluster.hosts[&11].runtime.0.directory;
+    let is_mixed = || directory.view().unwrap().kinds[KIND].has_earlier_release();
+    until(is_mixed).await;
     let pad = || call(&cluster.caller, "a", AccountOp::Pad(RECORD_LEN_MAX - 200));
     let refusal = pad().await.unwrap_err().to_string();
     assert!(refusal.contains("upgrade all hosts"), "{refusal}");
-    sleep(secs(4)).await;
+    until(|| !is_mixed()).await;
     pad().await.unwrap();
 }

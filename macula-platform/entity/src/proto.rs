@@ -14,6 +14,7 @@ use std::time::Instant;
 
 use macula_core::machine::Machine;
 
+use crate::store::selection::EMBEDDED;
 use host::ShardHost;
 use placement::ShardPlacement;
 
@@ -70,6 +71,8 @@ impl Machine for EntityNode {
             let mixed = table.kinds.iter().filter(|(_, kind)| kind.has_earlier_release());
             let mixed = mixed.map(|(kind, _)| kind.clone()).collect();
             self.host.handle(now, host::Input::MixedKinds(mixed));
+            let is_embedded = table.marker.as_ref().is_some_and(|(it, _)| it.name == EMBEDDED);
+            self.host.handle(now, host::Input::Store { is_embedded });
         }
         match input {
             Input::Placement(input) => self.placement.handle(now, input),

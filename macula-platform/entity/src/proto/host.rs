@@ -95,6 +95,8 @@ pub(crate) struct ShardHost {
     kinds: BTreeMap<Arc<str>, HostedKind>,
     /// Kinds with a host that would not find the replies in rows of their own.
     mixed_kinds: Vec<Arc<str>>,
+    /// True for the embedded store, which shows only commits that a majority has.
+    is_embedded: bool,
     shards: BTreeMap<ShardId, OwnedShard>,
     activations: BTreeMap<EntityAddress, Box<Activation>>,
     /// Entities without work, in the order in which their work ended.
@@ -134,6 +136,7 @@ impl ShardHost {
             config,
             kinds: BTreeMap::new(),
             mixed_kinds: Vec::new(),
+            is_embedded: false,
             shards: BTreeMap::new(),
             activations: BTreeMap::new(),
             idle: BTreeMap::new(),
@@ -355,6 +358,7 @@ impl Machine for ShardHost {
             }
             Input::Clock(at, since_epoch) => self.set_clock(now, (at, since_epoch)),
             Input::MixedKinds(kinds) => self.mixed_kinds = kinds,
+            Input::Store { is_embedded } => self.is_embedded = is_embedded,
             Input::Shard(order) => self.order(now, order),
             Input::Call(call, responder) => self.admit(now, call, responder),
             Input::Withdraw { to, id, cycle } => self.withdraw(&to, id, cycle),

@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::table::StoreMarker;
 
 /// Name of the [`EmbeddedStore`].
-const EMBEDDED: &str = "embedded";
+pub(crate) const EMBEDDED: &str = "embedded";
 
 /// Stores that a node can reach, by name. A cluster without entities begins with the last one.
 #[derive(Debug, Clone)]

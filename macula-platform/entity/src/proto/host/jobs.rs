@@ -72,7 +72,8 @@ impl ShardHost {
         due_ms: u64,
     ) -> bool {
         let is_inherited = self.shards.get(address.shard()).is_some_and(|it| due_ms < it.opened_ms);
-        let is_unconfirmed = matches!(work, EntityWork::Message(_))
+        let is_unconfirmed = !self.is_embedded
+            && matches!(work, EntityWork::Message(_))
             && due_ms + UNCONFIRMED_AGE_MS < self.wall_ms(now)
             && activation.record.failures.get(&work).is_none();
         self.record_start(activation, &work, is_inherited || is_unconfirmed);

@@ -63,6 +63,10 @@ pub(crate) enum Input {
     Clock(Instant, Duration),
     /// Kinds that also have a host of release 0.2.0.
     MixedKinds(Vec<Arc<str>>),
+    /// Type of the store that has the entities.
+    Store {
+        is_embedded: bool,
+    },
     Shard(ShardOrder),
     Call(Box<CallAttempt>, CallResponder),
     Withdraw {

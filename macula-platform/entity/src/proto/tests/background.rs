@@ -6,7 +6,7 @@ use macula_core::wire;
 use super::driver::{
     HostDriver, START_MS, address, message, outage, read, record, reminder, with, write,
 };
-use crate::proto::host::{ActorEvent, CallResponder};
+use crate::proto::host::{ActorEvent, CallResponder, Input};
 use crate::record::EntityRecord;
 use crate::store::rows;
 
@@ -209,4 +209,12 @@ fn message_that_appears_late_waits_for_a_commit_of_its_receiver() {
     host.pass(5_000);
     assert_eq!(host.inbox("a", &[START_MS], false), "commit");
     assert_eq!(host.committed(Ok(())), "run a message");
+}
+
+#[test]
+fn message_that_appears_late_in_the_embedded_store_runs_at_once() {
+    let mut host = HostDriver::notified();
+    host.handle(Input::Store { is_embedded: true });
+    host.pass(5_000);
+    assert_eq!(host.inbox("a", &[START_MS], false), "run a message");
 }

@@ -26,12 +26,25 @@ pub(super) fn database(context: &CheckContext) -> Vec<Finding> {
     }
 }
 
-/// Checks that stored work has a host. A store that cannot be read is the subject of other checks.
+/// Checks that stored work has a host. A node that is not ready, or knows no voters, is the subject of other checks.
 pub(super) fn hosts(context: &CheckContext) -> Vec<Finding> {
-    let is_ready = context.status.as_ref().is_some_and(|status| status.ready);
-    let response = is_ready.then(|| ask(context, op::EntityKinds {})).flatten();
-    let unhosted = response.and_then(|it| read::<EntityKindList>(&it).ok()?.unhosted);
-    let waiting = unhosted.into_iter().flatten().filter(|it| it.has_work).map(|it| it.kind);
+    let Some(status) = context.status.as_ref().filter(|status| status.ready) else {
+        return Vec::new();
+    };
+    match ask(context, op::EntityKinds {}) {
+        None if status.voters.is_none() && status.leader.is_none() => Vec::new(),
+        response => unhosted_work(response.as_ref()),
+    }
+}
+
+fn unhosted_work(response: Option<&Value>) -> Vec<Finding> {
+    let Some(unhosted) = response.and_then(|it| read::<EntityKindList>(it).ok()?.unhosted) else {
+        return vec![Finding::warning(
+            "the hosts of the entities were not checked: this node cannot read the stored kinds",
+            "see `macula entity list`, or check a node that may use all entities and reaches their store",
+        )];
+    };
+    let waiting = unhosted.into_iter().filter(|it| it.has_work).map(|it| it.kind);
     let finding = |kind| {
         Finding::warning(
             format!(
@@ -48,4 +61,20 @@ pub(super) fn hosts(context: &CheckContext) -> Vec<Finding> {
 fn ask(context: &CheckContext, request: impl Into<AdminRequest>) -> Option<Value> {
     let socket = context.config.admin_socket().filter(|_| context.status.is_some())?;
     request.into().send(&socket).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::unhosted_work;
+
+    #[test]
+    fn kinds_that_cannot_be_read_give_a_warning() {
+        let list = |it| json!({ "copying": false, "kinds": [], "moves": [], "unhosted": it });
+        assert_eq!(unhosted_work(Some(&list(json!([])))), []);
+        for response in [None, Some(&list(json!(null)))] {
+            assert!(unhosted_work(response)[0].found.contains("not checked"));
+        }
+    }
 }

@@ -4,6 +4,7 @@
 //! delayed write changes a row after the host has read it.
 
 mod activation;
+mod activations;
 pub(super) mod clock;
 pub(super) mod commits;
 mod dispatch;
@@ -39,6 +40,7 @@ use crate::record::failures::WorkFailures;
 use crate::store::rows;
 use crate::wire::Response;
 use activation::Activation;
+use activations::ActivationTable;
 use clock::{ClockStep, HostClock};
 use commits::CommitQueue;
 use quota::TenantQuotas;
@@ -98,7 +100,7 @@ pub(crate) struct ShardHost {
     /// True for the embedded store, which shows only commits that a majority has.
     is_embedded: bool,
     shards: BTreeMap<ShardId, OwnedShard>,
-    activations: BTreeMap<EntityAddress, Box<Activation>>,
+    activations: ActivationTable,
     /// Entities without work, in the order in which their work ended.
     idle: BTreeMap<u64, EntityAddress>,
     /// Calls without a response, by tenant.
@@ -138,7 +140,7 @@ impl ShardHost {
             mixed_kinds: Vec::new(),
             is_embedded: false,
             shards: BTreeMap::new(),
-            activations: BTreeMap::new(),
+            activations: ActivationTable::default(),
             idle: BTreeMap::new(),
             calls: FairShares::new(config.calls_max),
             busy: FairShares::new(config.entities_max),
@@ -223,19 +225,14 @@ impl ShardHost {
         }
     }
 
-    fn entities_of<'a>(&'a self, shard: &'a ShardId) -> impl Iterator<Item = &'a EntityAddress> {
-        let from = self.activations.range(EntityAddress::before(shard)..);
-        from.map(|(address, _)| address).take_while(move |address| address.shard() == shard)
-    }
-
     fn advance_shard(&mut self, now: Instant, shard: &ShardId) {
-        for address in self.entities_of(shard).cloned().collect::<Vec<_>>() {
+        for address in self.activations.of_shard(shard).cloned().collect::<Vec<_>>() {
             self.advance(now, &address);
         }
     }
 
     fn end_entities(&mut self, now: Instant, shard: &ShardId, reason: &str) {
-        for address in self.entities_of(shard).cloned().collect::<Vec<_>>() {
+        for address in self.activations.of_shard(shard).cloned().collect::<Vec<_>>() {
             self.end_activation(now, &address, reason, None);
         }
     }
@@ -276,7 +273,7 @@ impl ShardHost {
     /// Removes a shard that closes, once it has no entities.
     fn finish_closing(&mut self, shard: &ShardId) {
         let is_closing = self.shards.get(shard).is_some_and(|owned| owned.is_closing);
-        if is_closing && self.entities_of(shard).next().is_none() {
+        if is_closing && self.activations.of_shard(shard).next().is_none() {
             self.shards.remove(shard);
             self.timers.clear(Timer::Close(shard.clone()));
             self.timers.clear(Timer::Scan(shard.clone()));

@@ -26,13 +26,23 @@ impl ShardHost {
         address: &EntityAddress,
         change: impl FnOnce(&mut Self, &mut Activation),
     ) {
-        let Some((key, mut activation)) = self.activations.remove_entry(address) else { return };
+        self.change_numbered(now, address, None, change);
+    }
+
+    fn change_numbered(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        number: Option<u64>,
+        change: impl FnOnce(&mut Self, &mut Activation),
+    ) {
+        let Some((slot, mut activation)) = self.activations.lend(address, number) else { return };
         change(self, &mut activation);
         let end = self.step(now, address, &mut activation);
         if !activation.pending.is_empty() && activation.committing.is_none() {
             self.commits.enqueue(address, &mut activation);
         }
-        self.activations.insert(key, activation);
+        self.activations.put(slot, activation);
         if let Some(reason) = end {
             self.end_activation(now, address, reason, None);
         }
@@ -45,9 +55,7 @@ impl ShardHost {
         id: &ActivationId,
         change: impl FnOnce(&mut Self, &mut Activation),
     ) {
-        if self.current(id).is_some() {
-            self.change(now, &id.address, change);
-        }
+        self.change_numbered(now, &id.address, Some(id.number), change);
     }
 
     /// Returns the reason if the entity has to leave memory.

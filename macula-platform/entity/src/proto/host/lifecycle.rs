@@ -38,23 +38,24 @@ impl ShardHost {
         };
         let (tenant, is_repair) = (address.tenant_key(), attempt.is_repair());
         // The longer the queue of an entity is, the more it has to leave to the others.
-        let queue = self.activations.get(&address).filter(|_| !is_repair);
+        let found = self.activations.get(&address);
+        let queue = found.filter(|_| !is_repair);
         let reserve = queue.map_or(0, |found| found.calls.len() / (SHARES - 1));
         if !self.calls.has_capacity(tenant, 1 + reserve) || !self.calls.take(tenant, 1) {
             let response = overloaded("has too many calls that wait (entities.calls_max)");
             return self.outputs.push_back(Output::Respond(responder, response));
         }
         let deadline = deadline_after(now, Duration::from_millis(attempt.timeout_ms));
-        let is_busy =
-            self.activations.get(&address).is_some_and(|found| found.idle_number.is_none());
-        let has_share = is_busy || self.busy.has_capacity(address.tenant_key(), 1);
-        let Some(activation) = has_share.then(|| self.activate(now, &address)).flatten() else {
+        let is_busy = found.is_some_and(|found| found.idle_number.is_none());
+        let has_share = is_busy || self.busy.has_capacity(tenant, 1);
+        if !has_share || (found.is_none() && self.activate(now, &address).is_none()) {
             let response = overloaded("has too many busy entities (entities.entities_max)");
             return self.respond(&address, responder, response);
-        };
-        let at = if is_repair { 0 } else { activation.calls.len() };
-        activation.calls.insert(at, WaitingCall { attempt, responder, deadline, stored: None });
-        self.advance(now, &address);
+        }
+        self.change(now, &address, |_, activation| {
+            let at = if is_repair { 0 } else { activation.calls.len() };
+            activation.calls.insert(at, WaitingCall { attempt, responder, deadline, stored: None });
+        });
     }
 
     pub(super) fn report_waiters(
@@ -90,15 +91,15 @@ impl ShardHost {
                 self.end_activation(now, &oldest, "the entity has left memory", None);
             }
             let activation = Box::new(Activation::new(self.next_number(), now));
-            self.activations.insert(address.clone(), activation);
+            self.activations.insert(address, activation);
             self.kinds.entry(address.shard().kind.clone()).and_modify(|kind| kind.active += 1);
         }
-        self.activations.get_mut(address).map(AsMut::as_mut)
+        self.activations.get_mut(address)
     }
 
     /// Returns an activation, unless it has ended.
     pub(super) fn current(&mut self, id: &ActivationId) -> Option<&mut Activation> {
-        let activation = self.activations.get_mut(&id.address).map(AsMut::as_mut);
+        let activation = self.activations.get_mut(&id.address);
         activation.filter(|activation| activation.number == id.number)
     }
 

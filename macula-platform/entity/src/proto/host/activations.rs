@@ -1,0 +1,80 @@
+//! Table of the entities in memory. Requests use a hash, on whose order nothing depends.
+
+use std::collections::{BTreeSet, HashMap};
+
+use super::activation::Activation;
+use crate::address::{EntityAddress, ShardId};
+
+#[derive(Debug, Default)]
+pub(super) struct ActivationTable {
+    /// Index of each entity's slot.
+    indices: HashMap<EntityAddress, usize>,
+    /// A slot is empty while it is free or its entity is lent.
+    slots: Vec<Option<Box<Activation>>>,
+    free: Vec<usize>,
+    ordered: BTreeSet<EntityAddress>,
+}
+
+impl ActivationTable {
+    pub(super) fn len(&self) -> usize {
+        self.indices.len()
+    }
+
+    pub(super) fn contains_key(&self, address: &EntityAddress) -> bool {
+        self.indices.contains_key(address)
+    }
+
+    pub(super) fn get(&self, address: &EntityAddress) -> Option<&Activation> {
+        self.slots.get(*self.indices.get(address)?)?.as_deref()
+    }
+
+    pub(super) fn get_mut(&mut self, address: &EntityAddress) -> Option<&mut Activation> {
+        self.slots.get_mut(*self.indices.get(address)?)?.as_deref_mut()
+    }
+
+    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Activation> {
+        self.slots.iter_mut().filter_map(Option::as_deref_mut)
+    }
+
+    pub(super) fn of_shard<'a>(
+        &'a self,
+        shard: &'a ShardId,
+    ) -> impl Iterator<Item = &'a EntityAddress> {
+        self.ordered.range(EntityAddress::before(shard)..).take_while(move |it| it.shard() == shard)
+    }
+
+    /// Adds an entity that is not in the table.
+    pub(super) fn insert(&mut self, address: &EntityAddress, activation: Box<Activation>) {
+        let index = self.free.pop().unwrap_or(self.slots.len());
+        self.put(index, activation);
+        self.indices.insert(address.clone(), index);
+        self.ordered.insert(address.clone());
+    }
+
+    pub(super) fn remove(&mut self, address: &EntityAddress) -> Option<Box<Activation>> {
+        let (index, activation) = self.lend(address, None)?;
+        self.indices.remove(address);
+        self.ordered.remove(address);
+        self.free.push(index);
+        Some(activation)
+    }
+
+    /// Takes an entity out of its slot, unless it has another number than the given one.
+    pub(super) fn lend(
+        &mut self,
+        address: &EntityAddress,
+        number: Option<u64>,
+    ) -> Option<(usize, Box<Activation>)> {
+        let index = *self.indices.get(address)?;
+        let slot = self.slots.get_mut(index)?;
+        Some((index, slot.take_if(|found| number.is_none_or(|number| found.number == number))?))
+    }
+
+    /// Puts an entity into its slot.
+    pub(super) fn put(&mut self, index: usize, activation: Box<Activation>) {
+        match self.slots.get_mut(index) {
+            Some(slot) => *slot = Some(activation),
+            None => self.slots.push(Some(activation)),
+        }
+    }
+}

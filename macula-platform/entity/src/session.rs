@@ -1,5 +1,6 @@
 //! Calls of a node that are in flight: their identities, by which an entity recognizes a retry, and their limit.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -27,10 +28,14 @@ struct State {
     entities: HashMap<EntityAddress, CalledEntity>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct CalledEntity {
     tickets: usize,
-    permits: Arc<Semaphore>,
+    /// Serial and permits of the call that has found no other one, while it is in flight. Such a call allocates nothing.
+    first: Option<(u64, usize)>,
+    /// Permits for the other calls.
+    permits: Option<Arc<Semaphore>>,
+    /// Serials of the other calls.
     in_flight: BTreeSet<u64>,
 }
 
@@ -51,42 +56,79 @@ impl CallSessions {
 
     /// Waits until a request of `len` bytes may be sent to an entity.
     pub(super) async fn begin<'a>(&'a self, to: &'a EntityAddress, len: usize) -> CallTicket<'a> {
-        let (permits, id) = (self.add_ticket(to), EntityCallId { client: self.client, serial: 0 });
-        let mut ticket = CallTicket { sessions: self, to, permit: None, id, done_below: 0 };
-        let count = u32::try_from((len / CALL_UNIT_LEN + 1).min(ENTITY_CALLS_MAX)).unwrap_or(1);
+        let count = (len / CALL_UNIT_LEN + 1).min(ENTITY_CALLS_MAX);
+        let (mut ticket, permits) = self.add_ticket(to, count);
+        let Some(permits) = permits else { return ticket };
+        let count = u32::try_from(count).unwrap_or(1);
         // The call yields later, when it waits for its response.
         ticket.permit = tokio::task::unconstrained(permits.acquire_many_owned(count)).await.ok();
         let mut state = self.state.lock();
         state.last_serial += 1;
         ticket.id.serial = state.last_serial;
-        if let Some(CalledEntity { in_flight, .. }) = state.entities.get_mut(to) {
+        if let Some(CalledEntity { first, in_flight, .. }) = state.entities.get_mut(to) {
             in_flight.insert(ticket.id.serial);
-            ticket.done_below = in_flight.first().copied().unwrap_or_default();
+            let oldest = first.map(|(serial, _)| serial).or_else(|| in_flight.first().copied());
+            ticket.done_below = oldest.unwrap_or_default();
         }
         ticket
     }
 
-    fn add_ticket(&self, to: &EntityAddress) -> Arc<Semaphore> {
-        let mut state = self.state.lock();
-        let entity = state.entities.entry(to.clone()).or_insert_with(|| CalledEntity {
-            tickets: 0,
-            permits: Arc::new(Semaphore::new(ENTITY_CALLS_MAX)),
-            in_flight: BTreeSet::new(),
-        });
+    /// Returns a ticket, and the semaphore unless the ticket has its permits and its serial.
+    fn add_ticket<'a>(
+        &'a self,
+        to: &'a EntityAddress,
+        count: usize,
+    ) -> (CallTicket<'a>, Option<Arc<Semaphore>>) {
+        let State { last_serial, entities } = &mut *self.state.lock();
+        let entity = entities.entry(to.clone()).or_default();
         entity.tickets += 1;
-        Arc::clone(&entity.permits)
+        let (serial, permits) = if entity.tickets == 1 {
+            *last_serial += 1;
+            entity.first = Some((*last_serial, count));
+            (*last_serial, None)
+        } else {
+            let free = ENTITY_CALLS_MAX - entity.first.map_or(0, |(_, count)| count);
+            (0, Some(Arc::clone(entity.permits.get_or_insert_with(|| Semaphore::new(free).into()))))
+        };
+        let id = EntityCallId { client: self.client, serial };
+        (CallTicket { sessions: self, to, permit: None, id, done_below: serial }, permits)
     }
 }
 
 impl Drop for CallTicket<'_> {
     fn drop(&mut self) {
         let entities = &mut self.sessions.state.lock().entities;
-        if let Some(entity) = entities.get_mut(self.to) {
-            entity.in_flight.remove(&self.id.serial);
-            entity.tickets -= 1;
-            if entity.tickets == 0 {
-                entities.remove(self.to);
-            }
+        let Entry::Occupied(mut entry) = entities.entry(self.to.clone()) else { return };
+        let CalledEntity { tickets, first, permits, in_flight } = entry.get_mut();
+        if let Some((_, count)) = first.take_if(|(serial, _)| *serial == self.id.serial)
+            && let Some(permits) = permits
+        {
+            permits.add_permits(count);
         }
+        in_flight.remove(&self.id.serial);
+        *tickets -= 1;
+        if *tickets == 0 {
+            entry.remove();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::{CALL_UNIT_LEN, CallSessions, ENTITY_CALLS_MAX, EntityAddress};
+
+    #[test]
+    fn first_call_holds_its_permits_and_its_outcome_until_it_ends() {
+        let (sessions, to) = (CallSessions::new(1), EntityAddress::new("cart", "a").unwrap());
+        let begin = |count| sessions.begin(&to, (count - 1) * CALL_UNIT_LEN).now_or_never();
+        let (first, second) = (begin(ENTITY_CALLS_MAX - 1).unwrap(), begin(1).unwrap());
+        assert_eq!(second.done_below, first.id.serial);
+        assert!(begin(1).is_none());
+        drop(first);
+        assert_eq!(begin(ENTITY_CALLS_MAX - 1).unwrap().done_below, second.id.serial);
+        drop(second);
+        assert!(sessions.state.lock().entities.is_empty());
     }
 }

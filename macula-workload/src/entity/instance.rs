@@ -26,7 +26,6 @@ pub(super) fn handle<'a, E: Entity, R: Request<E>>(
     cx: &'a mut EntityContext<E>,
 ) -> BoxFuture<'a, Result<Bytes, Error>> {
     Box::pin(async move {
-        let (kind, name) = (E::KIND, R::name());
         let request = request::decode::<E, R>(&body)?;
         let reason = match request.handle(state, cx).await {
             Ok(reply) => match wire::encode_readable(&reply) {
@@ -39,6 +38,7 @@ pub(super) fn handle<'a, E: Entity, R: Request<E>>(
             Err(crate::Error::Entity(cycle @ Error::Cycle(_))) => return Err(cycle),
             Err(error) => format!("{error:?}"),
         };
+        let (kind, name) = (E::KIND, R::name());
         Err(Error::Failed(format!("{kind}/{} has failed to handle {name}: {reason}", cx.id())))
     })
 }
@@ -146,6 +146,7 @@ impl<E: Entity> DecodedState<E> {
         }
         let stored = match self.stored.as_ref().filter(|stored| **stored != self.baseline) {
             Some(stored) => wire::encode_over(&self.value, stored)?,
+            None if wire::decode::<E>(&encoded).is_ok() => encoded.clone(),
             None => wire::encode_readable(&self.value)?,
         };
         self.baseline = if stored == encoded { stored.clone() } else { encoded };

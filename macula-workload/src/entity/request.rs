@@ -57,7 +57,7 @@ pub trait Request<E: Entity>: Serialize + DeserializeOwned + Send + 'static {
     #[must_use]
     fn name() -> &'static str {
         let path = std::any::type_name::<Self>().split('<').next().unwrap_or_default();
-        path.rsplit("::").next().unwrap_or(path)
+        path.rsplit(':').next().unwrap_or(path)
     }
 
     /// Handles the request. An entity handles one request at a time.

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use super::address::{EntityAddress, check_kind};
+use super::batch::reports::ActorReports;
 use super::condition::HostOperation;
 use super::config::KindOptions;
 use super::directory::owner_in;
@@ -121,6 +122,7 @@ struct HostEffects {
     /// Store that has last passed its check.
     store: Arc<Mutex<Option<Arc<dyn EntityStore>>>>,
     workers: HashMap<u64, EntityWorker>,
+    reports: Arc<ActorReports>,
     drain_hold: Option<DrainHold>,
     inbox: InputQueue<Input>,
     tasks: JoinSet<()>,
@@ -159,6 +161,9 @@ impl HostEffects {
                 }
             }
         });
+        let reports = Arc::<ActorReports>::default();
+        let (forwarded, host) = (Arc::clone(&reports), inbox.clone());
+        tasks.spawn(async move { forwarded.forward(host).await });
         let (voters, shard_log) = (PlacementClient::new(runtime.clone()), ShardLog::default());
         let (store, workers, inbox) = (Arc::default(), HashMap::new(), inbox.clone());
         Self {
@@ -167,6 +172,7 @@ impl HostEffects {
             shard_log,
             store,
             workers,
+            reports,
             drain_hold: None,
             inbox,
             tasks,
@@ -217,6 +223,7 @@ impl HostEffects {
         let voters = self.voters.clone();
         if matches!(output, placement::Output::Grant(_) | placement::Output::Renew(_)) {
             self.observe_node();
+            self.runtime.0.batches.expire(TokioClock.now());
         }
         match output {
             placement::Output::Grant(ttl) => self.spawn_for_placement(voters.grant(ttl)),
@@ -317,11 +324,12 @@ impl HostEffects {
                 let (number, kind) =
                     (id.number, self.runtime.0.kinds.read().get(id.address.kind()).cloned());
                 let worker =
-                    kind.and_then(|kind| EntityWorker::start(id, kind, self.inbox.clone()));
+                    kind.and_then(|kind| EntityWorker::start(id, kind, Arc::clone(&self.reports)));
                 self.workers.extend(worker.map(|worker| (number, worker)));
             }
             host::Output::Run(number, job) => {
                 if let Some(worker) = self.workers.get(&number) {
+                    self.reports.expect_one();
                     worker.run(job);
                 }
             }

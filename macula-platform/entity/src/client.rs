@@ -1,5 +1,6 @@
 //! Calls to entities: each goes to the owner of its shard, and is repeated until it has an outcome.
 
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use super::limits::{RETRY_WINDOW, millis};
 use super::metrics::CALL_ERRORS;
 use super::runtime::EntityRuntime;
 use super::table::ShardClaim;
-use super::wire::{CallAttempt, EntityMessage, REPAIR_REQUEST, Request, Response};
+use super::wire::{CallAttempt, EntityMessage, REPAIR_REQUEST, Response};
 use super::worker::CALLER;
 
 /// Shortest and longest delay between two attempts, unless the placement changes.
@@ -94,7 +95,7 @@ impl EntityRuntime {
             digest: None,
         };
         attempt.check()?;
-        let attempts = self.attempts(attempt, began, deadline);
+        let attempts = pin!(self.attempts(attempt, began, deadline));
         match caller {
             None => attempts.await,
             Some(caller) => tokio::select! {
@@ -117,7 +118,11 @@ impl EntityRuntime {
             let (sent, owner) =
                 (TokioClock.now(), owner_in(&view.borrow_and_update(), &attempt.to));
             let response = match owner {
-                Ok(claim) => self.attempt(&attempt, claim, &mut view, deadline, margin).await,
+                Ok(claim) => {
+                    let left = deadline.saturating_duration_since(sent);
+                    attempt.timeout_ms = millis(left.saturating_sub(margin));
+                    self.attempt(&attempt, claim, &mut view, deadline).await
+                }
                 Err(Error::Unavailable(reason)) => Response::Retry { reason, may_have_run: false },
                 Err(error) => Response::Refused(error),
             };
@@ -135,7 +140,10 @@ impl EntityRuntime {
                     }
                     Some(reason)
                 }
-                Response::NotOwner | Response::Waiters(_) | Response::Accepted => None,
+                Response::NotOwner
+                | Response::Waiters(_)
+                | Response::Accepted
+                | Response::Outcomes(..) => None,
             };
             failures += 1;
             let resume =
@@ -184,11 +192,7 @@ impl EntityRuntime {
         claim: ShardClaim,
         view: &mut watch::Receiver<TableView>,
         deadline: Instant,
-        margin: Duration,
     ) -> Response {
-        let left = deadline.saturating_duration_since(TokioClock.now());
-        let timeout_ms = millis(left.saturating_sub(margin));
-        let request = Request::Call(CallAttempt { timeout_ms, ..attempt.clone() });
         let silence = async {
             while TokioClock.now() + REFRESH_DELAY < deadline {
                 tokio::time::sleep(REFRESH_DELAY).await;
@@ -199,13 +203,13 @@ impl EntityRuntime {
         let has_moved =
             |view: &TableView| owner_in(view, &attempt.to).is_ok_and(|owner| owner != claim);
         let moved = async {
-            let is_moved = view.wait_for(has_moved).await.is_ok();
+            let is_moved = view.changed().await.is_ok() && view.wait_for(has_moved).await.is_ok();
             tokio::time::sleep(MOVE_GRACE).await;
             is_moved
         };
         let reason = tokio::select! {
             biased;
-            response = self.request(claim.node, request, left) => return response,
+            response = self.send_attempt(claim.node, attempt, deadline) => return response,
             true = moved => "has lost the shard",
             () = silence => "has not responded",
         };

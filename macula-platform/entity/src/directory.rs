@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::NodeId;
 use macula_platform_store::kv::command::Event;
 use macula_platform_store::kv::limits::{ENTITY_STORE, PLACEMENT};
 use macula_platform_store::kv::{Kv, Watch};
@@ -68,6 +69,13 @@ impl PlacementDirectory {
 
     pub(super) fn view(&self) -> TableView {
         self.view.borrow().clone()
+    }
+
+    /// Returns true if a host of a kind understands batches of calls.
+    pub(super) fn takes_batches(&self, kind: &str, node: NodeId) -> bool {
+        let view = self.view.borrow();
+        let host = view.as_ref().ok().and_then(|table| table.kinds.get(kind)?.hosts.get(&node));
+        host.is_some_and(|host| host.offer.takes_batches)
     }
 
     /// Returns the reason why the voters do not respond to the read of the table.

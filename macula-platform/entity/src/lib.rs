@@ -8,7 +8,7 @@
 //! | who owns a shard | `table`, `directory`, `proto::placement` |
 //! | what an owner does | `proto::host`; its IO is `actor` and `worker` |
 //! | whether a host can work | `condition`, `sample` |
-//! | calls | `client`, `session`, `cycles`, `service` |
+//! | calls | `client`, `session`, `batch`, `cycles`, `service` |
 //! | storage | `record`, `store` |
 //! | operators | `inspect`, `stored`, `repair` |
 
@@ -17,6 +17,7 @@ extern crate macula_platform_storage;
 
 mod actor;
 mod address;
+mod batch;
 #[cfg(test)]
 mod bug;
 mod client;

@@ -22,6 +22,8 @@ use placement::ShardPlacement;
 pub(super) enum Input {
     Placement(placement::Input),
     Host(host::Input),
+    /// Inputs of the host that share a step, and so their commits.
+    Batch(Vec<host::Input>),
 }
 
 #[derive(Debug)]
@@ -77,6 +79,7 @@ impl Machine for EntityNode {
         match input {
             Input::Placement(input) => self.placement.handle(now, input),
             Input::Host(input) => self.host.handle(now, input),
+            Input::Batch(inputs) => inputs.into_iter().for_each(|it| self.host.handle(now, it)),
         }
         self.exchange(now);
     }

@@ -15,6 +15,8 @@ use macula_platform_store::kv::Kv;
 use parking_lot::{Mutex, RwLock};
 
 use super::address::EntityAddress;
+use super::batch::outbox::CallOutboxes;
+use super::batch::served::ServedBatches;
 use super::condition::{HostCondition, HostOperation};
 use super::config::Config;
 use super::directory::PlacementDirectory;
@@ -62,6 +64,8 @@ pub(super) struct Shared {
     pub(super) rights: Option<Arc<dyn CallerRights>>,
     pub(super) directory: PlacementDirectory,
     pub(super) sessions: CallSessions,
+    pub(super) outboxes: CallOutboxes,
+    pub(super) batches: ServedBatches,
     /// Inputs of the host, while it runs.
     pub(super) host: RwLock<Option<InputQueue<proto::Input>>>,
     pub(super) kinds: RwLock<BTreeMap<Arc<str>, Arc<KindRuntime>>>,
@@ -80,6 +84,8 @@ impl EntityRuntime {
             rights: parts.port.own_rights(),
             directory: PlacementDirectory::new(&parts.kv),
             sessions: CallSessions::new(parts.client),
+            outboxes: CallOutboxes::default(),
+            batches: ServedBatches::new(parts.client),
             parts,
             host: RwLock::default(),
             kinds: RwLock::default(),

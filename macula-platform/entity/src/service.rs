@@ -12,6 +12,7 @@ use macula_core::wire;
 use tokio::sync::oneshot;
 
 use super::address::EntityAddress;
+use super::batch::{BATCH_CALLS_MAX, BATCHED_LEN_MAX};
 use super::error::Error;
 use super::proto::Input;
 use super::proto::host::{self, CallResponder};
@@ -20,7 +21,7 @@ use super::runtime::EntityRuntime;
 use super::store::rows;
 use super::table::StoreMarker;
 use super::wire::{
-    CALL_LEN_MAX, CallAttempt, NOTICE_LEN_MAX, REPLY_LIMITS, REQUEST_LIMITS, Request,
+    BatchedCall, CALL_LEN_MAX, CallAttempt, NOTICE_LEN_MAX, REPLY_LIMITS, REQUEST_LIMITS, Request,
     RequestDigest, Response,
 };
 
@@ -39,7 +40,7 @@ impl EntityRuntime {
         timeout: Duration,
     ) -> Response {
         if node == self.0.parts.node {
-            return self.execute(request).await;
+            return self.execute(&Caller::unrestricted(node), request).await;
         }
         let request = match wire::encode(&request) {
             Ok(request) => request,
@@ -95,7 +96,40 @@ impl EntityRuntime {
         Ok(())
     }
 
-    async fn execute(&self, request: Request) -> Response {
+    /// Gives the host those calls of a batch that pass their checks, and waits for the first outcomes.
+    async fn execute_batch(
+        &self,
+        caller: &Caller,
+        client: u64,
+        calls: Vec<BatchedCall>,
+    ) -> Response {
+        let Some(batch) = self.0.batches.open(caller.node(), calls.len()) else {
+            return overloaded();
+        };
+        let mut inputs = Vec::with_capacity(calls.len());
+        for (index, call) in calls.into_iter().enumerate() {
+            let mut call = Box::new(call.into_attempt(client));
+            let admitted = admit_call(caller, &call).map_err(|refusal| match refusal {
+                RequestRefusal::Forbidden(reason) => Error::Forbidden(reason),
+                RequestRefusal::Failed(reason) => Error::Unsupported(reason),
+            });
+            match admitted.and_then(|()| self.prepare(&mut call)) {
+                Ok(()) => inputs.push(host::Input::Call(call, batch.responder(index))),
+                Err(error) => batch.finish(index, Response::Refused(error)),
+            }
+        }
+        match self.offer_to_host(Input::Batch(inputs)) {
+            Ok(()) => self.0.batches.respond(batch).await,
+            Err(refusal) => refusal,
+        }
+    }
+
+    fn offer_to_host(&self, input: Input) -> Result<(), Response> {
+        let host = self.0.host.read();
+        host.as_ref().ok_or(Response::NotOwner)?.try_push(input).map_err(|_full| overloaded())
+    }
+
+    async fn execute(&self, caller: &Caller, request: Request) -> Response {
         let (sender, response) = oneshot::channel();
         let responder = CallResponder(Box::new(|response| drop(sender.send(response))));
         let (input, has_response) = match request {
@@ -103,6 +137,12 @@ impl EntityRuntime {
                 Ok(()) => (host::Input::Call(Box::new(call), responder), true),
                 Err(error) => return Response::Refused(error),
             },
+            Request::Calls(client, calls) => {
+                return Box::pin(self.execute_batch(caller, client, calls)).await;
+            }
+            Request::Collect(number) => {
+                return Box::pin(self.0.batches.collect(caller.node(), number)).await;
+            }
             Request::Waiters(entity) => (host::Input::Waiters(entity, responder), true),
             Request::Notify(receivers) => (host::Input::Notify(receivers), false),
             Request::Withdraw { to, id, cycle } => (host::Input::Withdraw { to, id, cycle }, false),
@@ -119,20 +159,31 @@ impl EntityRuntime {
                 return checked.map_or_else(Response::Refused, |()| Response::Accepted);
             }
         };
-        let ended =
-            |_| Response::Retry { reason: "its host has ended".to_owned(), may_have_run: true };
-        let queued =
-            self.0.host.read().as_ref().map(|inbox| inbox.try_push(Input::Host(input)).is_ok());
-        match queued {
-            None => Response::NotOwner,
-            // A refusal would hit all tenants alike. The host refuses only those beyond their share.
-            Some(false) => {
-                Response::Retry { reason: "its host is overloaded".to_owned(), may_have_run: false }
-            }
-            Some(true) if has_response => response.await.unwrap_or_else(ended),
-            Some(true) => Response::Accepted,
+        let ended = |_| Response::interrupted("its host has ended");
+        match self.offer_to_host(Input::Host(input)) {
+            Ok(()) if has_response => response.await.unwrap_or_else(ended),
+            Ok(()) => Response::Accepted,
+            Err(refusal) => refusal,
         }
     }
+}
+
+/// Returns the response of a full queue. A refusal would hit all tenants alike, and the host refuses only those beyond their share.
+fn overloaded() -> Response {
+    Response::Retry { reason: "its host is overloaded".to_owned(), may_have_run: false }
+}
+
+/// Checks the limits of a call, and the right to its entity.
+fn admit_call(caller: &Caller, call: &CallAttempt) -> Result<(), RequestRefusal> {
+    call.check().map_err(|error| RequestRefusal::Failed(error.to_string()))?;
+    if !caller.has_part_rules() {
+        return Ok(());
+    }
+    if call.is_repair() {
+        let kind = EntityAddress::access_pattern(call.to.kind(), "");
+        caller.check_part(&kind).map_err(RequestRefusal::Forbidden)?;
+    }
+    caller.check_part(&call.to.access_name()).map_err(RequestRefusal::Forbidden)
 }
 
 /// Decodes a request within its limits, and checks that the caller may call each entity that it names.
@@ -141,12 +192,7 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
     let request = wire::from_body(encoded, &REQUEST_LIMITS).map_err(|error| failed(&error))?;
     let addresses = match &request {
         Request::Call(call) if call.is_repair() || encoded.len() <= CALL_LEN_MAX => {
-            call.check().map_err(|error| failed(&error))?;
-            if call.is_repair() && caller.has_part_rules() {
-                let kind = EntityAddress::access_pattern(call.to.kind(), "");
-                caller.check_part(&kind).map_err(RequestRefusal::Forbidden)?;
-            }
-            std::slice::from_ref(&call.to)
+            return admit_call(caller, call).map(|()| request);
         }
         Request::Call(_) => return Err(failed(&"the call is too long")),
         _ if encoded.len() > NOTICE_LEN_MAX => return Err(failed(&"the request is too long")),
@@ -154,6 +200,14 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
         | Request::Problem(address)
         | Request::Withdraw { to: address, .. } => std::slice::from_ref(address),
         Request::Notify(addresses) => addresses,
+        Request::Calls(_, calls)
+            if calls.len() > BATCH_CALLS_MAX
+                || calls.iter().any(|call| call.len() > BATCHED_LEN_MAX) =>
+        {
+            return Err(failed(&"the batch is too long"));
+        }
+        // Each call of a batch is admitted by itself, and only its node can collect the outcome.
+        Request::Calls(..) | Request::Collect(_) => &[],
         // A copy concerns all entities.
         Request::CheckStore(_) => {
             if caller.has_part_rules() {
@@ -182,7 +236,7 @@ impl RequestHandler for EntityRuntime {
         let runtime = self.clone();
         Box::pin(async move {
             let request = admit(&caller, &request)?;
-            wire::encode(&runtime.execute(request).await)
+            wire::encode(&runtime.execute(&caller, request).await)
                 .map_err(|error| RequestRefusal::Failed(error.to_string()))
         })
     }
@@ -195,12 +249,13 @@ mod tests {
 
     use macula_core::network::{Caller, CallerRights, RequestRefusal, ReservedOperation};
     use macula_core::sim::variant_names;
-    use macula_core::wire::encode;
+    use macula_core::wire::{decode, encode};
     use macula_platform_storage::harness::node;
 
-    use super::{Request, admit};
+    use super::{BATCH_CALLS_MAX, BATCHED_LEN_MAX, Error, Request, admit};
     use crate::address::EntityAddress;
-    use crate::wire::{CallAttempt, EntityCallId, EntityMessage};
+    use crate::tests::cluster::AccountCluster;
+    use crate::wire::{BatchedCall, CallAttempt, EntityCallId, EntityMessage, Response};
 
     /// Rights to the entities of one tenant.
     #[derive(Debug)]
@@ -258,8 +313,10 @@ mod tests {
     fn each_request_needs_the_right_to_all_its_entities() {
         let check = Request::CheckStore(super::StoreMarker::default());
         assert_eq!(refusal(&check), Some(RequestRefusal::Forbidden("**".to_owned())));
+        // Batches have tests of their own.
+        let others = [check, Request::Calls(1, Vec::new()), Request::Collect(1)];
         let kinds: HashSet<_> =
-            requests("acme/2", 1).iter().chain([&check]).map(std::mem::discriminant).collect();
+            requests("acme/2", 1).iter().chain(&others).map(std::mem::discriminant).collect();
         assert_eq!(kinds.len(), variant_names::<Request>().len(), "a request is not tried");
         for (own, foreign) in requests("acme/2", 1).iter().zip(&requests("globex/1", 1)) {
             assert_eq!(refusal(own), None);
@@ -268,6 +325,31 @@ mod tests {
                 Some(RequestRefusal::Forbidden("cart.globex.1".to_owned()))
             );
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_call_of_a_batch_has_its_own_rights_and_limits() {
+        let call = |id, depth| {
+            let [Request::Call(call), ..] = requests(id, depth) else { unreachable!() };
+            BatchedCall::new(&call)
+        };
+        for calls in
+            [vec![call("acme/1", 1); BATCH_CALLS_MAX + 1], vec![call("acme/1", BATCHED_LEN_MAX)]]
+        {
+            assert!(refusal(&Request::Calls(1, calls)).is_some());
+        }
+        let cluster = AccountCluster::of(1).await;
+        let batch =
+            Request::Calls(1, vec![call("globex/1", 1), call("acme/1", 33), call("acme/1", 1)]);
+        let caller = Caller::new(node(1), Arc::new(AcmeOnly));
+        let response =
+            cluster.hosts[&11].runtime.service().serve_caller(caller, encode(&batch).unwrap());
+        let Ok(Response::Outcomes(outcomes, None)) = decode(&response.await.unwrap()) else {
+            unreachable!()
+        };
+        assert!(matches!(outcomes[0], (0, Response::Refused(Error::Forbidden(_)))));
+        assert!(matches!(outcomes[1], (1, Response::Refused(Error::Unsupported(_)))));
+        assert_eq!(outcomes[2], (2, Response::NotOwner), "the call has not reached the host");
     }
 
     #[test]

@@ -70,6 +70,9 @@ pub(super) struct HostOffer {
     /// `None` for a host whose release plans without it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) start: Option<VersionStart>,
+    /// True if the host understands batches of calls.
+    #[serde(default)]
+    pub(super) takes_batches: bool,
 }
 
 /// Latest start of a host of one version. All fields are zero for a host that has never worked.

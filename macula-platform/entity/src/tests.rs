@@ -3,8 +3,9 @@
 mod account;
 mod addresses;
 mod balance;
+mod batches;
 mod causes;
-mod cluster;
+pub(super) mod cluster;
 mod deploys;
 mod failures;
 mod host_faults;

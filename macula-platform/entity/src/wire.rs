@@ -108,7 +108,48 @@ impl RequestDigest {
     }
 }
 
+/// First attempt of a call without a chain, as an array: `to`, name and body of the message, `once`, the serial, `done_below`
+/// and `timeout_ms`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct BatchedCall(EntityAddress, String, Bytes, Option<String>, u64, u64, u64);
+
+impl BatchedCall {
+    pub(super) fn new(attempt: &CallAttempt) -> Self {
+        let CallAttempt { to, message, id, done_below, once, timeout_ms, .. } = attempt.clone();
+        Self(to, message.name, message.body, once, id.serial, done_below, timeout_ms)
+    }
+
+    pub(super) fn into_attempt(self, client: u64) -> CallAttempt {
+        let Self(to, name, body, once, serial, done_below, timeout_ms) = self;
+        CallAttempt {
+            to,
+            message: EntityMessage { name, body },
+            id: EntityCallId { client, serial },
+            done_below,
+            once,
+            is_retry: false,
+            chain: Vec::new(),
+            timeout_ms,
+            digest: None,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        let Self(to, name, body, once, ..) = self;
+        names_len(to, once.as_deref()) + name.len() + body.len()
+    }
+}
+
+fn names_len(to: &EntityAddress, once: Option<&str>) -> usize {
+    to.kind().len() + to.id().len() + once.map_or(0, str::len)
+}
+
 impl CallAttempt {
+    /// Returns the length of the address, the key and the message.
+    pub(super) fn len(&self) -> usize {
+        names_len(&self.to, self.once.as_deref()) + self.message.len()
+    }
+
     /// Returns true for the request of an operator, which the host handles itself.
     pub(super) fn is_repair(&self) -> bool {
         self.message.name == REPAIR_REQUEST
@@ -127,6 +168,10 @@ impl CallAttempt {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Request {
     Call(CallAttempt),
+    /// Batch of the calls of one client, for a host whose offer allows it.
+    Calls(u64, Vec<BatchedCall>),
+    /// Asks for further outcomes of a batch, by the number in its last response.
+    Collect(u64),
     /// Messages for these entities were committed.
     Notify(Vec<EntityAddress>),
     /// Asks which entities have a handler whose call to this one is queued or running.
@@ -160,4 +205,13 @@ pub(super) enum Response {
     },
     Waiters(Vec<EntityAddress>),
     Accepted,
+    /// Responses to calls of a batch by their indices, and the number for [`Request::Collect`] if more will follow.
+    Outcomes(Vec<(usize, Self)>, Option<u64>),
+}
+
+impl Response {
+    /// Returns the response to an attempt that may have run.
+    pub(super) fn interrupted(reason: &str) -> Self {
+        Self::Retry { reason: reason.to_owned(), may_have_run: true }
+    }
 }

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use macula_core::backoff::exponential_delay;
 use macula_core::clock::{Clock as _, TokioClock, format_duration};
-use macula_core::driver::InputQueue;
 use macula_core::supervision::{
     AdminError, Availability, ChildKey, ChildSpec, Handle, Shutdown, StartedChild,
     SupervisorHandle, Worker,
@@ -16,10 +15,10 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::address::EntityAddress;
+use super::batch::reports::ActorReports;
 use super::config::KindOptions;
 use super::job::{CommitBarrier, EntityBehavior, EntityInstance, EntityJob};
 use super::metrics::{HANDLER_DURATION, REQUESTS};
-use super::proto::Input;
 use super::proto::host::{self, ActivationId, ActorEvent, CallResponder};
 
 /// Shortest and longest delay before a request to the supervisor is repeated.
@@ -81,12 +80,12 @@ impl KindRuntime {
 struct EntityActor {
     id: ActivationId,
     kind: Arc<KindRuntime>,
-    host: InputQueue<Input>,
+    host: Arc<ActorReports>,
 }
 
 impl Actor for EntityActor {
     type Msg = Box<EntityJob>;
-    type State = Box<dyn EntityInstance>;
+    type State = (Box<dyn EntityInstance>, CommitBarrier);
     type Arguments = ();
 
     async fn pre_start(
@@ -94,37 +93,38 @@ impl Actor for EntityActor {
         _: ActorRef<Self::Msg>,
         (): (),
     ) -> Result<Self::State, ActorProcessingErr> {
-        Ok(self.kind.behavior.instantiate())
+        let actor = self.clone();
+        let barrier = CommitBarrier(Some(Arc::new(move |committed| {
+            let respond = |_| committed.send(()).unwrap_or_default();
+            actor.report(ActorEvent::AwaitsCommit(CallResponder(Box::new(respond))));
+        })));
+        Ok((self.kind.behavior.instantiate(), barrier))
     }
 
     async fn handle(
         &self,
         _: ActorRef<Self::Msg>,
-        job: Self::Msg,
-        instance: &mut Self::State,
+        mut job: Self::Msg,
+        (instance, barrier): &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
+        job.barrier = barrier.clone();
         // Boxed, so that an idle entity has no memory for it.
-        Box::pin(self.run(*job, &mut **instance)).await
+        Box::pin(self.run(job, &mut **instance)).await
     }
 }
 
 impl EntityActor {
     async fn run(
         &self,
-        mut job: EntityJob,
+        mut job: Box<EntityJob>,
         instance: &mut dyn EntityInstance,
     ) -> Result<(), ActorProcessingErr> {
         let (number, began, limit) =
             (job.number, TokioClock.now(), self.kind.options.handler_timeout);
         let mut chain = std::mem::take(&mut job.chain);
         chain.push(job.address.clone());
-        let actor = self.clone();
-        job.barrier = CommitBarrier(Some(Arc::new(move |committed| {
-            let respond = |_| committed.send(()).unwrap_or_default();
-            actor.report(ActorEvent::AwaitsCommit(CallResponder(Box::new(respond))));
-        })));
         let handler =
-            CALLER.scope(CallingJob { chain, deadline: job.deadline }, instance.handle(job));
+            CALLER.scope(CallingJob { chain, deadline: job.deadline }, instance.handle(*job));
         let Ok(result) = timeout(limit, handler).await else {
             return Err(
                 format!("the handler has not finished within {}", format_duration(limit)).into()
@@ -137,7 +137,7 @@ impl EntityActor {
     }
 
     fn report(&self, event: ActorEvent) {
-        self.host.push_unbounded(Input::Host(host::Input::Actor(self.id.clone(), event)));
+        self.host.push(host::Input::Actor(self.id.clone(), event));
     }
 
     /// Adds the actor to its supervisor. Returns its key, and the incarnation of the supervisor.
@@ -200,7 +200,7 @@ impl EntityWorker {
     pub(super) fn start(
         id: ActivationId,
         kind: Arc<KindRuntime>,
-        host: InputQueue<Input>,
+        host: Arc<ActorReports>,
     ) -> Option<Self> {
         let (child, actor) = (id.address.child_id().ok()?, EntityActor { id, kind, host });
         let template = actor.clone();

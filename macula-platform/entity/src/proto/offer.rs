@@ -18,7 +18,9 @@ pub(super) struct OwnOffer {
 impl OwnOffer {
     pub(super) fn new(version: String) -> Self {
         let start = Some(VersionStart::default());
-        Self { value: HostOffer { version, is_leaving: true, problem: None, start }, hosts: 0 }
+        let value =
+            HostOffer { version, is_leaving: true, problem: None, start, takes_batches: true };
+        Self { value, hosts: 0 }
     }
 
     pub(super) fn set_condition(&mut self, is_leaving: bool, problem: Option<&str>) {

@@ -13,7 +13,7 @@ use macula_core::stopping::DrainSignal;
 use macula_core::supervision::{Backoff, RunningTree, Supervisor, TreeOptions};
 use macula_core::wire;
 use macula_platform_raft as raft;
-use macula_platform_raft::harness::{From, Lane, until};
+use macula_platform_raft::harness::{From, LATENCY, Lane, until};
 use macula_platform_storage::harness::node;
 use macula_platform_store::kv::harness::{Skewed, World};
 use parking_lot::Mutex;
@@ -196,6 +196,10 @@ impl EntityStore for FaultyStore {
 struct FaultyPort(Arc<From>, SharedRates);
 
 impl RequestClient for FaultyPort {
+    fn round_trip(&self, to: NodeId) -> Option<Duration> {
+        self.0.round_trip(to).or_else(|| Some(2 * LATENCY))
+    }
+
     fn call<'a>(
         &'a self,
         to: NodeId,
@@ -230,15 +234,15 @@ impl EntityPublisher for NoSubscribers {
     fn publish(&self, _topic: &str, _body: Bytes) {}
 }
 
-pub(super) struct AccountHost {
-    pub(super) runtime: EntityRuntime,
+pub(crate) struct AccountHost {
+    pub(crate) runtime: EntityRuntime,
     pub(super) tree: RunningTree,
     pub(super) drain: DrainSignal,
 }
 
-pub(super) struct AccountCluster {
+pub(crate) struct AccountCluster {
     pub(super) world: World,
-    pub(super) hosts: BTreeMap<u8, AccountHost>,
+    pub(crate) hosts: BTreeMap<u8, AccountHost>,
     /// Node that hosts nothing.
     pub(super) caller: EntityRuntime,
     pub(super) rates: SharedRates,
@@ -347,7 +351,7 @@ impl AccountCluster {
         cluster
     }
 
-    pub(super) async fn of(hosts: usize) -> Self {
+    pub(crate) async fn of(hosts: usize) -> Self {
         Self::start(hosts, ClusterSetup::default()).await
     }
 

@@ -191,6 +191,7 @@ async fn replies_get_rows_of_their_own_only_when_all_hosts_read_them() {
     let directory = &cluster.hosts[&11].runtime.0.directory;
     let is_mixed = || directory.view().unwrap().kinds[KIND].has_earlier_release();
     until(is_mixed).await;
+    assert!(directory.takes_batches(KIND, node(11)) && !directory.takes_batches(KIND, node(99)));
     let pad = || call(&cluster.caller, "a", AccountOp::Pad(RECORD_LEN_MAX - 200));
     let refusal = pad().await.unwrap_err().to_string();
     assert!(refusal.contains("upgrade all hosts"), "{refusal}");

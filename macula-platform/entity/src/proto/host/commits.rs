@@ -45,8 +45,8 @@ impl CommitQueue {
 
     /// Returns the maximum number of entities in the next commit; `None` if it has to wait.
     fn next_size(&self) -> Option<usize> {
-        let is_due =
-            self.in_flight.len() < SMALL_COMMITS_MAX || self.ready.len() >= LARGE_COMMIT_ENTITIES;
+        let is_due = self.in_flight.len() < SMALL_COMMITS_MAX
+            || self.ready.len() >= crate::batch::knob(5, LARGE_COMMIT_ENTITIES);
         match self.in_flight.len() {
             COMMITS_MAX.. => None,
             _ if !self.alone.is_empty() => Some(1),

@@ -366,7 +366,9 @@ impl HostDriver {
             Response::Retry { may_have_run: false, .. } => "retry".to_owned(),
             Response::Retry { may_have_run: true, .. } => "retry (may have run)".to_owned(),
             Response::Waiters(waiters) => format!("{} waiting", waiters.len()),
-            Response::NotOwner | Response::Accepted => format!("{response:?}"),
+            Response::NotOwner | Response::Accepted | Response::Outcomes(..) => {
+                format!("{response:?}")
+            }
         }
     }
 }

@@ -26,7 +26,12 @@ pub(super) fn table(hosts: &[TableHost]) -> KindTable {
             Upgraded(count) => ("new", false, count),
         };
         let (node, lease) = (node(number), u64::from(number));
-        let offer = HostOffer { version: version.to_owned(), is_leaving, ..HostOffer::default() };
+        let offer = HostOffer {
+            version: version.to_owned(),
+            is_leaving,
+            takes_batches: true,
+            ..HostOffer::default()
+        };
         table.hosts.insert(node, HostEntry { offer, lease, joined: lease });
         let claim = ShardClaim { node, lease, created: lease };
         table.claims.extend(shards.by_ref().take(count).map(|shard| (shard, claim)));

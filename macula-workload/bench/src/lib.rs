@@ -1,6 +1,6 @@
 //! `macula bench`: each subsystem beside the raw layer below it, in the same run.
 //!
-//! The suites `kv` and `entities` start nodes with the current program, which has to be the `macula` command.
+//! The suites `rpc`, `kv` and `entities` start nodes with the current program, which has to be the `macula` command.
 
 mod crdt;
 mod dht;
@@ -71,6 +71,11 @@ pub fn host_entities(
     Box::pin(entities::host(node))
 }
 
+/// Makes a node a provider for the suite `rpc`. With the box, the command does not compile the future.
+pub fn serve_calls(node: &Node) -> Pin<Box<dyn Future<Output = macula_workload::Result<()>> + '_>> {
+    Box::pin(rpc::serve(node))
+}
+
 /// Amounts to measure.
 #[derive(Debug, Clone, Copy)]
 struct Amounts {
@@ -92,7 +97,7 @@ fn round_count(scale: usize, usual: usize) -> usize {
 enum SuiteName {
     /// Restarts, handles, and a hundred thousand dynamic children, beside raw ractor.
     Supervision,
-    /// Calls to an actor on another node, and what connections cost, beside raw QUIC.
+    /// Calls of procedures in other processes. Then calls to an actor, and what connections cost, beside raw QUIC.
     Rpc,
     /// Pub/sub: messages of 128 bytes between nodes. The baseline of `one_to_one` and
     /// `acknowledged` is raw frames pipelined on one QUIC stream. A task encodes and writes each

@@ -1,12 +1,14 @@
-//! The RPC suite: calls to an actor on another node, and what connections cost, each beside raw
-//! QUIC in the same run. Both sides are in this process, and verified.
+//! The RPC suite: calls of procedures in other processes first. Then calls to an actor on another node of this process,
+//! and what connections cost, each beside raw QUIC in the same run. All nodes verify each other.
 
 mod calls;
 mod isolation;
 mod memory;
 mod named;
 mod nodes;
+mod procedures;
 
+pub(crate) use self::procedures::serve;
 use super::Amounts;
 use super::report::Suite;
 
@@ -23,7 +25,9 @@ pub(super) fn run(amounts: Amounts) -> anyhow::Result<Suite> {
     let results = runtime.block_on(async {
         // Memory comes first, while the heap is still small.
         let memory = memory::measure((1_000 / scale).max(10)).await?;
-        let mut results = Box::pin(calls::measure(scale)).await?;
+        macula_workload::telemetry::install()?;
+        let mut results = Box::pin(procedures::measure(scale)).await?;
+        results.extend(Box::pin(calls::measure(scale)).await?);
         results.extend(Box::pin(isolation::measure(scale)).await?);
         results.push(memory);
         anyhow::Ok(results)

@@ -255,6 +255,10 @@ pub(crate) struct RunArgs {
     #[cfg(feature = "bench")]
     #[arg(long, hide = true)]
     host_bench_entities: bool,
+    /// Serve the calls of `macula bench rpc`.
+    #[cfg(feature = "bench")]
+    #[arg(long, hide = true)]
+    serve_bench_calls: bool,
 }
 
 /// Parses the command line, runs the command, and returns the exit code.

@@ -14,7 +14,7 @@ use super::disk::ScratchDir;
 use crate::os::resident_bytes_of;
 
 /// Number of voters.
-const VOTERS: usize = 3;
+pub(crate) const VOTERS: usize = 3;
 
 /// Maximum time to wait for a response or for an expected state, even on the slowest machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);

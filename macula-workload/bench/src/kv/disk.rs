@@ -33,6 +33,16 @@ impl ScratchDir {
             !NO_DISKS.contains(&kind.as_str()),
             "{shown} is on {kind}, which is not stored on a disk: choose another folder with --dir"
         );
+        Self::create(&parent, kind, device)
+    }
+
+    /// Creates a folder among the system's temporary files, for a suite that measures no disk.
+    pub(crate) fn temporary() -> anyhow::Result<Self> {
+        Self::create(&std::env::temp_dir(), String::new(), String::new())
+            .context("cannot create a temporary folder: set TMPDIR to a writable one")
+    }
+
+    fn create(parent: &Path, kind: String, device: String) -> anyhow::Result<Self> {
         let folder = parent.join(format!("macula-bench-kv-{}", std::process::id()));
         std::fs::create_dir(&folder).with_context(|| folder.display().to_string())?;
         Ok(Self { folder, kind, device })

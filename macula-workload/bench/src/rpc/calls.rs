@@ -53,7 +53,6 @@ struct Relayed {
 }
 
 pub(super) async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
-    telemetry::install()?;
     let realm = EphemeralRealm::new()?;
     let nodes = RpcTestbed::direct(&realm).await?;
     let relayed = Box::pin(RpcTestbed::relayed(&realm)).await?;

@@ -54,7 +54,7 @@ async fn testbed(realm: &EphemeralRealm, is_isolated: bool) -> anyhow::Result<Rp
     let nodes = Box::pin(RpcTestbed::direct_with(realm, config)).await?;
     let echo = |body: ByteBuf| async { Ok::<_, String>(body) };
     nodes.two.rpc().serve(FUNCTION, echo).await?;
-    named::wait_for_providers(&nodes.one, &[FUNCTION]).await?;
+    named::wait_for_providers(&nodes.one, &[FUNCTION], 1).await?;
     Ok(nodes)
 }
 

@@ -41,14 +41,18 @@ pub(super) async fn provide(on: &Node, echoes: &EchoHandle, to: &Node) -> anyhow
     let to_request = |request, reply| EchoRequest { request, reply, discard: false };
     on.rpc().serve_actor(ECHO, echoes, to_request).await?;
     on.rpc().serve_stream(COUNT, count).await?;
-    wait_for_providers(to, &[ECHO, COUNT]).await
+    wait_for_providers(to, &[ECHO, COUNT], 1).await
 }
 
-/// Waits until a node knows providers of these procedures.
-pub(super) async fn wait_for_providers(to: &Node, names: &[&str]) -> anyhow::Result<()> {
+/// Waits until a node knows `count` providers of each of these procedures.
+pub(super) async fn wait_for_providers(
+    to: &Node,
+    names: &[&str],
+    count: usize,
+) -> anyhow::Result<()> {
     let known = async {
         for name in names {
-            while to.rpc().list_providers(name).await.is_ok_and(|found| found.is_empty()) {
+            while to.rpc().list_providers(name).await.is_ok_and(|found| found.len() < count) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }

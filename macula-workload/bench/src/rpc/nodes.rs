@@ -28,7 +28,7 @@ pub(super) struct EchoRequest {
 /// Handle of the echo actor.
 pub(super) type EchoHandle = Handle<EchoRequest>;
 
-struct Echo;
+pub(super) struct Echo;
 
 impl Actor for Echo {
     type Msg = EchoRequest;

@@ -98,6 +98,10 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
     if args.host_bench_entities {
         macula_bench::host_entities(&node).await.map_err(anyhow::Error::from)?;
     }
+    #[cfg(feature = "bench")]
+    if args.serve_bench_calls {
+        macula_bench::serve_calls(&node).await.map_err(anyhow::Error::from)?;
+    }
     if !is_reachable {
         tracing::warn!(
             "the node has no listen address and no relay: only nodes that this node connects to can call its services"

@@ -64,6 +64,15 @@ fn bench_prints_table_without_json_flag() {
 
 #[needs(MACULA_SLOW)]
 #[test]
+fn bench_rpc_reports_procedures_first() {
+    let _alone = one_at_a_time();
+    let suite = run_json(&["bench", "rpc", "--json", "--scale", "10000"]);
+    assert_eq!(suite["results"][0]["name"], "procedure");
+    has_figures(&suite, &["procedure", "procedure_64", "sequential", "callers_64", "isolated_64"]);
+}
+
+#[needs(MACULA_SLOW)]
+#[test]
 fn bench_pubsub_reports_all_figures() {
     let _alone = one_at_a_time();
     let suite = run_json(&["bench", "pubsub", "--json", "--scale", "10000"]);

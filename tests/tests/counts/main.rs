@@ -1,0 +1,135 @@
+//! Allocations and spawned tasks of each operation, against the counts in `tests/counts.txt`.
+//!
+//! The counters belong to the process, so this program has one test. Timers, acknowledgements and split batches add to
+//! some samples, and more so on a busy machine. So the test takes a low quantile of many short samples.
+
+#![expect(clippy::unwrap_used, reason = "a test may panic")]
+
+mod workload;
+
+use std::alloc::System;
+
+use futures_util::future::join_all;
+use macula_tests::nodes::Wait;
+use stats_alloc::StatsAlloc;
+use test_needs::needs;
+
+use workload::{OPERATIONS, Workload};
+
+#[global_allocator]
+static ALLOCATOR: StatsAlloc<System> = StatsAlloc::system();
+
+/// File of the expected counts, in the folder of the package.
+const FILE: &str = "counts.txt";
+
+const HEADER: &str = "\
+# Allocations and spawned tasks of one operation, on all nodes together. To write the file again:
+# MACULA_SLOW=1 MACULA_WRITE_COUNTS=1 cargo test --workspace --all-features --test counts
+# operation   callers  allocations  tasks
+";
+
+/// Number of measurements after which a count that is too high fails the test.
+const ATTEMPTS: usize = 5;
+
+/// Counts of one operation.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct Counts {
+    allocations: f64,
+    tasks: f64,
+}
+
+impl Counts {
+    fn read(file: &str, operation: &str, callers: u32) -> Option<Self> {
+        let mut rows = file.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+        let row = rows.find(|row| row.starts_with(&[operation, &callers.to_string()]))?;
+        Some(Self { allocations: row.get(2)?.parse().ok()?, tasks: row.get(3)?.parse().ok()? })
+    }
+
+    /// Returns true if a count has grown by more than two runs differ. The sizes of batches depend on the scheduler.
+    fn exceeds(self, expected: Self, callers: u32) -> bool {
+        let factor = if callers == 1 { 1.03 } else { 1.1 };
+        self.allocations > expected.allocations * factor + 0.5 || self.tasks > expected.tasks + 0.5
+    }
+}
+
+/// Returns the number of a new task. Tokio numbers the tasks of all runtimes in sequence, the blocking ones too.
+fn task_number() -> u32 {
+    tokio::spawn(async {}).id().to_string().parse().unwrap()
+}
+
+/// Returns the counts of the process while a future runs.
+async fn count(work: impl Future) -> Counts {
+    let (first, before) = (task_number(), ALLOCATOR.stats());
+    work.await;
+    let used = ALLOCATOR.stats() - before;
+    let allocations = u32::try_from(used.allocations + used.reallocations).unwrap();
+    Counts { allocations: allocations.into(), tasks: (task_number() - first - 1).into() }
+}
+
+/// Returns the lower quartile of the counts of an operation that some callers begin at once.
+async fn measure(workload: &Workload, operation: &str, callers: u32) -> Counts {
+    let mut samples = Vec::new();
+    for _ in 0..if callers == 1 { 200 } else { 20 } {
+        let run = |caller| async move { workload.run(operation, caller).await.unwrap() };
+        samples.push(Wait::LONG.run(operation, count(join_all((0..callers).map(run)))).await);
+    }
+    let quartile = |of: fn(&Counts) -> f64| {
+        let mut values: Vec<f64> = samples.iter().map(of).collect();
+        values.sort_by(f64::total_cmp);
+        if std::env::var_os("COUNTS_SAMPLES").is_some() {
+            std::io::Write::write_all(
+                &mut std::io::stderr(),
+                format!(
+                    "S {operation} {callers} {:?}\n",
+                    samples.iter().map(of).collect::<Vec<_>>()
+                )
+                .as_bytes(),
+            )
+            .unwrap();
+        }
+        values.get(values.len() / 4).unwrap() / f64::from(callers)
+    };
+    Counts { allocations: quartile(|of| of.allocations), tasks: quartile(|of| of.tasks) }
+}
+
+/// Checks that the counters see a task of another runtime, which Tokio does not promise.
+async fn check_counters() {
+    let other = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let (idle, spawning) =
+        (count(async {}).await, count(async { drop(other.spawn(async {})) }).await);
+    other.shutdown_background();
+    assert_eq!((idle.tasks, spawning.tasks), (0.0, 1.0));
+    assert!(spawning.allocations >= 1.0 && spawning.exceeds(idle, 1), "{spawning:?}");
+}
+
+// The runtime has a worker thread, so the nodes are isolated as in a program.
+#[needs(MACULA_SLOW)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn operations_allocate_and_spawn_no_more_than_recorded() {
+    check_counters().await;
+    let workload = Box::pin(Workload::start()).await.unwrap();
+    let file = std::fs::read_to_string(FILE).unwrap();
+    let writes = std::env::var_os("MACULA_WRITE_COUNTS").is_some();
+    let (mut table, mut grown) = (HEADER.to_owned(), Vec::new());
+    for (operation, callers) in OPERATIONS.into_iter().flat_map(|name| [(name, 1), (name, 64)]) {
+        let expected = Counts::read(&file, operation, callers).filter(|_| !writes);
+        let passes = |found: &Counts| expected.is_some_and(|of| !found.exceeds(of, callers));
+        let mut attempts = Vec::new();
+        while attempts.len() < ATTEMPTS && !attempts.last().is_some_and(passes) {
+            attempts.push(measure(&workload, operation, callers).await);
+        }
+        if !attempts.last().is_some_and(passes) {
+            grown.push(format!("{operation} of {callers}: {attempts:?}, expected {expected:?}"));
+        }
+        attempts.sort_by(|one, other| one.allocations.total_cmp(&other.allocations));
+        let Counts { allocations, tasks } = attempts[attempts.len() / 2];
+        table += &format!("{operation:<14}{callers:>7}{allocations:>13.1}{tasks:>7.1}\n");
+    }
+    workload.stop().await;
+    println!("{table}");
+    if writes {
+        return std::fs::write(FILE, table).unwrap();
+    }
+    let advice = "remove the new work, or write tests/counts.txt again and give the reason";
+    assert!(grown.is_empty(), "counts have grown: {advice}\n{}", grown.join("\n"));
+}

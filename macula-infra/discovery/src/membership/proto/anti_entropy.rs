@@ -147,10 +147,22 @@ impl Swim {
         let mut missing: Vec<NodeId> = older.map(|entry| entry.node).collect();
         let is_listed =
             |node: &NodeId| page.entries.binary_search_by_key(node, |entry| entry.node).is_ok();
-        let own = self.members.keys().copied().chain([self.local.node()]);
+        let own = self.members_within(page).into_iter().chain([self.local.node()]);
         missing.extend(own.filter(|node| page.covers(*node) && !is_listed(node)));
         self.views_differed |= !missing.is_empty() || !self.wanted.is_empty();
         self.send_records(from, &missing);
+    }
+
+    /// Returns the members in the range of a valid page, in the order of their ids.
+    fn members_within(&self, page: &ViewPage) -> Vec<NodeId> {
+        let is_covered = |node: &NodeId| page.covers(*node);
+        // The bounds of a bucket are no valid ids, so the search begins at an entry.
+        let Some(DigestEntry { node: inside, .. }) = page.entries.first() else {
+            return self.members.keys().copied().filter(is_covered).collect();
+        };
+        let before = self.members.range(..inside).rev().map(|(node, _)| *node);
+        let first = before.take_while(is_covered).last().unwrap_or(*inside);
+        self.members.range(first..).map(|(node, _)| *node).take_while(is_covered).collect()
     }
 
     /// Compares an entry of another node's view, and adds the node to `wanted` if the other has a
@@ -220,6 +232,7 @@ impl Swim {
         if updates.len() > TELL_UPDATES_MAX {
             return self.report(from, MembershipViolation::TooMany);
         }
+        self.first_view.add_records(from, updates.len());
         self.views_differed |= !updates.is_empty();
         let (wanted, view) = (self.wanted.len(), *self.checksums.all());
         let mut updates = updates.into_iter().peekable();

@@ -5,6 +5,9 @@
 //! and then pings the member at once. The pages of the view arrive before the response to the ping.
 //! Once the node knows all nodes on these pages, it knows the members.
 //!
+//! In a large mesh, pages can be missing: a response has at most 64, and a full queue drops them. In both cases much
+//! data arrives before the response to the ping. Such a comparison does not count, and the next one has fewer pages.
+//!
 //! A malicious member can list nodes that do not exist. So only the pages of one member count, and
 //! after some time those of another one.
 //!
@@ -15,7 +18,14 @@ use std::collections::BTreeSet;
 
 use macula_core::identity::NodeId;
 
-use super::api::ViewPage;
+use super::api::{PAGE_ENTRIES_MAX, ViewPage};
+
+/// Number of entries from which pages may be missing. Any 64 pages of a longer response have as many, and these take
+/// half of the default queue of a connection.
+const ENTRIES_MAX: usize = 31 * PAGE_ENTRIES_MAX;
+
+/// Length of a record with its certificate, in entries of a page.
+const RECORD_ENTRIES: usize = 10;
 
 /// Progress of this node's first view of the mesh.
 #[derive(Debug, Default)]
@@ -29,6 +39,8 @@ pub(super) struct FirstView {
     /// Number of the ping that follows the digest.
     nonce: Option<u64>,
     is_acked: bool,
+    /// Data of that member between the request and the response to the ping, in entries of a page.
+    entries: usize,
     /// Nodes on the pages of that member that are not known yet.
     listed: BTreeSet<NodeId>,
 }
@@ -37,6 +49,7 @@ impl FirstView {
     /// Records the ping that was sent to a member after a digest. The response follows the pages.
     pub(super) fn on_request(&mut self, source: NodeId, nonce: u64) {
         (self.source, self.nonce, self.is_acked) = (Some(source), Some(nonce), false);
+        self.entries = 0;
         self.listed.clear();
     }
 
@@ -48,10 +61,22 @@ impl FirstView {
         max: usize,
         is_known: impl Fn(NodeId) -> bool,
     ) {
+        self.add_entries(from, page.entries.len());
         if !self.is_complete && self.source == Some(from) {
             let present = page.entries.iter().filter(|entry| !entry.gone);
             let unknown = present.map(|entry| entry.node).filter(|node| !is_known(*node));
             self.listed.extend(unknown.take(max.saturating_sub(self.listed.len())));
+        }
+    }
+
+    /// Counts records that a member has sent.
+    pub(super) fn add_records(&mut self, from: NodeId, count: usize) {
+        self.add_entries(from, count * RECORD_ENTRIES);
+    }
+
+    fn add_entries(&mut self, from: NodeId, count: usize) {
+        if !self.is_acked && self.source == Some(from) {
+            self.entries = self.entries.saturating_add(count);
         }
     }
 
@@ -65,8 +90,10 @@ impl FirstView {
     /// Completes the view once all nodes on its pages are known. Returns true if no view was
     /// requested yet.
     pub(super) fn update(&mut self, is_known: impl Fn(NodeId) -> bool) -> bool {
-        if self.is_acked {
-            self.listed.retain(|node| !is_known(*node));
+        if self.is_acked && self.entries < ENTRIES_MAX {
+            while self.listed.first().is_some_and(|node| is_known(*node)) {
+                self.listed.pop_first();
+            }
             self.is_complete = self.listed.is_empty();
         }
         !self.is_acked && self.nonce.is_none()

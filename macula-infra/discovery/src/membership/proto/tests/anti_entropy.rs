@@ -261,3 +261,32 @@ fn first_view_waits_only_for_live_nodes_that_its_source_lists() {
         assert!(local.swim.knows_members());
     }
 }
+
+#[test]
+fn first_view_needs_another_comparison_after_much_data() {
+    let (entry, record) = (GossipBody::Page(page(1, 1, false)), records(vec![alive(1, 1, 0)]));
+    for (body, count, is_complete) in
+        [(&entry, 7_936, false), (&record, 793, true), (&record, 794, false)]
+    {
+        let (mut local, nonce) = awaiting_first_view();
+        (0..count).for_each(|_| drop(local.receive(1, body.clone())));
+        local.receive(1, GossipBody::Ack { nonce });
+        assert_eq!(local.swim.knows_members(), is_complete, "{count} times {body:?}");
+        if let Some(nonce) = ping_to(&local.fire(Timer::Sync), 1) {
+            local.receive(1, GossipBody::Ack { nonce });
+        }
+        assert!(local.swim.knows_members());
+    }
+}
+
+#[test]
+fn page_is_answered_with_omitted_members_on_both_sides_of_its_entries() {
+    let mut numbers: Vec<u32> = (1..=200).collect();
+    numbers.sort_by_key(|number| id(*number));
+    let mut buckets = numbers.chunk_by(|one, other| bucket(id(*one)) == bucket(id(*other)));
+    let is_large = |of: &&[u32]| of.len() >= 5 && bucket(id(of[0])) != bucket(id(0));
+    let mut omitted = buckets.find(is_large).unwrap().to_vec();
+    let listed = GossipBody::Page(page(omitted.remove(2), 1, false));
+    let expected = records(omitted.into_iter().map(|number| alive(number, 1, 0)).collect());
+    assert_eq!(bodies(&LocalNode::new(200).receive(1, listed), 1), [expected]);
+}

@@ -24,3 +24,5 @@ pub mod registration;
 #[doc(hidden)]
 pub mod retry_throttle;
 mod round_trip;
+#[cfg(test)]
+mod tests;

@@ -29,6 +29,14 @@ impl ProbeList {
         Self { all, near, neighbours: Neighbours::new(own), suspects: BTreeSet::new() }
     }
 
+    #[cfg(test)]
+    pub(super) fn with_members(own: NodeId, nodes: Vec<NodeId>, entropy: &mut SeededRng) -> Self {
+        let mut list = Self { all: Rotation { next: nodes.len(), nodes }, ..Self::new(own) };
+        list.neighbours.reset(&list.all.nodes);
+        list.update_near(entropy);
+        list
+    }
+
     pub(super) fn insert(&mut self, node: NodeId, entropy: &mut SeededRng) {
         self.all.insert(node, entropy);
         self.neighbours.offer(node);

@@ -7,6 +7,7 @@ mod fixture;
 mod gossip;
 mod healing;
 mod heartbeats;
+mod large_mesh;
 mod lifecycle;
 mod mesh;
 mod model;

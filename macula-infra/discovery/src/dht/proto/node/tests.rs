@@ -3,6 +3,7 @@
 
 mod failures;
 mod handover;
+mod large_mesh;
 mod liars;
 mod membership;
 mod reading;

@@ -1,5 +1,7 @@
 //! Plan for the shards of a kind. All hosts compute the same plan from the same table, and each does its own part.
 
+use std::collections::BTreeMap;
+
 use macula_platform_store::kv::command::LeaseId;
 
 use super::deploy::target_version;
@@ -69,11 +71,13 @@ pub(crate) fn plan(
 /// Returns the hosts in the order in which they joined.
 fn loads(table: &KindTable, is_deploying: bool) -> Vec<HostLoad> {
     let mut hosts: Vec<_> = table.hosts.values().collect();
-    hosts.sort_by_key(|host| host.joined);
+    hosts.sort_by_cached_key(|host| host.joined);
     let target = target_version(table);
+    let mut shards = BTreeMap::new();
+    table.claims.values().for_each(|claim| *shards.entry(claim.lease).or_insert(0) += 1);
     let loads = hosts.iter().map(|host| HostLoad {
         lease: host.lease,
-        shards: table.claims.values().filter(|claim| claim.lease == host.lease).count(),
+        shards: shards.get(&host.lease).copied().unwrap_or(0),
         is_leaving: host.offer.is_leaving,
         // If all hosts leave, they serve as long as they run.
         receives: target.is_none_or(|target| {

@@ -43,6 +43,10 @@ const CLAIM_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of shards in a transaction.
 const CLAIMS_MAX: usize = 64;
 
+/// Number of the hosts of a version that write its later starts into their offers: those with the lowest ids. The plan
+/// needs only the latest start, and each write is an event for all hosts. The others remember it until they move up.
+const START_WRITERS: usize = 16;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
     Lapse,
@@ -354,7 +358,15 @@ impl ShardPlacement {
 
     fn is_offered(&self, step: &KindStep<'_>, state: &KindPlacement) -> bool {
         let found = step.table.hosts.get(&self.node).filter(|found| found.lease == step.lease);
-        found.is_some_and(|found| state.offer.matches(&found.offer, step.table))
+        found.is_some_and(|found| {
+            let (own, mut offer) = (&state.offer.value, found.offer.clone());
+            let earlier = step.table.staying().take_while(|(node, _)| **node < self.node);
+            let mut writers = earlier.filter(|(_, host)| host.offer.version == own.version);
+            if offer.start < own.start && writers.nth(START_WRITERS - 1).is_some() {
+                offer.start = own.start;
+            }
+            state.offer.matches(&offer, step.table)
+        })
     }
 
     /// Returns the transaction that corrects this node's key as a host.

@@ -4,6 +4,7 @@ mod background;
 mod commits;
 mod deploys;
 mod driver;
+mod large_mesh;
 mod lifecycle;
 mod outcomes;
 mod placement;

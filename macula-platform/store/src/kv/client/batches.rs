@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use macula_core::features::Feature;
+use macula_core::supervision::wake_batch;
 use macula_platform_raft::timer;
 use macula_platform_raft::types::MemberId;
 use parking_lot::Mutex;
@@ -203,7 +204,10 @@ impl BatchQueue {
         };
         if is_first {
             let queued = QueuedRequests(Some(Arc::clone(self)));
-            self.runtime.clone().unwrap_or_else(Handle::current).spawn(queued.run());
+            self.runtime
+                .clone()
+                .unwrap_or_else(Handle::current)
+                .spawn(queued.run(Handle::current()));
         }
         Some(response)
     }
@@ -218,8 +222,8 @@ impl BatchQueue {
         }
     }
 
-    /// Sends all waiting requests.
-    fn flush(self: &Arc<Self>) {
+    /// Sends all waiting requests. `callers` is the runtime of the first one.
+    fn flush(self: &Arc<Self>, callers: &Handle) {
         let (route, now) = (self.router.batch_route(KvRequestTarget::of(self.level)), timer::now());
         let Some(route) = route else { return self.release() };
         let (mut state, mut batches, mut len) = (self.state.lock(), Vec::<Vec<_>>::new(), 0);
@@ -246,7 +250,13 @@ impl BatchQueue {
         state.in_flight += batches.len();
         drop(state);
         for requests in batches {
-            tokio::spawn(exchange(InFlightRequest(Arc::clone(self)), route, requests));
+            let in_flight = InFlightRequest(Arc::clone(self));
+            tokio::spawn(wake_batch::collecting(exchange(
+                in_flight,
+                route,
+                requests,
+                callers.clone(),
+            )));
         }
     }
 
@@ -278,12 +288,12 @@ impl BatchQueue {
 struct QueuedRequests(Option<Arc<BatchQueue>>);
 
 impl QueuedRequests {
-    async fn run(mut self) {
+    async fn run(mut self, callers: Handle) {
         if let Some(queue) = &self.0 {
             drop(tokio::time::timeout(WAIT_MAX, queue.wait_for_capacity()).await);
             // The callers that are ready to run add their requests meanwhile.
             tokio::task::yield_now().await;
-            queue.flush();
+            queue.flush(&callers);
         }
         self.0 = None;
     }
@@ -296,7 +306,12 @@ impl Drop for QueuedRequests {
 }
 
 /// Sends a batch, and passes each result to its caller.
-async fn exchange(in_flight: InFlightRequest, route: KvRoute, requests: Vec<WaitingRequest>) {
+async fn exchange(
+    in_flight: InFlightRequest,
+    route: KvRoute,
+    requests: Vec<WaitingRequest>,
+    runtime: Handle,
+) {
     let (queue, count) = (Arc::clone(&in_flight.0), requests.len());
     let (items, mut callers): (Vec<_>, Vec<_>) = requests
         .into_iter()
@@ -336,8 +351,9 @@ async fn exchange(in_flight: InFlightRequest, route: KvRoute, requests: Vec<Wait
         // A voter that has gone back to an earlier release cannot read compact puts.
         let is_read =
             !matches!(result, KvAttemptResult::Failed(Error::Refused(KvRejection::Unreadable(_))));
+        let attempt = is_read.then(|| (Arc::clone(&batch), result));
         // The caller may have been cancelled.
-        drop(respond.send(is_read.then(|| (Arc::clone(&batch), result))));
+        wake_batch::defer(&runtime, move || drop(respond.send(attempt)));
     }
     drop(batch);
     if in_flight.is_some() {

@@ -118,7 +118,15 @@ impl ClusterAdmin {
     /// Returns whether this node uses a feature of the store, or which voters it waits for. Sends no request.
     #[doc(hidden)]
     pub fn rollout(&self, feature: Feature) -> Rollout {
-        self.voters().rollout(feature)
+        // Only a member knows the learners, and whether voters that are down still count.
+        let local =
+            self.voters().parts.local.as_ref().filter(|_| feature == Feature::KvSharedEntries);
+        let member =
+            local.and_then(|local| local.0.slot.member()).filter(|member| member.is_in_group());
+        local.zip(member).map_or_else(
+            || self.voters().rollout(feature),
+            |(local, member)| local.rollout(&member, feature),
+        )
     }
 
     /// Returns which voters do not respond, or `None` if no voter is found at once.

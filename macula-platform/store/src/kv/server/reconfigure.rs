@@ -172,13 +172,8 @@ impl ClusterChanger {
         if members.voters.contains(&id) {
             return Ok(id);
         }
-        let features = id.node().ok().and_then(|node| self.call.features_of(node));
-        if member.state().has_shared_entries()
-            && features.is_some_and(|has| !has.contains(Feature::KvSharedEntries))
-        {
-            return Err(no_change(
-                "the log of this cluster needs the feature `kv-shared-entries`, and the node was not added: upgrade the node, or remove the feature from its `node.held_features`",
-            ));
+        if member.state().has_shared_entries() {
+            self.check_shared_entries(id).await?;
         }
         let is_earlier = |other: &&MemberId| RawNodeId::from(**other) == node && **other != id;
         if let Some(voter) = members.voters.iter().find(is_earlier)
@@ -196,6 +191,23 @@ impl ClusterChanger {
             added = member.add_learner(id) => Ok(added.map(|()| id)?),
             // Otherwise no other change could be made until the time limit.
             () = self.wait_lost(id, member.group()) => Err(no_change(format!("{id} was lost while it copied the data"))),
+        }
+    }
+
+    /// Checks that a new member can apply shared entries. Its node may respond before the mesh lists it.
+    async fn check_shared_entries(&self, id: MemberId) -> Result<(), KvErrorResponse> {
+        let (node, until) = (id.node().map_err(no_change)?, timer::now() + LOOKUP_TIMEOUT);
+        while self.call.features_of(node).is_none() && timer::now() < until {
+            tokio::time::sleep(LOOKUP_RETRY_DELAY).await;
+        }
+        match self.call.features_of(node) {
+            Some(features) if features.contains(Feature::KvSharedEntries) => Ok(()),
+            Some(_) => Err(no_change(
+                "the log of this cluster needs the feature `kv-shared-entries`, and the node was not added: upgrade the node, or remove the feature from its `node.held_features`",
+            )),
+            None => {
+                Err(no_change("the leader does not know the release of the node yet; try again"))
+            }
         }
     }
 

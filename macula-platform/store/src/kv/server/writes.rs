@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use macula_core::features::Feature;
+use macula_core::features::{Feature, FeatureSet, Rollout};
 use macula_core::identity::NodeId;
 use macula_core::network::{Caller, PartPath};
 use macula_core::wire::body_len;
@@ -37,14 +37,6 @@ enum BatchForm {
     Reencoded,
 }
 
-/// Command after its checks.
-enum Admitted {
-    /// The command needs no log entry.
-    Answered(KvResponse),
-    /// The command has this encoding in the log.
-    Logged(Bytes),
-}
-
 /// Checks of the commands in one request, with the capacity that they hold until they are applied.
 struct WriteAdmission<'a> {
     server: &'a StoreServer,
@@ -64,14 +56,28 @@ impl StoreServer {
         apply: Apply,
     ) -> Result<KvResponse, KvErrorResponse> {
         validate::command(apply.command())?;
-        let mut admission =
-            self.admission(member, caller, body_len(&apply).map_err(unreadable)?)?;
-        match admission.admit(apply, None).await? {
-            Admitted::Answered(response) => Ok(response),
-            Admitted::Logged(entry) => {
-                Ok(commit(member, vec![entry]).await.pop().unwrap_or(KvResponse::Deferred))
-            }
+        member.may_propose(QUORUM_SILENCE_MAX)?;
+        let (lease_use, request) = (apply.lease_use(), KvSessionRequest::from(apply));
+        if request.command == Command::Open && caller.node() != self.0.node {
+            self.0
+                .session_rates
+                .lock()
+                .take(timer::now(), caller.node(), 1)
+                .map_err(rate_limited)?;
         }
+        permissions::check_command(member, caller, &request.command).await?;
+        // A retry needs no further entry. Otherwise a command would never get its response while a commit takes
+        // longer than the client's attempt, and retries would add to the load that delays the commits.
+        let stored = member.state().stored_result(&request);
+        if let Some(result) = stored {
+            return Ok(KvResponse::Applied(result));
+        }
+        let mut admission =
+            self.admission(member, caller, body_len(&request).map_err(unreadable)?)?;
+        admission.admit(&request.command).await?;
+        let entry = wire::write(&LoggedCommand::new(request, caller.node(), lease_use))
+            .map_err(unreadable)?;
+        Ok(commit(member, vec![entry]).await.pop().unwrap_or(KvResponse::Deferred))
     }
 
     /// Applies the encoded commands of a batch. Each has its own revision, and its own response.
@@ -81,6 +87,7 @@ impl StoreServer {
         caller: &Caller,
         commands: Vec<Bytes>,
     ) -> Result<Vec<KvResponse>, KvErrorResponse> {
+        member.may_propose(QUORUM_SILENCE_MAX)?;
         let mut admission =
             self.admission(member, caller, commands.iter().map(Bytes::len).sum())?;
         let form = self.batch_form(member, commands.len());
@@ -88,11 +95,11 @@ impl StoreServer {
             (Vec::with_capacity(commands.len()), Vec::with_capacity(commands.len()));
         for encoded in commands {
             answers.push(match admission.admit_encoded(encoded, form).await {
-                Ok(Admitted::Logged(command)) => {
+                Ok(Some(command)) => {
                     logged.push(command);
                     None
                 }
-                Ok(Admitted::Answered(response)) => Some(response),
+                Ok(None) => Some(KvResponse::Deferred),
                 Err(declined) => Some(KvResponse::Declined(declined)),
             });
         }
@@ -108,17 +115,23 @@ impl StoreServer {
         Ok(answers.into_iter().map(response).collect())
     }
 
+    /// Returns the state of a feature that all voters and learners need.
+    pub(in crate::kv) fn rollout(&self, member: &KvMember, feature: Feature) -> Rollout {
+        let (members, call) = (member.members(), &self.0.call);
+        // A member that has left the mesh may return with an earlier release, as long as that can follow the log.
+        let assumed =
+            if member.state().has_shared_entries() { FeatureSet::ALL } else { FeatureSet::NONE };
+        let nodes = members.voters.union(&members.learners).filter_map(|member| member.node().ok());
+        let announced = nodes.map(|node| (node, call.features_of(node).unwrap_or(assumed)));
+        feature.rollout(call.features_of(self.0.node).unwrap_or_default(), announced)
+    }
+
     /// Returns the form in which all members can apply a batch of `count` commands.
     fn batch_form(&self, member: &KvMember, count: usize) -> BatchForm {
-        let (members, has_begun) = (member.members(), member.state().has_shared_entries());
-        // A member that has left the mesh may return with an earlier release, as long as that can follow the log.
-        let all_have = |feature| {
-            members.voters.union(&members.learners).all(|member| {
-                let announced = member.node().ok().and_then(|node| self.0.call.features_of(node));
-                announced.map_or(has_begun, |announced| announced.contains(feature))
-            })
-        };
-        if (has_begun || (count > 1 && !members.is_changing)) && all_have(Feature::KvSharedEntries)
+        let has_begun = member.state().has_shared_entries();
+        let all_have = |feature| self.rollout(member, feature) == Rollout::Active;
+        if (has_begun || (count > 1 && !member.members().is_changing))
+            && all_have(Feature::KvSharedEntries)
         {
             BatchForm::Shared
         } else if all_have(Feature::KvBatches) {
@@ -128,14 +141,13 @@ impl StoreServer {
         }
     }
 
-    /// Checks that this member may propose commands of `len` bytes, and reserves capacity for them.
+    /// Reserves capacity for commands of `len` bytes.
     fn admission<'a>(
         &'a self,
         member: &'a KvMember,
         caller: &'a Caller,
         len: usize,
     ) -> Result<WriteAdmission<'a>, KvErrorResponse> {
-        member.may_propose(QUORUM_SILENCE_MAX)?;
         let growing = &self.0.growing_len;
         let (capacity, growth) =
             (self.reserve(caller.node(), len)?, growing.take(caller.node(), len)?);
@@ -172,61 +184,45 @@ impl StoreServer {
 }
 
 impl WriteAdmission<'_> {
-    /// Checks a command of a batch.
+    /// Checks a command of a batch, and returns its encoding for the log; `None` if the command has to be sent alone.
     async fn admit_encoded(
         &mut self,
         encoded: Bytes,
         form: BatchForm,
-    ) -> Result<Admitted, KvErrorResponse> {
+    ) -> Result<Option<Bytes>, KvErrorResponse> {
         let Self { member, caller, .. } = *self;
         let request = match CompactPut::decode(&encoded) {
             Some(put) if form == BatchForm::Shared && self.is_within_quota => {
                 // Such a put is valid, and has neither a lease nor a reserved key.
                 caller.check_path(PartPath::One(put.key)).map_err(KvErrorResponse::Forbidden)?;
-                return Ok(Admitted::Logged(encoded));
+                return Ok(Some(encoded));
             }
             Some(put) => put.to_request(),
             None => wire::read(&encoded).map_err(unreadable)?,
         };
         if !wire::fits_batch(&request.command, encoded.len()) {
-            return Ok(Admitted::Answered(KvResponse::Deferred));
+            return Ok(None);
         }
         validate::command(&request.command)?;
         permissions::check_command_keys(member, caller, &request.command)?;
+        permissions::check_command(member, caller, &request.command).await?;
+        self.admit(&request.command).await?;
         let is_entry =
             form != BatchForm::Reencoded && encoded.first() == Some(&SESSION_REQUEST_MARKER);
-        self.admit(request.into(), is_entry.then_some(encoded)).await
+        Ok(Some(if is_entry { encoded } else { wire::write(&request).map_err(unreadable)? }))
     }
 
-    /// Checks a valid command against the state and the limits. `entry` is its encoding, if it has one.
-    async fn admit(
-        &mut self,
-        apply: Apply,
-        entry: Option<Bytes>,
-    ) -> Result<Admitted, KvErrorResponse> {
-        let Self { server, member, caller, .. } = *self;
-        let (node, lease_use) = (caller.node(), apply.lease_use());
-        let request = KvSessionRequest::from(apply);
-        if request.command == Command::Open && node != server.0.node {
-            server.0.session_rates.lock().take(timer::now(), node, 1).map_err(rate_limited)?;
-        }
-        permissions::check_command(member, caller, &request.command).await?;
-        // A retry needs no further entry. Otherwise a command would never get its response while a commit takes
-        // longer than the client's attempt, and retries would add to the load that delays the commits.
-        let stored = member.state().stored_result(&request);
-        if let Some(result) = stored {
-            return Ok(Admitted::Answered(KvResponse::Applied(result)));
-        }
-        match &request.command {
+    /// Checks a permitted command against the state and the limits.
+    async fn admit(&mut self, command: &Command) -> Result<(), KvErrorResponse> {
+        let (server, member, node) = (self.server, self.member, self.caller.node());
+        match command {
             Command::Grant { .. } => server.0.leases.check_share(node)?,
             Command::Txn(txn) if !self.is_within_quota => {
                 self.held.extend(server.reserve_growth(member, node, txn)?);
             }
             _ => {}
         }
-        server.0.leases.check_claims(member, &request.command).await?;
-        let encode = || wire::write(&LoggedCommand::new(request, node, lease_use));
-        Ok(Admitted::Logged(entry.map_or_else(encode, Ok).map_err(unreadable)?))
+        server.0.leases.check_claims(member, command).await
     }
 }
 

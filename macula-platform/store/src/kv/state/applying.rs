@@ -283,3 +283,16 @@ impl State {
         Ok(KvCommandResult::Compacted(revision))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{KvRejection, LEASES_MAX, State, size};
+
+    #[test]
+    fn state_grants_no_lease_beyond_its_limit() {
+        let (mut state, max) = (State::default(), size(LEASES_MAX));
+        assert!((1..=max).all(|index| state.grant(index, 1_000, None).is_ok()));
+        let full = KvRejection::Full { what: "leases".to_owned(), len: max + 1, max };
+        assert_eq!(state.grant(max + 1, 1_000, None), Err(full));
+    }
+}

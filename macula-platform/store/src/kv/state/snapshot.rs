@@ -38,7 +38,7 @@ enum KvSnapshotChunk<I, E> {
 
 /// Borrowed form of an [`Event`], with the same encoding.
 #[derive(Serialize)]
-struct EventView<'a> {
+struct KvEventView<'a> {
     revision: Revision,
     #[serde(with = "serde_bytes")]
     key: &'a [u8],
@@ -105,7 +105,7 @@ pub(super) fn write(state: &State) -> impl Iterator<Item = Bytes> + Send {
         let items = state.items.views().map(|(key, item)| (serde_bytes::Bytes::new(key), item));
         let events = state.events.iter().map(|event| {
             let item = (!event.is_deletion()).then(|| event.view());
-            EventView { revision: event.revision(), key: event.key(), item }
+            KvEventView { revision: event.revision(), key: event.key(), item }
         });
         Box::new(
             grouped(items)

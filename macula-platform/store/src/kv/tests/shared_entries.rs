@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
-use macula_core::features::{Feature, FeatureSet};
+use macula_core::features::{Feature, FeatureSet, Rollout};
 use macula_core::wire::{decode, encode};
 use macula_platform_raft::harness::until;
 use macula_platform_raft::{self as raft, ReplicatedState as _, timer};
@@ -60,6 +60,8 @@ async fn entries_are_shared_once_all_members_have_the_feature_and_new_members_ne
     }
     kv.operator().add_learner(node(2)).await.unwrap();
     assert_eq!(entries_of_puts(&world, &kv).await, COUNT);
+    let rollout = world.client_at(1, true).operator().rollout(Feature::KvSharedEntries);
+    assert_eq!(rollout, Rollout::Waiting(vec![node(2)]));
     world.group.wires.features.lock().remove(&node(2));
     assert_eq!(entries_of_puts(&world, &kv).await, 2);
     assert_eq!(entries_of_puts(&world, &world.client_at(1, true)).await, 2);

@@ -1,7 +1,7 @@
 //! Reads and writes of one node that share a request.
 //!
-//! A request is sent alone if no other one is in flight. Otherwise it joins the next batch, which leaves when an earlier
-//! request has ended. A batch has one route, one timer and one attempt. Retries leave alone, so that no batch fails a
+//! A request is sent alone if no other one is in flight. Otherwise it joins the next batch, which leaves when the earlier
+//! requests have ended. A batch has one route, one timer and one attempt. Retries leave alone, so that no batch fails a
 //! request twice.
 
 use std::borrow::Cow;
@@ -28,9 +28,6 @@ use crate::kv::command::KvRejection;
 use crate::kv::compact_put::CompactPut;
 use crate::kv::wire::{self, BATCH_COUNT_MAX, Consistency, KvRequest, KvResponse};
 
-/// Number of requests in flight from which on a batch waits.
-static IN_FLIGHT_MAX: std::sync::LazyLock<usize> =
-    std::sync::LazyLock::new(|| std::env::var("KF").map_or(2, |it| it.len()));
 /// Maximum time for which a batch waits, so that a distant voter costs no second round trip.
 const WAIT_MAX: Duration = Duration::from_millis(2);
 /// Maximum size of a batch in bytes. A longer request would need a stream of its own.
@@ -212,10 +209,10 @@ impl BatchQueue {
         Some(response)
     }
 
-    async fn wait_for_capacity(&self) {
+    async fn wait_until_idle(&self) {
         loop {
             let ended = self.ended.notified();
-            if self.state.lock().in_flight < *IN_FLIGHT_MAX {
+            if self.state.lock().in_flight == 0 {
                 return;
             }
             ended.await;
@@ -290,7 +287,7 @@ struct QueuedRequests(Option<Arc<BatchQueue>>);
 impl QueuedRequests {
     async fn run(mut self, callers: Handle) {
         if let Some(queue) = &self.0 {
-            drop(tokio::time::timeout(WAIT_MAX, queue.wait_for_capacity()).await);
+            drop(tokio::time::timeout(WAIT_MAX, queue.wait_until_idle()).await);
             // The callers that are ready to run add their requests meanwhile.
             tokio::task::yield_now().await;
             queue.flush(&callers);
@@ -345,7 +342,7 @@ async fn exchange(
         failed => vec![failed; count],
     };
     // Several callers count as in flight until they have run, so that their next requests share a batch again.
-    let in_flight = (count > 1 && std::env::var_os("KN").is_none()).then_some(in_flight);
+    let in_flight = (count > 1).then_some(in_flight);
     for (caller, result) in callers.into_iter().zip(results) {
         let Some((_, respond)) = caller else { continue };
         // A voter that has gone back to an earlier release cannot read compact puts.

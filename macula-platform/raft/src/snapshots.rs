@@ -32,6 +32,9 @@ pub const CHUNK_LEN_MAX: usize = 4 << 20;
 /// Size of the chunks that are written to disk together, in bytes.
 const WRITE_BATCH_LEN: usize = 4 << 20;
 
+/// Memory for pages of the file, in bytes. Chunks are written once, and rarely read.
+const CACHE_LEN: usize = 2 << 20;
+
 /// Description of a snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct SnapshotHeader {
@@ -169,7 +172,7 @@ impl Snapshots {
     pub fn open(storage: &dyn FileStorage) -> Result<Self, StoreError> {
         let file_len = || if storage.has(FILE)? { storage.file(FILE)?.len() } else { Ok(0) };
         let file_len = file_len().map_err(|error| StoreError::from(error).in_file(FILE))?;
-        let store = DatabaseFile::open(storage, FILE)?;
+        let store = DatabaseFile::open_with_cache(storage, FILE, CACHE_LEN)?;
         // Nothing is written to a file that exists, so that it can be opened on a full disk.
         let found =
             store.read(|read| Facts::open(read)?.map(|facts| facts.get(CURRENT)).transpose())?;

@@ -15,7 +15,7 @@ use super::mirrored::{self, Mirrored};
 use super::{FileStorage, SimulatedLatency};
 use crate::checksummed::{self, Damage};
 
-/// Memory for pages of one file, in bytes.
+/// Default memory for pages of one file, in bytes.
 const PAGE_CACHE: usize = 16 << 20;
 
 /// Reason why a store does not work. The data on disk is left as it is.
@@ -132,6 +132,7 @@ impl From<Damage> for StoreError {
 #[derive(Debug)]
 pub struct DatabaseFile {
     pub(crate) name: &'static str,
+    cache_len: usize,
     opened: RwLock<OpenDatabase>,
     /// Storage from which the file is opened again after a failed write.
     storage: Arc<dyn FileStorage>,
@@ -154,14 +155,33 @@ impl DatabaseFile {
     ///
     /// [`StoreError`] if it is damaged anywhere, or cannot be read.
     pub fn open(storage: &dyn FileStorage, name: &'static str) -> Result<Self, StoreError> {
-        let opened = create(storage, name).and_then(|()| database(storage, name, name));
+        Self::open_with_cache(storage, name, PAGE_CACHE)
+    }
+
+    /// Opens a file with `cache_len` bytes of memory for its pages.
+    ///
+    /// # Errors
+    ///
+    /// As [`open`](Self::open).
+    pub fn open_with_cache(
+        storage: &dyn FileStorage,
+        name: &'static str,
+        cache_len: usize,
+    ) -> Result<Self, StoreError> {
+        let opened = create(storage, name).and_then(|()| database(storage, name, name, cache_len));
         let opened = opened.map_err(|error| error.in_file(name))?;
-        Ok(Self::new(storage, name, opened))
+        Ok(Self { cache_len, ..Self::new(storage, name, opened) })
     }
 
     fn new(storage: &dyn FileStorage, name: &'static str, database: Database) -> Self {
         let opened = OpenDatabase { database: Some(database), is_closed: false, generation: 0 };
-        Self { name, opened: RwLock::new(opened), storage: storage.again(), lag: storage.lag() }
+        Self {
+            name,
+            cache_len: PAGE_CACHE,
+            opened: RwLock::new(opened),
+            storage: storage.again(),
+            lag: storage.lag(),
+        }
     }
 
     /// Closes the file so that it can be opened again, though this value still exists. Nothing is
@@ -202,7 +222,7 @@ impl DatabaseFile {
         }
         // Release the lock of the file first.
         drop(opened.database.take());
-        let database = database(&*self.storage, self.name, self.name);
+        let database = database(&*self.storage, self.name, self.name, self.cache_len);
         opened.database = Some(database.map_err(|error| error.in_file(self.name))?);
         opened.generation += 1;
         Ok(())
@@ -306,7 +326,7 @@ fn create(storage: &dyn FileStorage, name: &'static str) -> Result<(), StoreErro
     if storage.has(&temporary)? {
         storage.rename(&temporary, None)?;
     }
-    let new = DatabaseFile::new(storage, name, database(storage, name, &temporary)?);
+    let new = DatabaseFile::new(storage, name, database(storage, name, &temporary, PAGE_CACHE)?);
     new.write(|_| Ok(()))?;
     drop(new);
     Ok(storage.rename(&temporary, Some(name))?)
@@ -317,6 +337,7 @@ fn database(
     storage: &dyn FileStorage,
     name: &'static str,
     at: &str,
+    cache_len: usize,
 ) -> Result<Database, StoreError> {
     let file = storage.file(at)?;
     let len = file.len()?;
@@ -326,7 +347,7 @@ fn database(
         return Err(StoreError::Corrupted { file: name, why: reason });
     }
     let mut builder = Database::builder();
-    builder.set_cache_size(PAGE_CACHE);
+    builder.set_cache_size(cache_len);
     builder.set_check_integrity_on_open(true);
     Ok(builder.create_with_backend(Mirrored::new(file, at))?)
 }

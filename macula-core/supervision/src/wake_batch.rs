@@ -19,14 +19,6 @@ thread_local! {
     static BATCH: RefCell<Option<CollectedWakes>> = const { RefCell::new(None) };
 }
 
-/// Temporary.
-pub fn knob(bit: u8) -> bool {
-    static K: std::sync::LazyLock<u8> = std::sync::LazyLock::new(|| {
-        std::env::var("KC").ok().and_then(|k| k.parse().ok()).unwrap_or(0)
-    });
-    *K & bit != 0
-}
-
 /// Runs a future, and collects the wake-ups that it [defers](defer) in each poll.
 pub async fn collecting<F: Future>(future: F) -> F::Output {
     let (mut future, own) = (pin!(future), Handle::current().id());
@@ -42,7 +34,7 @@ pub fn defer(runtime: &Handle, wake: impl FnOnce() + Send + 'static) {
     let mut wake = Some(wake);
     let len = BATCH.try_with(|batch| {
         let mut batch = batch.borrow_mut();
-        let batch = batch.as_mut().filter(|batch| batch.own != runtime.id() && !knob(1))?;
+        let batch = batch.as_mut().filter(|batch| batch.own != runtime.id())?;
         batch.other.get_or_insert_with(|| runtime.clone());
         batch.wakes.push(Box::new(wake.take()?));
         Some(batch.wakes.len())
@@ -57,7 +49,7 @@ pub fn defer(runtime: &Handle, wake: impl FnOnce() + Send + 'static) {
 /// Runs the wake-ups that this thread has collected, in their order.
 pub fn flush() {
     let Some(CollectedWakes { own, other, wakes }) = BATCH.take() else { return };
-    if let Some(other) = other.filter(|_| wakes.len() > 1 && !knob(2)) {
+    if let Some(other) = other.filter(|_| wakes.len() > 1) {
         let wakes = Arc::new(Mutex::new(wakes));
         let shared = Arc::clone(&wakes);
         other.spawn(async move {

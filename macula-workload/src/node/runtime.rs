@@ -66,16 +66,14 @@ impl RuntimeLease {
         let is_own = |lease: &Arc<Self>| lease.program.id() == program.id();
         let own: Vec<_> = leases.iter().filter_map(Weak::upgrade).filter(is_own).collect();
         let workers = program.metrics().num_workers();
-        let runtimes_max =
-            if macula_core::supervision::wake_batch::knob(8) { 1 } else { RUNTIMES_MAX };
-        if own.len() >= runtimes_max.min(workers)
+        if own.len() >= RUNTIMES_MAX.min(workers)
             && let Some(lease) = own.into_iter().min_by_key(Arc::strong_count)
         {
             return Ok(lease);
         }
         check_thread_limit(workers)?;
         let runtime = runtime::Builder::new_multi_thread()
-            .worker_threads(workers.div_ceil(runtimes_max))
+            .worker_threads(workers.div_ceil(RUNTIMES_MAX))
             .thread_name("macula-node")
             .enable_all()
             .build()?;

@@ -183,10 +183,7 @@ impl InboxWaker {
 
     fn wake_for_input(self: &Arc<Self>) {
         // Code outside of a task does not yield to other tasks.
-        let own = self
-            .runtime
-            .as_ref()
-            .filter(|_| tokio::task::try_id().is_some() && !crate::wake_batch::knob(4));
+        let own = self.runtime.as_ref().filter(|_| tokio::task::try_id().is_some());
         let Some(own) = own else { return self.wake() };
         let other = Handle::try_current().ok().filter(|other| other.id() != own.id());
         let Some(other) = other else { return self.wake() };

@@ -10,7 +10,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use parking_lot::MutexGuard;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use super::{LaneQueue, Shared, State, WRITE_LEN, after_ready_tasks};
+use super::{LaneQueue, Shared, State, WRITE_LEN};
 use crate::shared_loop;
 
 /// Interval at which the node sends the frames of a program that is busy or blocked.
@@ -59,11 +59,8 @@ impl Shared {
         }
         let shared = Arc::clone(self);
         program.spawn(async move {
-            if macula_core::supervision::wake_batch::knob(16) {
-                after_ready_tasks().await;
-            } else {
-                tokio::task::yield_now().await;
-            }
+            // The thread first runs its other tasks, also those that the node has woken.
+            tokio::task::yield_now().await;
             shared.send_here(shared.queue.lock());
         });
     }

@@ -73,7 +73,7 @@ pub fn host_entities(
 
 /// Makes a node a provider for the suite `rpc`. With the box, the command does not compile the future.
 pub fn serve_calls(node: &Node) -> Pin<Box<dyn Future<Output = macula_workload::Result<()>> + '_>> {
-    Box::pin(rpc::serve(node))
+    Box::pin(rpc::procedures::serve(node))
 }
 
 /// Amounts to measure.

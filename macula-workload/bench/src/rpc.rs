@@ -6,9 +6,8 @@ mod isolation;
 mod memory;
 mod named;
 mod nodes;
-mod procedures;
+pub(crate) mod procedures;
 
-pub(crate) use self::procedures::serve;
 use super::Amounts;
 use super::report::Suite;
 

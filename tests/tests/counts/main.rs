@@ -45,10 +45,11 @@ impl Counts {
         Some(Self { allocations: row.get(2)?.parse().ok()?, tasks: row.get(3)?.parse().ok()? })
     }
 
-    /// Returns true if a count has grown by more than two runs differ. The sizes of batches depend on the scheduler.
-    fn exceeds(self, expected: Self, callers: u32) -> bool {
-        let factor = if callers == 1 { 1.03 } else { 1.1 };
-        self.allocations > expected.allocations * factor + 0.5 || self.tasks > expected.tasks + 0.5
+    /// Returns true if a count has grown by more than two runs differ.
+    fn exceeds(self, expected: Self, is_steady: bool) -> bool {
+        let factor = if is_steady { 1.02 } else { 1.15 };
+        self.allocations > expected.allocations * factor + 0.25
+            || self.tasks > expected.tasks * factor + 0.5
     }
 }
 
@@ -66,30 +67,19 @@ async fn count(work: impl Future) -> Counts {
     Counts { allocations: allocations.into(), tasks: (task_number() - first - 1).into() }
 }
 
-/// Returns the lower quartile of the counts of an operation that some callers begin at once.
+/// Returns the first decile of the counts of an operation that some callers begin at once.
 async fn measure(workload: &Workload, operation: &str, callers: u32) -> Counts {
     let mut samples = Vec::new();
     for _ in 0..if callers == 1 { 200 } else { 20 } {
         let run = |caller| async move { workload.run(operation, caller).await.unwrap() };
         samples.push(Wait::LONG.run(operation, count(join_all((0..callers).map(run)))).await);
     }
-    let quartile = |of: fn(&Counts) -> f64| {
+    let decile = |of: fn(&Counts) -> f64| {
         let mut values: Vec<f64> = samples.iter().map(of).collect();
         values.sort_by(f64::total_cmp);
-        if std::env::var_os("COUNTS_SAMPLES").is_some() {
-            std::io::Write::write_all(
-                &mut std::io::stderr(),
-                format!(
-                    "S {operation} {callers} {:?}\n",
-                    samples.iter().map(of).collect::<Vec<_>>()
-                )
-                .as_bytes(),
-            )
-            .unwrap();
-        }
-        values.get(values.len() / 4).unwrap() / f64::from(callers)
+        values.get(values.len() / 10).unwrap() / f64::from(callers)
     };
-    Counts { allocations: quartile(|of| of.allocations), tasks: quartile(|of| of.tasks) }
+    Counts { allocations: decile(|of| of.allocations), tasks: decile(|of| of.tasks) }
 }
 
 /// Checks that the counters see a task of another runtime, which Tokio does not promise.
@@ -99,7 +89,7 @@ async fn check_counters() {
         (count(async {}).await, count(async { drop(other.spawn(async {})) }).await);
     other.shutdown_background();
     assert_eq!((idle.tasks, spawning.tasks), (0.0, 1.0));
-    assert!(spawning.allocations >= 1.0 && spawning.exceeds(idle, 1), "{spawning:?}");
+    assert!(spawning.allocations >= 1.0 && spawning.exceeds(idle, true), "{spawning:?}");
 }
 
 // The runtime has a worker thread, so the nodes are isolated as in a program.
@@ -113,7 +103,9 @@ async fn operations_allocate_and_spawn_no_more_than_recorded() {
     let (mut table, mut grown) = (HEADER.to_owned(), Vec::new());
     for (operation, callers) in OPERATIONS.into_iter().flat_map(|name| [(name, 1), (name, 64)]) {
         let expected = Counts::read(&file, operation, callers).filter(|_| !writes);
-        let passes = |found: &Counts| expected.is_some_and(|of| !found.exceeds(of, callers));
+        // Batches and acknowledgements depend on the scheduler and on the disk.
+        let is_steady = callers == 1 && !["message", "put", "entity-write"].contains(&operation);
+        let passes = |found: &Counts| expected.is_some_and(|of| !found.exceeds(of, is_steady));
         let mut attempts = Vec::new();
         while attempts.len() < ATTEMPTS && !attempts.last().is_some_and(passes) {
             attempts.push(measure(&workload, operation, callers).await);

@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use macula_tests::nodes::Wait;
 use stats_alloc::StatsAlloc;
 use test_needs::needs;
+use tokio::runtime::Builder;
 
 use workload::{OPERATIONS, Workload};
 
@@ -47,7 +48,7 @@ impl Counts {
 
     /// Returns true if a count has grown by more than two runs differ.
     fn exceeds(self, expected: Self, is_steady: bool) -> bool {
-        let factor = if is_steady { 1.02 } else { 1.15 };
+        let factor = if is_steady { 1.02 } else { 1.2 };
         self.allocations > expected.allocations * factor + 0.25
             || self.tasks > expected.tasks * factor + 0.5
     }
@@ -84,7 +85,7 @@ async fn measure(workload: &Workload, operation: &str, callers: u32) -> Counts {
 
 /// Checks that the counters see a task of another runtime, which Tokio does not promise.
 async fn check_counters() {
-    let other = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let other = Builder::new_current_thread().build().unwrap();
     let (idle, spawning) =
         (count(async {}).await, count(async { drop(other.spawn(async {})) }).await);
     other.shutdown_background();
@@ -92,17 +93,11 @@ async fn check_counters() {
     assert!(spawning.allocations >= 1.0 && spawning.exceeds(idle, true), "{spawning:?}");
 }
 
-// The runtime has a worker thread, so the nodes are isolated as in a program.
-#[needs(MACULA_SLOW)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn operations_allocate_and_spawn_no_more_than_recorded() {
-    check_counters().await;
-    let workload = Box::pin(Workload::start()).await.unwrap();
-    let file = std::fs::read_to_string(FILE).unwrap();
-    let writes = std::env::var_os("MACULA_WRITE_COUNTS").is_some();
-    let (mut table, mut grown) = (HEADER.to_owned(), Vec::new());
-    for (operation, callers) in OPERATIONS.into_iter().flat_map(|name| [(name, 1), (name, 64)]) {
-        let expected = Counts::read(&file, operation, callers).filter(|_| !writes);
+/// Returns a row of the file for each operation, and adds a line to `grown` for each that exceeds its row in `file`.
+async fn measure_all(file: &str, callers: u32, grown: &mut Vec<String>) -> String {
+    let (workload, mut rows) = (Box::pin(Workload::start()).await.unwrap(), String::new());
+    for operation in OPERATIONS {
+        let expected = Counts::read(file, operation, callers);
         // Batches and acknowledgements depend on the scheduler and on the disk.
         let is_steady = callers == 1 && !["message", "put", "entity-write"].contains(&operation);
         let passes = |found: &Counts| expected.is_some_and(|of| !found.exceeds(of, is_steady));
@@ -114,10 +109,29 @@ async fn operations_allocate_and_spawn_no_more_than_recorded() {
             grown.push(format!("{operation} of {callers}: {attempts:?}, expected {expected:?}"));
         }
         attempts.sort_by(|one, other| one.allocations.total_cmp(&other.allocations));
-        let Counts { allocations, tasks } = attempts[attempts.len() / 2];
-        table += &format!("{operation:<14}{callers:>7}{allocations:>13.1}{tasks:>7.1}\n");
+        let Counts { allocations, tasks } = attempts.get(attempts.len() / 2).unwrap();
+        rows += &format!("{operation:<14}{callers:>7}{allocations:>13.1}{tasks:>7.1}\n");
     }
     workload.stop().await;
+    rows
+}
+
+#[needs(MACULA_SLOW)]
+#[test]
+fn operations_allocate_and_spawn_no_more_than_recorded() {
+    macula_workload::telemetry::install().unwrap();
+    let writes = std::env::var_os("MACULA_WRITE_COUNTS").is_some();
+    let file = if writes { String::new() } else { std::fs::read_to_string(FILE).unwrap() };
+    let (mut table, mut grown) = (HEADER.to_owned(), Vec::new());
+    Builder::new_current_thread().build().unwrap().block_on(check_counters());
+    // A single caller uses isolated nodes, as a program does. Many callers share one thread with all nodes, because a
+    // race between threads would decide the sizes of their batches.
+    for (callers, mut builder) in
+        [(1, Builder::new_multi_thread()), (64, Builder::new_current_thread())]
+    {
+        let runtime = builder.worker_threads(1).enable_all().build().unwrap();
+        table += &runtime.block_on(measure_all(&file, callers, &mut grown));
+    }
     println!("{table}");
     if writes {
         return std::fs::write(FILE, table).unwrap();

@@ -13,7 +13,7 @@ use macula_workload::entity::{Entities, Entity, EntityContext, Request};
 use macula_workload::identity::EphemeralRealm;
 use macula_workload::prelude::ServiceRequest;
 use macula_workload::pubsub::Subscription;
-use macula_workload::{Config, Node, Result, telemetry};
+use macula_workload::{Config, Node, Result};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
@@ -58,7 +58,6 @@ pub(crate) struct Workload {
 impl Workload {
     /// Starts the nodes, and waits until each operation has succeeded.
     pub(crate) async fn start() -> anyhow::Result<Self> {
-        telemetry::install()?;
         let folder = std::env::temp_dir().join(format!("macula-counts-{}", std::process::id()));
         let (realm, mut nodes) = (EphemeralRealm::new()?, Vec::new());
         for role in [Founder, Voter, Voter, Client, Client] {

@@ -50,12 +50,12 @@ async fn restored_single_voter_reuses_no_revision_and_only_lost_revisions_are_ga
 }
 
 #[tokio::test(start_paused = true)]
-async fn single_voter_reuses_no_revision_of_shared_entries_if_its_clock_stands_still() {
+async fn single_voter_reuses_no_revision_of_shared_entries_if_its_clock_goes_back() {
     let files = Files::new("single-shared");
     let config = Config { folder: Some(files.0.clone()), ..Config::default() };
     let mut last = 0;
-    for _ in 0..2 {
-        let voter = Realm::default().start(1, &config, false).await;
+    for life in [2, 1] {
+        let voter = Realm { life, ..Realm::default() }.start(1, &config, false).await;
         let kv = &voter.consensus.kv;
         assert!(kv.put("a", "1").await.unwrap() > last);
         try_join_all((0..60).map(|_| kv.put("a", "1"))).await.unwrap();

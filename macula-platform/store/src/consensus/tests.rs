@@ -66,7 +66,7 @@ impl Realm {
             directory: self.board.at(node(number)),
             new_life: self.life,
             counters: self.counters.clone(),
-            seed: number.into(),
+            seed: self.life << 8 | u64::from(number),
         };
         let (supervisor, consensus) = supervisor(config, parts).unwrap();
         self.wires.serve(node(number), Lane::KnownVoters, consensus.known_voters_service());

@@ -15,8 +15,8 @@ use crate::wire::Response;
 /// Number of commits in flight from which another one waits until it is large.
 const SMALL_COMMITS_MAX: usize = 2;
 
-/// Number of entities that make a commit large.
-pub(in crate::proto) const LARGE_COMMIT_ENTITIES: usize = 64;
+/// Number of entities that make a commit large. They fill it, and so share the checks of their fences.
+pub(in crate::proto) const LARGE_COMMIT_ENTITIES: usize = COMMIT_ROWS_MAX;
 
 /// Maximum number of commits in flight.
 pub(in crate::proto) const COMMITS_MAX: usize = 16;
@@ -45,8 +45,8 @@ impl CommitQueue {
 
     /// Returns the maximum number of entities in the next commit; `None` if it has to wait.
     fn next_size(&self) -> Option<usize> {
-        let is_due = self.in_flight.len() < SMALL_COMMITS_MAX
-            || self.ready.len() >= crate::batch::knob(5, LARGE_COMMIT_ENTITIES);
+        let is_due =
+            self.in_flight.len() < SMALL_COMMITS_MAX || self.ready.len() >= LARGE_COMMIT_ENTITIES;
         match self.in_flight.len() {
             COMMITS_MAX.. => None,
             _ if !self.alone.is_empty() => Some(1),

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 use parking_lot::Mutex;
@@ -11,8 +11,8 @@ use tokio::sync::oneshot;
 
 use crate::wire::{BatchedCall, Response};
 
-/// Number of open calls to one owner up to which a call is sent alone.
-const ALONE_MAX: usize = 1;
+/// Maximum round trip to an owner that gets batches. An outcome that has to be collected is late by up to one round trip.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(20);
 
 /// Maximum number of calls in an outbox. Further ones are sent alone.
 const QUEUED_MAX: usize = 4_096;
@@ -37,6 +37,7 @@ pub(crate) struct CallOutboxes(Mutex<HashMap<OutboxKey, OwnerOutbox>>);
 struct OwnerOutbox {
     /// Number of calls without a response.
     open: usize,
+    is_near: bool,
     /// `Some` while a task sends batches.
     queue: Option<Vec<OutboxCall>>,
 }
@@ -51,16 +52,19 @@ pub(super) struct OutboxGuard<'a> {
 }
 
 impl CallOutboxes {
-    /// Counts a call, and queues it if its owner has many.
+    /// Counts a call, and queues it if its owner has others.
+    ///
+    /// Only the oldest open call to an entity starts batches. A later one could overtake that call, which was sent alone.
     pub(super) fn open(
         &self,
         key: OutboxKey,
+        is_oldest: bool,
         call: impl FnOnce() -> OutboxCall,
     ) -> OutboxGuard<'_> {
         let mut all = self.0.lock();
-        let OwnerOutbox { open, queue } = all.entry(key).or_default();
+        let OwnerOutbox { open, queue, .. } = all.entry(key).or_default();
         *open += 1;
-        let needs_sender = queue.is_none() && *open > super::knob(1, ALONE_MAX);
+        let needs_sender = queue.is_none() && *open > 1 && is_oldest;
         if needs_sender || queue.as_ref().is_some_and(|queue| queue.len() < QUEUED_MAX) {
             queue.get_or_insert_default().push(call());
         }
@@ -76,6 +80,15 @@ impl CallOutboxes {
         })?
     }
 
+    /// Returns true if a round trip was short since the owner last had no calls. Load lengthens it, and needs batches most.
+    pub(super) fn is_near(&self, key: OutboxKey, round_trip: Duration) -> bool {
+        let note = |outbox: &mut OwnerOutbox| {
+            outbox.is_near |= round_trip <= ROUND_TRIP_MAX;
+            outbox.is_near
+        };
+        self.change(key, note).unwrap_or(false)
+    }
+
     /// Drops the calls of a sender whose runtime has ended.
     pub(super) fn abandon(&self, key: OutboxKey) {
         self.change(key, |outbox| outbox.queue.take());
@@ -85,7 +98,7 @@ impl CallOutboxes {
         let mut all = self.0.lock();
         let Entry::Occupied(mut outbox) = all.entry(key) else { return None };
         let result = change(outbox.get_mut());
-        if let OwnerOutbox { open: 0, queue: None } = outbox.get() {
+        if let OwnerOutbox { open: 0, queue: None, .. } = outbox.get() {
             outbox.remove();
         }
         Some(result)

@@ -43,7 +43,7 @@ impl ActorReports {
         loop {
             self.added.notified().await;
             // Tokio runs a woken task next, so the other actors have not had their turn.
-            if self.state.lock().expected > 0 && super::knob(4, 1) == 1 {
+            if self.state.lock().expected > 0 {
                 requeue().await;
             }
             let events = std::mem::take(&mut self.state.lock().events);

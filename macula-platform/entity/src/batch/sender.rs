@@ -6,17 +6,18 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tracing::{Instrument as _, Span};
 
 use super::outbox::{OutboxCall, OutboxKey, OutcomeSender};
 use super::{BATCH_CALLS_MAX, BATCH_LEN_MAX, BATCHED_LEN_MAX, LINGER, requeue};
 use crate::runtime::EntityRuntime;
 use crate::wire::{BatchedCall, CallAttempt, Request, Response};
 
-/// Maximum round trip to an owner that gets batches. An outcome that has to be collected is late by up to one round trip.
-const ROUND_TRIP_MAX: Duration = Duration::from_millis(20);
+/// Interval at which a batch checks whether a caller still waits.
+const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Minimum time that an outer call has left. A batch does not inherit its deadline.
-const OUTER_TIME_MIN: Duration = Duration::from_secs(1);
+/// Target of the spans of calls between nodes. A node that records them sends each call alone, with its trace.
+const TRACE_TARGET: &str = "macula_infra_calls::remote::outbound";
 
 impl EntityRuntime {
     /// Sends an attempt to an owner, which may be this node.
@@ -27,15 +28,20 @@ impl EntityRuntime {
         deadline: Instant,
     ) -> Response {
         let mut response = None;
-        let _open = self.may_batch(owner, attempt).then(|| {
+        let span = self
+            .may_batch(owner, attempt)
+            .then(|| tracing::debug_span!(target: TRACE_TARGET, "entity"));
+        let _open = span.as_ref().is_some_and(Span::is_disabled).then(|| {
             let key = (owner, Handle::current().id());
-            let open = self.0.outboxes.open(key, || {
+            let open = self.0.outboxes.open(key, attempt.done_below == attempt.id.serial, || {
                 let (outcome, receiver) = oneshot::channel();
                 response = Some(receiver);
                 OutboxCall { call: BatchedCall::new(attempt), deadline, outcome }
             });
             if open.needs_sender {
                 tokio::spawn(OutboxSender { runtime: self.clone(), key, has_ended: false }.run());
+                // No other thread can take the task that was spawned last, and this caller may block its thread.
+                tokio::spawn(async {});
             }
             open
         });
@@ -45,7 +51,8 @@ impl EntityRuntime {
             return response;
         }
         let left = deadline.saturating_duration_since(TokioClock.now());
-        Box::pin(self.request(owner, Request::Call(attempt.clone()), left)).await
+        let alone = Box::pin(self.request(owner, Request::Call(attempt.clone()), left));
+        alone.instrument(span.unwrap_or_else(Span::none)).await
     }
 
     fn may_batch(&self, owner: NodeId, attempt: &CallAttempt) -> bool {
@@ -55,7 +62,8 @@ impl EntityRuntime {
             && attempt.chain.is_empty()
             && attempt.len() <= BATCHED_LEN_MAX
             && self.0.directory.takes_batches(attempt.to.kind(), owner)
-            && self.0.parts.port.time_left().is_none_or(|left| left >= OUTER_TIME_MIN)
+// A request inherits the deadline and the trace of the call that its task answers.
+&& self.0.parts.port.time_left().is_none()
     }
 
     /// Sends a batch, and collects its outcomes while a caller waits.
@@ -69,7 +77,7 @@ impl EntityRuntime {
             let left = deadline.saturating_duration_since(TokioClock.now());
             let response = tokio::select! {
                 biased;
-                () = all_closed(&mut waiting) => return,
+                () = all_closed(&waiting) => return,
                 response = self.request(owner, request, left) => response,
             };
             let for_all = match response {
@@ -105,9 +113,10 @@ fn lost(owner: NodeId) -> Response {
     Response::Retry { reason, may_have_run: true }
 }
 
-async fn all_closed(callers: &mut [Option<OutcomeSender>]) {
-    for caller in callers.iter_mut().flatten() {
-        caller.closed().await;
+/// Waits until no caller waits. A wake-up by a caller would tie the batch to that caller's thread.
+async fn all_closed(callers: &[Option<OutcomeSender>]) {
+    while !callers.iter().flatten().all(OutcomeSender::is_closed) {
+        tokio::time::sleep(CANCEL_INTERVAL).await;
     }
 }
 
@@ -121,29 +130,22 @@ struct OutboxSender {
 impl OutboxSender {
     async fn run(mut self) {
         let (shared, owner) = (&self.runtime.0, self.key.0);
-        loop {
-            requeue().await;
-            let Some(calls) = shared.outboxes.take(self.key) else { break };
+        while let Some(calls) = shared.outboxes.take(self.key) {
             // Without a connection, each call finds out within its own time limit that it was not sent.
-            if shared
-                .parts
-                .port
-                .round_trip(owner)
-                .is_none_or(|time| time > ROUND_TRIP_MAX && super::knob(6, 1) == 1)
-            {
-                calls.into_iter().for_each(|it| drop(it.outcome.send(None)));
-                continue;
-            }
+            let round_trip = shared.parts.port.round_trip(owner);
             let mut last = None;
-            for batch in split(calls) {
-                last = Some(tokio::spawn(self.runtime.clone().exchange(owner, batch)));
+            if round_trip.is_some_and(|time| shared.outboxes.is_near(self.key, time)) {
+                for batch in split(calls) {
+                    last = Some(tokio::spawn(self.runtime.clone().exchange(owner, batch)));
+                }
+            } else {
+                calls.into_iter().for_each(|it| drop(it.outcome.send(None)));
             }
             // The calls that begin meanwhile share the next batch.
-            if let Some(last) = last
-                && super::knob(2, 1) == 1
-            {
+            if let Some(last) = last {
                 drop(tokio::time::timeout(LINGER, last).await);
             }
+            requeue().await;
         }
         self.has_ended = true;
     }

@@ -17,20 +17,34 @@ use super::{BATCH_LEN_MAX, BATCHED_LEN_MAX, LINGER};
 use crate::proto::host::CallResponder;
 use crate::wire::Response;
 
-/// Memory for the calls and outcomes of all batches, in bytes.
-const BUDGET_LEN: usize = 64 << 20;
+/// Maximum number of calls in all batches.
+const CALLS_MAX: usize = 8_192;
 
-/// Memory of a call, and of an outcome up to [`BATCHED_LEN_MAX`], in bytes.
-const CALL_LEN: usize = 8 << 10;
+/// Maximum length of the long outcomes that wait for their callers, in bytes. A connection holds as much by default.
+const WAITING_LEN_MAX: usize = 256 << 20;
+
+/// Maximum length of the outcomes in a later response, in bytes. A longer outcome travels alone.
+const COLLECT_LEN_MAX: usize = 4 << 20;
 
 /// Time for which a batch waits for the next request of its caller.
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-type BatchBudget = Arc<Mutex<FairShares<NodeId>>>;
+#[derive(Debug)]
+struct BatchBudget {
+    calls: FairShares<NodeId>,
+    bytes: FairShares<NodeId>,
+}
+
+impl BatchBudget {
+    fn release(&mut self, caller: NodeId, count: usize, len: usize) {
+        self.calls.release(caller, count);
+        self.bytes.release(caller, len);
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct ServedBatches {
-    budget: BatchBudget,
+    budget: Arc<Mutex<BatchBudget>>,
     parked: Mutex<ParkedBatches>,
 }
 
@@ -44,7 +58,7 @@ struct ParkedBatches {
 #[derive(Debug)]
 pub(crate) struct ServedBatch {
     caller: NodeId,
-    budget: BatchBudget,
+    budget: Arc<Mutex<BatchBudget>>,
     state: Mutex<State>,
     /// Signal of the first outcome that is ready, and of the last one.
     changed: Notify,
@@ -64,26 +78,30 @@ impl ServedBatches {
     /// Returns an empty table. Its numbers follow from the random number of the process, so a restart reuses none.
     pub(crate) fn new(process: u64) -> Self {
         let parked = ParkedBatches { last_number: process / 2, batches: BTreeMap::new() };
-        Self { budget: Arc::new(Mutex::new(FairShares::new(BUDGET_LEN))), parked: parked.into() }
+        let budget = BatchBudget {
+            calls: FairShares::new(CALLS_MAX),
+            bytes: FairShares::new(WAITING_LEN_MAX),
+        };
+        Self { budget: Arc::new(budget.into()), parked: parked.into() }
     }
 
     /// Returns a batch of `count` calls; `None` if the caller has used up its budget.
     pub(crate) fn open(&self, caller: NodeId, count: usize) -> Option<Arc<ServedBatch>> {
-        let held_len = count * CALL_LEN;
-        self.budget.lock().take(caller, held_len).then_some(())?;
-        let state = State { running: count, ready: Vec::with_capacity(count), held_len }.into();
+        self.budget.lock().calls.take(caller, count).then_some(())?;
+        let state = State { running: count, ready: Vec::with_capacity(count), held_len: 0 }.into();
         let budget = Arc::clone(&self.budget);
         Some(Arc::new(ServedBatch { caller, budget, state, changed: Notify::new() }))
     }
 
-    /// Waits for the next outcomes of a batch.
+    /// Waits for the first outcomes of a batch.
     pub(crate) async fn respond(&self, batch: Arc<ServedBatch>) -> Response {
+        self.next_outcomes(batch, BATCH_LEN_MAX).await
+    }
+
+    async fn next_outcomes(&self, batch: Arc<ServedBatch>, len_max: usize) -> Response {
         batch.until(|state| state.running == 0 || !state.ready.is_empty()).await;
-        if super::knob(3, 1) == 1 {
-            //K
-            tokio::time::timeout(LINGER, batch.until(|state| state.running == 0)).await.ok();
-        } //K
-        let (outcomes, has_more) = batch.take();
+        tokio::time::timeout(LINGER, batch.until(|state| state.running == 0)).await.ok();
+        let (outcomes, has_more) = batch.take(len_max);
         let rest = has_more.then(|| {
             let mut parked = self.parked.lock();
             parked.last_number += 1;
@@ -102,7 +120,7 @@ impl ServedBatches {
             is_own.then(|| batches.remove(&number)).flatten()
         };
         match found {
-            Some((batch, _)) => self.respond(batch).await,
+            Some((batch, _)) => self.next_outcomes(batch, COLLECT_LEN_MAX).await,
             None => Response::interrupted("its owner no longer has the reply"),
         }
     }
@@ -122,7 +140,7 @@ impl ServedBatch {
 
     pub(crate) fn finish(&self, index: usize, mut response: Response) {
         let mut extra_len = excess(len_of(&response));
-        if extra_len > 0 && !self.budget.lock().take(self.caller, extra_len) {
+        if extra_len > 0 && !self.budget.lock().bytes.take(self.caller, extra_len) {
             (response, extra_len) =
                 (Response::interrupted("its owner has no memory for the reply"), 0);
         }
@@ -144,20 +162,20 @@ impl ServedBatch {
     }
 
     /// Takes the outcomes for one response, the short ones first. Returns also whether more will follow.
-    fn take(&self) -> (Vec<(usize, Response)>, bool) {
+    fn take(&self, len_max: usize) -> (Vec<(usize, Response)>, bool) {
         let mut state = self.state.lock();
         state.ready.sort_by_key(|(_, response)| excess(len_of(response)));
         let (mut count, mut total_len, mut freed_len) = (0, 0, 0);
         for len in state.ready.iter().map(|(_, response)| len_of(response)) {
             total_len += len;
-            if count > 0 && total_len > BATCH_LEN_MAX {
+            if count > 0 && total_len > len_max {
                 break;
             }
             count += 1;
-            freed_len += CALL_LEN + excess(len);
+            freed_len += excess(len);
         }
         state.held_len -= freed_len;
-        self.budget.lock().release(self.caller, freed_len);
+        self.budget.lock().release(self.caller, count, freed_len);
         let rest = state.ready.split_off(count);
         let has_more = state.running + rest.len() > 0;
         (std::mem::replace(&mut state.ready, rest), has_more)
@@ -166,7 +184,8 @@ impl ServedBatch {
 
 impl Drop for ServedBatch {
     fn drop(&mut self) {
-        self.budget.lock().release(self.caller, self.state.get_mut().held_len);
+        let State { running, ready, held_len } = self.state.get_mut();
+        self.budget.lock().release(self.caller, *running + ready.len(), *held_len);
     }
 }
 
@@ -177,7 +196,7 @@ fn len_of(response: &Response) -> usize {
     }
 }
 
-/// Returns the part of an outcome's length that [`CALL_LEN`] does not cover.
+/// Returns the part of an outcome's length that counts against [`WAITING_LEN_MAX`].
 const fn excess(len: usize) -> usize {
     len.saturating_sub(BATCHED_LEN_MAX)
 }
@@ -208,36 +227,43 @@ mod tests {
 
     use super::*;
 
+    fn used(batches: &ServedBatches) -> (usize, usize) {
+        let budget = batches.budget.lock();
+        (budget.calls.used(), budget.bytes.used())
+    }
+
     fn reply(len: usize) -> Response {
         Response::Done(Ok(vec![0; len].into()))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn long_reply_follows_the_others_and_only_its_caller_collects_it() {
+    async fn long_replies_follow_together_and_only_their_caller_collects_them() {
         let batches = ServedBatches::new(0);
-        let batch = batches.open(node(1), 3).unwrap();
+        let batch = batches.open(node(1), 4).unwrap();
         batch.finish(0, reply(BATCH_LEN_MAX + 1));
+        batch.finish(3, reply(BATCH_LEN_MAX + 1));
         batch.finish(1, reply(1));
         drop(batch.responder(2));
         let first = vec![(1, reply(1)), (2, Response::interrupted("its host has ended"))];
         assert_eq!(batches.respond(batch).await, Response::Outcomes(first, Some(1)));
         assert!(matches!(batches.collect(node(2), 1).await, Response::Retry { .. }));
-        let last = Response::Outcomes(vec![(0, reply(BATCH_LEN_MAX + 1))], None);
+        let last = Response::Outcomes([0, 3].map(|at| (at, reply(BATCH_LEN_MAX + 1))).into(), None);
         assert_eq!(batches.collect(node(1), 1).await, last);
-        assert_eq!(batches.budget.lock().used(), 0);
+        assert_eq!(used(&batches), (0, 0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn calls_and_replies_count_against_their_node_until_the_batch_expires() {
         let batches = ServedBatches::new(0);
-        let batch = batches.open(node(1), BUDGET_LEN / CALL_LEN / 8 * 7).unwrap();
+        let batch = batches.open(node(1), CALLS_MAX / 8 * 7).unwrap();
         assert!(batches.open(node(1), 1).is_none() && batches.open(node(2), 1).is_some());
-        batch.finish(0, reply(BATCHED_LEN_MAX + 1));
+        batch.finish(1, reply(BATCH_LEN_MAX));
+        batch.finish(0, reply(WAITING_LEN_MAX));
         let Response::Outcomes(outcomes, _) = batches.respond(batch).await else { unreachable!() };
         assert!(matches!(outcomes[..], [(0, Response::Retry { may_have_run: true, .. })]));
         batches.expire(TokioClock.now());
         assert!(batches.open(node(1), 2).is_none());
         batches.expire(TokioClock.now() + COLLECT_TIMEOUT);
-        assert_eq!(batches.budget.lock().used(), 0);
+        assert_eq!(used(&batches), (0, 0));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::settings::{ms, secs};
@@ -31,8 +32,24 @@ async fn concurrent_calls_share_requests_unless_their_owner_is_far() {
     let requests = append_to_all(&cluster, 1).await;
     assert!(requests <= 20, "{requests} requests");
     let link = Link::new(ms(30), 1 << 30);
+    let mut open =
+        Box::pin(call(&cluster.caller, "slow", AccountOp::Slow(2_000, Box::new(AccountOp::Read))));
+    assert_eq!((&mut open).now_or_never(), None);
+    append_to_all(&cluster, 2).await;
     cluster.world.group.wires.links.lock().insert((node(CALLER), node(11)), link);
-    assert_eq!(append_to_all(&cluster, 2).await, 200);
+    assert!(
+        append_to_all(&cluster, 3).await <= 20,
+        "a long round trip under load ends the batches"
+    );
+    open.await.unwrap();
+    assert_eq!(append_to_all(&cluster, 4).await, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_within_another_call_are_sent_alone() {
+    let cluster = AccountCluster::of(1).await;
+    *cluster.world.group.wires.call_ends.lock() = Some((TokioClock.now() + secs(60)).into());
+    assert_eq!(append_to_all(&cluster, 1).await, 200);
 }
 
 #[tokio::test(start_paused = true)]

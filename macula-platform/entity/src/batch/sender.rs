@@ -55,6 +55,7 @@ impl EntityRuntime {
         alone.instrument(span.unwrap_or_else(Span::none)).await
     }
 
+    /// Returns false also within the handler of a call, whose deadline and trace a batch would not inherit.
     fn may_batch(&self, owner: NodeId, attempt: &CallAttempt) -> bool {
         owner != self.0.parts.node
             && !attempt.is_retry
@@ -62,8 +63,7 @@ impl EntityRuntime {
             && attempt.chain.is_empty()
             && attempt.len() <= BATCHED_LEN_MAX
             && self.0.directory.takes_batches(attempt.to.kind(), owner)
-// A request inherits the deadline and the trace of the call that its task answers.
-&& self.0.parts.port.time_left().is_none()
+            && self.0.parts.port.time_left().is_none()
     }
 
     /// Sends a batch, and collects its outcomes while a caller waits.

@@ -92,7 +92,13 @@ impl ClusterAdmin {
         if let Some(node) = node {
             return self.status_of(KvRequestTarget::Node(node)).await;
         }
-        let status = match self.member_status().await.or_else(|| self.voters().own_status()) {
+        if let Some(known) = self.member_status().await {
+            let status = self.leader_status(known).await;
+            // The directory may lack a voter that was just added.
+            self.voters().record_listed_voters(&status);
+            return Ok(status);
+        }
+        let status = match self.voters().own_status() {
             Some(status) => status,
             None => self.status_of(KvRequestTarget::Any).await?,
         };

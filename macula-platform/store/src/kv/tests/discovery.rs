@@ -1,10 +1,12 @@
 //! Choice of voters when announcements are outdated or false.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use macula_core::network::VotingRight;
 use macula_platform_raft as raft;
 use macula_platform_raft::bootstrap::Beginning;
-use macula_platform_raft::harness::until;
+use macula_platform_raft::harness::{WithoutRole, until};
 use macula_platform_raft::types::MemberId;
 use macula_platform_storage::harness::{assert_fails, node};
 
@@ -87,4 +89,26 @@ async fn client_changes_to_cluster_that_its_voter_has_recovered() {
     world.group.members[&2].recover(at, found).await.unwrap();
     assert_eq!(kv.get("a").await, Err(Error::ClusterReplaced { used, found, may_be_done: false }));
     assert_eq!(kv.get("a").await.unwrap().unwrap().value, "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_uses_voters_that_it_has_added_if_the_founder_dies_before_they_are_announced() {
+    let mut world = World::of(1, raft::Config::default()).await;
+    let (kv, seen) = (world.client(), std::mem::take(&mut world.board));
+    for number in [2, 3] {
+        world
+            .group
+            .wires
+            .rights
+            .lock()
+            .insert(node(number), Arc::new(WithoutRole(VotingRight::Unproven)));
+        world.start(number).await.unwrap();
+        kv.operator().add_voter(node(number)).await.unwrap();
+    }
+    world.kill(1).await;
+    let cluster = world.group.members[&2].group();
+    for number in [2, 3] {
+        seen.at(node(number)).announce(NAME, announcement(cluster)).await.unwrap();
+    }
+    kv.put("key", "1").await.unwrap();
 }

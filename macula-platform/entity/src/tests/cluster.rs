@@ -196,6 +196,10 @@ impl EntityStore for FaultyStore {
 struct FaultyPort(Arc<From>, SharedRates);
 
 impl RequestClient for FaultyPort {
+    fn time_left(&self) -> Option<Duration> {
+        self.0.time_left()
+    }
+
     fn round_trip(&self, to: NodeId) -> Option<Duration> {
         self.0.round_trip(to).or_else(|| Some(2 * LATENCY))
     }

@@ -35,7 +35,9 @@ pub(super) fn failing(cluster: &AccountCluster) -> Vec<String> {
 async fn failed_handler_commits_nothing_and_queued_requests_stay() {
     let cluster = AccountCluster::of(1).await;
     let on = |op| call(&cluster.caller, "a", op);
+    // Without `biased`, the order of the calls depends on how often they are polled before they leave.
     let all = tokio::join!(
+        biased;
         on(AccountOp::Append(1)),
         on(AccountOp::Fail(2)),
         on(AccountOp::Panic(3)),

@@ -16,8 +16,8 @@ pub struct Command(pub Bytes);
 impl Command {
     /// Prefix of the commands that releases up to 0.2.0 cannot apply. No MessagePack value begins like this.
     ///
-    /// Those releases would skip the command, and continue with a wrong state. So it is encoded as a map, which makes them
-    /// refuse the whole request or file.
+    /// An earlier release would skip the command, and continue with a wrong state. So the command is encoded as a map, and
+    /// such a release refuses the whole request or file.
     pub const EXTENDED: &[u8] = &[0xc1, 1];
 }
 

@@ -1,7 +1,9 @@
-//! Memory and socket options, as far as operating systems differ.
+//! Memory and sockets, as far as operating systems differ.
 
 #[cfg(target_os = "linux")]
 mod linux;
+#[cfg(unix)]
+mod unix;
 #[cfg(windows)]
 mod winsock;
 
@@ -13,6 +15,10 @@ pub(crate) use linux::memory_len;
 pub(crate) use quinn_udp::UdpSocketState;
 use socket2::Socket;
 use tokio::net::TcpStream;
+#[cfg(windows)]
+pub(crate) use tokio::net::UdpSocket as AsyncUdpSocket;
+#[cfg(unix)]
+pub(crate) use unix::AsyncUdpSocket;
 #[cfg(windows)]
 pub(crate) use winsock::UdpSocketState;
 

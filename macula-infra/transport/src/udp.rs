@@ -10,15 +10,14 @@ use parking_lot::Mutex;
 use quinn_udp::{EcnCodepoint, RecvMeta, Transmit};
 use socket2::SockRef;
 use tokio::io::Interest;
-use tokio::net::UdpSocket;
 
 use super::datagrams::{DATAGRAM_LEN_MAX, DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 use super::sockets::canonical;
-use crate::os::UdpSocketState;
+use crate::os::{AsyncUdpSocket, UdpSocketState};
 
 /// UDP socket that is registered with the current runtime.
 pub(super) struct SystemSocket {
-    socket: UdpSocket,
+    socket: AsyncUdpSocket,
     state: ArcSwap<UdpSocketState>,
     address: SocketAddr,
     /// Held while the socket has a lower hop limit.
@@ -29,7 +28,12 @@ impl SystemSocket {
     pub(super) fn new(socket: std::net::UdpSocket) -> io::Result<Self> {
         let (state, address) =
             (ArcSwap::from_pointee(UdpSocketState::new((&socket).into())?), socket.local_addr()?);
-        Ok(Self { socket: UdpSocket::from_std(socket)?, state, address, hop_limit: Mutex::new(()) })
+        Ok(Self {
+            socket: AsyncUdpSocket::from_std(socket)?,
+            state,
+            address,
+            hop_limit: Mutex::new(()),
+        })
     }
 
     /// Returns an address in the family of this socket.

@@ -1,12 +1,15 @@
 //! The input queue of a state machine, with one wake-up for any number of inputs.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::fmt::Debug;
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use ractor::ActorRef;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Notify;
@@ -49,13 +52,25 @@ struct InboxWaker {
     stop_wake: Notify,
     /// Runtime of the actor, if the tasks of other runtimes wake it [late](InputQueue::batching).
     runtime: Option<Handle>,
+    /// Number of inputs at the end of the queue that wait for a late wake-up. A running actor would take them one by one.
+    held: AtomicUsize,
     late: Mutex<LateWake>,
+    yielded: Arc<YieldSignal>,
 }
 
-/// Wake-up that waits until the task of a sender yields.
+/// Signal that the task of a sender has yielded.
+#[derive(Default)]
+struct YieldSignal(Notify);
+
+impl std::task::Wake for YieldSignal {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+/// Timer of the wake-ups that wait until the task of a sender yields.
 #[derive(Default)]
 struct LateWake {
-    is_due: bool,
     has_timer: bool,
     /// True if a sender has come since the last interval of the timer.
     is_used: bool,
@@ -98,7 +113,9 @@ impl<I> InputQueue<I> {
                 actor: OnceLock::new(),
                 stop_wake: Notify::new(),
                 runtime,
+                held: AtomicUsize::new(0),
                 late: Mutex::default(),
+                yielded: Arc::default(),
             }),
         }))
     }
@@ -109,21 +126,23 @@ impl<I> InputQueue<I> {
     ///
     /// [`InputQueueFull`], with the input, if the queue is full.
     pub fn try_push(&self, input: I) -> Result<(), InputQueueFull<I>> {
-        let mut queue = self.0.queue.lock();
+        let queue = self.0.queue.lock();
         if queue.len() >= self.0.len_max {
             return Err(InputQueueFull { input, len_max: self.0.len_max });
         }
-        queue.push_back(input);
-        drop(queue);
-        self.0.waker.wake_for_input();
+        self.push(queue, input);
         Ok(())
     }
 
     /// Queues an input whose number is limited elsewhere, such as the result of an output or the
     /// exit of a child.
     pub fn push_unbounded(&self, input: I) {
-        self.0.queue.lock().push_back(input);
-        self.0.waker.wake_for_input();
+        self.push(self.0.queue.lock(), input);
+    }
+
+    fn push(&self, mut queue: MutexGuard<'_, VecDeque<I>>, input: I) {
+        queue.push_back(input);
+        self.0.waker.wake_for_input(queue);
     }
 
     /// Wakes the actor, unless a wake-up is pending.
@@ -154,7 +173,8 @@ impl<I> InputQueue<I> {
     }
 
     pub(super) fn pop(&self) -> Option<I> {
-        self.0.queue.lock().pop_front()
+        let mut queue = self.0.queue.lock();
+        (queue.len() > self.0.waker.held.load(Ordering::Relaxed)).then(|| queue.pop_front())?
     }
 
     /// Makes the next input send a wake-up again. Returns `true` if inputs may have come since the
@@ -170,6 +190,7 @@ impl<I> InputQueue<I> {
 
 impl InboxWaker {
     fn wake(&self) {
+        self.held.store(0, Ordering::Relaxed);
         if !self.wake_pending.swap(true, Ordering::AcqRel) {
             fence(Ordering::SeqCst);
             if let Some(actor) = self.actor.get() {
@@ -181,41 +202,62 @@ impl InboxWaker {
         }
     }
 
-    fn wake_for_input(self: &Arc<Self>) {
+    /// Returns the runtime of the actor, if the current task wakes the actor late.
+    fn late_runtime(&self) -> Option<&Handle> {
         // Code outside of a task does not yield to other tasks.
         let own = self.runtime.as_ref().filter(|_| tokio::task::try_id().is_some());
-        let Some(own) = own else { return self.wake() };
-        let other = Handle::try_current().ok().filter(|other| other.id() != own.id());
-        let Some(other) = other else { return self.wake() };
+        own.filter(|own| Handle::try_current().is_ok_and(|other| other.id() != own.id()))
+    }
+
+    fn wake_for_input<I>(self: &Arc<Self>, queue: MutexGuard<'_, VecDeque<I>>) {
+        let Some(own) = self.late_runtime() else {
+            drop(queue);
+            return self.wake();
+        };
         let mut late = self.late.lock();
-        if !std::mem::replace(&mut late.has_timer, true) {
-            drop(late);
-            self.wake();
-            own.spawn(Arc::clone(self).wake_at_intervals());
-        } else if !std::mem::replace(&mut late.is_due, true) {
-            late.is_used = true;
-            drop(late);
-            let waker = Arc::clone(self);
-            other.spawn(async move { waker.wake_if_due() });
+        let is_loaded = std::mem::replace(&mut late.has_timer, true);
+        let is_first = self.held.fetch_add(1, Ordering::Relaxed) == 0;
+        late.is_used = is_loaded;
+        drop((late, queue));
+        if !is_loaded {
+            self.begin_late_wakes(own);
+        } else if is_first {
+            // Tokio calls the waker once this thread has run its ready tasks. A new task could wake another thread.
+            let waker = Waker::from(Arc::clone(&self.yielded));
+            let _pending = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&waker));
         }
     }
 
-    fn wake_if_due(&self) {
-        if std::mem::take(&mut self.late.lock().is_due) {
-            self.wake();
+    /// Wakes the actor, and starts a task for the next wake-ups. The task ends after an interval without a sender.
+    ///
+    /// The task queues behind the work that the last turn has caused, so that the next turn gets more inputs.
+    fn begin_late_wakes(self: &Arc<Self>, own: &Handle) {
+        self.wake();
+        let waker = Arc::clone(self);
+        own.spawn(async move {
+            let mut goes_on = true;
+            while goes_on {
+                let Err(_elapsed) =
+                    tokio::time::timeout(DELAY_MAX, waker.wake_after_yields()).await;
+                let mut late = waker.late.lock();
+                goes_on = std::mem::take(&mut late.is_used);
+                late.has_timer = goes_on;
+                drop(late);
+                waker.wake_if_held();
+            }
+        });
+    }
+
+    async fn wake_after_yields(&self) -> Infallible {
+        loop {
+            self.yielded.0.notified().await;
+            self.wake_if_held();
         }
     }
 
-    /// Sends the wake-up that is due at each interval, until no sender has come for one.
-    async fn wake_at_intervals(self: Arc<Self>) {
-        let mut goes_on = true;
-        while goes_on {
-            tokio::time::sleep(DELAY_MAX).await;
-            let mut late = self.late.lock();
-            goes_on = std::mem::take(&mut late.is_used);
-            late.has_timer = goes_on;
-            drop(late);
-            self.wake_if_due();
+    fn wake_if_held(&self) {
+        if self.held.load(Ordering::Relaxed) > 0 {
+            self.wake();
         }
     }
 }
@@ -226,28 +268,42 @@ mod tests {
 
     use tokio::runtime::Builder;
 
-    use super::InputQueue;
+    use super::{DELAY_MAX, InputQueue};
 
     #[test]
-    fn batching_queue_wakes_after_the_task_of_the_sender_or_by_its_timer() {
-        let [own, other] =
-            [(); 2].map(|()| Builder::new_current_thread().enable_time().build().unwrap());
+    fn batching_queue_holds_inputs_until_their_sender_yields_or_its_timer_fires() {
+        let [own, other] = [(); 2].map(|()| {
+            Builder::new_current_thread().enable_time().start_paused(true).build().unwrap()
+        });
         let inbox = InputQueue::with_runtime(8, Some(own.handle().clone()));
-        let sender = async move {
-            for is_woken in [true, false, false] {
-                inbox.push_unbounded(());
-                assert_eq!(inbox.take_wake_pending(), is_woken);
-            }
-            tokio::task::yield_now().await;
-            assert!(inbox.take_wake_pending(), "the sender has yielded");
-            inbox.woken().await;
-
-            inbox.push_unbounded(());
-            let woken =
-                async move { tokio::time::timeout(Duration::from_secs(60), inbox.woken()).await };
-            // The sender blocks its only thread.
-            std::thread::spawn(move || own.block_on(woken)).join().unwrap().unwrap();
+        let actor = inbox.clone();
+        // The sender blocks its only thread, while the runtime of the actor runs for a time.
+        let taken_after = move |time| {
+            let run = async {
+                for _ in 0..2 {
+                    tokio::time::advance(time).await;
+                    tokio::task::yield_now().await;
+                }
+            };
+            std::thread::scope(|scope| drop(scope.spawn(|| own.block_on(run))));
+            let taken: Vec<u8> = std::iter::from_fn(|| actor.pop()).collect();
+            assert_eq!(actor.take_wake_pending(), !taken.is_empty());
+            taken
         };
-        other.block_on(other.spawn(sender)).unwrap();
+        let sender = async move {
+            (1..=3).for_each(|input| inbox.push_unbounded(input));
+            assert_eq!(taken_after(Duration::ZERO), [1]);
+            tokio::task::yield_now().await;
+            assert_eq!(taken_after(Duration::ZERO), [2, 3]);
+
+            inbox.push_unbounded(4);
+            std::thread::scope(|scope| drop(scope.spawn(|| inbox.push_unbounded(5))));
+            inbox.push_unbounded(6);
+            assert_eq!(taken_after(Duration::ZERO), [4, 5]);
+            assert_eq!(taken_after(DELAY_MAX), [6]);
+            // A runtime cannot be dropped in a task.
+            taken_after
+        };
+        drop(other.block_on(other.spawn(sender)).unwrap());
     }
 }

@@ -58,6 +58,8 @@ mod decode;
 mod error;
 mod exact;
 mod frame;
+#[doc(hidden)]
+pub mod leb128;
 mod limits;
 mod scan;
 mod value;

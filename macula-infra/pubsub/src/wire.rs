@@ -5,15 +5,13 @@
 //! many small messages take little more than their payloads. Data from a peer is checked against
 //! the limits of [`proto`](super::proto) while it is decoded.
 
-mod lens;
-
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use macula_core::topic::{InvalidTopic, Topic};
-use macula_core::wire::{BodyError, EncodeError, Limits, MessageKind, from_body, to_body};
+use macula_core::wire::{BodyError, EncodeError, Limits, MessageKind, from_body, leb128, to_body};
 use macula_infra_calls::trace;
 use macula_infra_peers::link::SenderRight;
 use serde::{Deserialize, Serialize};
@@ -84,7 +82,7 @@ struct WireBatch<'a> {
     #[serde(borrow)]
     topics: Vec<Cow<'a, str>>,
     entries: Vec<WireEntry>,
-    /// Length of each message: see [`lens`].
+    /// Length of each message, in [`leb128`].
     lens: &'a serde_bytes::Bytes,
     payloads: &'a serde_bytes::Bytes,
 }
@@ -168,8 +166,9 @@ fn encode_batch(batch: &FlowBatch) -> Result<Bytes, EncodeError> {
             FlowEntry::Message(message) => {
                 payloads.extend_from_slice(&message.payload);
                 payloads.extend_from_slice(message.more.bytes());
-                lens::write(&mut lens, message.payload.len());
-                message.more.lens().for_each(|len| lens::write(&mut lens, len));
+                for len in std::iter::once(message.payload.len()).chain(message.more.lens()) {
+                    leb128::write(len as u64, |byte| lens.push(byte));
+                }
                 let messages = u32::try_from(message.count()).unwrap_or(u32::MAX);
                 let topic = topics.index(message.topic.as_str());
                 let extra = encode_target(message);
@@ -400,7 +399,7 @@ impl Payloads<'_> {
 
     /// Reads the length of the payload that begins at `start`, and returns its end.
     fn next_end(&mut self, start: usize) -> Result<usize, PubSubDecodeError> {
-        match lens::read(&mut self.lens) {
+        match leb128::read(&mut self.lens).and_then(|len| usize::try_from(len).ok()) {
             Some(len) if len <= (self.rest.len() - start).min(PAYLOAD_LEN_MAX) => Ok(start + len),
             _ => Err(PubSubDecodeError::Invalid("length")),
         }

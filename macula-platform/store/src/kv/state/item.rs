@@ -5,6 +5,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use macula_core::wire::leb128;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smallvec::SmallVec;
 
@@ -45,12 +46,8 @@ impl StoredItem {
         let mut packed = SmallVec::<[u8; 1_024]>::from_slice(&head);
         packed.extend_from_slice(key);
         packed.extend_from_slice(&modified.to_be_bytes());
-        for mut number in [version, modified.wrapping_sub(created), lease.unwrap_or(0)] {
-            while number >= 0x80 {
-                packed.push(number.to_le_bytes()[0] | 0x80);
-                number >>= 7;
-            }
-            packed.push(number.to_le_bytes()[0]);
+        for number in [version, modified.wrapping_sub(created), lease.unwrap_or(0)] {
+            leb128::write(number, |byte| packed.push(byte));
         }
         let long = (value.len() > PACKED_VALUE_LEN_MAX).then(|| Bytes::copy_from_slice(value));
         if long.is_none() {
@@ -119,22 +116,10 @@ impl PackedKey {
     pub(super) fn view(&self) -> ItemView<'_> {
         let mut rest = self.split().1;
         let modified = rest.try_get_u64().unwrap_or(0);
-        let [version, distance, lease] = [(); 3].map(|()| read_leb128(&mut rest));
+        let [version, distance, lease] = [(); 3].map(|()| leb128::read(&mut rest).unwrap_or(0));
         let (created, lease) = (modified.wrapping_sub(distance), (lease != 0).then_some(lease));
         ItemView { value: rest, created, modified, version, lease }
     }
-}
-
-fn read_leb128(bytes: &mut &[u8]) -> u64 {
-    let mut number = 0;
-    for shift in (0..u64::BITS).step_by(7) {
-        let byte = bytes.try_get_u8().unwrap_or(0);
-        number |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            break;
-        }
-    }
-    number
 }
 
 impl Borrow<[u8]> for PackedKey {

@@ -210,6 +210,10 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Bytes, SerializeError>
     // The length is not counted first, because some values can be serialized only once.
     let mut out = BytesMut::with_capacity(BODY_LEN_USUAL);
     append(BodySink::Buffer(&mut out), value)?;
+    // A buffer that is freed whole stays in the allocator's cache of this thread.
+    if out.len() <= BODY_LEN_USUAL {
+        return Ok(Bytes::copy_from_slice(&out));
+    }
     Ok(Vec::from(out).into_boxed_slice().into())
 }
 

@@ -236,6 +236,9 @@ impl MessageRun {
     /// Returns how many messages are at most `count_max`, and have at most `len_max` bytes without
     /// the last one. At least 1.
     pub(crate) fn fitting(&self, count_max: usize, len_max: usize) -> usize {
+        if self.count() <= count_max && self.len() <= len_max {
+            return self.count();
+        }
         let (mut len, overhead) = (0_usize, self.overhead());
         let payloads = std::iter::once(self.stored.payload.len()).chain(self.more.lens());
         let fits = |payload_len: &usize| {

@@ -57,9 +57,10 @@ pub(super) const fn space(len: usize) -> u64 {
 
 /// Encodes the records of a batch.
 pub(super) fn encode<'a>(
-    records: impl Iterator<Item = &'a LogRecord>,
+    records: impl Iterator<Item = &'a LogRecord> + Clone,
 ) -> Result<Vec<u8>, StoreError> {
-    let mut body = Vec::new();
+    let mut body =
+        Vec::with_capacity(records.clone().map(|record| record.len() + SECTOR_LEN).sum());
     for record in records {
         let encoded = rmp_serde::encode::write(&mut body, record);
         encoded.map_err(|error| invalid("a record", error))?;
@@ -160,15 +161,15 @@ impl LogSegment {
     pub(super) fn write(&self, at: u64, body: &[u8]) -> Result<u64, StoreError> {
         let mut header = (body.len() as u64).to_be_bytes().to_vec();
         header.extend_from_slice(&checksummed::sum(&[], body));
-        let mut data = checksummed::seal_bytes(&key_of((self.number, at)), &header);
-        data.extend_from_slice(body);
         let len = space(body.len());
-        let mut sectors = Vec::with_capacity(data.len() + data.len() / DATA_LEN + SECTOR_LEN);
-        let mut kind = FIRST;
-        for part in data.chunks(DATA_LEN) {
-            sectors.push(kind);
+        let (first, rest) = body.split_at(body.len().min(DATA_LEN - HEADER_LEN));
+        let mut sectors = Vec::with_capacity(len_of(len));
+        sectors.push(FIRST);
+        sectors.extend(checksummed::seal_bytes(&key_of((self.number, at)), &header));
+        sectors.extend_from_slice(first);
+        for part in rest.chunks(DATA_LEN) {
+            sectors.push(NEXT);
             sectors.extend_from_slice(part);
-            kind = NEXT;
         }
         sectors.resize(sectors.len().next_multiple_of(SECTOR_LEN), 0);
         self.file.write(at, &sectors).map_err(io)?;

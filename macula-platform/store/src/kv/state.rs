@@ -25,6 +25,9 @@ use item::StoredItem;
 use items::ItemTable;
 use sessions::KvSessionTable;
 
+/// Number of events that are compared one by one before a binary search.
+const NEWEST_EVENTS: usize = 4;
+
 /// Raft member that replicates this state.
 pub(super) type KvMember = std::sync::Arc<macula_platform_raft::ConsensusNode<State>>;
 
@@ -257,11 +260,8 @@ impl State {
             let (oldest, newest) = (*oldest, self.revision);
             return Err(KvRejection::NoRevision { revision, oldest, newest });
         }
-        // Events are in the order of their revisions.
-        let order = |event: &StoredItem| event.revision().cmp(&revision).then(Ordering::Less);
-        let first = self.events.binary_search_by(order).unwrap_or_else(|first| first);
         let (mut found, mut len, mut upto) = (Vec::new(), 0, revision);
-        for (seen, event) in self.events.skip(first).iter().enumerate() {
+        for (seen, event) in self.stored_events_after(revision).enumerate() {
             let is_full = found.len() >= max || len >= PAGE_LEN_MAX || seen >= EVENTS_SCAN_MAX;
             if is_full && event.revision() != upto {
                 return Ok(Events { events: found, upto, has_more: true });
@@ -273,6 +273,17 @@ impl State {
             }
         }
         Ok(Events { events: found, upto: self.revision, has_more: false })
+    }
+
+    /// Returns the events after a revision. Each watch asks after each entry, so the search begins at the newest events.
+    fn stored_events_after(&self, revision: Revision) -> impl Iterator<Item = &StoredItem> {
+        let order = |event: &StoredItem| event.revision().cmp(&revision).then(Ordering::Less);
+        let mut newest = self.events.iter().rev().take(NEWEST_EVENTS);
+        let first = match newest.position(|event| order(event).is_lt()) {
+            Some(count) => self.events.len() - count,
+            None => self.events.binary_search_by(order).unwrap_or_else(|first| first),
+        };
+        (first..).map_while(|index| self.events.get(index))
     }
 
     /// Checks that a revision is neither compacted nor in the future.

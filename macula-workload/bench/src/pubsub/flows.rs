@@ -142,6 +142,8 @@ impl Feed {
                     sent += 1;
                 }
                 tokio::task::yield_now().await;
+                // This thread never sleeps, and the nodes have threads of their own.
+                std::thread::yield_now();
             }
             anyhow::Ok(())
         });

@@ -115,6 +115,10 @@ pub enum NameStoreError {
     Unavailable(String),
 }
 
+/// Target of the spans of calls between nodes.
+#[doc(hidden)]
+pub const CALL_SPAN_TARGET: &str = "macula_infra_calls::remote::outbound";
+
 /// Client for requests to single nodes, in the node's own realm.
 ///
 /// The receiver knows the authenticated identity of the caller.

@@ -8,6 +8,7 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 
 use parking_lot::Mutex;
 use tokio::runtime::{self, Handle};
@@ -65,6 +66,28 @@ pub fn flush() {
     BATCH.set(Some(CollectedWakes::new(own)));
 }
 
+/// Waits until the tasks that are ready now have run, and have added to a batch. Tokio runs a new or woken task before them.
+///
+/// `yield_now` defers the task on this thread, where a task that blocks would delay it.
+pub async fn after_ready_tasks() {
+    let mut has_waited = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Starts the task of a batch, which another thread runs if the caller blocks its own.
+pub fn spawn_stealable(task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(task);
+    // No other thread can take the task that was spawned last.
+    tokio::spawn(async {});
+}
+
 struct CollectedWakes {
     own: runtime::Id,
     /// Runtime of the first wake-up.
@@ -91,10 +114,21 @@ impl Drop for CollectingPoll {
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc::sync_channel;
+    use std::time::Duration;
 
     use tokio::runtime::{Builder, Runtime};
 
-    use super::{WAKES_MAX, collecting, defer};
+    use super::{WAKES_MAX, collecting, defer, spawn_stealable};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn stealable_task_runs_while_its_caller_blocks() {
+        let caller = tokio::spawn(async {
+            let (sender, ran) = sync_channel(1);
+            spawn_stealable(async move { sender.send(()).unwrap() });
+            ran.recv_timeout(Duration::from_secs(60))
+        });
+        caller.await.unwrap().unwrap();
+    }
 
     #[test]
     fn wakes_of_a_blocked_runtime_run_in_order_at_the_limit_and_after_the_poll() {

@@ -8,7 +8,6 @@ pub(super) mod reports;
 mod sender;
 pub(super) mod served;
 
-use std::task::Poll;
 use std::time::Duration;
 
 /// Maximum number of calls in a batch.
@@ -22,16 +21,3 @@ const BATCH_LEN_MAX: usize = 32 << 10;
 
 /// Maximum time for which a call or an outcome waits for others.
 const LINGER: Duration = Duration::from_millis(1);
-
-/// Lets the tasks run that are ready. After Tokio's `yield_now`, one of them that blocks its thread would hold up this task.
-async fn requeue() {
-    let mut is_queued = false;
-    std::future::poll_fn(|context| {
-        if std::mem::replace(&mut is_queued, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
-}

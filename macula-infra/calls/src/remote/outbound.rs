@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
+use macula_core::network::CALL_SPAN_TARGET;
 use macula_core::wire::{EncodeError, HeaderFlags, Limits, MessageKind, from_body, to_body};
 use macula_infra_peers::link::{ConnectionGuard, PeerConnection};
 use macula_infra_transport::EmptyBody;
@@ -120,6 +121,7 @@ impl<'a> OutboundCall<'a> {
         body: &Bytes,
     ) -> Result<Bytes, CallError> {
         let span = tracing::debug_span!(
+            target: CALL_SPAN_TARGET,
             "call",
             otel.kind = "client",
             name = self.name,

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::supervision::wake_batch::after_ready_tasks;
 use macula_core::wire::{
     EncodeError, FixedHeader, HEADER_LEN, HeaderFlags, Limits, MessageKind, encode_frame,
     encode_raw,
@@ -280,21 +281,6 @@ impl Shared {
         drop(queue);
         self.capacity.notify_waiters();
     }
-}
-
-/// Waits until the tasks that are ready now have run, and have added their frames. Tokio runs a new task before them.
-///
-/// `yield_now` is not used: it defers the task on this thread, where a task that blocks would delay it.
-async fn after_ready_tasks() {
-    let mut has_waited = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut has_waited, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 /// Removes the first pending frame.

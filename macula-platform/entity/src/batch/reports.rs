@@ -1,10 +1,10 @@
 //! Events of the actors of entities, on their way to the host.
 
 use macula_core::driver::InputQueue;
+use macula_core::supervision::wake_batch::after_ready_tasks;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::requeue;
 use crate::proto::{Input, host};
 
 /// Events that the host has not received. The number of entities limits them.
@@ -44,7 +44,7 @@ impl ActorReports {
             self.added.notified().await;
             // Tokio runs a woken task next, so the other actors have not had their turn.
             if self.state.lock().expected > 0 {
-                requeue().await;
+                after_ready_tasks().await;
             }
             let events = std::mem::take(&mut self.state.lock().events);
             host.push_unbounded(Input::Batch(events));

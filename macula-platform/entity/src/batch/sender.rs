@@ -4,20 +4,19 @@ use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
+use macula_core::network::CALL_SPAN_TARGET;
+use macula_core::supervision::wake_batch::{after_ready_tasks, spawn_stealable};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::{Instrument as _, Span};
 
 use super::outbox::{OutboxCall, OutboxKey, OutcomeSender};
-use super::{BATCH_CALLS_MAX, BATCH_LEN_MAX, BATCHED_LEN_MAX, LINGER, requeue};
+use super::{BATCH_CALLS_MAX, BATCH_LEN_MAX, BATCHED_LEN_MAX, LINGER};
 use crate::runtime::EntityRuntime;
 use crate::wire::{BatchedCall, CallAttempt, Request, Response};
 
 /// Interval at which a batch checks whether a caller still waits.
 const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Target of the spans of calls between nodes. A node that records them sends each call alone, with its trace.
-const TRACE_TARGET: &str = "macula_infra_calls::remote::outbound";
 
 impl EntityRuntime {
     /// Sends an attempt to an owner, which may be this node.
@@ -28,9 +27,10 @@ impl EntityRuntime {
         deadline: Instant,
     ) -> Response {
         let mut response = None;
+        // A node that records the spans of calls sends each call alone, with its trace.
         let span = self
             .may_batch(owner, attempt)
-            .then(|| tracing::debug_span!(target: TRACE_TARGET, "entity"));
+            .then(|| tracing::debug_span!(target: CALL_SPAN_TARGET, "entity"));
         let _open = span.as_ref().is_some_and(Span::is_disabled).then(|| {
             let key = (owner, Handle::current().id());
             let open = self.0.outboxes.open(key, attempt.done_below == attempt.id.serial, || {
@@ -39,9 +39,9 @@ impl EntityRuntime {
                 OutboxCall { call: BatchedCall::new(attempt), deadline, outcome }
             });
             if open.needs_sender {
-                tokio::spawn(OutboxSender { runtime: self.clone(), key, has_ended: false }.run());
-                // No other thread can take the task that was spawned last, and this caller may block its thread.
-                tokio::spawn(async {});
+                spawn_stealable(
+                    OutboxSender { runtime: self.clone(), key, has_ended: false }.run(),
+                );
             }
             open
         });
@@ -145,7 +145,7 @@ impl OutboxSender {
             if let Some(last) = last {
                 drop(tokio::time::timeout(LINGER, last).await);
             }
-            requeue().await;
+            after_ready_tasks().await;
         }
         self.has_ended = true;
     }

@@ -100,6 +100,7 @@ impl ServedBatches {
 
     async fn next_outcomes(&self, batch: Arc<ServedBatch>, len_max: usize) -> Response {
         batch.until(|state| state.running == 0 || !state.ready.is_empty()).await;
+        // Each outcome that misses this response is late by a round trip.
         tokio::time::timeout(LINGER, batch.until(|state| state.running == 0)).await.ok();
         let (outcomes, has_more) = batch.take(len_max);
         let rest = has_more.then(|| {

@@ -160,6 +160,8 @@ impl Kv {
     }
 
     /// Returns the same client with another total timeout of a request, instead of [`Config::within_ms`].
+    ///
+    /// After that time, the client asks the voters for the cause. If one is silent, the error is about 200 ms late.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }

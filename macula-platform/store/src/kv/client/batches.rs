@@ -188,10 +188,6 @@ impl BatchQueue {
         until: Instant,
         used: Option<MemberId>,
     ) -> Option<oneshot::Receiver<BatchedAttempt>> {
-        // A request has no timer while it waits for its batch.
-        if until <= timer::now() + 2 * WAIT_MAX {
-            return None;
-        }
         let voters = &self.router.voters;
         let is_local_read = self.level.is_some()
             && voters.parts.local.is_some()

@@ -154,19 +154,3 @@ async fn all_writes_of_a_batch_are_unknown_when_first_is_not_committed_in_time()
     let unknown = KvResponse::Declined(KvErrorResponse::Unknown { reason, leader: None });
     assert_eq!(response, KvResponse::Batch(vec![unknown; 2]));
 }
-
-#[tokio::test(start_paused = true)]
-async fn request_with_a_short_time_limit_does_not_wait_for_a_batch() {
-    let (world, leader, _) = cluster().await;
-    let (kv, limit) = (world.client_at(50, false), Duration::from_millis(1));
-    kv.put("first", "1").await.unwrap();
-    world.group.wires.slow_pair(50, leader, Duration::from_millis(50), u64::MAX);
-    let hurried = async {
-        let began = timer::now();
-        kv.timeout(limit).put("key", "2").await.unwrap_err();
-        timer::now() - began
-    };
-    let (earlier, took) = tokio::join!(biased; kv.put("key", "1"), hurried);
-    earlier.unwrap();
-    assert_eq!(took, limit);
-}

@@ -158,6 +158,8 @@ impl PublishQueue {
             self.take_oldest(&mut messages, |messages| {
                 self.actor.send_unbounded(Input::Publish { messages });
             });
+            // A stop sees the empty queue, so these messages must not wait for a late wake-up.
+            self.actor.wake();
         }
     }
 

@@ -48,7 +48,7 @@ impl SystemSocket {
         let state = self.state.load();
         let segments_max = state.max_gso_segments();
         let send = || state.try_send((&self.socket).into(), transmit);
-        // The runtime does not know yet that a new socket is writable.
+        // A socket that is always registered for writing has to clear its readiness.
         let sent = send().or_else(|error| match error.kind() {
             io::ErrorKind::WouldBlock => self.socket.try_io(Interest::WRITABLE, send),
             _ => Err(error),

@@ -301,6 +301,10 @@ mod tests {
             inbox.push_unbounded(6);
             assert_eq!(taken_after(Duration::ZERO), [4, 5]);
             assert_eq!(taken_after(DELAY_MAX), [6]);
+
+            (0..2).for_each(|_| assert!(taken_after(DELAY_MAX).is_empty()));
+            inbox.push_unbounded(7);
+            assert_eq!(taken_after(Duration::ZERO), [7], "the timer has ended");
             // A runtime cannot be dropped in a task.
             taken_after
         };

@@ -54,7 +54,7 @@ pub(super) struct OutboxGuard<'a> {
 impl CallOutboxes {
     /// Counts a call, and queues it if its owner has others.
     ///
-    /// Only the oldest open call to an entity starts batches. A later one could overtake that call, which was sent alone.
+    /// Only the oldest open call to an entity starts batches. So the calls to a single busy entity are all sent alone.
     pub(super) fn open(
         &self,
         key: OutboxKey,

@@ -46,6 +46,9 @@ pub(super) const KINDS: [(MessageKind, SenderRight); 3] =
 /// patterns.
 pub(super) const LEN_MAX: usize = PAYLOAD_LEN_MAX + (256 << 10);
 
+/// Maximum number of bytes of a payload's length: 28 bits exceed any payload.
+const LEN_BYTES_MAX: usize = 4;
+
 /// Maximum length of the reason of a refusal, in characters.
 const REASON_LEN_MAX: usize = 256;
 
@@ -399,7 +402,8 @@ impl Payloads<'_> {
 
     /// Reads the length of the payload that begins at `start`, and returns its end.
     fn next_end(&mut self, start: usize) -> Result<usize, PubSubDecodeError> {
-        match leb128::read(&mut self.lens).and_then(|len| usize::try_from(len).ok()) {
+        match leb128::read(&mut self.lens, LEN_BYTES_MAX).and_then(|len| usize::try_from(len).ok())
+        {
             Some(len) if len <= (self.rest.len() - start).min(PAYLOAD_LEN_MAX) => Ok(start + len),
             _ => Err(PubSubDecodeError::Invalid("length")),
         }

@@ -116,7 +116,8 @@ impl PackedKey {
     pub(super) fn view(&self) -> ItemView<'_> {
         let mut rest = self.split().1;
         let modified = rest.try_get_u64().unwrap_or(0);
-        let [version, distance, lease] = [(); 3].map(|()| leb128::read(&mut rest).unwrap_or(0));
+        let [version, distance, lease] =
+            [(); 3].map(|()| leb128::read(&mut rest, leb128::BYTES_MAX).unwrap_or(0));
         let (created, lease) = (modified.wrapping_sub(distance), (lease != 0).then_some(lease));
         ItemView { value: rest, created, modified, version, lease }
     }

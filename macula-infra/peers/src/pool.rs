@@ -25,7 +25,7 @@ pub use address_book::AddressBook;
 pub use client::{ConnectionPoolParts, Pool};
 pub use config::Config;
 pub use error::ConnectError;
-pub use proto::{ProtectReason, Stats};
+pub use proto::{DialTarget, ProtectReason, Stats};
 
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,6 @@
 //! Discovery round: all seeds are resolved, and dialled as soon as they have addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::error::Error;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -11,7 +10,7 @@ use macula_core::backoff::exponential_delay;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
-use macula_infra_peers::pool::Pool;
+use macula_infra_peers::pool::{ConnectError, DialTarget, Pool};
 use macula_infra_transport::contact::Contact;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -61,7 +60,7 @@ pub(super) struct SeedState {
 }
 
 /// Address with the node that responded there, or the error.
-type Dialled = (SocketAddr, Result<NodeId, Box<dyn Error + Send + Sync>>);
+type Dialled = (SocketAddr, Result<NodeId, ConnectError>);
 
 /// State of one round.
 struct DiscoveryRound<'a> {
@@ -248,20 +247,14 @@ async fn dial_in_order(pool: Pool, tiers: Vec<Vec<SocketAddr>>) -> Vec<Dialled> 
 /// Dials an address, and returns the id of the node there. If `node` is given, that node is tried
 /// first. Another one is accepted in its place if the trust of this node needs no id to verify it.
 async fn dial(pool: &Pool, address: SocketAddr, node: Option<NodeId>) -> Dialled {
-    let dialled = match node {
-        None => pool.dial_address(address).await.map_err(Into::into),
-        Some(node) => {
-            pool.book().add_seed(node, &[address]);
-            match pool.link(node).await {
-                Ok(_link) => Ok(node),
-                Err(_) if pool.successor_of(node).is_some() => {
-                    pool.dial_address(address).await.map_err(Into::into)
-                }
-                Err(error) => Err(error.into()),
-            }
+    if let Some(node) = node {
+        pool.book().add_seed(node, &[address]);
+        let linked = pool.link(node).await.map(|_link| node);
+        if linked.is_ok() || !pool.book().is_taken(node, address) {
+            return (address, linked);
         }
-    };
-    (address, dialled)
+    }
+    (address, pool.dial(address, DialTarget::Anyone).await)
 }
 
 #[cfg(test)]

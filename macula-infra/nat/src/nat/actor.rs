@@ -15,7 +15,7 @@ use macula_core::supervision::{Start, Worker};
 use macula_core::wire::{HeaderFlags, MessageKind};
 use macula_infra_peers::actor_inbox::AttachGuard;
 use macula_infra_peers::link::{ConnId, PeerConnection};
-use macula_infra_peers::pool::Pool;
+use macula_infra_peers::pool::{DialTarget, Pool};
 use macula_infra_transport::contact::Contact;
 use macula_infra_transport::lane::Lane;
 use macula_infra_transport::overlay::Overlay;
@@ -127,8 +127,7 @@ pub(crate) struct NatEffects {
 
 impl Drop for NatEffects {
     fn drop(&mut self) {
-        let sockets = std::mem::take(&mut self.sockets);
-        self.close_sockets(sockets);
+        self.close_sockets(self.sockets.clone());
     }
 }
 
@@ -234,24 +233,17 @@ impl NatEffects {
         send(self.parts.nat.connection(conn), REPORT, &Report::Checked { token, port });
     }
 
-    /// The dial outlives the actor: the peer may have begun to use the connection.
-    fn dial(&self, peer: NodeId, token: Token, path: UdpPath, inbox: &InputQueue<Input>) {
-        let (Some((endpoint, gone)), Some(socket)) = (self.parts.pool.endpoint(), path.socket)
-        else {
+    /// Requests the dial of a punched path. A socket of port probing stays open while the dial waits in the pool.
+    fn dial(&mut self, peer: NodeId, token: Token, path: UdpPath, inbox: &InputQueue<Input>) {
+        let (Some(endpoint), Some(socket)) = (self.endpoint(), path.socket) else {
             return inbox.push_unbounded(Input::DialFailed(token));
         };
-        let (dial, pool, inbox) = (
-            endpoint.probes().dial(socket, path.remote, peer),
-            self.parts.pool.clone(),
-            inbox.clone(),
-        );
+        self.sockets.remove(&socket);
+        let (pool, inbox) = (self.parts.pool.clone(), inbox.clone());
         drop(tokio::spawn(async move {
-            match dial.await {
-                Ok(connection) => pool.adopt(connection, gone),
-                Err(error) => {
-                    tracing::debug!(peer = peer.short(), %error, "failed to dial a punched path");
-                    inbox.push_unbounded(Input::DialFailed(token));
-                }
+            if pool.dial(path.remote, DialTarget::Punched(peer, socket)).await.is_err() {
+                endpoint.probes().close(socket);
+                inbox.push_unbounded(Input::DialFailed(token));
             }
         }));
     }
@@ -268,8 +260,7 @@ impl NatEffects {
 
     fn close_sockets(&mut self, sockets: impl IntoIterator<Item = SocketId>) {
         let endpoint = self.endpoint();
-        for socket in sockets {
-            self.sockets.remove(&socket);
+        for socket in sockets.into_iter().filter(|socket| self.sockets.remove(socket)) {
             endpoint.iter().for_each(|endpoint| endpoint.probes().close(socket));
         }
     }

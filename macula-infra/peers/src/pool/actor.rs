@@ -6,19 +6,17 @@ use std::time::Instant;
 
 use macula_core::clock::TokioClock;
 use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts, Wake};
-use macula_core::identity::NodeId;
 use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{Start, Worker};
-use macula_infra_transport::tls::PeerVerifyError;
-use macula_infra_transport::{CloseCode, DialError};
+use macula_infra_transport::CloseCode;
 use ractor::Actor;
 use tokio_util::sync::CancellationToken;
 
-use super::client::{FailedDial, Pool};
+use super::client::Pool;
 use super::config::Config;
 use super::metrics::remembered;
-use super::proto::{AttemptId, CloseReason, ConnId, DialFailure, Input, Output, Policy};
+use super::proto::{AttemptId, CloseReason, ConnId, DialTarget, Input, Output, Policy};
 
 /// Maximum number of queued inputs to the policy. Further requests are refused.
 const INBOX_LEN_MAX: usize = 65_536;
@@ -36,7 +34,7 @@ pub fn worker(
     Worker::with("policy", move |_: &_| {
         let inbox = InputQueue::new(INBOX_LEN_MAX);
         pool.0.registry.attach(&inbox);
-        let policy = Policy::new(pool.node(), config.clone(), entropy());
+        let policy = Policy::new(pool.node(), config.clone(), pool.book().clone(), entropy());
         let effects = PoolEffects { pool: pool.clone(), dials: BTreeMap::new(), peers: 0 };
         let parts = MachineParts::new(policy, effects, TokioClock, inbox);
         Ok(Start::Run(MachineActor::default(), parts))
@@ -62,11 +60,7 @@ impl Effects<Policy> for PoolEffects {
     fn apply(&mut self, _now: Instant, output: Output, inbox: &InputQueue<Input>) {
         let shared = &self.pool.0;
         match output {
-            Output::Dial { attempt, peer, address } => self.dial(attempt, peer, address, inbox),
-            Output::Resolve { peer } => {
-                let addresses = shared.book.upgrade_addresses(peer);
-                inbox.push_unbounded(Input::Resolved { peer, addresses });
-            }
+            Output::Dial { attempt, target, address } => self.dial(attempt, target, address, inbox),
             Output::Abort { attempt } => {
                 if let Some(dial) = self.dials.remove(&attempt) {
                     dial.cancel();
@@ -123,7 +117,7 @@ impl PoolEffects {
     fn dial(
         &mut self,
         attempt: AttemptId,
-        peer: NodeId,
+        target: DialTarget,
         address: SocketAddr,
         inbox: &InputQueue<Input>,
     ) {
@@ -134,26 +128,14 @@ impl PoolEffects {
         drop(tokio::spawn(async move {
             // An attempt that has ended can no longer be aborted.
             let ended = aborted.clone().drop_guard();
-            let dialled = pool.dial_peer(&aborted, peer, address).await;
+            let dialled = pool.connect(&aborted, target, address).await;
             drop(ended);
             match dialled {
-                Ok((connection, endpoint_gone)) => {
-                    let node = connection.opener.node;
-                    let text = || format!("node {} responded at {address}", node.short());
-                    pool.set_dial_error(
-                        peer,
-                        (node != peer).then(|| FailedDial { text: text(), other: None }),
-                    );
-                    pool.add(connection, endpoint_gone, attempt);
-                }
+                Ok((connection, endpoint_gone)) => pool.add(connection, endpoint_gone, attempt),
                 Err(error) => {
-                    tracing::debug!(peer = peer.short(), "dial failed: {error}");
-                    let (before, other) = (pool.successor_of(peer), other_node(&error));
-                    pool.set_dial_error(peer, Some(FailedDial { text: error.to_string(), other }));
-                    inbox.push_unbounded(Input::DialFailed { attempt, failure: failure(&error) });
-                    if let Some(other) = other.filter(|other| before != Some(*other)) {
-                        connect_to_successor(&pool, peer, address, other).await;
-                    }
+                    let peer = target.peer().map(|peer| peer.short());
+                    tracing::debug!(peer, "dial failed: {error}");
+                    inbox.push_unbounded(Input::DialFailed { attempt, error });
                 }
             }
         }));
@@ -176,45 +158,6 @@ impl PoolEffects {
                 | CloseReason::Slow => CloseCode::Done,
             });
         }
-    }
-}
-
-/// Returns the trusted node that has responded in place of the dialled one.
-const fn other_node(error: &DialError) -> Option<NodeId> {
-    match error {
-        DialError::Refused { refusal: PeerVerifyError::WrongNode { found, .. }, .. } => {
-            Some(*found)
-        }
-        _ => None,
-    }
-}
-
-/// Connects to the node that has taken over a configured address, so that the address still leads to the mesh.
-///
-/// Other addresses are left alone: a node of another mesh with the same authority may have got them.
-async fn connect_to_successor(pool: &Pool, peer: NodeId, address: SocketAddr, other: NodeId) {
-    let is_connected = other == pool.node() || pool.0.used.contains_key(&other);
-    if is_connected || !pool.0.book.is_configured(peer, address) {
-        return;
-    }
-    match pool.dial_address(address).await {
-        Ok(node) => {
-            tracing::info!(%peer, %address, %node, "connected to another node at a configured address");
-        }
-        Err(error) => {
-            tracing::debug!(%peer, %error, "failed to connect to the node at a configured address");
-        }
-    }
-}
-
-const fn failure(error: &DialError) -> DialFailure {
-    match error {
-        DialError::Refused { .. } | DialError::RefusedByPeer { .. } | DialError::Twin { .. } => {
-            DialFailure::Refused
-        }
-        DialError::Busy { .. } => DialFailure::Busy,
-        DialError::TimedOut { .. } => DialFailure::TimedOut,
-        _ => DialFailure::Unreachable,
     }
 }
 

@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dashmap::DashMap;
-use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::supervision::SupervisorHandle;
-use macula_infra_transport::{CloseCode, Closed, Connection, DialError, EndpointSlot};
+use macula_infra_transport::{CloseCode, Closed, Connection, EndpointSlot};
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
@@ -18,16 +17,15 @@ use super::address_book::AddressBook;
 use super::dead_nodes::DeadNodes;
 use super::error::ConnectError;
 use super::metrics::remembered;
-use super::proto::{ADOPTED, AcquireError, AcquireId, AttemptId, Input, ProtectReason, Stats};
+use super::proto::{
+    ADOPTED, AcquireId, AttemptId, DialAttempt, DialTarget, Input, ProtectReason, Stats,
+};
 use super::registry::ConnectionRegistry;
 use crate::link::{ConnectionGuard, ConnectionLimits, PeerConnection, ProtocolHandlers};
 
 /// Maximum number of requests to the policy for one connection. A caller repeats its request if the
 /// granted connection is already draining, or if the policy was restarted.
 const REQUESTS_MAX: u32 = 16;
-
-/// Maximum number of peers whose last dial error is stored as text.
-const DIAL_ERRORS_MAX: usize = 4_096;
 
 /// The node's connections. Clones share them.
 #[derive(derive_more::Debug, Clone)]
@@ -50,17 +48,8 @@ pub(super) struct Shared {
     /// may request it at once, and the policy would dial another.
     opening: RwLock<()>,
     next_request: AtomicU64,
-    /// Last dial error of each peer.
-    dial_errors: DashMap<NodeId, FailedDial>,
     dead: DeadNodes,
     pub(super) stats: Mutex<Stats>,
-}
-
-/// Reason why the last dial of a peer has failed.
-pub(super) struct FailedDial {
-    pub(super) text: String,
-    /// Trusted node that responded in place of the peer.
-    pub(super) other: Option<NodeId>,
 }
 
 /// Dependencies of a pool.
@@ -95,7 +84,6 @@ impl Pool {
             registry: ConnectionRegistry::default(),
             opening: RwLock::default(),
             next_request: AtomicU64::new(1),
-            dial_errors: DashMap::new(),
             dead: DeadNodes::default(),
             stats: Mutex::default(),
         }))
@@ -135,10 +123,12 @@ impl Pool {
         self.0.registry.links()
     }
 
-    /// Returns the connection that new operations use, of each connected peer.
+    /// Returns the connection that new operations use, of each connected peer in the order of their ids.
     #[doc(hidden)]
     pub fn used_links(&self) -> Vec<Arc<PeerConnection>> {
-        self.0.used.iter().map(|link| Arc::clone(link.value())).collect()
+        let mut links: Vec<_> = self.0.used.iter().map(|link| Arc::clone(link.value())).collect();
+        links.sort_unstable_by_key(|link| link.node());
+        links
     }
 
     /// Closes the connections to a dead incarnation of a peer, and to all earlier ones, at once.
@@ -185,8 +175,6 @@ impl Pool {
     pub fn retain_nodes(&self, is_remembered: impl Fn(NodeId) -> bool) {
         let connected: BTreeSet<NodeId> = self.links().iter().map(|link| link.node()).collect();
         let is_known = |node| connected.contains(&node) || is_remembered(node);
-        self.0.dial_errors.retain(|node, _| is_known(*node));
-        remembered("dial_errors", self.0.dial_errors.len());
         remembered("addresses", self.0.book.retain(&is_known));
         self.0.services.for_each(|service| service.retain_nodes(&is_known));
     }
@@ -202,7 +190,8 @@ impl Pool {
             if let Some(acquired) = self.try_acquire(peer) {
                 return Ok(acquired);
             }
-            if let Some(acquired) = self.request(peer).await? {
+            let granted = self.request(|request| Input::Acquire { request, peer }).await?;
+            if let Some(acquired) = granted.and_then(|link| link.acquire()) {
                 return Ok(acquired);
             }
         }
@@ -224,66 +213,23 @@ impl Pool {
         used.and_then(|link| link.acquire())
     }
 
-    /// Requests a connection from the policy. `None` if the granted connection was already
-    /// draining, or if the policy was restarted.
-    async fn request(&self, peer: NodeId) -> Result<Option<ConnectionGuard>, ConnectError> {
-        self.0.book.wait_for_record(peer).await;
+    /// Sends a request to the policy, and waits for the response. `None` if the granted connection has ended, or if
+    /// the policy was restarted.
+    async fn request(
+        &self,
+        input: impl FnOnce(AcquireId) -> Input,
+    ) -> Result<Option<Arc<PeerConnection>>, ConnectError> {
         let id = AcquireId(self.0.next_request.fetch_add(1, Ordering::Relaxed));
-        let (addresses, is_unverified) =
-            (self.0.book.addresses(peer), self.0.book.is_unverified(peer));
-        let input = Input::Acquire { request: id, peer, addresses, is_unverified };
         drop(self.0.opening.write());
-        let granted = self.0.registry.request(id, input).await?;
-        let pending = PendingAcquire { pool: self, id };
-        let granted = granted.await;
-        drop(pending);
-        match granted {
-            Ok(Ok(link)) => Ok(link.acquire()),
-            Ok(Err(error)) => Err(self.connect_error(peer, error)),
-            Err(_restarted) => Ok(None),
-        }
-    }
-
-    fn connect_error(&self, peer: NodeId, error: AcquireError) -> ConnectError {
-        match error {
-            AcquireError::NoAddress => ConnectError::NoAddress,
-            AcquireError::BackingOff { until } => ConnectError::BackingOff {
-                retry_in: until.saturating_duration_since(TokioClock.now()),
-            },
-            AcquireError::Full { live, high } => ConnectError::Full { live, high },
-            AcquireError::Unverified => ConnectError::NotReady(
-                "too many nodes that are known only from reports are dialled",
-            ),
-            AcquireError::Failed(failure) => {
-                let error = self.0.dial_errors.get(&peer).map(|entry| entry.text.clone());
-                ConnectError::Failed { why: error.unwrap_or_else(|| format!("{failure:?}")) }
-            }
-            AcquireError::Stopping => ConnectError::NotReady("the node is stopping"),
-        }
-    }
-
-    /// Returns the trusted node that responded in place of a peer at its last dial.
-    #[doc(hidden)]
-    pub fn successor_of(&self, peer: NodeId) -> Option<NodeId> {
-        self.0.dial_errors.get(&peer)?.other
-    }
-
-    /// Stores the last dial error of a peer, or removes it.
-    pub(super) fn set_dial_error(&self, peer: NodeId, error: Option<FailedDial>) {
-        let errors = &self.0.dial_errors;
-        match error {
-            None => drop(errors.remove(&peer)),
-            Some(error) if errors.len() < DIAL_ERRORS_MAX || errors.contains_key(&peer) => {
-                errors.insert(peer, error);
-            }
-            Some(_) => {}
-        }
+        let granted = self.0.registry.request(id, input(id)).await?;
+        let _pending = PendingAcquire { pool: self, id };
+        granted.await.ok().transpose()
     }
 
     /// Protects the connection to a peer: the pool dials it, dials again after a loss, and does not
     /// evict it.
     pub fn protect(&self, peer: NodeId, reason: ProtectReason) {
-        self.0.registry.protect(peer, reason, self.0.book.addresses(peer));
+        self.0.registry.protect(peer, reason);
     }
 
     /// Removes one reason to protect the connection to a peer.
@@ -291,24 +237,23 @@ impl Pool {
         self.0.registry.unprotect(peer, reason);
     }
 
-    /// Dials an address without an expected node id, and adds the connection to the pool. The
-    /// handshake timeout bounds the wait.
+    /// Dials one address within the limits of the pool, and returns the node there.
     ///
     /// # Errors
     ///
-    /// [`DialError`]: this dial made no connection.
+    /// [`ConnectError`]: this dial made no connection.
     #[doc(hidden)]
-    pub async fn dial_address(&self, address: SocketAddr) -> Result<NodeId, DialError> {
-        let (endpoint, endpoint_gone) = self.endpoint().ok_or(DialError::Down)?;
-        let connection = endpoint
-            .dial_with(self.tcp_fallback(), &CancellationToken::new(), address, None)
-            .await?;
-        let node = connection.opener.node;
-        self.add(connection, endpoint_gone, ADOPTED);
-        Ok(node)
+    pub async fn dial(
+        &self,
+        address: SocketAddr,
+        target: DialTarget,
+    ) -> Result<NodeId, ConnectError> {
+        let input = |id| Input::Dial(DialAttempt { address, target, request: Some(id) });
+        let link = self.request(input).await?;
+        Ok(link.ok_or(ConnectError::NotReady("the connection has closed at once"))?.node())
     }
 
-    /// Adds a connection that no dial of the policy has made.
+    /// Adds an incoming connection.
     #[doc(hidden)]
     pub fn adopt(&self, connection: Connection, endpoint_gone: CancellationToken) {
         self.add(connection, endpoint_gone, ADOPTED);
@@ -357,7 +302,7 @@ impl Pool {
     /// Adds addresses at which a peer can be dialled.
     pub fn introduce(&self, peer: NodeId, addresses: impl IntoIterator<Item = SocketAddr>) {
         self.0.book.add(peer, addresses);
-        self.0.registry.set_addresses(peer, self.0.book.addresses(peer));
+        self.0.registry.send(Input::Learned { peer });
     }
 
     /// Adds addresses of a peer that third nodes have reported.
@@ -365,9 +310,8 @@ impl Pool {
     pub fn add_hint(&self, peer: NodeId, addresses: &[SocketAddr]) {
         let before = self.0.book.addresses(peer);
         self.0.book.add_hint(peer, addresses);
-        let after = self.0.book.addresses(peer);
-        if after != before {
-            self.0.registry.set_addresses(peer, after);
+        if self.0.book.addresses(peer) != before {
+            self.0.registry.send(Input::Learned { peer });
         }
     }
 
@@ -375,7 +319,7 @@ impl Pool {
     #[doc(hidden)]
     pub fn add_member(&self, peer: NodeId, addresses: &[SocketAddr]) {
         self.0.book.add_member(peer, addresses);
-        self.0.registry.set_addresses(peer, self.0.book.addresses(peer));
+        self.0.registry.send(Input::Learned { peer });
     }
 }
 

@@ -1,16 +1,16 @@
 //! Choice of the network for a dial, and replacement of connections whose paths have failed.
 
 use std::net::SocketAddr;
-
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use macula_core::identity::NodeId;
 use macula_infra_transport::contact::is_public;
 use macula_infra_transport::{Carrier, Connection, DialError, Endpoint, TcpFallback};
 use tokio_util::sync::CancellationToken;
 
 use super::client::Pool;
-use super::proto::Input;
+use super::proto::{DialAttempt, DialTarget, Input};
 use crate::link::PeerConnection;
 
 /// Time after which the services learn that a dial has had no response.
@@ -24,7 +24,7 @@ impl Pool {
     }
 
     /// Returns the ports that the dial of a node without a connection tries over TCP.
-    pub(super) fn tcp_fallback(&self) -> TcpFallback {
+    fn tcp_fallback(&self) -> TcpFallback {
         // A connection within the LAN shows nothing about its firewall.
         let has_udp =
             self.0.used.iter().any(|link| {
@@ -33,22 +33,39 @@ impl Pool {
         if has_udp { TcpFallback::SamePort } else { TcpFallback::AllPorts }
     }
 
-    /// Dials one address of a peer, and notifies the services if the peer seems unreachable.
-    pub(super) async fn dial_peer(
+    /// Carries out an attempt of the policy. Also returns the token of the endpoint.
+    pub(super) async fn connect(
         &self,
         aborted: &CancellationToken,
-        peer: NodeId,
+        target: DialTarget,
         address: SocketAddr,
     ) -> Result<(Connection, CancellationToken), DialError> {
         let (endpoint, endpoint_gone) = self.endpoint().ok_or(DialError::Down)?;
-        let is_unconnected = || !self.0.used.contains_key(&peer);
-        let fallback = match self.tcp_fallback() {
-            fallback if is_unconnected() => fallback,
-            // A relay that is connected through another one gives no reservation.
-            TcpFallback::AllPorts if is_public(address) => TcpFallback::AllPorts,
-            _ => TcpFallback::None,
+        let dial = |fallback| endpoint.dial_with(fallback, aborted, address, target.peer());
+        let dialled = match target {
+            DialTarget::Listed(peer) => {
+                let fallback = match self.tcp_fallback() {
+                    fallback if !self.0.used.contains_key(&peer) => fallback,
+                    // A relay that is connected through another one gives no reservation.
+                    TcpFallback::AllPorts if is_public(address) => TcpFallback::AllPorts,
+                    _ => TcpFallback::None,
+                };
+                self.observe_dial(peer, Box::pin(dial(fallback))).await
+            }
+            DialTarget::Anyone => dial(self.tcp_fallback()).await,
+            DialTarget::Udp(_) => dial(TcpFallback::None).await,
+            DialTarget::Punched(peer, from) => endpoint.probes().dial(from, address, peer).await,
         };
-        let mut dial = std::pin::pin!(endpoint.dial_with(fallback, aborted, address, Some(peer)));
+        Ok((dialled?, endpoint_gone))
+    }
+
+    /// Waits for a dial, and notifies the services if the peer seems unreachable.
+    async fn observe_dial(
+        &self,
+        peer: NodeId,
+        mut dial: BoxFuture<'_, Result<Connection, DialError>>,
+    ) -> Result<Connection, DialError> {
+        let is_unconnected = || !self.0.used.contains_key(&peer);
         let early = tokio::time::timeout(LATE_DIAL_DELAY, &mut dial).await;
         let has_no_route = matches!(early, Err(_) | Ok(Err(DialError::NoSocket { .. })));
         if has_no_route && is_unconnected() {
@@ -63,22 +80,13 @@ impl Pool {
         {
             self.0.services.for_each(|service| service.dial_failed(peer));
         }
-        dialled.map(|connection| (connection, endpoint_gone))
+        dialled
     }
 
     /// Dials the peer of a connection again. The connection stays in use until the new one replaces it.
     pub fn redial(&self, peer: NodeId, address: SocketAddr) {
-        let (Some((endpoint, endpoint_gone)), pool) = (self.endpoint(), self.clone()) else {
-            return;
-        };
-        drop(tokio::spawn(async move {
-            match endpoint.dial(address, Some(peer)).await {
-                Ok(connection) => pool.adopt(connection, endpoint_gone),
-                Err(error) => {
-                    tracing::debug!(peer = peer.short(), %error, "failed to replace a connection");
-                }
-            }
-        }));
+        let target = DialTarget::Udp(peer);
+        self.0.registry.send(Input::Dial(DialAttempt { address, target, request: None }));
     }
 
     /// Drains a connection whose path has failed, and connects to its peer in any way.

@@ -5,9 +5,16 @@
 //!
 //! There is at most one dial for each peer, however many callers wait. A dial races the peer's
 //! addresses: the next one starts after [`race_delay`](super::Config::race_delay), or as soon as those
-//! before have failed (RFC 8305). A running dial takes the addresses of further requests, and those
-//! from the membership or the program. The first connection wins. A failed dial starts a backoff,
+//! before have failed (RFC 8305). A running dial takes the addresses that the address book
+//! gets meanwhile. The first connection wins. A failed dial starts a backoff,
 //! which grows with each failure. An incoming connection from the peer ends the backoff.
+//!
+//! Seeds, punched paths and replacements of connections are single attempts ([`Input::Dial`]). All attempts wait in
+//! one queue, and at most [`dials_max`](super::Config::dials_max) run. The connection of a single attempt needs
+//! capacity, as an incoming one does.
+//!
+//! If another known node responds at the address of a peer, that node is dialled there. An unknown one is dialled only
+//! at a configured address: another mesh with the same authority may have got the others.
 //!
 //! # Capacity
 //!
@@ -45,11 +52,13 @@
 //! the peer's health. A direct connection is used at once, whichever side dialled it. The dialler
 //! of the relayed one drains it, and its operations in flight complete there. A relayed connection
 //! never replaces a direct one, unless the peer dials it because it has lost the direct one.
+//! In the same way, the dialler of a connection over TCP tries its address over UDP.
 //!
 //! An aborted dial may still make a connection, which its acceptor may have begun to use. So a
 //! connection is never simply dropped: it is drained too.
 
 mod api;
+mod attempts;
 #[cfg(any(test, feature = "turmoil"))]
 mod bug;
 mod capacity;
@@ -60,7 +69,7 @@ mod policy;
 mod upgrade;
 
 pub use api::{
-    ADOPTED, AcquireError, AcquireId, AttemptId, CloseReason, DialFailure, Input, Output,
+    ADOPTED, AcquireId, AttemptId, CloseReason, DialAttempt, DialTarget, Input, Output,
     ProtectReason, Stats,
 };
 #[cfg(any(test, feature = "turmoil"))]

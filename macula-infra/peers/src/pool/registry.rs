@@ -3,8 +3,7 @@
 //! Each change and its notification are one atomic step. So a restarted policy learns of every event
 //! exactly once, and no caller waits for an incarnation that has ended.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use super::error::ConnectError;
-use super::proto::{ADOPTED, AcquireError, AcquireId, AttemptId, ConnId, Input, ProtectReason};
+use super::proto::{ADOPTED, AcquireId, AttemptId, ConnId, Input, ProtectReason};
 use crate::link::PeerConnection;
 
 /// Maximum number of callers that wait for a connection.
@@ -26,13 +25,13 @@ pub(super) const WAITING_MAX: usize = 65_536;
 const POLICY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Response of the policy to a request for a connection.
-type AcquireResponse = Result<Arc<PeerConnection>, AcquireError>;
+type AcquireResponse = Result<Arc<PeerConnection>, ConnectError>;
 
 #[derive(Default)]
 struct Inner {
     links: BTreeMap<ConnId, Arc<PeerConnection>>,
     waiting: BTreeMap<AcquireId, oneshot::Sender<AcquireResponse>>,
-    protected: BTreeMap<(NodeId, ProtectReason), Vec<SocketAddr>>,
+    protected: BTreeSet<(NodeId, ProtectReason)>,
     inbox: Option<InputQueue<Input>>,
 }
 
@@ -88,19 +87,10 @@ impl ConnectionRegistry {
     }
 
     /// Protects the connection to a peer, for this incarnation of the policy and later ones.
-    pub(super) fn protect(&self, peer: NodeId, reason: ProtectReason, addresses: Vec<SocketAddr>) {
+    pub(super) fn protect(&self, peer: NodeId, reason: ProtectReason) {
         let mut inner = self.inner.lock();
-        inner.protected.insert((peer, reason), addresses.clone());
-        inner.send(Input::Protect { peer, reason, addresses });
-    }
-
-    /// Reports the current addresses of a peer, to this incarnation of the policy and later ones.
-    pub(super) fn set_addresses(&self, peer: NodeId, addresses: Vec<SocketAddr>) {
-        let mut inner = self.inner.lock();
-        for (_, known) in inner.protected.iter_mut().filter(|((node, _), _)| *node == peer) {
-            known.clone_from(&addresses);
-        }
-        inner.send(Input::Learned { peer, addresses });
+        inner.protected.insert((peer, reason));
+        inner.send(Input::Protect { peer, reason });
     }
 
     /// Removes one reason to protect the connection to a peer.
@@ -114,9 +104,8 @@ impl ConnectionRegistry {
     /// that waited for the last one repeat their requests.
     pub(super) fn attach(&self, inbox: &InputQueue<Input>) {
         let mut inner = self.inner.lock();
-        for ((peer, reason), addresses) in &inner.protected {
-            let (peer, reason, addresses) = (*peer, *reason, addresses.clone());
-            inbox.push_unbounded(Input::Protect { peer, reason, addresses });
+        for &(peer, reason) in &inner.protected {
+            inbox.push_unbounded(Input::Protect { peer, reason });
         }
         for link in inner.links.values() {
             inbox.push_unbounded(opened_input(link, ADOPTED));
@@ -200,8 +189,9 @@ impl ConnectionRegistry {
 fn opened_input(link: &PeerConnection, attempt: AttemptId) -> Input {
     let (conn, peer, incarnation) = (link.id, link.node(), link.peer().incarnation);
     let relayed = link.peer().path.carrier == Carrier::Overlay;
+    let tunnel = (link.peer().path.carrier == Carrier::Tcp).then_some(link.peer().address);
     match link.peer().side {
         Side::Acceptor => Input::Accepted { peer, conn, incarnation, relayed },
-        Side::Dialler => Input::Dialed { attempt, conn, peer, incarnation, relayed },
+        Side::Dialler => Input::Dialed { attempt, conn, peer, incarnation, relayed, tunnel },
     }
 }

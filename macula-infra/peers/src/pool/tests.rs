@@ -9,15 +9,13 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use macula_core::driver::InputQueue;
 use macula_core::identity::{Authority, Keypair, NodeId, Validity};
-use macula_core::random::SeededRng;
 use macula_infra_transport::tls::{Credentials, Enforcement, KeyAndChain, RealmAuthorities, Trust};
 use macula_infra_transport::{Config, Connection, Endpoint, LocalNode, Sockets};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::ConnectError;
-use super::client::FailedDial;
-use super::proto::{AcquireError, AcquireId, Input, ProtectReason};
+use super::proto::{AcquireId, Input, ProtectReason};
 use super::registry::WAITING_MAX;
 use crate::harness::{Counts, pool};
 
@@ -47,12 +45,6 @@ async fn endpoint(credentials: Credentials) -> (Endpoint, mpsc::Receiver<Connect
         seed: None,
     };
     Endpoint::start(config, sockets, me).await.unwrap()
-}
-
-fn random_node(entropy: &mut SeededRng) -> NodeId {
-    let mut seed = [0; 32];
-    seed[..8].copy_from_slice(&entropy.next_u64().to_be_bytes());
-    Keypair::from_seed(seed).node_id()
 }
 
 fn node(seed: u8) -> NodeId {
@@ -110,8 +102,7 @@ async fn acquire_of_earlier_policy_ends_when_new_policy_starts() {
     let (first, second) = (InputQueue::new(16), InputQueue::new(16));
     pool.0.registry.attach(&first);
     // The first incarnation has ended, which is not yet noticed.
-    let (request, peer, addresses) = (AcquireId(1), node(2), Vec::new());
-    let want = Input::Acquire { request, peer, addresses, is_unverified: false };
+    let want = Input::Acquire { request: AcquireId(1), peer: node(2) };
     let granted = pool.0.registry.request(AcquireId(1), want).await.unwrap();
     pool.0.registry.attach(&second);
     let response = tokio::time::timeout(WITHIN, granted).await.unwrap();
@@ -124,20 +115,6 @@ async fn acquire_fails_after_timeout_without_policy() {
     let pool = pool(node(1), &Counts::default());
     let response = pool.link(node(2)).await.unwrap_err();
     assert_eq!(response, ConnectError::NotReady("the connection pool is restarting"));
-}
-
-#[tokio::test]
-async fn pool_stores_no_dial_error_of_further_peer_at_limit() {
-    let (pool, mut entropy) = (pool(node(1), &Counts::default()), SeededRng::from_seed(1));
-    let fail = |peer: NodeId, other: NodeId| {
-        pool.set_dial_error(peer, Some(FailedDial { text: String::new(), other: Some(other) }));
-        pool.successor_of(peer)
-    };
-    let (first, second) = (node(2), node(3));
-    let peers: Vec<NodeId> = (0..4_096).map(|_| random_node(&mut entropy)).collect();
-    assert!(peers.iter().all(|peer| fail(*peer, first) == Some(first)));
-    assert_eq!(fail(node(4), first), None);
-    assert_eq!(fail(peers[0], second), Some(second), "a stored error was not replaced");
 }
 
 #[tokio::test]
@@ -157,21 +134,6 @@ async fn protected_peers_survive_policy_restart() {
 }
 
 #[tokio::test]
-async fn acquire_explains_denial_of_policy() {
-    for (denial, text) in [
-        (AcquireError::Stopping, "the node is stopping"),
-        (AcquireError::Unverified, "too many nodes that are known only from reports are dialled"),
-    ] {
-        let pool = pool(node(1), &Counts::default());
-        pool.0.registry.attach(&InputQueue::new(1));
-        let mut acquire = std::pin::pin!(pool.link(node(2)));
-        assert!(acquire.as_mut().now_or_never().is_none());
-        pool.0.registry.take_caller(AcquireId(1)).unwrap().send(Err(denial)).unwrap();
-        assert_eq!(acquire.await.unwrap_err(), ConnectError::NotReady(text));
-    }
-}
-
-#[tokio::test]
 async fn acquire_fails_at_once_when_too_many_wait() {
     for (queue_len, accepted, text) in [
         (2, 2, "the queue of the connection pool is full"),
@@ -180,8 +142,7 @@ async fn acquire_fails_at_once_when_too_many_wait() {
         let (pool, peer) = (pool(node(1), &Counts::default()), node(2));
         pool.0.registry.attach(&InputQueue::new(queue_len));
         for request in (100..).take(accepted).map(AcquireId) {
-            let want =
-                Input::Acquire { request, peer, addresses: Vec::new(), is_unverified: false };
+            let want = Input::Acquire { request, peer };
             drop(pool.0.registry.request(request, want).await.unwrap());
         }
         let refused = pool.link(peer).now_or_never().unwrap();

@@ -122,7 +122,7 @@ async fn seed_dial_with_node_id_reports_error_of_pool() {
     let (address, dialled) = dial(&stopped_pool(), loopback(1), Some(node_id(2))).await;
     let error = dialled.unwrap_err();
     let expected = ConnectError::NotReady("the connection pool is restarting");
-    assert_eq!((address, error.downcast_ref::<ConnectError>()), (loopback(1), Some(&expected)));
+    assert_eq!((address, error), (loopback(1), expected));
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use macula_infra_transport::Side;
 use super::super::wire::{Report, Token};
 use super::api::{Link, Output, Route};
 use super::link_table::{LinkState, LinkTable};
-use super::traversal::{Timer, Traversal};
+use super::traversal::Traversal;
 
 /// Number of changes of this node's address after which a connection is replaced.
 const MOVES_MAX: u32 = 2;
@@ -19,11 +19,6 @@ const REDIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time after which a further stall of a connection is a new one.
 pub(super) const STALL_WINDOW: Duration = Duration::from_secs(15);
-
-/// Minimum and maximum interval at which UDP is tried beside a connection over TCP. TCP may have won only because the
-/// peer was slow for a moment.
-const UPGRADE_MIN: Duration = Duration::from_millis(250);
-const UPGRADE_MAX: Duration = Duration::from_secs(30);
 
 impl Traversal {
     pub(super) fn on_opened(&mut self, now: Instant, conn: ConnId, link: Link) {
@@ -36,24 +31,12 @@ impl Traversal {
             self.on_direct_connection(now, link.peer);
         } else if link.route == Route::Relayed {
             self.on_relayed_connection(now, link.peer);
-        } else if link.side == Side::Dialler {
-            self.timers.set(Timer::Upgrade(conn), now + UPGRADE_MIN);
-        } else {
+        } else if link.side == Side::Acceptor {
             self.report_address(conn);
         }
     }
 
-    /// Tries to replace a connection over TCP with one over UDP, less often the older it is.
-    pub(super) fn upgrade_due(&mut self, now: Instant, conn: ConnId) {
-        if let Some(state) = self.links.links.get(&conn) {
-            let age = now.saturating_duration_since(state.opened_at);
-            self.timers.set(Timer::Upgrade(conn), now + age.clamp(UPGRADE_MIN, UPGRADE_MAX));
-            self.out.push_back(Output::Redial(conn));
-        }
-    }
-
     pub(super) fn on_closed(&mut self, now: Instant, conn: ConnId) {
-        self.timers.clear(Timer::Upgrade(conn));
         let Some(Link { peer, route, .. }) = self.links.remove(conn) else { return };
         self.forget_observation(now, conn);
         if self.links.of(peer).all(|(_, link)| link.route != Route::Relayed) {

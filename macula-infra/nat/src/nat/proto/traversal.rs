@@ -39,8 +39,6 @@ pub(super) enum Timer {
     Check,
     /// The repetition of failed checks.
     Recheck,
-    /// The next attempt to replace a connection over TCP.
-    Upgrade(ConnId),
     /// End of the time for which members want a relay to this node.
     Wanted,
     /// The next attempt with a peer.
@@ -182,7 +180,6 @@ impl Machine for Traversal {
             match timer {
                 Timer::Check => self.check_due(now),
                 Timer::Recheck => self.recheck_due(now),
-                Timer::Upgrade(conn) => self.upgrade_due(now, conn),
                 Timer::Wanted => self.wanted_due(now),
                 Timer::Attempt(peer) => self.attempt_due(now, peer),
                 Timer::Round(peer) => self.round_due(now, peer),
@@ -200,7 +197,6 @@ impl Machine for Traversal {
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         self.timers.next().map(|(at, timer)| match timer {
             Timer::Check | Timer::Recheck => (at, "check"),
-            Timer::Upgrade(_) => (at, "upgrade"),
             Timer::Wanted => (at, "wanted"),
             Timer::Attempt(_) => (at, "attempt"),
             Timer::Round(_) => (at, "round"),

@@ -4,8 +4,10 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::{DialError, SocketId};
 
 use super::super::config::Config;
+use super::super::error::ConnectError;
 use crate::link::ConnId;
 
 /// Id of one attempt to dial one address.
@@ -30,17 +32,39 @@ pub enum ProtectReason {
     Pinned,
 }
 
-/// Class of a failed dial.
+/// Node that an attempt expects at its address, and the way there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DialFailure {
-    /// The address does not respond.
-    Unreachable,
-    /// The dial timed out.
-    TimedOut,
-    /// A side refused the other's identity.
-    Refused,
-    /// The peer has no capacity.
-    Busy,
+pub enum DialTarget {
+    /// A peer at one of its addresses in the address book. Only the policy makes such attempts.
+    Listed(NodeId),
+    /// Any trusted node, as at the address of a seed.
+    Anyone,
+    /// A peer over UDP, even if it is connected. The new connection replaces the earlier one.
+    Udp(NodeId),
+    /// The same from a socket whose probes have opened a path.
+    Punched(NodeId, SocketId),
+}
+
+impl DialTarget {
+    /// Returns the expected node.
+    #[must_use]
+    pub const fn peer(self) -> Option<NodeId> {
+        match self {
+            Self::Listed(peer) | Self::Udp(peer) | Self::Punched(peer, _) => Some(peer),
+            Self::Anyone => None,
+        }
+    }
+}
+
+/// Attempt to dial one address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DialAttempt {
+    /// Address to dial.
+    pub address: SocketAddr,
+    /// Expected node.
+    pub target: DialTarget,
+    /// Request that waits for this attempt alone.
+    pub request: Option<AcquireId>,
 }
 
 /// Input of the policy.
@@ -52,11 +76,9 @@ pub enum Input {
         request: AcquireId,
         /// Node id of the peer.
         peer: NodeId,
-        /// Known addresses of the peer.
-        addresses: Vec<SocketAddr>,
-        /// True if the peer is known only from reports of third nodes.
-        is_unverified: bool,
     },
+    /// A service requests one attempt at an address of its choice.
+    Dial(DialAttempt),
     /// A caller has cancelled its request.
     Cancel {
         /// Id of the request.
@@ -68,8 +90,6 @@ pub enum Input {
         peer: NodeId,
         /// Reason of the protection.
         reason: ProtectReason,
-        /// Known addresses of the peer.
-        addresses: Vec<SocketAddr>,
     },
     /// A reason to protect the connection ends.
     Unprotect {
@@ -90,13 +110,15 @@ pub enum Input {
         incarnation: u64,
         /// True if the connection is relayed.
         relayed: bool,
+        /// Address of the peer, if the connection goes over TCP.
+        tunnel: Option<SocketAddr>,
     },
     /// A dial has made no connection.
     DialFailed {
         /// Id of the attempt.
         attempt: AttemptId,
-        /// Class of the failure.
-        failure: DialFailure,
+        /// Reason of the failure.
+        error: DialError,
     },
     /// A peer has dialled a connection.
     Accepted {
@@ -109,19 +131,10 @@ pub enum Input {
         /// True if the connection is relayed.
         relayed: bool,
     },
-    /// Current addresses of a peer: the response to [`Output::Resolve`].
-    Resolved {
-        /// Node id of the peer.
-        peer: NodeId,
-        /// Addresses of the peer.
-        addresses: Vec<SocketAddr>,
-    },
-    /// Addresses of a peer have become known.
+    /// The address book has changed for a peer.
     Learned {
         /// Node id of the peer.
         peer: NodeId,
-        /// All known addresses of the peer.
-        addresses: Vec<SocketAddr>,
     },
     /// End of a connection.
     Closed {
@@ -155,31 +168,6 @@ pub enum Input {
     Stop,
 }
 
-/// Reason why a request for a connection was refused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AcquireError {
-    /// No address of the peer is known.
-    NoAddress,
-    /// The peer failed lately.
-    BackingOff {
-        /// End of the backoff.
-        until: Instant,
-    },
-    /// The pool is full.
-    Full {
-        /// Current number of connections.
-        live: usize,
-        /// Maximum number of connections.
-        high: usize,
-    },
-    /// Too many peers that are known only from reports are dialled.
-    Unverified,
-    /// All addresses failed, the last one in this way.
-    Failed(DialFailure),
-    /// The node stops.
-    Stopping,
-}
-
 /// Reason to close a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CloseReason {
@@ -210,15 +198,10 @@ pub enum Output {
     Dial {
         /// Id of the attempt.
         attempt: AttemptId,
-        /// Expected node id.
-        peer: NodeId,
+        /// Expected node.
+        target: DialTarget,
         /// Address to dial.
         address: SocketAddr,
-    },
-    /// Look up the current addresses of a peer with a relayed connection.
-    Resolve {
-        /// Node id of the peer.
-        peer: NodeId,
     },
     /// Abort a dial.
     Abort {
@@ -237,7 +220,7 @@ pub enum Output {
         /// Id of the request.
         request: AcquireId,
         /// Reason of the refusal.
-        reason: AcquireError,
+        reason: ConnectError,
     },
     /// Use a connection for new operations.
     Use {

@@ -5,10 +5,15 @@ use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 
-use super::api::{AcquireError, CloseReason, Output};
+use super::super::error::ConnectError;
+use super::api::{CloseReason, Output};
 use super::peer::{Conn, Dial, PooledNode, State};
 use super::policy::{CapacityWaiter, Policy, Timer};
 use crate::link::ConnId;
+
+/// Error of a dial beyond the share of reported peers.
+pub(super) const TOO_MANY_UNVERIFIED: ConnectError =
+    ConnectError::NotReady("too many nodes that are known only from reports are dialled");
 
 /// Maximum number of connections that are asked to drain at once.
 const RETIRING_MAX: usize = 32;
@@ -176,15 +181,10 @@ impl Policy {
         let is_unverified = self.is_unverified(CapacityWaiter::Dial(id));
         self.end_dial(id);
         let (live, high) = (self.live(), self.config.live_high);
-        self.deny_all(
-            id,
-            match is_unverified && live < high {
-                true => AcquireError::Unverified,
-                false => AcquireError::Full { live, high },
-            },
-        );
+        let full = ConnectError::Full { live, high };
+        self.deny_all(id, &if is_unverified && live < high { TOO_MANY_UNVERIFIED } else { full });
         // A peer that became protected meanwhile needs no capacity, and was admitted.
-        self.redial_protected(now, id);
+        self.dial_if_wanted(now, id);
     }
 
     pub(super) fn refuse_conn(&mut self, conn: ConnId) {

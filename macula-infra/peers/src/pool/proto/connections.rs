@@ -44,11 +44,12 @@ impl Policy {
         }
     }
 
+    /// Lets a connection wait for capacity: an incoming one, or that of a single attempt.
     pub(super) fn on_accepted(&mut self, now: Instant, id: ConnId, mut conn: Conn) {
         if self.conns.contains_key(&id) {
             return;
         }
-        self.stats.accepted += 1;
+        self.stats.accepted += u64::from(!conn.dialled);
         conn.is_exempt = self.peer(now, conn.peer).is_protected();
         self.insert(now, id, conn);
         if self.close_unwanted(id) {
@@ -267,7 +268,7 @@ impl Policy {
             }
         }
         self.select_conn(conn.peer);
-        self.redial_protected(now, conn.peer);
+        self.dial_if_wanted(now, conn.peer);
         self.schedule_upgrade(now, conn.peer);
         self.admit(now);
     }
@@ -320,12 +321,12 @@ impl Policy {
         let Some(peer) = self.peers.get(&conn.peer) else { return };
         let (node, is_dialled) = (conn.peer, peer.dial.is_some());
         self.stats.aged += 1;
-        if !peer.is_protected() || !conn.dialled || peer.addresses.is_empty() {
+        if !peer.is_protected() || !conn.dialled || self.book.addresses(node).is_empty() {
             return self.drain(now, id, CloseReason::Lifetime);
         }
         // The connection stays until there is another one.
         if !is_dialled {
-            self.dial(now, node);
+            self.dial(now, node, false);
         }
         let lifetime = self.entropy.jitter(self.config.lifetime, LIFETIME_JITTER);
         self.timers.set(Timer::Expire(id), now + lifetime);

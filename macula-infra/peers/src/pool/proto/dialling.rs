@@ -1,19 +1,20 @@
 //! Dials: one for each peer, racing its addresses.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::contact::ADDRESSES_MAX;
 use macula_infra_transport::overlay::is_overlay;
 
-use super::api::{ADOPTED, AcquireError, AttemptId, CloseReason, DialFailure, Output};
-use super::peer::{Conn, Dial};
+use super::super::error::ConnectError;
+use super::api::{ADOPTED, AttemptId, CloseReason, DialAttempt, DialTarget, Output};
+use super::peer::{Conn, Dial, State};
 use super::policy::{CapacityWaiter, Policy, Timer};
 use crate::link::ConnId;
 
-/// Maximum number of addresses that a dial tries.
-const ADDRESSES_MAX: usize = 8;
+/// Maximum time for which the first dial of a reported public address waits for the peer's record.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of concurrent attempts to dial a peer that is known only from reports.
 const UNVERIFIED_ATTEMPTS_MAX: usize = 2;
@@ -27,51 +28,58 @@ const RELAYED_RACE_FACTOR: u32 = 8;
 pub(super) const DIAL_MAX: Duration = Duration::from_secs(150);
 
 impl Policy {
-    /// Dials a peer as soon as there is capacity.
-    pub(super) fn dial(&mut self, now: Instant, id: NodeId) {
-        let addresses = self.peer(now, id).addresses.clone();
-        self.dial_at(now, id, addresses, false);
+    /// Dials a peer without a connection if it is protected or requested: now, or after its backoff or its record.
+    pub(super) fn dial_if_wanted(&mut self, now: Instant, id: NodeId) {
+        let Some(peer) = self.peers.get_mut(&id) else { return };
+        if self.is_stopping || !peer.is_wanted() || peer.used.is_some() || peer.dial.is_some() {
+            return self.timers.clear(Timer::Redial(id));
+        }
+        let waits = !peer.is_protected() && self.book.awaits_record(id);
+        let record = waits.then(|| *peer.record_deadline.get_or_insert(now + RECORD_TIMEOUT));
+        match peer.retry_at.max(record).filter(|until| *until > now) {
+            Some(until) => self.timers.set(Timer::Redial(id), until),
+            None => self.dial(now, id, false),
+        }
     }
 
-    /// Dials the given addresses of a peer: all of them, or the direct ones to replace a relayed
+    /// Dials a peer as soon as there is capacity: at all its addresses, or at the direct ones to replace a relayed
     /// connection.
-    pub(super) fn dial_at(
-        &mut self,
-        now: Instant,
-        id: NodeId,
-        mut addresses: Vec<SocketAddr>,
-        is_upgrade: bool,
-    ) {
-        addresses.truncate(ADDRESSES_MAX);
+    pub(super) fn dial(&mut self, now: Instant, id: NodeId, is_upgrade: bool) {
+        let addresses =
+            if is_upgrade { self.book.upgrade_addresses(id) } else { self.book.addresses(id) };
+        if addresses.is_empty() {
+            return self.deny_all(id, &ConnectError::NoAddress);
+        }
         let peer = self.peer(now, id);
-        peer.dial = Some(Dial {
-            untried: addresses.iter().copied().collect(),
-            addresses,
-            attempts: BTreeSet::new(),
-            has_begun: false,
-            is_exempt: peer.is_protected(),
-            is_upgrade,
-            failure: DialFailure::Unreachable,
-        });
+        let (untried, is_exempt) = (addresses.clone().into(), peer.is_protected());
+        peer.dial = Some(Dial { addresses, untried, is_exempt, is_upgrade, ..Dial::default() });
         self.waiting.push_back(CapacityWaiter::Dial(id));
         self.timers.set(Timer::DialCapacity(id), now + self.config.room_wait);
         self.admit(now);
     }
 
-    /// Adds addresses to the dial of a peer, so that they need not wait until the others have timed out.
-    pub(super) fn extend_dial(&mut self, now: Instant, id: NodeId, addresses: &[SocketAddr]) {
+    /// Adds new addresses to the dial of a peer, so that they need not wait until the others have timed out.
+    pub(super) fn extend_dial(&mut self, now: Instant, id: NodeId) {
         let dial = self.peers.get_mut(&id).and_then(|peer| peer.dial.as_mut());
         let Some(dial) = dial.filter(|dial| !dial.is_upgrade) else { return };
-        let was_exhausted = dial.untried.is_empty();
-        for address in addresses {
+        let (was_exhausted, addresses) = (dial.untried.is_empty(), self.book.addresses(id));
+        for address in &addresses {
             if dial.addresses.len() < ADDRESSES_MAX && !dial.addresses.contains(address) {
                 dial.addresses.push(*address);
                 dial.untried.push_back(*address);
             }
         }
-        if was_exhausted && let Some(next) = dial.untried.front() {
-            let mut before = addresses.iter().copied().take_while(|address| address != next);
-            let factor = if before.any(is_overlay) { RELAYED_RACE_FACTOR } else { 1 };
+        if was_exhausted && let Some(&next) = dial.untried.front() {
+            let before = addresses.split(|address| *address == next).next();
+            self.schedule_race(now, id, before.unwrap_or_default());
+        }
+    }
+
+    /// Sets the time for the next address of a dial, by the addresses before it.
+    pub(super) fn schedule_race(&mut self, now: Instant, id: NodeId, before: &[SocketAddr]) {
+        if self.dial_of(id).is_some_and(|dial| !dial.untried.is_empty()) {
+            let factor =
+                if before.iter().copied().any(is_overlay) { RELAYED_RACE_FACTOR } else { 1 };
             self.timers.set(Timer::Race(id), now + self.config.race_delay * factor);
         }
     }
@@ -90,63 +98,36 @@ impl Policy {
     pub(super) fn on_dial_timeout(&mut self, now: Instant, id: NodeId) {
         let Some(dial) = self.dial_of(id) else { return };
         self.stats.dial_failures += u64::try_from(dial.attempts.len()).unwrap_or(u64::MAX);
-        self.end_failed_dial(now, id, DialFailure::TimedOut);
-        self.resume_dials(now);
+        self.end_failed_dial(now, id, "the dial has timed out".to_owned());
     }
 
-    /// Dials the next address of a peer, unless the limit of concurrent dials is reached.
+    /// Queues an attempt at the next address of a peer.
     pub(super) fn dial_next(&mut self, now: Instant, id: NodeId) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        let is_unverified = peer.is_unverified;
-        let Some(dial) = &mut peer.dial else { return };
-        if !dial.has_begun || dial.untried.is_empty() {
-            return;
-        }
-        if is_unverified && !dial.is_exempt && dial.attempts.len() >= UNVERIFIED_ATTEMPTS_MAX {
+        let Some(dial) = peer.dial.as_mut().filter(|dial| dial.has_begun) else { return };
+        if peer.is_unverified && !dial.is_exempt && dial.attempts.len() >= UNVERIFIED_ATTEMPTS_MAX {
             // The next address is dialled as soon as an attempt has failed.
             return;
         }
-        if self.attempts.len() >= self.config.dials_max {
-            if !self.postponed.contains(&id) {
-                self.postponed.push_back(id);
-            }
-            return;
-        }
-        if let Some(address) = dial.untried.pop_front() {
-            self.next_attempt += 1;
-            let attempt = AttemptId(self.next_attempt);
-            dial.attempts.insert(attempt);
-            if !dial.untried.is_empty() {
-                let factor = if is_overlay(address) { RELAYED_RACE_FACTOR } else { 1 };
-                self.timers.set(Timer::Race(id), now + self.config.race_delay * factor);
-            }
-            self.attempts.insert(attempt, id);
-            self.stats.dials += 1;
-            self.out.push_back(Output::Dial { attempt, peer: id, address });
-        }
-    }
-
-    /// Continues postponed dials, as far as the limit of concurrent dials allows.
-    pub(super) fn resume_dials(&mut self, now: Instant) {
-        while self.attempts.len() < self.config.dials_max
-            && let Some(id) = self.postponed.pop_front()
-        {
-            self.dial_next(now, id);
-        }
+        let Some(address) = dial.untried.pop_front() else { return };
+        self.last_attempt.0 += 1;
+        dial.attempts.insert(self.last_attempt);
+        let target = DialTarget::Listed(id);
+        self.queued.insert(self.last_attempt, DialAttempt { address, target, request: None });
+        self.start_attempts(now);
     }
 
     /// Ends a dial, and aborts its attempts in progress.
     pub(super) fn end_dial(&mut self, id: NodeId) {
         let Some(dial) = self.peers.get_mut(&id).and_then(|peer| peer.dial.take()) else { return };
         for attempt in dial.attempts {
-            self.attempts.remove(&attempt);
-            self.out.push_back(Output::Abort { attempt });
+            self.queued.remove(&attempt);
+            self.out.extend(self.attempts.remove(&attempt).map(|_| Output::Abort { attempt }));
         }
         for timer in [Timer::Race, Timer::DialCapacity, Timer::Dial] {
             self.timers.clear(timer(id));
         }
         self.waiting.retain(|waiter| *waiter != CapacityWaiter::Dial(id));
-        self.postponed.retain(|postponed| *postponed != id);
     }
 
     pub(super) fn on_dialled(
@@ -160,21 +141,27 @@ impl Policy {
             return;
         }
         let node = conn.peer;
-        let dialled = self.attempts.remove(&attempt);
-        if let Some(other) = dialled.filter(|dialled| *dialled != node) {
-            // An untrusted node has responded in place of the dialled one.
-            self.on_attempt_failed(now, other, attempt, DialFailure::Refused);
-        }
-        let is_expected = dialled == Some(node);
+        let is_expected = match self.end_attempt(attempt) {
+            None => false,
+            Some(dial) if dial.target == DialTarget::Listed(node) => true,
+            Some(DialAttempt { target: DialTarget::Listed(other), address, .. }) => {
+                // An untrusted node has responded in place of the dialled one.
+                let why = format!("node {} responded at {address}", node.short());
+                self.stats.dial_failures += 1;
+                self.continue_dial(now, other, attempt, why, true);
+                false
+            }
+            Some(DialAttempt { request, .. }) => {
+                self.out.extend(request.map(|request| Output::Grant { request, conn: id }));
+                return self.on_accepted(now, id, Conn { state: State::Pending, ..conn });
+            }
+        };
         let peer = self.peer(now, node);
         peer.record(true);
         let is_dial_exempt = peer.dial.as_ref().is_some_and(|dial| dial.is_exempt);
         conn.is_exempt =
             peer.is_protected() || (is_expected && is_dial_exempt) || attempt == ADOPTED;
         if is_expected {
-            if let Some(dial) = &mut peer.dial {
-                dial.attempts.remove(&attempt);
-            }
             // The connection takes over the capacity of the dial.
             self.end_dial(node);
         }
@@ -185,11 +172,11 @@ impl Policy {
         self.establish(now, id);
         if !self.is_connected(node) && self.dial_of(node).is_none() {
             // The peer was restarted meanwhile, and the connection is already dead.
-            self.deny_all(node, AcquireError::Failed(DialFailure::Unreachable));
-            self.redial_protected(now, node);
+            let why = "the node has restarted during the dial".to_owned();
+            self.deny_all(node, &ConnectError::Failed { why });
+            self.dial_if_wanted(now, node);
         }
         self.admit(now);
-        self.resume_dials(now);
     }
 
     /// Returns true if an aborted dial has still made a connection, and it is not needed. The
@@ -212,41 +199,28 @@ impl Policy {
         true
     }
 
-    pub(super) fn on_dial_failed(
-        &mut self,
-        now: Instant,
-        attempt: AttemptId,
-        failure: DialFailure,
-    ) {
-        if let Some(id) = self.attempts.remove(&attempt) {
-            self.on_attempt_failed(now, id, attempt, failure);
-            self.resume_dials(now);
-        }
-    }
-
     /// Handles the end of an attempt that has made no connection to the dialled peer.
-    fn on_attempt_failed(
+    pub(super) fn continue_dial(
         &mut self,
         now: Instant,
         id: NodeId,
         attempt: AttemptId,
-        failure: DialFailure,
+        why: String,
+        is_refusal: bool,
     ) {
-        self.stats.dial_failures += 1;
         let Some(dial) = self.peers.get_mut(&id).and_then(|peer| peer.dial.as_mut()) else {
             return;
         };
         dial.attempts.remove(&attempt);
-        // A refusal is a more specific error than no response.
-        if dial.failure != DialFailure::Refused {
-            dial.failure = failure;
+        let why = dial.refusal.clone().unwrap_or(why);
+        if is_refusal {
+            dial.refusal = Some(why.clone());
         }
-        let failure = dial.failure;
         if !dial.untried.is_empty() {
             self.timers.clear(Timer::Race(id));
             self.dial_next(now, id);
         } else if dial.attempts.is_empty() {
-            self.end_failed_dial(now, id, failure);
+            self.end_failed_dial(now, id, why);
         }
     }
 
@@ -254,18 +228,16 @@ impl Policy {
     ///
     /// The failure of an upgrade does not affect the peer's health. If the relayed connection was
     /// lost meanwhile, the peer is dialled as usual.
-    fn end_failed_dial(&mut self, now: Instant, id: NodeId, failure: DialFailure) {
+    fn end_failed_dial(&mut self, now: Instant, id: NodeId, why: String) {
         let is_upgrade = self.dial_of(id).is_some_and(|dial| dial.is_upgrade);
         self.end_dial(id);
         let Some(peer) = self.peers.get_mut(&id) else { return };
         if !is_upgrade {
             peer.on_failure(now, &self.config, &mut self.entropy);
             // The peer's own connection may have served a caller meanwhile.
-            self.deny_all(id, AcquireError::Failed(failure));
-        } else if !peer.requests.is_empty() && !self.is_stopping {
-            self.dial(now, id);
+            self.deny_all(id, &ConnectError::Failed { why });
         }
-        self.redial_protected(now, id);
+        self.dial_if_wanted(now, id);
         self.admit(now);
     }
 }

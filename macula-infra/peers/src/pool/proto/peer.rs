@@ -9,7 +9,7 @@ use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
 
 use super::super::config::Config;
-use super::api::{AcquireId, AttemptId, DialFailure, ProtectReason};
+use super::api::{AcquireId, AttemptId, ProtectReason};
 use crate::link::ConnId;
 
 /// Weight of one result in a peer's health.
@@ -32,7 +32,8 @@ pub(super) struct PooledNode {
     pub(super) requests: Vec<AcquireId>,
     pub(super) dial: Option<Dial>,
     pub(super) protected: BTreeSet<ProtectReason>,
-    pub(super) addresses: Vec<SocketAddr>,
+    /// End of the wait for the record of the peer, which all requests share.
+    pub(super) record_deadline: Option<Instant>,
     /// True if the peer is known only from reports of third nodes.
     pub(super) is_unverified: bool,
     /// Number of consecutive failed dials.
@@ -57,7 +58,7 @@ impl PooledNode {
             requests: Vec::new(),
             dial: None,
             protected: BTreeSet::new(),
-            addresses: Vec::new(),
+            record_deadline: None,
             is_unverified: false,
             failures: 0,
             upgrades: 0,
@@ -72,12 +73,14 @@ impl PooledNode {
         !self.protected.is_empty()
     }
 
+    /// Returns true if the peer needs a connection.
+    pub(super) fn is_wanted(&self) -> bool {
+        self.is_protected() || !self.requests.is_empty()
+    }
+
     /// Returns true if only the failure history is lost with the entry.
     pub(super) fn is_idle(&self) -> bool {
-        self.conns.is_empty()
-            && self.requests.is_empty()
-            && self.dial.is_none()
-            && !self.is_protected()
+        self.conns.is_empty() && self.dial.is_none() && !self.is_wanted()
     }
 
     pub(super) fn is_healthy(&self) -> bool {
@@ -116,13 +119,13 @@ impl PooledNode {
 }
 
 /// Dial of a peer, at one or more of its addresses.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Dial {
     /// All addresses of the dial.
     pub(super) addresses: Vec<SocketAddr>,
     /// Addresses that have not been dialled.
     pub(super) untried: VecDeque<SocketAddr>,
-    /// Attempts in progress.
+    /// Attempts that run or are queued.
     pub(super) attempts: BTreeSet<AttemptId>,
     /// True once the dial has capacity.
     pub(super) has_begun: bool,
@@ -130,8 +133,8 @@ pub(super) struct Dial {
     pub(super) is_exempt: bool,
     /// True if the dial is to replace a relayed connection with a direct one.
     pub(super) is_upgrade: bool,
-    /// Class of the last failure.
-    pub(super) failure: DialFailure,
+    /// First refusal, which is a more specific error than no response.
+    pub(super) refusal: Option<String>,
 }
 
 impl Dial {
@@ -144,7 +147,7 @@ impl Dial {
 /// State of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    /// Incoming connection that waits for capacity.
+    /// The connection waits for capacity.
     Pending,
     /// New operations may use the connection.
     Up,
@@ -169,6 +172,8 @@ pub(super) struct Conn {
     pub(super) incarnation: u64,
     /// True if the connection is relayed.
     pub(super) relayed: bool,
+    /// Address of the peer, if this node has dialled it over TCP.
+    pub(super) tunnel: Option<SocketAddr>,
     pub(super) since: Instant,
     /// Time of the last known use.
     pub(super) last_used: Instant,
@@ -195,6 +200,7 @@ impl Conn {
             dialled,
             incarnation,
             relayed,
+            tunnel: None,
             since: now,
             last_used: now,
             grace_until: now,

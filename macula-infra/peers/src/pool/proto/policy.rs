@@ -1,17 +1,19 @@
 //! State of the policy, and the dispatch of inputs to the modules that handle them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use macula_core::deadlines::TimerQueue;
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine;
 use macula_core::random::SeededRng;
+use macula_infra_transport::DialError;
 
+use super::super::address_book::AddressBook;
 use super::super::config::Config;
+use super::super::error::ConnectError;
 use super::api::{
-    AcquireError, AcquireId, AttemptId, CloseReason, Input, Output, ProtectReason, Stats,
+    AcquireId, AttemptId, CloseReason, DialAttempt, Input, Output, ProtectReason, Stats,
 };
 use super::peer::{Conn, Dial, PooledNode, State};
 use crate::link::ConnId;
@@ -22,6 +24,9 @@ const UNUSED_MAX: Duration = Duration::from_secs(3_600);
 /// Minimum interval at which such peers are removed.
 const FORGET_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Error of all requests after the stop.
+pub(super) const STOPPING: ConnectError = ConnectError::NotReady("the node is stopping");
+
 /// Action that is due at a deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
@@ -31,7 +36,9 @@ pub(super) enum Timer {
     DialCapacity(NodeId),
     /// End of the time for a dial.
     Dial(NodeId),
-    /// The next dial of a protected peer.
+    /// End of the time for a single attempt, in case its result is lost.
+    Attempt(AttemptId),
+    /// End of the wait for a backoff or a record.
     Redial(NodeId),
     /// End of the time in which an incoming connection waits for capacity.
     ConnCapacity(ConnId),
@@ -50,7 +57,7 @@ impl Timer {
         match self {
             Self::Race(_) => "race",
             Self::DialCapacity(_) | Self::ConnCapacity(_) => "room",
-            Self::Dial(_) => "dial",
+            Self::Dial(_) | Self::Attempt(_) => "dial",
             Self::Redial(_) => "redial",
             Self::Idle(_) => "idle",
             Self::Expire(_) => "lifetime",
@@ -65,7 +72,7 @@ impl Timer {
 pub(super) enum CapacityWaiter {
     /// Dial of a peer.
     Dial(NodeId),
-    /// Connection that a peer has dialled.
+    /// Connection that a peer or a single attempt has made.
     Conn(ConnId),
 }
 
@@ -75,17 +82,18 @@ pub struct Policy {
     pub(super) local: NodeId,
     pub(super) config: Config,
     pub(super) entropy: SeededRng,
+    pub(super) book: AddressBook,
     pub(super) peers: BTreeMap<NodeId, PooledNode>,
     pub(super) conns: BTreeMap<ConnId, Conn>,
-    /// Attempts in progress, and the dialled peers.
-    pub(super) attempts: BTreeMap<AttemptId, NodeId>,
-    pub(super) next_attempt: u64,
+    /// Attempts in progress.
+    pub(super) attempts: BTreeMap<AttemptId, DialAttempt>,
+    pub(super) last_attempt: AttemptId,
     /// Peer of each pending request.
     pub(super) requests: BTreeMap<AcquireId, NodeId>,
     /// Dials and incoming connections that wait for capacity, in order.
     pub(super) waiting: VecDeque<CapacityWaiter>,
-    /// Peers whose next attempt waits for the limit of concurrent dials, in order.
-    pub(super) postponed: VecDeque<NodeId>,
+    /// Attempts that wait for the limit of concurrent dials, in order.
+    pub(super) queued: BTreeMap<AttemptId, DialAttempt>,
     pub(super) timers: TimerQueue<Timer>,
     pub(super) out: VecDeque<Output>,
     pub(super) stats: Stats,
@@ -97,18 +105,19 @@ pub struct Policy {
 impl Policy {
     /// Creates a policy without peers and connections.
     #[must_use]
-    pub fn new(local: NodeId, config: Config, entropy: SeededRng) -> Self {
+    pub fn new(local: NodeId, config: Config, book: AddressBook, entropy: SeededRng) -> Self {
         Self {
             local,
             config,
             entropy,
+            book,
             peers: BTreeMap::new(),
             conns: BTreeMap::new(),
             attempts: BTreeMap::new(),
-            next_attempt: 0,
+            last_attempt: AttemptId(0),
             requests: BTreeMap::new(),
             waiting: VecDeque::new(),
-            postponed: VecDeque::new(),
+            queued: BTreeMap::new(),
             timers: TimerQueue::new(),
             out: VecDeque::new(),
             stats: Stats::default(),
@@ -185,17 +194,17 @@ impl Policy {
         self.peers.get(&peer).is_some_and(|peer| peer.used.is_some())
     }
 
-    fn deny(&mut self, request: AcquireId, reason: AcquireError) {
+    pub(super) fn deny(&mut self, request: AcquireId, reason: ConnectError) {
         self.requests.remove(&request);
         self.stats.denied += 1;
-        self.stats.denied_full += u64::from(matches!(reason, AcquireError::Full { .. }));
+        self.stats.denied_full += u64::from(matches!(reason, ConnectError::Full { .. }));
         self.out.push_back(Output::Deny { request, reason });
     }
 
     /// Refuses all requests that wait for a peer.
-    pub(super) fn deny_all(&mut self, peer: NodeId, reason: AcquireError) {
+    pub(super) fn deny_all(&mut self, peer: NodeId, reason: &ConnectError) {
         let requests = self.peers.get_mut(&peer).map(|peer| std::mem::take(&mut peer.requests));
-        requests.into_iter().flatten().for_each(|request| self.deny(request, reason));
+        requests.into_iter().flatten().for_each(|request| self.deny(request, reason.clone()));
     }
 
     /// Grants the connection to a peer to all requests that wait for it.
@@ -212,33 +221,20 @@ impl Policy {
         }
     }
 
-    fn acquire(
-        &mut self,
-        now: Instant,
-        request: AcquireId,
-        id: NodeId,
-        addresses: Vec<SocketAddr>,
-        is_unverified: bool,
-    ) {
+    fn acquire(&mut self, now: Instant, request: AcquireId, id: NodeId) {
         if self.requests.contains_key(&request) {
             return;
         }
         if self.is_stopping {
-            return self.deny(request, AcquireError::Stopping);
+            return self.deny(request, STOPPING);
         }
-        self.extend_dial(now, id, &addresses);
+        self.extend_dial(now, id);
+        let is_unverified = self.book.is_unverified(id);
         let peer = self.peer(now, id);
         peer.is_unverified = is_unverified;
-        if !addresses.is_empty() {
-            peer.addresses = addresses;
-        }
-        if peer.used.is_none() && peer.dial.is_none() {
-            if let Some(until) = peer.retry_at.filter(|until| *until > now) {
-                return self.deny(request, AcquireError::BackingOff { until });
-            }
-            if peer.addresses.is_empty() {
-                return self.deny(request, AcquireError::NoAddress);
-            }
+        let needs_dial = peer.used.is_none() && peer.dial.is_none();
+        if let Some(until) = peer.retry_at.filter(|until| needs_dial && *until > now) {
+            return self.deny(request, ConnectError::BackingOff { retry_in: until - now });
         }
         peer.requests.push(request);
         self.requests.insert(request, id);
@@ -249,44 +245,39 @@ impl Policy {
             // The relayed connection is lost, and another may do as well as a direct one.
             self.end_dial(id);
         }
-        let dials_each = planted!(self.config.bug, super::bug::PoolDefect::NoSingleFlight);
-        if self.dial_of(id).is_none() || dials_each {
-            self.dial(now, id);
+        if planted!(self.config.bug, super::bug::PoolDefect::NoSingleFlight) {
+            self.dial(now, id, false);
         }
+        self.dial_if_wanted(now, id);
     }
 
-    /// Uses the current addresses of a known peer: in its dial, and to dial it again if it is protected.
-    fn on_learned(&mut self, now: Instant, id: NodeId, addresses: Vec<SocketAddr>) {
-        self.extend_dial(now, id, &addresses);
-        if let Some(peer) = self.peers.get_mut(&id).filter(|_| !addresses.is_empty()) {
-            peer.addresses = addresses;
-            self.redial_protected(now, id);
+    fn on_learned(&mut self, now: Instant, id: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.is_unverified &= self.book.is_unverified(id);
+            self.extend_dial(now, id);
+            self.dial_if_wanted(now, id);
         }
     }
 
     fn cancel(&mut self, request: AcquireId) {
-        let Some(id) = self.requests.remove(&request) else { return };
+        let Some(id) = self.requests.remove(&request) else {
+            // A single attempt that runs already may still serve other callers.
+            self.attempts
+                .values_mut()
+                .for_each(|dial| _ = dial.request.take_if(|of| *of == request));
+            return self.queued.retain(|_, dial| dial.request != Some(request));
+        };
         let Some(peer) = self.peers.get_mut(&id) else { return };
         peer.requests.retain(|waiting| *waiting != request);
-        let is_unwanted = peer.requests.is_empty() && !peer.is_protected();
-        if is_unwanted && peer.dial.as_ref().is_some_and(|dial| !dial.has_begun) {
+        if !peer.is_wanted() && peer.dial.as_ref().is_some_and(|dial| !dial.has_begun) {
             self.end_dial(id);
         }
     }
 
-    fn protect(
-        &mut self,
-        now: Instant,
-        id: NodeId,
-        reason: ProtectReason,
-        addresses: Vec<SocketAddr>,
-    ) {
-        self.extend_dial(now, id, &addresses);
+    fn protect(&mut self, now: Instant, id: NodeId, reason: ProtectReason) {
+        self.extend_dial(now, id);
         let peer = self.peer(now, id);
         peer.protected.insert(reason);
-        if !addresses.is_empty() {
-            peer.addresses = addresses;
-        }
         if let Some(dial) = &mut peer.dial {
             dial.is_exempt = true;
         }
@@ -294,32 +285,13 @@ impl Policy {
             conn.is_exempt = true;
         }
         self.admit(now);
-        self.redial_protected(now, id);
+        self.dial_if_wanted(now, id);
     }
 
-    fn unprotect(&mut self, id: NodeId, reason: ProtectReason) {
+    fn unprotect(&mut self, now: Instant, id: NodeId, reason: ProtectReason) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         peer.protected.remove(&reason);
-        if !peer.is_protected() {
-            self.timers.clear(Timer::Redial(id));
-        }
-    }
-
-    /// Dials a protected peer without a connection, now or after its backoff.
-    pub(super) fn redial_protected(&mut self, now: Instant, id: NodeId) {
-        let Some(peer) = self.peers.get(&id) else { return };
-        if self.is_stopping
-            || !peer.is_protected()
-            || peer.used.is_some()
-            || peer.dial.is_some()
-            || peer.addresses.is_empty()
-        {
-            return;
-        }
-        match peer.retry_at.filter(|until| *until > now) {
-            Some(until) => self.timers.set(Timer::Redial(id), until),
-            None => self.dial(now, id),
-        }
+        self.dial_if_wanted(now, id);
     }
 
     /// Ends all backoffs, and begins the running dials again: their packets went to the earlier network.
@@ -332,9 +304,9 @@ impl Policy {
             }
             if self.dial_of(id).is_some_and(|dial| dial.has_begun && !dial.is_upgrade) {
                 self.end_dial(id);
-                self.dial(now, id);
+                self.dial(now, id, false);
             }
-            self.redial_protected(now, id);
+            self.dial_if_wanted(now, id);
             self.timers.clear(Timer::Upgrade(id));
             self.schedule_upgrade(now, id);
         }
@@ -347,7 +319,6 @@ impl Policy {
             self.timers.set(Timer::Idle(*id), idle_at);
         }
         self.admit(now);
-        self.resume_dials(now);
     }
 
     fn stop(&mut self, now: Instant) {
@@ -355,7 +326,7 @@ impl Policy {
         self.waiting.clear();
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
         for peer in peers {
-            self.deny_all(peer, AcquireError::Stopping);
+            self.deny_all(peer, &STOPPING);
             self.end_dial(peer);
             self.timers.clear(Timer::Redial(peer));
             self.timers.clear(Timer::Upgrade(peer));
@@ -380,28 +351,20 @@ impl Machine for Policy {
     fn handle(&mut self, now: Instant, input: Input) {
         self.forget_unused(now);
         match input {
-            Input::Acquire { request, peer, addresses, is_unverified } => {
-                self.acquire(now, request, peer, addresses, is_unverified);
-            }
+            Input::Acquire { request, peer } => self.acquire(now, request, peer),
+            Input::Dial(dial) => self.dial_once(dial),
             Input::Cancel { request } => self.cancel(request),
-            Input::Protect { peer, reason, addresses } => {
-                self.protect(now, peer, reason, addresses);
+            Input::Protect { peer, reason } => self.protect(now, peer, reason),
+            Input::Unprotect { peer, reason } => self.unprotect(now, peer, reason),
+            Input::Dialed { attempt, conn, peer, incarnation, relayed, tunnel } => {
+                let made = Conn { tunnel, ..Conn::new(now, peer, incarnation, true, relayed) };
+                self.on_dialled(now, attempt, conn, made);
             }
-            Input::Unprotect { peer, reason } => self.unprotect(peer, reason),
-            Input::Dialed { attempt, conn, peer, incarnation, relayed } => {
-                self.on_dialled(
-                    now,
-                    attempt,
-                    conn,
-                    Conn::new(now, peer, incarnation, true, relayed),
-                );
-            }
-            Input::DialFailed { attempt, failure } => self.on_dial_failed(now, attempt, failure),
+            Input::DialFailed { attempt, error } => self.on_dial_failed(now, attempt, &error),
             Input::Accepted { peer, conn, incarnation, relayed } => {
                 self.on_accepted(now, conn, Conn::new(now, peer, incarnation, false, relayed));
             }
-            Input::Resolved { peer, addresses } => self.dial_directly(now, peer, addresses),
-            Input::Learned { peer, addresses } => self.on_learned(now, peer, addresses),
+            Input::Learned { peer } => self.on_learned(now, peer),
             Input::Closed { conn, clean } => self.on_closed(now, conn, clean),
             Input::Retired { conn } => self.on_retired(now, conn),
             Input::Busy { conn, last_used } => self.on_busy(now, conn, last_used),
@@ -410,6 +373,7 @@ impl Machine for Policy {
             Input::Reconfigure(config) => self.reconfigure(now, config),
             Input::Stop => self.stop(now),
         }
+        self.start_attempts(now);
     }
 
     fn handle_timeout(&mut self, now: Instant) {
@@ -418,7 +382,11 @@ impl Machine for Policy {
                 Timer::Race(peer) => self.dial_next(now, peer),
                 Timer::DialCapacity(peer) => self.refuse_dial(now, peer),
                 Timer::Dial(peer) => self.on_dial_timeout(now, peer),
-                Timer::Redial(peer) => self.redial_protected(now, peer),
+                Timer::Attempt(attempt) => {
+                    self.out.push_back(Output::Abort { attempt });
+                    self.on_dial_failed(now, attempt, &DialError::GivenUp);
+                }
+                Timer::Redial(peer) => self.dial_if_wanted(now, peer),
                 Timer::ConnCapacity(conn) => self.refuse_conn(conn),
                 Timer::Idle(conn) => self.on_idle_timeout(now, conn),
                 Timer::Expire(conn) => self.on_expired(now, conn),
@@ -426,6 +394,7 @@ impl Machine for Policy {
                 Timer::Upgrade(peer) => self.upgrade_due(now, peer),
             }
         }
+        self.start_attempts(now);
     }
 
     fn poll_output(&mut self) -> Option<Output> {

@@ -1,13 +1,11 @@
-//! Replacement of relayed connections with direct ones.
+//! Replacement of relayed connections with direct ones, and of those over TCP with ones over UDP.
 
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
-use macula_infra_transport::overlay::is_overlay;
 
-use super::api::{CloseReason, Output};
+use super::api::{CloseReason, DialAttempt, DialTarget};
 use super::peer::Conn;
 use super::policy::{Policy, Timer};
 use crate::link::ConnId;
@@ -16,7 +14,10 @@ use crate::link::ConnId;
 /// each failure.
 const UPGRADE_MIN: Duration = Duration::from_secs(1);
 
-/// Maximum delay before a peer with a relayed connection is dialled directly.
+/// The same for a connection over TCP, which may have won only because the peer was slow for a moment.
+const TUNNEL_UPGRADE_MIN: Duration = Duration::from_millis(250);
+
+/// Maximum of both delays.
 const UPGRADE_MAX: Duration = Duration::from_secs(30);
 
 /// Time after a direct connection in which a relayed one of the same dial may still arrive.
@@ -31,52 +32,39 @@ impl Conn {
 }
 
 impl Policy {
-    /// Returns true if the connection in use to a peer is relayed.
-    fn is_relayed(&self, peer: NodeId) -> bool {
-        let used = self.peers.get(&peer).and_then(|peer| peer.used);
-        used.and_then(|conn| self.conns.get(&conn)).is_some_and(|conn| conn.relayed)
+    /// Returns the connection in use to a peer, if it is relayed or this node has dialled it over TCP.
+    fn upgradable(&self, peer: NodeId) -> Option<&Conn> {
+        let used = self.conns.get(&self.peers.get(&peer)?.used?)?;
+        (used.relayed || used.tunnel.is_some()).then_some(used)
     }
 
-    /// Schedules a direct dial of a peer that is connected only through a relay.
+    /// Schedules the next dial of a better path to a peer.
     pub(super) fn schedule_upgrade(&mut self, now: Instant, id: NodeId) {
         let timer = Timer::Upgrade(id);
-        let is_relayed = self.is_relayed(id) && !self.is_stopping;
+        let is_relayed = self.upgradable(id).map(|conn| conn.relayed);
         let Some(peer) = self.peers.get_mut(&id) else { return self.timers.clear(timer) };
-        if !is_relayed {
+        if is_relayed.is_none() {
             self.timers.clear(timer);
             if peer.used.is_some() {
                 peer.upgrades = 0;
             }
         } else if self.timers.get(timer).is_none() {
-            let wait = exponential_delay(UPGRADE_MIN, UPGRADE_MAX, peer.upgrades.saturating_add(1));
-            let wait = self.entropy.jitter(wait, self.config.jitter);
-            self.timers.set(timer, now + wait);
+            let min = if is_relayed == Some(true) { UPGRADE_MIN } else { TUNNEL_UPGRADE_MIN };
+            let wait = exponential_delay(min, UPGRADE_MAX, peer.upgrades.saturating_add(1));
+            self.timers.set(timer, now + self.entropy.jitter(wait, self.config.jitter));
         }
     }
 
     pub(super) fn upgrade_due(&mut self, now: Instant, id: NodeId) {
-        if !self.is_relayed(id) {
-            return;
+        let Some(conn) = self.upgradable(id) else { return };
+        if let Some(address) = conn.tunnel {
+            self.dial_once(DialAttempt { address, target: DialTarget::Udp(id), request: None });
+        } else if self.dial_of(id).is_none() {
+            self.dial(now, id, true);
         }
-        if let Some(peer) = self.peers.get_mut(&id) {
-            peer.upgrades = peer.upgrades.saturating_add(1);
-        }
-        self.out.push_back(Output::Resolve { peer: id });
+        let peer = self.peer(now, id);
+        peer.upgrades = peer.upgrades.saturating_add(1);
         self.schedule_upgrade(now, id);
-    }
-
-    /// Dials the direct ones of a peer's current addresses.
-    pub(super) fn dial_directly(
-        &mut self,
-        now: Instant,
-        id: NodeId,
-        mut addresses: Vec<SocketAddr>,
-    ) {
-        addresses.retain(|address| !is_overlay(*address));
-        let is_dialled = self.dial_of(id).is_some();
-        if !addresses.is_empty() && !is_dialled && self.is_relayed(id) && !self.is_stopping {
-            self.dial_at(now, id, addresses, true);
-        }
     }
 
     /// Returns true if there is a direct connection to a peer.

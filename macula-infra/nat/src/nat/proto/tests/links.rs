@@ -1,6 +1,6 @@
 //! Connections whose paths stall, move, or use TCP.
 
-use macula_core::settings::{HOUR, ms, secs};
+use macula_core::settings::{ms, secs};
 use macula_infra_peers::link::ConnId;
 use macula_infra_transport::Side::{Acceptor, Dialler};
 
@@ -21,17 +21,6 @@ fn replacement(outputs: Vec<Output>) -> Option<Output> {
 fn stall_after(node: &mut DrivenNode, delay_ms: u64) -> Option<Output> {
     node.pass(ms(delay_ms));
     replacement(node.tell(Input::Stalled(CONN)))
-}
-
-#[test]
-fn tunnel_is_redialled_over_udp_by_its_dialler_at_growing_intervals() {
-    let mut node = DrivenNode::initiator();
-    node.open(1, Acceptor, Route::Tcp);
-    assert_eq!(replacement(node.open(2, Dialler, Route::Tcp)), None);
-    let times = [250, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 62_000, 92_000];
-    assert_eq!(node.record(secs(100), |_| true), times.map(|at| (at, Output::Redial(CONN))));
-    node.tell(Input::Closed(CONN));
-    assert_eq!(node.pass(HOUR), []);
 }
 
 #[test]

@@ -1,10 +1,13 @@
 //! Addresses that become known while a peer is dialled.
 
+use std::net::SocketAddr;
+
+use macula_core::identity::NodeId;
 use macula_infra_transport::overlay::Overlay;
 
-use super::super::{AttemptId, DialFailure, Input, Output, ProtectReason};
+use super::super::{AttemptId, DialTarget, Input, Output, ProtectReason};
 use super::directed::{dial, want};
-use super::{address, begin, ms, nodes, policy, tell, wake};
+use super::{address, begin, failed, ms, nodes, policy, tell, wake};
 use crate::pool::config::Config;
 
 #[test]
@@ -13,8 +16,8 @@ fn running_dial_takes_further_addresses() {
     let addresses = vec![address(1), address(2)];
     let inputs = [
         want(2, peer, &[1, 2]),
-        Input::Learned { peer, addresses: addresses.clone() },
-        Input::Protect { peer, reason: ProtectReason::Relay, addresses },
+        Input::Learned { peer }.at(addresses.clone()),
+        Input::Protect { peer, reason: ProtectReason::Relay }.at(addresses),
     ];
     for input in inputs {
         let mut policy = policy(Config::default());
@@ -42,28 +45,59 @@ fn running_dial_tries_at_most_eight_addresses() {
 #[test]
 fn protected_peer_is_dialled_at_its_latest_addresses() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
-    let learned = |port| Input::Learned { peer, addresses: vec![address(port)] };
+    let learned = |port| Input::Learned { peer }.at(vec![address(port)]);
     assert_eq!(tell(&mut policy, now, learned(1)), []);
     assert_eq!(policy.peers_len(), 0, "a peer that is not needed was stored");
-    let protect = Input::Protect { peer, reason: ProtectReason::Pinned, addresses: Vec::new() };
+    let protect = Input::Protect { peer, reason: ProtectReason::Pinned }.at(Vec::new());
     assert_eq!(tell(&mut policy, now, protect), []);
     assert_eq!(tell(&mut policy, now, learned(1)), [dial(1, peer, 1)]);
-    let failure = DialFailure::TimedOut;
-    tell(&mut policy, now, Input::DialFailed { attempt: AttemptId(1), failure });
+    tell(&mut policy, now, failed(1));
     assert_eq!(tell(&mut policy, now, learned(2)), [], "the backoff has ended early");
     assert_eq!(wake(&mut policy, now + ms(50)), [dial(2, peer, 2)]);
 }
 
-#[test]
-fn running_dial_gives_relayed_address_more_time_only_before_later_address() {
-    let (now, peer) = (begin(), nodes(8)[1]);
-    let (relayed, direct) = (Overlay::address_of(peer), address(1));
-    for (addresses, delay_ms) in [(vec![relayed, direct], 2_000), (vec![direct, relayed], 250)] {
-        let mut policy = policy(Config::default());
-        let reason = ProtectReason::Pinned;
-        tell(&mut policy, now, Input::Protect { peer, reason, addresses: vec![relayed] });
-        tell(&mut policy, now, Input::Learned { peer, addresses });
-        assert_eq!(wake(&mut policy, now + ms(delay_ms - 1)), []);
-        assert_eq!(wake(&mut policy, now + ms(delay_ms)), [dial(2, peer, 1)]);
+fn public() -> SocketAddr {
+    SocketAddr::from(([192, 0, 2, 1], 1))
+}
+
+fn dial_public(attempt: u64, peer: NodeId) -> Output {
+    Output::Dial {
+        attempt: AttemptId(attempt),
+        target: DialTarget::Listed(peer),
+        address: public(),
     }
+}
+
+#[test]
+fn dial_gives_relayed_address_more_time_only_before_later_address() {
+    let (now, peer) = (begin(), nodes(8)[1]);
+    for (is_known, can_punch, delay_ms) in
+        [(true, true, 2_000), (false, true, 2_000), (false, false, 250)]
+    {
+        let mut policy = policy(Config::default());
+        policy.book.set_verified(peer, Some(&[Overlay::address_of(peer)]));
+        policy.book.set_can_punch(peer, can_punch);
+        policy.book.add_hint(peer, is_known.then(public).as_slice());
+        tell(&mut policy, now, want(1, peer, &[]));
+        policy.book.add_hint(peer, &[public()]);
+        tell(&mut policy, now, Input::Learned { peer });
+        assert_eq!(wake(&mut policy, now + ms(delay_ms - 1)), []);
+        assert_eq!(wake(&mut policy, now + ms(delay_ms)), [dial_public(2, peer)]);
+    }
+}
+
+#[test]
+fn dial_of_reported_public_address_waits_once_for_record() {
+    let (mut policy, now, nodes) = (policy(Config::default()), begin(), nodes(8));
+    let (silent, peer) = (nodes[1], nodes[2]);
+    for (request, node) in [(1, silent), (2, peer), (3, silent)] {
+        policy.book.add_hint(node, &[public()]);
+        assert_eq!(tell(&mut policy, now + ms(request), want(request, node, &[])), []);
+    }
+    policy.book.set_verified(peer, Some(&[public()]));
+    assert_eq!(tell(&mut policy, now + ms(9), Input::Learned { peer }), [dial_public(1, peer)]);
+    assert_eq!(wake(&mut policy, now + ms(2_000)), []);
+    assert_eq!(wake(&mut policy, now + ms(2_001)), [dial_public(2, silent)]);
+    tell(&mut policy, now + ms(2_001), failed(2));
+    assert_eq!(tell(&mut policy, now + ms(2_100), want(4, silent, &[])), [dial_public(3, silent)]);
 }

@@ -84,7 +84,7 @@ fn reported_peers_get_only_their_share_of_new_capacity() {
     let (mut policy, now, nodes) = full(1);
     for (request, &peer) in (1..).map(AcquireId).zip(&nodes[2..5]) {
         let addresses = vec![address(1)];
-        tell(&mut policy, now, Input::Acquire { request, peer, addresses, is_unverified: true });
+        tell(&mut policy, now, Input::Acquire { request, peer }.at(addresses).unverified(true));
     }
     let larger = Input::Reconfigure(Config { dials_max: 8, ..Config::default() });
     assert_eq!(tell(&mut policy, now, larger), [dial(1, nodes[2], 1), dial(2, nodes[3], 1)]);
@@ -94,14 +94,21 @@ fn reported_peers_get_only_their_share_of_new_capacity() {
 fn connection_takes_no_capacity_if_protected_or_adopted() {
     let (now, nodes) = (begin(), nodes(8));
     let (peer, reason) = (nodes[1], ProtectReason::Pinned);
-    let protect = |addresses| Input::Protect { peer, reason, addresses };
+    let protect = |addresses| Input::Protect { peer, reason }.at(addresses);
     for (inputs, live) in [
-        (vec![want(1, peer, &[1]), dialed(1, 1, peer)], 1),
-        (vec![dialed(ADOPTED.0, 1, peer)], 0),
-        (vec![accepted(1, peer, 1), protect(vec![])], 0),
-        (vec![accepted(1, nodes[2], 1), protect(vec![])], 1),
-        (vec![protect(vec![]), dialed(9, 1, peer)], 0),
-        (vec![protect(vec![address(1)]), Input::Unprotect { peer, reason }, dialed(1, 1, peer)], 0),
+        (vec![want(1, peer, &[1]), dialed(1, 1, peer).into()], 1),
+        (vec![dialed(ADOPTED.0, 1, peer).into()], 0),
+        (vec![accepted(1, peer, 1).into(), protect(vec![])], 0),
+        (vec![accepted(1, nodes[2], 1).into(), protect(vec![])], 1),
+        (vec![protect(vec![]), dialed(9, 1, peer).into()], 0),
+        (
+            vec![
+                protect(vec![address(1)]),
+                Input::Unprotect { peer, reason }.into(),
+                dialed(1, 1, peer).into(),
+            ],
+            0,
+        ),
     ] {
         let mut policy = policy(Config::default());
         for input in &inputs {

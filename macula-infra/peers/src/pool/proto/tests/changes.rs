@@ -1,7 +1,6 @@
 //! Changes of the configuration and of the network, the stop, and repeated inputs.
 
 use macula_core::identity::NodeId;
-use macula_infra_transport::overlay::Overlay;
 
 use super::super::{ADOPTED, AttemptId, CloseReason, ConnId, Input, Output};
 use super::directed::{dial, want};
@@ -75,7 +74,14 @@ fn policy_ignores_second_report_of_connection() {
     let (mut policy, now, nodes) = (policy(Config::default()), begin(), nodes(8));
     tell(&mut policy, now, accepted(1, nodes[1]));
     let (before, conn, peer) = (policy.stats(), ConnId(1), nodes[2]);
-    let dialled = Input::Dialed { attempt: ADOPTED, conn, peer, incarnation: 1, relayed: false };
+    let dialled = Input::Dialed {
+        attempt: ADOPTED,
+        conn,
+        peer,
+        incarnation: 1,
+        relayed: false,
+        tunnel: None,
+    };
     for input in [accepted(1, peer), dialled] {
         assert_eq!(tell(&mut policy, now, input), []);
         assert_eq!(policy.stats(), before);
@@ -94,15 +100,4 @@ fn full_peer_table_forgets_oldest_unconnected_peer() {
     }
     let forgotten: Vec<_> = peers.iter().filter(|peer| policy.health(**peer).is_none()).collect();
     assert_eq!(forgotten, [&peers[1]]);
-}
-
-#[test]
-fn dial_gives_relayed_address_more_time_before_next_address() {
-    let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
-    let mut request = want(1, peer, &[1]);
-    let Input::Acquire { addresses, .. } = &mut request else { panic!("{request:?}") };
-    addresses.insert(0, Overlay::address_of(peer));
-    tell(&mut policy, now, request);
-    assert_eq!(wake(&mut policy, now + ms(1_999)), []);
-    assert_eq!(wake(&mut policy, now + ms(2_000)), [dial(2, peer, 1)]);
 }

@@ -5,24 +5,24 @@ use std::time::Instant;
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
+use macula_infra_transport::DialError;
 use macula_infra_transport::overlay::Overlay;
 
 use super::super::dialling::DIAL_MAX;
 use super::super::{
-    AcquireError, AcquireId, AttemptId, CloseReason, ConnId, DialFailure, Input, Output, Policy,
-    ProtectReason,
+    AcquireId, AttemptId, CloseReason, ConnId, DialTarget, Input, Output, Policy, ProtectReason,
 };
-use super::{address, begin, ms, nodes, policy, tell, wake};
-use crate::pool::config::Config;
+use super::{Step, address, begin, failed, ms, nodes, policy, tell, wake};
+use crate::pool::{AddressBook, Config, ConnectError};
 
-pub(super) fn want(request: u64, peer: NodeId, addresses: &[u16]) -> Input {
+pub(super) fn want(request: u64, peer: NodeId, addresses: &[u16]) -> Step {
     let addresses = addresses.iter().map(|port| address(*port)).collect();
-    Input::Acquire { request: AcquireId(request), peer, addresses, is_unverified: false }
+    Input::Acquire { request: AcquireId(request), peer }.at(addresses)
 }
 
 pub(super) fn dialed(attempt: u64, conn: u64, peer: NodeId) -> Input {
     let (attempt, conn) = (AttemptId(attempt), ConnId(conn));
-    Input::Dialed { attempt, conn, peer, incarnation: 1, relayed: false }
+    Input::Dialed { attempt, conn, peer, incarnation: 1, relayed: false, tunnel: None }
 }
 
 pub(super) fn accepted(conn: u64, peer: NodeId, incarnation: u64) -> Input {
@@ -30,7 +30,11 @@ pub(super) fn accepted(conn: u64, peer: NodeId, incarnation: u64) -> Input {
 }
 
 pub(super) fn dial(attempt: u64, peer: NodeId, port: u16) -> Output {
-    Output::Dial { attempt: AttemptId(attempt), peer, address: address(port) }
+    Output::Dial {
+        attempt: AttemptId(attempt),
+        target: DialTarget::Listed(peer),
+        address: address(port),
+    }
 }
 
 fn grant(request: u64, conn: u64) -> Output {
@@ -88,11 +92,12 @@ fn addresses_are_dialled_250_ms_apart() {
 fn next_address_is_dialled_at_once_after_failure() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
     tell(&mut policy, now, want(1, peer, &[1, 2]));
-    let failed = |attempt, failure| Input::DialFailed { attempt: AttemptId(attempt), failure };
-    let outputs = tell(&mut policy, now + ms(5), failed(1, DialFailure::Refused));
+    let error = DialError::Twin { address: address(1) };
+    let reason = ConnectError::Failed { why: error.to_string() };
+    let outputs =
+        tell(&mut policy, now + ms(5), Input::DialFailed { attempt: AttemptId(1), error });
     assert_eq!(outputs, [dial(2, peer, 2)]);
-    let outputs = tell(&mut policy, now + ms(9), failed(2, DialFailure::Unreachable));
-    let reason = AcquireError::Failed(DialFailure::Refused);
+    let outputs = tell(&mut policy, now + ms(9), failed(2));
     assert_eq!(outputs, [Output::Deny { request: AcquireId(1), reason }]);
 }
 
@@ -101,7 +106,9 @@ fn dial_fails_when_another_node_responds() {
     let (mut policy, now, nodes) = (policy(Config::default()), begin(), nodes(8));
     tell(&mut policy, now, want(1, nodes[1], &[1]));
     let outputs = tell(&mut policy, now + ms(5), dialed(1, 7, nodes[2]));
-    let reason = AcquireError::Failed(DialFailure::Refused);
+    let reason = ConnectError::Failed {
+        why: format!("node {} responded at {}", nodes[2].short(), address(1)),
+    };
     // The node that answered becomes a regular peer.
     assert_eq!(outputs, [Output::Deny { request: AcquireId(1), reason }, use_it(nodes[2], 7)]);
     assert_eq!(policy.stats().dialling, 0);
@@ -122,7 +129,8 @@ fn silent_dial_ends_after_timeout() {
     let end = now + DIAL_MAX;
     assert_eq!(wake(&mut policy, end - ms(1)), []);
     let outputs = wake(&mut policy, end);
-    let (deny, reason) = (AcquireId(1), AcquireError::Failed(DialFailure::TimedOut));
+    let (deny, reason) =
+        (AcquireId(1), ConnectError::Failed { why: "the dial has timed out".to_owned() });
     let over = [Output::Abort { attempt: AttemptId(1) }, Output::Deny { request: deny, reason }];
     assert_eq!(outputs[..2], over);
     assert_eq!(outputs[2..], [dial(2, nodes[2], 2)]);
@@ -134,10 +142,9 @@ fn failed_peer_is_redialled_with_exponential_backoff() {
     let (mut policy, mut now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
     for (attempt, wait) in [(1, 50), (2, 100), (3, 200), (4, 400)] {
         assert_eq!(tell(&mut policy, now, want(attempt, peer, &[1])), [dial(attempt, peer, 1)]);
-        let failure = DialFailure::Unreachable;
-        tell(&mut policy, now, Input::DialFailed { attempt: AttemptId(attempt), failure });
+        tell(&mut policy, now, failed(attempt));
         let until = now + ms(wait);
-        let reason = AcquireError::BackingOff { until };
+        let reason = ConnectError::BackingOff { retry_in: ms(1) };
         let outputs = tell(&mut policy, until - ms(1), want(100 + attempt, peer, &[1]));
         assert_eq!(outputs, [Output::Deny { request: AcquireId(100 + attempt), reason }]);
         now = until;
@@ -194,7 +201,7 @@ fn full_pool_reports_number_of_connections() {
     tell(&mut policy, now, accepted(1, nodes[1], 1));
     assert_eq!(tell(&mut policy, now, want(1, nodes[2], &[1])), [retire(1, now)]);
     let busy = Input::Busy { conn: ConnId(1), last_used: now };
-    let reason = AcquireError::Full { live: 1, high: 1 };
+    let reason = ConnectError::Full { live: 1, high: 1 };
     let outputs = tell(&mut policy, now, busy);
     assert_eq!(outputs, [Output::Deny { request: AcquireId(1), reason }]);
     // An incoming connection is refused by closing it.
@@ -209,18 +216,17 @@ fn protected_peer_ignores_pool_limit_and_is_redialled() {
     let config = Config { live_high: 1, live_low: 0, ..Config::default() };
     let (mut policy, now, nodes) = (policy(config), begin(), nodes(8));
     tell(&mut policy, now, accepted(1, nodes[1], 1));
-    let protect = |reason| Input::Protect { peer: nodes[2], reason, addresses: vec![address(1)] };
+    let protect = |reason| Input::Protect { peer: nodes[2], reason }.at(vec![address(1)]);
     assert_eq!(tell(&mut policy, now, protect(ProtectReason::Voter)), [dial(1, nodes[2], 1)]);
     tell(&mut policy, now, dialed(1, 2, nodes[2]));
     let later = now + ms(600_000);
     assert!(!wake(&mut policy, later).contains(&retire(2, now)), "idle, and kept");
     let outputs = tell(&mut policy, later, closed(2, false));
     assert_eq!(outputs, [unuse(nodes[2], 2), dial(2, nodes[2], 1)]);
-    let failure = DialFailure::Unreachable;
-    tell(&mut policy, later, Input::DialFailed { attempt: AttemptId(2), failure });
+    tell(&mut policy, later, failed(2));
     assert_eq!(wake(&mut policy, later + ms(50)), [dial(3, nodes[2], 1)]);
     tell(&mut policy, later, Input::Unprotect { peer: nodes[2], reason: ProtectReason::Voter });
-    tell(&mut policy, later, Input::DialFailed { attempt: AttemptId(3), failure });
+    tell(&mut policy, later, failed(3));
     assert_eq!(wake(&mut policy, later + ms(60_000)), []);
 }
 
@@ -291,7 +297,7 @@ fn old_connection_of_protected_peer_is_replaced_without_gap() {
     let (mut policy, now, nodes) = (policy(config), begin(), nodes(8));
     let reason = ProtectReason::Pinned;
     let addresses = vec![address(1)];
-    tell(&mut policy, now, Input::Protect { peer: nodes[1], reason, addresses });
+    tell(&mut policy, now, Input::Protect { peer: nodes[1], reason }.at(addresses));
     tell(&mut policy, now, dialed(1, 1, nodes[1]));
     let old = now + ms(3_960_000);
     assert_eq!(wake(&mut policy, old), [dial(2, nodes[1], 1)]);
@@ -304,8 +310,10 @@ fn old_connection_of_protected_peer_is_replaced_without_gap() {
 fn crossing_dials_keep_connection_of_node_with_smaller_id() {
     let (now, nodes) = (begin(), nodes(8));
     let config = Config::default();
-    let mut smaller = Policy::new(nodes[0], config.clone(), SeededRng::from_seed(1));
-    let mut greater = Policy::new(nodes[1], config, SeededRng::from_seed(1));
+    let mut smaller =
+        Policy::new(nodes[0], config.clone(), AddressBook::default(), SeededRng::from_seed(1));
+    let mut greater =
+        Policy::new(nodes[1], config, AddressBook::default(), SeededRng::from_seed(1));
     tell(&mut smaller, now, want(1, nodes[1], &[1]));
     tell(&mut greater, now, want(1, nodes[0], &[1]));
     tell(&mut smaller, now, dialed(1, 1, nodes[1]));
@@ -355,8 +363,10 @@ fn stop_denies_pending_acquires_and_drains_connections() {
     tell(&mut policy, now, accepted(1, nodes[1], 1));
     tell(&mut policy, now, want(1, nodes[2], &[1]));
     let outputs = tell(&mut policy, now, Input::Stop);
-    let deny =
-        |request| Output::Deny { request: AcquireId(request), reason: AcquireError::Stopping };
+    let deny = |request| Output::Deny {
+        request: AcquireId(request),
+        reason: ConnectError::NotReady("the node is stopping"),
+    };
     assert!(outputs.contains(&deny(1)));
     assert!(outputs.contains(&Output::Abort { attempt: AttemptId(1) }));
     assert!(outputs.contains(&Output::Drain { conn: ConnId(1), reason: CloseReason::Stopping }));
@@ -376,7 +386,7 @@ fn number_of_concurrent_dials_is_limited() {
 pub(super) fn via_relay(input: Input) -> Input {
     match input {
         Input::Dialed { attempt, conn, peer, incarnation, .. } => {
-            Input::Dialed { attempt, conn, peer, incarnation, relayed: true }
+            Input::Dialed { attempt, conn, peer, incarnation, relayed: true, tunnel: None }
         }
         Input::Accepted { peer, conn, incarnation, .. } => {
             Input::Accepted { peer, conn, incarnation, relayed: true }
@@ -396,25 +406,19 @@ fn direct_connection_replaces_relayed_connection() {
     tell(&mut policy, now, want(1, peer, &[1]));
     let outputs = tell(&mut policy, now, via_relay(dialed(1, 7, peer)));
     assert_eq!(outputs, [use_it(peer, 7), grant(1, 7)]);
+    tell(&mut policy, now, Input::Learned { peer }.at(vec![Overlay::address_of(peer), address(2)]));
     // The direct addresses are dialled with exponential backoff.
     let (mut at, mut attempt) = (now, 1);
     for wait in [1, 2, 4, 8, 16, 30, 30] {
         at += ms(wait * 1_000);
         assert_eq!(wake(&mut policy, at - ms(1)), []);
-        assert_eq!(wake(&mut policy, at), [Output::Resolve { peer }]);
-        let nowhere = Input::Resolved { peer, addresses: vec![Overlay::address_of(peer)] };
-        assert_eq!(tell(&mut policy, at, nowhere), []);
-        let addresses = vec![Overlay::address_of(peer), address(2)];
         attempt += 1;
-        let outputs = tell(&mut policy, at, Input::Resolved { peer, addresses });
-        assert_eq!(outputs, [dial(attempt, peer, 2)]);
-        let (attempt, failure) = (AttemptId(attempt), DialFailure::Unreachable);
-        assert_eq!(tell(&mut policy, at, Input::DialFailed { attempt, failure }), []);
+        assert_eq!(wake(&mut policy, at), [dial(attempt, peer, 2)]);
+        assert_eq!(tell(&mut policy, at, failed(attempt)), []);
     }
     assert_eq!(policy.health(peer), Some(1.0), "nobody is to blame");
     at += ms(30_000);
     wake(&mut policy, at);
-    tell(&mut policy, at, Input::Resolved { peer, addresses: vec![address(2)] });
     let outputs = tell(&mut policy, at, dialed(attempt + 1, 8, peer));
     assert_eq!(outputs, [drain_as(7, CloseReason::Lifetime), unuse(peer, 7), use_it(peer, 8)]);
 }
@@ -443,8 +447,8 @@ fn relayed_connection_is_drained_when_peer_dials_directly() {
 fn acquire_during_upgrade_to_direct_connection_dials_all_addresses() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
     tell(&mut policy, now, via_relay(accepted(7, peer, 1)));
+    policy.book.add(peer, [address(2)]);
     wake(&mut policy, now + ms(1_000));
-    tell(&mut policy, now + ms(1_000), Input::Resolved { peer, addresses: vec![address(2)] });
     tell(&mut policy, now + ms(1_100), closed(7, true));
     let outputs = tell(&mut policy, now + ms(1_200), want(1, peer, &[2, 3]));
     assert_eq!(outputs, [Output::Abort { attempt: AttemptId(1) }, dial(2, peer, 2)]);

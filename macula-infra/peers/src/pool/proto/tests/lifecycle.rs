@@ -5,20 +5,15 @@ use macula_core::random::SeededRng;
 use macula_core::settings::{DAY, HOUR, MINUTE, secs};
 
 use super::super::{
-    ADOPTED, AcquireError, AcquireId, AttemptId, CloseReason, ConnId, DialFailure, Input, Output,
-    Policy, ProtectReason, Stats,
+    ADOPTED, AcquireId, CloseReason, ConnId, Input, Output, Policy, ProtectReason, Stats,
 };
 use super::directed::{
     accepted, close, closed, dial, dialed, drain_as, retire, use_it, via_relay, want,
 };
-use super::{address, begin, ms, nodes, policy, tell, wake};
-use crate::pool::config::Config;
+use super::{address, begin, failed, ms, nodes, policy, tell, wake};
+use crate::pool::{AddressBook, Config, ConnectError};
 
-fn failed(attempt: u64) -> Input {
-    Input::DialFailed { attempt: AttemptId(attempt), failure: DialFailure::Unreachable }
-}
-
-fn deny(request: u64, reason: AcquireError) -> Output {
+fn deny(request: u64, reason: ConnectError) -> Output {
     Output::Deny { request: AcquireId(request), reason }
 }
 
@@ -26,7 +21,7 @@ fn deny(request: u64, reason: AcquireError) -> Output {
 fn stats_count_each_event_once() {
     let (now, nodes, none) = (begin(), nodes(2), Stats::default());
     let peer = nodes[0];
-    let (request, own) = (|| want(1, peer, &[1]), |conn| dialed(1, conn, peer));
+    let (request, own) = (|| want(1, peer, &[]).input, |conn| dialed(1, conn, peer));
     let theirs = |conn, incarnation| accepted(conn, peer, incarnation);
     let (one, two) = (Stats { accepted: 1, ..none }, Stats { accepted: 2, live: 2, ..none });
     let granted = Stats { dials: 1, granted: 1, live: 2, ..none };
@@ -46,7 +41,13 @@ fn stats_count_each_event_once() {
         (vec![theirs(1, 1), closed(1, true)], one),
         (vec![theirs(1, 1), Input::Draining { conn: ConnId(1) }, closed(1, false)], one),
     ] {
-        let mut policy = Policy::new(nodes[1], Config::default(), SeededRng::from_seed(1));
+        let mut policy = Policy::new(
+            nodes[1],
+            Config::default(),
+            AddressBook::default(),
+            SeededRng::from_seed(1),
+        );
+        policy.book.add(peer, [address(1)]);
         for input in &inputs {
             policy.handle(now, input.clone());
         }
@@ -63,6 +64,7 @@ fn stats_count_upgrade_by_dialler_of_relayed_connection() {
         peer,
         incarnation: 1,
         relayed: false,
+        tunnel: None,
     };
     for [first, second] in [[own(1), own(2)], [accepted(1, peer, 1), accepted(2, peer, 1)]] {
         let mut policy = policy(Config::default());
@@ -84,8 +86,8 @@ fn early_losses_cause_short_backoff_until_connection_lasts() {
         tell(&mut policy, now, closed(conn, false));
         assert_eq!(policy.poll_timeout(), None, "a timer outlived its connection");
         let reason = match backoff_ms {
-            0 => AcquireError::NoAddress,
-            _ => AcquireError::BackingOff { until: now + ms(backoff_ms) },
+            0 => ConnectError::NoAddress,
+            _ => ConnectError::BackingOff { retry_in: ms(backoff_ms) },
         };
         assert_eq!(tell(&mut policy, now, want(conn, peer, &[])), [deny(conn, reason)]);
     }
@@ -95,11 +97,16 @@ fn early_losses_cause_short_backoff_until_connection_lasts() {
 fn backoff_varies_in_both_directions() {
     let (now, nodes) = (begin(), nodes(2));
     let mut delays = Vec::from_iter((0..100).map(|seed| {
-        let mut policy = Policy::new(nodes[0], Config::default(), SeededRng::from_seed(seed));
+        let mut policy = Policy::new(
+            nodes[0],
+            Config::default(),
+            AddressBook::default(),
+            SeededRng::from_seed(seed),
+        );
         tell(&mut policy, now, want(1, nodes[1], &[1]));
         tell(&mut policy, now, failed(1));
         match tell(&mut policy, now, want(2, nodes[1], &[1])).pop() {
-            Some(Output::Deny { reason: AcquireError::BackingOff { until }, .. }) => until - now,
+            Some(Output::Deny { reason: ConnectError::BackingOff { retry_in }, .. }) => retry_in,
             other => panic!("no backoff: {other:?}"),
         }
     }));
@@ -111,7 +118,8 @@ fn backoff_varies_in_both_directions() {
 #[test]
 fn backoff_ends_at_network_change() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
-    for input in [want(1, peer, &[1]), failed(1), Input::NetworkChanged] {
+    policy.book.add(peer, [address(1)]);
+    for input in [want(1, peer, &[]).input, failed(1), Input::NetworkChanged] {
         tell(&mut policy, now, input);
     }
     assert_eq!(tell(&mut policy, now, want(2, peer, &[1])), [dial(2, peer, 1)]);
@@ -122,7 +130,7 @@ fn redial_is_cancelled_with_last_protection() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
     let classes = [ProtectReason::Voter, ProtectReason::Pinned];
     for reason in classes {
-        tell(&mut policy, now, Input::Protect { peer, reason, addresses: vec![address(1)] });
+        tell(&mut policy, now, Input::Protect { peer, reason }.at(vec![address(1)]));
     }
     tell(&mut policy, now, failed(1));
     let timers = classes.map(|reason| {
@@ -137,7 +145,7 @@ fn learned_address_keeps_pace_of_race() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
     tell(&mut policy, now, want(1, peer, &[1]));
     for (at, port) in [(100, 2), (200, 3)] {
-        tell(&mut policy, now + ms(at), Input::Learned { peer, addresses: vec![address(port)] });
+        tell(&mut policy, now + ms(at), Input::Learned { peer }.at(vec![address(port)]));
         assert_eq!(policy.poll_timeout(), Some((now + ms(350), "race")));
     }
 }
@@ -153,11 +161,16 @@ fn incoming_connection_is_granted_without_known_address() {
 #[test]
 fn connection_to_earlier_incarnation_fails_request_only_if_its_dial_has_ended() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
-    for input in [accepted(1, peer, 2), Input::Draining { conn: ConnId(1) }, want(1, peer, &[1])] {
+    for input in [
+        accepted(1, peer, 2).into(),
+        Input::Draining { conn: ConnId(1) }.into(),
+        want(1, peer, &[1]),
+    ] {
         tell(&mut policy, now, input);
     }
     assert_eq!(tell(&mut policy, now, dialed(9, 2, peer)), [close(2, CloseReason::Stale)]);
-    let denied = deny(1, AcquireError::Failed(DialFailure::Unreachable));
+    let denied =
+        deny(1, ConnectError::Failed { why: "the node has restarted during the dial".to_owned() });
     assert_eq!(tell(&mut policy, now, dialed(1, 3, peer)), [close(3, CloseReason::Stale), denied]);
 }
 
@@ -182,7 +195,7 @@ fn old_connection_of_protected_peer_is_drained_unless_node_can_replace_it() {
     {
         let mut policy = policy(Config { idle_ttl: DAY, ..Config::default() });
         tell(&mut policy, now, opened);
-        tell(&mut policy, now, Input::Protect { peer, reason, addresses });
+        tell(&mut policy, now, Input::Protect { peer, reason }.at(addresses));
         assert_eq!(wake(&mut policy, now + HOUR * 2)[0], drain_as(1, CloseReason::Lifetime));
         assert_eq!(policy.stats().aged, 1);
     }
@@ -201,12 +214,12 @@ fn relayed_connection_of_peer_replaces_its_direct_one_from_two_seconds_on() {
 #[test]
 fn upgrade_dials_only_relayed_peer_without_running_dial() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
-    let found = || Input::Resolved { peer, addresses: vec![address(1)] };
+    policy.book.add(peer, [address(1)]);
     tell(&mut policy, now, via_relay(accepted(1, peer, 1)));
-    assert_eq!(tell(&mut policy, now, found()), [dial(1, peer, 1)]);
-    assert_eq!(tell(&mut policy, now, found()), []);
-    tell(&mut policy, now, dialed(1, 2, peer));
-    assert_eq!(tell(&mut policy, now, found()), []);
+    assert_eq!(wake(&mut policy, now + secs(1)), [dial(1, peer, 1)]);
+    assert_eq!(wake(&mut policy, now + secs(3)), []);
+    tell(&mut policy, now + secs(3), dialed(1, 2, peer));
+    assert_eq!(wake(&mut policy, now + secs(60)), []);
 }
 
 #[test]

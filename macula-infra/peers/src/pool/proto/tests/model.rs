@@ -7,18 +7,19 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
-use macula_infra_transport::overlay::Overlay;
 use proptest::prelude::*;
 
 use super::super::{
-    AcquireId, AttemptId, CloseReason, ConnId, DialFailure, Input, Output, Policy, ProtectReason,
+    AcquireId, AttemptId, CloseReason, ConnId, DialAttempt, DialTarget, Input, Output, Policy,
+    ProtectReason,
 };
-use super::{PoolDefect, address, begin, nodes};
-use crate::pool::config::Config;
+use super::{PoolDefect, address, begin, failed, nodes};
+use crate::pool::{AddressBook, Config};
 
 #[derive(Debug, Clone)]
 enum Op {
     Want(u8),
+    Single(u8),
     Learned(u8, u16),
     Forget(u64),
     Protect(u8, bool),
@@ -37,6 +38,7 @@ enum Op {
 fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
         6 => (0..6_u8).prop_map(Op::Want),
+        2 => (0..6_u8).prop_map(Op::Single),
         1 => (0..6_u8, 1..12_u16).prop_map(|(peer, port)| Op::Learned(peer, port)),
         1 => (0..60_u64).prop_map(Op::Forget),
         1 => (0..6_u8, any::<bool>()).prop_map(|(peer, on)| Op::Protect(peer, on)),
@@ -81,7 +83,8 @@ impl Model {
             ..Config::default()
         };
         let all = nodes(8);
-        let mut policy = Policy::new(all[3], config, SeededRng::from_seed(7));
+        let mut policy =
+            Policy::new(all[3], config, AddressBook::default(), SeededRng::from_seed(7));
         policy.config.bug = bug;
         let peers = all.into_iter().filter(|node| *node != policy.local).collect();
         Self {
@@ -116,26 +119,45 @@ impl Model {
             Op::Want(peer) => {
                 let request = AcquireId(self.next());
                 self.open.insert(request);
-                let addresses = (0..u16::from(peer) % 4).map(|port| address(port + 1)).collect();
-                let (is_unverified, peer) = (peer % 3 == 0, self.peers[usize::from(peer)]);
-                Input::Acquire { request, peer, addresses, is_unverified }
+                let addresses: Vec<_> =
+                    (0..u16::from(peer) % 4).map(|port| address(port + 1)).collect();
+                let add = if peer % 3 == 0 { AddressBook::add_hint } else { AddressBook::add_seed };
+                let peer = self.peers[usize::from(peer)];
+                add(&self.policy.book, peer, &addresses);
+                Input::Acquire { request, peer }
             }
-            Op::Learned(peer, port) => Input::Learned {
-                peer: self.peers[usize::from(peer)],
-                addresses: vec![address(port)],
-            },
+            Op::Single(peer) => {
+                let (number, target) =
+                    (self.next(), DialTarget::Udp(self.peers[usize::from(peer)]));
+                let address = address(100 + u16::try_from(number).unwrap());
+                self.open.insert(AcquireId(number));
+                Input::Dial(DialAttempt { address, target, request: Some(AcquireId(number)) })
+            }
+            Op::Learned(peer, port) => {
+                let peer = self.peers[usize::from(peer)];
+                self.policy.book.add_hint(peer, &[address(port)]);
+                Input::Learned { peer }
+            }
             Op::Forget(request) => {
                 self.open.remove(&AcquireId(request));
                 Input::Cancel { request: AcquireId(request) }
             }
             Op::Protect(peer, true) => {
-                let (peer, addresses) = (self.peers[usize::from(peer)], vec![address(9)]);
-                Input::Protect { peer, reason: ProtectReason::Relay, addresses }
+                let peer = self.peers[usize::from(peer)];
+                self.policy.book.add(peer, [address(9)]);
+                Input::Protect { peer, reason: ProtectReason::Relay }
             }
             Op::Protect(peer, false) => Input::Unprotect {
                 peer: self.peers[usize::from(peer)],
                 reason: ProtectReason::Relay,
             },
+            op => return self.event(&op),
+        })
+    }
+
+    /// Returns an input that the network or the time causes.
+    fn event(&mut self, op: &Op) -> Option<Input> {
+        Some(match *op {
             Op::Dialed(at, incarnation) => {
                 let late = at % 4 == 0;
                 let (attempt, peer) = if late {
@@ -145,19 +167,33 @@ impl Model {
                     (attempt, self.dials.remove(&attempt)?.0)
                 };
                 let relayed = at % 3 == 0;
-                Input::Dialed { attempt, conn: self.held(), peer, incarnation, relayed }
+                Input::Dialed {
+                    attempt,
+                    conn: self.held(),
+                    peer,
+                    incarnation,
+                    relayed,
+                    tunnel: None,
+                }
             }
             Op::Foreign(at, peer, incarnation) => {
                 let attempt = *self.dials.keys().nth(at % self.dials.len().max(1))?;
                 self.dials.remove(&attempt);
                 let peer = self.peers[usize::from(peer)];
                 let relayed = at % 3 == 0;
-                Input::Dialed { attempt, conn: self.held(), peer, incarnation, relayed }
+                Input::Dialed {
+                    attempt,
+                    conn: self.held(),
+                    peer,
+                    incarnation,
+                    relayed,
+                    tunnel: None,
+                }
             }
             Op::Failed(at) => {
                 let attempt = *self.dials.keys().nth(at % self.dials.len().max(1))?;
                 self.dials.remove(&attempt);
-                Input::DialFailed { attempt, failure: DialFailure::Unreachable }
+                failed(attempt.0)
             }
             Op::Accepted(peer, incarnation) => {
                 let peer = self.peers[usize::from(peer)];
@@ -180,6 +216,7 @@ impl Model {
                 return None;
             }
             Op::Nonsense(number) => self.nonsense(number),
+            _ => return None,
         })
     }
 
@@ -189,7 +226,7 @@ impl Model {
             0 => Input::Closed { conn: ConnId(number), clean: true },
             1 => Input::Retired { conn: ConnId(number) },
             2 => Input::Busy { conn: ConnId(number), last_used: self.now },
-            3 => Input::DialFailed { attempt: AttemptId(number), failure: DialFailure::Busy },
+            3 => failed(number),
             _ => Input::Draining { conn: ConnId(number) },
         }
     }
@@ -226,7 +263,8 @@ impl Model {
             outputs += 1;
             assert!(outputs < 10_000, "outputs without end");
             match output {
-                Output::Dial { attempt, peer, address } => {
+                Output::Dial { attempt, target, address } => {
+                    let peer = target.peer().unwrap();
                     let twice = self.dials.values().any(|dial| *dial == (peer, address));
                     assert!(!twice, "{address} is dialled twice at one time");
                     assert!(self.dials.len() < 3, "more dials than may be");
@@ -242,10 +280,6 @@ impl Model {
                 }
                 Output::Use { conn, .. } => assert!(self.conns.contains_key(&conn)),
                 Output::Unuse { .. } => {}
-                Output::Resolve { peer } => {
-                    let addresses = vec![address(1), Overlay::address_of(peer)];
-                    self.policy.handle(self.now, Input::Resolved { peer, addresses });
-                }
                 Output::Retire { conn, unused_since } => {
                     let Some(held) = self.conns.get(&conn) else { continue };
                     let input = if held.busy || held.last_used > unused_since {
@@ -269,7 +303,9 @@ impl Model {
             }
         }
         let dials = self.policy.peers.values().filter_map(|peer| peer.dial.as_ref());
-        for attempt in dials.flat_map(|dial| &dial.attempts) {
+        for attempt in
+            dials.flat_map(|dial| &dial.attempts).filter(|id| !self.policy.queued.contains_key(id))
+        {
             assert!(self.dials.contains_key(attempt), "{attempt:?} is over, and waited for");
         }
         let live = self.policy.live();
@@ -286,14 +322,14 @@ impl Model {
         let dials: Vec<AttemptId> = self.dials.keys().copied().collect();
         for attempt in dials {
             self.dials.remove(&attempt);
-            self.tell(Input::DialFailed { attempt, failure: DialFailure::Unreachable });
+            self.tell(failed(attempt.0));
         }
         for _ in 0..50 {
             self.wait(Duration::from_secs(1));
             let dials: Vec<AttemptId> = self.dials.keys().copied().collect();
             for attempt in dials {
                 self.dials.remove(&attempt);
-                self.tell(Input::DialFailed { attempt, failure: DialFailure::Unreachable });
+                self.tell(failed(attempt.0));
             }
         }
         assert!(self.open.is_empty(), "{:?} were never answered", self.open);

@@ -5,13 +5,14 @@ use std::time::Instant;
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
 
-use super::super::{AcquireError, AcquireId, CloseReason, ConnId, Input, Output, Policy};
-use super::{address, begin, ms, nodes, policy, tell, wake};
-use crate::pool::config::Config;
+use super::super::capacity::TOO_MANY_UNVERIFIED;
+use super::super::{AcquireId, CloseReason, ConnId, Input, Output, Policy};
+use super::{Step, address, begin, ms, nodes, policy, tell, wake};
+use crate::pool::{Config, ConnectError};
 
-fn want(request: u64, peer: NodeId, ports: u16, is_unverified: bool) -> Input {
+fn want(request: u64, peer: NodeId, ports: u16, is_unverified: bool) -> Step {
     let addresses = (1..=ports).map(address).collect();
-    Input::Acquire { request: AcquireId(request), peer, addresses, is_unverified }
+    Input::Acquire { request: AcquireId(request), peer }.at(addresses).unverified(is_unverified)
 }
 
 fn accepted(conn: u64, peer: NodeId) -> Input {
@@ -21,7 +22,7 @@ fn accepted(conn: u64, peer: NodeId) -> Input {
 /// Returns the peers of the addresses that were dialled.
 fn dialled(outputs: &[Output]) -> Vec<NodeId> {
     let dialled = |output: &Output| match output {
-        Output::Dial { peer, .. } => Some(*peer),
+        Output::Dial { target, .. } => target.peer(),
         _ => None,
     };
     outputs.iter().filter_map(dialled).collect()
@@ -90,8 +91,7 @@ fn reported_peers_take_at_most_half_of_all_dials() {
     assert_eq!(want_all(&mut policy, now + ms(900), &nodes[17..], false), nodes[17..]);
     // The others are told to try again, and not that the pool is full.
     let outputs = wake(&mut policy, now + ms(1_000));
-    let denied =
-        |output: &&Output| matches!(output, Output::Deny { reason: AcquireError::Unverified, .. });
+    let denied = |output: &&Output| matches!(output, Output::Deny { reason, .. } if *reason == TOO_MANY_UNVERIFIED);
     assert_eq!(outputs.iter().filter(denied).count(), 14, "{outputs:?}");
 }
 
@@ -101,7 +101,7 @@ fn reported_peer_evicts_no_connection() {
     let (mut policy, now, nodes) = (policy(config), begin(), nodes(8));
     tell(&mut policy, now, accepted(1, nodes[1]));
     assert_eq!(tell(&mut policy, now, want(1, nodes[2], 1, true)), []);
-    let reason = AcquireError::Full { live: 1, high: 1 };
+    let reason = ConnectError::Full { live: 1, high: 1 };
     assert_eq!(
         wake(&mut policy, now + ms(1_000)),
         [Output::Deny { request: AcquireId(1), reason }]

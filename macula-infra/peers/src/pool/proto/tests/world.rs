@@ -8,9 +8,9 @@ use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 use macula_infra_transport::overlay::{Overlay, is_overlay};
 
-use super::super::{AcquireId, AttemptId, ConnId, DialFailure, Input, Output, Policy};
-use super::{PoolDefect, address, begin, ms, nodes};
-use crate::pool::config::Config;
+use super::super::{AcquireId, AttemptId, ConnId, Input, Output, Policy};
+use super::{PoolDefect, address, begin, failed, ms, nodes};
+use crate::pool::{AddressBook, Config};
 
 /// Time for the simulation to settle before it is checked.
 const SETTLING: Duration = Duration::from_secs(60);
@@ -77,7 +77,11 @@ impl World {
 
     fn policy(&mut self, node: usize) -> Policy {
         let config = Config { idle_ttl: Duration::from_secs(3_600), ..Config::default() };
-        let mut policy = Policy::new(self.ids[node], config, self.dice.split());
+        let mut policy =
+            Policy::new(self.ids[node], config, AddressBook::default(), self.dice.split());
+        for (port, peer) in (1..).zip(&self.ids) {
+            policy.book.add(*peer, [address(port), Overlay::address_of(*peer)]);
+        }
         policy.config.bug = self.bug;
         policy
     }
@@ -129,9 +133,7 @@ impl World {
             }
             Event::Want(from, to) => {
                 let (request, peer) = (AcquireId(self.next()), self.ids[to]);
-                let port = u16::try_from(to).unwrap();
-                let addresses = vec![address(port), Overlay::address_of(peer)];
-                let input = Input::Acquire { request, peer, addresses, is_unverified: false };
+                let input = Input::Acquire { request, peer };
                 self.policies[from].handle(self.now, input);
                 self.obey(from);
             }
@@ -178,8 +180,7 @@ impl World {
             return;
         }
         if (self.apart && !relayed) || (self.faulty && self.dice.gen_bool(0.2)) {
-            let failure = DialFailure::Unreachable;
-            return self.tell(from, Duration::ZERO, Input::DialFailed { attempt, failure });
+            return self.tell(from, Duration::ZERO, failed(attempt.0));
         }
         let (conn, theirs) = (ConnId(self.next()), ConnId(self.next()));
         let known = [Some(conn), Some(theirs)];
@@ -189,7 +190,11 @@ impl World {
         self.tell(to, Duration::ZERO, accepted);
         let (peer, incarnation) = (self.ids[to], self.incarnations[to]);
         let back = self.latency();
-        self.tell(from, back, Input::Dialed { attempt, conn, peer, incarnation, relayed });
+        self.tell(
+            from,
+            back,
+            Input::Dialed { attempt, conn, peer, incarnation, relayed, tunnel: None },
+        );
     }
 
     fn find(&self, node: usize, conn: ConnId) -> Option<(usize, usize)> {
@@ -217,19 +222,13 @@ impl World {
     fn obey(&mut self, node: usize) {
         while let Some(output) = self.policies[node].poll_output() {
             match output {
-                Output::Dial { attempt, address, peer } => {
+                Output::Dial { attempt, address, target } => {
                     let incarnation = self.incarnations[node];
-                    let to = self.ids.iter().position(|id| *id == peer).unwrap();
+                    let to = self.ids.iter().position(|id| Some(*id) == target.peer()).unwrap();
                     let relayed = is_overlay(address);
                     let there = self.latency() * if relayed { 2 } else { 1 };
                     let dialled = Event::Dialled { from: node, incarnation, attempt, to, relayed };
                     self.later(there, dialled);
-                }
-                Output::Resolve { peer } => {
-                    let to = self.ids.iter().position(|id| *id == peer).unwrap();
-                    let port = u16::try_from(to).unwrap();
-                    let addresses = vec![address(port), Overlay::address_of(peer)];
-                    self.tell(node, Duration::ZERO, Input::Resolved { peer, addresses });
                 }
                 Output::Grant { .. } => self.granted += 1,
                 Output::Retire { conn, .. } => {

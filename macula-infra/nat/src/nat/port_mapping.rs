@@ -1,12 +1,17 @@
 //! Port mapping at the router: PCP (RFC 6887), NAT-PMP (RFC 6886) or `UPnP`.
 //!
 //! A mapping is only a candidate. The node announces it once a peer has dialled back there.
+//!
+//! Each protocol has a client of its own. A client with several protocols forgets after ten minutes which of them the
+//! router has, and then renews only by `UPnP`. Further probes do not extend that time.
 
+use std::net::SocketAddrV4;
 use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
 
 use portmapper::{Client, Config};
+use tokio::time::timeout;
 
 use super::actor::NatParts;
 use super::proto::Input;
@@ -14,31 +19,76 @@ use super::proto::Input;
 /// Interval at which the router is asked again while there is no mapping.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Keeps a mapping to the node's port, and reports its address, until the future is dropped. The library renews it.
+/// Time limit for a probe, and for a mapping.
+const ROUTER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Keeps a mapping to the node's port, and reports its address, until the future is dropped.
 pub(super) async fn maintain(parts: Arc<NatParts>) {
     let Some(port) = parts.sockets.ipv4_port().and_then(NonZeroU16::new) else { return };
-    let (client, shared) = (Client::new(Config::default()), &parts.nat.0);
-    let (mut mapped, mut networks) =
-        (client.watch_external_address(), shared.interfaces.subscribe());
-    let mut has_network = !networks.borrow_and_update().is_empty();
-    loop {
-        if mapped.borrow().is_none() {
-            // Without a probe, the library tries only UPnP.
-            let protocols = client.probe().await;
-            tracing::debug!(?protocols, "probed the router for port mapping");
-            client.update_local_port(port);
+    let none = Config {
+        enable_nat_pmp: false,
+        enable_pcp: false,
+        enable_upnp: false,
+        ..Config::default()
+    };
+    // PCP comes second: the library renews with a new nonce, which a router may refuse until the mapping has expired.
+    let clients = [
+        Client::new(Config { enable_nat_pmp: true, ..none }),
+        Client::new(Config { enable_pcp: true, ..none }),
+        Client::new(Config { enable_upnp: true, ..none }),
+    ];
+    let (shared, mut reported) = (&parts.nat.0, None);
+    let mut report = |address: Option<SocketAddrV4>| {
+        if std::mem::replace(&mut reported, address) != address {
+            tracing::info!(?address, "port mapping changed");
+            shared.actor.send_unbounded(Input::Mapped(address.map(Into::into)));
         }
-        tokio::select! {
-            Ok(()) = mapped.changed() => {
-                let address = *mapped.borrow_and_update();
-                tracing::info!(?address, "port mapping changed");
-                shared.actor.send_unbounded(Input::Mapped(address.map(Into::into)));
-            }
-            // The machine may be behind another router now. The first reading of the interfaces is no change.
-            Ok(()) = networks.changed() => if std::mem::replace(&mut has_network, true) {
+    };
+    let mut networks = shared.interfaces.subscribe();
+    let mut is_read = !networks.borrow_and_update().is_empty();
+    loop {
+        let mapping = async {
+            for client in &clients {
+                keep(client, port, &mut report).await;
                 client.deactivate();
-            },
-            () = tokio::time::sleep(RETRY_INTERVAL) => {}
+                report(None);
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        };
+        let changed = async {
+            // The first reading of the interfaces is no change.
+            if !is_read {
+                is_read = networks.changed().await.is_ok();
+            }
+            networks.changed().await
+        };
+        tokio::select! {
+            () = mapping => {}
+            // The machine may be behind another router now.
+            Ok(()) = changed => {
+                clients.iter().for_each(Client::deactivate);
+                report(None);
+            }
+        }
+    }
+}
+
+/// Reports the mappings of one protocol, for as long as the router grants them. The library renews a mapping after half
+/// of its lifetime, and asks for the same port once more when it has expired.
+async fn keep(client: &Client, port: NonZeroU16, mut report: impl FnMut(Option<SocketAddrV4>)) {
+    let found = timeout(ROUTER_TIMEOUT, client.probe()).await;
+    tracing::debug!(?found, "probed the router for port mapping");
+    if !matches!(found, Ok(Ok(Ok(has))) if has.nat_pmp || has.pcp || has.upnp) {
+        return;
+    }
+    client.update_local_port(port);
+    let mut mapped = client.watch_external_address();
+    loop {
+        let granted = async { *mapped.wait_for(Option::is_some).await.ok()? };
+        let Ok(address @ Some(_)) = timeout(ROUTER_TIMEOUT, granted).await else { return };
+        report(address);
+        if mapped.changed().await.is_err() {
+            return;
         }
     }
 }

@@ -2,14 +2,18 @@
 //!
 //! An announcement is only a hint: the node that it names has to prove its identity in the handshake.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use futures_util::{Stream, StreamExt as _, stream};
+use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
 use macula_infra_transport::contact::Contact;
 use mdns_sd::{ResolvedService, ServiceDaemon, ServiceEvent, ServiceInfo};
-use tokio::task::JoinSet;
+use tokio::sync::watch;
 
 use super::actor::NatParts;
 
@@ -18,6 +22,16 @@ const SERVICE: &str = "_macula._udp.local.";
 
 /// Maximum number of announced nodes that are dialled at once. Further announcements wait.
 const DIALS_MAX: usize = 8;
+
+/// Maximum number of stored services. A further one replaces another.
+const SERVICES_MAX: usize = 256;
+
+/// First and longest delay before a failed step is repeated. The delay doubles with each failure.
+const RETRY_MIN: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(60);
+
+/// Announced nodes of this realm, by the names of their services. The library reports each service only once.
+type LanServices = watch::Sender<BTreeMap<String, Contact>>;
 
 /// Guard that ends the library's thread, which withdraws the announcement.
 struct Daemon(ServiceDaemon);
@@ -30,37 +44,82 @@ impl Drop for Daemon {
 
 /// Announces this node if it listens, and joins the announced nodes of its realm, until the future is dropped.
 pub(super) async fn discover(parts: Arc<NatParts>) {
-    if let Err(error) = run(&parts).await {
-        tracing::warn!(%error, "discovery on the LAN has failed: check that UDP port 5353 may be used, or set `nat.mdns = false`");
-    }
+    let services = LanServices::default();
+    let listening = async {
+        if let Err(error) = listen(&parts, &services).await {
+            tracing::warn!(%error, "discovery on the LAN has failed, and is tried again: check that UDP port 5353 may be used, or set `nat.mdns = false`");
+        }
+        loop {
+            tokio::time::sleep(RETRY_MAX).await;
+            let result = listen(&parts, &services).await;
+            tracing::debug!(?result, "discovery on the LAN has failed again");
+        }
+    };
+    tokio::join!(listening, repeat(&services, |contact| join(&parts, contact)));
 }
 
-async fn run(NatParts { nat, pool, sockets, realm, .. }: &NatParts) -> Result<(), mdns_sd::Error> {
+/// Runs the library until it fails.
+async fn listen(
+    NatParts { pool, sockets, realm, .. }: &NatParts,
+    services: &LanServices,
+) -> Result<(), mdns_sd::Error> {
     let (daemon, realm) = (Daemon(ServiceDaemon::new()?), HEXLOWER.encode(realm));
     if let Some(address) =
         sockets.listening().into_iter().find(|address| !address.ip().is_loopback())
     {
         daemon.0.register(announcement(pool.node(), &realm, address)?)?;
     }
-    let (events, mut dials) = (daemon.0.browse(SERVICE)?, JoinSet::new());
-    while let Ok(event) = events.recv_async().await {
-        let ServiceEvent::ServiceResolved(service) = event else { continue };
-        let is_new = |contact: &Contact| {
-            contact.node != pool.node() && !nat.0.membership.is_member(contact.node)
-        };
-        let Some(contact) = contact(&service, &realm).filter(is_new) else { continue };
-        while dials.len() >= DIALS_MAX {
-            dials.join_next().await;
+    collect(|| Ok(daemon.0.browse(SERVICE)?.into_stream()), &realm, services).await
+}
+
+/// Keeps the services current. The library ends a browse when too many events wait, and a new one gets all services.
+async fn collect<S: Stream<Item = ServiceEvent> + Unpin>(
+    mut browse: impl FnMut() -> Result<S, mdns_sd::Error>,
+    realm: &str,
+    services: &LanServices,
+) -> Result<(), mdns_sd::Error> {
+    loop {
+        let mut events = browse()?;
+        services.send_modify(BTreeMap::clear);
+        while let Some(event) = events.next().await {
+            services.send_if_modified(|known| match event {
+                ServiceEvent::ServiceResolved(service) => {
+                    let Some(contact) = contact(&service, realm) else { return false };
+                    if known.remove(&service.fullname).is_none() && known.len() >= SERVICES_MAX {
+                        known.pop_first();
+                    }
+                    known.insert(service.fullname, contact);
+                    true
+                }
+                ServiceEvent::ServiceRemoved(_, name) => known.remove(&name).is_some(),
+                _ => false,
+            });
         }
-        let (pool, membership) = (pool.clone(), nat.0.membership.clone());
-        pool.add_hint(contact.node, &contact.addresses);
-        dials.spawn(async move {
-            if pool.link(contact.node).await.is_ok() {
-                membership.join(vec![contact]);
-            }
-        });
+        tracing::info!("the search for nodes on the LAN has ended, and begins again");
+        tokio::time::sleep(RETRY_MIN).await;
     }
-    Ok(())
+}
+
+/// Calls `join` for all services after each change, and then at growing intervals.
+async fn repeat<F: Future<Output = ()>>(services: &LanServices, join: impl Fn(Contact) -> F) {
+    let (mut services, mut rounds) = (services.subscribe(), 1);
+    loop {
+        let contacts: Vec<Contact> = services.borrow_and_update().values().cloned().collect();
+        stream::iter(contacts).for_each_concurrent(DIALS_MAX, &join).await;
+        let wait = exponential_delay(RETRY_MIN, RETRY_MAX, rounds);
+        let has_changed = tokio::time::timeout(wait, services.changed()).await.is_ok();
+        rounds = if has_changed { 1 } else { rounds.saturating_add(1) };
+    }
+}
+
+/// Joins the mesh of an announced node that is no member.
+async fn join(NatParts { nat, pool, .. }: &NatParts, contact: Contact) {
+    if contact.node != pool.node() && !nat.0.membership.is_member(contact.node) {
+        pool.add_hint(contact.node, &contact.addresses);
+        if pool.link(contact.node).await.is_ok() {
+            nat.0.membership.join(vec![contact]);
+        }
+    }
 }
 
 fn announcement(
@@ -86,4 +145,39 @@ fn contact(service: &ResolvedService, realm: &str) -> Option<Contact> {
     let mut addresses: Vec<SocketAddr> = addresses.collect();
     addresses.sort_unstable();
     Some(Contact::new(node, addresses))
+}
+
+#[cfg(test)]
+mod tests {
+    use macula_core::clock::{Clock as _, TokioClock};
+    use macula_infra_transport::harness::node_id;
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    fn service(seed: u8, realm: &str) -> Box<ResolvedService> {
+        let info = announcement(node_id(seed), realm, ([10, 0, 0, seed], 1).into());
+        Box::new(info.unwrap().as_resolved_service())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn browse_begins_again_and_keeps_current_services_of_realm() {
+        let found = |seed, realm| ServiceEvent::ServiceResolved(service(seed, realm));
+        let removed = ServiceEvent::ServiceRemoved(String::new(), service(3, "a").fullname);
+        let second = vec![found(2, "a"), found(3, "a"), found(4, "b"), removed];
+        let mut browses = [vec![found(1, "a")], second].into_iter().map(stream::iter);
+        let services = LanServices::default();
+        collect(|| browses.next().ok_or(mdns_sd::Error::Again), "a", &services).await.unwrap_err();
+        let nodes: Vec<_> = services.borrow().values().map(|contact| contact.node).collect();
+        assert_eq!(nodes, [node_id(2)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn service_is_tried_again_at_growing_intervals() {
+        let services = LanServices::new([(String::new(), Contact::new(node_id(1), []))].into());
+        let (began, times) = (TokioClock.now(), Mutex::new(Vec::new()));
+        let join = |_| async { times.lock().push((TokioClock.now() - began).as_secs()) };
+        tokio::time::timeout(RETRY_MAX * 4, repeat(&services, join)).await.unwrap_err();
+        assert_eq!(*times.lock(), [0, 1, 3, 7, 15, 31, 63, 123, 183]);
+    }
 }

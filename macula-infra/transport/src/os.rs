@@ -22,6 +22,9 @@ pub(crate) use unix::AsyncUdpSocket;
 #[cfg(windows)]
 pub(crate) use winsock::UdpSocketState;
 
+/// True if a socket of both families takes only the options of IPv6, also for packets of IPv4.
+pub(crate) const DUAL_STACK_NEEDS_IPV6_OPTIONS: bool = cfg!(target_vendor = "apple");
+
 /// Maximum number of bytes that wait in the system without having been sent.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const SYSTEM_UNSENT_MAX: u32 = 16 * 1024;

@@ -13,7 +13,7 @@ use tokio::io::Interest;
 
 use super::datagrams::{DATAGRAM_LEN_MAX, DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 use super::sockets::canonical;
-use crate::os::{AsyncUdpSocket, UdpSocketState};
+use crate::os::{AsyncUdpSocket, DUAL_STACK_NEEDS_IPV6_OPTIONS, UdpSocketState};
 
 /// UDP socket that is registered with the current runtime.
 pub(super) struct SystemSocket {
@@ -136,7 +136,8 @@ impl DatagramSocket for SystemSocket {
     /// packet of that moment is lost, and sent again.
     fn send_with_hop_limit(&self, envelope: DatagramAddresses, payload: &[u8], hops: u8) {
         let (socket, _lowered) = (SockRef::from(&self.socket), self.hop_limit.lock());
-        let is_v4 = envelope.remote.is_ipv4();
+        let is_v4 =
+            if DUAL_STACK_NEEDS_IPV6_OPTIONS { self.address } else { envelope.remote }.is_ipv4();
         let usual = if is_v4 { socket.ttl_v4() } else { socket.unicast_hops_v6() };
         let set =
             |hops| if is_v4 { socket.set_ttl_v4(hops) } else { socket.set_unicast_hops_v6(hops) };

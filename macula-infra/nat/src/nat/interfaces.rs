@@ -11,7 +11,7 @@ use macula_infra_transport::contact::AddressScope;
 /// Interval at which the interfaces are read.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
-/// Minimum lead of the wall clock that counts as a suspend. The monotonic clock stands still during one.
+/// Minimum time between two readings that counts as a suspend. Only the wall clock runs during one on all systems.
 const SUSPEND_MIN: Duration = Duration::from_secs(5);
 
 /// Address of an interface, with the length of its network's prefix in bits.
@@ -57,16 +57,12 @@ pub(super) fn read() -> std::io::Result<Vec<InterfaceAddress>> {
 
 /// Calls `on_reading` with the addresses, and with true after a suspend, until the future is dropped.
 pub(super) async fn watch(mut on_reading: impl FnMut(Vec<InterfaceAddress>, bool)) {
-    let clocks = || (TokioClock.now(), TokioClock.since_epoch());
-    let mut read_at = clocks();
+    let mut read_at = TokioClock.since_epoch();
     loop {
-        let (monotonic, wall) = std::mem::replace(&mut read_at, clocks());
-        let lead = read_at
-            .1
-            .saturating_sub(wall)
-            .saturating_sub(read_at.0.saturating_duration_since(monotonic));
+        let before = std::mem::replace(&mut read_at, TokioClock.since_epoch());
+        let pause = read_at.saturating_sub(before);
         match read() {
-            Ok(addresses) => on_reading(addresses, lead >= SUSPEND_MIN),
+            Ok(addresses) => on_reading(addresses, pause >= SUSPEND_MIN),
             Err(error) => tracing::debug!(%error, "failed to read the network interfaces"),
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -365,15 +365,32 @@ impl TopicPublishers {
                 && is_selected(topic, publisher)
                 && publisher.stats.lock().is_idle(&self.queue)
         };
-        let idle = self.by_name.iter().filter(|entry| is_idle(entry.key(), entry.value()));
-        let idle: Vec<Topic> = idle.take(max).map(|entry| entry.key().clone()).collect();
-        for topic in idle {
+        for topic in self.oldest(max, is_idle) {
             let removed = self.by_name.remove_if(&topic, is_idle);
             if let Some((topic, publisher)) = removed {
                 self.actor.send_unbounded(Input::Close { id: publisher.id });
                 self.remove(topic, &publisher);
             }
         }
+    }
+
+    /// Returns the `max` oldest of the selected topics. The order of the table differs between runs.
+    fn oldest(
+        &self,
+        max: usize,
+        is_selected: impl Fn(&Topic, &Arc<TopicPublisher>) -> bool,
+    ) -> Vec<Topic> {
+        let mut oldest = BTreeMap::new();
+        for entry in &self.by_name {
+            let fits = oldest.len() < max || oldest.keys().next_back() > Some(&entry.id);
+            if fits && is_selected(entry.key(), entry.value()) {
+                oldest.insert(entry.id, entry.key().clone());
+                if oldest.len() > max {
+                    oldest.pop_last();
+                }
+            }
+        }
+        oldest.into_values().collect()
     }
 
     /// Removes a closed topic, and stores its report.
@@ -395,8 +412,7 @@ impl TopicPublishers {
     pub(super) fn restart<T>(&self, begin: impl FnOnce() -> T) -> (T, Vec<Topic>) {
         let _opening = self.opening.lock();
         let mut lost = Vec::new();
-        let topics: Vec<Topic> = self.by_name.iter().map(|entry| entry.key().clone()).collect();
-        for topic in topics {
+        for topic in self.oldest(usize::MAX, |_, _| true) {
             let Some((topic, publisher)) = self.by_name.remove(&topic) else { continue };
             self.by_id.remove(&publisher.id);
             let mut stats = publisher.stats.lock();
@@ -456,7 +472,8 @@ impl TopicPublishers {
 
     /// Returns at most `max` topics that this node publishes to, with their delivery reports.
     pub(super) fn topics(&self, max: usize) -> Vec<(Topic, DeliveryReport)> {
-        let topics = self.by_name.iter().take(max);
+        let topics =
+            self.oldest(max, |_, _| true).into_iter().filter_map(|of| self.by_name.get(&of));
         let mut topics: Vec<_> = topics
             .map(|entry| (entry.key().clone(), entry.value().stats.lock().report()))
             .collect();

@@ -363,7 +363,12 @@ impl ServiceRegistry {
 
     /// Removes all names. A handler may hold this registry, and both would outlive their node.
     pub fn clear(&self) {
-        self.0.entries.clear();
+        self.sorted_names().iter().for_each(|name| drop(self.0.entries.remove(name)));
+    }
+
+    /// Returns all names. The order of the table differs between runs.
+    fn sorted_names(&self) -> BTreeSet<Arc<str>> {
+        self.0.entries.iter().map(|entry| Arc::clone(entry.key())).collect()
     }
 
     /// Returns the access control of the node.
@@ -427,14 +432,16 @@ impl ServiceRegistry {
             let change =
                 if is_draining { RegistrationChange::Ended } else { RegistrationChange::Served };
             // Changes of one name are reported in order, while its entry is locked.
-            self.0.entries.iter().for_each(|entry| self.0.notify(change(Arc::clone(entry.key()))));
+            for entry in self.sorted_names().iter().filter_map(|name| self.0.entries.get(name)) {
+                self.0.notify(change(Arc::clone(entry.key())));
+            }
         }
     }
 
     /// Returns the handlers of all actors and procedures.
     pub(super) fn handlers(&self) -> Vec<Arc<dyn CallHandler>> {
-        let announced = self.0.entries.iter().filter(|entry| is_announced(entry.key()));
-        announced.map(|entry| Arc::clone(&entry.handler)).collect()
+        let announced = self.sorted_names().into_iter().filter(|name| is_announced(name));
+        announced.filter_map(|name| self.handler(&name).ok()).collect()
     }
 
     /// Counts an open call until the returned value is dropped.
@@ -488,7 +495,7 @@ impl ServiceRegistry {
                 calls: entry.calls.load(Ordering::Relaxed),
             })
             .collect();
-        names.sort_by(|a, b| a.name.cmp(&b.name));
+        names.sort_by(|a, b| (&a.name, a.is_procedure).cmp(&(&b.name, b.is_procedure)));
         names
     }
 

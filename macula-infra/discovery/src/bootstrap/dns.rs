@@ -2,7 +2,7 @@
 
 mod resolver;
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use futures_util::future::join_all;
@@ -34,7 +34,8 @@ enum SeedResolveError {
 #[derive(Debug, Default)]
 pub(super) struct Lookups {
     tasks: JoinSet<Vec<Host>>,
-    seeds: HashMap<Id, Seed>,
+    /// Seed of each task, in the order of their starts.
+    seeds: BTreeMap<Id, Seed>,
 }
 
 impl Lookups {

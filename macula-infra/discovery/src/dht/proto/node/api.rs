@@ -371,7 +371,7 @@ pub enum DhtQueryError {
     #[error("busy: {0}")]
     Busy(&'static str),
     /// No other node is known.
-    #[error("no other node of this realm is known: check `mesh.seeds`, and that its nodes run")]
+    #[error("no other node of this realm is known: start another node, or check `mesh.seeds`")]
     Alone,
     /// None of the queried nodes responded.
     #[error("none of the {asked} queried nodes responded")]

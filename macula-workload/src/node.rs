@@ -247,6 +247,7 @@ fn stored_counters(config: &Config) -> Counters {
 /// Returns the configured addresses of nodes.
 fn address_book(config: &Config) -> AddressBook {
     let book = AddressBook::default();
+    book.set_former(config.table_file().as_deref().map(saved::own_addresses).unwrap_or_default());
     for (peer, addresses) in &config.peers {
         book.add(*peer, addresses.iter().copied());
     }

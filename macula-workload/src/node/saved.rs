@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use futures_util::FutureExt as _;
 use macula_core::counters::Counters;
 use macula_core::identity::NodeId;
 use macula_core::identity::file::{read_public, write_private};
+use macula_infra::contact::Contact;
 use macula_infra::dht::proto::table::{RoutingSnapshot, SavedPeer};
 use macula_infra::membership::proto::SEEDS_MAX;
 use macula_infra::membership::update::MemberStatus;
@@ -38,6 +40,19 @@ pub(super) fn read(path: Option<&Path>) -> RoutingSnapshot {
         tracing::warn!(%error, "ignored the saved routing table");
         RoutingSnapshot::default()
     })
+}
+
+/// Returns the addresses that this node had when it saved its table.
+pub(super) fn own_addresses(path: &Path) -> Vec<SocketAddr> {
+    let file = read_public(path).ok().and_then(|text| serde_json::from_str(&text).ok());
+    file.map(|file: TableFileContent| file.own).unwrap_or_default()
+}
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct TableFileContent {
+    entries: Vec<SavedPeer>,
+    /// Addresses of this node. A peer has got them if the two have swapped addresses.
+    own: Vec<SocketAddr>,
 }
 
 /// Periodic writer of the routing table, until it is dropped.
@@ -95,6 +110,14 @@ impl RoutingTableFile {
         if table.entries.is_empty() {
             return Ok(());
         }
+        let membership = self.mesh.membership();
+        let mut own =
+            Contact::new(self.mesh.node(), membership.own_addresses()).without_relayed().addresses;
+        // The earlier addresses count until the node has found its mesh again.
+        if own.is_empty() || membership.members().is_empty() {
+            own = own_addresses(&self.path);
+        }
+        let table = TableFileContent { entries: table.entries, own };
         write_private(&self.path, &serde_json::to_vec(&table)?).map_err(io::Error::other)
     }
 }

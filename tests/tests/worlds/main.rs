@@ -2,6 +2,7 @@
 //!
 //! `MACULA_SEED=7` replays a seed, and `MACULA_SEEDS=200` runs more of them.
 
+mod addresses;
 mod calls;
 mod clocks;
 mod crdt;

@@ -326,6 +326,30 @@ fn nodes_without_seeds_find_each_other_by_mdns() {
     });
 }
 
+#[cfg(feature = "mdns")]
+#[needs(MACULA_SLOW, namespaces, nft)]
+#[test]
+fn node_from_mdns_is_dialled_again_after_failed_dial() {
+    in_lab(|| {
+        let folders = Folders::new("nat-mdns-again");
+        site(1, Network::Cone, &["a", "b"]);
+        folders.init("seed", None);
+        firewall(
+            "b",
+            "table inet lab { chain own { type filter hook input priority filter; udp dport 7400 counter drop; }; }",
+        );
+        let sets = ["mesh.seeds=[]", "nat.mdns=true"];
+        let b = LabNode::on(&folders, "b", &sets);
+        let closed = ["transport.listen=[]", "transport.handshake_timeout=1s"];
+        let a = LabNode::on(&folders, "a", &[sets, closed].concat());
+        until("a dial", || !shell("b", "nft list chain inet lab own").contains("packets 0 "));
+        // The dials for all records of the service have timed out by then.
+        std::thread::sleep(Duration::from_secs(5));
+        firewall("b", "flush chain inet lab own");
+        a.until_path(&b, "lan");
+    });
+}
+
 #[needs(MACULA_SLOW, namespaces, nft)]
 #[test]
 fn nodes_with_loopback_seed_send_nothing_to_other_addresses() {

@@ -8,7 +8,7 @@ use test_needs::needs;
 use super::lab::{self, LabNode, Network, firewall, in_lab, inside, public_ip, shell};
 use super::two_sites;
 use crate::child::KillOnDrop;
-use crate::{Folders, until};
+use crate::{Folders, Running, until};
 
 /// Runs `miniupnpd` on the router of site 2, with one of its protocols.
 fn miniupnpd(folders: &Folders, has_upnp: bool, lifetime_s: u32) -> KillOnDrop {
@@ -63,7 +63,7 @@ fn port_mapping_connects_two_symmetric_nats_directly() {
     });
 }
 
-/// tailscale#18348, with PCP. The library renews a mapping of `UPnP` only after an hour.
+/// tailscale#18348, with NAT-PMP. The library renews a mapping of `UPnP` only after an hour.
 #[needs(MACULA_SLOW, namespaces, nft, miniupnpd)]
 #[test]
 fn renewed_port_mapping_still_leads_to_the_node() {
@@ -79,5 +79,51 @@ fn renewed_port_mapping_still_leads_to_the_node() {
         std::thread::sleep(Duration::from_secs(3 * u64::from(LIFETIME_S)));
         let a = LabNode::on(&folders, "a", &[]);
         until("a direct path", || a.calls(&b) && a.peer_field(&b, "via").is_null());
+    });
+}
+
+/// The clocks of the node jump to each renewal. The library logs each mapping that the router grants, and each expiry.
+#[needs(MACULA_SLOW, namespaces, nft, miniupnpd, faketime)]
+#[test]
+fn port_mapping_is_renewed_for_hours_by_each_protocol() {
+    in_lab(|| {
+        for (protocol, dropped_version, step_min) in
+            [("NatPmp", 2, 61), ("Pcp", 0, 31), ("Upnp", 0, 61)]
+        {
+            let folders = Folders::new("nat-hours");
+            two_sites([Network::Symmetric; 2]);
+            firewall(
+                "r2",
+                &format!("add rule inet lab own udp dport 5351 @th,64,8 {dropped_version} drop"),
+            );
+            let _daemon = miniupnpd(&folders, protocol == "Upnp", 7_200);
+            let set_clock = |minutes: u32| {
+                std::fs::write(folders.at("next"), format!("+{minutes}m")).unwrap();
+                std::fs::rename(folders.at("next"), folders.at("clock")).unwrap();
+            };
+            set_clock(0);
+            let (id, mut command) = (folders.init("b", None), inside("b", "env"));
+            command.arg(shell("", "faketime -m -f +0 env | grep ^LD_PRELOAD=").trim());
+            command
+                .env("FAKETIME_TIMESTAMP_FILE", folders.at("clock"))
+                .env("FAKETIME_NO_CACHE", "1");
+            command.env("MACULA_LOG", "info,portmapper=debug");
+            command.args([env!("CARGO_BIN_EXE_macula"), "run", &folders.at("b")]);
+            let sets =
+                ["transport.listen=0.0.0.0:7400", "nat.port_mapping=true", "admin.listen=none"];
+            command.args(sets.iter().flat_map(|set| ["--set", set]));
+            let (node, mut first) = (Running::run(command, id), None);
+            for step in 1..=7 {
+                let line = node.wait_for_log("new port mapping");
+                let (_, mapping) = line.split_once(&format!("Some({protocol}")).expect(&line);
+                let port =
+                    mapping.split(", ").find(|field| field.starts_with("external_port")).unwrap();
+                assert_eq!(port, first.get_or_insert_with(|| port.to_owned()), "{protocol}");
+                // The library sets its timer after that line, and logs nothing more.
+                std::thread::sleep(Duration::from_millis(200));
+                set_clock(step * step_min);
+            }
+            lab::remove_sites();
+        }
     });
 }

@@ -16,6 +16,7 @@ mod console;
 mod guard;
 mod openapi;
 mod parameters;
+mod public_url;
 mod routes;
 mod sse;
 mod token;
@@ -51,6 +52,7 @@ use guard::{Guard, PublicAccess};
 use routes::{HttpClient, REQUEST_TIMEOUT};
 
 pub(crate) use certificate::EndpointCertificate;
+pub(crate) use public_url::PublicUrl;
 pub(crate) use token::FILE as TOKEN;
 
 /// The address of the endpoint unless the configuration has another one.
@@ -66,6 +68,9 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Delay before an address that is in use is tried again.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Time for which the rest of a refused request is read and discarded.
+const LINGER: Duration = Duration::from_secs(5);
 
 /// Maximum size of the buffers of a connection, and so of the head of a request, in bytes.
 const BUFFER_LEN_MAX: usize = 128 << 10;
@@ -88,6 +93,8 @@ pub(crate) struct AdminEndpointSettings {
     pub(crate) public_metrics: bool,
     /// Data that requests without a token may read on a loopback address.
     pub(crate) anonymous: AnonymousReads,
+    /// URLs of reverse proxies.
+    pub(crate) public_urls: Arc<[PublicUrl]>,
 }
 
 /// Message that the server has ended, with the reason.
@@ -180,7 +187,8 @@ async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
         token::load_all(settings.token_file.as_deref(), &settings.tokens),
         public,
         settings.anonymous,
-    );
+    )
+    .behind(&settings.public_urls);
     let router = routes::router(context, guard, limits.clone());
     certificate.iter().try_for_each(EndpointCertificate::load)?;
     listener.set_nonblocking(true)?;
@@ -206,7 +214,8 @@ async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
                     continue;
                 }
                 let tls = certificate.as_ref().and_then(EndpointCertificate::acceptor);
-                clients.spawn(|client| connection(stream, from, tls, router.clone(), client));
+                let urls = Arc::clone(&settings.public_urls);
+                clients.spawn(|client| connection(stream, from, tls, router.clone(), urls, client));
             }
             Err(error) => {
                 tracing::debug!(%error, "admin endpoint failed to accept a connection");
@@ -227,9 +236,10 @@ async fn connection(
     from: SocketAddr,
     tls: Option<TcpAcceptor>,
     router: Router,
+    public_urls: Arc<[PublicUrl]>,
     client: Arc<ClientActivity>,
 ) {
-    let stream: Box<dyn ClientStream> = match tls {
+    let mut stream: Box<dyn ClientStream> = match tls {
         None => Box::new(stream),
         Some(tls) => match timeout(REQUEST_TIMEOUT, tls.accept(stream)).await {
             Ok(Ok(stream)) => Box::new(stream),
@@ -242,6 +252,9 @@ async fn connection(
     };
     let router = TowerToHyperService::new(router);
     let service = service_fn(|mut request| {
+        if let Some(target) = public_url::without_prefix(&public_urls, request.uri()) {
+            *request.uri_mut() = target;
+        }
         let client = Arc::clone(&client);
         client.record_use();
         request
@@ -258,11 +271,14 @@ async fn connection(
         .timer(TokioTimer::new())
         .header_read_timeout(REQUEST_TIMEOUT)
         .max_buf_size(BUFFER_LEN_MAX)
-        .serve_connection(TokioIo::new(stream), service)
+        .serve_connection(TokioIo::new(&mut stream), service)
         .await;
     if let Err(error) = served {
         tracing::debug!(%from, %error, "connection of an admin client failed");
+        return;
     }
+    // A socket that is closed with unread bytes is reset, and a client that still sends a refused body loses the response.
+    drop(timeout(LINGER, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await);
 }
 
 /// Binds the address, and tries again for as long as another process has it.

@@ -7,9 +7,10 @@ use macula_infra::membership::update::MemberRole;
 use macula_platform::consensus::{ClusterRole, InvalidClusterConfig};
 
 use super::error::{Diagnostic, Error, Problem};
-use super::sections::{AdminSection, Config, DataPath, Listen};
+use super::sections::{AdminEndpointSection, AdminSection, Config, DataPath, Listen};
 use super::table::join;
 use crate::admin::SOCKET_LEN_MAX;
+use crate::admin::http::PublicUrl;
 use crate::os::SOCKET_PATH_LEN_MAX;
 
 /// Table, result of its check, and kind of the problem.
@@ -25,7 +26,7 @@ impl Config {
             ("pool", self.pool.check(), Problem::Pool),
             ("mesh", self.mesh.bootstrap.check(), Problem::Mesh),
             ("mesh", self.check_role(), Problem::Mesh),
-            ("admin", self.admin.check(self.endpoint.public_metrics), Problem::Admin),
+            ("admin", self.admin.check(&self.endpoint), Problem::Admin),
             ("membership", self.membership.check(), Problem::Membership),
             ("dht", dht, Problem::Dht),
             ("access", self.access.check(), Problem::Access),
@@ -82,7 +83,14 @@ impl Config {
 
 impl AdminSection {
     /// Checks that the keys fit together.
-    fn check(&self, public_metrics: bool) -> Result<(), InvalidValue> {
+    fn check(&self, endpoint: &AdminEndpointSection) -> Result<(), InvalidValue> {
+        if let Some(at) =
+            endpoint.public_urls.iter().position(|url| PublicUrl::parse(url).is_none())
+        {
+            // The URL may have a password.
+            let found = format!("invalid in element {}", at + 1);
+            return Err(InvalidValue { key: "public_urls", found, legal: PublicUrl::LEGAL.into() });
+        }
         if self.certificate.is_some() != self.key.is_some() {
             let (key, missing) = match self.key {
                 None => ("certificate", "key"),
@@ -93,7 +101,9 @@ impl AdminSection {
         }
         match self.listen {
             Listen::At(address)
-                if !address.ip().is_loopback() && self.key.is_none() && !public_metrics =>
+                if !address.ip().is_loopback()
+                    && self.key.is_none()
+                    && !endpoint.public_metrics =>
             {
                 let legal = "a loopback address, such as \"127.0.0.1:9464\", unless admin.certificate and admin.key are set, or admin.public_metrics";
                 Err(InvalidValue {

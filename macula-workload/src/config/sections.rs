@@ -245,6 +245,9 @@ macula_core::settings! {
         /// socket. Those over HTTP take at most five eighths of the connections, and those over the socket at
         /// most a quarter of the files that the process may open.
         pub streams_max: usize = 512, 1..=65_536;
+        /// URLs at which a reverse proxy offers the admin endpoint, such as `["https://ops.example.org/macula"]`. The
+        /// endpoint accepts their hosts, origins and path prefixes. With a URL, `anonymous.reads` counts as "none".
+        pub public_urls: Vec<String> = Vec::new();
         /// Further tokens for HTTP clients, each with limited rights.
         pub tokens: Vec<AdminToken> = Vec::new();
         /// Requests without a token to an endpoint on a loopback address, which every user of the machine can send.
@@ -417,6 +420,7 @@ impl Config {
         let tls = certificate.clone().zip(key.clone());
         let (token_file, public_metrics) = (self.admin_token_file(), self.endpoint.public_metrics);
         let (tokens, anonymous) = (self.endpoint.tokens.clone(), self.endpoint.anonymous.reads);
+        let urls = self.endpoint.public_urls.iter();
         Some(http::AdminEndpointSettings {
             listen,
             token_file,
@@ -424,6 +428,7 @@ impl Config {
             tls,
             public_metrics,
             anonymous,
+            public_urls: urls.filter_map(|url| http::PublicUrl::parse(url)).collect(),
         })
     }
 

@@ -18,10 +18,11 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/console/series.js", "text/javascript; charset=utf-8", include_str!("console/series.js")),
 ];
 
-/// Returns the file of a path. `/` redirects to the console.
+/// Returns the file of a path. All references are relative, since a proxy may serve the console below a prefix.
 pub(super) fn file(path: &str) -> Option<Response> {
-    if path == "/" {
-        return Some(Redirect::temporary("/console").into_response());
+    if matches!(path, "/" | "/console/") {
+        let target = if path == "/" { "console" } else { "../console" };
+        return Some(Redirect::temporary(target).into_response());
     }
     let (_, media, text) = FILES.iter().find(|(name, ..)| *name == path)?;
     Some(([(CONTENT_TYPE, *media), (CONTENT_SECURITY_POLICY, POLICY)], *text).into_response())

@@ -4,6 +4,9 @@
 //! token. On any other address everything but `/healthz` and the answer of `/readyz` needs it. A page of another site
 //! gets nothing: the browser marks its requests, or they have another `Origin`, or, after DNS rebinding, another `Host`.
 //!
+//! `admin.public_urls` adds the hosts and origins of reverse proxies. A proxy connects from loopback and may replace
+//! `Host`, so its requests look like local ones. With such a URL, loopback therefore needs the token like other addresses.
+//!
 //! Public metrics need no token on any address. An endpoint that other machines reach without TLS serves only probes
 //! and metrics, so that no client sends the token in plain text.
 
@@ -13,6 +16,7 @@ use http::header::{AUTHORIZATION, HOST, ORIGIN};
 use http::{HeaderMap, HeaderName};
 use macula_core::error_code::ErrorCode;
 
+use super::public_url::PublicUrl;
 use super::token::BearerToken;
 use crate::admin::failure::RequestFailure;
 use crate::admin::scope::{AdminScope, AnonymousReads};
@@ -38,9 +42,13 @@ pub(super) enum RequestEffect {
 /// The reason for a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum HttpDenyReason {
-    #[error("the Host header names another host: use the address that the node logs at its start")]
+    #[error(
+        "the Host header names another host: use the address that the node logs at its start, or add the URL of the proxy to admin.public_urls"
+    )]
     Host,
-    #[error("the request comes from a page of another origin")]
+    #[error(
+        "the request comes from a page of another origin: behind a proxy, add its URL to admin.public_urls"
+    )]
     Origin,
     #[error(
         "this request needs the token in the node's file admin.token: send `Authorization: Bearer TOKEN`"
@@ -90,6 +98,7 @@ pub(super) struct Guard {
     tokens: Vec<BearerToken>,
     public: PublicAccess,
     anonymous: AnonymousReads,
+    pub(super) public_urls: Vec<PublicUrl>,
 }
 
 impl Guard {
@@ -100,7 +109,13 @@ impl Guard {
         anonymous: AnonymousReads,
     ) -> Self {
         let anonymous = if address.ip().is_loopback() { anonymous } else { AnonymousReads::None };
-        Self { address, tokens, public, anonymous }
+        Self { address, tokens, public, anonymous, public_urls: Vec::new() }
+    }
+
+    /// Accepts the hosts and origins of reverse proxies.
+    pub(super) fn behind(self, urls: &[PublicUrl]) -> Self {
+        let anonymous = if urls.is_empty() { self.anonymous } else { AnonymousReads::None };
+        Self { anonymous, public_urls: urls.to_vec(), ..self }
     }
 
     /// Checks that the endpoint serves more than probes and metrics.
@@ -126,20 +141,28 @@ impl Guard {
         if !is_monitoring {
             self.serves_all_paths()?;
         }
-        let host = match text(headers, HOST) {
-            Some(host) if !is_local || is_loopback(host) => host,
+        let is_public =
+            |name: &str| self.public_urls.iter().any(|url| url.host.eq_ignore_ascii_case(name));
+        let own_host = match text(headers, HOST) {
+            Some(host) if !is_local || is_loopback(host) => Some(host),
+            Some(host) if is_public(without_port(host)) => None,
             // Load balancers probe by HTTP/1.0, which needs no `Host`. Browsers always send one.
             None if is_monitoring
                 && !headers.contains_key(HOST)
                 && !headers.contains_key(ORIGIN) =>
             {
-                ""
+                None
             }
             Some(_) | None => return Err(HttpDenyReason::Host),
         };
-        if let Some(origin) = headers.get(ORIGIN) {
+        if let Some(origin) = headers.get(ORIGIN)
+            && !self.public_urls.iter().any(|url| url.origin == *origin)
+        {
             let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-            if !origin.is_some_and(|(_scheme, origin)| origin.eq_ignore_ascii_case(host)) {
+            if !origin
+                .zip(own_host)
+                .is_some_and(|((_scheme, origin), host)| origin.eq_ignore_ascii_case(host))
+            {
                 return Err(HttpDenyReason::Origin);
             }
         }
@@ -195,15 +218,17 @@ fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
+fn without_port(host: &str) -> &str {
+    let split = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+    split.map_or(host, |(name, _)| name)
+}
+
 /// Returns true if a `Host` header names a loopback address or `localhost`.
 fn is_loopback(host: &str) -> bool {
     if let Ok(address) = host.parse::<SocketAddr>() {
         return address.ip().is_loopback();
     }
-    let name = host.rsplit_once(':').map_or(host, |(name, port)| match port.parse::<u16>() {
-        Ok(_port) => name,
-        Err(_none) => host,
-    });
+    let name = without_port(host);
     let address = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
     address.is_ok_and(|address| address.is_loopback())
         || name.eq_ignore_ascii_case("localhost")
@@ -300,6 +325,36 @@ mod tests {
         }
         assert_eq!(check(&[], RequestEffect::Read), Err(HttpDenyReason::Host));
         assert_eq!(check(&[], RequestEffect::Probe), Ok(()));
+    }
+
+    #[test]
+    fn guard_behind_proxy_accepts_only_its_host_and_origin_and_requires_token() {
+        let guard = Guard::new(
+            "127.0.0.1:9464".parse().unwrap(),
+            tokens(),
+            PublicAccess::Probes,
+            AnonymousReads::All,
+        );
+        let guard = guard.behind(&[super::PublicUrl::parse("https://ops.example/a").unwrap()]);
+        let check = |all: &[_]| guard.check_read(&headers(all), RequestEffect::OwnState);
+        let (token, origin) =
+            (("authorization", "Bearer secret"), ("origin", "https://ops.example"));
+        for host in ["127.0.0.1:9464", "ops.example", "OPS.example:443"].map(|it| ("host", it)) {
+            assert_eq!(check(&[host, origin, token]), Ok(()));
+            assert_eq!(check(&[host]), Err(HttpDenyReason::NoToken));
+            for foreign in [
+                ("origin", "http://ops.example"),
+                ("origin", "https://ops.example:8443"),
+                ("origin", "https://ops.example.test"),
+                ("sec-fetch-site", "same-site"),
+            ] {
+                assert_eq!(check(&[host, foreign, token]), Err(HttpDenyReason::Origin));
+            }
+        }
+        for host in ["a.ops.example", "ops.example.test"] {
+            let all = [("host", host), ("x-forwarded-host", "ops.example"), origin, token];
+            assert_eq!(check(&all), Err(HttpDenyReason::Host));
+        }
     }
 
     #[test]

@@ -22,7 +22,9 @@ pub(super) fn response(first: Value, events: EventStream) -> Response {
     });
     let events = once(ready(event("begin", first))).chain(rest).map(Ok::<_, Infallible>);
     // Comments in an idle stream keep proxies from closing the connection.
-    Sse::new(events).keep_alive(KeepAlive::new()).into_response()
+    let events = Sse::new(events).keep_alive(KeepAlive::new());
+    // Without this header, nginx holds events back until its buffer is full.
+    ([("x-accel-buffering", "no")], events).into_response()
 }
 
 /// Converts an item of a stream. A notice has its own name.

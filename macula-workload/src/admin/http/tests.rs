@@ -70,7 +70,8 @@ impl Routes {
 async fn endpoint_explains_requests_that_it_does_not_serve() {
     let routes = Routes::new(Grant::All);
     for (line, body, status, part) in [
-        ("GET /", "", 307, r#""location": "/console""#),
+        ("GET /", "", 307, r#""location": "console""#),
+        ("GET /console/", "", 307, r#""location": "../console""#),
         ("POST /console", "", 405, r#""allow": "GET,HEAD""#),
         ("POST /api/v1/status", "", 405, "this path has other methods"),
         ("GET /readyz", "", 503, "the node is starting"),
@@ -190,7 +191,8 @@ async fn endpoint_with_certificate_closes_plain_and_silent_connections() {
         if request.is_empty() {
             tokio::time::pause();
         }
-        connection(stream, from, Some(tls.clone()), Router::new(), activity()).await;
+        connection(stream, from, Some(tls.clone()), Router::new(), Arc::default(), activity())
+            .await;
         let mut response = Vec::new();
         client.read_to_end(&mut response).await.unwrap();
         // An alert of TLS has the content type 21.

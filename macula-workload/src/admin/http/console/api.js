@@ -1,6 +1,7 @@
 // Requests to the node, and its stream of events.
 
-const KEY = "macula-token";
+// A proxy may serve several nodes at one origin, each with its own token.
+const KEY = `macula-token ${location.pathname}`;
 
 const given = new URLSearchParams(location.hash.slice(1)).get("token");
 if (given) {
@@ -35,7 +36,7 @@ const parse = (text) => JSON.parse(text, (_name, value) => (typeof value === "st
 async function answer(response) {
   if (response.ok) return response;
   const body = await response.text().then(parse).catch(() => ({}));
-  throw new Refused(response.status, body.error ?? response.statusText);
+  throw new Refused(response.status, body.error ?? `HTTP ${response.status} ${response.statusText}`);
 }
 
 export async function read(path) {
@@ -57,7 +58,7 @@ export async function follow(onEvent, onState) {
   for (;;) {
     try {
       const query = last === undefined ? "" : `?after=${last}`;
-      const response = await answer(await fetch(`/api/v1/events${query}`, { headers: headers() }));
+      const response = await answer(await fetch(`api/v1/events${query}`, { headers: headers() }));
       onState(true);
       const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
       let text = "";

@@ -118,7 +118,7 @@ async function onActor(action, path, button) {
   if (!hasToken() && !(await askToken())) return;
   button.disabled = true;
   try {
-    await act(`/api/v1/tree/${action}/${path.split("/").map(encodeURIComponent).join("/")}`);
+    await act(`api/v1/tree/${action}/${path.split("/").map(encodeURIComponent).join("/")}`);
     notice();
     await refreshTree();
   } catch (error) {
@@ -143,11 +143,11 @@ function askToken() {
 }
 
 async function refreshTree() {
-  tree.show(await read("/api/v1/tree"));
+  tree.show(await read("api/v1/tree"));
 }
 
 async function refreshStatus() {
-  const status = await read("/api/v1/status");
+  const status = await read("api/v1/status");
   const name = nameOf(status);
   document.title = `${status.ready ? "" : "⚠ "}${name} · Macula`;
   $("node-name").textContent = name;
@@ -162,21 +162,21 @@ async function refreshStatus() {
 }
 
 async function refreshMesh(status) {
-  const [peers, connections] = await Promise.all([read("/api/v1/peers"), read("/api/v1/connections")]);
+  const [peers, connections] = await Promise.all([read("api/v1/peers"), read("api/v1/connections")]);
   mesh.show(status, peers, connections);
 }
 
 async function refreshLeaders(status) {
   const rows = [];
   if (status.leader) rows.push(["voters of the realm", nameOf(status.leader), ""]);
-  const found = await read("/api/v1/elections").catch(() => ({ elections: [] }));
+  const found = await read("api/v1/elections").catch(() => ({ elections: [] }));
   for (const row of found.elections) rows.push([row.election, nameOf(row), row.token]);
   $("voters-count").textContent = status.leader ? "" : status.votes ? "the voters have no leader" : "";
   fill($("leaders"), rows, "Nobody leads anything yet.");
 }
 
 async function refreshEntities() {
-  const { store, copying, kinds, moves } = await read("/api/v1/entities");
+  const { store, copying, kinds, moves } = await read("api/v1/entities");
   for (const card of document.querySelectorAll(".entities")) card.hidden = !store;
   $("shards-store").textContent = `store: ${store}${copying ? ", being copied" : ""}`;
   const shares = kinds.flatMap(({ kind, hosts, free_shards }) => [
@@ -190,7 +190,7 @@ async function refreshEntities() {
 
 const counts = new Map();
 async function refreshNames() {
-  const [procedures, topics] = await Promise.all([read("/api/v1/procedures"), read("/api/v1/topics")]);
+  const [procedures, topics] = await Promise.all([read("api/v1/procedures"), read("api/v1/topics")]);
   const now = performance.now();
   const rate = (key, total) => {
     const last = counts.get(key);
@@ -257,8 +257,8 @@ function start(recent) {
     const status = await refreshStatus();
     await Promise.all([refreshMesh(status), refreshNames()]);
   });
-  every(2, async () => series.take(await readText("/metrics")));
-  every(3, async () => refreshLeaders(await read("/api/v1/status")));
+  every(2, async () => series.take(await readText("metrics")));
+  every(3, async () => refreshLeaders(await read("api/v1/status")));
   every(2, refreshEntities);
   every(0.5, async () => {
     if (!isStale) return;
@@ -270,7 +270,7 @@ function start(recent) {
 }
 
 try {
-  start((await read("/api/v1/recent-events")).events);
+  start((await read("api/v1/recent-events")).events);
 } catch (error) {
   if (error instanceof Refused && error.status === 401) {
     notice("This page needs the token of the node.");

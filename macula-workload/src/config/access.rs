@@ -74,6 +74,7 @@ pub(super) fn endpoint_keys() -> Table<AdminEndpointSection> {
         |anonymous, reads| anonymous.reads = reads,
     );
     Table::<AdminEndpointSection>::declared()
+        .key("public_urls", "[]", |endpoint, entry| set(&mut endpoint.public_urls, entry.strings()))
         .key("tokens", "[]", move |endpoint, entry| {
             set(&mut endpoint.tokens, token.parse_array(entry, TOKENS_MAX))
         })

@@ -1,8 +1,10 @@
 //! Operations on procedures.
 
+use macula_core::error_code::ErrorCode;
 use macula_core::identity::NodeId;
 use macula_core::topic::Topic;
 use macula_infra::access::Action;
+use macula_infra::mesh::Mesh;
 use macula_infra::rpc::CallOptions;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -83,7 +85,7 @@ impl Handler for RpcProviders {
         let mesh = &call.node.mesh;
         let (found, lookup_error) = mesh.rpc().list_known_providers(&parse(&self.procedure)?).await;
         if let Some(error) = lookup_error.as_ref().filter(|_| found.is_empty()) {
-            return Err(RequestFailure::unavailable(error));
+            return Err(with_cause(mesh, &self.procedure, RequestFailure::unavailable(error)));
         }
         let members = mesh.membership().members();
         let status = |node: NodeId| match members.iter().find(|member| member.contact.node == node)
@@ -115,7 +117,7 @@ impl Handler for RpcProviders {
 pub struct RpcCall {
     /// The name of the procedure.
     pub procedure: String,
-    /// The argument of the call.
+    /// The argument of the call; by default `null`.
     #[serde(default, rename = "question")]
     pub argument: Value,
     /// Timeout in milliseconds, at most 50000.
@@ -129,14 +131,28 @@ impl Handler for RpcCall {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let options = CallOptions { within: timeout(self.within_ms)?, ..CallOptions::default() };
         let (procedure, argument) = (parse(&self.procedure)?, AnyValue(self.argument));
-        let rpc = call.node.mesh.rpc();
-        let AnyValue(response) = rpc.request(&procedure, &argument).options(options).await?;
+        let mesh = &call.node.mesh;
+        let response = mesh.rpc().request(&procedure, &argument).options(options).await;
+        let AnyValue(response) =
+            response.map_err(|error| with_cause(mesh, &procedure, error.into()))?;
         Ok(response)
     }
 
     fn resources(&self) -> Vec<DataResource<'_>> {
         vec![DataResource::Name(Action::Call, &self.procedure)]
     }
+}
+
+/// Replaces the failure of a lookup on a single node, which blames the seeds for a name that is probably mistyped.
+fn with_cause(mesh: &Mesh, procedure: &str, failure: RequestFailure) -> RequestFailure {
+    let is_alone = *mesh.membership().is_known().borrow() && mesh.membership().members().is_empty();
+    let is_own = || mesh.rpc().procedures().iter().any(|own| own.as_str() == procedure);
+    if failure.code != ErrorCode::Unavailable || !is_alone || is_own() {
+        return failure;
+    }
+    RequestFailure::unavailable(format!(
+        "this node does not provide the procedure {procedure:?}, and its mesh has no other member: `macula rpc list` shows the names"
+    ))
 }
 
 fn parse(procedure: &str) -> Result<Topic, RequestFailure> {

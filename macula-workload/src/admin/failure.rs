@@ -46,6 +46,11 @@ impl RequestFailure {
         Self::new(ErrorCode::Unavailable, message)
     }
 
+    /// Names the field of the request that is the reason.
+    pub(super) fn of_field(self, name: &str) -> Self {
+        Self { message: format!("{name}: {}", self.message), ..self }
+    }
+
     /// Returns the lines for a client of the socket. Clients of release 0.1.0 read only the first one.
     pub(super) fn lines(self) -> Vec<SocketResponse> {
         match self.code {

@@ -13,13 +13,16 @@
 mod certificate;
 mod clients;
 mod console;
+mod constraints;
 mod guard;
+mod integers;
 mod openapi;
 mod parameters;
 mod public_url;
 mod routes;
 mod sse;
 mod token;
+mod validation;
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};

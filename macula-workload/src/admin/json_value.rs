@@ -250,25 +250,25 @@ impl<'de> Visitor<'de> for JsonNotation {
     fn visit_map<A: MapAccess<'de>>(self, mut all: A) -> Result<Value, A::Error> {
         let entries = std::iter::from_fn(|| all.next_entry_seed(self, self).transpose());
         let object = self.object(entries.collect::<Result<_, _>>()?);
-        object.ok_or_else(|| Error::custom("two keys are the same in JSON"))
+        object.map_err(|key| Error::custom(format!("two keys are the same in JSON: {key:?}")))
     }
 }
 
 impl JsonNotation {
-    /// Returns the JSON of a map, or `None` if the notation cannot tell two of its keys apart.
-    fn object(self, entries: Vec<(Value, Value)>) -> Option<Value> {
+    /// Returns the JSON of a map, or a key that the notation cannot tell from another one.
+    fn object(self, entries: Vec<(Value, Value)>) -> Result<Value, String> {
         // A key of JSON is text.
         let name = |key: &Value| key.as_str().map_or_else(|| key.to_string(), str::to_owned);
-        let mut fields: Map<_, _> =
-            entries.iter().map(|(key, _)| (name(key), Value::Null)).collect();
-        let is_unique = fields.len() == entries.len();
+        let mut fields = Map::new();
+        let mut keys = entries.iter().map(|(key, _)| key);
+        let repeated = keys.find(|key| fields.insert(name(key), Value::Null).is_some()).map(name);
         let is_plain = entries.iter().all(|(key, _)| key.is_string()) && form_of(&fields).is_none();
-        if self == Self::Exact && !(is_unique && is_plain) {
+        if self == Self::Exact && !(repeated.is_none() && is_plain) {
             let pairs = entries.into_iter().map(|(key, value)| Value::Array(vec![key, value]));
-            return Some(json!({ "$map": pairs.collect::<Value>() }));
+            return Ok(json!({ "$map": pairs.collect::<Value>() }));
         }
         fields.extend(entries.into_iter().map(|(key, value)| (name(&key), value)));
-        is_unique.then(|| fields.into())
+        repeated.map_or_else(|| Ok(fields.into()), Err)
     }
 }
 

@@ -143,7 +143,7 @@ pub(crate) struct StreamPosition {
 /// Returns the error for an id that no event of the stream has.
 pub(super) fn invalid_event_id(id: &str) -> RequestFailure {
     RequestFailure::invalid(format!(
-        "invalid event id {:?}: use the id of an event of this stream",
+        "invalid last_event_id {:?}: use the id of an event of this stream",
         shortened(id)
     ))
 }

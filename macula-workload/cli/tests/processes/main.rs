@@ -44,6 +44,7 @@ mod otlp;
 mod pause;
 mod project;
 mod prometheus;
+mod proxy;
 mod rebuild;
 mod recover;
 mod relay;

@@ -56,6 +56,8 @@ pub(super) enum HttpDenyReason {
     NoToken,
     #[error("wrong token: send the one in the node's file admin.token")]
     WrongToken,
+    #[error("access_token must be one of admin.tokens: proxies log URLs")]
+    UnlimitedInUrl,
     #[error(
         "the token lacks the scope \"read\": add the scope in admin.tokens, or use another token"
     )]

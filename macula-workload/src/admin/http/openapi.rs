@@ -6,6 +6,8 @@ use schemars::transform::ReplaceBoolSchemas;
 use serde_json::{Map, Value, json};
 
 use super::parameters::{ApiRoute, ParameterLocation};
+use super::public_url::PublicUrl;
+use super::{constraints, integers, validation};
 use crate::admin::failure::RequestFailure;
 use crate::admin::naming::NAMES;
 use crate::admin::op::Readiness;
@@ -17,13 +19,19 @@ const DESCRIPTION: &str = "On a loopback address, `admin.anonymous.reads` says w
     requests, and subscriptions with a queue group, need the token in the node's file \
     `admin.token`, or one of `admin.tokens` with the scope of the operation. A stream sends the event `begin`, then \
     `message` for each item, and `failure` if it fails. `x-events` has their types. The event `gap` says that items were \
-    missed, and `progress` that a watch has all items up to the revision in `after`. Clients ignore other events.";
+    missed, and `progress` that a watch has all items up to the revision in `after`. Clients ignore other events. \
+    A stream also takes one of `admin.tokens` in the query, as `access_token`. With `large_integers=text` in the query, \
+    a response has each integer beyond 2^53 - 1 as a string. The node counts lengths in bytes of UTF-8. The node may \
+    accept more than a pattern, and more than the limits of a field with `x-soft-limits`.";
+
+const RETRY_AFTER: &str = "Seconds before a retry, with the codes `overloaded` and `unavailable`.";
 
 /// Statuses of failures, with their meanings.
-const FAILURES: [(&str, &str); 6] = [
+const FAILURES: [(&str, &str); 7] = [
     ("400", "The request is invalid. Nothing was changed."),
     ("401", "The token is missing or wrong."),
     ("403", "The token lacks a right, or the request comes from another site."),
+    ("408", "The body has not arrived in time. Nothing was changed."),
     ("413", "The body is too long. Nothing was changed."),
     ("429", "Too many concurrent requests."),
     (
@@ -33,7 +41,7 @@ const FAILURES: [(&str, &str); 6] = [
 ];
 
 /// Makes the document.
-pub(super) fn document() -> Value {
+pub(super) fn document(public_urls: &[PublicUrl]) -> Value {
     // Generators of clients refuse `true` as the schema of any value.
     let mut as_objects = ReplaceBoolSchemas::default();
     as_objects.skip_additional_properties = true;
@@ -67,16 +75,47 @@ pub(super) fn document() -> Value {
     }
     let mut schemas = responses.take_definitions(true);
     schemas.values_mut().for_each(add_names);
-    schemas.extend(requests.take_definitions(true));
-    json!({
+    for (name, mut schema) in requests.take_definitions(true) {
+        constraints::add(&name, &mut schema);
+        use_known_formats(&mut schema, true);
+        schemas.insert(name, schema);
+    }
+    let mut document = json!({
         "openapi": "3.1.0",
         "info": { "title": "Macula admin endpoint", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION },
         "paths": paths,
         "components": { "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } }, "schemas": schemas },
-    })
+    });
+    use_known_formats(&mut document, false);
+    let servers = public_urls.iter().map(|url| json!({ "url": url.origin.clone() + &url.prefix }));
+    if !public_urls.is_empty() {
+        insert(&mut document, "servers", servers.collect());
+    }
+    document
 }
 
-fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
+/// Replaces the formats of Rust's integers. Generators take 32 bits for each format that OpenAPI does not define.
+fn use_known_formats(schema: &mut Value, is_request: bool) {
+    if validation::json_type(schema) == Some("integer") {
+        if is_request && schema.get("maximum").is_none() {
+            let (min, max) = integers::range(schema);
+            // Revisions and leases count microseconds since 1970, which each client can send exactly.
+            let safe = json!({ "maximum": max.min(integers::SAFE_MAX.into()) });
+            constraints::merge(
+                schema,
+                if min < 0 { json!({ "minimum": min, "maximum": max }) } else { safe },
+            );
+        }
+        insert(schema, "format", "int64".into());
+    }
+    match schema {
+        Value::Array(all) => all.iter_mut().for_each(|one| use_known_formats(one, is_request)),
+        Value::Object(all) => all.values_mut().for_each(|one| use_known_formats(one, is_request)),
+        _ => {}
+    }
+}
+
+fn responses(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
     let failure = generator.subschema_for::<RequestFailure>().to_value();
     let first = (route.entry.response_schema)(generator).to_value();
     let success = match route.entry.event_schema {
@@ -94,8 +133,17 @@ fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
     };
     let mut responses = json!({ "200": success });
     for (status, description) in FAILURES {
-        insert(&mut responses, status, response(description, JSON, failure.clone()));
+        let mut response = response(description, JSON, failure.clone());
+        if matches!(status, "408" | "429" | "503") {
+            let header = json!({ "description": RETRY_AFTER, "schema": { "type": "integer" } });
+            insert(&mut response, "headers", json!({ "Retry-After": header }));
+        }
+        insert(&mut responses, status, response);
     }
+    responses
+}
+
+fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
     let (in_body, others): (Vec<_>, Vec<_>) = route
         .parameters
         .iter()
@@ -103,7 +151,10 @@ fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
     let parameters = others.iter().map(|parameter| {
         let mut schema = parameter.schema.clone();
         // A path or a query has no `null`.
-        insert(&mut schema, "type", parameter.json_type().into());
+        insert(&mut schema, "type", validation::json_type(&parameter.schema).into());
+        if let Some(keywords) = schema.as_object_mut() {
+            keywords.retain(|_, value| !value.is_null());
+        }
         let location = if parameter.location == ParameterLocation::Path { "path" } else { "query" };
         json!({
             "name": parameter.name, "in": location, "required": parameter.is_required,
@@ -115,7 +166,7 @@ fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
         "operationId": route.entry.command,
         "summary": route.description,
         "parameters": parameters.collect::<Vec<_>>(),
-        "responses": responses,
+        "responses": responses(route, generator),
         "security": if route.method.is_safe() { json!([scope, {}]) } else { json!([scope]) },
     });
     if !in_body.is_empty() {
@@ -128,13 +179,17 @@ fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
             .filter(|parameter| parameter.is_required)
             .map(|parameter| &parameter.name)
             .collect();
-        let schema = json!({ "type": "object", "properties": properties, "required": required, "additionalProperties": false });
+        let mut schema = json!({ "type": "object", "properties": properties, "required": required, "additionalProperties": false });
+        if let Some(rules) = constraints::between_fields(route.entry.command) {
+            insert(&mut schema, "dependentSchemas", rules);
+        }
         insert(
             &mut operation,
             "requestBody",
             json!({ "required": !required.is_empty(), "content": { JSON: { "schema": schema } } }),
         );
     }
+    use_known_formats(&mut operation, true);
     operation
 }
 
@@ -173,7 +228,7 @@ mod tests {
     /// Programs depend on the document: an operation that is changed or removed breaks them.
     #[test]
     fn document_has_all_operations() {
-        let document = document();
+        let document = document(&[]);
         let mut lines = Vec::new();
         for (path, methods) in document["paths"].as_object().unwrap() {
             for (method, operation) in methods.as_object().unwrap() {
@@ -198,7 +253,7 @@ mod tests {
 
     #[test]
     fn schemas_are_objects() {
-        let document = document();
+        let document = document(&[]);
         assert!(document["components"]["schemas"]["CrdtEvent"]["properties"]["value"].is_object());
         let text = document.to_string();
         for field in ["schema", "items", "value"] {
@@ -220,7 +275,7 @@ mod tests {
                 _ => schema["type"].to_string().replace(['"', '[', ']'], "").replace(',', "|"),
             }
         }
-        let document = document();
+        let document = document(&[]);
         let lines =
             document["components"]["schemas"].as_object().unwrap().iter().map(|(name, schema)| {
                 let fields = schema["properties"].as_object().into_iter().flatten();

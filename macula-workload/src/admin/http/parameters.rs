@@ -6,7 +6,9 @@ use http::Method;
 use schemars::SchemaGenerator;
 use serde_json::{Map, Value, json};
 
+use super::{constraints, validation};
 use crate::admin::failure::RequestFailure;
+use crate::admin::json_value::{AnyValue, ExactValue};
 use crate::admin::operation::OperationEntry;
 use crate::admin::stream::LAST_EVENT_ID;
 
@@ -25,6 +27,38 @@ pub(super) struct RouteParameter {
     pub(super) location: ParameterLocation,
     pub(super) is_required: bool,
     pub(super) schema: Value,
+}
+
+/// Parameters in the query of a request that have not been used yet.
+pub(super) struct QueryPairs(Vec<(String, String)>);
+
+impl QueryPairs {
+    /// Decodes a query. Invalid UTF-8 is refused: its replacement would name another key.
+    pub(super) fn parse(query: &str) -> Result<Self, RequestFailure> {
+        for pair in query.split('&') {
+            if percent_encoding::percent_decode_str(pair).decode_utf8().is_err() {
+                let name = pair.split('=').next().unwrap_or_default();
+                return Err(RequestFailure::invalid("the query is not valid UTF-8").of_field(name));
+            }
+        }
+        Ok(Self(form_urlencoded::parse(query.as_bytes()).into_owned().collect()))
+    }
+
+    /// Removes a parameter, which must have one value at most.
+    pub(super) fn take(&mut self, name: &str) -> Result<Option<String>, RequestFailure> {
+        only(name, self.0.extract_if(.., |(of, _)| of == name).map(|(_, text)| text))
+    }
+}
+
+/// Returns the value of a parameter or a header, and refuses a second one.
+pub(super) fn only<T>(
+    name: &str,
+    mut values: impl Iterator<Item = T>,
+) -> Result<Option<T>, RequestFailure> {
+    match (values.next(), values.next()) {
+        (first, None) => Ok(first),
+        _ => Err(RequestFailure::invalid(format!("{name} is given more than once"))),
+    }
 }
 
 /// Operation that HTTP offers.
@@ -48,13 +82,15 @@ impl ApiRoute {
         let mut fields =
             schema.get("properties").and_then(Value::as_object).cloned().unwrap_or_default();
         if entry.event_schema.is_some() {
-            let description = "Id of the last event of an earlier connection. The header `Last-Event-ID` overrides it.";
+            let description = "Id of the last event of an earlier connection, which replaces `after`; by default a new stream begins. The header `Last-Event-ID` overrides it.";
             fields.insert(
                 LAST_EVENT_ID.to_owned(),
                 json!({ "type": "string", "description": description }),
             );
         }
-        let parameters = fields.into_iter().map(|(name, schema)| {
+        let parameters = fields.into_iter().map(|(name, mut schema)| {
+            constraints::add(entry.command, &mut schema);
+            constraints::merge(&mut schema, constraints::of_field(entry.command, &name));
             let location = if path.replace("{*", "{").contains(&format!("{{{name}}}")) {
                 ParameterLocation::Path
             } else if matches!(*method, Method::GET | Method::DELETE) {
@@ -71,45 +107,38 @@ impl ApiRoute {
         Some(Self { entry, method, path, description, parameters: parameters.collect() })
     }
 
-    /// Collects the fields of a request.
+    /// Collects and checks the fields of a request. The schemas of the route must have no references.
     pub(super) fn fields(
         &self,
         path: &[(&str, &str)],
-        query: &[(String, String)],
-        mut body: Map<String, Value>,
+        mut query: QueryPairs,
+        json: &[u8],
     ) -> Result<Map<String, Value>, RequestFailure> {
         let invalid = |reason: String| Err(RequestFailure::invalid(reason));
-        let mut fields = Map::new();
+        let (mut fields, mut body) = (Map::new(), parse_body(json)?);
         for parameter in &self.parameters {
             let name = &parameter.name;
             let value = match parameter.location {
                 ParameterLocation::Path => {
                     path.iter().find(|(of, _)| of == name).map(|(_, text)| parameter.parse(text))
                 }
-                ParameterLocation::Query => {
-                    let mut values = query.iter().filter(|(of, _)| of == name);
-                    let value = values.next().map(|(_, text)| parameter.parse(text));
-                    if values.next().is_some() {
-                        return invalid(format!("{name} is given more than once"));
-                    }
-                    value
-                }
-                ParameterLocation::Body => body.remove(name).map(Ok),
+                ParameterLocation::Query => query.take(name)?.map(|text| parameter.parse(&text)),
+                ParameterLocation::Body => body.remove(name),
             };
             match value {
-                Some(value) => drop(fields.insert(name.clone(), value?)),
+                Some(mut value) => {
+                    validation::check(name, &parameter.schema, &mut value)
+                        .map_err(RequestFailure::invalid)?;
+                    fields.insert(name.clone(), value);
+                }
                 None if parameter.is_required => {
                     return invalid(format!("{name} is missing: {}", parameter.description()));
                 }
                 None => {}
             }
         }
-        let is_in_query = |name: &String| {
-            self.parameters
-                .iter()
-                .any(|of| of.location == ParameterLocation::Query && of.name == *name)
-        };
-        let unknown = query.iter().map(|(name, _)| name).find(|name| !is_in_query(name));
+        ExactValue::check_integers(json).map_err(RequestFailure::invalid)?;
+        let unknown = query.0.first().map(|(name, _)| name);
         match unknown.or_else(|| body.keys().next()) {
             None => Ok(fields),
             Some(name) if self.parameters.iter().any(|of| of.name == *name) => {
@@ -135,35 +164,32 @@ impl RouteParameter {
         self.schema.get("description").and_then(Value::as_str).unwrap_or_default()
     }
 
-    /// Returns the type in JSON. An optional field has `null` as its second one.
-    pub(super) fn json_type(&self) -> Option<&str> {
-        let types = self.schema.get("type")?;
-        types.get(0).unwrap_or(types).as_str()
-    }
-
-    /// Converts the text in a path or a query.
-    fn parse(&self, text: &str) -> Result<Value, RequestFailure> {
-        let invalid = |expected: &str| {
-            RequestFailure::invalid(format!("{}: {text:?} is not {expected}", self.name))
-        };
-        Ok(match self.json_type() {
-            Some("integer") => {
-                text.parse::<u64>().map_err(|_error| invalid("a whole number"))?.into()
-            }
-            Some("boolean") => {
-                text.parse::<bool>().map_err(|_error| invalid("`true` or `false`"))?.into()
-            }
+    /// Converts the text in a path or a query. Python writes `True`.
+    fn parse(&self, text: &str) -> Value {
+        match (validation::json_type(&self.schema), text) {
+            (Some("boolean"), "true" | "True") => true.into(),
+            (Some("boolean"), "false" | "False") => false.into(),
             _ => text.into(),
-        })
+        }
+    }
+}
+
+/// Parses a JSON object, or nothing.
+fn parse_body(json: &[u8]) -> Result<Map<String, Value>, RequestFailure> {
+    // Of a repeated key, `Value` would keep the last value.
+    match serde_json::from_slice(json) {
+        Ok(AnyValue(Value::Object(fields))) => Ok(fields),
+        _ if json.is_empty() => Ok(Map::new()),
+        Ok(_) => Err(RequestFailure::invalid("the body is not a JSON object")),
+        Err(why) => Err(RequestFailure::invalid(format!("the body is not a JSON object: {why}"))),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use schemars::SchemaGenerator;
-    use serde_json::Map;
 
-    use super::{ApiRoute, ParameterLocation};
+    use super::{ApiRoute, ParameterLocation, QueryPairs, validation};
     use crate::admin::operation::OperationEntry;
     use crate::admin::table::OPERATIONS;
 
@@ -178,7 +204,10 @@ mod tests {
             assert_eq!(in_path, route.path.matches('{').count(), "{}", route.path);
             for parameter in at(ParameterLocation::Query) {
                 assert!(
-                    matches!(parameter.json_type(), Some("string" | "integer" | "boolean")),
+                    matches!(
+                        validation::json_type(&parameter.schema),
+                        Some("string" | "integer" | "boolean")
+                    ),
                     "{parameter:?}"
                 );
             }
@@ -194,7 +223,7 @@ mod tests {
         .unwrap();
         let errors = [("max", "many"), ("keys_only", "1"), ("prefx", "a")].map(|(name, value)| {
             route
-                .fields(&[], &[(name.to_owned(), value.to_owned())], Map::new())
+                .fields(&[], QueryPairs(vec![(name.to_owned(), value.to_owned())]), b"")
                 .unwrap_err()
                 .message
         });

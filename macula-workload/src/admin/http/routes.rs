@@ -10,26 +10,25 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, get, on};
 use axum::{Extension, Router};
 use http::header::{
-    CACHE_CONTROL, CONTENT_TYPE, REFERRER_POLICY, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
-    X_FRAME_OPTIONS,
+    AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, REFERRER_POLICY, RETRY_AFTER, WWW_AUTHENTICATE,
+    X_CONTENT_TYPE_OPTIONS, X_FRAME_OPTIONS,
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use macula_core::error_code::ErrorCode;
 use macula_core::escape;
-use schemars::SchemaGenerator;
-use serde_json::{Map, Value, json};
+use schemars::generate::SchemaSettings;
+use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::clients::ClientActivity;
 use super::guard::{Guard, HttpDenyReason, RequestEffect};
-use super::parameters::ApiRoute;
-use super::{console, openapi, sse};
+use super::parameters::{ApiRoute, QueryPairs, only};
+use super::{console, integers, openapi, sse};
 use crate::admin::context::NodeContext;
 use crate::admin::dispatch::{AdminCall, AdminResponse, ParsedRequest, deny, fields_of};
 use crate::admin::failure::RequestFailure;
-use crate::admin::json_value::ExactValue;
 use crate::admin::limits::AdminLimits;
 use crate::admin::op::{Readiness, render_metrics};
 use crate::admin::scope::Grant;
@@ -45,6 +44,9 @@ const BODY_LEN_MAX: usize = 8 << 20;
 
 /// Maximum number of readiness probes that are answered concurrently, and of requests for metrics. Further ones wait.
 const MONITORING_MAX: usize = 4;
+
+/// Delay before a client should repeat a refused request, in seconds.
+const RETRY_AFTER_S: u16 = 1;
 
 /// Media type of the text format of Prometheus.
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -93,7 +95,10 @@ impl IntoResponse for HttpFailure {
     fn into_response(self) -> Response {
         let challenge =
             (self.0 == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
-        (challenge, json_response(self.0, &json!(self.1))).into_response()
+        // Some clients repeat each request that gets this header, so only failures without an effect have it.
+        let is_temporary = matches!(self.1.code, ErrorCode::Overloaded | ErrorCode::Unavailable);
+        let retry = is_temporary.then_some([(RETRY_AFTER, RETRY_AFTER_S)]);
+        (challenge, retry, json_response(self.0, &json!(self.1))).into_response()
     }
 }
 
@@ -109,9 +114,9 @@ pub(super) fn router(
         .route("/readyz", get(readyz).options(readyz))
         .route("/metrics", get(metrics))
         .route("/api/v1/openapi.json", get(document));
-    for route in
-        OPERATIONS.iter().filter_map(|entry| ApiRoute::of(entry, &mut SchemaGenerator::default()))
-    {
+    let mut schemas =
+        SchemaSettings::default().with(|it| it.inline_subschemas = true).into_generator();
+    for route in OPERATIONS.iter().filter_map(|entry| ApiRoute::of(entry, &mut schemas)) {
         let Ok(method) = MethodFilter::try_from(route.method.clone()) else { continue };
         let (path, route) = (route.path, Arc::new(route));
         let handler = move |state, client, path, request| {
@@ -219,7 +224,7 @@ async fn metrics(State(state): SharedState, headers: HeaderMap) -> Result<Respon
 
 async fn document(State(state): SharedState, headers: HeaderMap) -> Result<Response, HttpFailure> {
     state.guard.check(&headers, RequestEffect::OwnState)?;
-    Ok(json_response(StatusCode::OK, &openapi::document()))
+    Ok(json_response(StatusCode::OK, &openapi::document(&state.guard.public_urls)))
 }
 
 /// Returns a file of the console.
@@ -239,12 +244,15 @@ async fn page(
     Ok(([(http::header::ALLOW, "GET,HEAD")], other_method()).into_response())
 }
 
-/// Decodes the pairs of a query. Invalid UTF-8 is refused: its replacement would name another key.
-fn parse_query(query: &str) -> Result<Vec<(String, String)>, RequestFailure> {
-    if percent_encoding::percent_decode_str(query).decode_utf8().is_err() {
-        return Err(RequestFailure::invalid("the query is not valid UTF-8"));
-    }
-    Ok(form_urlencoded::parse(query.as_bytes()).into_owned().collect())
+/// Moves the token in the query of a stream into its header. `EventSource` of browsers cannot send headers.
+fn take_query_token(
+    query: &mut QueryPairs,
+    headers: &mut HeaderMap,
+) -> Result<bool, RequestFailure> {
+    let Some(token) = query.take("access_token")? else { return Ok(false) };
+    let header = format!("Bearer {}", token.trim()).parse();
+    headers.append(AUTHORIZATION, header.map_err(|_control| HttpDenyReason::WrongToken)?);
+    Ok(true)
 }
 
 /// Handles the request of an operation.
@@ -255,21 +263,33 @@ async fn api(
     path: Result<RawPathParams, RawPathParamsRejection>,
     request: Request,
 ) -> Result<Response, HttpFailure> {
-    let (entry, (head, body)) = (route.entry, request.into_parts());
+    let (entry, (mut head, body)) = (route.entry, request.into_parts());
     let effect = match route.method.is_safe() {
         true if entry.is_own_state() => RequestEffect::OwnState,
         true => RequestEffect::Read,
         false => RequestEffect::Change,
     };
-    let (grant, client) = state.authorize(&route, connection.address, &head.headers, effect)?;
+    let mut query = QueryPairs::parse(head.uri.query().unwrap_or_default())?;
+    let is_in_url =
+        entry.event_schema.is_some() && take_query_token(&mut query, &mut head.headers)?;
+    only("the token", head.headers.get_all(AUTHORIZATION).iter())?;
+    let authorize = |effect| state.authorize(&route, connection.address, &head.headers, effect);
+    let (grant, client) = authorize(effect)?;
+    if is_in_url && matches!(grant, Grant::All) {
+        return Err(HttpDenyReason::UnlimitedInUrl.into());
+    }
     // The permit also limits the memory of bodies.
     let overloaded = |failure| HttpFailure(StatusCode::TOO_MANY_REQUESTS, failure);
     let _permit = state.limits.http_request(entry.has_reserve).map_err(overloaded)?;
     let _busy = connection.activity.busy();
     let body = read_body(body).await?;
     let path = path.map_err(|rejection| RequestFailure::invalid(rejection.body_text()))?;
-    let query = parse_query(head.uri.query().unwrap_or_default())?;
-    let mut fields = route.fields(&path.iter().collect::<Vec<_>>(), &query, body)?;
+    let adapt: fn(&mut Value) = match query.take("large_integers")?.as_deref() {
+        None => |_exact| {},
+        Some("text") => integers::quote_large,
+        Some(_) => return Err(RequestFailure::invalid("large_integers must be `text`").into()),
+    };
+    let mut fields = route.fields(&path.iter().collect::<Vec<_>>(), query, &body)?;
     let in_query = fields.remove(LAST_EVENT_ID).unwrap_or_default();
     let request = (entry.parse)(fields.into()).map_err(RequestFailure::invalid)?;
     let mut call =
@@ -277,6 +297,7 @@ async fn api(
     match request {
         ParsedRequest::Single(request) => {
             let AdminResponse { mut json, shortfall } = request.respond(&mut call).await?;
+            adapt(&mut json);
             let (Some(failure), Some(fields)) = (shortfall, json.as_object_mut()) else {
                 return Ok(json_response(StatusCode::OK, &json));
             };
@@ -285,26 +306,21 @@ async fn api(
         }
         ParsedRequest::Stream(request) => {
             if request.is_change() {
-                state.authorize(
-                    &route,
-                    connection.address,
-                    &head.headers,
-                    RequestEffect::Change,
-                )?;
+                authorize(RequestEffect::Change)?;
             }
-            let in_header =
-                head.headers.get("last-event-id").map(|id| String::from_utf8_lossy(id.as_bytes()));
+            let in_header = only("Last-Event-ID", head.headers.get_all("last-event-id").iter())?;
+            let in_header = in_header.map(|id| String::from_utf8_lossy(id.as_bytes()));
             let resumption =
                 Resumption::new(in_header.as_deref().or_else(|| in_query.as_str()), true);
             let permit = state.limits.http_stream(entry.has_reserve, connection.activity.busy())?;
             let (first, events) = request.follow(&mut call, resumption, permit).await?;
-            Ok(sse::response(first, events))
+            Ok(sse::response(first, events, adapt))
         }
     }
 }
 
-/// Reads the body of a request: a JSON object, or nothing.
-async fn read_body(body: axum::body::Body) -> Result<Map<String, Value>, HttpFailure> {
+/// Reads the body of a request.
+async fn read_body(body: axum::body::Body) -> Result<bytes::Bytes, HttpFailure> {
     let body = timeout(REQUEST_TIMEOUT, Limited::new(body, BODY_LEN_MAX).collect()).await;
     let body = body.map_err(|_elapsed| {
         let reason =
@@ -322,13 +338,5 @@ async fn read_body(body: axum::body::Body) -> Result<Map<String, Value>, HttpFai
             RequestFailure::invalid(format!("cannot read the request body: {error}")),
         )
     })?;
-    let body = body.to_bytes();
-    if body.is_empty() {
-        return Ok(Map::new());
-    }
-    ExactValue::check_integers(&body).map_err(RequestFailure::invalid)?;
-    let fields = serde_json::from_slice(&body);
-    Ok(fields.map_err(|error| {
-        RequestFailure::invalid(format!("the body is not a JSON object: {error}"))
-    })?)
+    Ok(body.to_bytes())
 }

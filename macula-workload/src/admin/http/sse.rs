@@ -12,11 +12,14 @@ use serde_json::{Value, json};
 use crate::admin::stream::EventStream;
 
 /// Streams events until the client disconnects or the stream ends. The first event describes the stream.
-pub(super) fn response(first: Value, events: EventStream) -> Response {
-    let rest = unfold(Some(events), |events| async move {
+pub(super) fn response(first: Value, events: EventStream, adapt: fn(&mut Value)) -> Response {
+    let rest = unfold(Some(events), move |events| async move {
         let mut events = events?;
         Some(match events.next().await? {
-            Ok(item) => (event("message", item), Some(events)),
+            Ok(mut item) => {
+                adapt(&mut item);
+                (event("message", item), Some(events))
+            }
             Err(failure) => (event("failure", json!(failure)), None),
         })
     });

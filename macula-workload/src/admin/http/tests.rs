@@ -1,5 +1,8 @@
 //! Refusals of the admin endpoint, and failures of its listener.
 
+mod document;
+mod requests;
+
 use axum::body::Body;
 use http_body_util::BodyExt as _;
 use macula_core::clock::{Clock as _, TokioClock};
@@ -47,8 +50,22 @@ impl Routes {
         Self { router: routes::router(Arc::clone(&node), guard, limits.clone()), node, limits }
     }
 
+    /// Creates the routes of a running node.
+    fn of(node: &Node) -> Self {
+        let routes = Self::new(Grant::All);
+        routes.node.set(node.admin_context()).unwrap();
+        routes
+    }
+
     /// Asserts the status of the response, and a part of its headers or body.
     async fn expect(&self, line: &str, body: impl Into<Body>, status: u16, part: &str) {
+        let (found, text) = self.send(line, body).await;
+        assert_contains(text, part);
+        assert_eq!(found, status, "{line}");
+    }
+
+    /// Returns the status of the response, and its headers with the first frame of its body.
+    async fn send(&self, line: &str, body: impl Into<Body>) -> (u16, String) {
         let (method, path) = line.split_once(' ').unwrap();
         let request = http::Request::builder()
             .method(method)
@@ -59,10 +76,10 @@ impl Routes {
             .body(body.into())
             .unwrap();
         let response = TowerToHyperService::new(self.router.clone()).call(request).await;
-        let (head, body) = response.unwrap().into_parts();
-        let body = body.collect().await.unwrap().to_bytes();
-        assert_contains(format!("{:?} {body:?}", head.headers), part);
-        assert_eq!(head.status, status, "{line}");
+        let (head, mut body) = response.unwrap().into_parts();
+        let body = body.frame().await.map(|frame| frame.unwrap().into_data().unwrap());
+        let body = String::from_utf8(body.unwrap_or_default().into()).unwrap();
+        (head.status.as_u16(), format!("{:?} {body}", head.headers))
     }
 }
 

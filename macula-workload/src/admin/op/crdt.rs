@@ -43,12 +43,12 @@ fn bucket_resource(key: &str) -> DataResource<'_> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CrdtGet {
-    /// The key.
+    /// The key, as `BUCKET/NAME`.
     pub key: String,
     /// Members that take part: `local`, `majority`, `all` or a number.
     #[serde(default = "local")]
     pub level: String,
-    /// Timeout in milliseconds, at most 50000.
+    /// Timeout in milliseconds, at most 50000; by default the setting `crdt.within`.
     pub within_ms: Option<u64>,
 }
 
@@ -98,7 +98,7 @@ impl Handler for CrdtGet {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CrdtKeys {
-    /// The bucket.
+    /// The bucket; by default the buckets are listed.
     pub bucket: Option<String>,
     /// The prefix of the keys.
     #[serde(default)]
@@ -175,7 +175,7 @@ pub struct CrdtRelease {
     /// Members that must have all data first: `local`, `majority`, `all` or a number.
     #[serde(default = "majority")]
     pub level: String,
-    /// Timeout in milliseconds, at most 50000.
+    /// Timeout in milliseconds, at most 50000; by default 30000.
     pub within_ms: Option<u64>,
 }
 

@@ -84,10 +84,10 @@ pub struct DhtPut {
     pub name: String,
     /// The value.
     pub value: String,
-    /// Time to live in seconds.
+    /// Time to live in seconds, at most `dht.record_ttl_max`.
     #[serde(default = "number::<3_600>")]
     pub ttl_s: u64,
-    /// Required sequence number of the stored record; 0 if no record may exist.
+    /// Required sequence number of the stored record; 0 if no record may exist; by default any.
     pub expected: Option<u64>,
     /// Nodes that must store the record: `one`, `majority`, `all` or a number.
     #[serde(default = "majority")]

@@ -41,7 +41,7 @@ impl From<&Leader> for ElectionLeader {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ElectionList {
-    /// Last name of the previous page.
+    /// Last name of the previous page; by default the first page is sent.
     pub after: Option<String>,
 }
 

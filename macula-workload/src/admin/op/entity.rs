@@ -157,10 +157,10 @@ pub struct EntityList {
     /// Only ids that begin with this text.
     #[serde(default)]
     pub prefix: String,
-    /// Only ids after this one: `next` of the previous page.
+    /// Only ids after this one: `next` of the previous page; by default the first page is sent.
     #[serde(default)]
     pub after: Option<String>,
-    /// Maximum number of ids, at most 1000.
+    /// Maximum number of ids. A page has at most 1000.
     #[serde(default = "count::<100>")]
     pub max: usize,
 }
@@ -224,10 +224,10 @@ pub struct EntityInvoke {
     pub id: String,
     /// Stored name of the request, such as `AddItem` for the method `add_item`.
     pub request: String,
-    /// The request. One without fields needs none.
+    /// The request; by default one without fields.
     #[serde(default)]
     pub body: Value,
-    /// Key of the request. A later call with the same key gets the same reply, and is not handled.
+    /// Key of the request. A later call with the same key gets the same reply, and is not handled; by default each call is handled.
     #[serde(default)]
     pub once: Option<String>,
     /// Timeout in milliseconds, at most 50000.

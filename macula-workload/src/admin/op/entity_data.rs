@@ -170,7 +170,7 @@ impl Handler for EntityExport {
 pub struct EntityWaiting {
     /// The kind.
     pub kind: String,
-    /// `next` of the previous page.
+    /// `next` of the previous page; by default the first page is sent.
     #[serde(default)]
     pub after: Option<String>,
 }

@@ -48,10 +48,14 @@ impl ValueText {
 /// Returns the bytes of a request that has them as text, or in hexadecimal.
 pub(super) fn value_bytes(text: String, hex: Option<&str>) -> Result<Bytes, RequestFailure> {
     let Some(hex) = hex else { return Ok(text.into()) };
+    // The command, and clients that fill in defaults, send an empty `value` with each `value_hex`.
+    if !text.is_empty() {
+        return Err(RequestFailure::invalid("give either `value` or `value_hex`, not both"));
+    }
     let bytes = HEXLOWER_PERMISSIVE.decode(hex.as_bytes());
     bytes
         .map(Bytes::from)
-        .map_err(|error| RequestFailure::invalid(format!("invalid hexadecimal: {error}")))
+        .map_err(|error| RequestFailure::invalid(format!("invalid value_hex: {error}")))
 }
 
 /// Converts the timeout of a request, unless it is longer than the client waits.

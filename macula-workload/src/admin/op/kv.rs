@@ -91,7 +91,7 @@ pub struct KvGet {
     /// Read consistency: `linearizable`, `lease` or `stale`.
     #[serde(default = "linearizable")]
     pub level: String,
-    /// Timeout in milliseconds, at most 50000.
+    /// Timeout in milliseconds, at most 50000; by default the setting `consensus.kv.within`.
     pub within_ms: Option<u64>,
 }
 
@@ -115,19 +115,19 @@ impl Handler for KvGet {
 pub struct KvPut {
     /// The key.
     pub key: String,
-    /// The value.
+    /// The value. Without it and without `value_hex`, the key gets an empty value.
     #[serde(default)]
     pub value: String,
-    /// The value in hexadecimal, in place of `value`.
+    /// The value in hexadecimal, in place of `value`; by default `value` counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value_hex: Option<String>,
-    /// Required revision of the key's last change; 0 if the key must not exist.
+    /// Required revision of the key's last change; 0 if the key must not exist; by default any.
     pub expected: Option<u64>,
-    /// The lease that the key is attached to.
+    /// The lease that the key is attached to; by default none, even if the key has had one.
     pub lease: Option<u64>,
-    /// Time to live in milliseconds, by a lease of the key's own.
+    /// Time to live in milliseconds, by a lease of the key's own, in place of `lease`; by default unlimited.
     pub ttl_ms: Option<u64>,
-    /// Timeout in milliseconds, at most 50000.
+    /// Timeout in milliseconds, at most 50000; by default the setting `consensus.kv.within`.
     pub within_ms: Option<u64>,
 }
 
@@ -147,7 +147,7 @@ impl Handler for KvPut {
         let Self { key, value, value_hex, expected, lease, ttl_ms, within_ms } = self;
         if lease.is_some() && ttl_ms.is_some() {
             return Err(RequestFailure::invalid(
-                "a key has one lease: give either `lease` or a TTL",
+                "a key has one lease: give either `lease` or a TTL (`ttl_ms`)",
             ));
         }
         let (kv, key) = (client(call.node, within_ms)?, Bytes::from(key));
@@ -184,9 +184,9 @@ impl Handler for KvPut {
 pub struct KvDelete {
     /// The key.
     pub key: String,
-    /// Required revision of the key's last change.
+    /// Required revision of the key's last change; by default any.
     pub expected: Option<u64>,
-    /// Timeout in milliseconds, at most 50000.
+    /// Timeout in milliseconds, at most 50000; by default the setting `consensus.kv.within`.
     pub within_ms: Option<u64>,
 }
 

@@ -217,7 +217,7 @@ async fn status_after_change(
 pub struct RaftAddVoter {
     /// Node id, a unique prefix of one, or a node name.
     pub node: String,
-    /// Continue even if that costs the quorum, or favours a drained node.
+    /// Continue even if that costs the quorum, or favours a drained node; by default false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
@@ -236,7 +236,7 @@ pub struct RaftAddLearner {
 pub struct RaftRemove {
     /// Node id, a unique prefix of one, or a node name.
     pub node: String,
-    /// Continue even if that costs the quorum, or favours a drained node.
+    /// Continue even if that costs the quorum, or favours a drained node; by default false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
@@ -247,7 +247,7 @@ pub struct RaftRemove {
 pub struct RaftTransfer {
     /// Node id, a unique prefix of one, or a node name.
     pub node: String,
-    /// Continue even if that costs the quorum, or favours a drained node.
+    /// Continue even if that costs the quorum, or favours a drained node; by default false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }
@@ -260,7 +260,7 @@ pub struct RaftReplace {
     pub old: String,
     /// The node that replaces the old voter: the same one, if its files were lost.
     pub new: String,
-    /// Continue even if that costs the quorum, or favours a drained node.
+    /// Continue even if that costs the quorum, or favours a drained node; by default false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }

@@ -78,10 +78,10 @@ impl Handler for Topics {
 pub struct Publish {
     /// The topic.
     pub topic: String,
-    /// The message.
+    /// The message. Without it and without `value_hex`, the message is empty.
     #[serde(default)]
     pub value: String,
-    /// The message in hexadecimal, in place of `value`.
+    /// The message in hexadecimal, in place of `value`; by default `value` counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value_hex: Option<String>,
     /// Wait until all subscribers have the message.
@@ -112,7 +112,8 @@ impl Handler for Publish {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let Self { topic, value, value_hex, at_least_once, retain, keep } = self;
         let payload = value_bytes(value, value_hex.as_deref())?;
-        let (pubsub, topic) = (call.node.mesh.pubsub(), topic.parse()?);
+        let topic = Topic::new(&topic).map_err(|why| RequestFailure::from(why).of_field("topic"));
+        let (pubsub, topic) = (call.node.mesh.pubsub(), topic?);
         let deadline = TokioClock.now() + WITHIN_MAX;
         let uncertainty = await_subscribers(pubsub, &topic, at_least_once).await?;
         let before = pubsub.delivery_report_of(&topic).unwrap_or_default();
@@ -258,9 +259,9 @@ fn check_delivery(
 pub struct Subscribe {
     /// The pattern, such as `game.*`.
     pub pattern: String,
-    /// Queue group: each message goes to one of its subscribers.
+    /// Queue group: each message goes to one of its subscribers; by default none.
     pub group: Option<String>,
-    /// Stored messages of each topic to send first.
+    /// Stored messages of each topic to send first; by default none.
     pub last: Option<u32>,
     /// Send the retained message of each topic first.
     #[serde(default)]
@@ -318,7 +319,8 @@ impl StreamHandler for Subscribe {
         _resumption: &Resumption,
     ) -> Result<(StreamItem<Self::Begin>, Self::Source), RequestFailure> {
         let Self { pattern, group, last, retained } = self;
-        let pattern: Pattern = pattern.parse()?;
+        let pattern =
+            Pattern::new(&pattern).map_err(|why| RequestFailure::from(why).of_field("pattern"))?;
         let replay = Replay { last, within: None, retained };
         let options = SubscribeOptions { group, replay, ..SubscribeOptions::default() };
         let subscription = node.mesh.pubsub().receive(pattern.as_str()).options(options).await?;

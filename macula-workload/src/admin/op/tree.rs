@@ -195,7 +195,7 @@ fn with_hint(error: AdminError) -> RequestFailure {
 }
 
 fn parse(text: &str) -> Result<Path, RequestFailure> {
-    Path::parse(text).map_err(|error| RequestFailure::invalid(format!("{text:?}: {error}")))
+    Path::parse(text).map_err(|error| RequestFailure::invalid(format!("path {text:?}: {error}")))
 }
 
 /// Returns the supervisor of an actor, and the actor's id.
@@ -226,7 +226,7 @@ pub struct Drain {
     /// Timeout for open work, in milliseconds, at most 50000.
     #[serde(default = "number::<10_000>")]
     pub within_ms: u64,
-    /// Continue even if that costs the quorum, or favours a drained node.
+    /// Continue even if that costs the quorum, or favours a drained node; by default false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }

@@ -23,9 +23,9 @@ use crate::admin::scope::DataResource;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CrdtChange {
-    /// The key.
+    /// The key, as `BUCKET/NAME`.
     pub key: String,
-    /// Type of a new key, such as `or-set`.
+    /// Type of a new key, such as `g-set`; by default `pn-counter`, `or-set` or `lww-register`, as the change needs.
     pub kind: Option<String>,
     /// The change, such as `{"do": "add", "value": "ada"}`.
     #[serde(rename = "deed")]
@@ -33,7 +33,7 @@ pub struct CrdtChange {
     /// Members that take part: `local`, `majority`, `all` or a number.
     #[serde(default = "local")]
     pub level: String,
-    /// Timeout in milliseconds, at most 50000.
+    /// Timeout in milliseconds, at most 50000; by default the setting `crdt.within`.
     pub within_ms: Option<u64>,
 }
 
@@ -134,7 +134,7 @@ impl CrdtUpdate {
                 format!("the key has type {name}; this change supports only {}", kinds.join(", ")),
             ),
             false => RequestFailure::invalid(format!(
-                "invalid type for this change: use one of {}",
+                "invalid type (`kind`) for this change: use one of {}",
                 kinds.join(", ")
             )),
         })
@@ -182,7 +182,9 @@ impl NamedCrdtKey<'_> {
                 level.apply_to(crdts.counter(key)).increment(by).await
             }
             CrdtUpdate::Count { by } => {
-                let negative = |_less| RequestFailure::invalid("a g-counter cannot decrease");
+                let negative = |_less| {
+                    RequestFailure::invalid("`by` is negative, and a g-counter cannot decrease")
+                };
                 let by = u64::try_from(by).map_err(negative)?;
                 self.typed::<GCounter>()
                     .update(move |counter, write| counter.increment(by, write))
@@ -233,5 +235,5 @@ impl NamedCrdtKey<'_> {
 
 fn parse_flag(value: &Value) -> Result<bool, RequestFailure> {
     let is_on = value.as_bool().or_else(|| value.as_str()?.parse().ok());
-    is_on.ok_or_else(|| RequestFailure::invalid("a flag must be true or false"))
+    is_on.ok_or_else(|| RequestFailure::invalid("the value of a flag must be true or false"))
 }

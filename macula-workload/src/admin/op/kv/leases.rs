@@ -106,7 +106,7 @@ impl Handler for KvRevoke {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KvLeases {
-    /// Last lease of the previous page.
+    /// Last lease of the previous page; by default the first page is sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<LeaseId>,
     /// Maximum number of leases on a page; by default all are sent.

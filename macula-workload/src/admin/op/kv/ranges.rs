@@ -20,21 +20,21 @@ pub struct KvRange {
     /// The prefix of the keys.
     #[serde(default)]
     pub prefix: String,
-    /// First key.
+    /// Least key of the page; by default the prefix.
     pub from: Option<String>,
-    /// Last key of the previous page.
+    /// Last key of the previous page; by default the first page is sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<String>,
-    /// Leave out the values.
+    /// Leave out the values; by default false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keys_only: bool,
-    /// Maximum number of keys.
+    /// Maximum number of keys. 0 counts as 1, so that each page has a cursor.
     #[serde(default = "count::<100>")]
     pub max: usize,
     /// Read consistency: `linearizable`, `lease` or `stale`.
     #[serde(default = "linearizable")]
     pub level: String,
-    /// Timeout in milliseconds, at most 50000.
+    /// Timeout in milliseconds, at most 50000; by default the setting `consensus.kv.within`.
     pub within_ms: Option<u64>,
 }
 
@@ -53,7 +53,7 @@ impl Handler for KvRange {
         let Self { prefix, from, after, keys_only, max, level, within_ms } = self;
         let (kv, level, prefix) =
             (client(call.node, within_ms)?, parse_consistency(&level)?, Bytes::from(prefix));
-        let to = after_prefix(&prefix);
+        let (to, max) = (after_prefix(&prefix), max.max(1));
         let first = match (after, from) {
             (Some(after), _) => next_key(after.as_bytes()),
             (None, Some(from)) => from.into(),
@@ -106,12 +106,12 @@ fn continuation_key(page: &KeyPage, max: usize, keys_only: bool, first: &Bytes) 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KvDeletePrefix {
-    /// The prefix of the keys.
+    /// The prefix of the keys. With `force`, it may be empty.
     pub prefix: String,
     /// Allow the empty prefix, which all keys have, and a prefix of the data of entities.
     #[serde(default)]
     pub force: bool,
-    /// Timeout in milliseconds, at most 50000.
+    /// Timeout in milliseconds, at most 50000; by default the setting `consensus.kv.within`.
     pub within_ms: Option<u64>,
 }
 

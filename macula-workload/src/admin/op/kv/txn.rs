@@ -17,7 +17,7 @@ use crate::admin::txn::{KeyCondition, KeyOperation, KeyPredicate, KvTxnRequest};
 pub struct KvTxn {
     /// Conditions, and the operations for success and for failure.
     pub txn: KvTxnRequest,
-    /// Timeout in milliseconds, at most 50000.
+    /// Timeout in milliseconds, at most 50000; by default the setting `consensus.kv.within`.
     pub within_ms: Option<u64>,
 }
 

@@ -8,6 +8,8 @@
 
 pub mod audit;
 mod compat;
+#[doc(hidden)]
+pub mod conditions;
 pub mod counters;
 pub mod deadlines;
 #[doc(hidden)]

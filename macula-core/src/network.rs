@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::conditions::ConditionSet;
 use crate::features::FeatureSet;
 use crate::identity::NodeId;
 
@@ -162,6 +163,12 @@ pub trait RequestClient: Debug + Send + Sync {
     /// Returns the rights of this node itself on the service, by its own access rules. `None` if it
     /// may do everything.
     fn own_rights(&self) -> Option<Arc<dyn CallerRights>> {
+        None
+    }
+
+    /// Returns the conditions that the health check of this node shows, if it has one.
+    #[doc(hidden)]
+    fn conditions(&self) -> Option<&ConditionSet> {
         None
     }
 }

@@ -37,6 +37,9 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// Delay of further restarts.
 const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(100), Duration::from_secs(5));
 
+/// Reason for a job that gets no thread.
+const NO_THREAD: &str = "the system refuses a thread, and the job did not run: raise the limit on threads (`ulimit -u`, TasksMax, pids.max)";
+
 /// Reason why a pool has no result for a job.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -133,7 +136,8 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
     /// Creates a pool of `workers` workers that run jobs with a function that may block its thread.
     ///
     /// Jobs run on the threads that Tokio has for blocking work, by default at most 512. So they delay no task. A job
-    /// that has begun cannot be cancelled: its worker takes the next job when the function has returned.
+    /// that has begun cannot be cancelled: its worker takes the next job when the function has returned. If Tokio has no
+    /// such thread and the system refuses one, the job fails with [`PoolError::WorkerExited`], and does not run.
     ///
     /// ```
     /// use macula_supervision::{Supervisor, TreeOptions, WorkerPool};
@@ -161,8 +165,7 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
         let start = move |job| -> BoxFuture<'static, _> {
             let (run, name) = (Arc::clone(&run), Arc::clone(&name));
             let run = move || as_blocking_job(&name, || catch_panic(|| run(job)));
-            let ended = tokio::task::spawn_blocking(run);
-            Box::pin(async move { ended.await.unwrap_or(Err(ExitReason::Cancelled)) })
+            Box::pin(run_on_thread(run))
         };
         Self::with_function(id, workers, JobFn::Blocking(Box::new(start)))
     }
@@ -226,6 +229,23 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
         let workers = ids.into_iter().map(|id| worker(id, &shared).backoff(backoff));
         let (spec, supervisor) = workers.fold(supervisor, Supervisor::child).split();
         (spec, PoolHandle { shared, supervisor })
+    }
+}
+
+/// Runs a job on a thread for blocking work.
+async fn run_on_thread<R: Send + 'static>(
+    job: impl FnOnce() -> Result<R, ExitReason> + Send + 'static,
+) -> Result<R, ExitReason> {
+    let job = Arc::new(Mutex::new(Some(job)));
+    let queued = Arc::clone(&job);
+    let run = move || {
+        let job = queued.lock().take();
+        job.map_or(Err(ExitReason::Cancelled), |job| job())
+    };
+    match catch_panic(|| tokio::task::spawn_blocking(run)) {
+        Ok(ended) => ended.await.unwrap_or(Err(ExitReason::Cancelled)),
+        // Tokio panics if it gets no thread, and leaves the task in its queue. A failed job must not run later.
+        Err(panic) => Err(job.lock().take().map_or(panic, |_job| ExitReason::error(NO_THREAD))),
     }
 }
 

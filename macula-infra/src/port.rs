@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_core::conditions::ConditionSet;
 use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::network::{
@@ -92,6 +93,10 @@ impl RequestClient for RemotePortClient {
 
     fn voting_right_of(&self, node: NodeId) -> Option<VotingRight> {
         self.calling.served.access().voting_right(node)
+    }
+
+    fn conditions(&self) -> Option<&ConditionSet> {
+        Some(self.calling.served.access().conditions())
     }
 
     fn own_rights(&self) -> Option<Arc<dyn CallerRights>> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use macula_core::audit::{ChangeRecorder as _, RequestOrigin, RequestedChange};
+use macula_core::conditions::ConditionSet;
 use macula_core::identity::{Keypair, NodeId};
 use macula_core::topic::Pattern;
 use macula_infra_transport::PeerHandle;
@@ -103,6 +104,13 @@ impl Authorizer {
     #[must_use]
     pub fn audit(&self) -> &Audit {
         self.0.credentials.audit()
+    }
+
+    /// Returns the conditions that the health check of this node shows.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn conditions(&self) -> &ConditionSet {
+        self.0.credentials.conditions()
     }
 
     /// Returns the id of this node.

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
+use macula_core::conditions::ConditionKind;
 use macula_core::identity::NodeId;
 use s2n_quic::client::Connect;
 use s2n_quic::connection::Error as QuicError;
@@ -18,7 +19,7 @@ use crate::error::DialError;
 use crate::events::{DialCloseSender, refused_by_dialler};
 use crate::handshake::{self, HelloError};
 use crate::path::ConnectionPath;
-use crate::tls::DialName;
+use crate::tls::{DialName, PeerVerifyError};
 use crate::wire::TWIN_HINT;
 
 /// QUIC error code with which a peer refuses any connection (RFC 9000, section 20.1).
@@ -39,8 +40,20 @@ impl OutgoingDial<'_> {
     /// Makes a connection within the handshake timeout.
     pub(super) async fn run(self, path: ConnectionPath) -> Result<Connection, DialError> {
         let (address, timeout) = (path.remote, self.binding.shared.config.handshake_timeout);
+        let is_punched = path.is_punched;
         let result = tokio::time::timeout(timeout, Box::pin(self.connect(path))).await;
-        result.unwrap_or(Err(DialError::TimedOut { address, within: timeout }))
+        let result = result.unwrap_or(Err(DialError::TimedOut { address, within: timeout }));
+        let conditions = self.binding.shared.me.credentials.conditions();
+        match &result {
+            Ok(_connection) => conditions.clear(&address),
+            Err(error) => {
+                // Most attempts of hole punching fail.
+                if let Some(kind) = condition_of(error).filter(|_| !is_punched) {
+                    conditions.report(address.to_string(), kind, error.to_string());
+                }
+            }
+        }
+        result
     }
 
     async fn connect(&self, mut path: ConnectionPath) -> Result<Connection, DialError> {
@@ -108,6 +121,25 @@ impl OutgoingDial<'_> {
             }
         }
     }
+}
+
+/// Returns the condition that a failed dial shows, if any.
+fn condition_of(error: &DialError) -> Option<ConditionKind> {
+    Some(match error {
+        DialError::GivenUp
+        | DialError::Down
+        | DialError::Refused { refusal: PeerVerifyError::Myself, .. } => return None,
+        DialError::Twin { .. } => ConditionKind::DuplicateIdentity,
+        DialError::Refused { refusal, .. }
+            if !matches!(refusal, PeerVerifyError::WrongNode { .. }) =>
+        {
+            ConditionKind::Refused
+        }
+        DialError::RefusedByPeer { why, .. } if why != CloseCode::Stopping.as_str() => {
+            ConditionKind::Refused
+        }
+        _ => ConditionKind::Unreachable,
+    })
 }
 
 fn dial_error(failed: HelloError, address: SocketAddr) -> DialError {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use macula_core::conditions::ConditionSet;
 use macula_core::identity::NodeId;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -80,22 +81,31 @@ pub(super) fn start(
     for (address, is_dual_stack) in addresses.collect::<BTreeSet<_>>() {
         let (shared, tunnels, counters) = (Arc::clone(shared), tunnels.clone(), counters.clone());
         binding.spawn_essential(async move {
-            accept(listen(address, is_dual_stack).await, shared, tunnels, counters).await;
+            let listener = listen(address, is_dual_stack, shared.me.credentials.conditions()).await;
+            accept(listener, shared, tunnels, counters).await;
         });
     }
     Ok((tunnels, binding))
 }
 
 /// Listens on an address once it is free. An earlier incarnation of the endpoint may still have it for a moment.
-async fn listen(address: SocketAddr, is_dual_stack: bool) -> TcpListener {
-    let mut failures = 0_u32;
+async fn listen(
+    address: SocketAddr,
+    is_dual_stack: bool,
+    conditions: &ConditionSet,
+) -> TcpListener {
+    let (mut failures, mut degraded) = (0_u32, None);
     loop {
         match tunnel::listen(address, is_dual_stack) {
             Ok(listener) => return listener,
-            Err(error) if failures == 1 => tracing::warn!(
-                %address, %error,
-                "cannot listen on TCP, so nodes without UDP do not reach this relay there: free the port, or change `nat.tcp_ports`"
-            ),
+            Err(error) if failures == 1 => {
+                let reason = format!(
+                    "cannot listen on TCP, so nodes without UDP do not reach this relay at {address}: {error}"
+                );
+                let remedy = "free the port, or change `nat.tcp_ports`";
+                tracing::warn!("{reason}: {remedy}");
+                degraded.replace(conditions.degrade("relay", reason, remedy));
+            }
             Err(_) => {}
         }
         failures = failures.saturating_add(1);

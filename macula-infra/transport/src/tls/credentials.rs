@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use macula_core::audit::{ChangeRecorder as _, RequestOrigin, RequestedChange};
+use macula_core::conditions::ConditionSet;
 use macula_core::identity::{Certificate, Keypair, NodeId};
 use parking_lot::Mutex;
 use rustls::sign::CertifiedKey;
@@ -132,6 +133,7 @@ struct Shared {
     refused_dials: Mutex<BTreeMap<u64, PeerVerifyError>>,
     refusals: metrics::Refusals,
     audit: Audit,
+    conditions: ConditionSet,
     reminder: Mutex<Reminder>,
 }
 
@@ -157,6 +159,7 @@ impl Credentials {
             refused_dials: Mutex::default(),
             refusals: metrics::Refusals::default(),
             audit: Audit::default(),
+            conditions: ConditionSet::default(),
             reminder: Mutex::default(),
         }));
         credentials.log_problems();
@@ -297,6 +300,12 @@ impl Credentials {
     /// Returns the roles that the realm has assigned to this node.
     pub fn own_roles(&self) -> Arc<[String]> {
         Arc::clone(&self.0.state.load().roles)
+    }
+
+    /// Returns the conditions that the health check of this node shows.
+    #[doc(hidden)]
+    pub fn conditions(&self) -> &ConditionSet {
+        &self.0.conditions
     }
 
     /// Returns the audit of refused peers and denied actions.

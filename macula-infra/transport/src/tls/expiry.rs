@@ -107,7 +107,7 @@ impl Expiring {
         };
         let advice = match role {
             CertificateRole::Node => {
-                "Renew the certificate with `macula identity rotate` and send the node SIGHUP"
+                "Renew the certificate with `macula identity rotate --dir DIR --authority REALM_DIR` and send the node SIGHUP"
             }
             CertificateRole::Issuing => {
                 "Renew the certificate, put it into node.pem and send the node SIGHUP"

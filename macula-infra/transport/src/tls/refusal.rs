@@ -28,7 +28,7 @@ pub enum PeerVerifyError {
     WrongKeyType,
     /// The certificate has expired.
     #[error(
-        "the certificate expired on {}, and this node's clock is at {}: renew it with `macula identity rotate`",
+        "the certificate expired on {}, and this node's clock is at {}: renew it with `macula identity rotate --dir DIR --authority REALM_DIR`",
         format_date(*.not_after), format_date(*.now)
     )]
     Expired {

@@ -331,6 +331,12 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         self.restored.is_incomplete()
     }
 
+    /// Returns true if the files of this member are a copy from before other voters were added.
+    #[doc(hidden)]
+    pub fn predates_voters(&self) -> bool {
+        self.is_restoring() && self.restored.predates_voters()
+    }
+
     /// Returns true if this member has not caught up since its start, or has fallen behind since.
     pub fn is_behind(&self) -> bool {
         let lags = self.leader() != Some(self.id()) && self.server.is_behind();

@@ -146,6 +146,11 @@ impl RestoredVoter {
         self.is_start_reported.load(Ordering::Relaxed)
     }
 
+    /// Returns true if the member was the only voter at its start, and another member has reached it.
+    pub(super) fn predates_voters(&self) -> bool {
+        self.was_alone && self.unknown.lock().is_some()
+    }
+
     /// Returns true if the member may accept entries from a leader.
     pub(super) fn may_follow(&self) -> bool {
         *self.stage.borrow() != RestoreStage::Querying
@@ -277,7 +282,7 @@ impl RestoredVoter {
                 if reported != missing {
                     tracing::warn!(
                         ?missing,
-                        "the files of this voter are a copy, such as a restored backup. The voter takes part again once these voters have responded. Start them. Remove lost ones with `macula raft remove-voter`, or, if most voters are lost, run `macula raft recover`"
+                        "the files of this voter are a copy, such as a restored backup. The voter takes part again once these voters have responded. Start them. If one is lost for good, see \"Restored folders\" in docs/voters.md"
                     );
                     reported = missing;
                 }

@@ -158,7 +158,7 @@ impl Consensus {
             && let Err(error) = self.departures.depart(&member).await
         {
             if matches!(error, kv::Error::Forbidden(_)) {
-                tracing::warn!(%error, "this voter may not record its stop: if it does not return, run `macula raft remove-voter`");
+                tracing::warn!(%error, "this voter may not record its stop: if it does not return, run `macula raft remove-voter NODE`");
             } else {
                 tracing::info!(%error, "this voter stops without leaving its cluster");
             }
@@ -222,7 +222,7 @@ pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Co
     if let (Some(folder), false) = (files, plan.is_configured) {
         tracing::warn!(
             folder = %folder.display(),
-            "this node is configured as a client, and has the files of a voter: the node stays a voter while its cluster needs it. Set `consensus.role = \"voter\"`, or run `macula raft remove-voter`"
+            "this node is configured as a client, and has the files of a voter: the node stays a voter while its cluster needs it. Set `consensus.role = \"voter\"`, or run `macula raft remove-voter NODE`"
         );
     }
     let mut supervisor =

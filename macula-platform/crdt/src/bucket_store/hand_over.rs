@@ -187,7 +187,7 @@ async fn leave(bucket: &Arc<OpenBucket>, until: Instant) -> usize {
     if bucket.with_replica(|replica| replica.members().len() > 1) == Ok(true) {
         tracing::info!(
             bucket = &**bucket.name(),
-            "remains a member of the bucket, since no majority confirmed the departure: if this node does not return, run `macula crdt retire` on another member"
+            "remains a member of the bucket, since no majority confirmed the departure: if this node does not return, run `macula crdt retire BUCKET NODE` on another member"
         );
     }
     reached

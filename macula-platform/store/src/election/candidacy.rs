@@ -4,6 +4,7 @@ use std::mem::discriminant;
 use std::sync::Arc;
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use macula_core::conditions::ConditionGuard;
 use tokio::sync::watch;
 
 use super::config::Options;
@@ -158,6 +159,7 @@ pub(super) struct CandidacyState {
     pub(super) status: watch::Sender<CandidacyStatus>,
     pub(super) intent: watch::Sender<CandidacyIntent>,
     obstacle: watch::Sender<Option<kv::Error>>,
+    degraded: parking_lot::Mutex<Option<ConditionGuard>>,
 }
 
 /// Status of the candidacy, set by the driver.
@@ -179,12 +181,14 @@ pub(super) struct CandidacyIntent {
 
 impl CandidacyState {
     pub(super) fn new(name: Arc<str>, options: Options) -> Self {
-        let (status, intent, obstacle) = Default::default();
-        Self { name, options, status, intent, obstacle }
+        let (status, intent, obstacle, degraded) = Default::default();
+        Self { name, options, status, intent, obstacle, degraded }
     }
 
     /// Reports that a request has failed, unless the previous one has failed in the same way. `step` names the request.
-    pub(super) fn block(&self, step: &str, error: &kv::Error) {
+    pub(super) fn block(&self, kv: &kv::Kv, step: &str, error: &kv::Error) {
+        let reason = format!("the candidate for {:?} cannot {step}: {error}", self.name);
+        *self.degraded.lock() = kv.degrade("election", reason);
         self.obstacle.send_if_modified(|obstacle| {
             if obstacle.as_ref().map(discriminant) == Some(discriminant(error)) {
                 return false;
@@ -199,6 +203,7 @@ impl CandidacyState {
 
     /// Reports that no error keeps the candidate from being elected.
     pub(super) fn unblock(&self) {
+        *self.degraded.lock() = None;
         if self.obstacle.send_if_modified(|obstacle| obstacle.take().is_some()) {
             ::metrics::gauge!(metrics::BLOCKED).decrement(1.0);
         }

@@ -155,7 +155,8 @@ impl CandidacyTask {
     /// Waits for the next change of the key.
     fn watch_key(&self, watcher: KeyWatcher) {
         let (retry, candidacy) = (self.retry, Arc::clone(&self.candidacy));
-        let on_unread = move |error: &Error| candidacy.block("read the election", error);
+        let kv = self.context.kv.clone();
+        let on_unread = move |error: &Error| candidacy.block(&kv, "read the election", error);
         self.request(async move {
             ElectionResponse::Seen(Box::new(watcher.next_with_retries(retry, on_unread).await))
         });
@@ -209,7 +210,7 @@ impl CandidacyTask {
             let held = kv
                 .grant_private(ttl)
                 .await
-                .inspect_err(|error| candidacy.block("get a lease", error));
+                .inspect_err(|error| candidacy.block(&kv, "get a lease", error));
             let lease = held.ok().map(|held| held.lease);
             tracing::debug!(lease = lease.is_some(), "requested a lease");
             ElectionResponse::Input(Input::Granted { serial, lease })
@@ -227,7 +228,7 @@ impl CandidacyTask {
             let done = kv.txn(txn).await;
             match &done {
                 Ok(_) => candidacy.unblock(),
-                Err(error) => candidacy.block("claim the leadership", error),
+                Err(error) => candidacy.block(&kv, "claim the leadership", error),
             }
             let outcome = match done {
                 Ok(done) if done.held => ClaimOutcome::Won(FencingToken(done.revision)),

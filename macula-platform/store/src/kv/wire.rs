@@ -6,6 +6,7 @@ pub(crate) mod report;
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_core::conditions::ConditionKind;
 use macula_core::identity::{InvalidNodeId, NodeId};
 use macula_core::network::{RequestClient, RequestClientError};
 use macula_core::wire::body_len;
@@ -41,9 +42,28 @@ pub(super) async fn exchange(
 ) -> Result<KvResponse, RequestClientError> {
     let encoded = write(request).map_err(|error| RequestClientError::Refused(error.to_string()))?;
     let timeout = timeout.saturating_add(transfer_time(encoded.len()) + round_trips(call, voter));
-    let response = call.call(voter, encoded, timeout.min(left)).await?;
-    read(&response).map_err(|error| RequestClientError::NoAnswer(error.to_string()))
+    let response = call.call(voter, encoded, timeout.min(left)).await;
+    if matches!(request, KvRequest::Status) {
+        record_denial(call, voter, response.as_ref().err());
+    }
+    read(&response?).map_err(|error| RequestClientError::NoAnswer(error.to_string()))
 }
+
+/// Records whether a rule denies the request for the state of a voter. Otherwise that voter would only look silent.
+fn record_denial(call: &dyn RequestClient, voter: NodeId, error: Option<&RequestClientError>) {
+    let Some(conditions) = call.conditions() else { return };
+    match error {
+        Some(RequestClientError::Forbidden(reason)) => {
+            let reason = format!("a request to {} was denied: {reason}", voter.short());
+            conditions.report(voter.to_string(), ConditionKind::Denied, reason);
+        }
+        _ => conditions.clear(&voter),
+    }
+}
+
+/// Part of the reason in [`KvErrorResponse::NoChange`] that marks a change that has not begun. Clients of earlier releases
+/// cannot decode another response.
+pub(crate) const UNCHANGED: &str = ". Nothing was changed";
 
 /// Consistency of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

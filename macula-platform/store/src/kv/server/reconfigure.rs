@@ -13,7 +13,7 @@ use super::availability::AvailabilityCheck;
 use crate::kv::state::KvMember;
 use crate::kv::voters::{NO_MEMBER, status_of};
 use crate::kv::wire::{
-    self, ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId, VoterReport,
+    self, ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId, UNCHANGED, VoterReport,
 };
 
 /// Time limit of a membership change: a new member has to copy all data.
@@ -39,6 +39,21 @@ const LEARNER_SILENT_MAX: Duration = Duration::from_secs(15);
 
 fn no_change(reason: impl ToString) -> KvErrorResponse {
     KvErrorResponse::NoChange(reason.to_string())
+}
+
+/// Returns the response for a change that has not begun.
+fn refusal(reason: impl Display) -> KvErrorResponse {
+    no_change(format!("{reason}{UNCHANGED}"))
+}
+
+/// Corrects a refusal that follows the addition of a learner.
+fn after_learner(response: KvErrorResponse) -> KvErrorResponse {
+    match response {
+        KvErrorResponse::NoChange(reason) => {
+            no_change(reason.replace(UNCHANGED, ". The new node stays a learner"))
+        }
+        other => other,
+    }
 }
 
 /// Makes changes of the cluster. Clones share the lock.
@@ -127,14 +142,14 @@ impl ClusterChanger {
             ClusterChange::Replace { old, new } => {
                 let id = self.add_learner(member, new, Some(old)).await?;
                 // The copy of the data may have taken long.
-                check().await?;
-                self.replace(member, old, id).await
+                check().await.map_err(after_learner)?;
+                self.replace(member, old, id).await.map_err(after_learner)
             }
             ClusterChange::Forced(_) => Err(no_change("the change is forced twice")),
             ClusterChange::Transfer(node) => {
                 let voters = member.members().voters;
                 let to = voters.into_iter().find(|voter| RawNodeId::from(*voter) == node);
-                let to = to.ok_or_else(|| no_change("the node is not a voter"))?;
+                let to = to.ok_or_else(|| refusal("the node is not a voter"))?;
                 Ok(member.transfer(to, TRANSFER_TIMEOUT).await?)
             }
         }
@@ -142,9 +157,9 @@ impl ClusterChanger {
 
     /// Checks that no rule denies a node to be a voter. Its response proves its roles.
     async fn check_right(&self, member: &KvMember, node: RawNodeId) -> Result<(), KvErrorResponse> {
-        let node = self.member_of(member, node).await?.0.node().map_err(no_change)?;
+        let node = self.member_of(member, node).await?.0.node().map_err(refusal)?;
         if self.call.voting_right_of(node) == Some(VotingRight::Denied) {
-            return Err(no_change(format!(
+            return Err(refusal(format!(
                 "{} may not advertise `macula.consensus`, and was not added: give the node the role of voters first",
                 node.short()
             )));
@@ -164,8 +179,8 @@ impl ClusterChanger {
         if let (Some(theirs), Some(own)) = (group, member.group())
             && theirs != own
         {
-            return Err(no_change(format!(
-                "the node is in another cluster, founded by {theirs}, whose data on the node would be lost: if that is acceptable, remove the node's files first"
+            return Err(refusal(format!(
+                "the node is in another cluster, founded by {theirs}, whose data on the node would be lost: if that is acceptable, stop the node, and move its `consensus` folder away first"
             )));
         }
         let members = member.members();
@@ -179,8 +194,8 @@ impl ClusterChanger {
         if let Some(voter) = members.voters.iter().find(is_earlier)
             && replaced != Some(node)
         {
-            return Err(no_change(format!(
-                "the node was the voter {voter}, whose log is lost: run `macula raft replace` with the node as both nodes"
+            return Err(refusal(format!(
+                "the node was the voter {voter}, whose log is lost: run `macula raft replace NODE NODE`, with that node twice"
             )));
         }
         for earlier in members.learners.iter().filter(is_earlier) {
@@ -196,18 +211,16 @@ impl ClusterChanger {
 
     /// Checks that a new member can apply shared entries. Its node may respond before the mesh lists it.
     async fn check_shared_entries(&self, id: MemberId) -> Result<(), KvErrorResponse> {
-        let (node, until) = (id.node().map_err(no_change)?, timer::now() + LOOKUP_TIMEOUT);
+        let (node, until) = (id.node().map_err(refusal)?, timer::now() + LOOKUP_TIMEOUT);
         while self.call.features_of(node).is_none() && timer::now() < until {
             tokio::time::sleep(LOOKUP_RETRY_DELAY).await;
         }
         match self.call.features_of(node) {
             Some(features) if features.contains(Feature::KvSharedEntries) => Ok(()),
-            Some(_) => Err(no_change(
+            Some(_) => Err(refusal(
                 "the log of this cluster needs the feature `kv-shared-entries`, and the node was not added: upgrade the node, or remove the feature from its `node.held_features`",
             )),
-            None => {
-                Err(no_change("the leader does not know the release of the node yet; try again"))
-            }
+            None => Err(refusal("the leader does not know the release of the node yet; try again")),
         }
     }
 
@@ -234,7 +247,7 @@ impl ClusterChanger {
         let mut voters = member.members().voters;
         let leaves = |voter: &MemberId| RawNodeId::from(*voter) == old && *voter != id;
         if !voters.contains(&id) && !voters.iter().any(leaves) {
-            return Err(no_change("the node to be replaced is not a voter"));
+            return Err(refusal("the node to be replaced is not a voter"));
         }
         if voters.contains(&member.id()) && leaves(&member.id()) {
             return Err(self.hand_over(member).await?);
@@ -250,11 +263,11 @@ impl ClusterChanger {
         member: &KvMember,
         node: RawNodeId,
     ) -> Result<(MemberId, Option<MemberId>), KvErrorResponse> {
-        let node = node.node().map_err(no_change)?;
+        let node = node.node().map_err(refusal)?;
         if member.id().node() == Ok(node) {
             return Ok((member.id(), member.group()));
         }
-        let failed = |reason: &dyn Display| no_change(format!("{}: {reason}", node.short()));
+        let failed = |reason: &dyn Display| refusal(format!("{}: {reason}", node.short()));
         let request = wire::write(&KvRequest::Status).map_err(|error| failed(&error))?;
         let until = timer::now() + LOOKUP_TIMEOUT;
         loop {
@@ -270,7 +283,7 @@ impl ClusterChanger {
                 Err(other) => other.to_string(),
             };
             if timer::now() >= until {
-                return Err(no_change(format!("{} does not respond: {reason}", node.short())));
+                return Err(refusal(format!("{} does not respond: {reason}", node.short())));
             }
             // A node that has just started has its member in a moment.
             tokio::time::sleep(LOOKUP_RETRY_DELAY).await;
@@ -301,7 +314,7 @@ impl ClusterChanger {
         }
         members.voters.retain(|voter| !is_node(voter));
         if members.voters.is_empty() {
-            return Err(no_change("the node is the last voter"));
+            return Err(refusal("the node is the last voter"));
         }
         if is_node(&member.id()) {
             return Err(self.hand_over(member).await?);
@@ -314,7 +327,7 @@ impl ClusterChanger {
     async fn hand_over(&self, member: &KvMember) -> Result<KvErrorResponse, KvErrorResponse> {
         let successor = self.voters(member, None).successor(member.id()).await;
         let successor = successor
-            .ok_or_else(|| no_change("the node leads, and no other voter responds to take over"))?
+            .ok_or_else(|| refusal("the node leads, and no other voter responds to take over"))?
             .status
             .member;
         member.transfer(successor, TRANSFER_TIMEOUT).await?;
@@ -332,8 +345,8 @@ fn check_expected(
     let voters = member.members().voters;
     let is_voter = voters.iter().any(|voter| RawNodeId::from(*voter) == node);
     if is_voter && expected > 1 && voters.len() == expected && member.state().is_unused() {
-        return Err(no_change(format!(
-            "a cluster without data needs its {expected} expected voters. Nothing was changed. Lower `consensus.expected_voters` first"
+        return Err(refusal(format!(
+            "a cluster without data needs its {expected} expected voters: lower `consensus.expected_voters` first"
         )));
     }
     Ok(())

@@ -178,9 +178,12 @@ async fn invalid_membership_changes_are_rejected_without_effect() {
         (operator.replace(node(3), node(4)).await, "is not a voter"),
         (operator.replace(node(8), node(2)).await, "is not a voter"),
         (operator.replace(node(1), node(2)).await, "is a voter already"),
+        (operator.transfer(node(3)).await, "is not a voter"),
+        (operator.add_voter(node(8)).await, "does not respond"),
     ];
     for (told, why) in refused {
         assert!(matches!(&told, Err(Error::NoChange(said)) if said.contains(why)), "{told:?}");
+        assert_eq!(told.unwrap_err().code(), macula_core::error_code::ErrorCode::Conflict, "{why}");
     }
     assert_eq!(operator.status(None).await.unwrap().members, before);
     // A change that is already made returns at once.
@@ -222,7 +225,7 @@ async fn status_shows_unreachable_voters_and_errors_report_missing_majority() {
         operator.replace(node(2), node(4)).await,
         operator.transfer(node(1)).await,
     ] {
-        assert_eq!(refused.unwrap_err(), Error::NoChange(why.to_owned()));
+        assert_eq!(refused.unwrap_err(), Error::NoChange(format!("{why}. Nothing was changed")));
     }
     world.start_all(3).await.unwrap();
     assert_eq!(kv.get("a").await.unwrap().unwrap().value, "y");

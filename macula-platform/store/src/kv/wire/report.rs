@@ -7,7 +7,7 @@ use macula_core::network::{RequestClient, RequestClientError};
 use macula_platform_raft::round_trips;
 
 pub(crate) use super::VoterReport;
-use super::{KvErrorResponse, KvRequest, KvResponse, read, write};
+use super::{KvErrorResponse, KvRequest, KvResponse, read, record_denial, write};
 
 impl VoterReport {
     /// Returns true if the member leads, and a majority has acknowledged that.
@@ -44,6 +44,7 @@ pub(crate) async fn report_of(
         Err(RequestClientError::Refused(_unknown_request)) => send(KvRequest::Status).await,
         response => response,
     };
+    record_denial(call, node, response.as_ref().err());
     let report = match response {
         Ok(Some(KvResponse::Report(report))) => *report,
         Ok(Some(KvResponse::Status(status))) => VoterReport::legacy(*status),

@@ -77,10 +77,12 @@ impl PresenceRenewer {
 
     async fn keep_present(&self) {
         let (interval, mut failures) = (self.ttl / RENEWALS, 0);
+        let mut degraded = None;
         loop {
             let pause = match self.renew().await {
                 Ok(()) => {
                     failures = 0;
+                    drop(degraded.take());
                     interval
                 }
                 Err(error) => {
@@ -90,6 +92,9 @@ impl PresenceRenewer {
                             "other nodes may not see that this node is present, retrying"
                         );
                     }
+                    let key = String::from_utf8_lossy(&self.key);
+                    degraded =
+                        self.kv.degrade("presence", format!("cannot renew {key:?}: {error}"));
                     failures += 1;
                     exponential_delay(RETRY, interval, failures)
                 }

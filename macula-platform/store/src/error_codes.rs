@@ -25,7 +25,7 @@ macula_core::error_codes! {
         Self::Away { .. } | Self::Behind { .. } | Self::Outside(_) => Failed,
     }
     consensus::RecoverError + may_have_run {
-        Self::NoVoter { .. } | Self::Majority { .. } => Conflict,
+        Self::NoVoter { .. } | Self::Majority { .. } | Self::HasLeader => Conflict,
         Self::Away { .. } => Unavailable,
         Self::Failed { .. } => Failed,
     }
@@ -42,6 +42,7 @@ macula_core::error_codes! {
     }
     fence::Stale { _ => Conflict }
     kv::Error + may_have_run {
+        Self::NoChange(reason) if contains(reason.as_bytes(), kv::wire::UNCHANGED.as_bytes()) => Conflict,
         Self::Unknown(_) | Self::NoChange(_) | Self::ClusterReplaced { may_be_done: true, .. }
         | Self::OtherCluster { may_be_done: true, .. } => Unknown,
         Self::Refused(rejection) => rejection.code(),
@@ -64,4 +65,15 @@ macula_core::error_codes! {
         Self::Id(_) => Invalid,
         Self::Election(error) => error.code(),
     }
+}
+
+/// Returns true if `text` has `part`, in any case. [`str::contains`] is not `const`.
+const fn contains(mut text: &[u8], part: &[u8]) -> bool {
+    while let (Some((start, _)), [_, rest @ ..]) = (text.split_at_checked(part.len()), text) {
+        if start.eq_ignore_ascii_case(part) {
+            return true;
+        }
+        text = rest;
+    }
+    false
 }

@@ -45,16 +45,20 @@ impl VoterProblem {
     pub const fn remedy(&self) -> &'static str {
         match self {
             Self::NotRunning => "run `macula events --failures` for the reason",
-            Self::Damaged(_) => "run `macula raft rebuild` on this node",
+            Self::Damaged(_) => {
+                "if the cluster has other voters with a quorum, run `macula raft rebuild` on this node. If this is the only voter, stop the node, move its `consensus` folder away, start it, and run `macula backup restore FILE`"
+            }
             Self::WithoutCluster(_) => {
                 "start the other voters, and check `mesh.seeds` and `[consensus]`"
             }
             Self::Removed => {
-                "stop the node, or restart it with `consensus.role = \"client\"`, or run `macula raft add-voter`"
+                "stop the node, or restart it with `consensus.role = \"client\"`, or run `macula raft add-voter NODE` on a voter"
             }
-            Self::Restored => "start all other voters, and read the log of this node",
+            Self::Restored => {
+                "start all other voters, since this one waits for each. If one is lost for good, see \"Restored folders\" in docs/voters.md"
+            }
             Self::NoLeader => {
-                "start the voters that `macula raft status` lists as silent; if most have lost their data for good, run `macula raft recover`"
+                "run `macula status` on the other voters, and start those that are down. If they work, this node is cut off: check its network"
             }
             Self::Behind | Self::Copying(_) => {
                 "wait; if the lag lasts, check the disk and the network of this node"
@@ -72,6 +76,20 @@ impl VoterHandles {
             RaftNodeStatus::Here(member) => self.problem_of(member),
             RaftNodeStatus::Away => (!self.group.is_retired()).then_some(VoterProblem::NotRunning),
             RaftNodeStatus::Damaged(error) => Some(VoterProblem::Damaged(error.to_string())),
+        }
+    }
+
+    /// Returns the reason and the remedy of a problem, with the details that this voter knows.
+    #[must_use]
+    pub fn explain(&self, problem: &VoterProblem) -> (String, String) {
+        let obstacle = self.joiner.lock().obstacle.clone();
+        match (problem, obstacle) {
+            (VoterProblem::WithoutCluster(reason), Some(obstacle)) if *reason == obstacle.reason => (problem.to_string(), obstacle.remedy),
+            (VoterProblem::Restored, _) if self.group.member().is_some_and(|member| member.predates_voters()) => (
+                "the files of this voter are a copy from before other voters were added".to_owned(),
+                "stop the node, move its `consensus` folder away, and start it with `mesh.seeds` and `consensus.role = \"voter\"`".to_owned(),
+            ),
+            _ => (problem.to_string(), problem.remedy().to_owned()),
         }
     }
 
@@ -100,7 +118,11 @@ impl VoterHandles {
                 VoterStage::Removed => VoterProblem::Removed,
                 _ if member.is_in_group() => VoterProblem::NoLeader,
                 _ => VoterProblem::WithoutCluster(
-                    joiner.obstacle.as_deref().unwrap_or("the node is joining").to_owned(),
+                    joiner
+                        .obstacle
+                        .as_ref()
+                        .map_or("the node is joining", |it| &it.reason)
+                        .to_owned(),
                 ),
             });
         }

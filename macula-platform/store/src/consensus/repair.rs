@@ -23,7 +23,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 /// timeout of one second.
 const PROBES: u32 = 3;
 
-/// Time limit for the voter to lead the new cluster.
+/// Time limit for the voter to lead the new cluster, and for the contact with an earlier leader to end.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval at which the voter's state is polled.
@@ -41,7 +41,7 @@ pub enum RebuildError {
     Sound,
     /// The other voters have no quorum. Nothing was done.
     #[error(
-        "cannot rebuild this voter: the other voters have no quorum ({0}). No file was changed. Start them first, then try again"
+        "cannot rebuild this voter: the other voters have no quorum ({0}). No file was changed. Start them first, then try again. The only voter of a cluster needs a backup instead"
     )]
     Alone(kv::Error),
     /// The other voters do not report their cluster. Nothing was done.
@@ -149,7 +149,7 @@ pub enum RecoverError {
     Away(String),
     /// A majority of the voters responds, so that the cluster works or will soon. Nothing was changed.
     #[error(
-        "{there} of {all} voters respond, which is a majority, and nothing was changed: to remove a lost voter, run `macula raft remove-voter`"
+        "{there} of {all} voters respond, which is a majority, and nothing was changed: if they have a leader, `macula raft remove-voter NODE` removes a lost voter. Otherwise `macula status` on each of them shows why they elect none"
     )]
     Majority {
         /// Number of voters that respond.
@@ -157,6 +157,11 @@ pub enum RecoverError {
         /// Number of all voters.
         all: usize,
     },
+    /// The voter is in contact with a leader, although its own requests fail. Nothing was changed.
+    #[error(
+        "the cluster has a leader, and nothing was changed: `macula status` shows why requests of this node fail"
+    )]
+    HasLeader,
     /// No new cluster was founded. The call can be repeated.
     #[error("failed to make a new cluster from this voter; try again: {0}")]
     Failed(String),
@@ -193,6 +198,10 @@ impl Consensus {
                 return Err(RecoverError::Majority { there: responding, all });
             }
         }
+        // A leader without a majority steps down.
+        until(ELECTION_TIMEOUT, || member.leader_in_contact().is_none())
+            .await
+            .ok_or(RecoverError::HasLeader)?;
         let (last_index, last_term) = member.last_entry().unwrap_or_default();
         Ok(Recovery {
             group: member.group(),

@@ -49,13 +49,26 @@ pub(super) struct SurveyContext {
     pub(super) is_unproven: bool,
 }
 
+/// Reason why a voter is not in its cluster, with the next step for an operator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::consensus) struct JoinObstacle {
+    pub(in crate::consensus) reason: String,
+    pub(in crate::consensus) remedy: String,
+}
+
+impl JoinObstacle {
+    pub(super) fn new(reason: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { reason: reason.into(), remedy: remedy.into() }
+    }
+}
+
 /// Action of a voter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum JoinStep {
     /// The cluster lists the member as it should.
     Stay,
     /// Nothing can be done, for this reason.
-    Wait(String),
+    Wait(JoinObstacle),
     Take(Output),
 }
 
@@ -158,7 +171,7 @@ impl ClusterSurvey {
     }
 
     /// Returns the reason why this node founds no cluster now.
-    fn obstacle(&self, others: &BelievedReports<'_>, expected: usize) -> Option<String> {
+    fn obstacle(&self, others: &BelievedReports<'_>, expected: usize) -> Option<JoinObstacle> {
         // A second cluster beside the earlier one of this node would split the data. Expected voters have the role.
         let heeds_unproven = expected <= 1 || self.context.had_other_voters;
         let is_heeded = |right| heeds_unproven || right != Some(VotingRight::Unproven);
@@ -171,46 +184,101 @@ impl ClusterSurvey {
         let has_reported =
             |voter: &NodeId| *voter == self.node || self.claims.0.contains_key(voter);
         let missing = self.known_to_clients.iter().find(|(voter, _client)| !has_reported(voter));
+        let mut reports = others.values().copied().chain([&self.own]);
+        Some(if reports.any(|report| report.status.group.is_some()) {
+            Self::cluster_obstacle(others)
+        } else if !self.context.is_complete {
+            JoinObstacle::new("no seed has responded yet", "start a seed, or correct `mesh.seeds`")
+        } else if let Some((node, founder)) = doubted.filter(|_| heeds_unproven) {
+            JoinObstacle::new(
+                format!(
+                    "{node} reports a cluster, but no voter with the role `voter` or `operator` does"
+                ),
+                format!(
+                    "if that cluster is the right one, set `consensus.group = \"{founder}\"`, and restart this node"
+                ),
+            )
+        } else if expected == 0 {
+            JoinObstacle::new(
+                "no node of the mesh reports a cluster, and this one is not configured to found one",
+                "start the other voters, and check `mesh.seeds` and `[consensus]`",
+            )
+        } else if let Some((silent, _)) = silent {
+            JoinObstacle::new(
+                format!("{} does not respond, and may be a voter of a cluster", silent.short()),
+                "start that node, or check the network between the two",
+            )
+        } else if let Some((voter, client)) = missing {
+            let (voter, client) = (voter.short(), client.short());
+            JoinObstacle::new(
+                format!("{client} knows of a cluster whose voter {voter} does not respond"),
+                format!(
+                    "start that voter, or check the network. Only if the disks of all voters are lost, restart {client} to get an empty cluster"
+                ),
+            )
+        } else if self.context.had_other_voters && others.is_empty() {
+            JoinObstacle::new(
+                "the cluster of this node had other voters, and none responds",
+                "start them, and name them in `mesh.seeds`. Only if the disks of all voters are lost, stop this node and remove `raft_shared` from `counters.json` to get an empty cluster",
+            )
+        } else {
+            self.formation_obstacle(others, expected)?
+        })
+    }
+
+    /// Returns the reason why this node joins none of the clusters that exist.
+    fn cluster_obstacle(others: &BelievedReports<'_>) -> JoinObstacle {
+        match others.values().find(|other| other.leads()).and_then(|leader| leader.status.group) {
+            Some(other) => JoinObstacle::new(
+                format!(
+                    "the cluster that `consensus.group` or the files of this voter name has no leader, and cluster {other} has one"
+                ),
+                "start the voters of the named cluster, or correct `consensus.group`",
+            ),
+            None => JoinObstacle::new(
+                "the voters of the cluster have no leader with a quorum",
+                "start the voters that are down; `macula status` on the others shows what they wait for",
+            ),
+        }
+    }
+
+    /// Returns the reason why this node does not found the cluster of the expected voters.
+    fn formation_obstacle(
+        &self,
+        others: &BelievedReports<'_>,
+        expected: usize,
+    ) -> Option<JoinObstacle> {
+        if expected > 1 && self.context.is_unproven {
+            return Some(JoinObstacle::new(
+                "this node may not be a voter",
+                "run `macula identity rotate --dir DIR --authority REALM_DIR --role voter`, and restart the node; a rule in [access] may deny it too",
+            ));
+        }
         let waiting = others.values().filter(|other| other.expected_voters == expected);
-        let (first, count) =
-            (waiting.clone().map(|other| other.status.member).min(), waiting.count() + 1);
-        Some(
-            if others
-                .values()
-                .copied()
-                .chain([&self.own])
-                .any(|report| report.status.group.is_some())
-            {
-                "the voters of the cluster have no leader with a quorum".to_owned()
-            } else if !self.context.is_complete {
-                "no seed has responded yet".to_owned()
-            } else if let Some((node, founder)) = doubted.filter(|_| heeds_unproven) {
-                format!(
-                    "{node} reports a cluster, but no voter with the role `voter` or `operator` does: if that cluster is the right one, set `consensus.group = \"{founder}\"`"
-                )
-            } else if expected == 0 {
-                "no node of the mesh knows of a cluster, and this one is not configured to found one".to_owned()
-            } else if let Some((silent, _)) = silent {
-                format!("{} does not respond, and may be a voter of a cluster", silent.short())
-            } else if let Some((voter, client)) = missing {
-                let (voter, client) = (voter.short(), client.short());
-                format!(
-                    "{client} knows of a cluster whose voter {voter} does not respond: start that voter, or restart {client} if the cluster is lost for good"
-                )
-            } else if self.context.had_other_voters && others.is_empty() {
-                "the cluster of this node had other voters, and none responds: if they are lost for good, remove `raft_shared` from `counters.json`".to_owned()
-            } else if expected > 1 && self.context.is_unproven {
-                "this node may not be a voter: give it the role `voter`, and restart it".to_owned()
-            } else if count < expected {
-                format!(
-                    "{count} of {expected} nodes with `consensus.expected_voters = {expected}` respond, and may vote"
-                )
-            } else {
-                format!(
-                    "{} founds the cluster",
-                    first.filter(|first| *first < self.own.status.member)?
-                )
-            },
-        )
+        let count = waiting.clone().count() + 1;
+        if count >= expected {
+            let first = waiting.map(|other| other.status.member).min();
+            let first = first.filter(|first| *first < self.own.status.member)?;
+            return Some(JoinObstacle::new(
+                format!("{first} founds the cluster"),
+                "wait; if the state lasts, run `macula status` on that node",
+            ));
+        }
+        let excluded =
+            self.claims.0.iter().filter_map(|(node, (_, report))| match report.expected_voters {
+                theirs if theirs != expected => {
+                    Some(format!("; {} expects {theirs}", node.short()))
+                }
+                _ => {
+                    (!others.contains_key(node)).then(|| format!("; {} may not vote", node.short()))
+                }
+            });
+        Some(JoinObstacle::new(
+            format!(
+                "{count} of {expected} nodes with `consensus.expected_voters = {expected}` respond, and may vote{}",
+                excluded.collect::<String>()
+            ),
+            "start the other voters, each with this setting and with the role `voter` in its certificate",
+        ))
     }
 }

@@ -10,7 +10,7 @@ use macula_core::machine::Machine;
 use macula_platform_raft::types::MemberId;
 
 use super::super::plan::VoterPlan;
-use super::decision::{ClusterSurvey, JoinStep};
+use super::decision::{ClusterSurvey, JoinObstacle, JoinStep};
 use crate::kv::command::Revision;
 
 /// Delays between two surveys with the same result: the first one, and the longest.
@@ -119,7 +119,7 @@ pub(in crate::consensus) struct Joiner {
     pub(in crate::consensus) plan: VoterPlan,
     pub(in crate::consensus) stage: VoterStage,
     /// Reason why the last step has not brought the member into its cluster.
-    pub(in crate::consensus) obstacle: Option<String>,
+    pub(in crate::consensus) obstacle: Option<JoinObstacle>,
     intent: NodeIntent,
     phase: JoinPhase,
     /// Number of surveys with the same result.
@@ -195,28 +195,31 @@ impl Joiner {
         } else if is_removed {
             if std::mem::replace(&mut self.stage, VoterStage::Removed) != VoterStage::Removed {
                 tracing::warn!(
-                    "this voter was removed from its cluster: stop the node, or restart it with `consensus.role = \"client\"`, or run `macula raft add-voter`"
+                    "this voter was removed from its cluster: stop the node, or restart it with `consensus.role = \"client\"`, or run `macula raft add-voter NODE` on a voter"
                 );
             }
             self.retry(now, None);
         } else {
             self.retry(
                 now,
-                Some("the cluster does not list this node: run `macula raft add-voter`".to_owned()),
+                Some(JoinObstacle::new(
+                    "the cluster does not list this node",
+                    "run `macula raft add-voter NODE` on a voter",
+                )),
             );
         }
     }
 
     /// Ends a round, and waits the longer the more often it has had this result.
-    fn retry(&mut self, now: Instant, obstacle: Option<String>) {
+    fn retry(&mut self, now: Instant, obstacle: Option<JoinObstacle>) {
         self.repeats = if obstacle == self.obstacle { self.repeats.saturating_add(1) } else { 1 };
         self.obstacle = obstacle;
         // A voter that has had its place reports a lost leader by itself.
-        if let Some(reason) = &self.obstacle
+        if let Some(JoinObstacle { reason, remedy }) = &self.obstacle
             && self.repeats == LOGGED_AFTER
             && self.stage != VoterStage::Placed
         {
-            tracing::warn!(why = reason, "this voter is in no cluster yet, retrying");
+            tracing::warn!(why = reason, remedy, "this voter is in no cluster yet, retrying");
         }
         self.phase = JoinPhase::Idle(Some(now + exponential_delay(RETRY.0, RETRY.1, self.repeats)));
     }
@@ -240,7 +243,10 @@ impl Machine for Joiner {
                 self.phase = JoinPhase::Idle(Some(now + CHECK_INTERVAL));
             }
             (Some(_), Input::Done) => self.retry(now, None),
-            (Some(_), Input::Failed(reason)) => self.retry(now, Some(reason)),
+            (Some(_), Input::Failed(reason)) => {
+                let remedy = "mend this error, and the node tries again. If the node only lacks the right to add itself, run `macula raft add-voter NODE` on a voter";
+                self.retry(now, Some(JoinObstacle::new(reason, remedy)));
+            }
             // The machine does not wait for this result.
             _ => {}
         }

@@ -330,7 +330,7 @@ fn founder_rejoins_voters_without_a_role_only_with_evidence_and_founds_no_second
     for (founder, responding) in [(2, &[1][..]), (1, &[1, 3])] {
         let step = step_beside_unproven(plan, founder, responding, false);
         assert!(
-            matches!(&step, JoinStep::Wait(reason) if reason.contains("consensus.group")),
+            matches!(&step, JoinStep::Wait(obstacle) if obstacle.remedy.contains("consensus.group")),
             "{step:?}"
         );
     }

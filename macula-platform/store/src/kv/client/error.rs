@@ -3,6 +3,7 @@
 use macula_platform_raft::types::MemberId;
 
 use crate::kv::command::{KvRejection, Revision};
+use crate::kv::wire::UNCHANGED;
 
 /// Takes a value out of a response of the expected kind: `expected!(response, KvResponse::Page(page) => page)`.
 macro_rules! expected {
@@ -38,7 +39,8 @@ pub enum Error {
     /// Another membership change is in progress. Nothing was done.
     #[error("another membership change is in progress; try again later")]
     Changing,
-    /// The membership change failed. A part of it may have been made. Try again.
+    /// The membership change was refused or has failed. After a refusal, the code is `conflict`, and nothing was done.
+    /// Otherwise a part of the change may have been made: try again.
     #[error("the cluster operation failed: {0}")]
     NoChange(String),
     /// Another cluster has replaced the one that this client has used, for instance because its
@@ -122,6 +124,11 @@ impl Error {
         Self::Unknown(format!("unexpected response of a voter: {shown}"))
     }
 
+    /// Creates the error for a membership change that has not begun.
+    pub(super) fn refused_change(reason: &str) -> Self {
+        Self::NoChange(format!("{reason}{UNCHANGED}"))
+    }
+
     pub(super) fn encode(error: impl ToString) -> Self {
         Self::Encode(error.to_string())
     }
@@ -133,7 +140,7 @@ impl Error {
                 Self::ClusterReplaced { used, found, may_be_done: true }
             }
             Self::Unknown(reason) => Self::Unknown(format!("{reason}; {state}")),
-            other => Self::Unknown(format!("{other}; {state}")),
+            other => Self::Unknown(format!("{other}; {state}").replace(UNCHANGED, "")),
         }
     }
 

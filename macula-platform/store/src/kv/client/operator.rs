@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use macula_core::conditions::ConditionGuard;
 use macula_core::features::{Feature, Rollout};
 use macula_core::identity::NodeId;
 use macula_platform_raft::types::MemberId;
@@ -68,6 +69,16 @@ impl Kv {
     #[must_use]
     pub fn operator(&self) -> ClusterAdmin {
         ClusterAdmin { kv: self.clone(), is_forced: false }
+    }
+
+    /// Shows in the health of the node that the store fails a subsystem, until the guard is dropped.
+    pub(crate) fn degrade(
+        &self,
+        subsystem: &'static str,
+        reason: String,
+    ) -> Option<ConditionGuard> {
+        let remedy = "mend this error of the store, and the node continues by itself";
+        Some(self.inner.router.voters.parts.call.conditions()?.degrade(subsystem, reason, remedy))
     }
 }
 
@@ -383,22 +394,31 @@ impl ClusterAdmin {
     /// later, at an unknown time.
     async fn check_quorum(&self) -> Result<ClusterMembers, Error> {
         let until = self.kv.until();
-        let mut status = self.status(None).await?;
-        // A node that has just started may not have found the cluster yet.
-        while !is_in_cluster(&status) && timer::now() < until {
+        loop {
+            let status = self.status(None).await.map_err(Error::of_read)?;
+            if status.is_in_touch && status.leader == Some(status.member) {
+                return Ok(status.members);
+            }
+            let is_late = timer::now() >= until;
+            // A node that has just started may not have found the cluster yet.
+            if is_in_cluster(&status) || is_late {
+                let (statuses, voters) =
+                    (self.status_all(&status.members).await, &status.members.voters);
+                let responding =
+                    statuses.values().flatten().filter(|it| voters.contains(&it.member));
+                if let Some(reason) = no_majority(responding.clone().count(), voters.len()) {
+                    return Err(Error::refused_change(&reason));
+                }
+                if responding.into_iter().any(|voter| voter.is_in_touch) {
+                    return Ok(status.members);
+                }
+            }
+            if is_late {
+                return Err(Error::refused_change(
+                    "the voters elect no leader: `macula status` on each of them shows why",
+                ));
+            }
             tokio::time::sleep(POLL_INTERVAL).await;
-            status = self.status(None).await?;
-        }
-        if status.is_in_touch && status.leader == Some(status.member) {
-            return Ok(status.members);
-        }
-        let statuses = self.status_all(&status.members).await;
-        let voters = &status.members.voters;
-        let responding =
-            statuses.iter().filter(|(id, status)| status.is_some() && voters.contains(id));
-        match no_majority(responding.count(), voters.len()) {
-            Some(reason) => Err(Error::NoChange(reason)),
-            None => Ok(status.members),
         }
     }
 
@@ -420,7 +440,7 @@ impl ClusterAdmin {
     }
 
     async fn change(&self, change: ClusterChange) -> Result<(), Error> {
-        let change = Box::pin(self.prepare_change(change)).await?;
+        let change = Box::pin(self.prepare_change(change)).await.map_err(Error::of_read)?;
         let until = timer::now() + CHANGE_TIMEOUT + CHANGE_TIMEOUT;
         let (request, target) = (KvRequest::Change(change), KvRequestTarget::Leader);
         expected!(self.request(request, target, until, CHANGE_TIMEOUT).await?, KvResponse::Changed => ())?;
@@ -452,5 +472,5 @@ fn has(members: &BTreeSet<MemberId>, node: NodeId) -> bool {
 }
 
 fn no_change(node: NodeId, reason: &str) -> Error {
-    Error::NoChange(format!("{} {reason}", node.short()))
+    Error::refused_change(&format!("{} {reason}", node.short()))
 }

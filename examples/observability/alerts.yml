@@ -49,7 +49,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} takes {{ $value | humanizeDuration }} to store a log entry"
-          action: "Move `consensus.folder` to a faster disk: leaders with slow disks lose their leadership."
+          action: "Stop the node, and move `consensus.folder` with its files to a faster disk: leaders with slow disks lose their leadership."
       - alert: MaculaCertificateEndsSoon
         expr: time() - macula_certificate_expiry_timestamp_seconds{certificate!="realm"} > -3 * 86400
         labels: { severity: critical }
@@ -87,7 +87,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is refused by other nodes: {{ $labels.kind }}"
-          action: "Renew its certificate with `macula identity rotate`, and check its clock. Do not recover the cluster."
+          action: "Check its clock. `macula status` on that machine says whether to renew the certificate or to replace the node. Do not recover the cluster."
       - alert: MaculaCertificateNeedsRenewal
         expr: macula_node_finding{kind=~"certificate_expiring|admin_certificate_expiring|reload_failed"} == 1
         for: 10m
@@ -117,7 +117,7 @@ groups:
           summary: "{{ $labels.instance }} cannot use the key-value store: {{ $labels.kind }}"
           action: "`macula raft status` names the voters that do not answer. Start them."
       - alert: MaculaMeshDegraded
-        expr: macula_node_finding{kind=~"voters_lost|no_peers|no_relay|members_unreachable|names_unannounced|clock_skew|admin_endpoint_down"} == 1
+        expr: macula_node_finding{kind=~"duplicate_identity|connection_refused|access_denied|subsystem_degraded|restart_required|voters_lost|no_peers|no_relay|members_unreachable|names_unannounced|clock_skew|admin_endpoint_down"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -20,6 +20,7 @@
 
 mod certificates;
 mod check;
+mod conditions;
 mod disk;
 mod finding;
 mod kind;
@@ -42,4 +43,4 @@ pub(crate) use limits::NodeLimits;
 pub(crate) use metrics::METRICS;
 pub(crate) use monitor::monitor;
 #[doc(hidden)]
-pub use threads::check_thread_limit;
+pub use threads::{check_thread_limit, start_runtime};

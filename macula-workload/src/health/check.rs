@@ -11,7 +11,7 @@ use macula_platform::entity::{EntityRuntime, HostObstacle};
 
 use super::finding::{Health, NodeFinding, ReportedFindings};
 use super::kind::FindingKind;
-use super::{certificates, metrics};
+use super::{certificates, conditions, metrics};
 use crate::drain::is_stopped_by_drain;
 
 /// The tiers without which a node does not do its work. A workload may fail alone.
@@ -89,6 +89,10 @@ impl HealthCheck {
         }
         findings.extend(entity_findings(&self.entities));
         findings.extend(certificates::findings(&self.mesh));
+        conditions::add(
+            self.mesh.credentials().conditions().current(TokioClock.now()),
+            &mut findings,
+        );
         findings
     }
 }
@@ -128,10 +132,8 @@ fn voter_finding(voter: &VoterHandles) -> Option<NodeFinding> {
         VoterProblem::Behind | VoterProblem::Copying(_) => FindingKind::VoterBehind,
         VoterProblem::DiskFull(_) => FindingKind::DiskFull,
     };
-    Some(NodeFinding {
-        remedy: problem.remedy().to_owned(),
-        ..NodeFinding::new(kind, problem.to_string())
-    })
+    let (reason, remedy) = voter.explain(&problem);
+    Some(NodeFinding { remedy, ..NodeFinding::new(kind, reason) })
 }
 
 /// Returns the conditions of a working voter that need an operator.

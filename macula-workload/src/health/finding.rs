@@ -38,6 +38,16 @@ impl NodeFinding {
         let (subsystem, remedy) = (kind.subsystem().to_owned(), kind.remedy().to_owned());
         Self { kind, subsystem, reason: reason.into(), remedy }
     }
+
+    /// Creates the finding of a subsystem that runs, and cannot do a part of its work.
+    pub(crate) fn degraded(subsystem: &str, reason: String, remedy: &str) -> Self {
+        Self {
+            kind: FindingKind::SubsystemDegraded,
+            subsystem: subsystem.into(),
+            reason,
+            remedy: remedy.into(),
+        }
+    }
 }
 
 /// Findings of a node at one moment.
@@ -54,10 +64,21 @@ impl Health {
         let is_refused = findings.iter().any(|finding| {
             matches!(finding.kind, Kind::CertificateExpired | Kind::CertificateRefused)
         });
+        let has_refusal = findings.iter().any(|finding| {
+            matches!(
+                finding.kind,
+                Kind::DuplicateIdentity | Kind::ConnectionRefused | Kind::AccessDenied
+            )
+        });
         // A refused node sees all others as lost. A repair of the cluster would only do harm.
-        for finding in findings.iter_mut().filter(|_all| is_refused) {
-            if waits_for_peers(finding.kind) {
+        for finding in findings.iter_mut().filter(|finding| waits_for_peers(finding.kind)) {
+            if is_refused {
                 CERTIFICATE_FIRST.clone_into(&mut finding.remedy);
+            } else if has_refusal {
+                finding.remedy.insert_str(
+                    0,
+                    "see the refusal in the warnings first; if it is not the cause, ",
+                );
             }
         }
         Self(findings)
@@ -97,7 +118,7 @@ impl Health {
 }
 
 /// Returns true for the findings of a node that does not reach the others.
-const fn waits_for_peers(kind: FindingKind) -> bool {
+pub(super) const fn waits_for_peers(kind: FindingKind) -> bool {
     use FindingKind as Kind;
     matches!(
         kind,

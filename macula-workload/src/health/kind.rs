@@ -59,7 +59,7 @@ kinds! {
         Draining = "draining", "node", "stop the node, or undo the drain with `macula drain --cancel`";
         /// A certificate that the node presents has expired.
         CertificateExpired = "certificate_expired", "identity",
-            "renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`";
+            "if that date is still to come, set the clock of this machine; otherwise renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`";
         /// The realm refuses the node's certificate, which is revoked, foreign or not valid yet.
         CertificateRefused = "certificate_refused", "identity",
             "check the clock of this machine, and the files that `macula identity show` describes; replace a revoked node";
@@ -73,7 +73,7 @@ kinds! {
         SubsystemDown = "subsystem_down", "node",
             "`macula events --failures` shows the cause, and `macula restart PATH` starts a stopped actor";
         /// The node has not found its mesh since its start.
-        MeshNotFound = "mesh_not_found", "membership", "start a seed, or correct mesh.seeds; `macula doctor` checks them";
+        MeshNotFound = "mesh_not_found", "membership", "start a seed, or correct mesh.seeds; the seeds must be reachable over UDP";
         /// The node's voter does not run.
         VoterNotRunning = "voter_not_running", "raft", "read the log of the node: it names the cause and the next step";
         /// The node's voter belongs to no cluster.
@@ -95,6 +95,19 @@ kinds! {
             "start a version that decodes them, for instance with `#[serde(default)]` on new fields; or repair the states, and the node continues by itself";
     }
     false => {
+        /// The node misses other nodes, and a peer is connected to a later process with its identity.
+        DuplicateIdentity = "duplicate_identity", "identity",
+            "stop one of the two processes; a second node needs a folder of its own: `macula init DIR --join REALM_DIR`";
+        /// The node misses other nodes, and its handshakes end with a refusal by either side.
+        ConnectionRefused = "connection_refused", "transport",
+            "the peer runs: `macula audit` on the refusing node names the reason, such as a revoked certificate, another authority or a wrong clock";
+        /// The node misses voters, and an access rule denies its requests for their state.
+        AccessDenied = "access_denied", "access",
+            "correct [access] on both nodes and send them SIGHUP, or give this node the role that the rule asks for";
+        /// A subsystem runs, and cannot do a part of its work.
+        SubsystemDegraded = "subsystem_degraded", "node", "read the log of the node";
+        /// A reload has found changed settings that only a restart applies.
+        RestartRequired = "restart_required", "node", "restart the node; or undo the change, and send the node SIGHUP";
         /// A certificate of the node or of its realm expires within 30 days.
         CertificateExpiring = "certificate_expiring", "identity",
             "renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`";
@@ -111,16 +124,17 @@ kinds! {
         /// The node has seeds, but no other member.
         NoPeers = "no_peers", "membership", "check that the seeds run, and are reachable over UDP";
         /// Too few voters respond for the key-value store to work.
-        StoreWithoutQuorum = "store_without_quorum", "kv", "start the voters that `macula raft status` shows without a response";
+        StoreWithoutQuorum = "store_without_quorum", "kv",
+            "run `macula status` on the voters, and start those that are down. If they work, this node is cut off: check its network";
         /// Some voters do not respond, while a quorum does.
-        VotersLost = "voters_lost", "kv", "start these nodes, or replace their voters: `macula raft replace OLD NEW`";
+        VotersLost = "voters_lost", "kv", "`macula status` names these voters, and the next step";
         /// The node is configured as a client, and runs the voter whose files it has.
         VoterUnconfigured = "voter_unconfigured", "raft",
-            "set consensus.role to \"voter\", or remove the voter: `macula raft remove-voter NODE`";
+            "set consensus.role to \"voter\", or, if the cluster has other voters, remove this one: `macula raft remove-voter NODE`";
         /// Voters of another cluster are in the realm.
-        SecondCluster = "second_cluster", "raft", "`macula raft status` names the nodes of the other cluster; merge the clusters";
+        SecondCluster = "second_cluster", "raft", "`macula raft status` names the nodes of the other cluster; see \"Merge two clusters\" in docs/voters.md";
         /// The key-value store is near its maximum size.
-        StoreSizeLimit = "store_size_limit", "kv", "delete keys that are no longer needed, or raise the quota";
+        StoreSizeLimit = "store_size_limit", "kv", "delete keys that are no longer needed, or raise consensus.quota_kib on all voters if it is below its default";
         /// The key-value store is near its maximum number of leases.
         LeaseLimit = "lease_limit", "kv", "revoke leases that are no longer needed, and let keys share a lease";
         /// The node holds as many CRDT buckets as it may.

@@ -33,6 +33,9 @@ const DHT_EVICTION_WINDOW: Duration = Duration::from_secs(300);
 /// Maximum number of members that a finding names.
 const NAMED_MAX: usize = 5;
 
+/// Reason for a node that finds neither the names nor the voters of its peers.
+const OTHER_REALM: &str = "all connected nodes use the names of another realm";
+
 /// Settings that the samples are compared with, and the parts of the node that only they read.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeLimits {
@@ -111,6 +114,14 @@ pub(super) async fn watch(check: HealthCheck, limits: NodeLimits) {
                 findings.push(NodeFinding::new(kind, reason));
             }
         }
+        if histories
+            .entry(OTHER_REALM)
+            .or_default()
+            .lasts(limits.has_seeds && has_only_foreign_peers(&check))
+        {
+            let remedy = "give mesh.realm the same value on all nodes, or start the other nodes of this realm".to_owned();
+            findings.push(NodeFinding { remedy, ..NodeFinding::new(Kind::NoPeers, OTHER_REALM) });
+        }
         findings.extend(unreachable(&check));
         let clocks = check.mesh.dht().clock_warnings().into_iter();
         findings.extend(clocks.map(|warning| NodeFinding::new(Kind::ClockSkew, warning)));
@@ -118,6 +129,11 @@ pub(super) async fn watch(check: HealthCheck, limits: NodeLimits) {
         check.reported.set("limits", findings);
         tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
+}
+
+fn has_only_foreign_peers(HealthCheck { mesh, .. }: &HealthCheck) -> bool {
+    let links = mesh.links();
+    !links.is_empty() && !links.iter().any(|link| mesh.access().is_of_this_realm(link.peer()))
 }
 
 /// Returns the finding about members to which the node has failed to connect.

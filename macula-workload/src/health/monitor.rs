@@ -14,11 +14,13 @@ use super::limits::{self, NodeLimits};
 use super::store;
 
 /// Kinds that are part of each start and stop, or that their subsystem logs itself.
-const NOT_LOGGED: [FindingKind; 6] = [
+const NOT_LOGGED: [FindingKind; 8] = [
     FindingKind::Starting,
     FindingKind::Draining,
     FindingKind::CertificateExpiring,
     FindingKind::ReloadFailed,
+    FindingKind::RestartRequired,
+    FindingKind::SubsystemDegraded,
     FindingKind::WorkloadFailing,
     FindingKind::AdminEndpointDown,
 ];

@@ -1,15 +1,40 @@
 //! Check of the system's limit on threads.
 
 use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::RwLock;
+use tokio::runtime::{Builder, Runtime};
 
 /// Number of threads that a node needs besides its workers: for signals, audit files, disks and name lookups.
 const SPARE_THREADS: usize = 8;
 
+/// Number of threads for blocking work with which a runtime starts. With two, one long job does not stop all others.
+const BLOCKING_THREADS_MIN: usize = 2;
+
+/// Starts a runtime that keeps its threads for blocking work. Call [`check_thread_limit`] first.
+///
+/// Tokio panics if it has no such thread, and the system refuses one. Otherwise the work only waits for its turn.
+///
+/// # Errors
+///
+/// As [`Builder::build`].
+#[doc(hidden)]
+pub fn start_runtime(builder: &mut Builder) -> io::Result<Runtime> {
+    let runtime =
+        builder.thread_keep_alive(Duration::from_secs(u32::MAX.into())).enable_all().build()?;
+    let gate = Arc::new(RwLock::new(()));
+    let _closed = gate.write();
+    for gate in std::iter::repeat_n(Arc::clone(&gate), BLOCKING_THREADS_MIN) {
+        runtime.spawn_blocking(move || drop(gate.read()));
+    }
+    Ok(runtime)
+}
+
 /// Checks that the system can start a runtime with so many workers.
 ///
-/// Tokio panics if it gets no thread for its first worker. If it gets too few, its blocking tasks never run.
+/// Tokio panics if it gets no thread for its first worker.
 ///
 /// # Errors
 ///

@@ -77,7 +77,7 @@ fn warn_of_unreserved_operations(access: &Authorizer) {
 fn advice(operations: &[&str]) -> String {
     let names = operations.join("\", \"");
     format!(
-        "any node may change the voters, and end the leases, elections and replicas of other nodes, because this realm does not reserve that for operators. To reserve it, give voters and operators a certificate with the role `operator` (macula identity rotate --role operator), and add to [access] on all nodes: rules = [{{ effect = \"allow\", actions = [\"call\"], roles = [\"operator\"], names = [\"{names}\"] }}, {{ effect = \"deny\", actions = [\"call\"], names = [\"{names}\"] }}]. Without a realm, name the nodes with `nodes` in place of `roles`"
+        "any node may change the voters, and end the leases, elections and replicas of other nodes, because this realm does not reserve that for operators. To reserve it, give voters and operators a certificate with the role `operator` (`macula identity rotate --dir DIR --authority REALM_DIR --role operator`), and add to [access] on all nodes: rules = [{{ effect = \"allow\", actions = [\"call\"], roles = [\"operator\"], names = [\"{names}\"] }}, {{ effect = \"deny\", actions = [\"call\"], names = [\"{names}\"] }}]. Without a realm, name the nodes with `nodes` in place of `roles`"
     )
 }
 

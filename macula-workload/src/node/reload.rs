@@ -207,11 +207,13 @@ impl Reloader {
         let Some(mut config) = config.cloned() else { return Ok(()) };
         self.mesh.access().replace(std::mem::take(&mut config.access));
         config.keep_reloaded_sections(&self.started_with);
-        if !config.same_values(&self.started_with) {
-            tracing::warn!(
-                "ignored configuration changes outside of [tls], [access] and [supervision]: restart the node to apply them"
-            );
-        }
+        let ignored = (!config.same_values(&self.started_with)).then(|| {
+            let reason =
+                "ignored configuration changes outside of [tls], [access] and [supervision]";
+            tracing::warn!("{reason}: restart the node to apply them");
+            NodeFinding::new(FindingKind::RestartRequired, reason)
+        });
+        self.reported.set("ignored changes", ignored);
         Ok(())
     }
 

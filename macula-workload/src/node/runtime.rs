@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::runtime::{self, Handle, Runtime, RuntimeFlavor};
 use tokio::sync::oneshot;
 
-use crate::health::check_thread_limit;
+use crate::health::{check_thread_limit, start_runtime};
 
 /// Time in which the tasks that are left after the last node can end by themselves.
 const TASKS_END_TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,11 +72,11 @@ impl RuntimeLease {
             return Ok(lease);
         }
         check_thread_limit(workers)?;
-        let runtime = runtime::Builder::new_multi_thread()
-            .worker_threads(workers.div_ceil(RUNTIMES_MAX))
-            .thread_name("macula-node")
-            .enable_all()
-            .build()?;
+        let runtime = start_runtime(
+            runtime::Builder::new_multi_thread()
+                .worker_threads(workers.div_ceil(RUNTIMES_MAX))
+                .thread_name("macula-node"),
+        )?;
         let (nodes, (in_use, released)) = (runtime.handle().clone(), oneshot::channel());
         program.spawn(RuntimeOwner(Some(runtime)).end_after(released).boxed());
         let lease = Arc::new(Self { nodes, program, _in_use: in_use });
@@ -127,7 +127,10 @@ impl RuntimeOwner {
             }
         };
         drop(tokio::time::timeout(TASKS_END_TIMEOUT, idle).await);
-        tokio::task::spawn_blocking(move || drop(self));
+        // Tokio may panic at the limit on threads. The drop does not wait then.
+        if std::thread::Builder::new().spawn(|| {}).is_ok_and(|thread| thread.join().is_ok()) {
+            tokio::task::spawn_blocking(move || drop(self));
+        }
     }
 }
 

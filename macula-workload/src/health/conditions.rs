@@ -1,0 +1,36 @@
+//! Findings from the conditions that subsystems report.
+//!
+//! A working mesh has failed dials too, for example to former members. So such a condition is shown only beside a finding
+//! that it may explain.
+
+use macula_core::conditions::{ConditionKind, NodeCondition};
+
+use super::finding::{NodeFinding, waits_for_peers};
+use super::kind::FindingKind as Kind;
+
+/// Adds conditions to the findings of a node.
+pub(super) fn add(conditions: Vec<NodeCondition>, findings: &mut Vec<NodeFinding>) {
+    let misses_peers =
+        findings.iter().any(|it| waits_for_peers(it.kind) || it.kind == Kind::MembersUnreachable);
+    for NodeCondition { kind, reason } in conditions {
+        let kind = match kind {
+            ConditionKind::Degraded { subsystem, remedy } => {
+                findings.push(NodeFinding::degraded(subsystem, reason, remedy));
+                continue;
+            }
+            ConditionKind::Unresolved | ConditionKind::Unreachable => {
+                let alone = findings
+                    .iter_mut()
+                    .filter(|it| matches!(it.kind, Kind::MeshNotFound | Kind::NoPeers));
+                if let Some(finding) = alone.min_by_key(|it| it.kind) {
+                    finding.reason.extend(["; ", &reason]);
+                }
+                continue;
+            }
+            ConditionKind::DuplicateIdentity => Kind::DuplicateIdentity,
+            ConditionKind::Refused => Kind::ConnectionRefused,
+            ConditionKind::Denied => Kind::AccessDenied,
+        };
+        findings.extend(misses_peers.then(|| NodeFinding::new(kind, reason)));
+    }
+}

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use macula_core::escape;
-use macula_workload::health::check_thread_limit;
+use macula_workload::health::{check_thread_limit, start_runtime};
 use macula_workload::{config, node};
 
 use crate::output::{StdoutClosed, print_stderr};
@@ -108,5 +108,5 @@ pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|count| count.parse().ok());
     let workers = configured.or_else(|| std::thread::available_parallelism().ok());
     check_thread_limit(workers.map_or(1, NonZero::get)).context("cannot start the runtime")?;
-    Ok(tokio::runtime::Builder::new_multi_thread().enable_all().build()?)
+    Ok(start_runtime(&mut tokio::runtime::Builder::new_multi_thread())?)
 }

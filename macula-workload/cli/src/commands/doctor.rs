@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 
 use super::client::{ensure, list, read};
 use super::report::count;
+use super::voters::is_voter_loss;
 use super::{
     AnsiStyle, Color, CommandFailure, home, load, positive_duration, print, print_json,
     print_styled,
@@ -105,7 +106,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("database", entities::database),
     ("entities", entities::hosts),
     ("readiness", mesh::readiness),
-    ("limits", mesh::limits),
+    ("limits", other_warnings),
     ("failures", failures::failures),
 ];
 
@@ -158,6 +159,24 @@ fn print_findings(style: AnsiStyle, name: &str, found: &[Finding]) -> anyhow::Re
     })
 }
 
+/// Returns the warnings of a running node, unless another check reports them. The node may have other settings and
+/// another clock than this command, so that check may find nothing.
+fn other_warnings(context: &CheckContext) -> Vec<Finding> {
+    let warnings = context.status.iter().flat_map(|status| &status.warnings).filter(|warning| {
+        let check: Check = match warning.kind.as_str() {
+            "certificate_expiring" => certificates,
+            "disk_low" => disk::space,
+            "clock_skew" => mesh::clock,
+            "members_unreachable" => mesh::nat,
+            _ if mesh::explains_isolation(warning) => mesh::mesh,
+            _ if is_voter_loss(warning) => mesh::voters,
+            _ => return true,
+        };
+        check(context).is_empty()
+    });
+    warnings.map(|warning| Finding { is_error: false, ..mesh::reported(warning) }).collect()
+}
+
 /// Minimum remaining validity of a certificate without a warning.
 const VALID_MIN: Duration = Duration::from_secs(30 * 24 * 3_600);
 
@@ -171,7 +190,7 @@ fn certificates(context: &CheckContext) -> Vec<Finding> {
         let certificates = match text.and_then(|text| Ok(Certificate::read_pem_bundle(&text)?)) {
             Ok(certificates) => certificates,
             Err(error) => {
-                let advice = "restore the file from a backup, or create the node's folder again with `macula init`";
+                let advice = "restore the file from a backup, or create a node in a new folder: `macula init DIR --join REALM_DIR`";
                 findings.push(Finding::error(format!("{}: {error}", path.display()), advice));
                 continue;
             }
@@ -181,12 +200,21 @@ fn certificates(context: &CheckContext) -> Vec<Finding> {
             if until > now.saturating_add(VALID_MIN) {
                 continue;
             }
-            let advice =
-                "renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`";
+            let advice = match name {
+                NODE_CERTIFICATE => {
+                    "renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`"
+                }
+                _ => {
+                    "nodes still trust an expired authority; for other tools, renew it, and replace it in realm.pem on all nodes"
+                }
+            };
             let days = until.saturating_sub(now).as_secs() / 86_400;
             let file = path.display();
             findings.push(match until < now {
-                true => Finding::error(format!("{file} has expired"), advice),
+                true => Finding {
+                    is_error: name == NODE_CERTIFICATE,
+                    ..Finding::error(format!("{file} has expired"), advice)
+                },
                 false => Finding::warning(format!("{file} expires in {days} days"), advice),
             });
         }

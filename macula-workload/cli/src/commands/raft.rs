@@ -10,6 +10,7 @@ use macula_workload::admin::{AdminRequest, op};
 use super::client::{Response, TargetArgs, ensure, send, send_optional};
 use super::force::ForceArgs;
 use super::report::{count, report, span};
+use super::voters::NO_MAJORITY;
 use super::{CommandFailure, escaped, print, print_stderr};
 
 /// A node.
@@ -147,7 +148,7 @@ fn format_status(status: &Response<ClusterStatus>) -> String {
     let verdict = match status.has_majority {
         Some(true) => format!("{responding} of {voters} voters respond, {leader}"),
         Some(false) => format!(
-            "THERE IS NO MAJORITY: {responding} of {voters} voters respond, and writes fail until more do. If the silent voters are lost for good, run `macula raft recover` on a remaining voter."
+            "THERE IS NO MAJORITY: {responding} of {voters} voters respond, and writes fail here until more do: {NO_MAJORITY}."
         ),
         None => {
             "This voter is in no cluster yet: `macula status` shows what it waits for.".to_owned()
@@ -183,7 +184,7 @@ fn ensure_available(status: &ClusterStatus) -> Result<(), CommandFailure> {
     let reason = match (status.has_majority, status.leader.is_some()) {
         (Some(false), _) => "there is no majority: too few voters respond; start the others",
         (Some(true), false) => {
-            "the cluster has no leader: the voters are electing one, so try again in a few seconds"
+            "the cluster has no leader: try again in a few seconds; if that lasts, `macula status` on each voter shows why"
         }
         (None, _) => "this voter is in no cluster yet",
         (Some(true), true) => return Ok(()),
@@ -204,7 +205,7 @@ fn confirm(target: &TargetArgs, yes: bool) -> Result<(), CommandFailure> {
         },
     );
     let summary = format!(
-        "{last_contact} Acknowledged writes that only the lost voters have WILL BE LOST.\n{}\n\n{voters}\n",
+        "{last_contact} Acknowledged writes that only the lost voters have WILL BE LOST.\nThis node cannot tell lost voters from those that are cut off from it or refuse it. Make sure on their machines that no other voter runs, or there will be two clusters.\n{}\n\n{voters}\n",
         plan.details(&["group", "last_term", "last_index", "applied"])
     );
     if yes {

@@ -7,6 +7,9 @@ use macula_workload::admin::op::raft::{SilentVoter, VoterSummary};
 
 use super::report::{count, node_name, span};
 
+/// Advice for a node that reaches no majority. That node cannot know whether the others work without it.
+pub(super) const NO_MAJORITY: &str = "run `macula status` on the silent voters, and start those that are down. If they work, this node is cut off or refused. For lost disks, see \"Failures\" in docs/voters.md";
+
 /// Loss of voters, as operators read it.
 pub(super) struct VoterLoss {
     /// Number of lost voters, as a sentence without an end.
@@ -35,7 +38,9 @@ impl VoterLoss {
             None => name(voter),
         });
         let named = named.collect::<Vec<_>>().join(", ");
+        let has_leader = status.leader.is_some() || lost.iter().any(|it| it.silent_s.is_some());
         let meaning = match responding.checked_sub(*required) {
+            Some(_) if !has_leader => "the others report no leader".to_owned(),
             Some(0) => "if another voter fails, writes fail too".to_owned(),
             Some(more) => format!("{} may still fail", count(more, "more voter", "more voters")),
             None => {
@@ -44,12 +49,15 @@ impl VoterLoss {
             }
         };
         let has_majority = responding >= required;
-        let advice = if has_majority {
-            format!(
-                "start the node {first} again; if it is lost for good, replace its voter: `macula raft replace {first} NEW_NODE`"
-            )
-        } else {
-            "start these nodes again; if they are lost for good, continue with one of the other voters: `macula raft recover`".to_owned()
+        let start = format!("start the node {first}, or see `macula status` there if it runs");
+        let advice = match (has_majority, has_leader) {
+            (true, true) => format!(
+                "{start}; if it is lost for good, run on a voter `macula raft remove-voter {first}`, or `macula raft replace {first} NEW_NODE` for a node that waits to be added"
+            ),
+            (true, false) => {
+                format!("{start}; if it is lost for good, see \"Failures\" in docs/voters.md")
+            }
+            (false, _) => NO_MAJORITY.to_owned(),
         };
         Some(Self { headline, details: format!("{named}; {meaning}"), advice, has_majority })
     }
@@ -97,6 +105,8 @@ mod tests {
             text(3, &json!([two, other])),
             "2 of 3 voters do not respond: two (for 1m 1s), x7abcdef; writes fail until 1 voter is back"
         );
+        let without_leader = VoterLoss::of(&status(3, &json!([other]))).unwrap();
+        assert!(!without_leader.advice.contains("macula raft"), "a change needs a leader");
         assert!(VoterLoss::of(&status(3, &json!([]))).is_none());
         assert!(VoterLoss::of(&read(&json!({ "voters": null })).unwrap()).is_none());
     }

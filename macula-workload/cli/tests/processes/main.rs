@@ -28,6 +28,7 @@ mod election;
 mod endpoint;
 mod entity;
 mod environment;
+mod findings;
 mod harness;
 mod health;
 mod home;
@@ -55,6 +56,8 @@ mod seed_names;
 mod service;
 mod soak;
 mod supervision;
+#[cfg(target_os = "linux")]
+mod threads;
 mod tokens;
 mod topics;
 mod upgrade;

@@ -36,7 +36,7 @@ pub(super) fn space(context: &CheckContext) -> Vec<Finding> {
     let low = folders(context).into_iter().filter_map(|folder| {
         let free = DiskSpace::of(&folder).filter(DiskSpace::is_low)?.free_bytes;
         let found = format!("{} MB are free at {}", free >> 20, folder.display());
-        let advice = "free space, or move consensus.folder and crdt.folder to another disk: writes fail when the disk is full";
+        let advice = "free space, or stop the node and move consensus.folder and crdt.folder with their files to another disk: writes fail when the disk is full";
         Some(Finding::error(found, advice))
     });
     low.collect()
@@ -60,8 +60,7 @@ fn sync_in(folder: &Path) -> Vec<Finding> {
         }
     };
     let found = format!("writing and syncing a page takes {took:.1?} at {}", folder.display());
-    let advice =
-        "move consensus.folder to a local disk, preferably flash with power-loss protection";
+    let advice = "stop the node, and move consensus.folder with its files to a local disk, preferably flash with power-loss protection";
     match took {
         took if took >= SYNC_BAD => vec![Finding::error(found, advice)],
         took if took >= SYNC_SLOW => vec![Finding::warning(found, advice)],

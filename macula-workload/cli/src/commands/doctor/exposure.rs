@@ -24,7 +24,7 @@ pub(super) fn secret_files(context: &CheckContext) -> Vec<Finding> {
         let mode = exposed_mode(path)?;
         let is_node_key = Some(path) == node_key.as_ref();
         let replace = match is_node_key {
-            true => "the key with `macula identity rotate --new-key`",
+            true => "the node by a new one, and revoke it: `macula identity revoke --dir REALM_DIR --node NODE`",
             false => "the secret",
         };
         let restrict = os::restrict_command(path);

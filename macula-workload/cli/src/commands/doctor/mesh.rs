@@ -8,7 +8,7 @@ use macula_workload::config::{CrdtSection, DataPath, Listen};
 use macula_workload::{Config, Node};
 
 use super::super::runtime;
-use super::super::voters::{VoterLoss, is_voter_loss};
+use super::super::voters::VoterLoss;
 use super::{CheckContext, Finding};
 
 /// Checks that other machines can reach the node, if its mesh has nodes on other machines.
@@ -49,25 +49,41 @@ pub(super) fn mesh(context: &CheckContext) -> Vec<Finding> {
     if !has_seeds {
         return Vec::new();
     }
-    let members = match &context.status {
-        Some(status) => status.members,
-        None => match count_members_by_joining(context) {
-            Ok(members) => members,
-            Err(error) => {
-                let advice = "correct this error first: the node cannot start";
-                return vec![Finding::error(format!("{error:#}"), advice)];
-            }
-        },
-    };
-    if members > 0 {
-        return Vec::new();
+    match &context.status {
+        Some(status) if status.members > 0 => Vec::new(),
+        Some(status) => isolation(status.findings.iter().chain(&status.warnings)),
+        None => try_joining(context).unwrap_or_else(|error| {
+            vec![Finding::error(
+                format!("{error:#}"),
+                "correct this error first: the node cannot start",
+            )]
+        }),
     }
-    let advice = "check that the seeds run, belong to the same realm, and are reachable over UDP; the log of a seed names the nodes that the seed refuses";
-    vec![Finding::error("no seed responds", advice)]
 }
 
-/// Joins with the node's identity, without listening, and returns how many members are known then.
-fn count_members_by_joining(context: &CheckContext) -> anyhow::Result<usize> {
+fn is_refusal(finding: &FindingFields) -> bool {
+    matches!(finding.kind.as_str(), "connection_refused" | "duplicate_identity")
+}
+
+/// Returns true for a finding that says why a node has no members.
+pub(super) fn explains_isolation(finding: &FindingFields) -> bool {
+    is_refusal(finding) || matches!(finding.kind.as_str(), "mesh_not_found" | "no_peers")
+}
+
+/// Returns the reasons why a node with these findings has no members.
+fn isolation<'a>(findings: impl Iterator<Item = &'a FindingFields>) -> Vec<Finding> {
+    let (refusals, others): (Vec<_>, Vec<_>) =
+        findings.filter(|it| explains_isolation(it)).partition(|it| is_refusal(it));
+    if !refusals.is_empty() {
+        return refusals.into_iter().map(reported).collect();
+    }
+    let details = others.first().map(|it| format!(": {}", it.reason)).unwrap_or_default();
+    let advice = "check that the seeds run, belong to the same realm, and are reachable over UDP; the log of a seed names the nodes that the seed refuses";
+    vec![Finding::error(format!("no seed responds{details}"), advice)]
+}
+
+/// Joins with the node's identity, without listening, and returns the reasons of a failure.
+fn try_joining(context: &CheckContext) -> anyhow::Result<Vec<Finding>> {
     let mut config = context.config.clone();
     config.transport.listen = Vec::new();
     config.admin.socket = DataPath::None;
@@ -82,9 +98,10 @@ fn count_members_by_joining(context: &CheckContext) -> anyhow::Result<usize> {
         let mut peers = node.mesh().membership().peers();
         let found =
             tokio::time::timeout(context.within, peers.wait_for(|peers| !peers.is_empty())).await;
-        let members = found.map_or(0, |found| found.map_or(0, |peers| peers.len()));
+        let has_joined = found.is_ok_and(|found| found.is_ok());
+        let findings: Vec<_> = node.health().await.findings().iter().map(Into::into).collect();
         node.shutdown().await?;
-        Ok(members)
+        Ok(if has_joined { Vec::new() } else { isolation(findings.iter()) })
     })
 }
 
@@ -129,20 +146,8 @@ pub(super) fn readiness(context: &CheckContext) -> Vec<Finding> {
     context.status.iter().flat_map(|status| &status.findings).map(reported).collect()
 }
 
-/// Returns the warnings of a running node that no other check reports.
-pub(super) fn limits(context: &CheckContext) -> Vec<Finding> {
-    let Some(status) = &context.status else { return Vec::new() };
-    let has_loss = VoterLoss::of(status).is_some();
-    let warnings = status.warnings.iter().filter(|warning| {
-        let has_check =
-            ["certificate_expiring", "disk_low", "clock_skew", "no_peers", "members_unreachable"];
-        !(has_check.contains(&warning.kind.as_str()) || has_loss && is_voter_loss(warning))
-    });
-    warnings.map(|warning| Finding { is_error: false, ..reported(warning) }).collect()
-}
-
 /// Converts a finding that the node reports.
-fn reported(FindingFields { subsystem, reason, remedy, .. }: &FindingFields) -> Finding {
+pub(super) fn reported(FindingFields { subsystem, reason, remedy, .. }: &FindingFields) -> Finding {
     // Nodes of earlier releases name no remedy.
     let other =
         "see `macula events --failures`, `macula tree` and `macula raft status` for the cause";

@@ -1,5 +1,6 @@
 //! Help of the commands: each example is valid, and `docs/commands.md` follows from the definitions.
 
+mod advice;
 mod markdown;
 
 use std::path::Path;

@@ -87,8 +87,8 @@ macula_core::settings! {
         /// wait shortly, and are then refused as overloaded. Responses that this node has requested have as
         /// much again.
         pub node_memory_mib_max: usize = NODE_MIB_MAX, 8..=1_000_000;
-        /// Maximum memory for the data of all other nodes, in MiB. 0 stands for a quarter of the machine's
-        /// memory, and at least 256 MiB. Two bodies of `body_len_max` always fit.
+        /// Maximum memory for the data of all other nodes, in MiB. 0 stands for a quarter of the memory of the machine
+        /// or its control group, and for up to half of it below 1 GiB. Two bodies of `body_len_max` always fit.
         pub memory_mib_max: usize = 0, 0..=1_000_000;
         /// Maximum amount of data that is queued on a lane, one of the long-lived streams of a
         /// connection, in bytes. Beyond it, senders are refused.

@@ -7,7 +7,7 @@ use crate::os;
 /// Part of the memory that data of other nodes may take: a quarter.
 const PART: u64 = 4;
 
-/// Minimum budget, in bytes.
+/// Minimum budget in bytes, if that is at most half of the memory.
 const LEN_MIN: u64 = 256 << 20;
 
 /// Assumed memory of a machine that does not report it, in bytes.
@@ -16,18 +16,18 @@ const UNKNOWN_LEN: u64 = 4 << 30;
 /// Returns the default budget for the data of all nodes, in bytes.
 pub(super) fn default_len_max() -> usize {
     static LEN_MAX: OnceLock<usize> = OnceLock::new();
-    *LEN_MAX.get_or_init(|| {
-        let len = os::memory_len().unwrap_or(UNKNOWN_LEN);
-        usize::try_from((len / PART).max(LEN_MIN)).unwrap_or(usize::MAX)
-    })
+    *LEN_MAX.get_or_init(|| budget(os::memory_len().unwrap_or(UNKNOWN_LEN)))
+}
+
+fn budget(memory_len: u64) -> usize {
+    usize::try_from((memory_len / PART).max(LEN_MIN.min(memory_len / 2))).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{LEN_MIN, default_len_max};
-
     #[test]
-    fn default_budget_has_a_minimum() {
-        assert!(u64::try_from(default_len_max()).unwrap() >= LEN_MIN);
+    fn budget_leaves_at_least_half_of_the_memory() {
+        let mib = [128, 256, 768, 4_096].map(|mib: u64| super::budget(mib << 20) >> 20);
+        assert_eq!(mib, [64, 128, 256, 1_024]);
     }
 }

@@ -6,7 +6,9 @@ use std::path::Path;
 /// Returns the memory that the process can use at most, in bytes.
 pub(crate) fn memory_len() -> Option<u64> {
     let machine = read_to_string("/proc/meminfo").ok().and_then(|text| total(&text));
-    machine.into_iter().chain(control_group_max()).min()
+    let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let read = |file: &Path| read_to_string(Path::new("/sys/fs/cgroup").join(file)).ok();
+    machine.into_iter().chain(control_group_max(&groups, read)).min()
 }
 
 /// Returns the total memory in the format of `/proc/meminfo`, in bytes.
@@ -16,21 +18,59 @@ fn total(meminfo: &str) -> Option<u64> {
     kib.checked_mul(1_024)
 }
 
-/// Returns the memory limit of the process's control group (version 2), such as that of a container.
-fn control_group_max() -> Option<u64> {
-    let groups = read_to_string("/proc/self/cgroup").ok()?;
-    let own = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    let limits = Path::new(own).ancestors().filter_map(|group| {
-        let limit = Path::new("/sys/fs/cgroup").join(group).join("memory.max");
+/// Returns the least memory limit of some control groups and their ancestors. `groups` has the format of `/proc/self/cgroup`.
+fn control_group_max(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let limits = groups.lines().filter_map(|line| {
+        let (controllers, own) = line.split_once(':')?.1.split_once(":/")?;
+        let (mount, names) = match controllers {
+            "" => ("", ["memory.max", "memory.high"]),
+            version_1 => (
+                version_1.split(',').find(|name| *name == "memory")?,
+                ["memory.limit_in_bytes", "memory.stat"],
+            ),
+        };
+        let files = Path::new(own)
+            .ancestors()
+            .flat_map(|group| names.map(|name| Path::new(mount).join(group).join(name)));
         // The file of a group without a limit contains `max`.
-        read_to_string(limit).ok()?.trim().parse::<u64>().ok()
+        let limit =
+            |line: &str| line.trim_start_matches("hierarchical_memory_limit ").parse::<u64>().ok();
+        files.filter_map(|file| read(&file)?.lines().find_map(limit)).min()
     });
     limits.min()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::total;
+    use super::{Path, control_group_max, total};
+
+    #[test]
+    fn least_limit_of_group_and_its_ancestors_counts_in_both_versions() {
+        let limit = |groups, files: &[(&str, &str)]| {
+            let read = |path: &Path| {
+                files
+                    .iter()
+                    .find(|(name, _)| Path::new(name) == path)
+                    .map(|(_, text)| format!("{text}\n"))
+            };
+            control_group_max(groups, read)
+        };
+        assert_eq!(
+            limit("0::/a/b\n", &[("a/b/memory.max", "max"), ("a/memory.max", "7")]),
+            Some(7)
+        );
+        assert_eq!(limit("0::/\n", &[("memory.max", "7"), ("memory.high", "5")]), Some(5));
+        let hybrid = "5:cpu:/c\n4:memory:/a/b\n0::/\n";
+        let unlimited = ("memory/a/b/memory.limit_in_bytes", "9223372036854771712");
+        assert_eq!(limit(hybrid, &[unlimited, ("memory/a/memory.limit_in_bytes", "7")]), Some(7));
+        // A container sees its own group at the root, and the limit of its ancestors only in the statistics.
+        assert_eq!(limit(hybrid, &[("memory/memory.limit_in_bytes", "7")]), Some(7));
+        assert_eq!(
+            limit(hybrid, &[("memory/memory.stat", "rss 1\nhierarchical_memory_limit 6")]),
+            Some(6)
+        );
+        assert_eq!(limit(hybrid, &[("memory/c/memory.limit_in_bytes", "7")]), None);
+    }
 
     #[test]
     fn total_memory_is_read_in_kib() {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::identity::file::{read_public, write_public};
+use crate::os::FileVersion;
 
 /// Greatest number that is accepted from a peer. As many greater numbers remain.
 pub const OBSERVED_MAX: u64 = u64::MAX / 2;
@@ -58,6 +59,15 @@ struct Counter {
 struct FileWriteState {
     /// True if the last write failed. Only the first failure is logged.
     has_failed: bool,
+    /// Version of the file after the last write.
+    version: Option<FileVersion>,
+}
+
+impl FileWriteState {
+    /// Returns true if another program has deleted or changed the file.
+    fn is_displaced(&self, path: &Path) -> bool {
+        self.version.is_some() && FileVersion::of(path).ok() != self.version
+    }
 }
 
 impl Counters {
@@ -135,14 +145,23 @@ impl Counters {
         self.0.path.is_some()
     }
 
+    /// Writes the file again, if another program has deleted or changed it. Waits for the disk.
+    #[doc(hidden)]
+    pub fn restore(&self) {
+        if self.0.path.as_ref().is_some_and(|path| self.0.file.lock().is_displaced(path)) {
+            self.save();
+        }
+    }
+
     /// Writes the file if it does not have all numbers yet. Waits for the disk.
     pub fn save(&self) {
         let Some(path) = &self.0.path else { return };
         let mut file = self.0.file.lock();
+        let is_current = !file.has_failed && !file.is_displaced(path);
         let numbers: BTreeMap<String, u64> = {
             let counters = self.0.counters.lock();
             let is_stored = counters.values().all(|counter| counter.to_store() <= counter.stored);
-            if is_stored && !file.has_failed {
+            if is_stored && is_current {
                 return;
             }
             counters.iter().map(|(name, counter)| (name.clone(), counter.to_store())).collect()
@@ -159,6 +178,7 @@ impl Counters {
             );
         }
         file.has_failed = written.is_err();
+        file.version = FileVersion::of(path).ok().or(file.version);
         let mut counters = self.0.counters.lock();
         for (name, number) in numbers {
             let counter = counters.entry(name).or_default();

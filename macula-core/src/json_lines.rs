@@ -118,7 +118,10 @@ impl Writer {
 
     fn append(&mut self, Line { file, text }: &Line) -> io::Result<()> {
         let path = self.folder.join(file);
-        let mut open = match self.files.remove(file) {
+        // Another program may have rotated, shortened or deleted the file.
+        let is_at_path =
+            |open: &OpenFile| path.metadata().is_ok_and(|found| found.len() == open.len);
+        let mut open = match self.files.remove(file).filter(is_at_path) {
             Some(open) => open,
             None => {
                 create_private_folder(&self.folder).map_err(io::Error::other)?;
@@ -190,6 +193,16 @@ mod tests {
             crate::os::mode(&path, &path.metadata().unwrap()).unwrap() & 0o777
         };
         assert_eq!((mode(""), mode("a"), mode("a.1")), (0o700, 0o600, 0o600));
+    }
+
+    #[test]
+    fn json_lines_follow_the_rotation_by_another_program() {
+        let folder = Folder::new("rotated");
+        let mut writer = folder.writer(100);
+        assert!(writer.write(&line("1")));
+        std::fs::rename(folder.0.join("a"), folder.0.join("a.old")).unwrap();
+        assert!(writer.write(&line("2")));
+        assert_eq!((folder.read("a.old"), folder.read("a")), ("1\n".into(), "2\n".into()));
     }
 
     #[test]

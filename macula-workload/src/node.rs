@@ -1,6 +1,5 @@
 //! A node: its supervision tree of three tiers, and the handles of its subsystems.
 
-mod ballast;
 mod builder;
 mod drain;
 mod entities;
@@ -158,7 +157,8 @@ impl Builder {
         let reloader = Arc::new(admin.reloader(mesh, &config, reader, certificates, tree));
         let (health, crdts) = (context.health, &context.crdts);
         // A simulated node has neither signals nor disks.
-        let tasks = hangups.map(|hangups| admin.start_tasks(&reloader, hangups, &health, crdts));
+        let tasks =
+            hangups.map(|hangups| admin.start_tasks(&reloader, hangups, &health, crdts, &counters));
         let files =
             OpenFiles { tasks, table, _counters: CountersSaver::start(counters), _lock: lock };
         Ok(Node(Arc::new(RunningNode {

@@ -111,3 +111,13 @@ fn counters_return_unique_numbers_to_concurrent_threads() {
     assert_eq!(given, (1..=80).collect::<Vec<_>>());
     assert_eq!(folder.open().next("a", 1), 81);
 }
+
+#[test]
+fn counters_are_written_again_over_an_earlier_copy() {
+    let folder = Folder::new("replaced");
+    let counters = folder.open();
+    assert_eq!(counters.next("a", 500), 500);
+    write(folder.file(), r#"{"a":7}"#).unwrap();
+    counters.restore();
+    assert_eq!(folder.open().last("a"), 500);
+}

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock, millis};
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
-use macula_platform_storage::media::{FileStorage, Folder, StoreError};
+use macula_platform_storage::media::{FileStorage, GuardedFolder, StoreError};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 
 use super::config::{BUCKET_LEN_MAX, CrdtConfigError, ReplicationConfig};
@@ -122,7 +122,7 @@ impl BucketStore {
         kinds: Kinds,
         origin: ReplicaOrigin,
     ) -> Result<Self, CrdtConfigError> {
-        let storage = settings.folder.clone().map(Folder);
+        let storage = settings.folder.clone().map(|path| GuardedFolder::new(path, 0));
         Self::with_storage(
             settings,
             kinds,
@@ -206,6 +206,14 @@ impl BucketStore {
         let file = MembersFile::open(path);
         self.0.remembered.lock().clone_from(&file.saved);
         drop(self.0.members_file.set(Mutex::new(file)));
+    }
+
+    /// Writes the files again that the next start would not find. Waits for the disk.
+    pub(super) fn check_files(&self) -> Result<(), StoreError> {
+        if let Some(file) = self.0.members_file.get() {
+            file.lock().restore();
+        }
+        self.0.disk.iter().flatten().try_for_each(BucketFile::check)
     }
 
     /// Forgets a remembered bucket that cannot be opened.

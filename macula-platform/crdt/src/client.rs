@@ -57,6 +57,12 @@ impl Crdts {
         self.key_in(bucket, key)
     }
 
+    /// Writes the files again that the next start would not find. Waits for the disk.
+    #[doc(hidden)]
+    pub fn check_files(&self) -> Result<(), macula_platform_storage::media::StoreError> {
+        self.0.check_files()
+    }
+
     /// Returns a key in the given bucket, which need not be the first segment of the key.
     pub fn key_in<C: Crdt, T>(&self, bucket: &str, key: &str) -> ReplicatedKey<C, T> {
         let untyped = UntypedKey {

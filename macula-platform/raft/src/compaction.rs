@@ -7,12 +7,14 @@
 use std::time::Duration;
 
 use openraft::Raft;
+use tokio::sync::watch;
 
 use super::config::Config;
 use super::log::LogStore;
 use super::machine::{ReplicatedState, StateMachineStore};
 use super::snapshots::has_shrunk;
 use super::types::Types;
+use super::volume::VolumeState;
 
 /// Size in bytes up to which a snapshot is cheap, so that it is never postponed.
 const CHEAP_LEN: u64 = 1 << 20;
@@ -28,6 +30,7 @@ pub(super) async fn run<R: ReplicatedState>(
     raft: Raft<Types>,
     log: LogStore,
     machine: StateMachineStore<R>,
+    volume: watch::Receiver<VolumeState>,
     config: Config,
 ) {
     let (snapshots, mut changes) = (machine.snapshots(), raft.data_metrics());
@@ -50,8 +53,9 @@ pub(super) async fn run<R: ReplicatedState>(
         {
             (requested, appended_len, peak_len) = (index, len, state_len);
         }
+        let fits = !volume.borrow().is_snapshot_too_large;
         // The request has no effect while another snapshot is being made.
-        if snapshot_index < requested && raft.trigger().snapshot().await.is_err() {
+        if snapshot_index < requested && fits && raft.trigger().snapshot().await.is_err() {
             return;
         }
         let uncached = log.last_uncached().min(snapshot_index);

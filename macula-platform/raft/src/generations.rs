@@ -16,6 +16,7 @@ use macula_core::wire::decode_next;
 use macula_platform_storage::checksummed;
 use macula_platform_storage::media::FileStorage;
 use parking_lot::Mutex;
+use redb::StorageBackend;
 use serde::{Deserialize, Serialize};
 
 use super::types::MemberId;
@@ -66,18 +67,20 @@ impl GenerationTable {
         self.peers.push_back((key, pair));
     }
 
-    fn read(storage: &dyn FileStorage) -> Option<Self> {
-        storage.has(FILE).ok().filter(|has| *has)?;
+    fn read(file: &dyn StorageBackend) -> Option<Self> {
         let mut sector = [0; FILE_LEN];
-        storage.file(FILE).ok()?.read(0, &mut sector).ok()?;
+        file.read(0, &mut sector).ok()?;
         let mut body = checksummed::open_bytes(FILE, FILE.as_bytes(), &sector).ok()?;
         decode_next(&mut body).ok()
     }
 
-    fn write(&self, storage: &dyn FileStorage) -> Result<()> {
+    fn write(&self, GenerationsFile { storage, open }: &mut GenerationsFile) -> Result<()> {
         let mut body = rmp_serde::to_vec(self).map_err(Error::other)?;
         body.resize(FILE_LEN - checksummed::OVERHEAD, 0);
-        let file = storage.file(FILE)?;
+        let file = match open {
+            Some(file) => file,
+            None => open.insert(storage.file(FILE)?),
+        };
         if file.len()? != FILE_LEN as u64 {
             file.set_len(FILE_LEN as u64)?;
             // The call brings the name of the new file to disk.
@@ -88,13 +91,20 @@ impl GenerationTable {
     }
 }
 
+/// File of the generations. It stays open once it exists, so that its storage can write it again after a deletion.
+#[derive(Debug)]
+struct GenerationsFile {
+    storage: Arc<dyn FileStorage>,
+    open: Option<Box<dyn StorageBackend>>,
+}
+
 /// Generations that a member has on disk. Clones share them.
 #[derive(Debug, Clone)]
 pub(super) struct Generations {
     member: MemberId,
     table: Arc<Mutex<GenerationTable>>,
-    /// Storage of the file, until the member stops. Locked while the file is written.
-    storage: Arc<tokio::sync::Mutex<Option<Arc<dyn FileStorage>>>>,
+    /// The file, until the member stops. Locked while the file is written.
+    file: Arc<tokio::sync::Mutex<Option<GenerationsFile>>>,
 }
 
 impl Generations {
@@ -102,8 +112,10 @@ impl Generations {
     ///
     /// A missing or damaged file counts as generation 0. The other voters then report a restore, which is safe.
     pub(super) fn open(storage: &dyn FileStorage, member: MemberId) -> Self {
-        let table = Arc::new(Mutex::new(GenerationTable::read(storage).unwrap_or_default()));
-        Self { member, table, storage: Arc::new(tokio::sync::Mutex::new(Some(storage.again()))) }
+        let open = storage.has(FILE).ok().filter(|has| *has).and_then(|_| storage.file(FILE).ok());
+        let table = open.as_deref().and_then(GenerationTable::read).unwrap_or_default();
+        let file = Some(GenerationsFile { storage: storage.again(), open });
+        Self { member, table: Arc::new(table.into()), file: Arc::new(file.into()) }
     }
 
     /// Returns the key of another member. The key changes with the log of either member.
@@ -179,20 +191,20 @@ impl Generations {
 
     /// Waits for a pending write, and refuses further ones.
     pub(super) async fn close(&self) {
-        *self.storage.lock().await = None;
+        let file = self.file.lock().await.take();
+        drop(tokio::task::spawn_blocking(move || drop(file)).await);
     }
 
     /// Changes the table on disk, and then in memory.
     async fn store(&self, change: impl FnOnce(&mut GenerationTable)) -> Result<()> {
-        let storage = Arc::clone(&self.storage).lock_owned().await;
+        let mut file = Arc::clone(&self.file).lock_owned().await;
         let (shared, mut table) = (Arc::clone(&self.table), self.table.lock().clone());
         change(&mut table);
         if table == *shared.lock() {
             return Ok(());
         }
         let written = tokio::task::spawn_blocking(move || {
-            table
-                .write(storage.as_deref().ok_or_else(|| Error::other("the member has stopped"))?)?;
+            table.write(file.as_mut().ok_or_else(|| Error::other("the member has stopped"))?)?;
             *shared.lock() = table;
             Ok(())
         });

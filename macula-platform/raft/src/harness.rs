@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Name of the first file of a log.
-pub const LOG: &str = "raft-0000000001.log";
+pub const LOG: &str = "raft-0000000001.seg";
 
 /// Longer than any election takes.
 pub const SETTLED: Duration = Duration::from_secs(5);

@@ -77,6 +77,7 @@ mod service;
 pub mod snapshots;
 pub mod timer;
 pub mod types;
+mod volume;
 #[doc(hidden)]
 pub mod wire;
 
@@ -88,6 +89,7 @@ pub use machine::ReplicatedState;
 pub use macula_platform_storage::{checksummed, media};
 pub use member::{ClusterMembers, ConsensusNode, ConsensusNodeParts, Proposal};
 pub use pace::{round_trips, transfer_time};
+pub use volume::{VolumeLimit, VolumePressure};
 
 /// Returns true if a folder has the log of a voter.
 pub fn has_log(folder: &std::path::Path) -> bool {

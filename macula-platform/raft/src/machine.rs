@@ -54,6 +54,11 @@ pub trait ReplicatedState: Debug + Default + Clone + Send + Sync + 'static {
         0
     }
 
+    /// Returns an estimate of the size of a snapshot in bytes, which is rather too high.
+    fn snapshot_len_hint(&self) -> u64 {
+        self.len_hint()
+    }
+
     /// Encodes the state in chunks, each of at most [`CHUNK_LEN_MAX`](super::snapshots::CHUNK_LEN_MAX) bytes.
     fn chunks(&self) -> Box<dyn Iterator<Item = Bytes> + Send + '_>;
 
@@ -306,8 +311,8 @@ impl<R: ReplicatedState> StateMachineStore<R> {
             let (machine, operation) = (self.clone(), Arc::clone(&operation));
             let done = tokio::task::spawn_blocking(move || operation(&machine)).await;
             match done {
-                Ok(Err(error)) if error.is_full() => {
-                    tracing::warn!(%error, "disk is full, a snapshot waits for free space");
+                Ok(Err(error)) if error.is_retryable() => {
+                    tracing::warn!(%error, "a snapshot waits until the disk takes writes");
                     pause.wait().await;
                 }
                 Ok(done) => return done,

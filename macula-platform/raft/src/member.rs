@@ -35,6 +35,7 @@ use super::restored::{RestoredVoter, exchange};
 use super::service::RaftServer;
 use super::timer::{self, Timer};
 use super::types::{MemberId, Types, Vote};
+use super::volume::{VolumeLimit, VolumeMonitor, VolumeState};
 use super::{compaction, metrics};
 
 use files::MemberFiles;
@@ -80,6 +81,7 @@ pub struct ConsensusNode<R> {
     pub(super) driver: Arc<ElectionDriver>,
     read_index: ReadIndexBatch,
     restored: RestoredVoter,
+    volume: watch::Receiver<VolumeState>,
     /// Target of a transfer of leadership. Proposals are refused meanwhile.
     pub(super) transfer_to: Mutex<Option<MemberId>>,
     _tasks: JoinSet<()>,
@@ -104,8 +106,8 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         let ConsensusNodeParts { medium: storage, new_life: incarnation, node, .. } = parts;
         let ConsensusNodeParts { call, seed, config, timer, .. } = parts;
         let failed = |error: &dyn Display| ConsensusStartError::Raft(error.to_string());
-        let copy_detector = storage.copies();
-        let opened = tokio::task::spawn_blocking(move || files::open(&*storage, node, incarnation));
+        let (copy_detector, folder) = (storage.copies(), Arc::clone(&storage));
+        let opened = tokio::task::spawn_blocking(move || files::open(&*folder, node, incarnation));
         let files: MemberFiles<R> = opened.await.map_err(|panic| failed(&panic))??;
         files.prepare(counters).await?;
         let MemberFiles { log, machine, generations, is_copy } = files;
@@ -135,7 +137,14 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             restored.clone(),
         );
         let mut tasks = JoinSet::new();
-        tasks.spawn(compaction::run(raft.clone(), log.clone(), machine.clone(), config));
+        let volume = VolumeMonitor::spawn(&mut tasks, &raft, &log, &machine, storage);
+        tasks.spawn(compaction::run(
+            raft.clone(),
+            log.clone(),
+            machine.clone(),
+            volume.clone(),
+            config,
+        ));
         tasks.spawn(machine.snapshots().clone().reclaim_when_released());
         tasks.spawn(step_down::run(raft.clone(), network.clone()));
         tasks.spawn(report_metrics(raft.clone(), log, server.clone()));
@@ -149,7 +158,6 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         tasks.spawn(restored.clone().resume(raft.clone(), elections.ask_within));
         tasks.spawn(exchange::run(restored.clone(), raft.clone(), machine.applied()));
         let read_index = ReadIndexBatch::new(raft.clone(), Arc::clone(&network.acks));
-        let transfer_to = Mutex::default();
         Ok(Self {
             raft,
             network,
@@ -158,7 +166,8 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             driver,
             read_index,
             restored,
-            transfer_to,
+            volume,
+            transfer_to: Mutex::default(),
             _tasks: tasks,
         })
     }
@@ -410,6 +419,18 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         state.map_or_else(|error| error.to_string(), |()| "Raft has stopped".to_owned())
     }
 
+    /// Gives the files of an earlier release's log the names of this release, which the earlier one does not read.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError::Failed`]. A log can have files with both names.
+    #[doc(hidden)]
+    pub async fn rename_legacy_files(&self) -> Result<(), ProposeError> {
+        let log = self.network.log.clone();
+        let renamed = tokio::task::spawn_blocking(move || log.rename_legacy_files()).await;
+        renamed.map_err(ProposeError::failed)?.map_err(ProposeError::failed)
+    }
+
     /// Ends the member, and waits until it writes nothing more.
     pub async fn stop(&self) {
         // openraft may wait for a disk that is full.
@@ -429,7 +450,14 @@ impl<R: ReplicatedState> ConsensusNode<R> {
 
 /// Behaviour while the disk is full: proposals return an error, and reads continue.
 impl<R: ReplicatedState> ConsensusNode<R> {
-    /// Returns the reason why nothing can be written now, if the disk is full.
+    /// Returns the limits that the volume of this member sets.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn volume_limit(&self) -> VolumeLimit {
+        self.volume.borrow().limit
+    }
+
+    /// Returns the reason why nothing can be written now, if the disk is full or the files are displaced.
     #[must_use]
     pub fn disk_full(&self) -> Option<String> {
         self.network.log.disk_full().map(|reason| reason.to_string())

@@ -279,6 +279,12 @@ impl Snapshots {
         Ok(())
     }
 
+    /// Returns all free space of the file to the file system, as soon as no earlier snapshot is in use.
+    pub(super) fn shrink(&self) -> Result<(), StoreError> {
+        self.0.state.lock().peak_len = u64::MAX;
+        self.reclaim()
+    }
+
     /// Returns the space of each large snapshot that was still being sent when a small one replaced it. Never ends.
     pub async fn reclaim_when_released(self) {
         loop {

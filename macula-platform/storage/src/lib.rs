@@ -22,3 +22,4 @@ pub mod checksummed;
 #[doc(hidden)]
 pub mod harness;
 pub mod media;
+mod os;

@@ -5,7 +5,9 @@
 //! damage, not an interrupted write. Such a file is refused, instead of reverting to its earlier
 //! state. That state would be wrong: more was acknowledged since.
 
+mod ballast;
 mod folder;
+mod guarded;
 mod mark;
 mod mirrored;
 mod store;
@@ -21,7 +23,10 @@ use parking_lot::Mutex;
 use redb::StorageBackend;
 use redb::backends::InMemoryBackend;
 
+pub use crate::os::disk_space;
+pub use ballast::VolumeUsage;
 pub use folder::Folder;
+pub use guarded::GuardedFolder;
 pub use mark::CopyDetector;
 pub use store::{DatabaseFile, FACTS, Facts, StoreError};
 
@@ -75,6 +80,20 @@ pub trait FileStorage: Debug + Send + Sync + 'static {
     /// The error of the operating system if there is none.
     fn probe(&self, _len: usize) -> std::io::Result<()> {
         Ok(())
+    }
+
+    /// Checks that the next start would find all open files, and writes those again that it would not.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be written again. No sync succeeds meanwhile.
+    fn check_files(&self) -> std::io::Result<()> {
+        Ok(())
+    }
+
+    /// Returns the usage of the volume; none if the storage keeps no reserve there.
+    fn usage(&self) -> Option<VolumeUsage> {
+        None
     }
 }
 

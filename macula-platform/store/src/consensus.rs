@@ -36,7 +36,7 @@ use macula_platform_raft as raft;
 use macula_platform_raft::actor;
 use macula_platform_raft::bootstrap::RaftCounters;
 use macula_platform_raft::timer::Ticking;
-use macula_platform_storage::media::{FileStorage, Folder, Memory};
+use macula_platform_storage::media::{FileStorage, GuardedFolder, Memory};
 use parking_lot::Mutex;
 
 use crate::election::{self, Elections};
@@ -274,8 +274,12 @@ fn add_voter(
     plan: VoterPlan,
 ) -> Result<(Supervisor, VoterHandles), Error> {
     let RaftKvParts { node, new_life: incarnation, seed, .. } = *parts;
-    let storage: Arc<dyn FileStorage> = match &config.folder {
-        Some(folder) => Arc::new(Folder(folder.clone())),
+    let folder = config
+        .folder
+        .clone()
+        .map(|path| GuardedFolder::new(path, parts.store_size.ballast_kib << 10));
+    let storage: Arc<dyn FileStorage> = match &folder {
+        Some(folder) => folder.again(),
         None => Arc::new(Memory::default()),
     };
     let member = raft::ConsensusNodeParts {
@@ -309,7 +313,7 @@ fn add_voter(
         change: Arc::new(service.changes()),
     };
     let joiner = Arc::new(Mutex::new(Joiner::new(plan)));
-    let handles = VoterHandles { services, group, service, raft, counting, joiner };
+    let handles = VoterHandles { services, group, service, raft, counting, folder, joiner };
     Ok((supervisor.child(worker).child(kv), handles))
 }
 

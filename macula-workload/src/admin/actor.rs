@@ -98,7 +98,7 @@ impl Actor for AdminSocket {
         let mut listening = JoinSet::new();
         match Listener::bind(&path) {
             Ok(listener) => {
-                listening.spawn(async move { listen(&listener, &context).await }.boxed());
+                listening.spawn(listen_at(path.clone(), listener, context).boxed());
             }
             // A node is useful without it.
             Err(error) => {
@@ -110,6 +110,31 @@ impl Actor for AdminSocket {
             }
         }
         Ok(State { path: Some(path), _listening: listening })
+    }
+}
+
+/// Serves clients, and creates the socket again whenever another program has deleted it.
+async fn listen_at(path: PathBuf, mut listener: Listener, context: Arc<OnceLock<NodeContext>>) {
+    /// Interval at which the path is checked.
+    const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+    loop {
+        let rebound = async {
+            loop {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                let checked = path.clone();
+                let is_missing = tokio::task::spawn_blocking(move || !checked.exists()).await;
+                if is_missing.unwrap_or(false)
+                    && let Ok(listener) = Listener::bind(&path)
+                {
+                    tracing::warn!(path = %path.display(), "created the admin socket again, which another program has deleted");
+                    return listener;
+                }
+            }
+        };
+        listener = tokio::select! {
+            () = listen(&listener, &context) => return,
+            rebound = rebound => rebound,
+        };
     }
 }
 

@@ -84,7 +84,12 @@ impl HealthCheck {
             findings.push(NodeFinding::new(FindingKind::MeshNotFound, reason));
         }
         if let Some(voter) = &self.consensus.voter {
-            findings.extend(voter_finding(voter));
+            // A voter waits for displaced files as it does for space, which is no remedy then.
+            let has_cause = findings.iter().any(|finding| finding.kind == FindingKind::DiskFailing);
+            findings.extend(
+                voter_finding(voter)
+                    .filter(|finding| !has_cause || finding.kind != FindingKind::DiskFull),
+            );
             findings.extend(voter_warnings(voter));
         }
         findings.extend(entity_findings(&self.entities));

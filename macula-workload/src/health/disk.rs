@@ -41,7 +41,7 @@ impl DiskSpace {
     /// Returns the space of the file system with a folder, or `None` if the system does not report it.
     #[must_use]
     pub fn of(folder: &Path) -> Option<Self> {
-        let (free_bytes, total_bytes) = os::disk::space(folder)?;
+        let (free_bytes, total_bytes) = macula_platform::raft::media::disk_space(folder)?;
         Some(Self { free_bytes, total_bytes })
     }
 
@@ -62,39 +62,17 @@ pub(crate) struct WatchedFolder {
     pub(crate) may_be_read_only: bool,
 }
 
-/// State of a watched folder since the start of the node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FolderState {
-    NotCreated,
-    Present,
-    /// The folder was moved or deleted. A new one at its path lacks the files that the node has open.
-    Lost,
-}
-
-impl FolderState {
-    fn next(self, path: &Path) -> Self {
-        match (self, path.try_exists()) {
-            (Self::NotCreated, Ok(true)) => Self::Present,
-            (Self::Present, Ok(false)) => Self::Lost,
-            _ => self,
-        }
-    }
-}
-
 /// Tests the folders with `write` until the future is dropped. A disk that hangs blocks one thread.
 pub(super) async fn watch(
     folders: Vec<WatchedFolder>,
     reported: ReportedFindings,
     write: fn(&Path) -> io::Result<()>,
 ) {
-    let mut states = vec![FolderState::NotCreated; folders.len()];
     loop {
         let (mut findings, mut devices) = (Vec::new(), Vec::new());
-        for (folder, state) in folders.iter().zip(&mut states) {
-            let (tested, known, before) = (folder.clone(), devices.clone(), *state);
-            let mut test = tokio::task::spawn_blocking(move || {
-                (before.next(&tested.path), examine(&tested, &known, write))
-            });
+        for folder in &folders {
+            let (tested, known) = (folder.clone(), devices.clone());
+            let mut test = tokio::task::spawn_blocking(move || examine(&tested, &known, write));
             let done = match tokio::time::timeout(STALLED_AFTER, &mut test).await {
                 Ok(done) => done,
                 Err(_elapsed) => {
@@ -105,12 +83,7 @@ pub(super) async fn watch(
                     done
                 }
             };
-            let Ok((current, examined)) = done else { continue };
-            *state = current;
-            if current == FolderState::Lost && !folder.may_be_read_only {
-                findings.push(lost(folder));
-            }
-            if let Some((device, finding)) = examined {
+            if let Ok(Some((device, finding))) = done {
                 devices.push(device);
                 findings.extend(finding);
             }
@@ -124,14 +97,6 @@ fn stalled(folder: &WatchedFolder) -> NodeFinding {
     let (path, seconds) = (folder.path.display(), STALLED_AFTER.as_secs());
     let reason = format!("a write to {path} takes more than {seconds} s");
     NodeFinding::new(FindingKind::DiskStalled, reason)
-}
-
-fn lost(folder: &WatchedFolder) -> NodeFinding {
-    let path = folder.path.display();
-    let reason = format!(
-        "{path} was moved or deleted while the node ran, so the next start may lack data: save a backup, then restart the node"
-    );
-    NodeFinding::new(FindingKind::DiskFailing, reason)
 }
 
 /// Tests a folder, and returns its device with the finding. Returns `None` for a folder that does not exist yet, that
@@ -196,8 +161,8 @@ mod tests {
     use std::sync::Barrier;
 
     use super::{
-        DiskSpace, FindingKind as Kind, ReportedFindings, STALLED_AFTER, WRITE_INTERVAL,
-        WatchedFolder, examine, finding, watch,
+        DiskSpace, FindingKind as Kind, ReportedFindings, STALLED_AFTER, WatchedFolder, examine,
+        finding, watch,
     };
 
     fn folder(may_be_read_only: bool) -> WatchedFolder {
@@ -246,28 +211,6 @@ mod tests {
         assert!(was_stalled && !was_stalled_early);
         tokio::time::sleep(STALLED_AFTER * 2).await;
         assert!(!is_stalled());
-        watching.abort();
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn deleted_folder_stays_a_finding_when_it_is_created_again() {
-        let parent = crate::tests::TestFolder::new();
-        let path = parent.0.join("consensus");
-        let folders = [false, true]
-            .map(|is_optional| WatchedFolder { path: path.clone(), ..folder(is_optional) });
-        let reported = ReportedFindings::default();
-        let watching = tokio::spawn(watch(folders.into(), reported.clone(), |_| Ok(())));
-        let failing = async || {
-            tokio::time::sleep(WRITE_INTERVAL * 2).await;
-            reported.all().iter().filter(|of| of.kind == Kind::DiskFailing).count()
-        };
-        assert_eq!(failing().await, 0);
-        std::fs::create_dir(&path).unwrap();
-        assert_eq!(failing().await, 0);
-        std::fs::remove_dir(&path).unwrap();
-        assert_eq!(failing().await, 1);
-        std::fs::create_dir(&path).unwrap();
-        assert_eq!(failing().await, 1);
         watching.abort();
     }
 

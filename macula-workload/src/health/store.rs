@@ -5,6 +5,7 @@ use std::time::Duration;
 use macula_platform::consensus::VoterHandles;
 use macula_platform::kv::VoterHealth;
 use macula_platform::kv::limits::LEASES_MAX;
+use macula_platform::raft::{VolumeLimit, VolumePressure};
 
 use super::check::HealthCheck;
 use super::finding::NodeFinding;
@@ -76,7 +77,25 @@ pub(super) fn near_limits(voter: &VoterHandles) -> Vec<NodeFinding> {
         let state = member.state();
         (state.len(), state.leases().count())
     };
-    usage(len, voter.service.quota(), leases)
+    let mut findings = usage(len, voter.service.quota(), leases);
+    findings.extend(near_volume_limit(len, member.volume_limit()));
+    findings
+}
+
+fn near_volume_limit(len: u64, limit: VolumeLimit) -> Option<NodeFinding> {
+    let reason = if limit.pressure == VolumePressure::Full {
+        "the volume of this voter has space only for deletions".to_owned()
+    } else if len >= limit.len_max / 100 * u64::from(WARN_FROM_PERCENT) {
+        format!(
+            "keys and values take {} KiB, and the volume of this voter allows {}",
+            len >> 10,
+            limit.len_max >> 10
+        )
+    } else {
+        return None;
+    };
+    let remedy = "delete keys, or free space on the disk of `consensus.folder`".to_owned();
+    Some(NodeFinding { remedy, ..NodeFinding::new(FindingKind::StoreSizeLimit, reason) })
 }
 
 fn usage(len: u64, quota: u64, leases: usize) -> Vec<NodeFinding> {

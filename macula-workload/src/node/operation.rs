@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use futures_util::FutureExt as _;
+use macula_core::counters::Counters;
 use macula_core::identity::file::{create_private_folder, remove_temporary_files};
 use macula_core::supervision::{ChildSpec, RunningTree};
 use macula_infra::membership::update::MemberRole;
@@ -19,7 +20,7 @@ use super::signals::Hangups;
 use crate::admin::{self, AdminEndpointAddress, AdminLimits, NodeContext, http};
 use crate::config::{Config, DataPath};
 use crate::drain::NodeDrain;
-use crate::health::{self, HealthCheck, NodeLimits, ReportedFindings, WatchedFolder};
+use crate::health::{self, HealthCheck, NodeLimits, ReportedFindings, StoredFiles, WatchedFolder};
 use crate::telemetry::EventLog;
 
 /// State that the admin socket and the admin endpoint share with their node.
@@ -133,17 +134,17 @@ impl AdminInterfaces {
         hangups: Hangups,
         check: &HealthCheck,
         crdts: &Crdts,
+        counters: &Counters,
     ) -> JoinSet<()> {
         let (config, mut tasks) = (&*reloader.started_with, JoinSet::new());
         if !reloader.files.lock().is_empty() {
             tasks.spawn(Arc::clone(reloader).watch_files().boxed());
         }
         tasks.spawn(Arc::clone(reloader).follow_hangups(hangups).boxed());
-        let has_ballast = check.consensus.voter.is_some() && config.store_size.ballast_kib > 0;
-        if let Some(folder) = config.consensus().folder.filter(|_| has_ballast) {
-            tasks.spawn(
-                super::ballast::maintain(folder, config.store_size.ballast_kib << 10).boxed(),
-            );
+        let voter = check.consensus.voter.as_ref().and_then(|voter| voter.folder.clone());
+        if voter.is_some() || config.crdt().folder.is_some() || counters.is_stored() {
+            let files = StoredFiles { voter, crdts: crdts.clone(), counters: counters.clone() };
+            tasks.spawn(files.watch(self.reported.clone()).boxed());
         }
         let has_operator = config.admin_socket().is_some() || config.admin_endpoint().is_some();
         if has_operator || config.data_folder().is_some() {

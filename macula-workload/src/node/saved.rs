@@ -94,7 +94,11 @@ impl RoutingTableFile {
             tokio::time::sleep(POLL_INTERVAL).await;
             waited += POLL_INTERVAL;
             let entries = self.mesh.dht().saved().entries.len();
-            if entries != written || waited >= WRITE_INTERVAL {
+            let file = Arc::clone(&self);
+            let is_deleted = written > 0
+                && self.last_error.lock().is_none()
+                && tokio::task::spawn_blocking(move || !file.path.exists()).await.unwrap_or(false);
+            if entries != written || waited >= WRITE_INTERVAL || is_deleted {
                 let file = Arc::clone(&self);
                 // A slow disk holds nothing else up.
                 let done = tokio::task::spawn_blocking(move || file.write()).await;

@@ -87,6 +87,11 @@ impl BucketFile {
         self.0.store.read(|read| read_bucket(read, bucket))
     }
 
+    /// Writes the file again if the next start would not find it.
+    pub(super) fn check(&self) -> Result<(), StoreError> {
+        self.0.store.check()
+    }
+
     /// Returns the buckets that have data.
     pub(super) fn buckets(&self) -> Result<Vec<Arc<str>>, StoreError> {
         self.0.store.read(stored_buckets)
@@ -149,7 +154,7 @@ impl BucketFile {
                 self.0.store.write(|write| jobs.iter().try_for_each(|job| write_job(write, job)))
             };
             if let Err(error) = &written
-                && error.is_full()
+                && error.is_retryable()
             {
                 self.wait_for_space(jobs, error);
                 return false;
@@ -158,7 +163,7 @@ impl BucketFile {
                 tracing::error!(%error, "failed to write replicated data to disk");
                 self.0.queue.lock().has_failed = true;
             } else if self.0.queue.lock().full_reason.take().is_some() {
-                tracing::info!("disk has free space again, wrote the waiting replicated data");
+                tracing::info!("the disk takes writes again, wrote the waiting replicated data");
             }
             let error = written.err().map(Arc::new);
             for Job { batch, on_written, .. } in jobs {
@@ -175,7 +180,7 @@ impl BucketFile {
         jobs.append(&mut queue.jobs);
         queue.jobs = jobs;
         if queue.full_reason.is_none() {
-            tracing::error!(%error, "disk is full, writes of replicated data wait for free space");
+            tracing::error!(%error, "writes of replicated data wait until the disk takes them");
         }
         queue.full_reason = Some(error.to_string().into());
     }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use macula_core::identity::file::write_public;
+use macula_core::os::FileVersion;
 use macula_core::wire::{decode, encode};
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +35,8 @@ pub(super) struct MembersFile {
     pub(super) is_final: bool,
     /// True if the last write failed. Only the first failure is logged.
     has_failed: bool,
+    /// Version of the file with that content.
+    version: Option<FileVersion>,
 }
 
 impl MembersFile {
@@ -52,19 +55,39 @@ impl MembersFile {
             );
             BTreeMap::new()
         });
-        Self { path, saved, is_final: false, has_failed: false }
+        Self {
+            version: FileVersion::of(&path).ok(),
+            path,
+            saved,
+            is_final: false,
+            has_failed: false,
+        }
     }
 
     /// Replaces the content, if it differs. Waits for the disk.
     pub(super) fn save(&mut self, members: MembersByBucket) {
-        if self.is_final || members == self.saved {
-            return;
+        if !self.is_final && (members != self.saved || self.is_displaced()) {
+            self.write(members);
         }
+    }
+
+    /// Writes the file again, if another program has deleted or changed it.
+    pub(super) fn restore(&mut self) {
+        if self.is_displaced() {
+            self.write(self.saved.clone());
+        }
+    }
+
+    fn is_displaced(&self) -> bool {
+        FileVersion::of(&self.path).ok() != self.version
+    }
+
+    fn write(&mut self, members: MembersByBucket) {
         let written = encode(&members)
             .map_err(|error| error.to_string())
             .and_then(|bytes| write_public(&self.path, &bytes).map_err(|error| error.to_string()));
         match &written {
-            Ok(()) => self.saved = members,
+            Ok(()) => (self.saved, self.version) = (members, FileVersion::of(&self.path).ok()),
             Err(_logged) if self.has_failed => {}
             Err(error) => tracing::warn!(
                 error,

@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use macula_platform_storage::media::{FileStorage, SimulatedLatency, StoreError};
 use parking_lot::{RwLock, RwLockUpgradableReadGuard};
 
 use super::record::{LogMetadata, LogRecord};
-use super::segment::{self, FILE, LogSegment, encode, invalid, io, missing, space};
+use super::segment::{FILE, LogSegment, SegmentName, encode, invalid, io, missing, space};
 use crate::pace::entries_len;
 use crate::types::RaftEntry;
 
@@ -30,6 +31,8 @@ pub(super) struct LogFiles {
     lag: Option<Arc<dyn SimulatedLatency>>,
     /// Open files, until the log is closed.
     open: RwLock<Option<OpenLogFiles>>,
+    /// True if the next batch begins a new file.
+    is_file_ending: AtomicBool,
 }
 
 /// Position of a batch: the number of its file, and the first byte.
@@ -63,6 +66,11 @@ impl OpenLogFiles {
                     }
                 }
                 LogRecord::Truncate(from, _) => drop(self.positions.split_off(from)),
+                LogRecord::Purge(to)
+                    if self.metadata.last.is_none_or(|last| last.index <= to.index) =>
+                {
+                    self.positions.clear()
+                }
                 // The batch with the first entry that is left may begin before it.
                 LogRecord::Purge(to) => {
                     let first = self.positions.range(..=to.index + 1).next_back();
@@ -87,37 +95,48 @@ impl LogFiles {
         storage: &dyn FileStorage,
         metadata: LogMetadata,
     ) -> Result<Self, StoreError> {
-        let (file, end) = create_file(storage, 1, LEN_FIRST, &metadata, &[])?;
+        let (file, end) = create_file(storage, SegmentName::FIRST, LEN_FIRST, &metadata, &[])?;
         let (files, end) = (BTreeMap::from([(1, file)]), (1, end));
         Ok(Self::new(storage, OpenLogFiles { files, end, metadata, positions: BTreeMap::new() }))
     }
 
     fn new(storage: &dyn FileStorage, open: OpenLogFiles) -> Self {
-        Self { storage: storage.again(), lag: storage.lag(), open: RwLock::new(Some(open)) }
+        Self {
+            storage: storage.again(),
+            lag: storage.lag(),
+            open: RwLock::new(Some(open)),
+            is_file_ending: AtomicBool::new(false),
+        }
     }
 
-    /// Opens the files with these numbers, and passes all records to `replay`.
+    /// Opens the files with these names, which are sorted, and passes all records to `replay`.
     ///
     /// # Errors
     ///
     /// [`StoreError`] if one of them is damaged or missing.
     pub(super) fn open(
         storage: &dyn FileStorage,
-        numbers: &[u64],
+        names: &[SegmentName],
         mut replay: impl FnMut(&LogRecord),
     ) -> Result<Self, StoreError> {
-        let newest = numbers.last().copied().unwrap_or_default();
+        let newest = names.last().map_or(0, |name| name.number);
         let (files, metadata, positions) = Default::default();
         let mut open = OpenLogFiles { files, end: (newest, 0), metadata, positions };
         // Files without their last record, with their ends. None is changed before all are checked.
         let (mut unfinished, mut is_continued) = (Vec::new(), true);
-        for (number, expected) in numbers.iter().zip(numbers.first().copied().unwrap_or_default()..)
-        {
-            if *number != expected {
-                let gap = || missing(segment::name(expected));
-                return Err(if is_continued { gap() } else { discontinuous(*number) });
+        for name in names {
+            let (number, previous) = (&name.number, open.files.values().next_back());
+            if let Some(expected) =
+                previous.map(|file| file.name.next()).filter(|next| next.number != *number)
+            {
+                let is_gap = is_continued && expected.number < *number;
+                return Err(if is_gap {
+                    missing(expected.to_string())
+                } else {
+                    discontinuous(*name)
+                });
             }
-            let file = LogSegment::open(storage, *number)?;
+            let file = LogSegment::open(storage, *name)?;
             let (mut at, mut last, mut has_next) = (0, None, false);
             while !has_next && let Some(batch) = file.read(at)? {
                 let records = batch.records()?;
@@ -125,13 +144,13 @@ impl LogFiles {
                     && *len != file.len()
                 {
                     let reason = format!("the file has {} bytes instead of {len}", file.len());
-                    return Err(invalid(&segment::name(*number), reason));
+                    return Err(invalid(&name.to_string(), reason));
                 }
                 if let Some(LogRecord::Begin(metadata, _)) = records.first()
                     && !open.files.is_empty()
                     && (metadata.last, metadata.vote) != (open.metadata.last, open.metadata.vote)
                 {
-                    return Err(discontinuous(*number));
+                    return Err(discontinuous(*name));
                 }
                 records.iter().for_each(&mut replay);
                 has_next = records.iter().any(|record| matches!(record, LogRecord::End));
@@ -139,13 +158,13 @@ impl LogFiles {
                 let began = std::mem::replace(&mut at, batch.end);
                 last = Some((began, batch));
             }
-            let (began, batch) = last.ok_or_else(|| missing(segment::name(*number)))?;
+            let (began, batch) = last.ok_or_else(|| missing(name.to_string()))?;
             if !has_next {
                 file.clear(at)?;
             }
             if *number == newest {
                 if has_next {
-                    return Err(missing(segment::name(newest + 1)));
+                    return Err(missing(name.next().to_string()));
                 }
                 unfinished.iter().try_for_each(|(number, at)| {
                     open.files.get(number).map_or(Ok(()), |file| end_file(file, *at))
@@ -183,7 +202,7 @@ impl LogFiles {
     ///
     /// # Errors
     ///
-    /// [`StoreError`]. After [`StoreError::Full`] the same records can be appended again. After any other error
+    /// [`StoreError`]. After a [retryable](StoreError::is_retryable) one, the same records can be appended again. After any other error
     /// the files must be opened again.
     pub(super) fn append<'a>(
         &self,
@@ -196,7 +215,8 @@ impl LogFiles {
         let file = open.files.get(&number).ok_or(StoreError::Failed { file: FILE })?;
         let body = encode(records.clone())?;
         let is_purge = records.clone().any(|record| matches!(record, LogRecord::Purge(_)));
-        if at + space(body.len()) + space(END_LEN) <= file.len() {
+        let is_ending = self.is_file_ending.swap(false, Ordering::Relaxed);
+        if !is_ending && at + space(body.len()) + space(END_LEN) <= file.len() {
             let end = file.write(at, &body)?;
             let mut guard = RwLockUpgradableReadGuard::upgrade(guard);
             if let Some(open) = &mut *guard {
@@ -204,8 +224,9 @@ impl LogFiles {
                 open.end = (number, end);
             }
         } else {
-            let len = (2 * file.len()).min(LEN_MAX);
-            let (next, end) = create_file(&*self.storage, number + 1, len, &open.metadata, &body)?;
+            let len = if is_ending { LEN_FIRST } else { (2 * file.len()).min(LEN_MAX) };
+            let (next, end) =
+                create_file(&*self.storage, file.name.next(), len, &open.metadata, &body)?;
             end_file(file, at)?;
             let mut guard = RwLockUpgradableReadGuard::upgrade(guard);
             if let Some(open) = &mut *guard {
@@ -220,6 +241,31 @@ impl LogFiles {
         Ok(())
     }
 
+    /// Lets the next batch begin a new file, so that a purge can remove the current one.
+    pub(super) fn end_file(&self) {
+        self.is_file_ending.store(true, Ordering::Relaxed);
+    }
+
+    /// Gives the files of an earlier release the names of this one.
+    pub(super) fn rename_legacy(&self) -> Result<(), StoreError> {
+        let mut guard = self.open.write();
+        for file in guard
+            .iter_mut()
+            .flat_map(|open| open.files.values_mut())
+            .filter(|file| file.name.is_legacy)
+        {
+            let name = SegmentName { is_legacy: false, ..file.name };
+            let (from, to) = (file.name.to_string(), name.to_string());
+            let renamed = self.storage.rename(&from, Some(&to));
+            // The file has its new name if only the sync of the folder has failed.
+            if renamed.is_ok() || self.storage.has(&from).is_ok_and(|has| !has) {
+                file.name = name;
+            }
+            renamed.map_err(io)?;
+        }
+        Ok(())
+    }
+
     /// Removes the files without any entry that the log has. Those that remain do no harm.
     fn remove_purged(&self) {
         let mut guard = self.open.write();
@@ -227,7 +273,7 @@ impl LogFiles {
         let oldest = open.oldest();
         // In order, and none is skipped: a log with a gap between its files is damaged.
         while let Some(file) = open.files.first_entry().filter(|file| *file.key() < oldest) {
-            let name = segment::name(*file.key());
+            let name = file.get().name.to_string();
             let removed = match self.storage.has(&name) {
                 Ok(true) => self.storage.rename(&name, None),
                 has => has.map(drop),
@@ -257,7 +303,7 @@ impl LogFiles {
                 open.positions.range(next + 1..).next().map_or(to, |(first, _)| to.min(*first));
             let Some(file) = open.files.get(number) else { break };
             let batch = file.read(*at)?;
-            let what = || format!("{} at byte {at}", segment::name(*number));
+            let what = || format!("{} at byte {at}", file.name);
             let batch = batch.ok_or_else(|| missing(what()))?;
             // Entries that replace earlier ones follow them.
             let mut found = BTreeMap::new();
@@ -289,7 +335,7 @@ impl LogFiles {
 /// being used: then this is written when the log is opened again.
 fn end_file(file: &LogSegment, at: u64) -> Result<(), StoreError> {
     match file.write(at, &encode(std::iter::once(&LogRecord::End))?) {
-        Err(error) if !error.is_full() => Err(error),
+        Err(error) if !error.is_retryable() => Err(error),
         _ => Ok(()),
     }
 }
@@ -297,7 +343,7 @@ fn end_file(file: &LogSegment, at: u64) -> Result<(), StoreError> {
 /// Creates a file with the state of the log, followed by encoded records. Returns the position after them.
 fn create_file(
     storage: &dyn FileStorage,
-    number: u64,
+    name: SegmentName,
     len: u64,
     metadata: &LogMetadata,
     records: &[u8],
@@ -309,11 +355,11 @@ fn create_file(
     // The greatest length has the longest encoding.
     let len = len.max(space(body(u64::MAX)?.len()) + space(END_LEN));
     let body = body(len)?;
-    Ok((LogSegment::create(storage, number, len, &body)?, space(body.len())))
+    Ok((LogSegment::create(storage, name, len, &body)?, space(body.len())))
 }
 
 /// Returns the error of a file that does not begin where the previous one ends.
-fn discontinuous(number: u64) -> StoreError {
+fn discontinuous(name: SegmentName) -> StoreError {
     let reason = "the file does not continue the previous one. If a backup was copied over this folder, remove the folder, and restore the backup again";
-    invalid(&segment::name(number), reason)
+    invalid(&name.to_string(), reason)
 }

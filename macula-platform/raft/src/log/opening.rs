@@ -6,7 +6,7 @@ use macula_platform_storage::media::{FileStorage, StoreError};
 use super::files::LogFiles;
 use super::import;
 use super::record::{LogMetadata, LogRecord};
-use super::segment::{self, invalid, io, missing};
+use super::segment::{SegmentName, invalid, io, missing};
 use super::tail::Tail;
 use crate::types::{MemberId, Vote};
 
@@ -19,7 +19,7 @@ use crate::types::{MemberId, Vote};
 pub(crate) fn names(storage: &dyn FileStorage) -> std::io::Result<Vec<String>> {
     let mut names = storage.names()?;
     names.retain(|name| {
-        segment::number(name).is_some() || (name == import::FILE && !import::is_stub(storage))
+        SegmentName::parse(name).is_some() || (name == import::FILE && !import::is_stub(storage))
     });
     Ok(names)
 }
@@ -86,15 +86,15 @@ pub(super) fn open(
         found = names(storage).map_err(io)?;
     }
     import::end(storage).map_err(io)?;
-    let mut numbers: Vec<u64> = found.iter().filter_map(|name| segment::number(name)).collect();
-    numbers.sort_unstable();
-    if numbers.is_empty() {
+    let mut segments: Vec<_> = found.iter().filter_map(|name| SegmentName::parse(name)).collect();
+    segments.sort_unstable();
+    if segments.is_empty() {
         let member = MemberId::new(node, new_incarnation);
         let files = LogFiles::create(storage, LogMetadata { member, ..LogMetadata::default() })?;
         return Ok((files, member, Tail::default()));
     }
     let mut replay = LogReplay::default();
-    let files = LogFiles::open(storage, &numbers, |record| replay.add(record))?;
+    let files = LogFiles::open(storage, &segments, |record| replay.add(record))?;
     let (member, tail) = replay.end()?;
     if member != MemberId::new(node, member.incarnation()) {
         let reason = format!(

@@ -34,20 +34,33 @@ const HEADER_LEN: usize = checksummed::OVERHEAD + size_of::<u64>() + SUM_LEN;
 /// Size of the parts in which the end of a file is read, in bytes.
 const PART_LEN: usize = 128 * SECTOR_LEN;
 
-/// Prefix and suffix of the names of files, around their number.
-const NAME: (&str, &str) = ("raft-", ".log");
-
-/// Returns the name of the file with a number.
-pub(super) fn name(number: u64) -> String {
-    let (prefix, suffix) = NAME;
-    format!("{prefix}{number:010}{suffix}")
+/// Name of a file of a log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SegmentName {
+    pub(super) number: u64,
+    /// True for the extension of releases up to 0.2.0, which cleanups of text logs match.
+    pub(super) is_legacy: bool,
 }
 
-/// Returns the number of the file with a name; none if it is no file of a log.
-pub(super) fn number(file: &str) -> Option<u64> {
-    let (prefix, suffix) = NAME;
-    let number = file.strip_prefix(prefix)?.strip_suffix(suffix)?.parse().ok()?;
-    (name(number) == file).then_some(number)
+impl SegmentName {
+    pub(super) const FIRST: Self = Self { number: 1, is_legacy: false };
+
+    /// Returns `None` for a file that is no part of a log.
+    pub(super) fn parse(file: &str) -> Option<Self> {
+        let (number, extension) = file.strip_prefix("raft-")?.split_once('.')?;
+        let name = Self { number: number.parse().ok()?, is_legacy: extension == "log" };
+        (name.to_string() == file).then_some(name)
+    }
+
+    pub(super) const fn next(self) -> Self {
+        Self { number: self.number + 1, ..self }
+    }
+}
+
+impl Display for SegmentName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "raft-{:010}.{}", self.number, if self.is_legacy { "log" } else { "seg" })
+    }
 }
 
 /// Returns the size of a batch on disk, for records of `len` bytes.
@@ -89,7 +102,7 @@ pub(super) fn io(error: std::io::Error) -> StoreError {
 /// Open file of a log.
 #[derive(Debug)]
 pub(super) struct LogSegment {
-    number: u64,
+    pub(super) name: SegmentName,
     file: Box<dyn StorageBackend>,
     /// Length of the file, in bytes.
     len: u64,
@@ -112,11 +125,10 @@ impl LogSegment {
     /// Creates a file with a first batch. Another attempt to create it may have been interrupted.
     pub(super) fn create(
         storage: &dyn FileStorage,
-        number: u64,
+        name: SegmentName,
         len: u64,
         first: &[u8],
     ) -> Result<Self, StoreError> {
-        let name = name(number);
         // An incomplete file cannot be distinguished from a damaged one, so it has another name until it is
         // complete.
         let temporary = format!("{name}.new");
@@ -125,19 +137,19 @@ impl LogSegment {
         }
         let file = storage.file(&temporary).map_err(io)?;
         file.set_len(len).map_err(io)?;
-        Self { number, file, len }.write(0, first)?;
-        storage.rename(&temporary, Some(&name)).map_err(io)?;
-        Self::open(storage, number)
+        Self { name, file, len }.write(0, first)?;
+        storage.rename(&temporary, Some(&name.to_string())).map_err(io)?;
+        Self::open(storage, name)
     }
 
     /// Opens a file, which no other process may have open.
-    pub(super) fn open(storage: &dyn FileStorage, number: u64) -> Result<Self, StoreError> {
-        let file = storage.file(&name(number)).map_err(io)?;
+    pub(super) fn open(storage: &dyn FileStorage, name: SegmentName) -> Result<Self, StoreError> {
+        let file = storage.file(&name.to_string()).map_err(io)?;
         let reason = match file.try_lock_range(Bound::Unbounded, Bound::Unbounded) {
             // Files in memory cannot be locked.
             Ok(true) | Err(BackendError::Unsupported) => {
                 let len = file.len().map_err(io)?;
-                return Ok(Self { number, file, len });
+                return Ok(Self { name, file, len });
             }
             Ok(false) => "a node of this program or of another process has the file open: stop that node first".to_owned(),
             Err(error) => error.to_string(),
@@ -150,7 +162,7 @@ impl LogSegment {
     }
 
     fn what(&self, at: u64) -> String {
-        format!("{} at byte {at}", name(self.number))
+        format!("{} at byte {at}", self.name)
     }
 
     fn damaged(&self, at: u64) -> StoreError {
@@ -165,7 +177,7 @@ impl LogSegment {
         let (first, rest) = body.split_at(body.len().min(DATA_LEN - HEADER_LEN));
         let mut sectors = Vec::with_capacity(len_of(len));
         sectors.push(FIRST);
-        sectors.extend(checksummed::seal_bytes(&key_of((self.number, at)), &header));
+        sectors.extend(checksummed::seal_bytes(&key_of((self.name.number, at)), &header));
         sectors.extend_from_slice(first);
         for part in rest.chunks(DATA_LEN) {
             sectors.push(NEXT);
@@ -188,7 +200,8 @@ impl LogSegment {
             return Ok(None);
         }
         let header = first.get(1..=HEADER_LEN).unwrap_or_default();
-        let header = checksummed::open_bytes(&self.what(at), &key_of((self.number, at)), header);
+        let header =
+            checksummed::open_bytes(&self.what(at), &key_of((self.name.number, at)), header);
         let header = header.map_err(damaged)?;
         let (len, sum) = header.split_first_chunk::<8>().ok_or_else(|| self.damaged(at))?;
         let len = usize::try_from(u64::from_be_bytes(*len)).map_err(|_len| self.damaged(at))?;
@@ -282,17 +295,17 @@ mod tests {
     use redb::StorageBackend as _;
     use redb::backends::FileBackend;
 
-    use super::{LogBatch, LogSegment, name};
+    use super::{LogBatch, LogSegment, SegmentName};
 
     #[test]
     fn dropped_segment_is_unlocked_while_child_process_shares_its_file() {
         let files = Files::new("inherited");
         std::fs::create_dir_all(&files.0).unwrap();
-        let inherited = File::create(files.0.join(name(1))).unwrap();
+        let inherited = File::create(files.0.join(SegmentName::FIRST.to_string())).unwrap();
         let file = FileBackend::new(inherited.try_clone().unwrap()).unwrap();
         assert!(file.try_lock_range(Unbounded, Unbounded).unwrap());
-        let segment = LogSegment { number: 1, file: Box::new(file), len: 0 };
-        let open = || LogSegment::open(&Folder(files.0.clone()), 1);
+        let segment = LogSegment { name: SegmentName::FIRST, file: Box::new(file), len: 0 };
+        let open = || LogSegment::open(&Folder(files.0.clone()), SegmentName::FIRST);
         assert!(open().unwrap_err().to_string().contains("another process"));
         drop(segment);
         open().unwrap();

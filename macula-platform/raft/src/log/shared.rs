@@ -106,6 +106,16 @@ impl SharedLog {
         self.files.close();
     }
 
+    /// Lets the next write begin a new file, so that a purge can remove the current one.
+    pub(crate) fn end_file(&self) {
+        self.files.end_file();
+    }
+
+    /// Gives the files of an earlier release the names of this one. Waits for the disk.
+    pub(crate) fn rename_legacy_files(&self) -> Result<(), StoreError> {
+        self.files.rename_legacy()
+    }
+
     /// Records that these writes are on disk.
     pub(super) fn on_written<'a>(&self, writes: impl Iterator<Item = &'a LogRecord>) {
         let mut tail = self.tail.lock();

@@ -71,7 +71,7 @@ pub(super) async fn run(log: Arc<SharedLog>, mut writes: mpsc::Receiver<PendingL
     }
 }
 
-/// Writes a batch to disk, all or nothing, and returns it. Retries while the disk is full: repeating a write does
+/// Writes a batch to disk, all or nothing, and returns it. Retries while the disk is full or the files are displaced: repeating a write does
 /// no harm.
 async fn commit(
     log: &Arc<SharedLog>,
@@ -93,15 +93,22 @@ async fn commit(
             (Vec::new(), Err(StoreError::Io { file: FILE, why: panic.to_string() }))
         });
         match &committed {
-            Err(error) if error.is_full() => {
+            Err(error) if error.is_retryable() => {
                 if log.set_disk_full(Some(error)) {
-                    tracing::error!(%error, "disk is full, this voter cannot commit entries until there is free space");
+                    match error.is_full() {
+                        true => {
+                            tracing::error!(%error, "disk is full, this voter cannot commit entries until there is free space")
+                        }
+                        false => {
+                            tracing::error!(%error, "this voter commits no entries, because its next start would not find them")
+                        }
+                    }
                 }
             }
             _ => {
                 if committed.is_ok() && log.set_disk_full(None) {
                     tracing::info!(
-                        "disk has free space again, wrote the waiting entries of the Raft log"
+                        "the disk takes writes again, wrote the waiting entries of the Raft log"
                     );
                 }
                 return (batch, committed);

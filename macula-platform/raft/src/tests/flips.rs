@@ -112,7 +112,7 @@ async fn missing_oldest_log_file_is_damage_if_no_entry_follows() {
     let mut log = open(&disk).unwrap();
     for term in 4.. {
         log.save_vote(&vote(term)).await.unwrap();
-        if disk.has("raft-0000000002.log").unwrap() {
+        if disk.has("raft-0000000002.seg").unwrap() {
             break;
         }
     }

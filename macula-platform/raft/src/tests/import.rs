@@ -198,3 +198,28 @@ async fn import_mark_beside_stub_is_removed() {
     check(&disk).await;
     assert!(!disk.has("raft-import").unwrap());
 }
+
+#[tokio::test]
+async fn log_keeps_earlier_names_until_it_is_renamed() {
+    use openraft::storage::RaftLogStorageExt as _;
+
+    let (disk, earlier) = (Faulty::new(1), "raft-0000000001.log");
+    open(&disk).unwrap().close();
+    disk.rename(super::LOG, Some(earlier)).unwrap();
+    let mut log = open(&disk).unwrap();
+    log.end_file();
+    log.blocking_append([super::entry(1, 0)]).await.unwrap();
+    log.flushed().await.unwrap();
+    assert_eq!(disk.names().unwrap(), [earlier, "raft-0000000002.log"]);
+    log.close();
+    // A crash has interrupted the renaming.
+    disk.rename(earlier, Some(super::LOG)).unwrap();
+    let mut log = open(&disk).unwrap();
+    log.rename_legacy_files().unwrap();
+    assert_eq!(disk.names().unwrap(), [super::LOG, "raft-0000000002.seg"]);
+    assert_eq!(super::all(&mut log).await.len(), 1);
+    log.close();
+    // A backup of the earlier release was copied over the folder.
+    drop(disk.file(earlier).unwrap());
+    assert!(open(&disk).unwrap_err().to_string().contains("does not continue"));
+}

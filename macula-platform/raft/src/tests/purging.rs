@@ -48,3 +48,17 @@ async fn log_without_its_snapshot_is_damaged() {
     let damaged = log.attach_snapshots(&Snapshots::open(&other).unwrap()).unwrap_err();
     assert!(matches!(damaged, StoreError::Damaged { .. }), "{damaged}");
 }
+
+#[tokio::test]
+async fn purge_of_all_entries_removes_the_ended_file() {
+    let disk = Faulty::new(1);
+    let mut log = open(&disk).unwrap();
+    log.blocking_append((0..8).map(|index| entry(3, index))).await.unwrap();
+    log.flushed().await.unwrap();
+    log.end_file();
+    log.purge(log_id(3, 7)).await.unwrap();
+    log.blocking_append([entry(3, 8)]).await.unwrap();
+    log.flushed().await.unwrap();
+    assert_eq!(crate::log::names(&disk).unwrap(), ["raft-0000000002.seg"]);
+    assert_eq!(all(&mut open(&disk).unwrap()).await.len(), 1);
+}

@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 use redb::{
@@ -11,6 +12,7 @@ use redb::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::guarded::Displacement;
 use super::mirrored::{self, Mirrored};
 use super::{FileStorage, SimulatedLatency};
 use crate::checksummed::{self, Damage};
@@ -57,6 +59,14 @@ pub enum StoreError {
         /// Message of the operating system.
         why: String,
     },
+    /// The next start would not find the file, so nothing is written.
+    #[error("cannot write {file}: {why}")]
+    Displaced {
+        /// The file.
+        file: &'static str,
+        /// Change that another program has made.
+        why: String,
+    },
     /// An earlier write has failed, so the content of the file is unknown.
     #[error(
         "{file}: an earlier write failed, and nothing is written until the file is opened again"
@@ -80,12 +90,19 @@ impl StoreError {
         matches!(self, Self::Full { .. })
     }
 
+    /// Returns true if the write can be repeated, once the disk has free space or the files are back.
+    #[must_use]
+    pub const fn is_retryable(&self) -> bool {
+        matches!(self, Self::Full { .. } | Self::Displaced { .. })
+    }
+
     /// Sets the file that the error is about.
     pub fn in_file(mut self, name: &'static str) -> Self {
         let (Self::Damaged { file, .. }
         | Self::Corrupted { file, .. }
         | Self::Io { file, .. }
         | Self::Full { file, .. }
+        | Self::Displaced { file, .. }
         | Self::Failed { file }) = &mut self;
         *file = name;
         self
@@ -100,7 +117,9 @@ impl<E: Into<redb::Error>> From<E> for StoreError {
             redb::Error::Corrupted(reason) => Self::Corrupted { file, why: reason },
             redb::Error::Io(error) => {
                 let reason = error.to_string();
-                match error.kind() {
+                let is_displaced = error.get_ref().and_then(|cause| cause.downcast_ref::<Displacement>()).is_some();
+match error.kind() {
+_ if is_displaced => Self::Displaced { file, why: reason },
                     ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
                         Self::Full { file, why: reason }
                     }
@@ -134,6 +153,8 @@ pub struct DatabaseFile {
     pub(crate) name: &'static str,
     cache_len: usize,
     opened: RwLock<OpenDatabase>,
+    /// True if the file could not be opened again after a failed write.
+    needs_reopen: AtomicBool,
     /// Storage from which the file is opened again after a failed write.
     storage: Arc<dyn FileStorage>,
     lag: Option<Arc<dyn SimulatedLatency>>,
@@ -179,6 +200,7 @@ impl DatabaseFile {
             name,
             cache_len: PAGE_CACHE,
             opened: RwLock::new(opened),
+            needs_reopen: AtomicBool::new(false),
             storage: storage.again(),
             lag: storage.lag(),
         }
@@ -209,6 +231,15 @@ impl DatabaseFile {
         self.storage.probe(len).map_err(|error| self.failed(error))
     }
 
+    /// Checks that the next start would find the file, and writes it again if not.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Displaced`] if that is impossible.
+    pub fn check(&self) -> Result<(), StoreError> {
+        self.storage.check_files().map_err(|error| self.failed(error))
+    }
+
     /// Opens the file again, as another process would: redb refuses all operations after a failed
     /// read or write. If several callers detect that together, one opens the file.
     fn reopen(&self, generation: u64) -> Result<(), StoreError> {
@@ -220,11 +251,14 @@ impl DatabaseFile {
         if opened.generation != generation {
             return Ok(());
         }
+        // The data of a deleted file would end with its handle.
+        self.check()?;
         // Release the lock of the file first.
         drop(opened.database.take());
         let database = database(&*self.storage, self.name, self.name, self.cache_len);
         opened.database = Some(database.map_err(|error| error.in_file(self.name))?);
         opened.generation += 1;
+        self.needs_reopen.store(false, Ordering::Relaxed);
         Ok(())
     }
 
@@ -254,11 +288,17 @@ impl DatabaseFile {
     ///
     /// # Errors
     ///
-    /// [`StoreError`]. After [`StoreError::Full`] the file can be written again.
+    /// [`StoreError`]. After a [retryable](StoreError::is_retryable) one, the file can be written again.
     pub fn write<T>(
         &self,
         operation: impl FnOnce(&WriteTransaction) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
+        // A sync that fails would also end the reads.
+        self.check()?;
+        if self.needs_reopen.load(Ordering::Relaxed) {
+            let generation = self.opened.read().generation;
+            self.reopen(generation)?;
+        }
         let (generation, done) = self.with(|database| {
             let mut write = database.begin_write()?;
             write.set_durability(Durability::Immediate)?;
@@ -267,10 +307,11 @@ impl DatabaseFile {
             write.commit()?;
             Ok(done)
         });
-        if done.as_ref().is_err_and(StoreError::is_full)
+        if done.as_ref().is_err_and(StoreError::is_retryable)
             && let Err(error) = self.reopen(generation)
         {
-            tracing::warn!(%error, "failed to reopen a file on a full disk, retrying");
+            self.needs_reopen.store(true, Ordering::Relaxed);
+            tracing::warn!(%error, "failed to reopen a file after a failed write, retrying");
         }
         done
     }

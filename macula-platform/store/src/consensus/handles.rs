@@ -5,6 +5,7 @@ use std::sync::Arc;
 use macula_core::network::RequestHandler;
 use macula_core::supervision::Handle;
 use macula_platform_raft::actor::{RaftMsg, RaftSlot};
+use macula_platform_storage::media::GuardedFolder;
 use parking_lot::Mutex;
 
 use super::joining::Joiner;
@@ -34,5 +35,8 @@ pub struct VoterHandles {
     pub raft: Handle<RaftMsg>,
     /// Actor of the service.
     pub counting: Handle<macula_core::supervision::RunTask>,
+    /// Folder of the member, unless its files are in memory.
+    #[doc(hidden)]
+    pub folder: Option<GuardedFolder>,
     pub(super) joiner: Arc<Mutex<Joiner>>,
 }

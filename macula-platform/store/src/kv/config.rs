@@ -55,8 +55,8 @@ macula_core::settings! {
         /// Size of the latest changes in KiB that the store keeps for watches, if these are at most 100,000. A watch
         /// that is further behind reports a gap. Each KiB takes up to three in the folder of a voter.
         pub history_kib: u64 = 16_384, 64..=65_536;
-        /// Size of the file `ballast` in the folder of a voter, in KiB, or 0 for none. On a full disk, remove that file to
-        /// delete keys. Unlike the other sizes, this one may differ between voters.
+        /// Disk space in KiB that a voter reserves for deletions, in the file `ballast`: at most an eighth of its volume. With 0,
+        /// the voter neither reserves space nor limits the store to its volume. This size may differ between voters.
         pub ballast_kib: u64 = 32_768, 0..=16_777_216;
     }
 }

@@ -13,6 +13,7 @@ mod quorum;
 pub(super) mod reconfigure;
 mod shares;
 mod status;
+mod volumes;
 mod writes;
 
 use std::collections::BTreeSet;
@@ -98,6 +99,7 @@ pub(super) struct Inner {
     pub(super) mesh_members: OnceLock<watch::Receiver<BTreeSet<NodeId>>>,
     intent: VoterIntent,
     size: OnceLock<StoreSize>,
+    volumes: Mutex<volumes::MajorityBounds>,
 }
 
 impl StoreServer {
@@ -130,6 +132,7 @@ impl StoreServer {
             mesh_members: OnceLock::new(),
             intent: VoterIntent::default(),
             size: OnceLock::new(),
+            volumes: Mutex::default(),
         })))
     }
 

@@ -408,6 +408,9 @@ pub(crate) struct VoterReport {
     /// Quota of the store that the member applies as leader, in bytes.
     #[serde(default)]
     pub(crate) quota: Option<u64>,
+    /// Limits of the member's volume.
+    #[serde(default)]
+    pub(crate) volume: macula_platform_raft::VolumeLimit,
     /// True if the node runs release 0.1.0, which checks no change and reports only its status.
     #[serde(skip)]
     pub(crate) is_legacy: bool,

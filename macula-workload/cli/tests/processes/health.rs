@@ -15,7 +15,7 @@ use super::consensus::start;
 use super::endpoint::Endpoint;
 use super::namespaces::{in_namespaces, run as run_tool};
 use super::service::Systemd;
-use super::{Folders, Polling, Running, macula, run, text, until, until_done};
+use super::{Folders, Polling, Running, macula, run, text, until_done};
 
 /// Waits until `/readyz` lists a finding of a kind, and returns its status code.
 pub(super) fn until_found(endpoint: &Endpoint, kind: &str, mut meanwhile: impl FnMut()) -> u16 {
@@ -170,38 +170,6 @@ fn node_is_not_ready_while_its_disk_is_full() {
         assert_eq!(until_found(&endpoint, "disk_full", || ()), 503);
         std::fs::remove_file(folders.at("a/filler")).unwrap();
         endpoint.until_ready();
-        node.stop();
-        run_tool("umount", &[&volume]);
-    });
-}
-
-#[needs(MACULA_SLOW, namespaces)]
-#[test]
-fn keys_are_deleted_on_full_disk_after_removal_of_ballast() {
-    in_namespaces(|| {
-        let folders = Folders::new("health-ballast");
-        let (volume, ballast) = (folders.at("a"), folders.path.join("a/consensus/ballast"));
-        std::fs::create_dir(&volume).unwrap();
-        run_tool("mount", &["-t", "tmpfs", "-o", "size=144m,mode=0700", "tmpfs", &volume]);
-        let a = folders.init("a", None);
-        let node = Running::start_with(&folders, "a", a, &["consensus.history_kib=64"]);
-        until("the ballast", || ballast.metadata().is_ok_and(|file| file.len() == 32 << 20));
-        std::fs::write(folders.at("a/filler"), vec![1; 100 << 20]).unwrap();
-        let value = "x".repeat(100_000);
-        let put = |key: &str| run(&folders, "a", &["kv", "put", key, &value]);
-        let refused =
-            (0..200).map(|key| put(&format!("large/{key}"))).find(|put| !put.status.success());
-        assert!(text(&refused.unwrap().stderr).contains("no space left"));
-        let delete = ["kv", "delete", "--prefix", "large/"];
-        assert!(text(&run(&folders, "a", &delete).stderr).contains("no space left"));
-
-        std::fs::remove_file(&ballast).unwrap();
-        until_done(&folders, "a", &delete);
-        assert!(put("after").status.success());
-        node.wait_for_log("no ballast file");
-        assert!(!ballast.exists(), "the ballast has taken the space again");
-        run_tool("mount", &["-o", "remount,size=512m", &volume]);
-        until("the next ballast", || ballast.exists());
         node.stop();
         run_tool("umount", &[&volume]);
     });

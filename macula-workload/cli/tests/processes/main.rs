@@ -29,6 +29,7 @@ mod endpoint;
 mod entity;
 mod environment;
 mod findings;
+mod files;
 mod harness;
 mod health;
 mod home;
@@ -61,6 +62,7 @@ mod threads;
 mod tokens;
 mod topics;
 mod upgrade;
+mod volumes;
 
 use harness::{
     Folders, HANG_TIMEOUT, LINES_MAX, Polling, Running, WAIT_TIMEOUT, assert_echo, copy_macula,

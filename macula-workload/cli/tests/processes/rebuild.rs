@@ -28,7 +28,7 @@ fn raft_rebuild_restores_voter_with_damaged_files_from_other_voters() {
     c.signal("TERM");
     c.wait_for_log("node stopped");
     drop(c);
-    let log = folders.path.join("c/consensus/raft-0000000001.log");
+    let log = folders.path.join("c/consensus/raft-0000000001.seg");
     let mut bytes = std::fs::read(&log).unwrap();
     let found = bytes.windows(12).enumerate().filter(|(_, window)| *window == b"acknowledged");
     let found: Vec<usize> = found.map(|(at, _)| at).collect();
@@ -50,7 +50,7 @@ fn raft_rebuild_restores_voter_with_damaged_files_from_other_voters() {
     let files = std::fs::read_dir(folders.path.join("c/consensus")).unwrap();
     let names: Vec<String> =
         files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
-    assert!(names.iter().any(|name| name.starts_with("raft-0000000001.log.damaged-")), "{names:?}");
+    assert!(names.iter().any(|name| name.starts_with("raft-0000000001.seg.damaged-")), "{names:?}");
 
     // Now it makes a majority with one of the others.
     a.signal("KILL");

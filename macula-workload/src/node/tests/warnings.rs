@@ -5,7 +5,6 @@ use macula_platform::entity::EntityPublisher as _;
 use test_needs::needs;
 
 use crate::config::DataPath;
-use crate::node::ballast;
 use crate::node::entity_topics::QueueingPublisher;
 use crate::pubsub::Event;
 use crate::tests::{
@@ -78,16 +77,6 @@ fn open_starts_node_and_keeps_recorder_of_program() {
         node.spawn_task("job", || async { Ok::<_, std::io::Error>(()) }).await.unwrap();
         until(async || recorded.render().contains("macula_supervision_starts_total")).await;
         node.shutdown().await.unwrap();
-    });
-}
-
-#[test]
-fn ballast_that_cannot_be_written_is_logged() {
-    in_own_process(&[], async || {
-        let folder = TestFolder::new();
-        std::fs::create_dir(folder.0.join("ballast")).unwrap();
-        tokio::spawn(ballast::maintain(folder.0.clone(), 1));
-        assert_contains(log_line("no ballast file").await, folder.0.to_str().unwrap());
     });
 }
 

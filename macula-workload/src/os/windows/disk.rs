@@ -1,4 +1,4 @@
-//! Disk space, temporary files and locks on Windows.
+//! Temporary files and locks on Windows.
 
 use std::fs::File;
 use std::io;
@@ -10,13 +10,6 @@ pub(crate) const HAS_ADVISORY_LOCKS: bool = false;
 
 const FILE_FLAG_DELETE_ON_CLOSE: u32 = 0x0400_0000;
 const ERROR_TOO_MANY_OPEN_FILES: i32 = 4;
-
-/// Returns the space that this process may still use at a folder, and the size of the file system, in bytes.
-pub(crate) fn space(folder: &Path) -> Option<(u64, u64)> {
-    let disk =
-        fs4::statvfs(folder.canonicalize().ok()?).ok().filter(|disk| disk.total_space() > 0)?;
-    Some((disk.available_space(), disk.total_space()))
-}
 
 /// Returns true if the process has too many open files.
 pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
@@ -32,9 +25,4 @@ pub(crate) fn temporary_file(folder: &Path, name: &str) -> io::Result<File> {
         .create_new(true)
         .custom_flags(FILE_FLAG_DELETE_ON_CLOSE)
         .open(folder.join(name))
-}
-
-/// Gives an empty file its blocks. A file is only sparse on request.
-pub(crate) fn allocate(file: File, len: u64) -> io::Result<()> {
-    file.set_len(len)
 }

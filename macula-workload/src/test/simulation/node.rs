@@ -87,6 +87,8 @@ impl SimulatedNode {
         let mut config = self.config.clone();
         take_over(&mut config, number, self.is_restored)?;
         self.introduce(&mut config);
+        // The free space of the machine must not change a run.
+        config.store_size.ballast_kib = 0;
         // The network knows who has which address.
         let sockets = Sockets::simulated((Ipv4Addr::UNSPECIFIED, PORT).into());
         let wall_ms = u64::try_from(self.clock.read().as_millis())?;

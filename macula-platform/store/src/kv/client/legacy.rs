@@ -24,6 +24,7 @@ impl VoterReport {
             expected_voters: 0,
             is_forming: false,
             quota: None,
+            volume: macula_platform_raft::VolumeLimit::default(),
             is_legacy: true,
         }
     }

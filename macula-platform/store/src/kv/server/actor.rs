@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::backoff::exponential_delay;
+use macula_core::features::{Feature, Rollout};
 use macula_core::metrics::real;
 use macula_core::network::{AnnouncedProvider, NameStore};
 use macula_core::path::InvalidId;
@@ -75,12 +76,27 @@ async fn run(service: StoreServer, directory: Arc<dyn NameStore>) {
         return std::future::pending().await;
     };
     tokio::select! {
-        () = service.clone().expire_leases(Arc::clone(&member)) => {}
-        () = service.clone().limit_history(Arc::clone(&member)) => {}
-        () = announce(Arc::clone(&member), Arc::clone(&directory)) => {}
-        () = find_other_clusters(service.clone(), Arc::clone(&member), directory) => {}
-        () = quorum::watch(&service, &member) => {}
-        () = report_metrics(&service, &member) => {}
+            () = service.clone().expire_leases(Arc::clone(&member)) => {}
+            () = service.clone().limit_history(Arc::clone(&member)) => {}
+            () = announce(Arc::clone(&member), Arc::clone(&directory)) => {}
+            () = find_other_clusters(service.clone(), Arc::clone(&member), directory) => {}
+    () = service.follow_volumes(&member) => {}
+    () = rename_legacy_files(&service, &member) => {}
+            () = quorum::watch(&service, &member) => {}
+            () = report_metrics(&service, &member) => {}
+        }
+}
+
+/// Renames the files of an earlier release once the cluster gives up the way back to it. Never ends.
+async fn rename_legacy_files(service: &StoreServer, member: &KvMember) {
+    loop {
+        let is_due = member.is_in_group()
+            && service.rollout(member, Feature::KvSharedEntries) == Rollout::Active;
+        // The check of the disk reports the cause of a failure.
+        if is_due && member.rename_legacy_files().await.is_ok() {
+            return std::future::pending().await;
+        }
+        tokio::time::sleep(METRICS_INTERVAL).await;
     }
 }
 

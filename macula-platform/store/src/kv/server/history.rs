@@ -11,12 +11,16 @@ use crate::kv::command::Command;
 /// Minimum interval of checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The events take at most this fraction of the size that the volumes allow for the keys.
+const VOLUME_PARTS: u64 = 8;
+
 impl StoreServer {
     /// Deletes the oldest events while the member leads, whenever there are a quarter too many. Ends with the member.
     pub(in crate::kv) async fn limit_history(self, member: KvMember) {
         let mut applied = member.applied();
         while applied.changed().await.is_ok() {
-            let kept_len = self.size().history_kib << 10;
+            let kept_len = (self.size().history_kib << 10)
+                .min(self.volume_limit(&member).len_max / VOLUME_PARTS);
             let is_due = member.state().events_len() > kept_len + kept_len / 4;
             if is_due && member.leader() == Some(member.id()) {
                 let revision = member.state().last_revision_beyond(kept_len);

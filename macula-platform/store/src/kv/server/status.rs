@@ -65,6 +65,7 @@ impl StoreServer {
             expected_voters: self.0.intent.expected_voters.load(Ordering::Relaxed),
             is_forming: self.awaited_voters(member).is_some(),
             quota: Some(self.quota()),
+            volume: member.volume_limit(),
             is_legacy: false,
         }
     }

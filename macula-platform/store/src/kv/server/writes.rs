@@ -12,7 +12,7 @@ use macula_platform_raft::{ProposeError, timer, transfer_time};
 
 use super::leases::APPLY_TIMEOUT;
 use super::shares::CapacityInUse;
-use super::{KvMember, StoreServer, permissions, rate_limited};
+use super::{KvMember, StoreServer, permissions, rate_limited, volumes};
 use crate::kv::command::{Command, KvRejection, KvSessionRequest, Txn};
 use crate::kv::compact_put::CompactPut;
 use crate::kv::state::log_entry::{LoggedCommand, shared_entry};
@@ -151,7 +151,9 @@ impl StoreServer {
         let growing = &self.0.growing_len;
         let (capacity, growth) =
             (self.reserve(caller.node(), len)?, growing.take(caller.node(), len)?);
-        let is_within_quota = member.state().is_far_from_quota(self.quota(), size(growing.used()));
+        let (limit, state, len) = (self.volume_limit(member), member.state(), size(growing.used()));
+        let is_within_quota =
+            state.is_far_from_quota(self.quota(), len) && volumes::has_space(limit, &state, len);
         let held = if is_within_quota { vec![capacity, growth] } else { vec![capacity] };
         Ok(WriteAdmission { server: self, member, caller, held, is_within_quota })
     }
@@ -166,6 +168,8 @@ impl StoreServer {
     ) -> Result<Option<CapacityInUse<'_>>, KvErrorResponse> {
         let (state, growing) = (member.state(), &self.0.growing_len);
         let growth = state.growth(&txn.then).max(state.growth(&txn.otherwise));
+        let limit = self.volume_limit(member);
+        volumes::check(limit, &state, txn, growth)?;
         if growth == 0 {
             return Ok(None);
         }
@@ -175,6 +179,7 @@ impl StoreServer {
         if state
             .check_quota(txn, self.quota(), WriteLoad { node: node.into(), own_len, all_len })
             .is_ok()
+            && volumes::check(limit, &state, txn, growth + all_len).is_ok()
         {
             return Ok(Some(reserved));
         }

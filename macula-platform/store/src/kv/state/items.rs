@@ -27,6 +27,10 @@ impl ItemTable {
         self.keys.is_empty()
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.keys.len()
+    }
+
     pub(super) fn get(&self, key: &[u8]) -> Option<StoredItem> {
         self.keys.get(key).map(|packed| self.item(packed))
     }

@@ -35,7 +35,12 @@ impl WriteLoad {
     }
 }
 
-fn has_reserve(key: &[u8]) -> bool {
+/// Returns true if a transaction is a commit of entities that deletes some.
+pub(in crate::kv) fn deletes_entities(txn: &Txn) -> bool {
+    txn.conditions.last().is_some_and(|last| last.key == ENTITY_DELETION)
+}
+
+pub(in crate::kv) fn has_reserve(key: &[u8]) -> bool {
     row_of(key).is_some_and(|row| row.has_reserve)
 }
 
@@ -77,8 +82,7 @@ impl State {
             }
             Some(op) if op.key().starts_with(ENTITIES.as_bytes()) => {
                 let what = "bytes of keys and values (entities may fill seven eighths of consensus.quota_kib)";
-                let deletes = txn.conditions.last().is_some_and(|last| last.key == ENTITY_DELETION);
-                check(quota - if deletes { quota / 16 } else { quota / 8 }, what)
+                check(quota - if deletes_entities(txn) { quota / 16 } else { quota / 8 }, what)
             }
             Some(_) => check(quota, all),
         }

@@ -129,6 +129,13 @@ impl ReplicatedState for State {
         self.len + self.events_len + self.sessions.len()
     }
 
+    fn snapshot_len_hint(&self) -> u64 {
+        // Revisions and lengths of each element, and the names of its fields in the earlier form.
+        let overhead_len = if self.has_shared_entries() { 32 } else { 96 };
+        self.len_hint()
+            + overhead_len * (self.items.count() + self.events.len() + self.leases.len()) as u64
+    }
+
     fn chunks(&self) -> Box<dyn Iterator<Item = Bytes> + Send + '_> {
         Box::new(snapshot::write(self))
     }

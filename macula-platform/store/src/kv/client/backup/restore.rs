@@ -93,12 +93,16 @@ impl Restore {
         let leader = self.kv.operator().status(None).await?.member.node();
         let Ok(leader) = leader else { return Ok(()) };
         let report = report_of(call, leader, REPORT_TIMEOUT).await;
-        let Some(max) = report.ok().and_then(|report| report.quota) else { return Ok(()) };
+        let Some(max) =
+            report.ok().and_then(|report| Some(report.quota?.min(report.volume.len_max)))
+        else {
+            return Ok(());
+        };
         let items = self.backup.groups().flatten().flat_map(|group| group.items);
         let len = items.map(|(key, value)| size(key.len() + value.len())).sum();
         if len > max {
             let what =
-                "bytes in the backup (raise consensus.quota_kib; no key was changed)".to_owned();
+                "bytes in the backup (raise consensus.quota_kib, or enlarge the disks of the voters; no key was changed)".to_owned();
             return Err(Error::Refused(KvRejection::Full { what, len, max }));
         }
         Ok(())

@@ -1,0 +1,247 @@
+//! Limits that keep a member able to free space on its volume.
+//!
+//! Deleted data leaves the disk only with the next snapshot, which has to fit beside the current one and the log. So the
+//! state may take only a part of the volume. When space gets short, the member makes that snapshot early, purges its whole
+//! log, and shortens its files.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_platform_storage::media::{FileStorage, VolumeUsage};
+use openraft::Raft;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::log::LogStore;
+use super::machine::{ReplicatedState, StateMachineStore};
+use super::types::Types;
+
+/// Space in bytes for the log and the history on a large volume. A small one gives them a third.
+const LOG_LEN: u64 = 128 << 20;
+
+/// Space in bytes that a snapshot or a write needs beside its data.
+const OVERHEAD_LEN: u64 = 512 << 10;
+
+/// Minimum and maximum interval of measurements. The first applies while entries arrive.
+const INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+
+/// Time limit of the steps of a compaction that depend on other members.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Ability of a volume to take writes that free nothing, from the worst to the best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum VolumePressure {
+    /// Only deletions free space.
+    Full,
+    /// The member is freeing space.
+    Compacting,
+    /// The volume has space for writes.
+    Normal,
+}
+
+/// Limits that a volume sets for the state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct VolumeLimit {
+    /// Ability to take writes.
+    pub pressure: VolumePressure,
+    /// Maximum size of the data, in bytes.
+    pub len_max: u64,
+}
+
+impl Default for VolumeLimit {
+    fn default() -> Self {
+        Self { pressure: VolumePressure::Normal, len_max: u64::MAX }
+    }
+}
+
+/// Result of a measurement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct VolumeState {
+    pub(super) limit: VolumeLimit,
+    /// True if the attempt of a snapshot would only use up the ballast.
+    pub(super) is_snapshot_too_large: bool,
+    should_compact: bool,
+}
+
+/// Decides by the usage of a volume.
+#[derive(Debug, Default)]
+struct VolumePolicy {
+    /// Space beyond that of one snapshot that the last compaction could not free, in bytes.
+    residue_len: u64,
+    /// Bytes that were written and deleted during a compaction that has just ended. The next one can free them.
+    changed_during_compaction: Option<u64>,
+}
+
+impl VolumePolicy {
+    /// Assesses a volume for the sizes of the current snapshot and of the next one.
+    fn assess(&mut self, usage: VolumeUsage, current_len: u64, next_len: u64) -> VolumeState {
+        // Chunks fill at least seven eighths of their pages.
+        let on_disk = |len: u64| len + len / 7 + OVERHEAD_LEN;
+        let reusable = usage.databases_len.saturating_sub(on_disk(current_len));
+        let needed = on_disk(next_len).saturating_sub(reusable).max(OVERHEAD_LEN);
+        let capacity =
+            usage.free_len.saturating_add(usage.files_len).saturating_sub(usage.reserved_len);
+        let log_len = LOG_LEN.min(capacity / 3);
+        let spare = usage.free_len.saturating_sub(needed + usage.reserved_len);
+
+        let excess = usage.files_len.saturating_sub(on_disk(next_len));
+        self.residue_len = match self.changed_during_compaction.take() {
+            Some(changed_len) => excess.saturating_sub(changed_len),
+            None => self.residue_len.min(excess),
+        };
+        let is_worthwhile = excess - self.residue_len >= OVERHEAD_LEN.max(next_len / 16);
+        let is_snapshot_too_large = usage.free_len < needed + usage.log_reserve_len();
+        let should_compact = spare <= log_len / 2 && is_worthwhile && !is_snapshot_too_large;
+        let pressure = match (spare, should_compact) {
+            (0, true) => VolumePressure::Compacting,
+            (0, false) => VolumePressure::Full,
+            _ => VolumePressure::Normal,
+        };
+        let limit = VolumeLimit { pressure, len_max: (capacity - log_len) / 3 };
+        VolumeState { limit, is_snapshot_too_large, should_compact }
+    }
+}
+
+/// Task that measures the volume of a member, and frees space on it.
+pub(super) struct VolumeMonitor<R> {
+    raft: Raft<Types>,
+    log: LogStore,
+    machine: StateMachineStore<R>,
+    storage: Arc<dyn FileStorage>,
+    state: watch::Sender<VolumeState>,
+}
+
+impl<R: ReplicatedState> VolumeMonitor<R> {
+    /// Starts the task, and returns its measurements. The task ends at once if the storage keeps no reserve.
+    pub(super) fn spawn(
+        tasks: &mut JoinSet<()>,
+        raft: &Raft<Types>,
+        log: &LogStore,
+        machine: &StateMachineStore<R>,
+        storage: Arc<dyn FileStorage>,
+    ) -> watch::Receiver<VolumeState> {
+        let (state, measured) = watch::channel(VolumeState::default());
+        let (raft, log, machine) = (raft.clone(), log.clone(), machine.clone());
+        tasks.spawn(Self { raft, log, machine, storage, state }.run());
+        measured
+    }
+
+    async fn run(self) {
+        let mut policy = VolumePolicy::default();
+        if self.measure(&mut policy).await.is_none() {
+            return;
+        }
+        loop {
+            while !self.state.borrow().should_compact {
+                self.measure_later(&mut policy).await;
+            }
+            let (appended_len, state_len) =
+                (self.log.appended_len(), self.machine.state().len_hint());
+            let compacted = tokio::select! {
+                biased;
+                compacted = self.compact() => compacted,
+                never = async { loop { self.measure_later(&mut policy).await } } => never,
+            };
+            if compacted.is_some() {
+                let changed_len = (self.log.appended_len() - appended_len)
+                    + state_len.saturating_sub(self.machine.state().len_hint());
+                policy.changed_during_compaction = Some(changed_len);
+                self.measure(&mut policy).await;
+            } else {
+                self.measure_later(&mut policy).await;
+            }
+        }
+    }
+
+    async fn measure_later(&self, policy: &mut VolumePolicy) {
+        let mut applied = self.machine.applied();
+        tokio::time::sleep(INTERVALS.0).await;
+        drop(tokio::time::timeout(INTERVALS.1, applied.changed()).await);
+        self.measure(policy).await;
+    }
+
+    async fn measure(&self, policy: &mut VolumePolicy) -> Option<()> {
+        let storage = Arc::clone(&self.storage);
+        let usage = tokio::task::spawn_blocking(move || storage.usage()).await.ok()??;
+        let next_len = self.machine.state().snapshot_len_hint();
+        self.state.send_replace(policy.assess(
+            usage,
+            self.machine.snapshots().current_len(),
+            next_len,
+        ));
+        Some(())
+    }
+
+    /// Replaces the log by a snapshot, and returns all other space to the file system.
+    async fn compact(&self) -> Option<()> {
+        self.log.end_file();
+        let (last, wait) = (self.log.last()?.index, self.raft.wait(Some(STEP_TIMEOUT)));
+        let covers = move |entry: Option<super::types::LogId>| {
+            entry.is_some_and(|entry| entry.index >= last)
+        };
+        wait.metrics(|now| covers(now.last_applied), "apply").await.ok()?;
+        // The request has no effect while an earlier snapshot is being made.
+        let mut made = self.raft.data_metrics().borrow().snapshot;
+        while !covers(made) {
+            self.raft.trigger().snapshot().await.ok()?;
+            made = self
+                .raft
+                .wait(None)
+                .metrics(|now| now.snapshot > made, "snapshot")
+                .await
+                .ok()?
+                .snapshot;
+        }
+        self.raft.trigger().purge_log(last).await.ok()?;
+        let snapshots = self.machine.snapshots().clone();
+        tokio::task::spawn_blocking(move || snapshots.shrink()).await.ok()?.ok()?;
+        wait.metrics(|now| covers(now.purged), "purge").await.ok()?;
+        self.log.flushed().await.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::VolumePressure::{Compacting, Full, Normal};
+    use super::*;
+
+    /// Assesses a volume with a ballast of 32 MiB and a snapshot of 100 MiB. All sizes are in MiB.
+    fn assess(policy: &mut VolumePolicy, free: u64, log: u64, state: u64) -> VolumeState {
+        let (free_len, files_len) = ((32 + free) << 20, (110 + log) << 20);
+        let usage =
+            VolumeUsage { free_len, reserved_len: 32 << 20, databases_len: 110 << 20, files_len };
+        policy.assess(usage, 100 << 20, state << 20)
+    }
+
+    #[test]
+    fn volume_is_compacted_while_the_snapshot_fits_and_frees_space() {
+        let decide = |free, log, state| {
+            let state = assess(&mut VolumePolicy::default(), free, log, state);
+            (state.limit.pressure, state.should_compact, state.is_snapshot_too_large)
+        };
+        assert_eq!(decide(1_000, 50, 100), (Normal, false, false));
+        assert_eq!(decide(130, 50, 100), (Normal, true, false));
+        assert_eq!(decide(100, 50, 100), (Compacting, true, false));
+        assert_eq!(decide(100, 0, 100), (Full, false, false));
+        assert_eq!(decide(0, 50, 100), (Full, false, true));
+        assert_eq!(decide(0, 50, 10), (Compacting, true, false));
+    }
+
+    #[test]
+    fn compaction_that_freed_nothing_is_repeated_only_after_a_change() {
+        let mut policy = VolumePolicy { residue_len: 0, changed_during_compaction: Some(0) };
+        assert!(!assess(&mut policy, 100, 50, 100).should_compact);
+        assert!(assess(&mut policy, 100, 50, 80).should_compact);
+    }
+
+    #[test]
+    fn limit_follows_the_volume_and_not_the_own_files() {
+        for (free, log) in [(918, 0), (800, 118)] {
+            assert_eq!(
+                assess(&mut VolumePolicy::default(), free, log, 100).limit.len_max,
+                300 << 20
+            );
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! Open file of a guarded folder.
+//!
+//! A program that overwrites the file leaves its identity as it is. Times of changes would also count a mere `touch`. So the
+//! file has to keep its length, and the bytes that this process wrote last.
+
+use std::io::{Error, ErrorKind, Result};
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use macula_core::os::{FolderHandle, PRIVATE_MODE, create_file};
+use parking_lot::{Mutex, RwLock};
+use redb::backends::FileBackend;
+use redb::{BackendError, StorageBackend};
+
+use super::{Displacement, FolderGuard, identity_at};
+use crate::media::folder::options;
+use crate::os::{self, FileIdentity};
+
+/// Maximum number of bytes of the last write that are compared.
+const SAMPLE_LEN: usize = 512;
+
+/// Size of the parts in which a file is copied, in bytes.
+const PART_LEN: usize = 64 << 10;
+
+/// Name of a copy until it is complete.
+const COPY: &str = "rewrite.new";
+
+#[derive(Debug)]
+pub(super) struct GuardedFile {
+    guard: Arc<FolderGuard>,
+    /// Name with which the file was opened.
+    first_name: String,
+    /// Locked while the file is written or copied. Lock this before `handle`.
+    content: Mutex<ExpectedContent>,
+    handle: RwLock<NamedHandle>,
+}
+
+#[derive(Debug)]
+struct NamedHandle {
+    path: PathBuf,
+    identity: FileIdentity,
+    backend: Arc<FileBackend>,
+}
+
+impl NamedHandle {
+    fn open(path: PathBuf, truncates: bool) -> Result<Self> {
+        let file = create_file(options().truncate(truncates), &path, PRIVATE_MODE)?;
+        let identity = os::status_of(&file)?.identity;
+        Ok(Self {
+            path,
+            identity,
+            backend: Arc::new(FileBackend::new(file).map_err(Error::other)?),
+        })
+    }
+}
+
+#[derive(Debug, Default)]
+struct ExpectedContent {
+    /// Minimum length, from the first change or lock on. Before that, the file may belong to another process.
+    len: u64,
+    /// Position and first bytes of the last write.
+    sample: (u64, Vec<u8>),
+    /// True if the file was compared since the last sync.
+    is_checked: bool,
+}
+
+impl GuardedFile {
+    pub(super) fn open(guard: &Arc<FolderGuard>, name: &str) -> Result<Self> {
+        let handle = RwLock::new(NamedHandle::open(guard.folder.0.join(name), false)?);
+        Ok(Self {
+            guard: Arc::clone(guard),
+            first_name: name.to_owned(),
+            content: Mutex::default(),
+            handle,
+        })
+    }
+
+    fn backend(&self) -> Arc<FileBackend> {
+        Arc::clone(&self.handle.read().backend)
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.handle.read().path.clone()
+    }
+
+    pub(super) fn name(&self) -> String {
+        self.handle.read().path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    }
+
+    pub(super) fn is_at_path(&self) -> bool {
+        let handle = self.handle.read();
+        identity_at(&handle.path) == Some(handle.identity)
+    }
+
+    /// Renames the file in one step.
+    pub(super) fn rename(&self, to: &str) -> Result<()> {
+        let path = self.guard.folder.0.join(to);
+        std::fs::rename(self.path(), &path)?;
+        self.handle.write().path = path;
+        Ok(())
+    }
+
+    /// Checks that no other program has changed the file. A write that is under way makes its own check.
+    pub(super) fn check_content_if_idle(&self) -> std::result::Result<(), Displacement> {
+        self.content.try_lock().map_or(Ok(()), |content| self.check_content(&content))
+    }
+
+    fn check_content(&self, expected: &ExpectedContent) -> std::result::Result<(), Displacement> {
+        let (backend, (at, sample), mut found) =
+            (self.backend(), &expected.sample, [0; SAMPLE_LEN]);
+        let found = found.get_mut(..sample.len()).unwrap_or_default();
+        // Reads and writes report the errors of the disk.
+        let is_changed = backend.len().is_ok_and(|len| len < expected.len)
+            || (backend.read(*at, found).is_ok() && found != sample);
+        if is_changed {
+            return Err(self
+                .guard
+                .loss
+                .get_or_init(|| Displacement::Overwritten(self.path()))
+                .clone());
+        }
+        Ok(())
+    }
+
+    /// Begins a change. The first one after a sync checks the file, whose state the change would hide.
+    fn change(&self) -> Result<parking_lot::MutexGuard<'_, ExpectedContent>> {
+        let mut content = self.content.lock();
+        if !content.is_checked {
+            self.check_content(&content).map_err(Error::other)?;
+            content.is_checked = true;
+        }
+        Ok(content)
+    }
+
+    /// Copies the open file to its path, and continues with the copy.
+    pub(super) fn rewrite(&self) -> Result<()> {
+        let (_unchanged, folder) = (self.content.lock(), &self.guard.folder.0);
+        let (path, temporary) = (self.path(), folder.join(COPY));
+        let copy = self.copy_to(&temporary).and_then(|copy| {
+            std::fs::rename(&temporary, &path)?;
+            FolderHandle::open(folder)?.sync()?;
+            Ok(NamedHandle { path, ..copy })
+        });
+        *self.handle.write() = copy.inspect_err(|_error| drop(std::fs::remove_file(&temporary)))?;
+        Ok(())
+    }
+
+    fn copy_to(&self, path: &Path) -> Result<NamedHandle> {
+        let source = self.backend();
+        let len = source.len()?;
+        // An attempt that cannot succeed would fill the volume for other programs.
+        if os::disk_space(&self.guard.folder.0).is_some_and(|(free, _total)| free < len) {
+            return Err(Error::new(
+                ErrorKind::StorageFull,
+                format!("the copy needs {len} free bytes"),
+            ));
+        }
+        let (copy, mut part) = (NamedHandle::open(path.to_owned(), true)?, vec![0; PART_LEN]);
+        // No other process knows the copy, so only a file system without locks refuses.
+        drop(copy.backend.try_lock_range(Bound::Unbounded, Bound::Unbounded));
+        copy.backend.set_len(len)?;
+        let zeros = part.clone();
+        for at in (0..len).step_by(PART_LEN) {
+            part.truncate(usize::try_from(len - at).unwrap_or(PART_LEN));
+            source.read(at, &mut part)?;
+            if part != zeros {
+                copy.backend.write(at, &part)?;
+            }
+        }
+        copy.backend.sync_data()?;
+        Ok(copy)
+    }
+}
+
+/// Handle of a file for its user. The checks of the file end with this handle.
+#[derive(Debug)]
+pub(super) struct GuardedBackend(pub(super) Arc<GuardedFile>);
+
+impl Drop for GuardedBackend {
+    fn drop(&mut self) {
+        self.0.guard.close(&self.0);
+    }
+}
+
+impl StorageBackend for GuardedBackend {
+    fn len(&self) -> Result<u64> {
+        self.0.backend().len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
+        self.0.backend().read(offset, out)
+    }
+
+    fn set_len(&self, len: u64) -> Result<()> {
+        let mut content = self.0.change()?;
+        self.0.backend().set_len(len)?;
+        content.len = len;
+        if len < content.sample.0 + content.sample.1.len() as u64 {
+            content.sample.1.clear();
+        }
+        Ok(())
+    }
+
+    fn sync_data(&self) -> Result<()> {
+        self.0.backend().sync_data()?;
+        self.0.content.lock().is_checked = false;
+        self.0.guard.confirm(&self.0)
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
+        let (mut content, backend) = (self.0.change()?, self.0.backend());
+        content.sample.1.clear();
+        self.0
+            .guard
+            .ballast
+            .spend(&self.0.first_name, data.len(), || backend.write(offset, data))?;
+        content.len = content.len.max(offset + data.len() as u64);
+        content.sample.0 = offset;
+        content.sample.1.extend_from_slice(data.get(..SAMPLE_LEN).unwrap_or(data));
+        Ok(())
+    }
+
+    fn close(&self) -> Result<()> {
+        self.0.guard.close(&self.0);
+        self.0.backend().close()
+    }
+
+    fn try_lock_range(
+        &self,
+        start: Bound<u64>,
+        end: Bound<u64>,
+    ) -> std::result::Result<bool, BackendError> {
+        let (mut content, backend) = (self.0.content.lock(), self.0.backend());
+        let is_locked = backend.try_lock_range(start, end)?;
+        if is_locked {
+            content.len = backend.len().unwrap_or(0);
+        }
+        Ok(is_locked)
+    }
+
+    fn try_lock_shared_range(
+        &self,
+        start: Bound<u64>,
+        end: Bound<u64>,
+    ) -> std::result::Result<bool, BackendError> {
+        self.0.backend().try_lock_shared_range(start, end)
+    }
+
+    fn lock_range(
+        &self,
+        start: Bound<u64>,
+        end: Bound<u64>,
+    ) -> std::result::Result<(), BackendError> {
+        self.0.backend().lock_range(start, end)
+    }
+
+    fn lock_shared_range(
+        &self,
+        start: Bound<u64>,
+        end: Bound<u64>,
+    ) -> std::result::Result<(), BackendError> {
+        self.0.backend().lock_shared_range(start, end)
+    }
+
+    fn unlock_range(
+        &self,
+        start: Bound<u64>,
+        end: Bound<u64>,
+    ) -> std::result::Result<(), BackendError> {
+        self.0.backend().unlock_range(start, end)
+    }
+
+    fn query_lock_range(
+        &self,
+        start: Bound<u64>,
+        end: Bound<u64>,
+    ) -> std::result::Result<bool, BackendError> {
+        self.0.backend().query_lock_range(start, end)
+    }
+}

@@ -1,0 +1,60 @@
+//! Identities and disk space of files on Unix.
+
+use std::fs::{File, Metadata};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use super::FileStatus;
+
+/// Unit of a file's blocks, in bytes.
+const BLOCK_LEN: u64 = 512;
+
+/// Returns the space that this process may still use at a folder, and the size of the file system, in bytes.
+#[must_use]
+pub fn disk_space(folder: &Path) -> Option<(u64, u64)> {
+    let disk = rustix::fs::statvfs(folder).ok().filter(|disk| disk.f_blocks > 0)?;
+    // Root may use the reserved blocks.
+    let free = if rustix::process::geteuid().is_root() { disk.f_bfree } else { disk.f_bavail };
+    let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+    Some((bytes(free), bytes(disk.f_blocks)))
+}
+
+pub(crate) fn open_folder(path: &Path) -> io::Result<File> {
+    File::open(path)
+}
+
+pub(crate) fn status_at(path: &Path) -> io::Result<FileStatus> {
+    path.metadata().map(status)
+}
+
+pub(crate) fn status_of(file: &File) -> io::Result<FileStatus> {
+    file.metadata().map(status)
+}
+
+fn status(file: Metadata) -> FileStatus {
+    let (identity, allocated_len) = ((file.dev(), file.ino()), file.blocks() * BLOCK_LEN);
+    FileStatus { identity, allocated_len, is_deleted: file.nlink() == 0 }
+}
+
+/// Extends a file, and gives it its blocks. A sparse file would reserve nothing.
+pub(crate) fn allocate(mut file: File, len: u64) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    if let result @ (Ok(()) | Err(rustix::io::Errno::FBIG)) =
+        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, len)
+    {
+        return Ok(result?);
+    }
+    let missing = len.saturating_sub(file.seek(SeekFrom::End(0)).unwrap_or(0));
+    io::copy(&mut io::repeat(1).take(missing), &mut file).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn allocation_writes_the_bytes_if_the_file_cannot_reserve_them() {
+        let (read, write) = std::io::pipe().unwrap();
+        super::allocate(std::os::fd::OwnedFd::from(write).into(), 3).unwrap();
+        assert_eq!(std::io::read_to_string(read).unwrap().len(), 3);
+    }
+}

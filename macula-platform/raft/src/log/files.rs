@@ -69,7 +69,7 @@ impl OpenLogFiles {
                 LogRecord::Purge(to)
                     if self.metadata.last.is_none_or(|last| last.index <= to.index) =>
                 {
-                    self.positions.clear()
+                    self.positions.clear();
                 }
                 // The batch with the first entry that is left may begin before it.
                 LogRecord::Purge(to) => {

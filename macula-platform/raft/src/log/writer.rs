@@ -97,10 +97,10 @@ async fn commit(
                 if log.set_disk_full(Some(error)) {
                     match error.is_full() {
                         true => {
-                            tracing::error!(%error, "disk is full, this voter cannot commit entries until there is free space")
+                            tracing::error!(%error, "disk is full, this voter cannot commit entries until there is free space");
                         }
                         false => {
-                            tracing::error!(%error, "this voter commits no entries, because its next start would not find them")
+                            tracing::error!(%error, "this voter commits no entries, because its next start would not find them");
                         }
                     }
                 }

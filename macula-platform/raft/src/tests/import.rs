@@ -208,7 +208,7 @@ async fn log_keeps_earlier_names_until_it_is_renamed() {
     disk.rename(super::LOG, Some(earlier)).unwrap();
     let mut log = open(&disk).unwrap();
     log.end_file();
-    log.blocking_append([super::entry(1, 0)]).await.unwrap();
+    log.blocking_append([entry(1, 0)]).await.unwrap();
     log.flushed().await.unwrap();
     assert_eq!(disk.names().unwrap(), [earlier, "raft-0000000002.log"]);
     log.close();
@@ -217,7 +217,7 @@ async fn log_keeps_earlier_names_until_it_is_renamed() {
     let mut log = open(&disk).unwrap();
     log.rename_legacy_files().unwrap();
     assert_eq!(disk.names().unwrap(), [super::LOG, "raft-0000000002.seg"]);
-    assert_eq!(super::all(&mut log).await.len(), 1);
+    assert_eq!(all(&mut log).await.len(), 1);
     log.close();
     // A backup of the earlier release was copied over the folder.
     drop(disk.file(earlier).unwrap());

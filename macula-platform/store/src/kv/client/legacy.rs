@@ -16,7 +16,7 @@ impl KvRequest {
 
 impl VoterReport {
     /// Returns the report of a member of release 0.1.0.
-    pub(crate) const fn legacy(status: ClusterMemberStatus) -> Self {
+    pub(crate) fn legacy(status: ClusterMemberStatus) -> Self {
         Self {
             is_current: status.is_in_touch,
             status,

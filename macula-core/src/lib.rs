@@ -36,4 +36,4 @@ pub use macula_supervision::{
     backoff, clock, driver, error_code, machine, metrics, path, random, stopping,
 };
 #[doc(hidden)]
-pub use macula_supervision::{error_codes, renamed};
+pub use macula_supervision::{error_codes, renamed, threads};

@@ -107,6 +107,8 @@ pub mod stopping;
 mod supervisor;
 mod task;
 #[doc(hidden)]
+pub mod threads;
+#[doc(hidden)]
 pub mod wake_batch;
 mod watchdog;
 mod worker;

@@ -5,6 +5,7 @@ mod shard_log;
 mod store_check;
 
 use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -121,7 +122,8 @@ struct HostEffects {
     shard_log: ShardLog,
     /// Store that has last passed its check.
     store: Arc<Mutex<Option<Arc<dyn EntityStore>>>>,
-    workers: HashMap<u64, EntityWorker>,
+    /// The fixed hasher repeats the order in which the workers are dropped.
+    workers: HashMap<u64, EntityWorker, BuildHasherDefault<DefaultHasher>>,
     reports: Arc<ActorReports>,
     drain_hold: Option<DrainHold>,
     inbox: InputQueue<Input>,
@@ -165,7 +167,7 @@ impl HostEffects {
         let (forwarded, host) = (Arc::clone(&reports), inbox.clone());
         tasks.spawn(async move { forwarded.forward(host).await });
         let (voters, shard_log) = (PlacementClient::new(runtime.clone()), ShardLog::default());
-        let (store, workers, inbox) = (Arc::default(), HashMap::new(), inbox.clone());
+        let (store, workers, inbox) = (Arc::default(), HashMap::default(), inbox.clone());
         Self {
             runtime,
             voters,

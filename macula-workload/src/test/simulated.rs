@@ -5,11 +5,13 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use macula_core::clock::{RuntimeClock, format_duration};
 use macula_core::counters::Counters;
 use macula_core::network::BoxedFuture;
@@ -30,6 +32,13 @@ const FAULTS_MAX: usize = 64;
 
 /// Maximum time that a datagram is under way.
 const LATENCY_MAX: Duration = Duration::from_millis(10);
+
+/// End of the advice to repeat a run. Tokio accepts a seed only with this flag.
+const EXACTNESS: &str = if cfg!(tokio_unstable) {
+    ""
+} else {
+    ", and exactly so in a build with RUSTFLAGS=\"--cfg tokio_unstable\""
+};
 
 /// Fault, and a channel that reports when it has taken effect.
 type RequestedFault = (Fault, oneshot::Sender<()>);
@@ -232,35 +241,40 @@ pub(super) fn run<T: 'static>(
         async move {
             timeline.join().await;
             let _clock = RuntimeClock::set(move |_system| clock.read());
-            let ended = setup.direct(mesh, &is_formed, test).await;
+            // With the seeded runtime, a panic that ends its task would lose its message.
+            let ended = AssertUnwindSafe(setup.direct(mesh, &is_formed, test)).catch_unwind().await;
             *result.borrow_mut() = Some(ended);
             Ok(())
         }
     };
     simulation.network.add_test(guarded(test, &simulation.is_spinning));
-    let run = simulation.run();
+    let run = catch_unwind(AssertUnwindSafe(|| simulation.run()));
     let context = format!(
-        "after {} of virtual time. `.seed({})` on `LocalMesh::simulated` repeats the run",
+        "after {} of virtual time. `.seed({})` on `LocalMesh::simulated` repeats the run{EXACTNESS}",
         format_duration(simulation.network.elapsed()),
         setup.seed
     );
     // Ends all nodes before their files are removed.
     drop(simulation);
     drop(data);
+    let run = run.unwrap_or_else(|panic| resume(panic, &context));
     run.map_err(|error| failure(error, context.clone()))?;
     let ended = result.borrow_mut().take();
-    let ended = ended.unwrap_or_else(|| Err("the test was ended".into()));
+    let ended = ended.unwrap_or_else(|| Ok(Err("the test was ended".into())));
+    let ended = ended.unwrap_or_else(|panic| resume(panic, &context));
     ended.map_err(|error| Failure::new(error, context))
 }
 
-/// Returns the failure for the error of a host. The panic of a test goes on.
 #[expect(clippy::print_stderr, reason = "the test runner shows it beside the panic")]
+fn resume(panic: Box<dyn std::any::Any + Send>, context: &str) -> ! {
+    eprintln!("the test panicked {context}");
+    resume_unwind(panic)
+}
+
+/// Returns the failure for the error of a host. A panic goes on.
 fn failure(error: Box<dyn std::error::Error>, context: String) -> Failure {
     match error.downcast::<JoinError>() {
-        Ok(error) if error.is_panic() => {
-            eprintln!("the test panicked {context}");
-            std::panic::resume_unwind(error.into_panic())
-        }
+        Ok(error) if error.is_panic() => resume(error.into_panic(), &context),
         Ok(error) => Failure::new(error.to_string(), context),
         Err(error) => Failure::new(error.to_string(), context),
     }

@@ -2,6 +2,7 @@
 //!
 //! The network is that of [turmoil](https://docs.rs/turmoil). Each node is a host with an address and a tokio runtime
 //! of its own. Time goes on only while all hosts wait. A seed repeats the order, the delay and the loss of datagrams.
+//! With `--cfg tokio_unstable`, the seed also repeats the choices of Tokio, and so the whole run.
 
 mod identities;
 mod node;
@@ -13,6 +14,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use macula_core::threads::SimulationThread;
 
 pub use identities::{HostIdentity, NodeRoles, RealmIdentities, VirtualClock, shifted};
 pub use node::{IncarnationSource, InitialContacts, SimulatedNode, take_over};
@@ -108,6 +111,7 @@ impl<'a> SimulatedNetwork<'a> {
     ///
     /// The error of a host, or its panic.
     pub fn step(&mut self) -> HostResult<bool> {
+        let _simulated = SimulationThread::enter();
         self.publish_time();
         let has_ended = self.sim.step();
         self.publish_time();

@@ -1,0 +1,105 @@
+//! A seed repeats a simulated mesh. `.ci/seeds` runs this test with the flag that seeds Tokio.
+
+#![expect(clippy::unwrap_used, clippy::panic, reason = "a test may panic")]
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_workload::entity::EntityContext;
+use macula_workload::supervision::WorkerPool;
+use macula_workload::test::{self, LocalMesh};
+use macula_workload::{Node, entity};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+/// Node that does not vote, and has no faults.
+const CLIENT: usize = 3;
+
+#[derive(Default, Serialize, Deserialize)]
+struct SeededTally {
+    callers: Vec<usize>,
+}
+
+#[entity(kind = "tally")]
+impl SeededTally {
+    async fn note(&mut self, caller: usize, cx: &EntityContext<Self>) -> Vec<usize> {
+        self.callers.push(caller);
+        cx.expire(Duration::from_secs(2));
+        self.callers.clone()
+    }
+
+    async fn fail(&mut self) {
+        panic!("this request always fails");
+    }
+}
+
+async fn start(node: Node) -> macula_workload::Result<()> {
+    node.spawn_entities(SeededTally::entities()).await?;
+    Ok(())
+}
+
+async fn inject_faults(mesh: &LocalMesh, first: usize) -> test::Result {
+    sleep(Duration::from_secs(1)).await;
+    mesh.crash(first).await;
+    sleep(Duration::from_secs(4)).await;
+    mesh.restart(first).await?;
+    sleep(Duration::from_secs(1)).await;
+    mesh.isolate((first + 1) % CLIENT).await;
+    sleep(Duration::from_secs(2)).await;
+    mesh.heal_all().await;
+    Ok(())
+}
+
+/// Returns the results of concurrent calls under faults, each with its virtual time.
+///
+/// One generator draws the delays of all datagrams. So a single further datagram changes all later times.
+fn trace(seed: usize) -> Vec<String> {
+    let mesh =
+        LocalMesh::simulated(CLIENT + 1).seed(seed as u64).program(start).config(|_, config| {
+            config.crdt.settings.durable = vec!["c".into()];
+            config.crdt.settings.hold = vec!["c".into()];
+        });
+    let traced = mesh.run(async move |mesh| {
+        let (node, lines) = (mesh.node(CLIENT), RefCell::new(Vec::new()));
+        let pool =
+            node.spawn(WorkerPool::blocking("double", 2, |number: usize| 2 * number)?).await?;
+        let note = |result: &dyn std::fmt::Debug| {
+            lines.borrow_mut().push(format!("{:?} {result:?}", TokioClock.since_epoch()));
+        };
+        let call = async |caller: usize| {
+            for round in 0..16 {
+                let tally = node.entity::<SeededTally>(&(round % 5).to_string());
+                note(&node.kv().put(format!("key/{}", round % 3), caller.to_string()).await);
+                note(&tally.note(caller).await);
+                note(&node.crdt().counter("c/calls").increment(1).await);
+                note(&pool.call(round).await);
+                if (caller, round) == (0, 1) {
+                    note(&tally.fail().await);
+                }
+                sleep(Duration::from_millis(400)).await;
+            }
+        };
+        join(inject_faults(&mesh, seed % CLIENT), join_all((0..3).map(&call))).await.0?;
+        Ok(lines.take())
+    });
+    traced.unwrap()
+}
+
+#[cfg_attr(not(tokio_unstable), ignore = "needs --cfg tokio_unstable: run .ci/seeds")]
+#[test]
+fn seed_gives_same_trace_twice() {
+    let seeds = std::env::var("MACULA_SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
+    let mut traces = BTreeSet::new();
+    for seed in 0..seeds {
+        let (first, second) = (trace(seed), trace(seed));
+        let difference =
+            first.iter().zip(&second).enumerate().find(|(_, (one, other))| one != other);
+        assert_eq!(difference, None, "seed {seed} gave two traces");
+        let failures = first.iter().filter(|line| !line.contains(" Ok(")).count();
+        assert!(failures < first.len() / 8, "too many calls failed: {first:#?}");
+        assert!(traces.insert(first), "seed {seed} gave the trace of another seed");
+    }
+}

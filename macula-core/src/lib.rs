@@ -28,6 +28,8 @@ pub mod replica;
 pub mod settings;
 #[cfg(any(test, feature = "test-util"))]
 pub mod sim;
+#[doc(hidden)]
+pub mod text;
 pub mod topic;
 pub mod wire;
 

@@ -1,7 +1,7 @@
 //! Keys and certificates on disk.
 
 use std::fs::{File, OpenOptions};
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,12 +9,13 @@ use zeroize::Zeroizing;
 
 use super::keypair::{InvalidKey, Keypair};
 use crate::os::{self, FolderHandle};
+use crate::text;
 
 /// The longest file of a key, in bytes.
 const KEY_LEN_MAX: u64 = 16 * 1024;
 
 /// The longest file of certificates, in bytes.
-const PUBLIC_LEN_MAX: u64 = 8 * 1024 * 1024;
+const PUBLIC_LEN_MAX: u64 = text::FILE_LEN_MAX as u64;
 
 /// File mode of keys: only the owner may read them.
 const KEY_MODE: u32 = 0o600;
@@ -302,7 +303,7 @@ pub fn read_secret(path: &Path) -> Result<Zeroizing<String>, FileError> {
     if mode & SECRET_MASK != 0 {
         return Err(FileError::Mode { path: path.to_owned(), mode });
     }
-    read_text(path, file, KEY_LEN_MAX).map(Zeroizing::new)
+    read_text(path, file)
 }
 
 /// Reads a text that everyone may read.
@@ -312,7 +313,7 @@ pub fn read_secret(path: &Path) -> Result<Zeroizing<String>, FileError> {
 /// [`FileError`].
 pub fn read_public(path: &Path) -> Result<String, FileError> {
     let (file, _metadata) = open_limited(path, PUBLIC_LEN_MAX)?;
-    read_text(path, file, PUBLIC_LEN_MAX)
+    read_text(path, file).map(|mut text| std::mem::take(&mut *text))
 }
 
 fn open_limited(path: &Path, max: u64) -> Result<(File, std::fs::Metadata), FileError> {
@@ -327,18 +328,13 @@ fn open_limited(path: &Path, max: u64) -> Result<(File, std::fs::Metadata), File
     Ok((file, metadata))
 }
 
-fn read_text(path: &Path, file: File, max: u64) -> Result<String, FileError> {
-    // Capacity for a whole key: a buffer that grows leaves copies behind.
-    let capacity = usize::try_from(max.min(KEY_LEN_MAX)).unwrap_or_default();
-    let mut bytes = Vec::with_capacity(capacity);
-    file.take(max).read_to_end(&mut bytes).map_err(io_error(path, "read it"))?;
-    // Text around PEM may be in any encoding, and is ignored.
-    String::from_utf8(bytes).or_else(|error| {
-        let bytes = Zeroizing::new(error.into_bytes());
-        let text = String::from_utf8_lossy(&bytes).into_owned();
-        let is_pem = text.contains("-----BEGIN ");
-        if is_pem { Ok(text) } else { Err(FileError::NotText { path: path.to_owned() }) }
-    })
+fn read_text(path: &Path, file: File) -> Result<Zeroizing<String>, FileError> {
+    let bytes = text::read_bytes(file).map_err(io_error(path, "read it"))?;
+    let pem = text::decode_pem(&bytes);
+    if pem.contains("-----BEGIN ") {
+        return Ok(pem);
+    }
+    text::decode(&bytes).map_err(|_invalid| FileError::NotText { path: path.to_owned() })
 }
 
 #[cfg(test)]

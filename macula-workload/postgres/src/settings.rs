@@ -47,7 +47,7 @@ pub(crate) struct DatabaseSettings {
 impl DatabaseSettings {
     pub(crate) fn read(files: &DatabaseFiles) -> Result<Self, InvalidDatabaseUrl> {
         // A program may have set the URL itself as the path.
-        let text = std::fs::read_to_string(&files.url)
+        let text = macula_core::text::read(&files.url)
             .map_err(|error| InvalidDatabaseUrl(format!("cannot read the file: {error}")))?;
         let file = files.url.display();
         let settings = Self::parse(&text, files)

@@ -27,7 +27,7 @@ pub(crate) fn wrong_syntax() -> InvalidDatabaseUrl {
 
 /// Returns the options that have a value.
 pub(crate) fn parse(text: &str) -> Result<UrlOptions, InvalidDatabaseUrl> {
-    let text = text.trim_start_matches('\u{feff}').trim();
+    let text = text.trim();
     let url = text.strip_prefix("postgresql://").or_else(|| text.strip_prefix("postgres://"));
     let mut options = url.map_or_else(|| parse_pairs(text).ok_or_else(wrong_syntax), parse_url)?;
     options.retain(|_, value| !value.is_empty());

@@ -5,6 +5,7 @@ use std::io::{self, Read as _};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use macula_core::text::{decode, unmarked};
 use toml::de::{DeTable, DeValue};
 
 use super::error::{Diagnostic, Error, HIDDEN, Problem, SourceLocation, may_be_secret};
@@ -99,18 +100,12 @@ fn parse_file(config: &mut Config, path: &std::path::Path) -> Result<(), Error> 
     if u64::try_from(bytes.len()).unwrap_or(u64::MAX) > FILE_LEN_MAX {
         return Err(whole(Problem::TooLarge { max: FILE_LEN_MAX }).into());
     }
-    let body = match std::str::from_utf8(&bytes) {
-        Ok(body) => body,
-        Err(error) => {
-            let good = bytes.get(..error.valid_up_to()).unwrap_or_default();
-            let good = String::from_utf8_lossy(good);
-            let text = Text::new(ConfigSource::File(name), &good);
-            return Err(
-                Diagnostic { place: text.location(good.len()), problem: Problem::NotUtf8 }.into()
-            );
-        }
+    let Ok(body) = decode(&bytes) else {
+        let good = unmarked(bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid()));
+        let place = Text::new(ConfigSource::File(name), good).location(good.len());
+        return Err(Diagnostic { place, problem: Problem::NotUtf8 }.into());
     };
-    apply(config, &Text::new(ConfigSource::File(name), body))
+    apply(config, &Text::new(ConfigSource::File(name), &body))
 }
 
 fn read(path: &std::path::Path) -> io::Result<Vec<u8>> {

@@ -5,15 +5,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use macula_core::identity::file::read_secret;
 use macula_core::identity::{InvalidKey, Keypair};
+use macula_core::text::{BYTE_ORDER_MARK, unmarked};
 use zeroize::Zeroizing;
 
 use crate::os::terminal;
 
 /// Variable with the passphrase.
 const VARIABLE: &str = "MACULA_REALM_PASSPHRASE";
-
-/// Character with which some editors begin a text file.
-const BYTE_ORDER_MARK: &str = "\u{feff}";
 
 /// Source of the passphrase, for each command that needs the key of a realm.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -50,13 +48,16 @@ impl PassphraseArgs {
     /// Returns the passphrase in the file, or else the value of the variable. An empty variable is not
     /// set.
     fn stored(&self, variable: Option<String>) -> anyhow::Result<Option<Zeroizing<String>>> {
-        let variable = variable.map(Zeroizing::new).filter(|value| !value.is_empty());
+        let variable = variable.map(Zeroizing::new);
+        // A script may have set the variable from a file.
+        let variable = variable
+            .map(|value| Zeroizing::new(unmarked(&value).to_owned()))
+            .filter(|value| !value.is_empty());
         let Some(path) = &self.passphrase_file else { return Ok(variable) };
         // The error omits the path, which may be the passphrase itself.
         path.metadata().context("cannot find the file of --passphrase-file")?;
         let text = read_secret(path)?;
-        let line = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text);
-        let line = line.strip_suffix('\n').unwrap_or(line);
+        let line = text.strip_suffix('\n').unwrap_or(&text);
         let line = line.strip_suffix('\r').unwrap_or(line);
         ensure!(!line.is_empty(), "{}: the file has no passphrase", path.display());
         ensure!(!line.contains('\n'), "{}: the file has several lines", path.display());
@@ -105,7 +106,7 @@ mod tests {
                 create_file(file.write(true).create(true).truncate(true), &path, PRIVATE_MODE);
             file.unwrap().write_all(text.as_bytes()).unwrap();
         };
-        let variable = || Some("from the variable".to_owned());
+        let variable = || Some("\u{feff}from the variable".to_owned());
         let args = PassphraseArgs::default();
         assert_eq!(args.stored(variable()).unwrap().unwrap().as_str(), "from the variable");
         assert!(args.stored(Some(String::new())).unwrap().is_none());

@@ -17,10 +17,7 @@ fn parse(url: &str) -> Result<DatabaseSettings, InvalidDatabaseUrl> {
 fn url_and_pairs_have_the_meaning_of_libpq() {
     for (url, expected) in [
         ("postgres://a:p%40s%2F@h/d", "a p@s/ d h port 5432"),
-        (
-            "\u{feff}postgresql://a:p/s?@h:1,[::1],[::2]:3/d\n",
-            "a p/s? d h port 1,::1 port 5432,::2 port 3",
-        ),
+        ("postgresql://a:p/s?@h:1,[::1],[::2]:3/d\n", "a p/s? d h port 1,::1 port 5432,::2 port 3"),
         ("postgresql://h/d?user=a@b&password=p&port=7&", "a@b p d h port 7"),
         ("postgresql://a:p@/d?host=g,h&port=7&ssl=true", "a p d g port 7,h port 7"),
         (

@@ -45,7 +45,8 @@ pub(super) fn http_client(endpoint: &str) -> anyhow::Result<Client> {
 /// Returns the authorities that replace those of the system.
 fn authorities() -> anyhow::Result<Option<Vec<Certificate>>> {
     let Some((name, path)) = exporter_variable("CERTIFICATE") else { return Ok(None) };
-    let authorities = Certificate::from_pem_bundle(&read(&name, &path)?).unwrap_or_default();
+    let authorities =
+        Certificate::from_pem_bundle(read(&name, &path)?.as_bytes()).unwrap_or_default();
     ensure!(!authorities.is_empty(), "environment {name}: {path} has no certificate in PEM");
     Ok(Some(authorities))
 }
@@ -56,7 +57,7 @@ fn identity() -> anyhow::Result<Option<Identity>> {
         (None, None) => Ok(None),
         (Some((chain_name, chain)), Some((key_name, key))) => {
             let parts = [read(&chain_name, &chain)?, read(&key_name, &key)?];
-            let pem = Zeroizing::new(parts.each_ref().map(|part| part.as_slice()).join(&b'\n'));
+            let pem = Zeroizing::new(parts.each_ref().map(|part| part.as_bytes()).join(&b'\n'));
             let identity = Identity::from_pem(&pem).with_context(|| {
                 format!("environment {chain_name} and {key_name}: {chain} and {key} are not a certificate and a key in PEM")
             })?;
@@ -69,7 +70,7 @@ fn identity() -> anyhow::Result<Option<Identity>> {
 }
 
 /// Reads the file that a variable names. The error omits the path, which may be the key itself.
-fn read(name: &str, path: &str) -> anyhow::Result<Zeroizing<Vec<u8>>> {
-    let read = std::fs::read(path).map(Zeroizing::new);
+fn read(name: &str, path: &str) -> anyhow::Result<Zeroizing<String>> {
+    let read = macula_core::text::read_pem(path.as_ref());
     read.with_context(|| format!("environment {name}: cannot read the file that it names"))
 }

@@ -12,6 +12,7 @@ use macula_core::identity::{
     crl_from_pem, self_signed,
 };
 use macula_core::os::{PRIVATE_MODE, create_file};
+use macula_core::text::{BYTE_ORDER_MARK, has_utf8_mark};
 use macula_infra::transport::tls::{
     Credentials, Enforcement, IncompleteCredentials, InvalidJoinToken, JoinToken, KeyAndChain,
     RealmAuthorities, Trust,
@@ -374,7 +375,9 @@ impl Tls {
             }
             other => other,
         })?;
-        let token = JoinToken::new(text.trim());
+        // Nodes up to release 0.2.0 with the same file expect its mark in the proof.
+        let mark = if has_utf8_mark(path) { BYTE_ORDER_MARK } else { "" };
+        let token = JoinToken::new([mark, text.trim()].concat());
         let token = token.map_err(|source| Error::JoinToken { path: path.clone(), source })?;
         Ok(Some(token.revealed(self.reveal_join_token)))
     }

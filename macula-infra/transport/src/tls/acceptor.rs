@@ -5,8 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use macula_core::text;
 use rustls::ServerConfig;
-use rustls_pki_types::pem::{self, PemObject};
+use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
@@ -32,7 +33,8 @@ impl TcpAcceptor {
         let chain = certificate_chain(certificate)?;
         // Clients may replace an expired issuer of the chain with one of their own.
         let valid_until = earliest_end(chain.iter().take(1));
-        let key: PrivateKeyDer<'static> = read(key)?.next().ok_or_else(|| empty(key))??;
+        let key: PrivateKeyDer<'static> =
+            read(key)?.into_iter().next().ok_or_else(|| empty(key))?;
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -59,24 +61,17 @@ impl TcpAcceptor {
 }
 
 fn certificate_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let chain = read(path)?.collect::<Result<Vec<CertificateDer<'static>>>>()?;
+    let chain = read(path)?;
     if chain.is_empty() { Err(empty(path)) } else { Ok(chain) }
 }
 
 /// Reads the items of one kind in a PEM file.
-fn read<'a, T: PemObject + 'a>(path: &'a Path) -> Result<impl Iterator<Item = Result<T>> + 'a> {
-    let of_file =
-        move |error: pem::Error| Error::other(format!("{}: {}", path.display(), pem_error(error)));
-    let items = T::pem_file_iter(path).map_err(of_file)?;
-    Ok(items.map(move |item| item.map_err(of_file)))
-}
-
-/// Converts an error of the PEM parser. The parser's own text quotes the file, which may hold a key.
-pub(super) fn pem_error(error: pem::Error) -> Error {
-    match error {
-        pem::Error::Io(error) => error,
-        _ => Error::other("the file is not valid PEM: check its line breaks and its END line"),
-    }
+pub(super) fn read<T: PemObject>(path: &Path) -> Result<Vec<T>> {
+    let of_file = |reason: &str| Error::other(format!("{}: {reason}", path.display()));
+    let text = text::read_pem(path).map_err(|error| of_file(&error.to_string()))?;
+    // The parser's own error quotes the file, which may hold a key.
+    let invalid = "the file is not valid PEM: check its line breaks and its END line";
+    T::pem_slice_iter(text.as_bytes()).map(|item| item.map_err(|_quote| of_file(invalid))).collect()
 }
 
 fn empty(path: &Path) -> Error {

@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 
 use macula_core::identity::{NodeId, derive_key, digest, keyed_digest};
+use macula_core::text::{BYTE_ORDER_MARK, unmarked};
 use zeroize::Zeroizing;
 
 /// Purpose of the key that the proof is made with.
@@ -56,13 +57,16 @@ pub(crate) struct JoinCredential {
 impl JoinToken {
     /// Creates a join token from its text.
     ///
+    /// Acceptors ignore a byte order mark at its beginning. A dialler keeps the mark in its proof, because acceptors up to
+    /// release 0.2.0 take the mark of their own file as a part of the token.
+    ///
     /// # Errors
     ///
     /// [`InvalidJoinToken`] unless it has 16 to 256 bytes.
     pub fn new(text: impl Into<String>) -> Result<Self, InvalidJoinToken> {
         let text = Zeroizing::new(text.into());
-        match text.len() {
-            16..=256 => Ok(Self { text, is_revealed: false }),
+        match unmarked(&text).len() {
+            ..=256 if text.len() >= 16 => Ok(Self { text, is_revealed: false }),
             len => Err(InvalidJoinToken { len }),
         }
     }
@@ -77,7 +81,7 @@ impl JoinToken {
     /// Compares a text with the token, in a time that does not depend on where they differ.
     #[must_use]
     pub fn matches(&self, text: &str) -> bool {
-        digest(self.text.as_bytes()) == digest(text.as_bytes())
+        digest(unmarked(&self.text).as_bytes()) == digest(unmarked(text).as_bytes())
     }
 
     /// Returns what a dialler presents for a connection.
@@ -86,7 +90,7 @@ impl JoinToken {
         allow: &BTreeSet<NodeId>,
         connection: &JoinContext,
     ) -> JoinCredential {
-        let proof = self.proof(connection);
+        let proof = Self::proof(&self.text, connection);
         let is_known = self.is_revealed || allow.contains(&connection.acceptor);
         let token = (proof.is_none() && is_known).then(|| self.text.clone());
         JoinCredential { proof, is_withheld: proof.is_none() && token.is_none(), token }
@@ -94,13 +98,17 @@ impl JoinToken {
 
     /// Returns true if a dialler has proved for this connection that it has the token.
     pub(crate) fn verify(&self, proof: &[u8; 32], connection: &JoinContext) -> bool {
-        // The time of a comparison of hashes reveals nothing.
-        self.proof(connection).is_some_and(|expected| digest(&expected) == digest(proof))
+        ["", BYTE_ORDER_MARK].into_iter().any(|mark| {
+            let text = Zeroizing::new([mark, unmarked(&self.text)].concat());
+            // The time of a comparison of hashes reveals nothing.
+            Self::proof(&text, connection)
+                .is_some_and(|expected| digest(&expected) == digest(proof))
+        })
     }
 
-    fn proof(&self, connection: &JoinContext) -> Option<[u8; 32]> {
+    fn proof(text: &str, connection: &JoinContext) -> Option<[u8; 32]> {
         let JoinContext { binding, dialler, acceptor } = connection;
-        let key = derive_key(PROOF, self.text.as_bytes());
+        let key = derive_key(PROOF, text.as_bytes());
         let message = [&binding.as_ref()?[..], dialler.as_bytes(), acceptor.as_bytes()].concat();
         Some(keyed_digest(&key, &message))
     }
@@ -146,6 +154,19 @@ mod tests {
         }
         let wrong = JoinToken::new("the wrong join token").unwrap();
         assert!(!wrong.verify(&proof, &connection()));
+    }
+
+    #[test]
+    fn byte_order_mark_stays_in_proof_and_is_ignored_by_acceptor() {
+        let texts = ["the right join token", "\u{feff}the right join token"];
+        let tokens = texts.map(|text| JoinToken::new(text).unwrap());
+        let proof = |token: &JoinToken| token.credential(&BTreeSet::new(), &connection()).proof;
+        let proofs = tokens.each_ref().map(|token| proof(token).unwrap());
+        assert_ne!(proofs[0], proofs[1]);
+        for token in &tokens {
+            assert!(proofs.iter().all(|proof| token.verify(proof, &connection())));
+            assert!(texts.iter().all(|text| token.matches(text)));
+        }
     }
 
     #[test]

@@ -11,11 +11,10 @@ use rustls::server::ParsedCertificate;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
 };
-use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 pub use tokio_postgres_rustls::MakeRustlsConnect as PostgresConnector;
 
-use super::acceptor::pem_error;
+use super::acceptor::read;
 
 /// Settings of TLS towards a database server. All files are in PEM.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -74,9 +73,7 @@ fn in_file(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
 }
 
 fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let found: Vec<_> = CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect)
-        .map_err(|error| in_file(path, &pem_error(error)))?;
+    let found = read(path)?;
     if found.is_empty() {
         return Err(in_file(path, &"the file has no certificate in PEM"));
     }
@@ -84,12 +81,9 @@ fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
 }
 
 fn private_key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
-    PrivateKeyDer::pem_file_iter(path)
-        .and_then(|mut keys| keys.next().transpose())
-        .map_err(|error| in_file(path, &pem_error(error)))?
-        .ok_or_else(|| {
-            in_file(path, &"the file has no unencrypted key in PEM: convert it with `openssl pkey`")
-        })
+    read(path)?.into_iter().next().ok_or_else(|| {
+        in_file(path, &"the file has no unencrypted key in PEM: convert it with `openssl pkey`")
+    })
 }
 
 #[derive(Debug)]

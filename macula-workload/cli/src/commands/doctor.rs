@@ -186,7 +186,7 @@ fn certificates(context: &CheckContext) -> Vec<Finding> {
     let mut findings = Vec::new();
     for name in [NODE_CERTIFICATE, REALM_CERTIFICATES] {
         let Some(path) = context.file(name) else { continue };
-        let text = std::fs::read_to_string(&path).map_err(anyhow::Error::from);
+        let text = macula_core::text::read_pem(&path).map_err(anyhow::Error::from);
         let certificates = match text.and_then(|text| Ok(Certificate::read_pem_bundle(&text)?)) {
             Ok(certificates) => certificates,
             Err(error) => {

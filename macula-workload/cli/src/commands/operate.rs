@@ -238,7 +238,7 @@ pub(super) fn console(target: &TargetArgs) -> Result<(), CommandFailure> {
     let reason = "the admin endpoint of this node serves only metrics and probes: set admin.certificate and admin.key, or a loopback address as admin.listen";
     ensure(plain.is_none_or(|address: SocketAddr| address.ip().is_loopback()), reason)?;
     let config = load(Some(&target.configuration()?), &[])?;
-    let token = config.admin_token_file().and_then(|path| std::fs::read_to_string(path).ok());
+    let token = config.admin_token_file().and_then(|path| macula_core::text::read(&path).ok());
     let token = token.map(|token| format!("#token={}", token.trim())).unwrap_or_default();
     Ok(print(&escape::line(&format!("{endpoint}/console{token}")))?)
 }

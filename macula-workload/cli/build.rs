@@ -2,7 +2,9 @@
 //!
 //! Cargo tells a build script neither. It fetches the repository into `git/db/NAME`, and clones the commit from there
 //! into `git/checkouts/NAME/COMMIT`. If these files are not as expected, nothing is recorded, and `macula new` uses the
-//! folder of the sources.
+//! folder of the sources. `.github/workflows/release.yml` sets the same two variables itself.
+//!
+//! The script also records whether it builds a published package, whose projects depend on the published library.
 
 use std::fs::read_to_string;
 use std::path::Path;
@@ -10,6 +12,10 @@ use std::path::Path;
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     let package = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default();
+    // `cargo package` adds this file.
+    if Path::new(&package).join("Cargo.toml.orig").exists() {
+        println!("cargo::rustc-env=BUILT_FROM_PACKAGE=1");
+    }
     // The package is `macula-workload/cli`.
     let Some(checkout) = Path::new(&package).ancestors().nth(2) else { return };
     if let Some((url, commit)) = url(checkout).zip(commit(checkout)) {

@@ -37,8 +37,8 @@ pub(super) struct NewArgs {
     /// Folder to create. Its name is the name of the project.
     #[arg(value_name = "NAME")]
     folder: PathBuf,
-    /// Use the library of this checkout of Macula. Default: the checkout, or the repository and commit, from which this
-    /// command was built.
+    /// Use the library of this checkout of Macula. Default: the checkout, the commit or the published version from which
+    /// this command was built.
     #[arg(long, value_name = "CHECKOUT")]
     path: Option<PathBuf>,
     /// Use the library of this Git repository of Macula, such as `file:///srv/macula`.
@@ -47,6 +47,9 @@ pub(super) struct NewArgs {
     /// Commit or tag in the repository of --git. Default: the head of its default branch.
     #[arg(long, value_name = "REV", requires = "git", conflicts_with = "path")]
     rev: Option<String>,
+    /// Use the library of this command's version from cargo's registry.
+    #[arg(long, conflicts_with_all = ["path", "git", "rev"])]
+    published: bool,
     /// Print one JSON object.
     #[arg(long)]
     json: bool,
@@ -57,6 +60,7 @@ pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
     let source = match (&args.path, &args.git) {
         (Some(checkout), _) => LibrarySource::checkout(checkout),
         (None, Some(url)) => LibrarySource::repository(url, args.rev.as_deref()),
+        (None, None) if args.published => Ok(LibrarySource::PUBLISHED),
         (None, None) => LibrarySource::of_this_build(),
     };
     let source = source.map_err(CommandFailure::Usage)?;

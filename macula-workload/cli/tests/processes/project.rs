@@ -113,6 +113,17 @@ fn new_depends_on_named_repository_and_refuses_invalid_source() {
     }
 }
 
+#[test]
+fn new_project_resolves_with_published_library() {
+    let (project, output) = Project::create("published", &["--published"]);
+    assert!(output.status.success(), "{}", text(&output.stderr));
+    assert!(!project.read("Cargo.toml").contains("path"));
+    let library = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    std::fs::copy(library.join("../Cargo.lock"), project.0.join("Cargo.lock")).unwrap();
+    let patch = format!("patch.crates-io.macula-workload.path={library:?}");
+    run(project.cargo("tree").args(["--depth=1", "--config", &patch]));
+}
+
 /// Returns the manifest of a new project.
 fn new_manifest(name: &str) -> toml::Table {
     let (project, output) = Project::create(name, &[]);
@@ -171,6 +182,7 @@ fn run(command: &mut Command) -> String {
 fn write_recording_program(top: &Path) {
     let program = r#"fn main() {
         println!("{:?}", option_env!("BUILT_FROM_GIT_URL").zip(option_env!("BUILT_FROM_GIT_COMMIT")));
+        print!("{}", option_env!("BUILT_FROM_PACKAGE").map_or("", |_| "package"));
     }"#;
     std::fs::create_dir_all(top.join("library/cli/src")).unwrap();
     for (path, text) in [
@@ -213,6 +225,9 @@ fn build_records_url_and_commit_of_cargo_install_git() {
     let with_git = ["--git", &url, "--branch=stable", "--config=net.git-fetch-with-cli=true"];
     assert_eq!(install("branch", &with_git), recorded("stable"));
     assert_eq!(install("checkout", &["--path", "sources.git/library/cli"]), "None");
+    let package = ["package", "--offline", "--allow-dirty", "--target-dir", "../packed"];
+    run(Command::new(env!("CARGO")).args(package).current_dir(&top));
+    assert_eq!(install("package", &["--path", "packed/package/recorded-0.0.0"]), "None\npackage");
 }
 
 /// The target folder and the profiles of this workspace spare a part of the compilation.

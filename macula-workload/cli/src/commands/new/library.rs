@@ -15,26 +15,34 @@ const LIBRARY: &str = "macula-workload";
 pub(super) enum LibrarySource {
     Checkout { path: String },
     Repository { git: String, rev: Option<String> },
+    Published { version: &'static str },
 }
 
 impl LibrarySource {
-    /// Returns the source from which this command was built. `build.rs` records a repository.
+    /// Library of this command's version in the registry.
+    pub(super) const PUBLISHED: Self = Self::Published { version: env!("CARGO_PKG_VERSION") };
+
+    /// Returns the source from which this command was built. `build.rs` records a repository or a package.
     pub(super) fn of_this_build() -> anyhow::Result<Self> {
         let package = Path::new(env!("CARGO_MANIFEST_DIR"));
         let checkout = package.ancestors().nth(2).unwrap_or(package);
         let commit = option_env!("BUILT_FROM_GIT_COMMIT");
-        Self::built_from(option_env!("BUILT_FROM_GIT_URL"), commit, checkout)
+        let is_package = option_env!("BUILT_FROM_PACKAGE").is_some();
+        Self::built_from(option_env!("BUILT_FROM_GIT_URL"), commit, checkout, is_package)
     }
 
     fn built_from(
         url: Option<&str>,
         commit: Option<&str>,
         checkout: &Path,
+        is_package: bool,
     ) -> anyhow::Result<Self> {
         match url {
             Some(url) => Self::repository(url, commit),
+            None if is_package => Ok(Self::checkout(checkout).unwrap_or(Self::PUBLISHED)),
+            // For any other build, the name in the registry may belong to another project.
             None => Self::checkout(checkout).context(
-                "cannot find the sources from which this command was built: name them with --path CHECKOUT or --git URL",
+                "cannot find the sources from which this command was built: name them with --path CHECKOUT or --git URL, or use --published",
             ),
         }
     }
@@ -78,6 +86,7 @@ impl LibrarySource {
         let field = |name, value: &str| format!("{name} = {}", serde_json::Value::from(value));
         match self {
             Self::Checkout { path } => field("path", path),
+            Self::Published { version } => field("version", version),
             Self::Repository { git, rev: None } => field("git", git),
             Self::Repository { git, rev: Some(rev) } => {
                 format!("{}, {}", field("git", git), field("rev", rev))
@@ -90,6 +99,7 @@ impl Display for LibrarySource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Checkout { path } => f.write_str(path),
+            Self::Published { version } => write!(f, "version {version}"),
             Self::Repository { git, rev: None } => f.write_str(git),
             Self::Repository { git, rev: Some(rev) } => write!(f, "{git}, revision {rev}"),
         }
@@ -103,14 +113,17 @@ mod tests {
     use super::LibrarySource;
 
     #[test]
-    fn library_of_build_is_recorded_repository_or_else_checkout() {
+    fn library_of_build_is_recorded_repository_checkout_or_package() {
         let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let installed = LibrarySource::built_from(Some("file:///srv/macula"), Some("0f4"), &top);
+        let installed =
+            LibrarySource::built_from(Some("file:///srv/macula"), Some("0f4"), &top, false);
         assert_eq!(installed.unwrap().to_toml(), "git = \"file:///srv/macula\", rev = \"0f4\"");
         let path = top.join("macula-workload").canonicalize().unwrap();
-        let built = LibrarySource::built_from(None, None, &top).unwrap();
+        let built = LibrarySource::built_from(None, None, &top, false).unwrap();
         assert_eq!(built.to_toml(), format!("path = {path:?}"));
-        let error = LibrarySource::built_from(None, None, &top.join("docs")).unwrap_err();
+        let published = LibrarySource::built_from(None, None, &top.join("docs"), true).unwrap();
+        assert_eq!(published.to_toml(), format!("version = {:?}", env!("CARGO_PKG_VERSION")));
+        let error = LibrarySource::built_from(None, None, &top.join("docs"), false).unwrap_err();
         let error = format!("{error:#}");
         assert!(error.contains("--path CHECKOUT or --git URL"), "{error}");
         assert!(error.contains("is not a checkout of Macula"), "{error}");

@@ -4,6 +4,8 @@
 #     macula init macula-0 --authority realm --role voter --listen 127.0.0.1:0
 #     for n in 1 2 3 4; do macula init macula-$n --join macula-0 --authority realm --role voter; done
 #     for n in 0 1 2 3 4; do kubectl create secret generic macula-$n --from-file=macula-$n; done
+# Update the image, or anything else of the pods. Without the script, the running pods stay as they are:
+#     kubectl apply -f kubernetes.yaml && ./update-pods
 # Renew a certificate. The pod takes it without a restart:
 #     macula identity rotate --dir macula-0 --authority realm
 #     kubectl create secret generic macula-0 --from-file=macula-0 --dry-run=client -o yaml | kubectl apply -f -
@@ -41,8 +43,10 @@ metadata: { name: macula }
 spec:
   serviceName: macula
   replicas: 3
-  # No voter is ready before the others run. Updates still replace one pod after the other.
+  # No voter is ready before the others run.
   podManagementPolicy: Parallel
+  # A rolling update ignores the disruption budget, and deletes macula-2 even while macula-0 is down.
+  updateStrategy: { type: OnDelete, rollingUpdate: null }
   selector: { matchLabels: { app: macula } }
   template:
     metadata:
@@ -74,7 +78,7 @@ spec:
       initContainers:
         # Copies the identity of this pod, so that the node cannot read the keys of the others.
         - name: identity
-          image: busybox:1.36
+          image: busybox:1.38
           command: [sh, -c, "install -m 600 /secrets/$(hostname)/* /data/"]
           securityContext: &restricted
             allowPrivilegeEscalation: false
@@ -89,6 +93,7 @@ spec:
             - { name: macula-4, mountPath: /secrets/macula-4, readOnly: true }
       containers:
         - name: macula
+          # The Dockerfile builds this image. Push it to a registry that the cluster reaches, and add that name here.
           image: macula:0.3.0
           args: [run, /data]
           env:
@@ -114,7 +119,7 @@ spec:
           volumeMounts: [{ name: data, mountPath: /data }]
         # Copies renewed certificates and revocation lists, which the node then loads by itself.
         - name: certificates
-          image: busybox:1.36
+          image: busybox:1.38
           command:
             - sh
             - -c

@@ -3,6 +3,7 @@
 #![cfg(target_os = "linux")]
 
 mod pods;
+mod update;
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};

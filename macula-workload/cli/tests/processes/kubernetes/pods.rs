@@ -212,11 +212,16 @@ impl Pods {
         self.addresses.lock().remove(&pod);
     }
 
-    /// Kills a pod, and removes its volume.
-    pub(super) fn destroy(&self, pod: usize) {
+    /// Kills a pod, which keeps its volume.
+    pub(super) fn kill(&self, pod: usize) {
         let containers = self.containers.lock().remove(&pod);
         drop(containers);
         self.addresses.lock().remove(&pod);
+    }
+
+    /// Kills a pod, and removes its volume.
+    pub(super) fn destroy(&self, pod: usize) {
+        self.kill(pod);
         std::fs::remove_dir_all(self.root(pod).join("data")).unwrap();
     }
 

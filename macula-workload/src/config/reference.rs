@@ -10,6 +10,21 @@ use super::table::{WIDTH, comment};
 /// The reference, with marks for generated text.
 const TEMPLATE: &str = include_str!("reference.toml");
 
+/// Keys that describe a deployment: addresses, trust, roles, files and quotas. All others are for tuning.
+pub(super) const MAIN_KEYS: &str = "\
+    node.name node.shutdown node.drain node.data_folder node.metered node.held_features \
+    transport.listen transport.memory_mib_max \
+    tls.trust tls.enforcement tls.directory tls.pins tls.allow tls.join_token_file \
+    peers mesh.realm mesh.role mesh.advertise mesh.seeds \
+    access.default access.rules \
+    relay.use relay.serve nat.port_mapping nat.mdns nat.tcp_ports \
+    consensus.expected_voters consensus.quota_kib consensus.role consensus.group consensus.join consensus.folder \
+    crdt.folder crdt.durable crdt.hold \
+    entities.entities_max entities.postgres_url_file entities.postgres_ca_file \
+    admin.socket admin.listen admin.token_file admin.certificate admin.key admin.audit_folder \
+    admin.public_metrics admin.tokens admin.anonymous.reads \
+    supervision";
+
 #[doc(hidden)]
 impl Config {
     /// Returns the whole configuration as TOML: each key with its default, description and range.
@@ -17,11 +32,13 @@ impl Config {
     /// A node with this configuration runs exactly as a node without one.
     #[must_use]
     pub fn reference() -> String {
-        let child_keys = comment(&child_keys().reference("", WIDTH - 2), WIDTH);
-        TEMPLATE
-            .replace("@KEYS@\n", &CONFIG.reference("", WIDTH))
-            .replace("@SUPERVISOR_KEYS@\n", &supervisor_keys().reference("", WIDTH))
-            .replace("@CHILD_KEYS@\n", &child_keys)
+        fill(&format!("{}\n{}", CONFIG.reference("", WIDTH), default_policies()))
+    }
+
+    /// As [`reference`](Self::reference), without the keys for tuning.
+    #[must_use]
+    pub fn main_reference() -> String {
+        fill(&CONFIG.reference_of("", WIDTH, is_main))
     }
 
     /// Returns the JSON schema of the configuration (draft 2020-12), for editors.
@@ -35,4 +52,19 @@ impl Config {
         }
         schema
     }
+}
+
+pub(super) fn is_main(path: &str) -> bool {
+    MAIN_KEYS.split(' ').any(|main| main == path)
+}
+
+/// Returns the policies of a node's own supervisors as TOML.
+pub(super) fn default_policies() -> String {
+    include_str!("policies.toml")
+        .replace("@SUPERVISOR_KEYS@\n", &supervisor_keys().reference("", WIDTH))
+}
+
+fn fill(keys: &str) -> String {
+    let child_keys = comment(&child_keys().reference("", WIDTH - 2), WIDTH);
+    TEMPLATE.replace("@KEYS@\n", keys).replace("@CHILD_KEYS@\n", &child_keys)
 }

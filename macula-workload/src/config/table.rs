@@ -285,19 +285,31 @@ impl<T: Settings> Table<T> {
     /// Returns the keys as TOML, each with its default below its description. `path` is the path of the
     /// table, and lines are at most `width` columns wide.
     pub(super) fn reference(&self, path: &str, width: usize) -> String {
+        self.reference_of(path, width, |_path| true)
+    }
+
+    /// As [`reference`](Self::reference), for the keys with selected paths and the tables around them.
+    pub(super) fn reference_of(
+        &self,
+        path: &str,
+        width: usize,
+        selects: fn(&str) -> bool,
+    ) -> String {
         let (mut values, mut tables) = (String::new(), String::new());
         for Key { name, description, kind } in &self.keys {
             let description = comment(description, width);
+            let path = join(path, name);
             match kind {
-                KeyKind::Value { default, .. } => {
+                KeyKind::Value { default, .. } if selects(&path) => {
                     values += &format!("{description}{name} = {default}\n");
                 }
                 KeyKind::Table(table) => {
-                    let path = join(path, name);
-                    let keys = table.reference(&path, width);
-                    tables += &format!("\n{description}[{path}]\n{keys}");
+                    let keys = table.reference_of(&path, width, selects);
+                    if !keys.is_empty() || (table.keys.is_empty() && selects(&path)) {
+                        tables += &format!("\n{description}[{path}]\n{keys}");
+                    }
                 }
-                KeyKind::Alias(_) => {}
+                KeyKind::Value { .. } | KeyKind::Alias(_) => {}
             }
         }
         values + &tables

@@ -1,14 +1,14 @@
-//! Configuration in the manual: `docs/configuration.md` follows from the settings, and each `toml` block is
-//! valid.
+//! Configuration in the manual: `docs/configuration.md` and `docs/tuning.md` follow from the settings, and each
+//! `toml` block is valid.
 
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
 use super::{Config, load};
-
-/// Text before the keys.
-const BEGIN: &str = include_str!("configuration.md");
+use crate::config::keys::CONFIG;
+use crate::config::reference::{MAIN_KEYS, default_policies, is_main};
+use crate::config::table::WIDTH;
 
 /// Text between the keys and the defaults of the supervision tree.
 const TREE: &str = "
@@ -48,16 +48,20 @@ fn keys(title: &str, schema: &Value) -> String {
     text
 }
 
-/// Returns the reference of all keys as Markdown: a table for each table of the configuration.
-fn page() -> String {
-    let (schema, reference) = (Config::schema(), Config::reference());
-    let (sections, policies) = reference.split_once("\n[supervision]\n").unwrap();
-    let (mut text, mut section, mut is_empty) = (BEGIN.to_owned(), &Value::Null, true);
-    for line in sections.lines().filter(|line| !line.starts_with('#')) {
+/// Returns the selected keys as Markdown: a table for each table of the configuration. The page `other` has the rest.
+fn tables(selects: fn(&str) -> bool, other: &str) -> String {
+    let (schema, sections) = (Config::schema(), CONFIG.reference_of("", WIDTH, selects));
+    let mut rest = CONFIG.paths();
+    rest.retain(|key| !selects(key));
+    let (mut text, mut section, mut is_empty) = (String::new(), &Value::Null, true);
+    for line in sections.lines().filter(|line| !line.starts_with('#') && *line != "[supervision]") {
         if let Some(path) = line.strip_prefix('[') {
             let path = path.trim_end_matches(']');
             (section, is_empty) = (table(&schema, path), true);
             text += &format!("\n## `[{path}]`\n\n{}\n", cell(&section["description"]));
+            if rest.iter().any(|key| key.starts_with(&format!("{path}."))) {
+                text += &format!("More keys: [{other}]({other}.md#{}).\n", path.replace('.', ""));
+            }
         } else if let Some((key, default)) = line.split_once(" = ") {
             text +=
                 if is_empty { "\n| key | default | description |\n|---|---|---|\n" } else { "" };
@@ -72,25 +76,52 @@ fn page() -> String {
             text += &keys("`[[access.rules]]`", &section["properties"]["rules"]["items"]);
         }
     }
-    let policy = &schema["properties"]["supervision"]["additionalProperties"];
-    text += &keys("`[supervision.\"PATH\"]`", policy);
-    let tree = policies.split("\n# The section below is for an actor").next().unwrap();
-    format!("{text}{TREE}{}\n```\n", tree.trim())
+    text
+}
+
+/// Returns the name and the text of the reference, and of the page for tuning.
+fn pages() -> [(&'static str, String); 2] {
+    let policy = &Config::schema()["properties"]["supervision"]["additionalProperties"];
+    let main = tables(is_main, "tuning") + &keys("`[supervision.\"PATH\"]`", policy);
+    let tuning = tables(|key| !is_main(key), "configuration") + TREE + &default_policies();
+    [
+        ("configuration.md", format!("{}{main}", include_str!("configuration.md"))),
+        ("tuning.md", format!("{}{tuning}```\n", include_str!("tuning.md"))),
+    ]
 }
 
 #[test]
 fn configuration_page_is_reference() {
-    let (file, page) = (docs().join("configuration.md"), page());
-    if std::env::var_os("MACULA_WRITE_REFERENCE").is_some() {
-        std::fs::write(file, page).unwrap();
-        return;
+    for (name, page) in pages() {
+        let file = docs().join(name);
+        if std::env::var_os("MACULA_WRITE_REFERENCE").is_some() {
+            std::fs::write(&file, &page).unwrap();
+        }
+        let written = std::fs::read_to_string(file).unwrap();
+        let different = written.lines().zip(page.lines()).find(|(old, new)| old != new);
+        assert!(
+            written == page,
+            "docs/{name} is outdated: run this test with MACULA_WRITE_REFERENCE=1 to write it.\n{different:#?}"
+        );
     }
-    let written = std::fs::read_to_string(file).unwrap();
-    let different = written.lines().zip(page.lines()).find(|(old, new)| old != new);
-    assert!(
-        written == page,
-        "docs/configuration.md is outdated: run this test with MACULA_WRITE_REFERENCE=1 to write it.\n{different:#?}"
-    );
+}
+
+#[test]
+fn reference_is_short_and_each_key_is_on_one_page() {
+    let (schema, pages) = (Config::schema(), pages());
+    for key in MAIN_KEYS.split(' ') {
+        assert!(table(&schema, key).is_object(), "there is no key {key}");
+    }
+    for key in CONFIG.paths() {
+        let (path, name) = key.rsplit_once('.').unwrap();
+        let (title, row) = (format!("`[{path}]`"), format!("\n| `{name}` |"));
+        let sections = pages.iter().flat_map(|(_, page)| page.split("\n## "));
+        let found = sections.filter(|text| text.starts_with(&title) && text.contains(&row));
+        assert_eq!(found.count(), 1, "{key}");
+    }
+    let rows = pages[0].1.matches("\n| `").count();
+    assert!(rows <= 70, "the reference has {rows} keys: move some to the page for tuning");
+    load(&Config::main_reference(), &[], &[]).unwrap();
 }
 
 #[test]

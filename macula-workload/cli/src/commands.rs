@@ -3,6 +3,7 @@
 //! Data goes to standard output and everything else to standard error. The exit code is 0 for
 //! success, 1 for a failure while running, and 2 for wrong usage or configuration.
 
+mod argument;
 mod backup;
 mod bundle;
 mod call;
@@ -63,6 +64,11 @@ use client::TargetArgs;
   macula init mesh/one                          # create a node
   macula run mesh/one                           # run the node
   macula kv put greeting hello --config mesh/one
+
+Input:
+  An argument that is JSON may be - for standard input, or @FILE ('@FILE' in PowerShell).
+  Commands read standard input only where their help says so, and a `while read` loop keeps its input.
+  Text files may be UTF-8, with or without a byte order mark, or UTF-16 with one.
 
 Exit codes:
   0  success
@@ -307,6 +313,11 @@ fn run_command(command: Command) -> ExitCode {
         Command::Identity(command) => identity::run(&command),
         Command::Run(mut args) => {
             args.config = args.config.take().or_else(|| args.file.take());
+            if args.config.is_none() {
+                argument::note_unread(
+                    "the node is the default one. Name another configuration as FILE",
+                );
+            }
             run::run(&args)
         }
         Command::Call(args) => call::run(&args),

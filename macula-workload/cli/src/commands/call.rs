@@ -14,8 +14,7 @@ use macula_workload::{Config, Node, NodeId};
 use serde_json::Value;
 
 use super::client::ensure_usage;
-use super::typed::argument;
-use super::{CommandFailure, load, log, positive_duration, print_json, runtime};
+use super::{CommandFailure, argument, load, log, positive_duration, print_json, runtime};
 
 /// Interval of checks whether the address of the node is known.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,8 +27,8 @@ pub(super) struct CallArgs {
     /// Name under which the node serves the actor, such as node/ping.
     #[arg(value_name = "NAME", value_parser = name)]
     name: String,
-    /// Argument of the call, as JSON.
-    #[arg(value_name = "JSON")]
+    /// Argument of the call, as JSON. `-` reads standard input, and `@FILE` a file.
+    #[arg(value_name = "JSON", allow_negative_numbers = true)]
     input: String,
     /// Configuration with the identity of the caller. No other process may run as that node.
     #[arg(long, value_name = "FILE")]
@@ -55,7 +54,7 @@ fn name(text: &str) -> Result<String, InvalidId> {
 }
 
 pub(super) fn run(args: &CallArgs) -> Result<(), CommandFailure> {
-    let input = argument(&args.input)?;
+    let input = argument::json(&args.input)?;
     let mut config = load(Some(&args.config), &args.sets)?;
     config.transport.listen = Vec::new();
     // The node exists only for the call, and is no use as a voter.

@@ -10,8 +10,7 @@ use serde_json::Value;
 use super::client::{TargetArgs, ensure, millis, not_found, query, read, within};
 use super::follow::{EventDisposition, Resume, StreamRequest, follow};
 use super::report::{count, format_value, report};
-use super::typed::argument;
-use super::{CommandFailure, print, print_json};
+use super::{CommandFailure, argument, print, print_json};
 use crate::output::{is_raw, print_bytes};
 
 /// Target node of an operation, the number of nodes that take part, and the timeout for them.
@@ -31,9 +30,9 @@ pub(super) struct LevelArgs {
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct ValueArgs {
     /// Value, as text.
-    #[arg(value_name = "VALUE")]
+    #[arg(value_name = "VALUE", allow_negative_numbers = true)]
     value: String,
-    /// Read the value as JSON instead of text.
+    /// Read the value as JSON instead of text. Then `-` reads standard input, and `@FILE` a file.
     #[arg(long)]
     parse: bool,
 }
@@ -144,9 +143,9 @@ pub(super) enum CrdtCommand {
         #[arg(value_name = "KEY")]
         key: String,
         /// Element to remove, as text [default: the whole key].
-        #[arg(value_name = "VALUE")]
+        #[arg(value_name = "VALUE", allow_negative_numbers = true)]
         value: Option<String>,
-        /// Read the element as JSON instead of text.
+        /// Read the element as JSON instead of text. Then `-` reads standard input, and `@FILE` a file.
         #[arg(long, requires = "value")]
         parse: bool,
         #[command(flatten)]
@@ -205,7 +204,11 @@ fn level(text: &str) -> anyhow::Result<String> {
 
 /// Converts an argument to a value: text, or JSON if `parse`.
 fn parse_value(text: &str, parse: bool) -> Result<Value, CommandFailure> {
-    if parse { argument(text) } else { Ok(text.into()) }
+    if parse {
+        return argument::json(text);
+    }
+    argument::note_unread_beside(text, "the value is the argument. With --parse, - reads JSON");
+    Ok(text.into())
 }
 
 /// Parses the name of a bucket. Refuses a key, which is a likely mistake: keys are `bucket/rest`.
@@ -236,6 +239,7 @@ pub(super) fn run(command: &CrdtCommand) -> Result<(), CommandFailure> {
             })
         }
         CrdtCommand::Inc { key, by, kind, level_args } => {
+            argument::note_unread_beside(&by.to_string(), "the increment is the argument BY, or 1");
             change(key, kind, CrdtUpdate::Count { by }, level_args)
         }
         CrdtCommand::Add { key, value_args, kind, level_args } => {
@@ -247,6 +251,9 @@ pub(super) fn run(command: &CrdtCommand) -> Result<(), CommandFailure> {
             change(key, kind, CrdtUpdate::Set { value }, level_args)
         }
         CrdtCommand::Remove { key, value, parse, level_args } => {
+            if value.is_none() {
+                argument::note_unread("the whole key is removed. With --parse, - reads an element");
+            }
             let value = value.map(|text| parse_value(&text, parse)).transpose()?;
             let update = value.map_or(CrdtUpdate::Remove {}, |value| CrdtUpdate::Take { value });
             change(key, None, update, level_args)

@@ -12,8 +12,8 @@ use serde_json::json;
 
 use super::client::{TargetArgs, ensure, millis, query, send, within};
 use super::report::{count, node_name, report, table, time};
-use super::typed::{argument, line};
-use super::{CommandFailure, print_json};
+use super::typed::line;
+use super::{CommandFailure, argument, print_json};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct EntityArgs {
@@ -69,9 +69,9 @@ pub(super) enum EntityCommand {
         entity: EntityArgs,
         /// Stored name of the request, such as `AddItem` for the method `add_item`.
         request: String,
-        /// The request, as JSON. A unit struct needs none.
-        #[arg(value_name = "JSON", default_value = "null")]
-        body: String,
+        /// The request, as JSON. `-` reads standard input, and `@FILE` a file. A unit struct needs none [default: null].
+        #[arg(value_name = "JSON", allow_negative_numbers = true)]
+        body: Option<String>,
         /// Key of the request. A later call with the same key gets the same reply, and is not handled.
         #[arg(long, value_name = "KEY")]
         once: Option<String>,
@@ -150,7 +150,7 @@ pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
         }
         EntityCommand::Call { entity, request, body, once, within } => {
             let EntityArgs { kind, id, target } = entity;
-            let (body, within_ms) = (argument(&body)?, millis(within));
+            let (body, within_ms) = (argument::json_or_null(body.as_deref())?, millis(within));
             let call = op::EntityInvoke { kind, id, request, body, once, within_ms };
             Ok(print_json(&send(&target, call)?)?)
         }

@@ -20,7 +20,7 @@ use super::client::{
 use super::follow::{EventDisposition, Resume, StreamRequest, follow};
 use super::report::{count, field, number, report, table};
 use super::typed::{self, add_json};
-use super::{CommandFailure, input_bytes, print, print_bytes, print_json, print_stderr};
+use super::{CommandFailure, argument, input_bytes, print, print_bytes, print_json, print_stderr};
 use crate::output::is_raw;
 
 /// Target node of a request, and the timeout for the voters.
@@ -79,10 +79,10 @@ pub(super) enum KvCommand {
         #[arg(value_name = "KEY")]
         key: String,
         /// New value, '' for an empty one [default: all of standard input, byte for byte].
-        #[arg(value_name = "VALUE")]
+        #[arg(value_name = "VALUE", allow_negative_numbers = true)]
         value: Option<String>,
         /// Read the value as JSON, and store it as programs do (in MessagePack). A typed map of a program reads only
-        /// such values. Texts need quotes: '"north"'.
+        /// such values. Texts need quotes: '"north"'. `-` reads standard input, and `@FILE` a file.
         #[arg(long)]
         typed: bool,
         /// Write only if the last change of the key was at this revision; 0 if the key must not exist.
@@ -194,13 +194,7 @@ pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
             get(&timed.target, op::KvGet { key, level, within_ms: timed.within_ms() }, raw, typed)
         }
         KvCommand::Put { key, value, typed, expected, lease, ttl, timed } => {
-            let given = value.map_or_else(|| read_stdin(&key), |value| Ok(value.into()))?;
-            if !typed && matches!(given[..], [b'{' | b'[', ..] | [b'0'..=b'9']) {
-                print_stderr(
-                    "note: stored as text. Typed maps of programs read only values written with --typed.",
-                );
-            }
-            let (value, value_hex) = typed::value_fields(given, typed)?;
+            let (value, value_hex) = typed::value_fields(new_value(&key, value, typed)?);
             let (ttl_ms, within_ms) = (ttl.map(millis), timed.within_ms());
             let request = op::KvPut { key, value, value_hex, expected, lease, ttl_ms, within_ms };
             put(&timed.target, request)
@@ -267,6 +261,27 @@ fn get(
         print(text(&found, "value").trim_end())?;
     }
     Ok(())
+}
+
+/// Returns the bytes that `kv put` stores.
+fn new_value(key: &str, value: Option<String>, is_typed: bool) -> Result<Vec<u8>, CommandFailure> {
+    let bytes = match value {
+        _ if is_typed => return typed::encode(value.as_deref().unwrap_or(argument::STDIN)),
+        Some(value) => {
+            argument::note_unread_beside(
+                &value,
+                "the argument is stored. Omit VALUE to store the input",
+            );
+            value.into()
+        }
+        None => read_stdin(key)?,
+    };
+    if matches!(bytes[..], [b'{' | b'[', ..] | [b'0'..=b'9']) {
+        print_stderr(
+            "note: stored as text. Typed maps of programs read only values written with --typed.",
+        );
+    }
+    Ok(bytes)
 }
 
 /// Reads the value for a key from standard input.

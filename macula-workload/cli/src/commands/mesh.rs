@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::client::{TargetArgs, ensure, print_response, query, send, text};
 use super::report::{count, details, report};
 use super::typed::add_json;
-use super::{CommandFailure, duration, print_stderr};
+use super::{CommandFailure, argument, duration, print_stderr};
 
 /// A name in a key space.
 #[derive(Debug, Clone, clap::Args)]
@@ -37,7 +37,7 @@ pub(super) enum DhtCommand {
         #[command(flatten)]
         record: DhtNameArgs,
         /// Value of the record.
-        #[arg(value_name = "VALUE")]
+        #[arg(value_name = "VALUE", allow_negative_numbers = true)]
         value: String,
         /// Time after which the record expires.
         #[arg(long, value_name = "DURATION", default_value = "24h",
@@ -128,6 +128,7 @@ pub(super) fn dht(command: &DhtCommand) -> Result<(), CommandFailure> {
         DhtCommand::Get { record, target } => dht_get(record, &target),
         DhtCommand::Put { record, value, ttl, expected, quorum, target } => {
             let DhtNameArgs { name, space } = record;
+            argument::note_unread_beside(&value, "the value is the argument");
             let put = op::DhtPut { space, name, value, ttl_s: ttl.as_secs(), expected, quorum };
             let stored = query(&target, put)?;
             stored.print(&target, |stored| {

@@ -7,22 +7,22 @@ use serde_json::json;
 
 use super::client::{TargetArgs, millis, query, send, within};
 use super::report::{count, report, table};
-use super::typed::argument;
-use super::{CommandFailure, print_json};
+use super::{CommandFailure, argument, print_json};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum RpcCommand {
     /// Call a procedure on any of its providers, and print the response as JSON.
     #[command(
-        after_help = "Examples:\n  macula rpc call node.ping 1\n  macula rpc call chat.join '{\"room\": \"garden\"}' --within 2s"
+        after_help = "Examples:\n  macula rpc call node.ping 1\n  macula rpc call chat.join '{\"room\": \"garden\"}' --within 2s\n  macula rpc call chat.join - < room.json\n  macula rpc call chat.join @room.json"
     )]
     Call {
         /// Name of the procedure, such as `node.ping`.
         #[arg(value_name = "PROCEDURE")]
         procedure: String,
-        /// Argument of the call, as JSON. A procedure that takes `()` needs none.
-        #[arg(value_name = "JSON", default_value = "null")]
-        input: String,
+        /// Argument of the call, as JSON. `-` reads standard input, and `@FILE` a file. A procedure that takes `()`
+        /// needs none [default: null].
+        #[arg(value_name = "JSON", allow_negative_numbers = true)]
+        input: Option<String>,
         /// Time limit of the call: at most 50s.
         #[arg(long, value_name = "DURATION", default_value = "5s",
               value_parser = within)]
@@ -46,7 +46,7 @@ pub(super) enum RpcCommand {
 pub(super) fn run(command: &RpcCommand) -> Result<(), CommandFailure> {
     match command {
         RpcCommand::Call { procedure, input, within, target } => {
-            let input = argument(input)?;
+            let input = argument::json_or_null(input.as_deref())?;
             let within_ms = millis(*within);
             let call = op::RpcCall { procedure: procedure.clone(), argument: input, within_ms };
             Ok(print_json(&send(target, call)?)?)

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::client::{Response, TargetArgs, ensure_usage, exchange, send, text};
 use super::follow::{EventDisposition, Resume, StreamRequest, follow};
 use super::report::{count, report};
-use super::{CommandFailure, input, print_stderr, typed};
+use super::{CommandFailure, argument, input, print_stderr, typed};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct PubArgs {
@@ -18,16 +18,22 @@ pub(super) struct PubArgs {
     #[arg(value_name = "TOPIC", required_unless_present = "topic_flag")]
     topic: Option<String>,
     /// Payload of the message [default: all of standard input, as text].
-    #[arg(value_name = "VALUE")]
+    #[arg(value_name = "VALUE", allow_negative_numbers = true)]
     value: Option<String>,
     /// Topic, as in `mosquitto_pub`.
     #[arg(short = 't', long = "topic", value_name = "TOPIC", hide = true)]
     topic_flag: Option<String>,
     /// Payload of the message, as in `mosquitto_pub`.
-    #[arg(short = 'm', long = "message", value_name = "VALUE", hide = true)]
+    #[arg(
+        short = 'm',
+        long = "message",
+        value_name = "VALUE",
+        allow_negative_numbers = true,
+        hide = true
+    )]
     message: Option<String>,
     /// Read the value as JSON, and send it as programs do (in MessagePack). A program decodes only such messages.
-    /// Texts need quotes: '"north"'.
+    /// Texts need quotes: '"north"'. `-` reads standard input, and `@FILE` a file.
     #[arg(long)]
     typed: bool,
     /// Wait until each subscriber has received the message, and fail if one does not.
@@ -94,9 +100,15 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
     refuse_foreign(&topic)?;
     let has_slash = topic.contains('/');
     let value = match args.message.as_ref().or(value) {
-        Some(value) if args.typed => value.clone(),
-        Some(value) => unambiguous(value),
-        None => read_stdin(*retain)?,
+        value if args.typed => typed::encode(value.map_or(argument::STDIN, String::as_str))?,
+        Some(value) => {
+            argument::note_unread_beside(
+                value,
+                "the argument is sent. Omit VALUE to send the input",
+            );
+            unambiguous(value).into()
+        }
+        None => read_stdin(*retain)?.into(),
     };
     let (at_least_once, retain, keep) = (*at_least_once, *retain, *keep);
     let retained = match (retain, value.is_empty()) {
@@ -104,7 +116,7 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
         (true, false) => ", and retained",
         (true, true) => ", and the retained value deleted",
     };
-    let (value, value_hex) = typed::value_fields(value.into_bytes(), args.typed)?;
+    let (value, value_hex) = typed::value_fields(value);
     let request = op::Publish { topic, value, value_hex, at_least_once, retain, keep };
     let published = Response::<PublishResult>::new(match request.value_hex {
         None => send(target, request)?,

@@ -3,14 +3,13 @@
 //! A node reports bytes that are not text in hexadecimal, in a field such as `value_hex`. If these bytes are exactly
 //! one MessagePack value, the commands add the field `value_json`.
 
-use anyhow::anyhow;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use macula_core::escape;
 use macula_core::wire::{self, Limits, from_body};
 use macula_workload::admin::{AnyValue, ExactValue};
 use serde_json::Value;
 
-use super::CommandFailure;
+use super::{CommandFailure, argument};
 
 /// Field with a value in hexadecimal.
 const HEX: &str = "value_hex";
@@ -28,26 +27,19 @@ pub(super) fn decode_exactly(bytes: &[u8]) -> Option<Value> {
     from_body::<ExactValue>(bytes, &Limits::for_body(bytes.len())).ok().map(|exact| exact.0)
 }
 
-/// Encodes a JSON text as MessagePack, as programs store and send their values.
-fn encode(json: &[u8]) -> Result<Vec<u8>, CommandFailure> {
-    check_integers(json)?;
-    let value: Value = serde_json::from_slice(json).map_err(|error| {
-        let reason = "the value is not JSON, which --typed needs (a text has quotes: '\"north\"')";
-        CommandFailure::Usage(anyhow!("{reason}: {error}"))
-    })?;
+/// Encodes an argument that is JSON as MessagePack, as programs store and send their values.
+pub(super) fn encode(json: &str) -> Result<Vec<u8>, CommandFailure> {
+    let value = argument::json(json)?;
     let bytes = wire::encode(&ExactValue(value));
     Ok(bytes.map_err(|error| CommandFailure::Usage(error.into()))?.into())
 }
 
-/// Returns the fields `value` and `value_hex` of a request. If `is_typed`, the input is JSON that is sent as MessagePack.
-pub(super) fn value_fields(
-    input: Vec<u8>,
-    is_typed: bool,
-) -> Result<(String, Option<String>), CommandFailure> {
-    Ok(match String::from_utf8(if is_typed { encode(&input)? } else { input }) {
+/// Returns the fields `value` and `value_hex` of a request.
+pub(super) fn value_fields(value: Vec<u8>) -> (String, Option<String>) {
+    match String::from_utf8(value) {
         Ok(text) => (text, None),
         Err(binary) => (String::new(), Some(HEXLOWER.encode(binary.as_bytes()))),
-    })
+    }
 }
 
 /// Returns the bytes of the value of a key or a message.
@@ -62,21 +54,6 @@ pub(super) fn bytes_of(item: &Value) -> Vec<u8> {
 /// Returns JSON as one line, which stays valid when it is printed.
 pub(super) fn line(value: &Value) -> String {
     escape::json(&value.to_string()).into_owned()
-}
-
-/// Parses an argument that is JSON.
-pub(super) fn argument(text: &str) -> Result<Value, CommandFailure> {
-    check_integers(text.as_bytes())?;
-    serde_json::from_str(text).map_err(|error| {
-        let is_word = text.starts_with(char::is_alphabetic);
-        let hint =
-            if is_word { format!("\nA text needs quotes: '\"{text}\"'") } else { String::new() };
-        CommandFailure::Usage(anyhow!("{text} is not valid JSON: {error}{hint}"))
-    })
-}
-
-fn check_integers(json: &[u8]) -> Result<(), CommandFailure> {
-    ExactValue::check_integers(json).map_err(|reason| CommandFailure::Usage(anyhow!(reason)))
 }
 
 /// Adds the JSON of all typed values to a response.
@@ -126,8 +103,8 @@ mod tests {
 
     #[test]
     fn json_argument_without_quotes_gets_hint() {
-        assert_eq!(argument("[1, true]").unwrap(), json!([1, true]));
-        let hint = |text| match argument(text) {
+        assert_eq!(argument::json("[1, true]").unwrap(), json!([1, true]));
+        let hint = |text| match argument::json(text) {
             Err(CommandFailure::Usage(error)) => error.to_string().contains("needs quotes"),
             _ => panic!("{text} was accepted"),
         };
@@ -136,13 +113,13 @@ mod tests {
 
     #[test]
     fn integer_above_64_bits_needs_its_exact_form() {
-        assert!(matches!(argument("[18446744073709551616]"), Err(CommandFailure::Usage(_))));
-        assert!(matches!(encode(b"18446744073709551616"), Err(CommandFailure::Usage(_))));
+        assert!(matches!(argument::json("[18446744073709551616]"), Err(CommandFailure::Usage(_))));
+        assert!(matches!(encode("18446744073709551616"), Err(CommandFailure::Usage(_))));
         for exact in [
             r#"{"$bytes": "00000000000000010000000000000000"}"#,
             r#"{"$int128": "18446744073709551616"}"#,
         ] {
-            assert_eq!(encode(exact.as_bytes()).unwrap(), stored(&(1_u128 << 64)));
+            assert_eq!(encode(exact).unwrap(), stored(&(1_u128 << 64)));
         }
     }
 
@@ -163,7 +140,7 @@ mod tests {
 
     #[test]
     fn json_is_stored_as_program_reads_it() {
-        let read = |json: &str| encode(json.as_bytes()).unwrap();
+        let read = |json: &str| encode(json).unwrap();
         let limits = Limits::for_body(8);
         assert_eq!(from_body::<f64>(&read("22"), &limits).unwrap(), 22.0);
         assert_eq!(from_body::<u32>(&read("9"), &limits).unwrap(), 9);
@@ -172,7 +149,7 @@ mod tests {
         let id = read(&format!("\"{node}\""));
         assert_eq!(from_body::<NodeId>(&id, &Limits::for_body(id.len())).unwrap(), node);
         assert_eq!(decode(&read(r#"{ "code": -1 }"#)), Some(json!({ "code": -1 })));
-        assert!(encode(b"north").is_err());
+        assert!(encode("north").is_err());
     }
 
     #[test]

@@ -1,8 +1,10 @@
 //! Expectations of users of similar systems, tested with the command and nodes in processes of
 //! their own.
 
+mod encodings;
 mod files;
 mod follow;
+mod input;
 mod responses;
 mod scripted;
 mod streams;

@@ -1,16 +1,11 @@
 //! Commands of `macula entity` that change an entity without its handlers.
 
 use macula_workload::admin::op;
-use macula_workload::entity::limits::RECORD_LEN_MAX;
 
 use super::super::client::query;
 use super::super::report::{count, report};
-use super::super::typed::argument;
-use super::super::{CommandFailure, input_bytes};
+use super::super::{CommandFailure, argument};
 use super::EntityArgs;
-
-/// Maximum length of a state as JSON, in which a byte can take six characters.
-const STATE_JSON_LEN_MAX: usize = 6 * RECORD_LEN_MAX;
 
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::commands) enum RepairCommand {
@@ -41,8 +36,8 @@ pub(in crate::commands) enum RepairCommand {
     Replace {
         #[command(flatten)]
         entity: EntityArgs,
-        /// The new state, as `macula entity export` prints it. `-` reads standard input.
-        #[arg(value_name = "JSON")]
+        /// The new state, as `macula entity export` prints it. `-` reads standard input, and `@FILE` a file.
+        #[arg(value_name = "JSON", allow_negative_numbers = true)]
         state: String,
     },
     /// Delete the state, the reminders and the expiry of an entity. Its waiting messages stay.
@@ -64,12 +59,8 @@ pub(super) fn run(command: RepairCommand) -> Result<(), CommandFailure> {
             let done = query(&target, op::EntityForget { kind, id, reminder })?;
             (done, target, "removed the reminder of".into())
         }
-        RepairCommand::Replace { entity: EntityArgs { kind, id, target }, mut state } => {
-            if state == "-" {
-                let text = String::from_utf8(input_bytes(STATE_JSON_LEN_MAX)?);
-                state = text.map_err(|error| CommandFailure::Usage(error.into()))?;
-            }
-            let state = argument(state.trim_start_matches('\u{feff}'))?;
+        RepairCommand::Replace { entity: EntityArgs { kind, id, target }, state } => {
+            let state = argument::json(&state)?;
             let done = query(&target, op::EntityReplace { kind, id, state })?;
             (done, target, "replaced the state of".into())
         }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::super::client::{ensure, list, print_response, send, text};
 use super::super::report::{field, string};
 use super::super::typed::add_json;
-use super::super::{CommandFailure, input};
+use super::super::{CommandFailure, argument};
 use super::TimedTargetArgs;
 
 /// Help text on the syntax of standard input.
@@ -38,7 +38,7 @@ A word with spaces stands in quotation marks, with \\\" \\\\ and \\n inside.
 Exit code: 0 if the conditions held, 1 if not.";
 
 pub(super) fn run(timed: &TimedTargetArgs) -> Result<(), CommandFailure> {
-    let script = input(TXN_LEN_MAX)?;
+    let script = argument::stdin_text(TXN_LEN_MAX)?;
     let txn = parse(&script)
         .map_err(|reason| CommandFailure::Usage(anyhow!("standard input, {reason}")))?;
     let mut response = send(&timed.target, op::KvTxn { txn, within_ms: timed.within_ms() })?;

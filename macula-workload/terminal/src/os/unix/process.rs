@@ -1,9 +1,12 @@
 //! Processes on Unix.
 
+use std::fs::File;
 use std::io;
+use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::process::{Child, ExitCode};
 
+use rustix::fs::{FileType, fstat};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getpid, getrlimit, kill_process, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -45,6 +48,18 @@ pub fn state_folder(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBu
     // As the XDG Base Directory Specification has it: a relative path is passed over.
     let explicit = variable("XDG_STATE_HOME").filter(|path| path.is_absolute());
     explicit.or_else(|| variable("HOME").map(|home| home.join(".local/state")))
+}
+
+/// Returns true if another process writes standard input.
+pub fn stdin_is_pipe() -> bool {
+    let kind = fstat(io::stdin()).map(|stat| FileType::from_raw_mode(stat.st_mode));
+    matches!(kind, Ok(FileType::Fifo | FileType::Socket))
+}
+
+/// Returns standard input, if it is a regular file.
+pub fn stdin_file() -> Option<File> {
+    let file = File::from(io::stdin().as_fd().try_clone_to_owned().ok()?);
+    file.metadata().ok()?.is_file().then_some(file)
 }
 
 /// Returns the limit of open files, if there is one.

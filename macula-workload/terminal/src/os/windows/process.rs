@@ -1,6 +1,8 @@
 //! Processes on Windows.
 
-use std::io::{self, ErrorKind};
+use std::fs::File;
+use std::io::{self, ErrorKind, IsTerminal as _};
+use std::os::windows::io::AsHandle as _;
 use std::path::PathBuf;
 use std::process::{Child, ExitCode};
 
@@ -33,6 +35,19 @@ pub const fn exit_on_stop_signal() -> io::Result<()> {
 /// Returns the folder for the state of the user's programs. `variable` reads a path from the environment.
 pub fn state_folder(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
     variable("LOCALAPPDATA")
+}
+
+/// Returns true if another process writes standard input.
+pub fn stdin_is_pipe() -> bool {
+    let kind = winapi_util::file::typ(winapi_util::HandleRef::stdin());
+    // The terminals of MSYS and Cygwin are pipes.
+    kind.is_ok_and(|kind| kind.is_pipe()) && !io::stdin().is_terminal()
+}
+
+/// Returns standard input, if it is a regular file.
+pub fn stdin_file() -> Option<File> {
+    let file = File::from(io::stdin().as_handle().try_clone_to_owned().ok()?);
+    winapi_util::file::typ(&file).ok()?.is_disk().then_some(file)
 }
 
 /// Returns `None`: a user has no limit of open files.

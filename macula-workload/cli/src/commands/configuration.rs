@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::client::{TargetArgs, print_response, send};
 use super::report::string;
-use super::{CommandFailure, home, load, print, print_json, run};
+use super::{CommandFailure, argument, home, load, print, print_json, run};
 
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -37,9 +37,13 @@ enum ConfigCommand {
         after_help = "Examples:\n  macula config check mesh/one\n  macula config check macula.toml --set 'node.shutdown=\"10s\"'"
     )]
     Check(CheckArgs),
-    /// Print every configuration key as TOML, with its default, description and range.
-    #[command(after_help = "Example:\n  macula config defaults")]
-    Defaults,
+    /// Print the main configuration keys as TOML, each with its default, description and range.
+    #[command(after_help = "Examples:\n  macula config defaults\n  macula config defaults --all")]
+    Defaults {
+        /// Also print the keys for tuning: timers, buffers and limits.
+        #[arg(long)]
+        all: bool,
+    },
     /// Print the JSON schema of configuration files, with which editors check and complete keys.
     #[command(after_help = "Example:\n  macula config schema")]
     Schema,
@@ -63,7 +67,10 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), CommandFailure> {
         None => show(&args.target),
         Some(ConfigCommand::Show { target }) => show(target),
         Some(ConfigCommand::Check(args)) => check(args),
-        Some(ConfigCommand::Defaults) => Ok(print(Config::reference().trim_end())?),
+        Some(ConfigCommand::Defaults { all: false }) => {
+            Ok(print(Config::main_reference().trim_end())?)
+        }
+        Some(ConfigCommand::Defaults { all: true }) => Ok(print(Config::reference().trim_end())?),
         Some(ConfigCommand::Schema) => Ok(print(&format!("{:#}", Config::schema()))?),
     }
 }
@@ -87,6 +94,9 @@ pub(super) fn settings_text(config: &Value) -> String {
 
 /// Prints whether a configuration is valid. Fails if it is not.
 fn check(args: &CheckArgs) -> Result<(), CommandFailure> {
+    if args.file.is_none() {
+        argument::note_unread("the default node is checked. Name another configuration as FILE");
+    }
     let file = home::configuration(args.file.as_deref())?;
     let checked = load(Some(&file), &args.sets).and_then(|config| {
         run::validate(&config)?;

@@ -394,7 +394,9 @@ fn run_check_validates_configuration_without_starting_node() {
 
 #[test]
 fn config_prints_defaults_and_schema_without_node() {
-    let defaults = run(&["config", "defaults"]);
+    let main = text(&run(&["config", "defaults"]).stdout);
+    assert!(main.contains("\nseeds = ") && !main.contains("[pool]"), "{main}");
+    let defaults = run(&["config", "defaults", "--all"]);
     assert_eq!(text(&defaults.stdout), include_str!("../../../../examples/macula.toml"));
     let schema = run_json(&["config", "schema"]);
     assert_eq!(schema["properties"]["node"]["properties"]["drain"]["default"], "10s");

@@ -165,7 +165,7 @@ enum Command {
     /// Prepare a running node for its stop: it refuses new work, and finishes open work.
     ///
     /// The node also resigns from its elections. The command exits with 1 if calls, jobs or messages are unfinished.
-    #[command(after_help = "Examples:\n  macula drain --within 30s\n  macula drain --cancel")]
+    #[command(after_help = "Examples:\n  macula drain --timeout 30s\n  macula drain --cancel")]
     Drain(operate::DrainArgs),
     /// Show the configuration of a running node, check a file, or print all keys.
     #[command(after_help = "Example:\n  macula config")]

@@ -40,7 +40,7 @@ pub(super) struct CallArgs {
     #[arg(long = "at", value_name = "ADDR", value_parser = dialled)]
     addresses: Vec<SocketAddr>,
     /// Time limit of the call, including the connection setup.
-    #[arg(long, value_name = "DURATION", default_value = "5s",
+    #[arg(long = "timeout", alias = "within", value_name = "DURATION", default_value = "5s",
           value_parser = positive_duration)]
     within: Duration,
 }

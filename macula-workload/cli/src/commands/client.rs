@@ -40,7 +40,7 @@ impl TargetArgs {
     }
 }
 
-/// Parses the value of `--within`: the time for which the node waits for others.
+/// Parses the value of `--timeout`: the time for which the node waits for others.
 pub(super) fn within(text: &str) -> anyhow::Result<Duration> {
     let span = positive_duration(text).map_err(anyhow::Error::msg)?;
     let max = humantime::format_duration(WITHIN_MAX);

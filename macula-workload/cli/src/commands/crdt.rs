@@ -20,7 +20,7 @@ pub(super) struct LevelArgs {
     #[arg(long, default_value = "local", value_parser = level)]
     level: String,
     /// Time limit for the other nodes, at most 50s [default: that of the node's configuration].
-    #[arg(long, value_name = "DURATION", value_parser = within)]
+    #[arg(long = "timeout", alias = "within", value_name = "DURATION", value_parser = within)]
     within: Option<Duration>,
     #[command(flatten)]
     target: TargetArgs,
@@ -164,7 +164,7 @@ pub(super) enum CrdtCommand {
         #[arg(long, default_value = "majority", value_parser = level)]
         level: String,
         /// Time limit for the other nodes, at most 50s [default: 30s].
-        #[arg(long, value_name = "DURATION", value_parser = within)]
+        #[arg(long = "timeout", alias = "within", value_name = "DURATION", value_parser = within)]
         within: Option<Duration>,
         #[command(flatten)]
         target: TargetArgs,

@@ -36,7 +36,7 @@ pub(super) struct DoctorArgs {
     #[arg(long = "set", value_name = "KEY=VALUE")]
     sets: Vec<String>,
     /// Time limit for the seeds, if the node is not running.
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = positive_duration)]
+    #[arg(long = "timeout", alias = "within", value_name = "DURATION", default_value = "5s", value_parser = positive_duration)]
     within: Duration,
     /// Print one JSON object.
     #[arg(long)]

@@ -76,7 +76,7 @@ pub(super) enum EntityCommand {
         #[arg(long, value_name = "KEY")]
         once: Option<String>,
         /// Time limit of the call: at most 50s.
-        #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = within)]
+        #[arg(long = "timeout", alias = "within", value_name = "DURATION", default_value = "10s", value_parser = within)]
         within: Duration,
     },
     /// List the entities of a kind that have waiting messages or are overdue, with their last errors.

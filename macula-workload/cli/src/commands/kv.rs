@@ -27,7 +27,7 @@ use crate::output::is_raw;
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct TimedTargetArgs {
     /// Time limit for the voters, at most 50s [default: that of the node's configuration].
-    #[arg(long, value_name = "DURATION", value_parser = within)]
+    #[arg(long = "timeout", alias = "within", value_name = "DURATION", value_parser = within)]
     within: Option<Duration>,
     #[command(flatten)]
     target: TargetArgs,

@@ -60,7 +60,7 @@ pub(super) struct DrainArgs {
     #[arg(long, conflicts_with_all = ["within", "force"])]
     cancel: bool,
     /// Time limit for open calls, jobs and messages to finish: at most 50 s.
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = positive_duration)]
+    #[arg(long = "timeout", alias = "within", value_name = "DURATION", default_value = "10s", value_parser = positive_duration)]
     within: Duration,
     #[command(flatten)]
     force: ForceArgs,
@@ -203,7 +203,7 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), CommandFailure> {
         true => "the node accepts no new calls, and can be stopped".to_owned(),
         false => format!("the node accepts no new calls; unfinished: {}", unfinished(done)),
     })?;
-    let reason = "calls, jobs or messages did not finish in time: wait longer with --within, or stop the node";
+    let reason = "calls, jobs or messages did not finish in time: wait longer with --timeout, or stop the node";
     ensure(is_complete, reason)
 }
 

@@ -13,7 +13,7 @@ use super::{CommandFailure, argument, print_json};
 pub(super) enum RpcCommand {
     /// Call a procedure on any of its providers, and print the response as JSON.
     #[command(
-        after_help = "Examples:\n  macula rpc call node.ping 1\n  macula rpc call chat.join '{\"room\": \"garden\"}' --within 2s\n  macula rpc call chat.join - < room.json\n  macula rpc call chat.join @room.json"
+        after_help = "Examples:\n  macula rpc call node.ping 1\n  macula rpc call chat.join '{\"room\": \"garden\"}' --timeout 2s\n  macula rpc call chat.join - < room.json\n  macula rpc call chat.join @room.json"
     )]
     Call {
         /// Name of the procedure, such as `node.ping`.
@@ -24,7 +24,7 @@ pub(super) enum RpcCommand {
         #[arg(value_name = "JSON", allow_negative_numbers = true)]
         input: Option<String>,
         /// Time limit of the call: at most 50s.
-        #[arg(long, value_name = "DURATION", default_value = "5s",
+        #[arg(long = "timeout", alias = "within", value_name = "DURATION", default_value = "5s",
               value_parser = within)]
         within: Duration,
         #[command(flatten)]

@@ -90,3 +90,13 @@ fn commands_page_is_reference() {
         "docs/commands.md is outdated: run this test with MACULA_WRITE_REFERENCE=1 to write it.\n{different:#?}"
     );
 }
+
+#[test]
+fn time_limit_is_shown_as_timeout_and_accepted_as_within() {
+    for mut command in commands() {
+        assert!(!command.render_long_help().to_string().contains("--within"), "{}", path(&command));
+        for limit in command.get_arguments().filter(|flag| flag.get_long() == Some("timeout")) {
+            assert_eq!(limit.get_all_aliases(), Some(vec!["within"]), "{}", path(&command));
+        }
+    }
+}

@@ -77,7 +77,7 @@ fn join_token_is_the_same_in_each_encoding() {
         Running::start_with(&folders, "a", id, &["tls.trust=node-id", &token("wide", utf16)]);
     std::fs::write(folders.at("argument"), utf16("7")).unwrap();
     let mut call = macula(&["call", &node.node, "node/ping", "@argument", "--config", "b"]);
-    call.args(["--at", &node.address.to_string(), "--within", "30s"]).current_dir(&folders.path);
+    call.args(["--at", &node.address.to_string(), "--timeout", "30s"]).current_dir(&folders.path);
     call.args(["--set", "tls.trust=node-id", "--set", &token("marked", utf8)]);
     assert_echo(&call.output().unwrap(), &node, &json!(7));
 }

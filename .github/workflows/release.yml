@@ -11,6 +11,9 @@ permissions:
 
 env:
   RUSTUP_TOOLCHAIN: "1.95"
+  # Projects of `macula new` depend on this commit.
+  BUILT_FROM_GIT_URL: ${{ github.server_url }}/${{ github.repository }}
+  BUILT_FROM_GIT_COMMIT: ${{ github.sha }}
 
 jobs:
   build:
@@ -18,13 +21,12 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          # A binary needs at least the glibc of its runner.
-          - { target: x86_64-unknown-linux-gnu, runner: ubuntu-22.04 }
-          - { target: aarch64-unknown-linux-gnu, runner: ubuntu-22.04-arm }
+          - { target: x86_64-unknown-linux-gnu, runner: ubuntu-24.04 }
+          - { target: aarch64-unknown-linux-gnu, runner: ubuntu-24.04-arm }
           - { target: x86_64-unknown-linux-musl, runner: ubuntu-24.04 }
           - { target: aarch64-unknown-linux-musl, runner: ubuntu-24.04-arm }
-          - { target: x86_64-apple-darwin, runner: macos-15-intel }
-          - { target: aarch64-apple-darwin, runner: macos-15 }
+          - { target: x86_64-apple-darwin, runner: macos-26-intel }
+          - { target: aarch64-apple-darwin, runner: macos-26 }
           - { target: x86_64-pc-windows-msvc, runner: windows-2025 }
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
@@ -35,9 +37,12 @@ jobs:
       TARGET: ${{ matrix.target }}
       PROGRAM: ${{ contains(matrix.target, 'windows') && 'macula.exe' || 'macula' }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
+      - name: Compare the tag with the version
+        if: github.ref_type == 'tag'
+        run: grep -F "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml | grep '^version'
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target "$TARGET"
       - name: Install the C compiler for musl
         if: endsWith(matrix.target, 'musl')
@@ -45,11 +50,24 @@ jobs:
           sudo apt-get update -q
           sudo apt-get install -qy musl-tools
           echo "CC_${TARGET//-/_}=musl-gcc" >> "$GITHUB_ENV"
-      - run: cargo build --locked --release --target "$TARGET"
+      # A binary needs at least the glibc of its build. This image has 2.34.
+      - name: Build with an old glibc
+        if: endsWith(matrix.target, 'gnu')
+        run: |
+          docker run --rm -v "$PWD:/source" -w /source -v "$(rustc --print sysroot):/rust:ro" \
+            -e PATH=/rust/bin:/usr/bin -e BUILT_FROM_GIT_URL -e BUILT_FROM_GIT_COMMIT almalinux:9 \
+            sh -c "dnf install -qy gcc && cargo build --locked --release --target $TARGET"
+      - name: Build
+        if: ${{ !endsWith(matrix.target, 'gnu') }}
+        run: cargo build --locked --release --target "$TARGET"
+      - name: Create a project
+        run: |
+          "target/$TARGET/release/$PROGRAM" new "$RUNNER_TEMP/words"
+          grep -F "$BUILT_FROM_GIT_COMMIT" "$RUNNER_TEMP/words/Cargo.toml"
       - name: Run the demo
         run: '"target/$TARGET/release/$PROGRAM" demo'
-      - run: tar -czf "macula-$TARGET.tar.gz" LICENSE README.md -C "target/$TARGET/release" "$PROGRAM"
-      - uses: actions/upload-artifact@v4
+      - run: tar -czf "macula-$TARGET.tar.gz" LICENSE ./*.md docs examples -C "target/$TARGET/release" "$PROGRAM"
+      - uses: actions/upload-artifact@v7
         with:
           name: macula-${{ matrix.target }}
           path: macula-${{ matrix.target }}.tar.gz

@@ -115,3 +115,54 @@ fn manifests_name_no_address() {
         assert!(!read(&format!("{member}/Cargo.toml")).contains("://"), "{member}/Cargo.toml");
     }
 }
+
+/// A registry resolves relative links by the address of the repository.
+#[test]
+fn readme_of_packages_has_no_links() {
+    let manifest = read("Cargo.toml");
+    assert!(!read(after(&manifest, "readme = ").trim_matches('"')).contains("]("));
+}
+
+/// Returns the files of services and workflows, each with its text.
+fn shipped_files() -> Vec<(String, String)> {
+    let folders = ["examples/services", ".github/workflows"].into_iter();
+    let files = folders.flat_map(|folder| std::fs::read_dir(top().join(folder)).unwrap());
+    let paths = files.map(|file| file.unwrap().path().display().to_string());
+    paths.map(|path| (path.clone(), read(&path))).collect()
+}
+
+#[test]
+fn tags_of_images_toolchains_and_actions_agree() {
+    let (manifest, files) = (read("Cargo.toml"), shipped_files());
+    let tag = |before: &str| {
+        let rests = files.iter().flat_map(|(_, text)| text.split(before).skip(1));
+        let tags: BTreeSet<_> =
+            rests.filter_map(|rest| rest.split([' ', '\n', '"', '-', ',']).next()).collect();
+        assert_eq!(tags.len(), 1, "tags after {before:?}: {tags:?}");
+        *tags.first().unwrap()
+    };
+    for (key, places) in [
+        ("version = ", &["-t macula:", "/udp macula:", "image: macula:"][..]),
+        ("rust-version = ", &[" rust:", "RUSTUP_TOOLCHAIN: \""]),
+    ] {
+        for before in places {
+            assert_eq!(tag(before), after(&manifest, key).trim_matches('"'), "{before}");
+        }
+    }
+    for before in ["busybox:", "actions/checkout@", "ubuntu-", "macos-"] {
+        assert_ne!(tag(before), "latest", "{before}");
+    }
+    // The command needs the glibc of its build.
+    let build = tag(&format!("FROM rust:{}-", tag(" rust:")));
+    assert_eq!((build, tag("cc-debian")), ("trixie", "13:nonroot"));
+}
+
+#[test]
+fn shipped_file_names_its_test_or_says_that_it_has_none() {
+    for (path, text) in shipped_files() {
+        let name = path.rsplit(['/', '\\']).next().unwrap();
+        let mut tests = text.split_whitespace().filter(|word| word.ends_with(".rs"));
+        let is_tested = tests.any(|test| read(test).contains(name));
+        assert!(is_tested || text.contains("has not been run"), "{path}");
+    }
+}

@@ -242,7 +242,7 @@ async fn run_on_thread<R: Send + 'static>(
         let job = queued.lock().take();
         job.map_or(Err(ExitReason::Cancelled), |job| job())
     };
-    match catch_panic(|| tokio::task::spawn_blocking(run)) {
+    match catch_panic(|| crate::threads::spawn_job(run)) {
         Ok(ended) => ended.await.unwrap_or(Err(ExitReason::Cancelled)),
         // Tokio panics if it gets no thread, and leaves the task in its queue. A failed job must not run later.
         Err(panic) => Err(job.lock().take().map_or(panic, |_job| ExitReason::error(NO_THREAD))),

@@ -248,7 +248,7 @@ impl BucketStore {
                 file.is_final |= is_final;
             }
         };
-        drop(tokio::task::spawn_blocking(save).await);
+        drop(macula_core::threads::spawn_blocking(save).await);
     }
 
     /// Returns a bucket if it is open.
@@ -287,7 +287,7 @@ impl BucketStore {
             return Ok(self.insert(buckets, name, replica, None));
         }
         let (store, name) = (self.clone(), Arc::clone(name));
-        let opened = tokio::task::spawn_blocking(move || store.load(&name, inviter)).await;
+        let opened = macula_core::threads::spawn_blocking(move || store.load(&name, inviter)).await;
         opened.unwrap_or(Err(Error::NoAnswer))
     }
 

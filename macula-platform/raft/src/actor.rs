@@ -137,7 +137,7 @@ impl<R> RaftSlot<R> {
                 "founding a new cluster, although this node has had a voter before: if its data should exist, stop the node, and check `consensus.folder` and its volume"
             );
         }
-        let at = tokio::task::spawn_blocking(move || counters.founding()).await;
+        let at = macula_core::threads::spawn_blocking(move || counters.founding()).await;
         member.found_at(at.map_err(ProposeError::failed)?).await
     }
 
@@ -229,7 +229,7 @@ async fn record_applied<R: ReplicatedState>(member: Arc<ConsensusNode<R>>, count
         let applied = *member.applied().borrow();
         let (index, counters) = (applied + member.state().index_offset(), counters.clone());
         // If the index cannot be recorded now, a later attempt records it.
-        drop(tokio::task::spawn_blocking(move || counters.reached(index)).await);
+        drop(macula_core::threads::spawn_blocking(move || counters.reached(index)).await);
         tokio::time::sleep(RECORD_INTERVAL).await;
     }
 }

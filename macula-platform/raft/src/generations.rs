@@ -192,7 +192,7 @@ impl Generations {
     /// Waits for a pending write, and refuses further ones.
     pub(super) async fn close(&self) {
         let file = self.file.lock().await.take();
-        drop(tokio::task::spawn_blocking(move || drop(file)).await);
+        drop(macula_core::threads::spawn_blocking(move || drop(file)).await);
     }
 
     /// Changes the table on disk, and then in memory.
@@ -203,7 +203,7 @@ impl Generations {
         if table == *shared.lock() {
             return Ok(());
         }
-        let written = tokio::task::spawn_blocking(move || {
+        let written = macula_core::threads::spawn_blocking(move || {
             table.write(file.as_mut().ok_or_else(|| Error::other("the member has stopped"))?)?;
             *shared.lock() = table;
             Ok(())

@@ -193,7 +193,7 @@ impl LogStore {
             };
             let (log, left) = (Arc::clone(&self.shared), len_max.saturating_sub(len));
             let read = move || log.files.entries(next, until, left);
-            let rows = tokio::task::spawn_blocking(read).await.map_err(failed)??;
+            let rows = macula_core::threads::spawn_blocking(read).await.map_err(failed)??;
             if rows.is_empty() {
                 // An entry that was purged or truncated meanwhile is not missing. The next pass of
                 // the loop detects that.

@@ -184,7 +184,7 @@ impl<R: ReplicatedState> StateMachineStore<R> {
             return Ok(());
         }
         let machine = self.clone();
-        let skipped = tokio::task::spawn_blocking(move || {
+        let skipped = macula_core::threads::spawn_blocking(move || {
             // Each entry on the disk of a single voter is committed.
             entries.into_iter().for_each(|entry| drop(applied.apply(entry, false)));
             let Some(last) = applied.last else { return Ok(()) };
@@ -309,7 +309,7 @@ impl<R: ReplicatedState> StateMachineStore<R> {
         loop {
             self.0.snapshots.lag().await;
             let (machine, operation) = (self.clone(), Arc::clone(&operation));
-            let done = tokio::task::spawn_blocking(move || operation(&machine)).await;
+            let done = macula_core::threads::spawn_blocking(move || operation(&machine)).await;
             match done {
                 Ok(Err(error)) if error.is_retryable() => {
                     tracing::warn!(%error, "a snapshot waits until the disk takes writes");

@@ -107,7 +107,8 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         let ConsensusNodeParts { call, seed, config, timer, .. } = parts;
         let failed = |error: &dyn Display| ConsensusStartError::Raft(error.to_string());
         let (copy_detector, folder) = (storage.copies(), Arc::clone(&storage));
-        let opened = tokio::task::spawn_blocking(move || files::open(&*folder, node, incarnation));
+        let opened =
+            macula_core::threads::spawn_blocking(move || files::open(&*folder, node, incarnation));
         let files: MemberFiles<R> = opened.await.map_err(|panic| failed(&panic))??;
         files.prepare(counters).await?;
         let MemberFiles { log, machine, generations, is_copy } = files;
@@ -427,7 +428,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     #[doc(hidden)]
     pub async fn rename_legacy_files(&self) -> Result<(), ProposeError> {
         let log = self.network.log.clone();
-        let renamed = tokio::task::spawn_blocking(move || log.rename_legacy_files()).await;
+        let renamed = macula_core::threads::spawn_blocking(move || log.rename_legacy_files()).await;
         renamed.map_err(ProposeError::failed)?.map_err(ProposeError::failed)
     }
 
@@ -440,7 +441,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         self.network.generations.close().await;
         // Close the files even if other handles exist.
         let (log, snapshots) = (self.network.log.clone(), self.machine.snapshots().clone());
-        let closed = tokio::task::spawn_blocking(move || {
+        let closed = macula_core::threads::spawn_blocking(move || {
             log.close();
             snapshots.close();
         });

@@ -361,7 +361,7 @@ impl RaftPeerClient {
         loop {
             let reader = snapshot.snapshot.clone();
             let bytes = if index < count {
-                let read = tokio::task::spawn_blocking(move || reader.chunk(index)).await;
+                let read = macula_core::threads::spawn_blocking(move || reader.chunk(index)).await;
                 let read =
                     read.map_err(|panic| StreamingError::Network(NetworkError::new(&panic)))?;
                 read.map_err(|error| {

@@ -217,7 +217,7 @@ impl RestoredVoter {
         }
         drop(self.network.generations.end_restore().await);
         if let Some(copy_detector) = self.copy_detector.clone() {
-            drop(tokio::task::spawn_blocking(move || copy_detector.accept()).await);
+            drop(macula_core::threads::spawn_blocking(move || copy_detector.accept()).await);
         }
     }
 

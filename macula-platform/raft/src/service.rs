@@ -346,7 +346,7 @@ impl RaftServer {
         }
         let (snapshots, incoming) = (self.snapshots.clone(), Arc::clone(&self.incoming));
         let count = chunk.count;
-        let stored = tokio::task::spawn_blocking(move || {
+        let stored = macula_core::threads::spawn_blocking(move || {
             store_chunk(&snapshots, &mut incoming.lock(), from, chunk)
         });
         match stored.await.map_err(failed)?.map_err(failed)? {

@@ -291,7 +291,7 @@ impl Snapshots {
             self.0.released.notified().await;
             let snapshots = self.clone();
             // The next snapshot reports a file that has failed.
-            drop(tokio::task::spawn_blocking(move || snapshots.reclaim()).await);
+            drop(macula_core::threads::spawn_blocking(move || snapshots.reclaim()).await);
         }
     }
 

@@ -163,7 +163,7 @@ impl<R: ReplicatedState> VolumeMonitor<R> {
 
     async fn measure(&self, policy: &mut VolumePolicy) -> Option<()> {
         let storage = Arc::clone(&self.storage);
-        let usage = tokio::task::spawn_blocking(move || storage.usage()).await.ok()??;
+        let usage = macula_core::threads::spawn_blocking(move || storage.usage()).await.ok()??;
         let next_len = self.machine.state().snapshot_len_hint();
         self.state.send_replace(policy.assess(
             usage,
@@ -195,7 +195,7 @@ impl<R: ReplicatedState> VolumeMonitor<R> {
         }
         self.raft.trigger().purge_log(last).await.ok()?;
         let snapshots = self.machine.snapshots().clone();
-        tokio::task::spawn_blocking(move || snapshots.shrink()).await.ok()?.ok()?;
+        macula_core::threads::spawn_blocking(move || snapshots.shrink()).await.ok()?.ok()?;
         wait.metrics(|now| covers(now.purged), "purge").await.ok()?;
         self.log.flushed().await.ok()
     }

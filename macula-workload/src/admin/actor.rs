@@ -122,7 +122,8 @@ async fn listen_at(path: PathBuf, mut listener: Listener, context: Arc<OnceLock<
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 let checked = path.clone();
-                let is_missing = tokio::task::spawn_blocking(move || !checked.exists()).await;
+                let is_missing =
+                    macula_core::threads::spawn_blocking(move || !checked.exists()).await;
                 if is_missing.unwrap_or(false)
                     && let Ok(listener) = Listener::bind(&path)
                 {

@@ -72,7 +72,8 @@ pub(super) async fn watch(
         let (mut findings, mut devices) = (Vec::new(), Vec::new());
         for folder in &folders {
             let (tested, known) = (folder.clone(), devices.clone());
-            let mut test = tokio::task::spawn_blocking(move || examine(&tested, &known, write));
+            let mut test =
+                macula_core::threads::spawn_blocking(move || examine(&tested, &known, write));
             let done = match tokio::time::timeout(STALLED_AFTER, &mut test).await {
                 Ok(done) => done,
                 Err(_elapsed) => {

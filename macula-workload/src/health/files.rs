@@ -28,7 +28,7 @@ impl StoredFiles {
     pub(crate) async fn watch(self, reported: ReportedFindings) {
         loop {
             let files = self.clone();
-            let findings = tokio::task::spawn_blocking(move || files.check()).await;
+            let findings = macula_core::threads::spawn_blocking(move || files.check()).await;
             reported.set("files", findings.unwrap_or_default());
             tokio::time::sleep(CHECK_INTERVAL).await;
         }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use macula_core::os::FileVersion;
 use macula_core::supervision::{ChildSpec, Observer};
+use macula_core::threads::spawn_blocking;
 use macula_infra::mesh::Mesh;
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 
 use super::error::Error;
 use super::signals::Hangups;

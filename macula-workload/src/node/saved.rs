@@ -97,11 +97,13 @@ impl RoutingTableFile {
             let file = Arc::clone(&self);
             let is_deleted = written > 0
                 && self.last_error.lock().is_none()
-                && tokio::task::spawn_blocking(move || !file.path.exists()).await.unwrap_or(false);
+                && macula_core::threads::spawn_blocking(move || !file.path.exists())
+                    .await
+                    .unwrap_or(false);
             if entries != written || waited >= WRITE_INTERVAL || is_deleted {
                 let file = Arc::clone(&self);
                 // A slow disk holds nothing else up.
-                let done = tokio::task::spawn_blocking(move || file.write()).await;
+                let done = macula_core::threads::spawn_blocking(move || file.write()).await;
                 log_once(&self.last_error, done.map_err(io::Error::other).and_then(|done| done));
                 (written, waited) = (entries, Duration::ZERO);
             }
@@ -160,7 +162,7 @@ impl CountersSaver {
             while saved.is_stored() {
                 tokio::time::sleep(WRITE_INTERVAL).await;
                 let saved = saved.clone();
-                drop(tokio::task::spawn_blocking(move || saved.save()).await);
+                drop(macula_core::threads::spawn_blocking(move || saved.save()).await);
             }
         };
         Self { counters, task: tokio::spawn(saving.boxed()).abort_handle() }

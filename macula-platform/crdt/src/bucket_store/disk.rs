@@ -125,7 +125,7 @@ impl BucketFile {
         loop {
             let disk = self.clone();
             // A panic drops the callbacks, which the waiting callers treat as a failure.
-            let is_done = tokio::task::spawn_blocking(move || disk.write_queued()).await;
+            let is_done = macula_core::threads::spawn_blocking(move || disk.write_queued()).await;
             if is_done.unwrap_or(true) {
                 return;
             }

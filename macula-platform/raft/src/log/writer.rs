@@ -83,7 +83,7 @@ async fn commit(
     loop {
         log.files.lag().await;
         let to = Arc::clone(log);
-        let written = tokio::task::spawn_blocking(move || {
+        let written = macula_core::threads::spawn_blocking(move || {
             let committed = to.files.append(batch.iter().map(|(write, _)| write));
             (batch, committed)
         });
@@ -122,7 +122,7 @@ async fn commit(
                 return (batch, Err(StoreError::Failed { file: FILE }));
             }
             let to = Arc::clone(log);
-            let probed = tokio::task::spawn_blocking(move || to.files.probe(len)).await;
+            let probed = macula_core::threads::spawn_blocking(move || to.files.probe(len)).await;
             has_space = matches!(probed, Ok(Ok(())));
         }
     }

@@ -14,9 +14,9 @@ use macula_core::machine::Machine as _;
 use macula_core::network::{NameStore, RequestClient, VotingRight};
 use macula_core::path::InvalidId;
 use macula_core::supervision::{TaskWorker, Worker, background};
+use macula_core::threads::spawn_blocking;
 use macula_platform_raft::actor::{DiscardReason, RaftMsg};
 use macula_platform_raft::{ConsensusNode, timer};
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep_until, timeout};
 
 use super::departure::Departures;

@@ -85,7 +85,8 @@ impl Consensus {
         let status = self.kv.operator().status(None).await.map_err(RebuildError::Alone)?;
         let group = status.group.ok_or(RebuildError::Unnamed)?;
         let counters = voter.group.counters().clone();
-        let incarnation = tokio::task::spawn_blocking(move || counters.next_incarnation()).await;
+        let incarnation =
+            macula_core::threads::spawn_blocking(move || counters.next_incarnation()).await;
         let incarnation = incarnation.map_err(|_panic| RebuildError::Away)?;
         // An actor that is being started finds the same damage.
         drop(voter.raft.cast(RaftMsg::Rebuild(Rebuild { group, life: incarnation })));
@@ -228,7 +229,7 @@ impl Consensus {
         let (voter, member) = self.survivor()?;
         let counters = voter.group.counters().clone();
         let last = before.last_index + member.state().index_offset();
-        let numbers = tokio::task::spawn_blocking(move || {
+        let numbers = macula_core::threads::spawn_blocking(move || {
             (counters.recovering(last), counters.next_incarnation())
         });
         let (at, incarnation) =

@@ -51,7 +51,7 @@ fn voter_acknowledges_nothing_while_its_files_are_displaced() {
     write(&folders, "before");
     let endpoint = Endpoint::of(&folders, "a");
     let assert_refused = |reason: &str| {
-        let put = run(&folders, "a", &["kv", "put", "refused", "1", "--within", "1s"]);
+        let put = run(&folders, "a", &["kv", "put", "refused", "1", "--timeout", "1s"]);
         assert!(!put.status.success() && text(&put.stderr).contains(reason), "{put:?}");
         assert_eq!(until_found(&endpoint, "disk_failing", || ()), 503);
         let status = text(&run(&folders, "a", &["status"]).stdout);

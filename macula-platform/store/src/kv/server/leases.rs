@@ -213,7 +213,7 @@ impl LeaseManager {
         if let Some(ttl_ms) = ttl_ms.filter(|ttl_ms| self.counters.is_longest(*ttl_ms)) {
             let counters = self.counters.clone();
             // If the disk fails, the value is still in memory.
-            drop(tokio::task::spawn_blocking(move || counters.grants(ttl_ms)).await);
+            drop(macula_core::threads::spawn_blocking(move || counters.grants(ttl_ms)).await);
         }
     }
 

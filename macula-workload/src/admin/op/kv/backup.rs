@@ -84,7 +84,8 @@ impl Handler for KvRestore {
         let late =
             |_elapsed| RequestFailure::unavailable("the client did not send the backup in time");
         received.map_err(late)?.map_err(RequestFailure::unavailable)?;
-        let verified = tokio::task::spawn_blocking(move || Backup::from_bytes(bytes)).await;
+        let verified =
+            macula_core::threads::spawn_blocking(move || Backup::from_bytes(bytes)).await;
         let (kv, backup) =
             (client(call.node, None)?, verified.map_err(RequestFailure::unavailable)??);
         let restore = kv.restore(&backup);

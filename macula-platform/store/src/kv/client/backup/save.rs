@@ -53,7 +53,7 @@ fn save(kv: &Kv) -> BoxFuture<'_, Result<Backup, Error>> {
         let ttls = lease_ttls(kv, &keys).await?;
         let saved_at = TokioClock.since_epoch();
         let encode = move || Backup::encode(revision, saved_at, group_by_lease(keys, &ttls));
-        tokio::task::spawn_blocking(encode).await.map_err(Error::encode)?
+        macula_core::threads::spawn_blocking(encode).await.map_err(Error::encode)?
     })
 }
 

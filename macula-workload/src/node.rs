@@ -155,10 +155,9 @@ impl Builder {
         let table = config.table_file().map(|path| RoutingTableSaver::start(path, mesh.clone()));
         let tree = reloaded_tree(declared, &root, &context);
         let reloader = Arc::new(admin.reloader(mesh, &config, reader, certificates, tree));
-        let (health, crdts) = (context.health, &context.crdts);
         // A simulated node has neither signals nor disks.
         let tasks =
-            hangups.map(|hangups| admin.start_tasks(&reloader, hangups, &health, crdts, &counters));
+            hangups.map(|hangups| admin.start_tasks(&reloader, hangups, &context, &counters));
         let files =
             OpenFiles { tasks, table, _counters: CountersSaver::start(counters), _lock: lock };
         Ok(Node(Arc::new(RunningNode {
@@ -169,7 +168,7 @@ impl Builder {
             workload,
             config,
             reloader,
-            health,
+            health: context.health,
             drain: context.drain,
             runtime,
             files: Mutex::new(Some(files)),

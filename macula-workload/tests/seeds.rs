@@ -31,7 +31,7 @@ impl SeededTally {
         self.callers.clone()
     }
 
-    async fn fail(&mut self) {
+    async fn fail(&self) {
         panic!("this request always fails");
     }
 }
@@ -41,7 +41,7 @@ async fn start(node: Node) -> macula_workload::Result<()> {
     Ok(())
 }
 
-async fn inject_faults(mesh: &LocalMesh, first: usize) -> test::Result {
+async fn inject_faults(mesh: &LocalMesh, first: usize) -> Result<(), test::StartFailed> {
     sleep(Duration::from_secs(1)).await;
     mesh.crash(first).await;
     sleep(Duration::from_secs(4)).await;
@@ -65,7 +65,7 @@ fn trace(seed: usize) -> Vec<String> {
     let traced = mesh.run(async move |mesh| {
         let (node, lines) = (mesh.node(CLIENT), RefCell::new(Vec::new()));
         let pool =
-            node.spawn(WorkerPool::blocking("double", 2, |number: usize| 2 * number)?).await?;
+            node.spawn_pool(WorkerPool::blocking("double", 2, |number: usize| 2 * number)?).await?;
         let note = |result: &dyn std::fmt::Debug| {
             lines.borrow_mut().push(format!("{:?} {result:?}", TokioClock.since_epoch()));
         };

@@ -62,6 +62,8 @@ pub(super) struct VolumeState {
     /// True if the attempt of a snapshot would only use up the ballast.
     pub(super) is_snapshot_too_large: bool,
     should_compact: bool,
+    /// Free space that the next snapshot needs, in bytes.
+    needed_len: u64,
 }
 
 /// Decides by the usage of a volume.
@@ -85,7 +87,8 @@ impl VolumePolicy {
         let log_len = LOG_LEN.min(capacity / 3);
         let spare = usage.free_len.saturating_sub(needed + usage.reserved_len);
 
-        let excess = usage.files_len.saturating_sub(on_disk(next_len));
+        // An estimate that is too high costs only one compaction, which then shows the residue.
+        let excess = usage.files_len.saturating_sub(next_len - next_len / 8);
         self.residue_len = match self.changed_during_compaction.take() {
             Some(changed_len) => excess.saturating_sub(changed_len),
             None => self.residue_len.min(excess),
@@ -99,7 +102,7 @@ impl VolumePolicy {
             _ => VolumePressure::Normal,
         };
         let limit = VolumeLimit { pressure, len_max: (capacity - log_len) / 3 };
-        VolumeState { limit, is_snapshot_too_large, should_compact }
+        VolumeState { limit, is_snapshot_too_large, should_compact, needed_len: needed }
     }
 }
 
@@ -113,7 +116,7 @@ pub(super) struct VolumeMonitor<R> {
 }
 
 impl<R: ReplicatedState> VolumeMonitor<R> {
-    /// Starts the task, and returns its measurements. The task ends at once if the storage keeps no reserve.
+    /// Starts the task if the storage keeps a reserve, and returns its measurements.
     pub(super) fn spawn(
         tasks: &mut JoinSet<()>,
         raft: &Raft<Types>,
@@ -123,15 +126,15 @@ impl<R: ReplicatedState> VolumeMonitor<R> {
     ) -> watch::Receiver<VolumeState> {
         let (state, measured) = watch::channel(VolumeState::default());
         let (raft, log, machine) = (raft.clone(), log.clone(), machine.clone());
-        tasks.spawn(Self { raft, log, machine, storage, state }.run());
+        if storage.reserve(machine.state().snapshot_len_hint()) {
+            tasks.spawn(Self { raft, log, machine, storage, state }.run());
+        }
         measured
     }
 
     async fn run(self) {
         let mut policy = VolumePolicy::default();
-        if self.measure(&mut policy).await.is_none() {
-            return;
-        }
+        self.measure(&mut policy).await;
         loop {
             while !self.state.borrow().should_compact {
                 self.measure_later(&mut policy).await;
@@ -170,6 +173,7 @@ impl<R: ReplicatedState> VolumeMonitor<R> {
             self.machine.snapshots().current_len(),
             next_len,
         ));
+        self.storage.reserve(self.state.borrow().needed_len);
         Some(())
     }
 
@@ -182,17 +186,12 @@ impl<R: ReplicatedState> VolumeMonitor<R> {
         };
         wait.metrics(|now| covers(now.last_applied), "apply").await.ok()?;
         // The request has no effect while an earlier snapshot is being made.
-        let mut made = self.raft.data_metrics().borrow().snapshot;
-        while !covers(made) {
+        let retry = self.raft.wait(Some(INTERVALS.1));
+        while !covers(self.machine.snapshots().last_included()) {
             self.raft.trigger().snapshot().await.ok()?;
-            made = self
-                .raft
-                .wait(None)
-                .metrics(|now| now.snapshot > made, "snapshot")
-                .await
-                .ok()?
-                .snapshot;
+            drop(retry.metrics(|now| covers(now.snapshot), "snapshot").await);
         }
+        wait.metrics(|now| covers(now.snapshot), "snapshot").await.ok()?;
         self.raft.trigger().purge_log(last).await.ok()?;
         let snapshots = self.machine.snapshots().clone();
         macula_core::threads::spawn_blocking(move || snapshots.shrink()).await.ok()?.ok()?;
@@ -223,7 +222,7 @@ mod tests {
         assert_eq!(decide(1_000, 50, 100), (Normal, false, false));
         assert_eq!(decide(130, 50, 100), (Normal, true, false));
         assert_eq!(decide(100, 50, 100), (Compacting, true, false));
-        assert_eq!(decide(100, 0, 100), (Full, false, false));
+        assert_eq!(decide(130, 0, 120), (Full, false, false));
         assert_eq!(decide(0, 50, 100), (Full, false, true));
         assert_eq!(decide(0, 50, 10), (Compacting, true, false));
     }

@@ -91,6 +91,11 @@ pub trait FileStorage: Debug + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Reserves `_len` bytes for the next snapshot from now on. Returns false if the storage keeps no reserve.
+    fn reserve(&self, _len: u64) -> bool {
+        false
+    }
+
     /// Returns the usage of the volume; none if the storage keeps no reserve there.
     fn usage(&self) -> Option<VolumeUsage> {
         None

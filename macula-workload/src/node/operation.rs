@@ -9,7 +9,6 @@ use macula_core::identity::file::{create_private_folder, remove_temporary_files}
 use macula_core::supervision::{ChildSpec, RunningTree};
 use macula_infra::membership::update::MemberRole;
 use macula_infra::mesh::Mesh;
-use macula_platform::crdt::Crdts;
 use macula_platform::entity::EntityRuntime;
 use macula_platform::tier::Platform;
 use tokio::task::JoinSet;
@@ -132,8 +131,7 @@ impl AdminInterfaces {
         &self,
         reloader: &Arc<Reloader>,
         hangups: Hangups,
-        check: &HealthCheck,
-        crdts: &Crdts,
+        NodeContext { health: check, crdts, .. }: &NodeContext,
         counters: &Counters,
     ) -> JoinSet<()> {
         let (config, mut tasks) = (&*reloader.started_with, JoinSet::new());

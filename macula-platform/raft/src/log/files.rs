@@ -33,6 +33,8 @@ pub(super) struct LogFiles {
     open: RwLock<Option<OpenLogFiles>>,
     /// True if the next batch begins a new file.
     is_file_ending: AtomicBool,
+    /// True if the last batch has to be written again.
+    is_write_pending: AtomicBool,
 }
 
 /// Position of a batch: the number of its file, and the first byte.
@@ -106,6 +108,7 @@ impl LogFiles {
             lag: storage.lag(),
             open: RwLock::new(Some(open)),
             is_file_ending: AtomicBool::new(false),
+            is_write_pending: AtomicBool::new(false),
         }
     }
 
@@ -215,9 +218,13 @@ impl LogFiles {
         let file = open.files.get(&number).ok_or(StoreError::Failed { file: FILE })?;
         let body = encode(records.clone())?;
         let is_purge = records.clone().any(|record| matches!(record, LogRecord::Purge(_)));
-        let is_ending = self.is_file_ending.swap(false, Ordering::Relaxed);
+        let is_ending = self.is_file_ending.load(Ordering::Relaxed);
+        // The next file must not follow the remains of a failed write.
+        let is_ending = is_ending && !self.is_write_pending.load(Ordering::Relaxed);
         if !is_ending && at + space(body.len()) + space(END_LEN) <= file.len() {
-            let end = file.write(at, &body)?;
+            let end = file.write(at, &body);
+            self.is_write_pending.store(end.is_err(), Ordering::Relaxed);
+            let end = end?;
             let mut guard = RwLockUpgradableReadGuard::upgrade(guard);
             if let Some(open) = &mut *guard {
                 open.index_batch(records, (number, at));
@@ -227,6 +234,7 @@ impl LogFiles {
             let len = if is_ending { LEN_FIRST } else { (2 * file.len()).min(LEN_MAX) };
             let (next, end) =
                 create_file(&*self.storage, file.name.next(), len, &open.metadata, &body)?;
+            self.is_file_ending.store(false, Ordering::Relaxed);
             end_file(file, at)?;
             let mut guard = RwLockUpgradableReadGuard::upgrade(guard);
             if let Some(open) = &mut *guard {

@@ -132,19 +132,29 @@ impl LogSegment {
         // An incomplete file cannot be distinguished from a damaged one, so it has another name until it is
         // complete.
         let temporary = format!("{name}.new");
-        if storage.has(&temporary).map_err(io)? {
-            storage.rename(&temporary, None).map_err(io)?;
+        let complete = name.to_string();
+        for left_over in [&temporary, &complete] {
+            if storage.has(left_over).map_err(io)? {
+                // The lock shows that the file is not that of another process.
+                drop(Self::open_at(storage, left_over, name)?);
+                storage.rename(left_over, None).map_err(io)?;
+            }
         }
-        let file = storage.file(&temporary).map_err(io)?;
-        file.set_len(len).map_err(io)?;
-        Self { name, file, len }.write(0, first)?;
-        storage.rename(&temporary, Some(&name.to_string())).map_err(io)?;
-        Self::open(storage, name)
+        let mut created = Self::open_at(storage, &temporary, name)?;
+        created.file.set_len(len).map_err(io)?;
+        created.len = len;
+        created.write(0, first)?;
+        storage.rename(&temporary, Some(&complete)).map_err(io)?;
+        Ok(created)
     }
 
     /// Opens a file, which no other process may have open.
     pub(super) fn open(storage: &dyn FileStorage, name: SegmentName) -> Result<Self, StoreError> {
-        let file = storage.file(&name.to_string()).map_err(io)?;
+        Self::open_at(storage, &name.to_string(), name)
+    }
+
+    fn open_at(storage: &dyn FileStorage, at: &str, name: SegmentName) -> Result<Self, StoreError> {
+        let file = storage.file(at).map_err(io)?;
         let reason = match file.try_lock_range(Bound::Unbounded, Bound::Unbounded) {
             // Files in memory cannot be locked.
             Ok(true) | Err(BackendError::Unsupported) => {

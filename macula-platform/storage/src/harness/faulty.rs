@@ -43,6 +43,8 @@ struct Stall(Mutex<bool>, Condvar);
 
 struct SimulatedDisk {
     files: BTreeMap<String, SimulatedFile>,
+    /// Names of the open files, which follow a rename.
+    open_names: Vec<std::sync::Weak<Mutex<String>>>,
     random: SeededRng,
     /// After how many more writes and syncs the power is cut.
     left: Option<u64>,
@@ -76,6 +78,14 @@ impl Debug for SimulatedDisk {
 }
 
 impl SimulatedDisk {
+    fn open(&mut self, name: &str) -> Arc<Mutex<String>> {
+        self.files.entry(name.to_owned()).or_default();
+        let name = Arc::new(Mutex::new(name.to_owned()));
+        self.open_names.retain(|open| open.strong_count() > 0);
+        self.open_names.push(Arc::downgrade(&name));
+        name
+    }
+
     /// Counts a change, unless the power is cut before it.
     fn change(&mut self) -> Result<()> {
         if self.left == Some(0) {
@@ -164,6 +174,7 @@ impl Faulty {
             random: SeededRng::from_seed(seed),
             left: None,
             done: 0,
+            open_names: Vec::new(),
             is_off: false,
             skips_syncs: false,
             syncs: 0,
@@ -315,10 +326,9 @@ impl FileStorage for Faulty {
 
     fn file(&self, name: &str) -> Result<Box<dyn StorageBackend>> {
         let mut disk = self.0.lock();
-        disk.files.entry(name.to_owned()).or_default();
         Ok(Box::new(OpenSimulatedFile {
             disk: self.clone(),
-            name: name.to_owned(),
+            name: disk.open(name),
             boot: disk.boot,
         }))
     }
@@ -340,6 +350,14 @@ impl FileStorage for Faulty {
         let file = disk.files.remove(name).ok_or_else(|| Error::other("no such file"))?;
         if let Some(to) = to {
             disk.files.insert(to.to_owned(), file);
+            for open in disk
+                .open_names
+                .iter()
+                .filter_map(std::sync::Weak::upgrade)
+                .filter(|open| *open.lock() == name)
+            {
+                to.clone_into(&mut open.lock());
+            }
         }
         Ok(())
     }
@@ -378,10 +396,9 @@ impl FileStorage for Boot {
         if disk.boot != self.number {
             return Err(Error::other("the power is off"));
         }
-        disk.files.entry(name.to_owned()).or_default();
         Ok(Box::new(OpenSimulatedFile {
             disk: self.disk.clone(),
-            name: name.to_owned(),
+            name: disk.open(name),
             boot: self.number,
         }))
     }
@@ -429,7 +446,7 @@ impl SimulatedLatency for Faulty {
 #[derive(Debug)]
 struct OpenSimulatedFile {
     disk: Faulty,
-    name: String,
+    name: Arc<Mutex<String>>,
     boot: u64,
 }
 
@@ -438,7 +455,7 @@ impl OpenSimulatedFile {
     fn with<T>(&self, changes: bool, what: impl FnOnce(&mut SimulatedFile) -> T) -> Result<T> {
         let mut disk = self.disk.0.lock();
         self.begin(&mut disk, changes)?;
-        disk.files.get_mut(&self.name).map(what).ok_or_else(|| Error::other("no such file"))
+        disk.files.get_mut(&*self.name.lock()).map(what).ok_or_else(|| Error::other("no such file"))
     }
 
     fn begin(&self, disk: &mut SimulatedDisk, changes: bool) -> Result<()> {
@@ -481,7 +498,7 @@ impl StorageBackend for OpenSimulatedFile {
         let mut disk = self.disk.0.lock();
         self.begin(&mut disk, true)?;
         let comes = disk.next_sync();
-        let file = disk.files.get_mut(&self.name);
+        let file = disk.files.get_mut(&*self.name.lock());
         let SimulatedFile { kept, since, .. } = file.ok_or_else(|| Error::other("no such file"))?;
         match comes {
             Synced::Brings => since.drain(..).for_each(|change| change.apply(kept)),

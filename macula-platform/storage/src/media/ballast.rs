@@ -2,9 +2,12 @@
 //!
 //! A deletion of keys is an entry of the log, so it needs space too. A write that finds the volume full takes its space
 //! from this file. Only that much is released, because the program that has filled the volume may take the rest.
+//!
+//! Deleted keys leave the disk with the next snapshot. So the file also grows to the space that a large snapshot needs.
 
 use std::io::{ErrorKind, Result};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use macula_core::os::{PRIVATE_MODE, create_file};
 use parking_lot::Mutex;
@@ -23,6 +26,9 @@ const LOG_PARTS: u64 = 4;
 
 /// Space that a write may need beside its data, in bytes.
 const OVERHEAD_LEN: u64 = 64 << 10;
+
+/// Free space that the file leaves to other files when it grows, in bytes.
+const LEFT_FREE_LEN: u64 = 4 << 20;
 
 /// Maximum number of releases for one write. A volume without free inodes stays full.
 const RELEASES_MAX: usize = 4;
@@ -56,7 +62,9 @@ pub(super) fn is_database(name: &str) -> bool {
 #[derive(Debug)]
 pub(super) struct Ballast {
     folder: PathBuf,
+    /// Configured length, which only the space for a snapshot exceeds.
     len_max: u64,
+    snapshot_len: AtomicU64,
     /// Locked while the length of the file changes. Has the length that databases leave to the log.
     log_reserve_len: Mutex<u64>,
 }
@@ -64,10 +72,15 @@ pub(super) struct Ballast {
 impl Ballast {
     pub(super) fn new(folder: &Path, len_max: u64) -> Self {
         let len = folder.join(FILE).metadata().map_or(0, |file| file.len());
-        Self { folder: folder.to_owned(), len_max, log_reserve_len: Mutex::new(len / LOG_PARTS) }
+        Self {
+            folder: folder.to_owned(),
+            len_max,
+            snapshot_len: len.saturating_sub(len_max / LOG_PARTS).into(),
+            log_reserve_len: Mutex::new(len.min(len_max) / LOG_PARTS),
+        }
     }
 
-    fn len(&self) -> u64 {
+    pub(super) fn len(&self) -> u64 {
         let file = self.folder.join(FILE).metadata().ok();
         file.filter(std::fs::Metadata::is_file).map_or(0, |file| file.len())
     }
@@ -92,15 +105,26 @@ impl Ballast {
         Some(usage)
     }
 
-    /// Gives the file its length, if the volume has the space.
+    /// Sets the space that the next snapshot needs. Returns false if there is to be no ballast.
+    pub(super) fn set_snapshot_len(&self, len: u64) -> bool {
+        self.snapshot_len.store(len, Ordering::Relaxed);
+        self.len_max > 0
+    }
+
+    /// Gives the file its length, as far as the volume has the space.
     pub(super) fn restore(&self, usage: VolumeUsage) -> Result<()> {
         let mut log_reserve_len = self.log_reserve_len.lock();
         *log_reserve_len = usage.log_reserve_len();
-        let (len, wanted) = (self.len(), usage.reserved_len);
+        let (len, mut wanted) = (self.len(), usage.reserved_len);
+        if wanted == self.len_max {
+            let snapshot_len = self.snapshot_len.load(Ordering::Relaxed);
+            wanted = wanted.max(snapshot_len.next_multiple_of(OVERHEAD_LEN) + *log_reserve_len);
+        }
+        let possible = wanted.min(usage.free_len.saturating_sub(LEFT_FREE_LEN));
         if len > wanted {
             self.open()?.set_len(wanted)?;
-        } else if len < wanted && usage.free_len > wanted + OVERHEAD_LEN {
-            os::allocate(self.open()?, wanted)?;
+        } else if len < possible {
+            os::allocate(self.open()?, possible)?;
         }
         Ok(())
     }
@@ -109,27 +133,28 @@ impl Ballast {
     pub(super) fn spend<T>(
         &self,
         name: &str,
-        len: usize,
+        len: u64,
         write: impl Fn() -> Result<T>,
     ) -> Result<T> {
         for _ in 0..RELEASES_MAX {
             match write() {
-                Err(error)
-                    if matches!(
-                        error.kind(),
-                        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-                    ) && self.release(name, len as u64 + OVERHEAD_LEN) => {}
+                Err(error) if self.release_after(&error, name, len) => {}
                 written => return written,
             }
         }
         write()
     }
 
-    /// Shortens the file. Returns false if nothing was released.
-    fn release(&self, name: &str, len: u64) -> bool {
-        let log_reserve_len = self.log_reserve_len.lock();
-        let (before, kept) = (self.len(), if is_database(name) { *log_reserve_len } else { 0 });
-        let after = before.saturating_sub(len).max(kept);
+    /// Shortens the file if an error shows a full volume. Returns false if nothing was released.
+    pub(super) fn release_after(&self, error: &std::io::Error, name: &str, len: u64) -> bool {
+        if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
+            return false;
+        }
+        let (log_reserve_len, before) = (self.log_reserve_len.lock(), self.len());
+        let mut after = before.saturating_sub(len + OVERHEAD_LEN);
+        if is_database(name) {
+            after = after.min(self.len_max).max(*log_reserve_len);
+        }
         // File systems with a journal reuse the blocks only after a sync.
         let shorten = |file: std::fs::File| file.set_len(after).and_then(|()| file.sync_all());
         self.len_max > 0 && after < before && self.open().and_then(shorten).is_ok()
@@ -157,5 +182,8 @@ mod tests {
         ballast.spend("raft", 2 << 20, || fits_below(1)).unwrap();
         restore();
         assert_eq!(ballast.len(), 4 << 20);
+        ballast.set_snapshot_len(9 << 20);
+        restore();
+        assert_eq!(ballast.len(), 10 << 20);
     }
 }

@@ -17,7 +17,7 @@ use macula_core::os::{FolderHandle, create_private_dir, create_private_dir_all};
 use parking_lot::Mutex;
 use redb::StorageBackend;
 
-use super::ballast::{Ballast, VolumeUsage};
+use super::ballast::{Ballast, VolumeUsage, is_database};
 use super::{CopyDetector, FileStorage, Folder, archive};
 use crate::os::{self, FileIdentity};
 use file::{GuardedBackend, GuardedFile};
@@ -138,7 +138,10 @@ impl FolderGuard {
             let restored = open.files.first().and_then(|_any| location.restore(path));
             restored.ok_or_else(|| Displacement::Folder(path.clone()))?;
         }
-        for file in open.files() {
+        // A database is the most likely not to fit.
+        let mut files: Vec<_> = open.files().collect();
+        files.sort_by_key(|file| is_database(&file.first_name));
+        for file in files {
             file.check_content_if_idle()?;
             if !file.is_at_path() {
                 let rewritten =
@@ -156,16 +159,21 @@ impl FolderGuard {
     }
 
     /// Sets aside the file that has taken a name, if there is one. A backup that was copied over the folder may also have
-    /// brought earlier files of a numbered series, which the open ones do not continue.
+    /// brought files of a numbered series, with any extension, which the open ones do not continue.
     fn archive_replacement(&self, open: &OpenFolder, name: &str) -> Result<()> {
         if !self.folder.has(name)? {
             return Ok(());
         }
-        let series = |name: &str| name.replace(|letter: char| letter.is_ascii_digit(), "0");
+        let series = |name: &str| {
+            let stem = Path::new(name).file_stem()?.to_str()?;
+            let prefix = stem.trim_end_matches(|letter: char| letter.is_ascii_digit());
+            (prefix != stem).then(|| prefix.to_owned())
+        };
         let (own, mut foreign) = (open.names(), self.folder.names()?);
+        let own_series: Vec<_> = own.iter().filter_map(|name| series(name)).collect();
         foreign.retain(|found| {
-            let first = own.iter().filter(|own| series(own) == series(found)).min();
-            found == name || first.is_some_and(|first| found < first)
+            let is_in_series = series(found).is_some_and(|series| own_series.contains(&series));
+            found == name || (is_in_series && !own.contains(found))
         });
         archive(&self.folder, foreign.iter().map(String::as_str), REPLACED)
     }
@@ -217,7 +225,7 @@ impl FileStorage for GuardedFolder {
         };
         match to {
             Some(to) if self.0.folder.has(to)? => return Err(ErrorKind::AlreadyExists.into()),
-            Some(to) => file.rename(to)?,
+            Some(to) => self.0.ballast.spend(name, 0, || file.rename(to))?,
             None => {
                 std::fs::remove_file(file.path())?;
                 open.remove(&file);
@@ -242,11 +250,15 @@ impl FileStorage for GuardedFolder {
 
     fn probe(&self, len: usize) -> Result<()> {
         self.check_files()?;
-        self.0.ballast.spend("", len, || self.0.folder.probe(len))
+        if self.0.ballast.len() >= len as u64 { Ok(()) } else { self.0.folder.probe(len) }
     }
 
     fn check_files(&self) -> Result<()> {
         self.0.checked().map(drop)
+    }
+
+    fn reserve(&self, len: u64) -> bool {
+        self.0.ballast.set_snapshot_len(len)
     }
 
     fn usage(&self) -> Option<VolumeUsage> {

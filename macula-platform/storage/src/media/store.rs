@@ -117,9 +117,9 @@ impl<E: Into<redb::Error>> From<E> for StoreError {
             redb::Error::Corrupted(reason) => Self::Corrupted { file, why: reason },
             redb::Error::Io(error) => {
                 let reason = error.to_string();
-                let is_displaced = error.get_ref().and_then(|cause| cause.downcast_ref::<Displacement>()).is_some();
-match error.kind() {
-_ if is_displaced => Self::Displaced { file, why: reason },
+                let is_displaced = matches!(error.get_ref(), Some(cause) if cause.is::<Displacement>());
+                match error.kind() {
+                    _ if is_displaced => Self::Displaced { file, why: reason },
                     ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
                         Self::Full { file, why: reason }
                     }

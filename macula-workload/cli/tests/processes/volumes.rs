@@ -88,6 +88,12 @@ fn keys_are_deleted_after_a_restart_on_a_volume_that_another_program_has_filled(
         volume.until_reserved();
         put_until_refused(&folders);
         volume.fill();
+        // An operator tries to free space.
+        let paths = std::fs::read_dir(&volume.0).unwrap().map(|file| file.unwrap().path());
+        let log =
+            paths.filter(|path| path.extension().is_some_and(|it| it == "seg")).min().unwrap();
+        std::fs::remove_file(&log).unwrap();
+        until("the deleted file", || log.exists());
         drop(node);
         let _node = Running::start(&folders, "a", id);
         assert_eq!(put_until_refused(&folders), 0);

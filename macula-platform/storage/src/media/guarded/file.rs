@@ -3,7 +3,7 @@
 //! A program that overwrites the file leaves its identity as it is. Times of changes would also count a mere `touch`. So the
 //! file has to keep its length, and the bytes that this process wrote last.
 
-use std::io::{Error, ErrorKind, Result};
+use std::io::{Error, Result};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ const COPY: &str = "rewrite.new";
 pub(super) struct GuardedFile {
     guard: Arc<FolderGuard>,
     /// Name with which the file was opened.
-    first_name: String,
+    pub(super) first_name: String,
     /// Locked while the file is written or copied. Lock this before `handle`.
     content: Mutex<ExpectedContent>,
     handle: RwLock<NamedHandle>,
@@ -61,8 +61,8 @@ struct ExpectedContent {
     len: u64,
     /// Position and first bytes of the last write.
     sample: (u64, Vec<u8>),
-    /// True if the file was compared since the last sync.
-    is_checked: bool,
+    /// Number of bytes that were written since the last sync; none before the first change.
+    unsynced_len: Option<u64>,
 }
 
 impl GuardedFile {
@@ -126,9 +126,9 @@ impl GuardedFile {
     /// Begins a change. The first one after a sync checks the file, whose state the change would hide.
     fn change(&self) -> Result<parking_lot::MutexGuard<'_, ExpectedContent>> {
         let mut content = self.content.lock();
-        if !content.is_checked {
+        if content.unsynced_len.is_none() {
             self.check_content(&content).map_err(Error::other)?;
-            content.is_checked = true;
+            content.unsynced_len = Some(0);
         }
         Ok(content)
     }
@@ -148,29 +148,40 @@ impl GuardedFile {
 
     fn copy_to(&self, path: &Path) -> Result<NamedHandle> {
         let source = self.backend();
-        let len = source.len()?;
-        // An attempt that cannot succeed would fill the volume for other programs.
-        if os::disk_space(&self.guard.folder.0).is_some_and(|(free, _total)| free < len) {
-            return Err(Error::new(
-                ErrorKind::StorageFull,
-                format!("the copy needs {len} free bytes"),
-            ));
+        let (len, ballast, mut needed) = (source.len()?, &self.guard.ballast, 0);
+        let free = os::disk_space(&self.guard.folder.0)
+            .map_or(u64::MAX, |(free, _total)| free + ballast.len());
+        // An attempt that cannot succeed would use up the ballast.
+        if free < len {
+            for_each_part(&source, |_, part| {
+                needed += part.len() as u64;
+                if needed < free {
+                    Ok(())
+                } else {
+                    Err(Error::other(format!("the copy needs up to {len} free bytes")))
+                }
+            })?;
         }
-        let (copy, mut part) = (NamedHandle::open(path.to_owned(), true)?, vec![0; PART_LEN]);
+        let copy = ballast.spend(COPY, 0, || NamedHandle::open(path.to_owned(), true))?;
         // No other process knows the copy, so only a file system without locks refuses.
         drop(copy.backend.try_lock_range(Bound::Unbounded, Bound::Unbounded));
-        copy.backend.set_len(len)?;
-        let zeros = part.clone();
-        for at in (0..len).step_by(PART_LEN) {
-            part.truncate(usize::try_from(len - at).unwrap_or(PART_LEN));
-            source.read(at, &mut part)?;
-            if part != zeros {
-                copy.backend.write(at, &part)?;
-            }
-        }
+        ballast.spend(COPY, len, || copy.backend.set_len(len))?;
+        for_each_part(&source, |at, part| {
+            ballast.spend(COPY, PART_LEN as u64, || copy.backend.write(at, part))
+        })?;
         copy.backend.sync_data()?;
         Ok(copy)
     }
+}
+
+/// Reads the parts of a file that have data, with their positions.
+fn for_each_part(file: &FileBackend, mut each: impl FnMut(u64, &[u8]) -> Result<()>) -> Result<()> {
+    let (len, zeros, mut part) = (file.len()?, vec![0; PART_LEN], vec![0; PART_LEN]);
+    (0..len).step_by(PART_LEN).try_for_each(|at| {
+        part.truncate(usize::try_from(len - at).unwrap_or(PART_LEN));
+        file.read(at, &mut part)?;
+        if part == zeros { Ok(()) } else { each(at, &part) }
+    })
 }
 
 /// Handle of a file for its user. The checks of the file end with this handle.
@@ -194,7 +205,8 @@ impl StorageBackend for GuardedBackend {
 
     fn set_len(&self, len: u64) -> Result<()> {
         let mut content = self.0.change()?;
-        self.0.backend().set_len(len)?;
+        let growth = len.saturating_sub(content.len);
+        self.0.guard.ballast.spend(&self.0.first_name, growth, || self.0.backend().set_len(len))?;
         content.len = len;
         if len < content.sample.0 + content.sample.1.len() as u64 {
             content.sample.1.clear();
@@ -203,8 +215,14 @@ impl StorageBackend for GuardedBackend {
     }
 
     fn sync_data(&self) -> Result<()> {
-        self.0.backend().sync_data()?;
-        self.0.content.lock().is_checked = false;
+        let (synced, mut content) = (self.0.backend().sync_data(), self.0.content.lock());
+        let unsynced_len = content.unsynced_len.take().unwrap_or(0);
+        // Some file systems report a full volume only here. The caller has to repeat its writes.
+        synced.inspect_err(|error| {
+            _ = self.0.guard.ballast.release_after(error, &self.0.first_name, unsynced_len);
+        })?;
+        self.0.check_content(&content).map_err(Error::other)?;
+        drop(content);
         self.0.guard.confirm(&self.0)
     }
 
@@ -214,8 +232,9 @@ impl StorageBackend for GuardedBackend {
         self.0
             .guard
             .ballast
-            .spend(&self.0.first_name, data.len(), || backend.write(offset, data))?;
+            .spend(&self.0.first_name, data.len() as u64, || backend.write(offset, data))?;
         content.len = content.len.max(offset + data.len() as u64);
+        *content.unsynced_len.get_or_insert(0) += data.len() as u64;
         content.sample.0 = offset;
         content.sample.1.extend_from_slice(data.get(..SAMPLE_LEN).unwrap_or(data));
         Ok(())

@@ -55,12 +55,12 @@ fn files_of_a_backup_over_the_folder_are_set_aside() {
     let files = Files::new("backup-over");
     let (path, folder, _open) = opened(&files);
     fs::remove_file(path.join("other")).unwrap();
-    for name in ["log-2", "other", "notes"] {
+    for name in ["log-5.old", "other", "notes"] {
         fs::write(path.join(name), "backup").unwrap();
     }
     let mut names = folder.names().unwrap();
     names.sort();
-    assert_eq!(names, ["log-2.replaced", "log-5", "notes", "other", "other.replaced"]);
+    assert_eq!(names, ["log-5", "log-5.old.replaced", "notes", "other", "other.replaced"]);
 }
 
 #[test]

@@ -76,15 +76,15 @@ async fn run(service: StoreServer, directory: Arc<dyn NameStore>) {
         return std::future::pending().await;
     };
     tokio::select! {
-            () = service.clone().expire_leases(Arc::clone(&member)) => {}
-            () = service.clone().limit_history(Arc::clone(&member)) => {}
-            () = announce(Arc::clone(&member), Arc::clone(&directory)) => {}
-            () = find_other_clusters(service.clone(), Arc::clone(&member), directory) => {}
-    () = service.follow_volumes(&member) => {}
-    () = rename_legacy_files(&service, &member) => {}
-            () = quorum::watch(&service, &member) => {}
-            () = report_metrics(&service, &member) => {}
-        }
+        () = service.clone().expire_leases(Arc::clone(&member)) => {}
+        () = service.clone().limit_history(Arc::clone(&member)) => {}
+        () = announce(Arc::clone(&member), Arc::clone(&directory)) => {}
+        () = find_other_clusters(service.clone(), Arc::clone(&member), directory) => {}
+        () = service.follow_volumes(&member) => {}
+        () = rename_legacy_files(&service, &member) => {}
+        () = quorum::watch(&service, &member) => {}
+        () = report_metrics(&service, &member) => {}
+    }
 }
 
 /// Renames the files of an earlier release once the cluster gives up the way back to it. Never ends.

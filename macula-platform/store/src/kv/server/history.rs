@@ -14,13 +14,16 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// The events take at most this fraction of the size that the volumes allow for the keys.
 const VOLUME_PARTS: u64 = 8;
 
+/// Minimum of that size, in bytes. So a volume that is full for a moment does not end the watches.
+const VOLUME_LEN_MIN: u64 = 8 << 20;
+
 impl StoreServer {
     /// Deletes the oldest events while the member leads, whenever there are a quarter too many. Ends with the member.
     pub(in crate::kv) async fn limit_history(self, member: KvMember) {
         let mut applied = member.applied();
         while applied.changed().await.is_ok() {
             let kept_len = (self.size().history_kib << 10)
-                .min(self.volume_limit(&member).len_max / VOLUME_PARTS);
+                .min(self.volume_limit(&member).len_max.max(VOLUME_LEN_MIN) / VOLUME_PARTS);
             let is_due = member.state().events_len() > kept_len + kept_len / 4;
             if is_due && member.leader() == Some(member.id()) {
                 let revision = member.state().last_revision_beyond(kept_len);

@@ -64,7 +64,7 @@ impl StoreServer {
             is_draining: self.0.intent.is_draining.load(Ordering::Relaxed),
             expected_voters: self.0.intent.expected_voters.load(Ordering::Relaxed),
             is_forming: self.awaited_voters(member).is_some(),
-            quota: Some(self.quota()),
+            quota: Some(self.quota().min(self.volume_limit(member).len_max)),
             volume: member.volume_limit(),
             is_legacy: false,
         }

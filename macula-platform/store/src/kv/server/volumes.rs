@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use macula_platform_raft::{VolumeLimit, VolumePressure};
+use macula_platform_raft::{ConsensusNode, VolumeLimit, VolumePressure};
 
 use super::{KvMember, StoreServer};
 use crate::kv::command::{KvRejection, Txn, TxnOp};
-use crate::kv::limits::ENTITIES;
+use crate::kv::limits::{ENTITIES, RESTORING};
 use crate::kv::state::State;
 use crate::kv::state::quota::{deletes_entities, has_reserve};
 use crate::kv::wire::KvErrorResponse;
@@ -42,7 +42,7 @@ impl MajorityBounds {
 }
 
 impl StoreServer {
-    pub(super) fn volume_limit(&self, member: &KvMember) -> VolumeLimit {
+    pub(super) fn volume_limit(&self, member: &ConsensusNode<State>) -> VolumeLimit {
         self.0.volumes.lock().with(member.volume_limit())
     }
 
@@ -81,7 +81,9 @@ pub(super) fn check(
     growth: u64,
 ) -> Result<(), KvErrorResponse> {
     let is_exempt = |key: &[u8]| {
-        has_reserve(key) || (key.starts_with(ENTITIES.as_bytes()) && deletes_entities(txn))
+        has_reserve(key)
+            || key == RESTORING.as_bytes()
+            || (key.starts_with(ENTITIES.as_bytes()) && deletes_entities(txn))
     };
     let is_data = |op: &TxnOp| matches!(op, TxnOp::Put { key, .. } if !is_exempt(key));
     if !txn.then.iter().chain(&txn.otherwise).any(is_data) {

@@ -93,9 +93,7 @@ impl Restore {
         let leader = self.kv.operator().status(None).await?.member.node();
         let Ok(leader) = leader else { return Ok(()) };
         let report = report_of(call, leader, REPORT_TIMEOUT).await;
-        let Some(max) =
-            report.ok().and_then(|report| Some(report.quota?.min(report.volume.len_max)))
-        else {
+        let Some(max) = report.ok().and_then(|report| report.quota) else {
             return Ok(());
         };
         let items = self.backup.groups().flatten().flat_map(|group| group.items);

@@ -17,12 +17,12 @@ pub(super) const MAIN_KEYS: &str = "\
     tls.trust tls.enforcement tls.directory tls.pins tls.allow tls.join_token_file \
     peers mesh.realm mesh.role mesh.advertise mesh.seeds \
     access.default access.rules \
-    relay.use relay.serve nat.port_mapping nat.mdns nat.tcp_ports \
+    relay.use relay.serve nat.port_mapping nat.mdns nat.tcp nat.tcp_ports \
     consensus.expected_voters consensus.quota_kib consensus.role consensus.group consensus.join consensus.folder \
-    crdt.folder crdt.durable crdt.hold \
-    entities.entities_max entities.postgres_url_file entities.postgres_ca_file \
+    consensus.ballast_kib crdt.folder crdt.durable crdt.hold \
+    entities.entities_max entities.version entities.postgres_url_file entities.postgres_ca_file \
     admin.socket admin.listen admin.token_file admin.certificate admin.key admin.audit_folder \
-    admin.public_metrics admin.tokens admin.anonymous.reads \
+    admin.public_urls admin.public_metrics admin.tokens admin.anonymous.reads \
     supervision";
 
 #[doc(hidden)]

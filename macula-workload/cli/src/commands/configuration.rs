@@ -37,12 +37,12 @@ enum ConfigCommand {
         after_help = "Examples:\n  macula config check mesh/one\n  macula config check macula.toml --set 'node.shutdown=\"10s\"'"
     )]
     Check(CheckArgs),
-    /// Print the main configuration keys as TOML, each with its default, description and range.
-    #[command(after_help = "Examples:\n  macula config defaults\n  macula config defaults --all")]
+    /// Print every configuration key as TOML, with its default, description and range.
+    #[command(after_help = "Examples:\n  macula config defaults --main\n  macula config defaults")]
     Defaults {
-        /// Also print the keys for tuning: timers, buffers and limits.
+        /// Print only the main keys, without those for tuning.
         #[arg(long)]
-        all: bool,
+        main: bool,
     },
     /// Print the JSON schema of configuration files, with which editors check and complete keys.
     #[command(after_help = "Example:\n  macula config schema")]
@@ -67,10 +67,10 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), CommandFailure> {
         None => show(&args.target),
         Some(ConfigCommand::Show { target }) => show(target),
         Some(ConfigCommand::Check(args)) => check(args),
-        Some(ConfigCommand::Defaults { all: false }) => {
+        Some(ConfigCommand::Defaults { main: true }) => {
             Ok(print(Config::main_reference().trim_end())?)
         }
-        Some(ConfigCommand::Defaults { all: true }) => Ok(print(Config::reference().trim_end())?),
+        Some(ConfigCommand::Defaults { main: false }) => Ok(print(Config::reference().trim_end())?),
         Some(ConfigCommand::Schema) => Ok(print(&format!("{:#}", Config::schema()))?),
     }
 }

@@ -340,7 +340,7 @@ fn configuration(
     peer: Option<&ExistingNode>,
 ) -> String {
     let mut text = format!(
-        "# Configuration of the node {node}.\n# Missing keys have their defaults: `macula config defaults` explains them.\n\n[node]\n# Name of the node in commands and logs, unique in its mesh.\nname = \"{name}\"\n\n[transport]\n# Addresses to listen on. Port 0 selects a free port.\nlisten = [\"{listen}\"]\n\n[tls]\n# Folder of {NODE_KEY}, {NODE_CERTIFICATE} and {REALM_CERTIFICATES}, relative to this file.\ndirectory = \".\"\n\n[mesh]\n# Seeds: addresses of nodes through which this node joins the mesh, such as [\"192.0.2.7:7000\"].\nseeds = [{}]\n",
+        "# Configuration of the node {node}.\n# Missing keys have their defaults: `macula config defaults --main` explains the main ones.\n\n[node]\n# Name of the node in commands and logs, unique in its mesh.\nname = \"{name}\"\n\n[transport]\n# Addresses to listen on. Port 0 selects a free port.\nlisten = [\"{listen}\"]\n\n[tls]\n# Folder of {NODE_KEY}, {NODE_CERTIFICATE} and {REALM_CERTIFICATES}, relative to this file.\ndirectory = \".\"\n\n[mesh]\n# Seeds: addresses of nodes through which this node joins the mesh, such as [\"192.0.2.7:7000\"].\nseeds = [{}]\n",
         quoted(peer.map_or(&[], |peer| &peer.addresses))
     );
     if args.join.is_none() {

@@ -394,9 +394,9 @@ fn run_check_validates_configuration_without_starting_node() {
 
 #[test]
 fn config_prints_defaults_and_schema_without_node() {
-    let main = text(&run(&["config", "defaults"]).stdout);
+    let main = text(&run(&["config", "defaults", "--main"]).stdout);
     assert!(main.contains("\nseeds = ") && !main.contains("[pool]"), "{main}");
-    let defaults = run(&["config", "defaults", "--all"]);
+    let defaults = run(&["config", "defaults"]);
     assert_eq!(text(&defaults.stdout), include_str!("../../../../examples/macula.toml"));
     let schema = run_json(&["config", "schema"]);
     assert_eq!(schema["properties"]["node"]["properties"]["drain"]["default"], "10s");

@@ -14,7 +14,7 @@ const SCRIPT: &str = include_str!("../../../../../examples/services/update-pods"
 
 /// Makes `kubectl` print its arguments to the test, and read its output from there.
 const PRELUDE: &str = r#"exec 3>&1 4<&0 >/dev/null
-kubectl() { echo "$*" >&3; read -r output <&4; echo "$output"; [ "$output" != refused ]; }
+kubectl() { echo "$*" >&3; read -r output <&4; echo "$output"; [ "$output" != TooManyRequests ]; }
 sleep() { command sleep 0.3; }
 "#;
 
@@ -49,7 +49,7 @@ impl ControlPlane<'_> {
         let budget = document("PodDisruptionBudget")["spec"]["maxUnavailable"].as_u64().unwrap();
         if self.ready().filter(|other| *other != pod).count() as u64 + budget < 3 {
             self.refusals += 1;
-            return "refused";
+            return "TooManyRequests";
         }
         self.replace(pod);
         ""
@@ -108,6 +108,7 @@ fn manifest_keeps_its_majority_in_an_update_while_a_pod_is_down_and_starts_cold(
     cluster.while_writing(|| {
         cluster.start_in_order([0, 1, 2]);
         cluster.pods.kill(0);
+        cluster.until_written();
         [1, 2].into_iter().for_each(|pod| cluster.until_ready(pod));
         update_without(&cluster, 0);
 

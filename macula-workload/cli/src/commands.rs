@@ -314,7 +314,7 @@ fn run_command(command: Command) -> ExitCode {
         Command::Run(mut args) => {
             args.config = args.config.take().or_else(|| args.file.take());
             if args.config.is_none() {
-                argument::note_unread(
+                argument::note_unread_file(
                     "the node is the default one. Name another configuration as FILE",
                 );
             }

@@ -11,9 +11,8 @@ use macula_workload::admin::ExactValue;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use super::client::ensure_usage;
 use super::{CommandFailure, input_bytes, print_stderr};
-use crate::os::process::{stdin_file, stdin_is_pipe};
+use crate::os::process::{stdin_file, stdin_pipe_may_have_data};
 
 /// Argument that stands for standard input.
 pub(super) const STDIN: &str = "-";
@@ -42,7 +41,7 @@ pub(super) fn json(argument: &str) -> Result<Value, CommandFailure> {
 /// As [`json`], with `null` for a missing argument.
 pub(super) fn json_or_null(argument: Option<&str>) -> Result<Value, CommandFailure> {
     if argument.is_none() {
-        note_unread("the argument is null. Add - to read the input, or null to omit this note");
+        note_unread("the argument is null. Add - to read the input");
     }
     argument.map_or(Ok(Value::Null), json)
 }
@@ -57,15 +56,21 @@ pub(super) fn stdin_text(max: usize) -> Result<Zeroizing<String>, CommandFailure
 
 /// Reports redirected input of a command that uses a default for a missing argument.
 pub(super) fn note_unread(advice: &str) {
-    if stdin_is_pipe() || unread_offset().is_some() {
-        print_stderr(&format!("note: standard input is not read: {advice}."));
+    if stdin_pipe_may_have_data() || unread_offset().is_some() {
+        print_stderr(&format!(
+            "note: standard input is not read: {advice}. </dev/null omits this note."
+        ));
     }
 }
 
 /// Reports redirected input of a command that has its value, unless the input may be that of a loop.
 pub(super) fn note_unread_beside(value: &str, advice: &str) {
-    // A loop has read the first line of its file.
-    if value == STDIN || unread_offset() == Some(0) {
+    if value == STDIN { note_unread(advice) } else { note_unread_file(advice) }
+}
+
+/// Reports a file that is redirected to this command alone. A loop has read the first line of its file.
+pub(super) fn note_unread_file(advice: &str) {
+    if unread_offset() == Some(0) {
         note_unread(advice);
     }
 }
@@ -78,8 +83,10 @@ fn unread_offset() -> Option<u64> {
 }
 
 fn parse(source: &str, json: &str, hint: &str) -> Result<Value, CommandFailure> {
-    ensure_usage(!json.trim().is_empty(), format!("{source} is empty, and JSON is expected"))?;
     let usage = |reason: String| CommandFailure::Usage(anyhow!(reason));
+    if json.trim().is_empty() {
+        return Err(usage(format!("{source} is empty, and JSON is expected")));
+    }
     ExactValue::check_integers(json.as_bytes()).map_err(usage)?;
     serde_json::from_str(json)
         .map_err(|error| usage(format!("{source} is not valid JSON: {error}{hint}")))

@@ -92,10 +92,10 @@ pub(super) enum CrdtCommand {
         /// Key of the counter.
         #[arg(value_name = "KEY")]
         key: String,
-        /// Increment, which may be negative.
-        #[arg(value_name = "BY", default_value_t = 1, allow_negative_numbers = true,
+        /// Increment, which may be negative [default: 1].
+        #[arg(value_name = "BY", allow_negative_numbers = true,
               value_parser = parse_increment)]
-        by: i64,
+        by: Option<i64>,
         /// Type of the key, if it does not exist yet.
         #[arg(long = "type", value_name = "TYPE", value_parser = ["pn-counter", "g-counter"])]
         kind: Option<String>,
@@ -239,7 +239,10 @@ pub(super) fn run(command: &CrdtCommand) -> Result<(), CommandFailure> {
             })
         }
         CrdtCommand::Inc { key, by, kind, level_args } => {
-            argument::note_unread_beside(&by.to_string(), "the increment is the argument BY, or 1");
+            if by.is_none() {
+                argument::note_unread("the increment is 1. Give another one as BY");
+            }
+            let by = by.unwrap_or(1);
             change(key, kind, CrdtUpdate::Count { by }, level_args)
         }
         CrdtCommand::Add { key, value_args, kind, level_args } => {

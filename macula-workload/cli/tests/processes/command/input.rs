@@ -23,14 +23,14 @@ fn json_argument_is_the_same_from_each_source() {
     std::fs::write(folders.at("marked"), utf8("-7\n")).unwrap();
     std::fs::write(folders.at("wide"), utf16("-7\n")).unwrap();
     for (command, field, expected) in [
-        ("rpc call a", "argument", "-7"),
+        ("rpc call a", "question", "-7"),
         ("entity call a b C", "body", "-7"),
         ("entity replace a b", "state", "-7"),
         ("kv put a --typed", "value_hex", "f9"),
         ("pub a --typed", "value_hex", "f9"),
-        ("crdt add a/b --parse", "update", "-7"),
-        ("crdt set a/b --parse", "update", "-7"),
-        ("crdt remove a/b --parse", "update", "-7"),
+        ("crdt add a/b --parse", "deed", "-7"),
+        ("crdt set a/b --parse", "deed", "-7"),
+        ("crdt remove a/b --parse", "deed", "-7"),
     ] {
         for source in ["-7", "- <wide", "@marked", "\"$(cat marked)\""] {
             let err = shell(&node, &folders, &format!("m {command} {source}"));
@@ -72,10 +72,12 @@ fn unread_input_is_reported_and_stays_with_its_loop() {
         ("echo 1 | m dht put a -", 1, 1),
         ("echo 1 | m crdt set a/b -", 1, 1),
         ("echo 1 | m crdt remove a/b", 1, 1),
-        ("m crdt inc a/b <lines", 1, 1),
+        ("echo 5 | m crdt inc a/b", 1, 1),
+        ("true | { cat; m rpc call a; }", 0, 1),
+        ("mkfifo slow; m rpc call a <>slow", 1, 1),
         ("\"$0\" config check <lines", 1, 0),
         ("\"$0\" run --check <lines", 1, 0),
-        ("cat lines | while read n; do m rpc call a; done", 3, 3),
+        ("cat lines | while read n; do m rpc call a; done 2>&1 | grep -v note >&2", 0, 3),
         ("cat lines | while read n; do m rpc call a $n; done", 0, 3),
         ("while read n; do m kv put a $n; done <lines", 0, 3),
     ] {

@@ -6,6 +6,7 @@ use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::process::{Child, ExitCode};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getpid, getrlimit, kill_process, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
@@ -50,10 +51,19 @@ pub fn state_folder(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBu
     explicit.or_else(|| variable("HOME").map(|home| home.join(".local/state")))
 }
 
-/// Returns true if another process writes standard input.
-pub fn stdin_is_pipe() -> bool {
-    let kind = fstat(io::stdin()).map(|stat| FileType::from_raw_mode(stat.st_mode));
-    matches!(kind, Ok(FileType::Fifo | FileType::Socket))
+/// Returns true if standard input is a pipe that has data, or can still get some. Reads nothing, and does not wait.
+pub fn stdin_pipe_may_have_data() -> bool {
+    let stdin = io::stdin();
+    let has_data = || rustix::io::ioctl_fionread(&stdin).is_ok_and(|len| len > 0);
+    let is_pending =
+        || poll(&mut [PollFd::new(&stdin, PollFlags::IN)], Some(&Timespec::default())) == Ok(0);
+    match fstat(&stdin).map(|stat| FileType::from_raw_mode(stat.st_mode)) {
+        // The writer, such as `curl`, may take longer than this command.
+        Ok(FileType::Fifo) => is_pending() || has_data(),
+        // Some runtimes give each child a socket, and never write to it.
+        Ok(FileType::Socket) => has_data(),
+        _ => false,
+    }
 }
 
 /// Returns standard input, if it is a regular file.

@@ -37,8 +37,8 @@ pub fn state_folder(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBu
     variable("LOCALAPPDATA")
 }
 
-/// Returns true if another process writes standard input.
-pub fn stdin_is_pipe() -> bool {
+/// Returns true if standard input is a pipe.
+pub fn stdin_pipe_may_have_data() -> bool {
     let kind = winapi_util::file::typ(winapi_util::HandleRef::stdin());
     // The terminals of MSYS and Cygwin are pipes.
     kind.is_ok_and(|kind| kind.is_pipe()) && !io::stdin().is_terminal()

@@ -114,7 +114,7 @@ impl Builder {
             None => (config.tls.credentials()?, config.tls.lock()?),
         };
         // After the lock: no other process uses the files.
-        voter::check_files(&config)?;
+        (!self.ignores_voter_files).then(|| voter::check_files(&config)).transpose()?;
         operation::prepare_data_folder(&config)?;
         let counters = counters.unwrap_or_else(|| stored_counters(&config));
         let simulated = simulation.as_ref().map(|simulation| simulation.incarnation);

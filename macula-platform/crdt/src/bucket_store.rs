@@ -69,6 +69,8 @@ struct Shared {
     loading: Mutex<()>,
     /// Buckets that are being read from disk.
     opening: Mutex<Vec<Arc<str>>>,
+    /// Latest bucket that could not be read from disk, with the error.
+    unreadable: Mutex<Option<(Arc<str>, String)>>,
     outputs: Arc<ReplicaOutputs>,
     /// True once the node has discovered its mesh.
     knows_mesh: AtomicBool,
@@ -164,6 +166,7 @@ impl BucketStore {
             buckets: RwLock::default(),
             loading: Mutex::default(),
             opening: Mutex::default(),
+            unreadable: Mutex::default(),
             outputs: Arc::default(),
             knows_mesh: AtomicBool::new(false),
             mesh_update: Mutex::default(),
@@ -206,6 +209,16 @@ impl BucketStore {
         let file = MembersFile::open(path);
         self.0.remembered.lock().clone_from(&file.saved);
         drop(self.0.members_file.set(Mutex::new(file)));
+    }
+
+    pub(super) fn disk_failure(&self) -> Option<String> {
+        let unreadable = self.0.unreadable.lock().clone();
+        match self.0.disk.as_ref()? {
+            Ok(disk) => disk
+                .failure()
+                .or_else(|| unreadable.map(|(name, error)| format!("{name}: {error}"))),
+            Err(error) => Some(error.to_string()),
+        }
     }
 
     /// Writes the files again that the next start would not find. Waits for the disk.
@@ -306,8 +319,10 @@ impl BucketStore {
         };
         let saved = disk.load(name).map_err(|error| {
             tracing::error!(%error, bucket = &**name, "failed to load the bucket from disk");
+            *self.0.unreadable.lock() = Some((Arc::clone(name), error.to_string()));
             Error::closed(name, error)
         })?;
+        self.0.unreadable.lock().take_if(|(bucket, _)| bucket == name);
         let replica = self.new_replica(name, Some(saved), inviter)?;
         let buckets = self.0.buckets.write();
         self.check_capacity(name, &buckets)?;

@@ -57,6 +57,13 @@ impl Crdts {
         self.key_in(bucket, key)
     }
 
+    /// Returns the reason why durable buckets cannot be read or written.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn disk_failure(&self) -> Option<String> {
+        self.0.disk_failure()
+    }
+
     /// Writes the files again that the next start would not find. Waits for the disk.
     #[doc(hidden)]
     pub fn check_files(&self) -> Result<(), macula_platform_storage::media::StoreError> {

@@ -67,13 +67,18 @@ macula_core::error_codes! {
     }
 }
 
-/// Returns true if `text` has `part`, in any case. [`str::contains`] is not `const`.
+/// Returns true if `text` has `part`. [`str::contains`] is not `const`.
 const fn contains(mut text: &[u8], part: &[u8]) -> bool {
-    while let (Some((start, _)), [_, rest @ ..]) = (text.split_at_checked(part.len()), text) {
-        if start.eq_ignore_ascii_case(part) {
-            return true;
-        }
+    while !starts_with(text, part) {
+        let [_, rest @ ..] = text else { return false };
         text = rest;
     }
-    false
+    true
+}
+
+const fn starts_with(text: &[u8], part: &[u8]) -> bool {
+    match (text, part) {
+        ([one, text @ ..], [other, part @ ..]) => *one == *other && starts_with(text, part),
+        _ => part.is_empty(),
+    }
 }

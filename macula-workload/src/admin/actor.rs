@@ -102,10 +102,16 @@ impl Actor for AdminSocket {
             }
             // A node is useful without it.
             Err(error) => {
-                tracing::warn!(
-                    path = %path.display(), %error,
-                    "no admin socket, so commands cannot reach this node: set admin.socket to a path in a folder that the node may write to"
+                let reason = format!(
+                    "no admin socket, so commands cannot reach this node: {}: {error}",
+                    path.display()
                 );
+                let remedy = "set admin.socket to a path in a folder that the node may write to";
+                tracing::warn!("{reason}: {remedy}");
+                let degraded = context
+                    .get()
+                    .map(|node| node.mesh.access().conditions().degrade("admin", reason, remedy));
+                listening.spawn(std::future::pending().map(|()| drop(degraded)));
                 return Ok(State { path: None, _listening: listening });
             }
         }

@@ -122,6 +122,10 @@ pub(super) async fn watch(check: HealthCheck, limits: NodeLimits) {
             let remedy = "give mesh.realm the same value on all nodes, or start the other nodes of this realm".to_owned();
             findings.push(NodeFinding { remedy, ..NodeFinding::new(Kind::NoPeers, OTHER_REALM) });
         }
+        findings.extend(limits.crdts.disk_failure().map(|error| {
+            let remedy = "check the disk, and restart the node. If the file is damaged, first move crdt.folder away: the node then gets only the data that other members have";
+            NodeFinding::degraded("crdt", format!("durable buckets are not available: {error}"), remedy)
+        }));
         findings.extend(unreachable(&check));
         let clocks = check.mesh.dht().clock_warnings().into_iter();
         findings.extend(clocks.map(|warning| NodeFinding::new(Kind::ClockSkew, warning)));

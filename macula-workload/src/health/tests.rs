@@ -72,3 +72,23 @@ fn host_is_ready_only_with_voters_store_and_decodable_states() -> test::Result {
         Ok(())
     })
 }
+
+#[test]
+fn blocked_candidate_is_named_until_the_voters_respond() -> test::Result {
+    LocalMesh::simulated(2).voters(1).run(async |mesh| {
+        let until_named = async |expected: bool| {
+            mesh.until_ok(async || {
+                let health = mesh.node(1).health().await;
+                let is_named = health.warnings().any(|it| it.reason.contains("\"boss\" cannot"));
+                (is_named == expected).then_some(()).ok_or(health)
+            })
+            .await
+        };
+        mesh.cut(0, 1).await;
+        let _candidacy =
+            mesh.node(1).elections().campaign("boss", crate::election::Options::default())?;
+        until_named(true).await?;
+        mesh.heal_all().await;
+        Ok(until_named(false).await?)
+    })
+}

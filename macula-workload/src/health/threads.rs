@@ -13,6 +13,9 @@ const SPARE_THREADS: usize = 8;
 /// Number of threads for blocking work with which a runtime starts. With two, one long job does not stop all others.
 const BLOCKING_THREADS_MIN: usize = 2;
 
+/// Maximum number of these threads, which stay after a burst.
+const BLOCKING_THREADS_MAX: usize = 64;
+
 /// Starts a runtime that keeps its threads for blocking work. Call [`check_thread_limit`] first.
 ///
 /// Tokio panics if it has no such thread, and the system refuses one. Otherwise the work only waits for its turn.
@@ -22,8 +25,11 @@ const BLOCKING_THREADS_MIN: usize = 2;
 /// As [`Builder::build`].
 #[doc(hidden)]
 pub fn start_runtime(builder: &mut Builder) -> io::Result<Runtime> {
-    let runtime =
-        builder.thread_keep_alive(Duration::from_secs(u32::MAX.into())).enable_all().build()?;
+    let runtime = builder
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .thread_keep_alive(Duration::from_secs(u32::MAX.into()))
+        .enable_all()
+        .build()?;
     let gate = Arc::new(RwLock::new(()));
     let _closed = gate.write();
     for gate in std::iter::repeat_n(Arc::clone(&gate), BLOCKING_THREADS_MIN) {

@@ -33,6 +33,7 @@ pub struct Builder {
     /// Source of the configuration at a reload otherwise, if the configuration is that of a folder.
     pub(super) folder_reader: Option<ConfigReader>,
     pub(super) handles_signals: bool,
+    pub(super) ignores_voter_files: bool,
     pub(super) workloads: Vec<ChildSpec>,
     pub(super) kinds: Kinds,
     pub(super) credentials: Option<Credentials>,
@@ -49,6 +50,13 @@ pub(super) struct Simulation {
 }
 
 impl Builder {
+    /// Lets the node start without the voter whose files it has, for a short test of its seeds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ignore_voter_files(self) -> Self {
+        Self { ignores_voter_files: true, ..self }
+    }
+
     /// Sets the configuration, instead of the defaults.
     #[must_use]
     pub fn config(self, config: Config) -> Self {

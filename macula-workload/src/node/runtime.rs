@@ -127,10 +127,20 @@ impl RuntimeOwner {
             }
         };
         drop(tokio::time::timeout(TASKS_END_TIMEOUT, idle).await);
-        // Tokio may panic at the limit on threads. The drop does not wait then.
-        if std::thread::Builder::new().spawn(|| {}).is_ok_and(|thread| thread.join().is_ok()) {
-            tokio::task::spawn_blocking(move || drop(self));
-        }
+        // The runtime of the program may have no thread for blocking work, and panics if the system refuses one.
+        let (running, ended) = oneshot::channel::<Infallible>();
+        let _thread =
+            JoinedThread(std::thread::Builder::new().spawn(move || drop((self, running))).ok());
+        let Err(_dropped) = ended.await;
+    }
+}
+
+/// Thread for which the drop waits, so that the program does not end before it.
+struct JoinedThread(Option<std::thread::JoinHandle<()>>);
+
+impl Drop for JoinedThread {
+    fn drop(&mut self) {
+        drop(self.0.take().map(std::thread::JoinHandle::join));
     }
 }
 

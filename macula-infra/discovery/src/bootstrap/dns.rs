@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use futures_util::future::join_all;
+use macula_core::conditions::{ConditionKind, ConditionSet};
 use simple_dns::TYPE;
 use simple_dns::rdata::{RData, SRV};
 use tokio::sync::oneshot;
@@ -41,11 +42,17 @@ pub(super) struct Lookups {
 impl Lookups {
     /// Starts a lookup for each seed that has none in progress. Names are resolved by `nameserver`,
     /// or else by the system.
-    pub(super) fn begin(&mut self, seeds: &[Seed], nameserver: Option<SocketAddr>) {
+    pub(super) fn begin(
+        &mut self,
+        seeds: &[Seed],
+        nameserver: Option<SocketAddr>,
+        conditions: &ConditionSet,
+    ) {
         for seed in seeds {
             if !self.seeds.values().any(|pending| pending == seed) {
-                let (wanted, seed) = (seed.clone(), seed.clone());
-                let task = self.tasks.spawn(async move { hosts(&wanted, nameserver).await });
+                let (wanted, seed, conditions) = (seed.clone(), seed.clone(), conditions.clone());
+                let task =
+                    self.tasks.spawn(async move { hosts(&wanted, nameserver, &conditions).await });
                 self.seeds.insert(task.id(), seed);
             }
         }
@@ -79,11 +86,23 @@ impl Lookups {
 }
 
 /// Resolves a seed. A seed that cannot be resolved has no hosts.
-async fn hosts(seed: &Seed, nameserver: Option<SocketAddr>) -> Vec<Host> {
-    resolve(seed, nameserver).await.unwrap_or_else(|error| {
-        tracing::info!(%seed, %error, "failed to resolve seed");
-        Vec::new()
-    })
+async fn hosts(
+    seed: &Seed,
+    nameserver: Option<SocketAddr>,
+    conditions: &ConditionSet,
+) -> Vec<Host> {
+    let subject = format!("seed {seed}");
+    resolve(seed, nameserver).await.inspect(|_hosts| conditions.clear(&subject)).unwrap_or_else(
+        |error| {
+            tracing::info!(%seed, %error, "failed to resolve seed");
+            conditions.report(
+                subject,
+                ConditionKind::Unresolved,
+                format!("cannot resolve {seed}: {error}"),
+            );
+            Vec::new()
+        },
+    )
 }
 
 async fn resolve(

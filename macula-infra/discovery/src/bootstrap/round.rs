@@ -105,7 +105,7 @@ impl BootstrapParts {
         seeds.lock().dialled_at = Some(now);
         seeds.lock().nodes.retain(|_, node| self.membership.is_member(*node));
         let mut lookups = std::mem::take(&mut seeds.lock().lookups);
-        lookups.begin(&self.config.seeds, self.config.nameserver);
+        lookups.begin(&self.config.seeds, self.config.nameserver, self.membership.conditions());
         let mut round = DiscoveryRound {
             parts: self,
             seeds,

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::conditions::ConditionKind;
 use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts, Wake};
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
@@ -184,9 +185,12 @@ impl Effects<Swim> for MembershipEffects {
                 );
             }
             Output::Superseded { incarnation } => {
-                tracing::error!(
-                    life = incarnation,
-                    "another process uses this node's identity, and was started later: {TWIN_HINT}"
+                let reason = "another process uses this node's identity, and was started later";
+                tracing::error!(life = incarnation, "{reason}: {TWIN_HINT}");
+                self.membership.conditions().report(
+                    "incarnation".into(),
+                    ConditionKind::DuplicateIdentity,
+                    reason.into(),
                 );
             }
             Output::Departed => {

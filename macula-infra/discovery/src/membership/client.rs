@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
+use macula_core::conditions::ConditionSet;
 use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::wire::Limits as BodyLimits;
@@ -226,6 +227,10 @@ impl Membership {
         if !self.0.is_founder.swap(true, Ordering::Relaxed) {
             self.0.actor.send_unbounded(Input::SetFounder);
         }
+    }
+
+    pub(crate) fn conditions(&self) -> &ConditionSet {
+        self.0.credentials.conditions()
     }
 
     /// Returns true if a node is a member that has not departed.

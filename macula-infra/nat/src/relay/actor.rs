@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use macula_core::backoff::exponential_delay;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::conditions::ConditionGuard;
 use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts, Wake};
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
@@ -52,6 +53,7 @@ pub fn worker(
             relay: relay.clone(),
             tasks: JoinSet::new(),
             publishing: JoinSet::new(),
+            forbidden: None,
             _attached: attached,
         };
         if relay.0.config.gives.serve {
@@ -68,6 +70,8 @@ pub(crate) struct RelayEffects {
     tasks: JoinSet<()>,
     /// Publication of this node's record: only the latest one.
     publishing: JoinSet<()>,
+    /// Set if this node may not advertise itself as a relay.
+    forbidden: Option<ConditionGuard>,
     _attached: AttachGuard<Input>,
 }
 
@@ -76,10 +80,13 @@ impl RelayEffects {
     fn advertise(&mut self) {
         let (dht, access) = (self.relay.0.dht.clone(), &self.relay.0.access);
         if let Verdict::Denied(reason) = access.verdict(access.node(), Action::Advertise, SERVICE) {
-            return tracing::warn!(
-                why = reason,
-                "the access rules forbid this node to be a relay, and others do not find it: allow it to advertise `macula.relay`"
+            let reason = format!(
+                "the access rules forbid this node to be a relay, and others do not find it ({reason})"
             );
+            let remedy = "allow it to advertise `macula.relay`, and restart it";
+            tracing::warn!("{reason}: {remedy}");
+            self.forbidden.replace(access.conditions().degrade("relay", reason, remedy));
+            return;
         }
         self.tasks.spawn(async move {
             let entry = dht.entry(space::RELAY, KEY).ttl(ttl(&dht)).quorum(Quorum::One);

@@ -52,7 +52,8 @@ struct Inner {
 struct BucketWriteQueue {
     jobs: VecDeque<Job>,
     is_busy: bool,
-    has_failed: bool,
+    /// Error of the write after which no further one is made.
+    failure: Option<String>,
     /// Reason why writes are suspended, if the disk is full.
     full_reason: Option<Arc<str>>,
 }
@@ -114,6 +115,11 @@ impl BucketFile {
         }
     }
 
+    /// Returns the reason why writes fail until a restart.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.0.queue.lock().failure.clone()
+    }
+
     /// Returns the reason why writes are suspended, if the disk is full.
     pub(super) fn full_reason(&self) -> Option<Arc<str>> {
         self.0.queue.lock().full_reason.clone()
@@ -145,7 +151,7 @@ impl BucketFile {
                     queue.is_busy = false;
                     return true;
                 }
-                (std::mem::take(&mut queue.jobs), queue.has_failed)
+                (std::mem::take(&mut queue.jobs), queue.failure.is_some())
             };
             // After a failed write, the content of the file is unknown.
             let written = if has_failed {
@@ -161,7 +167,7 @@ impl BucketFile {
             }
             if let Err(error) = &written {
                 tracing::error!(%error, "failed to write replicated data to disk");
-                self.0.queue.lock().has_failed = true;
+                self.0.queue.lock().failure.get_or_insert_with(|| error.to_string());
             } else if self.0.queue.lock().full_reason.take().is_some() {
                 tracing::info!("the disk takes writes again, wrote the waiting replicated data");
             }

@@ -46,7 +46,7 @@ impl VoterProblem {
         match self {
             Self::NotRunning => "run `macula events --failures` for the reason",
             Self::Damaged(_) => {
-                "if the cluster has other voters with a quorum, run `macula raft rebuild` on this node. If this is the only voter, stop the node, move its `consensus` folder away, start it, and run `macula backup restore FILE`"
+                "if the cluster has other voters with a quorum, run `macula raft rebuild` on this node. If this is the only voter, stop the node, move its `consensus` folder away, start it, and run `macula backup restore FILE`. Otherwise see \"Failures\" in docs/voters.md"
             }
             Self::WithoutCluster(_) => {
                 "start the other voters, and check `mesh.seeds` and `[consensus]`"
@@ -80,6 +80,7 @@ impl VoterHandles {
     }
 
     /// Returns the reason and the remedy of a problem, with the details that this voter knows.
+    #[doc(hidden)]
     #[must_use]
     pub fn explain(&self, problem: &VoterProblem) -> (String, String) {
         let obstacle = self.joiner.lock().obstacle.clone();

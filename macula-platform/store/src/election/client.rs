@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use macula_core::conditions::ConditionKind;
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
 use macula_core::supervision::background::stopped;
@@ -78,6 +79,20 @@ pub(super) struct Inner {
 }
 
 impl Elections {
+    /// Shows the failed start of a singleton in the health of the node. A start without an error ends that.
+    pub(crate) fn record_start(&self, name: &str, error: Option<String>) {
+        let Some(conditions) = self.0.context.kv.conditions() else { return };
+        let subject = format!("the singleton {name:?}");
+        let Some(error) = error else { return conditions.clear(&subject) };
+        let reason = format!("{subject} did not start: {error}");
+        let remedy = "mend this error; the node has resigned, and is a candidate again";
+        conditions.report(
+            subject,
+            ConditionKind::Degraded { subsystem: "election", remedy },
+            reason,
+        );
+    }
+
     /// Creates the client of all elections.
     #[doc(hidden)]
     pub fn new(parts: CandidateParts) -> Self {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use macula_core::path::ChildId;
 use macula_core::supervision::background::{self, stopped};
 use macula_core::supervision::{
@@ -78,7 +79,7 @@ impl SingletonController {
             Ok(instance) => instance.split(),
             Err(error) => {
                 tracing::error!(election = %name, %token, %error, "failed to create a singleton");
-                return;
+                return singleton.elections.record_start(&name, Some(error.to_string()));
             }
         };
         tracing::info!(election = %name, %token, "this node was elected");
@@ -86,10 +87,15 @@ impl SingletonController {
         // The child has to begin its stop at that time: the shutdown bound, and a margin for a kill
         // to take effect.
         let left = shutdown + singleton.options.ttl() / 20;
+        let start = self.start(spec).inspect(|started| {
+            singleton
+                .elections
+                .record_start(&name, started.as_ref().err().map(ToString::to_string));
+        });
         tokio::select! {
             biased;
             () = leadership.wait_expiring(left) => {}
-            started = self.start(spec) => match started {
+            started = start => match started {
                 Ok(StartedChild::Running { .. }) => tokio::select! {
                     biased;
                     () = leadership.wait_expiring(left) => {}

@@ -211,10 +211,7 @@ fn certificates(context: &CheckContext) -> Vec<Finding> {
             let days = until.saturating_sub(now).as_secs() / 86_400;
             let file = path.display();
             findings.push(match until < now {
-                true => Finding {
-                    is_error: name == NODE_CERTIFICATE,
-                    ..Finding::error(format!("{file} has expired"), advice)
-                },
+                true => Finding::error(format!("{file} has expired"), advice),
                 false => Finding::warning(format!("{file} expires in {days} days"), advice),
             });
         }

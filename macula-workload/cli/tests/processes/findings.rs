@@ -123,3 +123,49 @@ fn denied_voter_names_the_rule_and_does_not_recover_a_working_cluster() {
     undo();
     ends(&folders, "b", "access_denied");
 }
+
+#[test]
+fn doctor_tests_the_seeds_of_a_stopped_voter() {
+    let folders = Folders::new("findings-stopped");
+    let id = folders.init("a", None);
+    let a = Running::start(&folders, "a", id.clone());
+    until_done(&folders, "a", &["kv", "put", "key", "kept"]);
+    a.stop();
+    let b = Running::start_with(
+        &folders,
+        "b",
+        folders.init("b", Some("a")),
+        &["consensus.role=client"],
+    );
+    let seed = format!("mesh.seeds={}", b.address);
+    let report = text(&run(&folders, "a", &["doctor", "--timeout", "1m", "--set", &seed]).stdout);
+    assert!(report.contains("ok      mesh"), "{report}");
+    let _a = Running::start(&folders, "a", id);
+    assert!(until_done(&folders, "a", &["kv", "get", "key"]).contains("kept"));
+}
+
+#[test]
+fn unresolved_seed_and_damaged_buckets_are_named() {
+    let folders = Folders::new("findings-seed");
+    let id = folders.init("a", None);
+    std::fs::create_dir(folders.at("a/crdt")).unwrap();
+    std::fs::write(folders.at("a/crdt/crdt.redb"), "junk").unwrap();
+    let server = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let nameserver = format!("mesh.nameserver={}", server.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let mut packet = [0; 512];
+        while let Ok((len, from)) = server.recv_from(&mut packet) {
+            // Flags of a response with the code NXDOMAIN.
+            packet[2..4].copy_from_slice(&[0x81, 0x83]);
+            drop(server.send_to(&packet[..len], from));
+        }
+    });
+    let _a = Running::start_with(
+        &folders,
+        "a",
+        id,
+        &[&nameserver, "mesh.seeds=nobody.invalid:7400", "crdt.durable=x"],
+    );
+    shows(&folders, "a", "mesh_not_found", "cannot resolve nobody.invalid:7400");
+    shows(&folders, "a", "subsystem_degraded", "crdt.redb: the file is damaged");
+}

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
+use macula_core::conditions::ConditionSet;
 use macula_core::identity::Keypair;
 use parking_lot::Mutex;
 use simple_dns::rdata::{A, AAAA, RData, SRV};
@@ -84,7 +85,7 @@ async fn resolved(
     nameserver: Option<SocketAddr>,
 ) -> BTreeSet<(String, SocketAddr)> {
     let (mut lookups, mut found) = (Lookups::default(), BTreeSet::new());
-    lookups.begin(seeds, nameserver);
+    lookups.begin(seeds, nameserver, &ConditionSet::default());
     while let Some((seed, hosts)) = lookups.next().await {
         let addresses = hosts.into_iter().flat_map(|host| host.addresses);
         found.extend(addresses.map(|address| (seed.to_string(), address)));
@@ -202,12 +203,12 @@ async fn seed_lookup_uses_system_resolver_without_name_server() {
 #[tokio::test]
 async fn seed_has_one_lookup_at_a_time_and_another_after_failed_task() {
     let (mut lookups, seeds) = (Lookups::default(), ["127.0.0.1:7".parse::<Seed>().unwrap()]);
-    lookups.begin(&seeds, None);
-    lookups.begin(&seeds, None);
+    lookups.begin(&seeds, None, &ConditionSet::default());
+    lookups.begin(&seeds, None, &ConditionSet::default());
     assert_eq!(lookups.pending().count(), 1);
     lookups.tasks.abort_all();
     assert!(lookups.next().await.is_none());
-    lookups.begin(&seeds, None);
+    lookups.begin(&seeds, None, &ConditionSet::default());
     assert_eq!(lookups.next().await.unwrap().0, seeds[0]);
 }
 

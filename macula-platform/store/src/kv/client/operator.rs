@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use macula_core::conditions::ConditionGuard;
+use macula_core::conditions::{ConditionGuard, ConditionSet};
 use macula_core::features::{Feature, Rollout};
 use macula_core::identity::NodeId;
 use macula_platform_raft::types::MemberId;
@@ -71,6 +71,10 @@ impl Kv {
         ClusterAdmin { kv: self.clone(), is_forced: false }
     }
 
+    pub(crate) fn conditions(&self) -> Option<&ConditionSet> {
+        self.inner.router.voters.parts.call.conditions()
+    }
+
     /// Shows in the health of the node that the store fails a subsystem, until the guard is dropped.
     pub(crate) fn degrade(
         &self,
@@ -78,7 +82,7 @@ impl Kv {
         reason: String,
     ) -> Option<ConditionGuard> {
         let remedy = "mend this error of the store, and the node continues by itself";
-        Some(self.inner.router.voters.parts.call.conditions()?.degrade(subsystem, reason, remedy))
+        Some(self.conditions()?.degrade(subsystem, reason, remedy))
     }
 }
 

@@ -84,6 +84,9 @@ impl ClusterChanger {
         if member.leader() != Some(member.id()) {
             return Err(KvErrorResponse::NotLeader(member.leader().map(Into::into)));
         }
+        // An earlier leader may have added the learner for this request, and then handed over.
+        let has_learner = matches!(change, ClusterChange::Replace { new, .. }
+            if member.members().learners.into_iter().any(|id| RawNodeId::from(id) == new));
         let (changer, member) = (self.clone(), Arc::clone(member));
         let changed = tokio::spawn(async move {
             let _guard = guard;
@@ -91,6 +94,7 @@ impl ClusterChanger {
                 .await
         });
         match changed.await {
+            Ok(Ok(Err(refused))) if has_learner => Err(after_learner(refused)),
             Ok(Ok(made)) => made.map(|()| KvResponse::Changed),
             Ok(Err(_elapsed)) => Err(no_change("the change was not completed in time; try again")),
             Err(ended) => Err(no_change(ended)),

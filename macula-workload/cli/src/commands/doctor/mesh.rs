@@ -11,6 +11,8 @@ use super::super::runtime;
 use super::super::voters::VoterLoss;
 use super::{CheckContext, Finding};
 
+const SILENT: &str = "no seed responds";
+
 /// Checks that other machines can reach the node, if its mesh has nodes on other machines.
 pub(super) fn addresses(context: &CheckContext) -> Vec<Finding> {
     let Config { transport, mesh, .. } = &context.config;
@@ -32,6 +34,10 @@ pub(super) fn addresses(context: &CheckContext) -> Vec<Finding> {
 
 /// Checks that the names of the seeds resolve.
 pub(super) fn seeds(context: &CheckContext) -> Vec<Finding> {
+    // Only the node asks a name server of its own, and reports the result.
+    if context.config.mesh.bootstrap.nameserver.is_some() {
+        return Vec::new();
+    }
     let seeds = context.config.mesh.bootstrap.seeds.iter().map(ToString::to_string);
     let unresolved = seeds.filter_map(|seed| {
         // Names of services have no port, and are looked up by the node.
@@ -72,14 +78,21 @@ pub(super) fn explains_isolation(finding: &FindingFields) -> bool {
 
 /// Returns the reasons why a node with these findings has no members.
 fn isolation<'a>(findings: impl Iterator<Item = &'a FindingFields>) -> Vec<Finding> {
-    let (refusals, others): (Vec<_>, Vec<_>) =
-        findings.filter(|it| explains_isolation(it)).partition(|it| is_refusal(it));
-    if !refusals.is_empty() {
-        return refusals.into_iter().map(reported).collect();
+    let causes: Vec<_> = findings.filter(|it| explains_isolation(it)).collect();
+    if causes.is_empty() {
+        return vec![Finding::error(
+            SILENT,
+            "check that the seeds run, and are reachable over UDP",
+        )];
     }
-    let details = others.first().map(|it| format!(": {}", it.reason)).unwrap_or_default();
-    let advice = "check that the seeds run, belong to the same realm, and are reachable over UDP; the log of a seed names the nodes that the seed refuses";
-    vec![Finding::error(format!("no seed responds{details}"), advice)]
+    let has_response = causes.iter().any(|it| is_refusal(it));
+    let describe = |cause: &FindingFields| match cause.kind.as_str() {
+        "mesh_not_found" if !has_response => {
+            Finding { found: format!("{SILENT}: {}", cause.reason), ..reported(cause) }
+        }
+        _ => reported(cause),
+    };
+    causes.into_iter().map(describe).collect()
 }
 
 /// Joins with the node's identity, without listening, and returns the reasons of a failure.
@@ -94,7 +107,7 @@ fn try_joining(context: &CheckContext) -> anyhow::Result<Vec<Finding>> {
     config.consensus.folder = DataPath::None;
     config.crdt = CrdtSection::default();
     runtime()?.block_on(async {
-        let node = Node::builder().config(config).start().await?;
+        let node = Node::builder().config(config).ignore_voter_files().start().await?;
         let mut peers = node.mesh().membership().peers();
         let found =
             tokio::time::timeout(context.within, peers.wait_for(|peers| !peers.is_empty())).await;

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use test_needs::needs;
 
-use super::{Folders, Polling, Running, run, text, until_done};
+use super::{Folders, Polling, Running, run, run_json, text, until_done};
 
 /// Returns the problems and warnings of a node.
 fn findings(folders: &Folders, name: &str) -> Vec<Value> {
@@ -88,10 +88,11 @@ fn waiting_voters_name_differing_expectation_and_missing_role() {
         &["consensus.expected_voters=2"],
     );
     let seed = format!("mesh.seeds={}", a.address);
+    let without_role = run_json(&["init", &folders.at("b"), "--json", "--join", &folders.at("a")]);
     let _b = Running::start_with(
         &folders,
         "b",
-        folders.init("b", Some("a")),
+        without_role["node"].as_str().unwrap().to_owned(),
         &[&seed, "consensus.expected_voters=3"],
     );
     shows(&folders, "a", "voter_without_cluster", "expects 3");
@@ -113,7 +114,7 @@ fn denied_voter_names_the_rule_and_does_not_recover_a_working_cluster() {
     );
     until_done(&folders, "a", &["raft", "add-voter", &b.node]);
     let rule = format!(
-        "[access]\nrules = [{{ effect = 'deny', nodes = ['{}'], names = ['macula/kv'] }}]",
+        "[access]\nrules = [{{ effect = 'deny', nodes = ['{}'], actions = ['call'] }}]",
         b.node
     );
     let undo = reload_with(&folders, "a", &a, &rule);

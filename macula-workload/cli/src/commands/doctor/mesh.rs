@@ -156,7 +156,11 @@ pub(super) fn voters(context: &CheckContext) -> Vec<Finding> {
 
 /// Checks that a running node is ready.
 pub(super) fn readiness(context: &CheckContext) -> Vec<Finding> {
-    context.status.iter().flat_map(|status| &status.findings).map(reported).collect()
+    let problems = context.status.iter().flat_map(|status| &status.findings);
+    problems
+        .filter(|it| !explains_isolation(it) || mesh(context).is_empty())
+        .map(reported)
+        .collect()
 }
 
 /// Converts a finding that the node reports.

@@ -50,7 +50,10 @@ async fn voter_refuses_requests_that_clients_must_not_send() {
     for (ask, expected) in [
         (KvRequest::Apply(once.into()), KvResponse::Declined(reserved.into())),
         (KvRequest::Change(force(force(replace.clone()))), no_change("the change is forced twice")),
-        (KvRequest::Change(replace), no_change("the node to be replaced is not a voter")),
+        (
+            KvRequest::Change(replace),
+            no_change("the node to be replaced is not a voter. The new node stays a learner"),
+        ),
     ] {
         assert_eq!(answered(&world.services[&1], 9, ask).await, expected);
     }

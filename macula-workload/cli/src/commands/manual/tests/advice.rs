@@ -25,7 +25,7 @@ fn advised(text: &str) -> impl Iterator<Item = (&str, bool)> {
     text.match_indices("`macula ").map(|(at, _)| {
         let (before, rest) = text.split_at(at);
         let is_order = [" run ", "\"run ", "Run "].iter().any(|verb| before.ends_with(verb));
-        (rest.split('`').nth(1).unwrap(), is_order && !before.ends_with("cannot run "))
+        (rest.split(['`', '[']).nth(1).unwrap(), is_order && !before.ends_with("cannot run "))
     })
 }
 

@@ -46,7 +46,10 @@ pub(super) fn anonymous_access(context: &CheckContext) -> Vec<Finding> {
         Listen::None => false,
         Listen::At(address) => address.ip().is_loopback(),
     };
-    if !is_loopback || config.endpoint.anonymous.reads != AnonymousReads::All {
+    if !is_loopback
+        || !config.endpoint.public_urls.is_empty()
+        || config.endpoint.anonymous.reads != AnonymousReads::All
+    {
         return Vec::new();
     }
     let found = "every user of this machine can read all state and all data without a token";

@@ -187,7 +187,7 @@ async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
         };
     let guard = Guard::new(
         address,
-        token::load_all(settings.token_file.as_deref(), &settings.tokens),
+        token::load_all(settings.token_file.as_deref(), &settings.tokens, &reported),
         public,
         settings.anonymous,
     )

@@ -44,6 +44,11 @@ const DIGITS_SHOWN_MAX: usize = 64;
 const EXTENSION: &str = "_ExtStruct";
 
 impl ExactValue {
+    /// Checks the content of the objects that stand for other values.
+    pub(super) fn check_forms(value: &Value) -> Result<(), rmp_serde::encode::Error> {
+        rmp_serde::encode::write(&mut std::io::sink(), &JsonArgument(value))
+    }
+
     /// Checks that a JSON text has no integer of more than 64 bits, which the parser would round to a float.
     ///
     /// # Errors
@@ -250,7 +255,9 @@ impl<'de> Visitor<'de> for JsonNotation {
     fn visit_map<A: MapAccess<'de>>(self, mut all: A) -> Result<Value, A::Error> {
         let entries = std::iter::from_fn(|| all.next_entry_seed(self, self).transpose());
         let object = self.object(entries.collect::<Result<_, _>>()?);
-        object.map_err(|key| Error::custom(format!("two keys are the same in JSON: {key:?}")))
+        object.map_err(|key| {
+            Error::custom(format!("two keys are the same in JSON: {key:?} is given more than once"))
+        })
     }
 }
 

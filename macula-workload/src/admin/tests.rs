@@ -91,7 +91,6 @@ async fn operation_refuses_invalid_field_with_its_legal_values() {
     for (command, fields, reason) in [
         ("kv_get", json!({ "key": "a", "level": "any" }), "use linearizable, lease or stale"),
         ("kv_get", json!({ "key": "a", "within_ms": WITHIN_MAX.as_millis() + 1 }), "at most 50s"),
-        ("kv_range", json!({ "prefix": "b", "from": "a" }), "does not begin with the prefix"),
         ("kv_leases", json!({ "max": 0 }), "at least 1"),
         ("stop_actor", json!({ "path": "root" }), "the root cannot be stopped"),
         ("stop_actor", json!({ "path": "infrastructure" }), "cannot stop itself"),

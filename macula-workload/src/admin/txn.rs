@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 /// A transaction: conditions, and the operations for either case.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+// Generators of clients give the name of this type to the whole body of `kv_txn`.
+#[schemars(rename = "KvTransaction")]
 pub struct KvTxnRequest {
     /// Conditions that all have to hold.
     pub conditions: Vec<KeyCondition>,

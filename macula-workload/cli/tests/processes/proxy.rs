@@ -80,6 +80,7 @@ fn requests_and_watches_pass_nginx_under_public_name_and_prefix() {
     let path = "/kept/api/v1/kv/%2Fa//b%2F..%2Fc";
     assert_eq!(proxy.change("PUT", path, &"").status, 200);
     assert_eq!(proxy.change("GET", path, &"").json()["key"], "/a//b/../c");
+    assert_eq!(Endpoint::of(&folders, "a").get("/kept").status, 307);
     let document = proxy.change("GET", "/kept/api/v1/openapi.json", &"").json();
     assert_eq!(document["servers"][1]["url"], "https://ops.example/named");
 }
@@ -101,7 +102,7 @@ fn console_shows_events_and_acts_below_a_prefix() {
 fn endpoint_serves_event_source_and_clients_of_java_and_python() {
     let folders = Folders::new("clients");
     let (id, file) = (folders.init("a", None), folders.at("page.token"));
-    std::fs::write(&file, "page").unwrap();
+    std::fs::write(&file, "\u{feff}page\r\n").unwrap();
     let tokens = format!("admin.tokens=[{{ file = '{file}', scopes = ['read'] }}]");
     let _node = Running::start_with(&folders, "a", id, &[&tokens, "admin.listen=127.0.0.1:0"]);
     let endpoint = Endpoint::of(&folders, "a");
@@ -129,4 +130,16 @@ fn endpoint_serves_event_source_and_clients_of_java_and_python() {
     // Python's urllib reads no response if it cannot send the whole body.
     let large = format!("content-length: {}\r\n\r\n{}", 16 << 20, " ".repeat(16 << 20));
     assert_eq!(status("PUT /api/v1/kv/a", &large), "401");
+}
+
+#[test]
+fn single_node_names_the_procedure_that_it_lacks() {
+    let folders = Folders::new("unknown-procedure");
+    let _node =
+        Running::start_with(&folders, "a", folders.init("a", None), &["admin.listen=127.0.0.1:0"]);
+    let endpoint = Endpoint::of(&folders, "a");
+    endpoint.until_ready();
+    let http::Response { status, body } =
+        endpoint.change("POST", "/api/v1/procedures/typo/call", &"");
+    assert!(status == 503 && body.contains("typo") && !body.contains("seeds"), "{body}");
 }

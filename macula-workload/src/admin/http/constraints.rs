@@ -9,7 +9,7 @@ use macula_infra::pubsub::{GROUP_LEN_MAX, PAYLOAD_LEN_MAX};
 use macula_platform::crdt::config::BUCKET_LEN_MAX;
 use macula_platform::election::limits::NAME_LEN_MAX;
 use macula_platform::entity::limits::{ID_LEN_MAX, KIND_LEN_MAX};
-use macula_platform::kv::limits::{KEY_LEN_MAX, LEASE_TTL_MS, OPS_MAX, VALUE_LEN_MAX};
+use macula_platform::kv::limits::{CLAIMS, KEY_LEN_MAX, LEASE_TTL_MS, OPS_MAX, VALUE_LEN_MAX};
 use serde_json::{Value, json};
 
 use crate::admin::WITHIN_MAX;
@@ -18,10 +18,12 @@ use crate::config::DhtSection;
 /// Keyword of a field whose limits only its handler checks, since they depend on settings or on other fields.
 pub(super) const SOFT: &str = "x-soft-limits";
 
+const PROGRAM_VALUE: &str = "#/components/schemas/ProgramValue";
 const HEX: &str = "^([0-9a-fA-F]{2})*$";
 const COUNT: &str = "[1-9][0-9]{0,8}";
 const SEGMENT: &str = "[A-Za-z0-9_:#@/-]+";
-const LOG_DIRECTIVE: &str = "([A-Za-z0-9_:-]+=)?(off|error|warn|info|debug|trace)";
+const LOG_DIRECTIVE: &str =
+    "(([A-Za-z0-9_:-]+=)?(off|error|warn|info|debug|trace)|(macula|[a-z0-9]+[_:])[a-z0-9_:]*)";
 
 /// Adds the constraints to all fields in the schema of an operation, or of a type in a request.
 pub(super) fn add(owner: &str, schema: &mut Value) {
@@ -49,7 +51,7 @@ pub(super) fn merge(object: &mut Value, more: Value) {
 
 pub(super) fn of_field(owner: &str, name: &str) -> Value {
     let subject = match owner {
-        "KvTxnRequest" | "KeyCondition" | "KeyOperation" | "KeyPredicate" => "kv",
+        "KvTransaction" | "KeyCondition" | "KeyOperation" | "KeyPredicate" => "kv",
         _ => owner.split('_').next().unwrap_or_default(),
     };
     let (dht, dots) = (DhtSection::default().limits, SEGMENTS_MAX - 1);
@@ -59,7 +61,9 @@ pub(super) fn of_field(owner: &str, name: &str) -> Value {
         ("kv", "last_event_id") => json!({ "pattern": r"^[0-9]{1,18}(\.[0-9]{1,18})?$" }),
         (_, "last_event_id") => json!({ "pattern": "^[0-9]{1,18}$" }),
         ("kv", "key") => text(1, KEY_LEN_MAX),
-        ("kv", "prefix") if owner == "kv_delete_prefix" => soft(text(1, KEY_LEN_MAX)),
+        ("kv", "prefix") if owner == "kv_delete_prefix" => {
+            json!({ "pattern": r"^([ -~]+|[\s\S]{1,1000})$", "maxLength": KEY_LEN_MAX })
+        }
         ("kv", "prefix" | "from") => text(0, KEY_LEN_MAX),
         ("kv", "after") if owner == "kv_range" => text(0, KEY_LEN_MAX),
         ("kv", "value") => json!({ "maxLength": VALUE_LEN_MAX }),
@@ -95,13 +99,20 @@ pub(super) fn of_field(owner: &str, name: &str) -> Value {
         ("dht", "quorum") => json!({ "pattern": format!("^(one|majority|all|{COUNT})$") }),
         ("crdt", "level") => json!({ "pattern": format!("^(local|majority|all|{COUNT})$") }),
         ("crdt", "bucket") => text(1, BUCKET_LEN_MAX),
-        ("crdt", "key") => soft(matching(r"[ -.0-~]{1,256}/[ -~]*|[^/]{1,32}/[\s\S]{0,95}", 512)),
+        ("crdt", "key") => json!({
+            "pattern": r"^([ -.0-~]{1,256}/[ -~]*|[^/]{1,32}/[\s\S]{0,95})$", "maxLength": 512, SOFT: true,
+            "examples": ["site/visits"],
+        }),
         ("election", "name") => printable(NAME_LEN_MAX),
-        ("election", "after") => soft(text(0, NAME_LEN_MAX)),
+        ("election", "after") => text(0, KEY_LEN_MAX - CLAIMS.len() - 1),
         ("entity", "kind") => matching("[A-Za-z0-9_-]+", KIND_LEN_MAX),
         ("entity", "id" | "request" | "once") => printable(ID_LEN_MAX),
         ("entity", "after") => soft(printable(ID_LEN_MAX)),
         ("entity", "prefix") => soft(text(0, ID_LEN_MAX)),
+        (_, "question" | "body" | "state") | ("crdt" | "CrdtUpdate", "value") => {
+            json!({ "$ref": PROGRAM_VALUE })
+        }
+        ("kv", "after_hex") => json!({ "pattern": HEX, "maxLength": 2 * KEY_LEN_MAX }),
         (_, "node" | "old" | "new") => json!({ "minLength": 1 }),
         _ => Value::Null,
     }
@@ -128,6 +139,16 @@ pub(super) fn between_fields(command: &str) -> Option<Value> {
             update(&["ew-flag", "dw-flag"], json!({ "do": { "enum": ["set"] }, "value": { "type": "boolean" } })),
         ] } }),
         _ => return None,
+    })
+}
+
+/// Returns the schema of the values of programs. The schema has no `type`, so that generated clients take any value.
+pub(super) fn program_value() -> Value {
+    json!({
+        "description": "Any JSON whose integers fit into 64 bits. An object whose only field is `$bytes`, `$node`, `$int128`, `$float`, `$map` or `$ext` stands for a value that JSON lacks.",
+        "if": { "type": "integer" },
+        "then": { "minimum": i64::MIN, "maximum": u64::MAX },
+        "else": { "items": { "$ref": PROGRAM_VALUE }, "additionalProperties": { "$ref": PROGRAM_VALUE } },
     })
 }
 

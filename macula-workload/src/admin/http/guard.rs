@@ -205,13 +205,16 @@ impl Guard {
         if self.tokens.is_empty() {
             return Err(HttpDenyReason::ReadOnly);
         }
-        let sent = text(headers, AUTHORIZATION).and_then(|sent| sent.split_once(' '));
+        // A shell copies the byte order mark of a token's file into the header.
+        let sent = headers
+            .get(AUTHORIZATION)
+            .and_then(|sent| str::from_utf8(sent.as_bytes()).ok()?.split_once(' '));
         let (_scheme, sent) = sent
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
             .ok_or(HttpDenyReason::NoToken)?;
         self.tokens
             .iter()
-            .find(|token| token.digest.matches(sent))
+            .find(|token| token.digest.matches(macula_core::text::unmarked(sent)))
             .ok_or(HttpDenyReason::WrongToken)
     }
 }
@@ -251,7 +254,7 @@ mod tests {
 
     fn headers(all: &[(&'static str, &str)]) -> HeaderMap {
         let header = |(name, value): &(&'static str, &str)| {
-            (HeaderName::from_static(name), HeaderValue::from_str(value).unwrap())
+            (HeaderName::from_static(name), HeaderValue::from_bytes(value.as_bytes()).unwrap())
         };
         all.iter().map(header).collect()
     }
@@ -394,6 +397,8 @@ mod tests {
         );
         let with_token = headers(&[host, ("authorization", "bearer secret")]);
         assert_eq!(guard.check_read(&with_token, RequestEffect::Read), Ok(()));
+        let marked = headers(&[host, ("authorization", "Bearer \u{feff}secret")]);
+        assert_eq!(guard.check_read(&marked, RequestEffect::Read), Ok(()));
         let none = Guard::new(
             "127.0.0.1:9464".parse().unwrap(),
             Vec::new(),

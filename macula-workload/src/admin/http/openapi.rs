@@ -5,7 +5,7 @@ use schemars::generate::SchemaSettings;
 use schemars::transform::ReplaceBoolSchemas;
 use serde_json::{Map, Value, json};
 
-use super::parameters::{ApiRoute, ParameterLocation};
+use super::parameters::{ACCESS_TOKEN, ApiRoute, LARGE_INTEGERS, ParameterLocation};
 use super::public_url::PublicUrl;
 use super::{constraints, integers, validation};
 use crate::admin::failure::RequestFailure;
@@ -20,11 +20,14 @@ const DESCRIPTION: &str = "On a loopback address, `admin.anonymous.reads` says w
     `admin.token`, or one of `admin.tokens` with the scope of the operation. A stream sends the event `begin`, then \
     `message` for each item, and `failure` if it fails. `x-events` has their types. The event `gap` says that items were \
     missed, and `progress` that a watch has all items up to the revision in `after`. Clients ignore other events. \
-    A stream also takes one of `admin.tokens` in the query, as `access_token`. With `large_integers=text` in the query, \
-    a response has each integer beyond 2^53 - 1 as a string. The node counts lengths in bytes of UTF-8. The node may \
+    The node counts lengths in bytes of UTF-8. The node may \
     accept more than a pattern, and more than the limits of a field with `x-soft-limits`.";
 
 const RETRY_AFTER: &str = "Seconds before a retry, with the codes `overloaded` and `unavailable`.";
+
+/// Operations whose responses have counters or values of programs.
+const WITH_LARGE_INTEGERS: [&str; 6] =
+    ["crdt_get", "crdt_watch", "entity_call", "entity_export", "entity_get", "rpc_call"];
 
 /// Statuses of failures, with their meanings.
 const FAILURES: [(&str, &str); 7] = [
@@ -78,15 +81,25 @@ pub(super) fn document(public_urls: &[PublicUrl]) -> Value {
     for (name, mut schema) in requests.take_definitions(true) {
         constraints::add(&name, &mut schema);
         use_known_formats(&mut schema, true);
+        // Generators number the types of variants that have no title.
+        for variant in schema.get_mut("oneOf").and_then(Value::as_array_mut).into_iter().flatten() {
+            let (field, tag) = validation::tag_of(variant);
+            let title = format!("{name}_{}", tag.as_str().unwrap_or(field));
+            insert(variant, "title", title.into());
+        }
         schemas.insert(name, schema);
     }
+    schemas.values_mut().for_each(|schema| use_known_formats(schema, false));
+    schemas.insert("ProgramValue".to_owned(), constraints::program_value());
     let mut document = json!({
         "openapi": "3.1.0",
         "info": { "title": "Macula admin endpoint", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION },
         "paths": paths,
-        "components": { "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } }, "schemas": schemas },
+        "components": { "securitySchemes": {
+            "token": { "type": "http", "scheme": "bearer" },
+            "stream_token": { "type": "apiKey", "in": "query", "name": ACCESS_TOKEN, "description": "A token of `admin.tokens`, in place of the header." },
+        }, "schemas": schemas },
     });
-    use_known_formats(&mut document, false);
     let servers = public_urls.iter().map(|url| json!({ "url": url.origin.clone() + &url.prefix }));
     if !public_urls.is_empty() {
         insert(&mut document, "servers", servers.collect());
@@ -161,13 +174,21 @@ fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
             "description": parameter.description(), "schema": schema,
         })
     });
-    let scope = json!({ "token": [route.entry.scope.name()] });
+    let notation = WITH_LARGE_INTEGERS.contains(&route.entry.command).then(|| {
+        let description = "With `text`, integers beyond 2^53 - 1 are strings in the response; by default numbers.";
+        let schema = json!({ "type": "string", "enum": ["text"], "description": description });
+        json!({ "name": LARGE_INTEGERS, "in": "query", "required": false, "description": description, "schema": schema })
+    });
+    let scope = [route.entry.scope.name()];
+    let mut security = vec![json!({ "token": scope })];
+    security.extend(route.entry.event_schema.map(|_is_stream| json!({ "stream_token": scope })));
+    security.extend(route.method.is_safe().then(|| json!({})));
     let mut operation = json!({
         "operationId": route.entry.command,
         "summary": route.description,
-        "parameters": parameters.collect::<Vec<_>>(),
+        "parameters": parameters.chain(notation).collect::<Vec<_>>(),
         "responses": responses(route, generator),
-        "security": if route.method.is_safe() { json!([scope, {}]) } else { json!([scope]) },
+        "security": security,
     });
     if !in_body.is_empty() {
         let properties: Map<_, _> = in_body

@@ -12,6 +12,12 @@ use crate::admin::json_value::{AnyValue, ExactValue};
 use crate::admin::operation::OperationEntry;
 use crate::admin::stream::LAST_EVENT_ID;
 
+/// Parameter in the query of any request that selects the notation of large integers.
+pub(super) const LARGE_INTEGERS: &str = "large_integers";
+
+/// Parameter in the query of a stream that has the token.
+pub(super) const ACCESS_TOKEN: &str = "access_token";
+
 /// Part of an HTTP request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ParameterLocation {
@@ -115,7 +121,9 @@ impl ApiRoute {
         json: &[u8],
     ) -> Result<Map<String, Value>, RequestFailure> {
         let invalid = |reason: String| Err(RequestFailure::invalid(reason));
-        let (mut fields, mut body) = (Map::new(), parse_body(json)?);
+        let json = macula_core::text::decode(json)
+            .map_err(|why| RequestFailure::invalid(why).of_field("body"))?;
+        let (mut fields, mut body) = (Map::new(), parse_body(json.as_bytes())?);
         for parameter in &self.parameters {
             let name = &parameter.name;
             let value = match parameter.location {
@@ -137,7 +145,7 @@ impl ApiRoute {
                 None => {}
             }
         }
-        ExactValue::check_integers(json).map_err(RequestFailure::invalid)?;
+        ExactValue::check_integers(json.as_bytes()).map_err(RequestFailure::invalid)?;
         let unknown = query.0.first().map(|(name, _)| name);
         match unknown.or_else(|| body.keys().next()) {
             None => Ok(fields),
@@ -181,6 +189,7 @@ fn parse_body(json: &[u8]) -> Result<Map<String, Value>, RequestFailure> {
         Ok(AnyValue(Value::Object(fields))) => Ok(fields),
         _ if json.is_empty() => Ok(Map::new()),
         Ok(_) => Err(RequestFailure::invalid("the body is not a JSON object")),
+        Err(why) if why.is_data() => Err(RequestFailure::invalid(why)),
         Err(why) => Err(RequestFailure::invalid(format!("the body is not a JSON object: {why}"))),
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{RawPathParams, Request, State};
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{MethodFilter, get, on};
 use axum::{Extension, Router};
 use http::header::{
@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 use super::clients::ClientActivity;
 use super::guard::{Guard, HttpDenyReason, RequestEffect};
-use super::parameters::{ApiRoute, QueryPairs, only};
+use super::parameters::{ACCESS_TOKEN, ApiRoute, LARGE_INTEGERS, QueryPairs, only};
 use super::{console, integers, openapi, sse};
 use crate::admin::context::NodeContext;
 use crate::admin::dispatch::{AdminCall, AdminResponse, ParsedRequest, deny, fields_of};
@@ -170,8 +170,14 @@ impl EndpointState {
         from: SocketAddr,
         headers: &HeaderMap,
         effect: RequestEffect,
+        is_token_in_url: bool,
     ) -> Result<(&Grant, String), RequestFailure> {
-        let token = self.guard.check(headers, effect);
+        let token = self.guard.check(headers, effect).and_then(|token| match token {
+            Some(token) if is_token_in_url && matches!(token.grant, Grant::All) => {
+                Err(HttpDenyReason::UnlimitedInUrl)
+            }
+            _ => Ok(token),
+        });
         let name = token.ok().flatten().and_then(|token| token.name.as_ref());
         let client = format!(
             "HTTP from {from}{}",
@@ -234,6 +240,10 @@ async fn page(
     uri: Uri,
 ) -> Result<Response, HttpFailure> {
     state.guard.serves_all_paths()?;
+    // Relative references need the slash after a prefix.
+    if let Some(url) = state.guard.public_urls.iter().find(|url| url.prefix == uri.path()) {
+        return Ok(Redirect::temporary(&format!("{}/", url.prefix)).into_response());
+    }
     let file = console::file(uri.path()).ok_or_else(|| {
         let reason = "unknown path: see /console and /api/v1/openapi.json";
         HttpFailure(StatusCode::NOT_FOUND, RequestFailure::new(ErrorCode::NotFound, reason))
@@ -249,7 +259,7 @@ fn take_query_token(
     query: &mut QueryPairs,
     headers: &mut HeaderMap,
 ) -> Result<bool, RequestFailure> {
-    let Some(token) = query.take("access_token")? else { return Ok(false) };
+    let Some(token) = query.take(ACCESS_TOKEN)? else { return Ok(false) };
     let header = format!("Bearer {}", token.trim()).parse();
     headers.append(AUTHORIZATION, header.map_err(|_control| HttpDenyReason::WrongToken)?);
     Ok(true)
@@ -273,18 +283,16 @@ async fn api(
     let is_in_url =
         entry.event_schema.is_some() && take_query_token(&mut query, &mut head.headers)?;
     only("the token", head.headers.get_all(AUTHORIZATION).iter())?;
-    let authorize = |effect| state.authorize(&route, connection.address, &head.headers, effect);
+    let authorize =
+        |effect| state.authorize(&route, connection.address, &head.headers, effect, is_in_url);
     let (grant, client) = authorize(effect)?;
-    if is_in_url && matches!(grant, Grant::All) {
-        return Err(HttpDenyReason::UnlimitedInUrl.into());
-    }
     // The permit also limits the memory of bodies.
     let overloaded = |failure| HttpFailure(StatusCode::TOO_MANY_REQUESTS, failure);
     let _permit = state.limits.http_request(entry.has_reserve).map_err(overloaded)?;
     let _busy = connection.activity.busy();
     let body = read_body(body).await?;
     let path = path.map_err(|rejection| RequestFailure::invalid(rejection.body_text()))?;
-    let adapt: fn(&mut Value) = match query.take("large_integers")?.as_deref() {
+    let adapt: fn(&mut Value) = match query.take(LARGE_INTEGERS)?.as_deref() {
         None => |_exact| {},
         Some("text") => integers::quote_large,
         Some(_) => return Err(RequestFailure::invalid("large_integers must be `text`").into()),

@@ -223,7 +223,10 @@ fn token_files_that_are_equal_or_unusable_are_logged() {
         let folder = TestFolder::new();
         let files = [folder.write("copy.token", "secret"), folder.0.join("missing/lost.token")];
         let limited = files.map(|file| AdminToken { file: Some(file), ..AdminToken::default() });
-        let tokens = token::load_all(Some(&folder.write("admin.token", "secret")), &limited);
+        let reported = ReportedFindings::default();
+        let tokens =
+            token::load_all(Some(&folder.write("admin.token", "secret")), &limited, &reported);
+        assert_contains(format!("{reported:?}"), "lost.token has no admin token");
         let grants: Vec<_> = tokens.iter().map(|token| &token.grant).collect();
         assert!(matches!(grants[..], [Grant::Limited { .. }, Grant::All]), "{grants:?}");
         assert_eq!(logged("two admin tokens are equal").len(), 1);

@@ -6,6 +6,7 @@ use macula_core::identity::file::write_secret;
 
 use crate::admin::AdminToken;
 use crate::admin::scope::Grant;
+use crate::health::{NodeFinding, ReportedFindings};
 
 /// The name of the token's file in the folder of a node's identity.
 pub(crate) const FILE: &str = "admin.token";
@@ -35,7 +36,14 @@ pub(super) struct BearerToken {
 }
 
 /// Reads or makes the token that allows everything, and the limited ones.
-pub(super) fn load_all(unlimited: Option<&Path>, limited: &[AdminToken]) -> Vec<BearerToken> {
+pub(super) fn load_all(
+    unlimited: Option<&Path>,
+    limited: &[AdminToken],
+    reported: &ReportedFindings,
+) -> Vec<BearerToken> {
+    let mut findings = Vec::new();
+    let mut load = |path| load(path).map_err(|finding| findings.push(finding)).ok();
+    let unlimited = unlimited.and_then(&mut load);
     let limited = limited.iter().filter_map(|AdminToken { file, scopes, roles }| {
         let file = file.as_deref()?;
         Some(BearerToken {
@@ -50,12 +58,9 @@ pub(super) fn load_all(unlimited: Option<&Path>, limited: &[AdminToken]) -> Vec<
     });
     // The first match counts, so a copy of a limited token gains no rights.
     let tokens: Vec<_> = limited
-        .chain(unlimited.and_then(load).map(|digest| BearerToken {
-            digest,
-            grant: Grant::All,
-            name: None,
-        }))
+        .chain(unlimited.map(|digest| BearerToken { digest, grant: Grant::All, name: None }))
         .collect();
+    reported.set("admin tokens", findings);
     for (index, token) in tokens.iter().enumerate() {
         if tokens.iter().skip(index + 1).any(|later| later.digest == token.digest) {
             tracing::warn!(
@@ -68,27 +73,24 @@ pub(super) fn load_all(unlimited: Option<&Path>, limited: &[AdminToken]) -> Vec<
 }
 
 /// Reads a token, or makes one.
-fn load(path: &Path) -> Option<BearerDigest> {
-    match read_or_make(path) {
-        Ok(text) if text.trim().is_empty() => {
-            tracing::warn!(path = %path.display(), "admin token file is empty: delete the file and restart the node");
-            None
-        }
-        Ok(text) => Some(BearerDigest::new(&text)),
-        Err(error) => {
-            tracing::warn!(
-                path = %path.display(), %error,
-                "no admin token in this file, so its HTTP clients are refused: choose a path that the node may write to"
-            );
-            None
-        }
-    }
+fn load(path: &Path) -> Result<BearerDigest, NodeFinding> {
+    let error = match read_or_make(path) {
+        Ok(text) if text.trim().is_empty() => "the file is empty".to_owned(),
+        Ok(text) => return Ok(BearerDigest::new(&text)),
+        Err(error) => error.to_string(),
+    };
+    let remedy =
+        "delete the file, or choose a path that the node may write to; then restart the node";
+    tracing::warn!(path = %path.display(), error, "no admin token in this file, so its HTTP clients are refused: {remedy}");
+    let reason =
+        format!("{} has no admin token, so its HTTP clients are refused: {error}", path.display());
+    Err(NodeFinding::degraded("admin", reason, remedy))
 }
 
 fn read_or_make(path: &Path) -> std::io::Result<String> {
-    match std::fs::read_to_string(path) {
+    match macula_core::text::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-        read => return read,
+        read => return read.map(|text| text.to_string()),
     }
     let mut bytes = [0_u8; 32];
     getrandom::fill(&mut bytes).map_err(|error| std::io::Error::other(error.to_string()))?;
@@ -118,8 +120,10 @@ mod tests {
                 && !token.matches(&text.repeat(2))
         );
         assert!(load(&path).unwrap().matches(&text), "the token changed");
+        std::fs::write(&path, "\u{feff}secret\r\n").unwrap();
+        assert!(load(&path).unwrap().matches("secret"), "the byte order mark is in the token");
         std::fs::write(&path, "\n").unwrap();
-        assert!(load(&path).is_none(), "an empty token was taken");
+        assert!(load(&path).is_err(), "an empty token was taken");
         std::fs::remove_dir_all(&folder).unwrap();
     }
 }

@@ -5,6 +5,7 @@ use serde_json::{Map, Value};
 use super::constraints::SOFT;
 use super::integers;
 use crate::admin::failure::shortened;
+use crate::admin::json_value::ExactValue;
 
 /// Checks the field at a path such as `txn.then[0].key`, and converts the other notations of its integers.
 pub(super) fn check(path: &str, schema: &Value, value: &mut Value) -> Result<(), String> {
@@ -22,7 +23,9 @@ pub(super) fn check(path: &str, schema: &Value, value: &mut Value) -> Result<(),
         });
         return must(format!("be an object with one of: {}", Vec::from_iter(tags).join(", ")));
     }
-    let Some(expected) = json_type(schema) else { return Ok(()) };
+    let Some(expected) = json_type(schema) else {
+        return ExactValue::check_forms(value).map_err(|reason| format!("{path}: {reason}"));
+    };
     let limit = |keyword| schema.get(keyword).filter(|_| schema.get(SOFT).is_none())?.as_u64();
     let check_len = |len: usize, min, max, unit| match (limit(min), limit(max)) {
         (Some(1), _) if len == 0 => must("not be empty".to_owned()),
@@ -87,7 +90,7 @@ fn check_fields(path: &str, schema: &Value, fields: &mut Map<String, Value>) -> 
 }
 
 /// Returns the field that selects a variant, and its value; `null` if any value selects the variant.
-fn tag_of(variant: &Value) -> (&str, &Value) {
+pub(super) fn tag_of(variant: &Value) -> (&str, &Value) {
     let name = variant["required"].get(0).and_then(Value::as_str).unwrap_or_default();
     (name, variant["properties"].get(name).map_or(&Value::Null, |field| &field["const"]))
 }

@@ -87,7 +87,8 @@ pub struct DhtPut {
     /// Time to live in seconds, at most `dht.record_ttl_max`.
     #[serde(default = "number::<3_600>")]
     pub ttl_s: u64,
-    /// Required sequence number of the stored record; 0 if no record may exist; by default any.
+    /// Required sequence number of the stored record; 0 if no record may exist; by default any. Numbers far
+    /// above the time in milliseconds since 1970 are refused.
     pub expected: Option<u64>,
     /// Nodes that must store the record: `one`, `majority`, `all` or a number.
     #[serde(default = "majority")]
@@ -131,7 +132,13 @@ impl Handler for DhtPut {
             .condition(condition)
             .quorum(quorum)
             .put(Bytes::from(self.value))
-            .await?;
+            .await
+            .map_err(|error| match error {
+                crate::dht::Error::TooLasting { .. } => {
+                    RequestFailure::from(error).of_field("ttl_s")
+                }
+                _ => error.into(),
+            })?;
         let nodes = stored.nodes.iter().map(|(node, status)| DhtStoreOutcome {
             node: node.to_string(),
             outcome: status.to_string(),

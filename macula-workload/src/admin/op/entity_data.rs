@@ -194,6 +194,8 @@ pub struct WaitingEntity {
 impl Handler for EntityWaiting {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let (runtime, mut entities) = (&call.node.entities, Vec::new());
+        let after = self.after.as_deref().map(|id| EntityAddress::new("any", id)).transpose();
+        after.map_err(|error| RequestFailure::from(error).of_field("after"))?;
         let found = runtime.waiting(&self.kind, self.after.as_deref(), WAITING_MAX).await?;
         let reads: Vec<_> = found.iter().map(|address| runtime.stored(address).boxed()).collect();
         let (mut reads, mut addresses) =

@@ -48,14 +48,17 @@ impl ValueText {
 /// Returns the bytes of a request that has them as text, or in hexadecimal.
 pub(super) fn value_bytes(text: String, hex: Option<&str>) -> Result<Bytes, RequestFailure> {
     let Some(hex) = hex else { return Ok(text.into()) };
+    let bytes = parse_hex("value_hex", hex)?;
     // The command, and clients that fill in defaults, send an empty `value` with each `value_hex`.
-    if !text.is_empty() {
+    if !text.is_empty() && text != bytes {
         return Err(RequestFailure::invalid("give either `value` or `value_hex`, not both"));
     }
-    let bytes = HEXLOWER_PERMISSIVE.decode(hex.as_bytes());
-    bytes
-        .map(Bytes::from)
-        .map_err(|error| RequestFailure::invalid(format!("invalid value_hex: {error}")))
+    Ok(bytes)
+}
+
+pub(super) fn parse_hex(field: &str, hex: &str) -> Result<Bytes, RequestFailure> {
+    let bytes = HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).map(Bytes::from);
+    bytes.map_err(|error| RequestFailure::invalid(format!("{field} is not hexadecimal: {error}")))
 }
 
 /// Converts the timeout of a request, unless it is longer than the client waits.

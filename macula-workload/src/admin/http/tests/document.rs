@@ -123,7 +123,9 @@ impl Examples {
         let strategy = proptest::string::string_regex(pattern.trim_matches(['^', '$'])).unwrap();
         let texts = (0..100).map(|_| strategy.new_tree(&mut self.runner).unwrap().current());
         let texts = texts.filter(|text| (min..=max).contains(&text.chars().count())).take(3);
-        let limits = [min, max].map(|len| "a".repeat(len)).into_iter();
+        let limits = [min.max(usize::from(pattern.starts_with("^([ -~]+"))), max]
+            .map(|len| "a".repeat(len))
+            .into_iter();
         texts.chain(limits.filter(|_| pattern.starts_with("^([ -~]"))).map(Value::from).collect()
     }
 
@@ -212,5 +214,13 @@ fn document_says_what_each_missing_field_means() {
 fn document_has_only_formats_that_generators_know() {
     for rest in openapi::document(&[]).to_string().split(r#""format":""#).skip(1) {
         assert!(rest.starts_with("int64") || rest.starts_with("double"), "{rest:.20}");
+    }
+}
+
+/// Generators call the type of a body `OperationRequest`, and replace a schema that has this name.
+#[test]
+fn no_schema_has_the_name_of_a_generated_type() {
+    for (name, _) in entries(&openapi::document(&[])["components"]["schemas"]) {
+        assert!(!name.ends_with("Request"), "{name}");
     }
 }

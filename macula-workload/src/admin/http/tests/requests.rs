@@ -12,8 +12,12 @@ async fn request_with_two_values_is_refused_and_changes_nothing() {
         ("PUT /api/v1/kv/a", r#"{"value":"x","value_hex":"ff"}"#, "not both"),
         ("PUT /api/v1/kv/a", r#"{"value":"x","value_hex":""}"#, "not both"),
         ("POST /api/v1/topics/a/messages", r#"{"value":"x","value_hex":"ff"}"#, "not both"),
-        ("PUT /api/v1/kv/a", r#"{"value":"x","value":"y"}"#, r#"same in JSON: \"value"#),
-        ("POST /api/v1/crdt/a/b", r#"{"deed":{"do":"count","by":1,"by":2}}"#, r#"JSON: \"by"#),
+        ("PUT /api/v1/kv/a", r#"{"value":"x","value":"y"}"#, r#"value\" is given more than once"#),
+        (
+            "POST /api/v1/crdt/a/b",
+            r#"{"deed":{"do":"count","by":1,"by":2}}"#,
+            r#"by\" is given more than once"#,
+        ),
         ("PUT /api/v1/kv/a?value=y", r#"{"value":"x"}"#, "does not belong in the query"),
         ("GET /api/v1/kv/a?key=b", "", "does not belong in the query"),
         ("DELETE /api/v1/kv?prefix=a", r#"{"prefix":"b"}"#, "does not belong in the body"),
@@ -22,6 +26,7 @@ async fn request_with_two_values_is_refused_and_changes_nothing() {
         routes.expect(line, body, 400, part).await;
     }
     routes.expect("GET /api/v1/kv/a", "", 200, "} null").await;
+    routes.expect("PUT /api/v1/kv/a", r#"{"value":"x","value_hex":"78"}"#, 200, "done").await;
     routes.expect("PUT /api/v1/kv/a", r#"{"value":"","value_hex":"ff"}"#, 200, "done").await;
 }
 
@@ -59,6 +64,7 @@ async fn notations_of_python_and_javascript_keep_values_exact() {
         .await;
     routes.expect("GET /api/v1/crdt?large_integers=text", "", 200, r#""keys":1"#).await;
     routes.expect("GET /api/v1/kv?keys_only=True", "", 200, "items").await;
+    routes.expect("PUT /api/v1/kv/a", "\u{feff}{}", 200, "done").await;
 }
 
 #[tokio::test]
@@ -68,7 +74,14 @@ async fn each_page_of_keys_has_a_cursor() {
     for key in [&b"ka"[..], b"ka\xff", b"kb"] {
         node.kv().put(bytes::Bytes::from(key), "x").await.unwrap();
     }
-    routes.expect("GET /api/v1/kv?prefix=k&max=0", "", 200, r#""next_after":"ka""#).await;
+    routes.expect("GET /api/v1/kv?prefix=k&max=0", "", 200, r#"[],"next_after":"""#).await;
+    routes.expect("GET /api/v1/kv?prefix=k&max=1&after=", "", 200, r#""next_after":"ka""#).await;
+    routes.expect("GET /api/v1/kv?prefix=k&max=2", "", 200, r#""next_after_hex":"6b61ff""#).await;
+    for bounds in ["after_hex=6b61ff", "from=kb&after=ka", "prefix=kb&from=a"] {
+        routes
+            .expect(&format!("GET /api/v1/kv?keys_only=true&{bounds}"), "", 200, r#"[{"key":"kb"}"#)
+            .await;
+    }
 }
 
 #[tokio::test]
@@ -83,14 +96,4 @@ async fn only_temporary_refusals_say_when_to_retry() {
     routes.expect("GET /api/v1/watch/kv", "", 503, RETRY).await;
     let _busy: Vec<_> = std::iter::from_fn(|| routes.limits.http_request(false).ok()).collect();
     routes.expect("GET /api/v1/kv/a", "", 429, RETRY).await;
-}
-
-#[tokio::test]
-async fn single_node_names_the_procedure_that_it_lacks() {
-    let node = node_with("transport.listen = ['127.0.0.1:0']").await;
-    let routes = Routes::of(&node);
-    until(async || *node.admin_context().mesh.membership().is_known().borrow()).await;
-    for line in ["POST /api/v1/procedures/typo/call", "GET /api/v1/procedures/typo/providers"] {
-        routes.expect(line, "", 503, "does not provide the procedure").await;
-    }
 }

@@ -1,7 +1,7 @@
 //! Operations on all keys with a prefix.
 
 use bytes::Bytes;
-use macula_platform::kv::limits::PAGE_MAX;
+use macula_platform::kv::limits::{KEY_LEN_MAX, PAGE_MAX};
 use macula_platform::kv::state::{KeyPage, after_prefix};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 use super::{KeyFields, client, linearizable, parse_consistency};
 use crate::admin::dispatch::AdminCall;
 use crate::admin::failure::RequestFailure;
-use crate::admin::op::count;
+use crate::admin::op::fields::{ValueText, count, parse_hex};
 use crate::admin::operation::Handler;
 use crate::admin::scope::{AdminScope, DataResource};
 
-/// Keys and values. A page has at least one key after `from`.
+/// Keys and values that are within all given bounds. A page has at least one key after `from`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KvRange {
@@ -25,10 +25,13 @@ pub struct KvRange {
     /// Last key of the previous page; by default the first page is sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<String>,
+    /// As `after`, in hexadecimal; by default none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub after_hex: Option<String>,
     /// Leave out the values; by default false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keys_only: bool,
-    /// Maximum number of keys. 0 counts as 1, so that each page has a cursor.
+    /// Maximum number of keys.
     #[serde(default = "count::<100>")]
     pub max: usize,
     /// Read consistency: `linearizable`, `lease` or `stale`.
@@ -46,22 +49,25 @@ pub struct KvRangePage {
     /// Value of `after` for the next page.
     #[serde(skip_serializing_if = "Option::is_none")]
     next_after: Option<String>,
+    /// Value of `after_hex` for the next page, if the last key is no text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_after_hex: Option<String>,
 }
 
 impl Handler for KvRange {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let Self { prefix, from, after, keys_only, max, level, within_ms } = self;
+        let Self { prefix, from, after, after_hex, keys_only, max, level, within_ms } = self;
         let (kv, level, prefix) =
             (client(call.node, within_ms)?, parse_consistency(&level)?, Bytes::from(prefix));
-        let (to, max) = (after_prefix(&prefix), max.max(1));
-        let first = match (after, from) {
-            (Some(after), _) => next_key(after.as_bytes()),
-            (None, Some(from)) => from.into(),
-            (None, None) => prefix.clone(),
-        };
-        if first < prefix {
-            return Err(RequestFailure::invalid("the key does not begin with the prefix"));
-        }
+        let to = after_prefix(&prefix);
+        let after_hex = after_hex.map(|hex| parse_hex("after_hex", &hex)).transpose()?;
+        let after = after.map(Bytes::from).max(after_hex);
+        let first = after
+            .as_deref()
+            .map(next_key)
+            .max(from.map(Bytes::from))
+            .unwrap_or_default()
+            .max(prefix);
         let mut page = kv.range(first.clone(), to.clone(), max, level).await?;
         while let Some(next) = continuation_key(&page, max, keys_only, &first) {
             let more = kv.range(next, to.clone(), max - page.items.len(), level).await?;
@@ -73,13 +79,15 @@ impl Handler for KvRange {
         }
         let items =
             page.items.iter().map(|(key, item)| KeyFields::new(key, (!keys_only).then_some(item)));
-        let last = page.items.last().filter(|_last| page.has_more);
-        let next_after = last.and_then(|(key, _)| std::str::from_utf8(key).ok()).map(str::to_owned);
+        // After an empty page, the cursor stays where it was. No key is empty.
+        let last = page.items.last().map(|(key, _)| key.clone()).or(after).unwrap_or_default();
+        let next = if page.has_more { ValueText::of(&last) } else { ValueText::default() };
         Ok(KvRangePage {
             items: items.collect(),
             has_more: page.has_more,
             revision: page.revision,
-            next_after,
+            next_after: next.value,
+            next_after_hex: next.value_hex,
         })
     }
 
@@ -88,9 +96,10 @@ impl Handler for KvRange {
     }
 }
 
-/// Returns the least key after another one.
+/// Returns the least key after another one. A key of the maximum length is the prefix of no other key.
 fn next_key(key: &[u8]) -> Bytes {
-    [key, &[0]].concat().into()
+    let next = if key.len() == KEY_LEN_MAX { after_prefix(key) } else { None };
+    next.unwrap_or_else(|| [key, &[0]].concat().into())
 }
 
 /// Returns the key to continue from if a page has too few keys. Keys alone take few bytes, and a

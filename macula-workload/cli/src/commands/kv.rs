@@ -220,7 +220,19 @@ pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
         }
         KvCommand::Range { prefix, from, after, keys_only, typed, max, level, timed } => {
             let (target, within_ms) = (&timed.target, timed.within_ms());
-            let range = op::KvRange { prefix, from, after, keys_only, max, level, within_ms };
+            let is_within =
+                after.as_ref().or(from.as_ref()).is_none_or(|key| key.is_empty() || *key >= prefix);
+            super::client::ensure_usage(is_within, "the key does not begin with the prefix")?;
+            let range = op::KvRange {
+                prefix,
+                from,
+                after,
+                after_hex: None,
+                keys_only,
+                max,
+                level,
+                within_ms,
+            };
             let mut page = send(target, range)?;
             if typed {
                 decode_values(&mut page, target.json);

@@ -112,6 +112,7 @@ fn kv_commands_copy_bytes_read_pages_and_use_leases_and_transactions() {
         assert!(fed(&folders, "a", &["kv", "put", key], &long).status.success());
     }
     for flag in ["--from", "--after"] {
+        assert_eq!(at_a(&["kv", "range", "big/", flag, "1"]).status.code(), Some(2));
         let (mut keys, mut last) = (Vec::new(), "big/".to_owned());
         for _page in 0..4 {
             let page = at_a(&["kv", "range", "big/", flag, &last, "--json"]);

@@ -5,6 +5,7 @@
 
 use macula_core::path::ID_LEN_MAX as CHILD_LEN_MAX;
 use macula_core::topic::{SEGMENTS_MAX, TOPIC_LEN_MAX};
+use macula_infra::dht::validation::Limits;
 use macula_infra::pubsub::{GROUP_LEN_MAX, PAYLOAD_LEN_MAX};
 use macula_platform::crdt::config::BUCKET_LEN_MAX;
 use macula_platform::election::limits::NAME_LEN_MAX;
@@ -13,7 +14,6 @@ use macula_platform::kv::limits::{CLAIMS, KEY_LEN_MAX, LEASE_TTL_MS, OPS_MAX, VA
 use serde_json::{Value, json};
 
 use crate::admin::WITHIN_MAX;
-use crate::config::DhtSection;
 
 /// Keyword of a field whose limits only its handler checks, since they depend on settings or on other fields.
 pub(super) const SOFT: &str = "x-soft-limits";
@@ -54,7 +54,7 @@ pub(super) fn of_field(owner: &str, name: &str) -> Value {
         "KvTransaction" | "KeyCondition" | "KeyOperation" | "KeyPredicate" => "kv",
         _ => owner.split('_').next().unwrap_or_default(),
     };
-    let (dht, dots) = (DhtSection::default().limits, SEGMENTS_MAX - 1);
+    let (dht, dots) = (Limits::default(), SEGMENTS_MAX - 1);
     match (subject, name) {
         (_, "within_ms") => json!({ "maximum": WITHIN_MAX.as_millis() }),
         (_, "max") => json!({ "minimum": 1, SOFT: true }),

@@ -32,8 +32,7 @@ use macula_core::clock::{Clock as _, TokioClock, format_duration};
 use macula_core::identity::NodeId;
 use macula_core::network::{AnnouncedProvider, NameStoreError};
 use macula_core::random::SeededRng;
-use macula_infra_discovery::dht::proto::node::DhtQueryError;
-use macula_infra_discovery::dht::{ACTOR, Dht, Error as DhtError, PROCEDURE};
+use macula_infra_discovery::dht::{ACTOR, Dht, PROCEDURE};
 use macula_infra_discovery::membership::Membership;
 use macula_infra_discovery::registration::RegisteredNames;
 use macula_infra_peers::link::ConnectionGuard;
@@ -277,11 +276,6 @@ impl Resolver {
         let name = directory_name(&lookup.name);
         let (mut found, failure) = self.0.directory.find_some(&name, NODES_MAX + 2).await;
         found.retain(|provider| provider.node != self.0.calling.node());
-        // The only node of a mesh needs no directory to know that there is no other provider.
-        let failure = failure.filter(|error| {
-            let is_single = self.is_alone() && !self.0.membership.has_seeds();
-            !is_single || *error != DhtError::Failed(DhtQueryError::Alone).into()
-        });
         if let Some(error) = &failure {
             tracing::debug!(name, %error, "failed to look up a name");
         }

@@ -260,12 +260,6 @@ impl Membership {
         self.0.own.lock().as_ref().map(|(addresses, _)| addresses.clone()).unwrap_or_default()
     }
 
-    /// Returns true if this node has other nodes to join: seeds, or members from before its restart.
-    #[doc(hidden)]
-    pub fn has_seeds(&self) -> bool {
-        !self.0.is_founder.load(Ordering::Relaxed) || !self.0.seeds.lock().is_empty()
-    }
-
     /// Joins the mesh of these members. Attempts are repeated until one succeeds.
     pub fn join(&self, seeds: Vec<Contact>) {
         let mut known = self.0.seeds.lock();

@@ -91,16 +91,3 @@ async fn mesh_directory_replaces_value_only_at_expected_sequence() {
     assert_eq!(directory.get("a").await.unwrap().unwrap().value, "second");
     stop(nodes).await;
 }
-
-#[tokio::test(start_paused = true)]
-async fn unknown_procedure_is_blamed_on_seeds_only_by_node_with_seeds() {
-    let seed = UdpSocket::bind("127.0.0.1:0").unwrap();
-    for is_alone in [true, false] {
-        let node = if is_alone { node(&authority(), 1).await } else { with_seed(&seed).await };
-        let rpc = node.infra.mesh.rpc();
-        let error = rpc.request::<_, ()>("a", &()).await.unwrap_err();
-        assert_eq!(error.to_string().contains("mesh.seeds"), !is_alone, "{error}");
-        assert_eq!(rpc.list_providers("a").await.is_ok(), is_alone);
-        node.root.stop().await;
-    }
-}

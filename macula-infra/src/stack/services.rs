@@ -167,6 +167,7 @@ fn nat_parts(
         contact: own.clone(),
         pool: mesh.calling.pool.clone(),
         sockets: Arc::clone(&mesh.sockets),
+        conditions: mesh.credentials.conditions().clone(),
         realm: *dht::key::RealmId::named(&discovery.realm).as_bytes(),
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::conditions::ConditionSet;
 use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts, Wake};
 use macula_core::identity::NodeId;
 use macula_core::path::InvalidId;
@@ -58,6 +59,8 @@ pub struct NatParts {
     pub sockets: Arc<Sockets>,
     /// Hash of the realm's name.
     pub realm: [u8; 32],
+    /// Causes of failures that the health check shows.
+    pub conditions: ConditionSet,
 }
 
 /// Creates the worker. `entropy` creates the RNG of each incarnation.

@@ -2,7 +2,6 @@
 //!
 //! An announcement is only a hint: the node that it names has to prove its identity in the handshake.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,15 +22,16 @@ const SERVICE: &str = "_macula._udp.local.";
 /// Maximum number of announced nodes that are dialled at once. Further announcements wait.
 const DIALS_MAX: usize = 8;
 
-/// Maximum number of stored services. A further one replaces another.
+/// Maximum number of stored services. A further one replaces the oldest.
 const SERVICES_MAX: usize = 256;
 
 /// First and longest delay before a failed step is repeated. The delay doubles with each failure.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// Announced nodes of this realm, by the names of their services. The library reports each service only once.
-type LanServices = watch::Sender<BTreeMap<String, Contact>>;
+/// Announced nodes of this realm, with the names of their services, the latest first.
+/// The library reports each service only once.
+type LanServices = watch::Sender<Vec<(String, Contact)>>;
 
 /// Guard that ends the library's thread, which withdraws the announcement.
 struct Daemon(ServiceDaemon);
@@ -46,13 +46,15 @@ impl Drop for Daemon {
 pub(super) async fn discover(parts: Arc<NatParts>) {
     let services = LanServices::default();
     let listening = async {
-        if let Err(error) = listen(&parts, &services).await {
-            tracing::warn!(%error, "discovery on the LAN has failed, and is tried again: check that UDP port 5353 may be used, or set `nat.mdns = false`");
-        }
-        loop {
+        let mut has_warned = false;
+        while let Err(error) = listen(&parts, &services).await {
+            let reason = format!("discovery on the LAN has failed, and is tried again: {error}");
+            let remedy = "check that UDP port 5353 may be used, or set `nat.mdns = false`";
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!("{reason}: {remedy}");
+            }
+            let _degraded = parts.conditions.degrade("nat", reason, remedy);
             tokio::time::sleep(RETRY_MAX).await;
-            let result = listen(&parts, &services).await;
-            tracing::debug!(?result, "discovery on the LAN has failed again");
         }
     };
     tokio::join!(listening, repeat(&services, |contact| join(&parts, contact)));
@@ -80,18 +82,20 @@ async fn collect<S: Stream<Item = ServiceEvent> + Unpin>(
 ) -> Result<(), mdns_sd::Error> {
     loop {
         let mut events = browse()?;
-        services.send_modify(BTreeMap::clear);
+        services.send_modify(Vec::clear);
         while let Some(event) = events.next().await {
             services.send_if_modified(|known| match event {
                 ServiceEvent::ServiceResolved(service) => {
                     let Some(contact) = contact(&service, realm) else { return false };
-                    if known.remove(&service.fullname).is_none() && known.len() >= SERVICES_MAX {
-                        known.pop_first();
-                    }
-                    known.insert(service.fullname, contact);
+                    known.retain(|(name, _)| *name != service.fullname);
+                    known.insert(0, (service.fullname, contact));
+                    known.truncate(SERVICES_MAX);
                     true
                 }
-                ServiceEvent::ServiceRemoved(_, name) => known.remove(&name).is_some(),
+                ServiceEvent::ServiceRemoved(_, name) => {
+                    known.retain(|(other, _)| *other != name);
+                    false
+                }
                 _ => false,
             });
         }
@@ -104,11 +108,16 @@ async fn collect<S: Stream<Item = ServiceEvent> + Unpin>(
 async fn repeat<F: Future<Output = ()>>(services: &LanServices, join: impl Fn(Contact) -> F) {
     let (mut services, mut rounds) = (services.subscribe(), 1);
     loop {
-        let contacts: Vec<Contact> = services.borrow_and_update().values().cloned().collect();
-        stream::iter(contacts).for_each_concurrent(DIALS_MAX, &join).await;
-        let wait = exponential_delay(RETRY_MIN, RETRY_MAX, rounds);
-        let has_changed = tokio::time::timeout(wait, services.changed()).await.is_ok();
-        rounds = if has_changed { 1 } else { rounds.saturating_add(1) };
+        let known = services.borrow_and_update().clone();
+        let round = async {
+            stream::iter(known).for_each_concurrent(DIALS_MAX, |(_, contact)| join(contact)).await;
+            tokio::time::sleep(exponential_delay(RETRY_MIN, RETRY_MAX, rounds)).await;
+        };
+        // A new service does not wait for silent ones. Their dials continue in the pool, with its backoff.
+        rounds = tokio::select! {
+            () = round => rounds.saturating_add(1),
+            Ok(()) = services.changed() => 1,
+        };
     }
 }
 
@@ -168,7 +177,7 @@ mod tests {
         let mut browses = [vec![found(1, "a")], second].into_iter().map(stream::iter);
         let services = LanServices::default();
         collect(|| browses.next().ok_or(mdns_sd::Error::Again), "a", &services).await.unwrap_err();
-        let nodes: Vec<_> = services.borrow().values().map(|contact| contact.node).collect();
+        let nodes: Vec<_> = services.borrow().iter().map(|(_, contact)| contact.node).collect();
         assert_eq!(nodes, [node_id(2)]);
     }
 

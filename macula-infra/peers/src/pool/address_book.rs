@@ -84,14 +84,15 @@ impl PeerAddresses {
         known.is_taken &= source != Announced;
         let is_first = source == Announced && known.source == Announced;
         self.list.insert(if is_first { 0 } else { at.unwrap_or(self.list.len()) }, known);
-        let mut left = if source == Reported { REPORTED_MAX } else { ADDRESSES_MAX };
-        // The addition stays, so that it can be tried.
-        let counts = |known: &KnownAddress| {
-            known.source == source && !known.is_verified && !is_overlay(known.address)
+        let max = if source == Reported { REPORTED_MAX } else { ADDRESSES_MAX };
+        let counts = |of: &KnownAddress| {
+            of.source == source
+                && (source != Reported || !(of.is_verified || is_overlay(of.address)))
         };
-        left -= usize::from(counts(&known));
-        let mut places = 0..left;
-        self.list.retain(|of| !counts(of) || of.address == address || places.next().is_some());
+        // The addition stays, so that it can be tried. But configured addresses are permanent.
+        let stays = (counts(&known) && source != Configured).then_some(address);
+        let mut places = usize::from(stays.is_some())..max;
+        self.list.retain(|of| !counts(of) || Some(of.address) == stays || places.next().is_some());
     }
 }
 
@@ -194,6 +195,7 @@ impl AddressBook {
     pub fn set_own(&self, addresses: &[SocketAddr]) {
         let mut entries = self.0.lock();
         addresses.iter().for_each(|address| entries.use_scope_of(*address));
+        entries.former.retain(|address| !addresses.contains(address));
     }
 
     /// Records the addresses that this node had before its restart.
@@ -202,9 +204,11 @@ impl AddressBook {
     }
 
     /// Gives the former addresses of this node to a peer whose address this node has got: the two may have swapped.
-    pub(super) fn add_former(&self, peer: NodeId) {
+    pub(super) fn add_former(&self, peer: NodeId, got: SocketAddr) {
         let former = self.0.lock().former.clone();
-        self.add_hint(peer, &former);
+        if !former.contains(&got) {
+            self.add_hint(peer, &former);
+        }
     }
 
     /// Learns the addresses that a connected peer announces. An unspecified IP address is replaced
@@ -224,7 +228,10 @@ impl AddressBook {
             if ip.is_loopback() && !observed.ip().is_loopback() {
                 continue;
             }
-            entry.add(SocketAddr::new(ip, announced.port()), Announced, false);
+            let address = SocketAddr::new(ip, announced.port());
+            if !is_overlay(address) || address == Overlay::address_of(peer) {
+                entry.add(address, Announced, false);
+            }
         }
     }
 

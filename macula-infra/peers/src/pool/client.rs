@@ -175,6 +175,8 @@ impl Pool {
     pub fn retain_nodes(&self, is_remembered: impl Fn(NodeId) -> bool) {
         let connected: BTreeSet<NodeId> = self.links().iter().map(|link| link.node()).collect();
         let is_known = |node| connected.contains(&node) || is_remembered(node);
+        // The series is released. Errors are kept only during their dials.
+        remembered("dial_errors", 0);
         remembered("addresses", self.0.book.retain(&is_known));
         self.0.services.for_each(|service| service.retain_nodes(&is_known));
     }

@@ -52,7 +52,7 @@ impl Pool {
                 };
                 self.observe_dial(peer, Box::pin(dial(fallback))).await
             }
-            DialTarget::Anyone => dial(self.tcp_fallback()).await,
+            DialTarget::Anyone | DialTarget::Moved(_) => dial(self.tcp_fallback()).await,
             DialTarget::Udp(_) => dial(TcpFallback::None).await,
             DialTarget::Punched(peer, from) => endpoint.probes().dial(from, address, peer).await,
         };

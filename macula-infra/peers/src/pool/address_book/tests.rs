@@ -213,3 +213,25 @@ fn address_of_another_node_is_dialled_last_until_peer_announces_it() {
     book.learn(peer, first, &[first]);
     assert_eq!(book.addresses(peer), [first, second]);
 }
+
+#[test]
+fn address_book_keeps_first_configured_addresses_and_no_foreign_relayed_one() {
+    let (book, peer) = (AddressBook::default(), node(1));
+    book.learn(peer, at("10.0.0.1:1"), &[Overlay::address_of(node(2))]);
+    assert_eq!(book.addresses(peer), []);
+    let all: Vec<_> = (1..20).map(|port| SocketAddr::from(([10, 0, 0, 1], port))).collect();
+    book.add(peer, all.clone());
+    assert_eq!(book.addresses(peer), all[..ADDRESSES_MAX]);
+}
+
+#[test]
+fn peer_gets_only_former_addresses_that_this_node_has_left() {
+    let (book, peer) = (AddressBook::default(), node(1));
+    let [kept, left, got] = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"].map(at);
+    book.set_former(vec![kept, left]);
+    book.add_former(peer, kept);
+    assert_eq!(book.addresses(peer), []);
+    book.set_own(&[kept, got]);
+    book.add_former(peer, got);
+    assert_eq!(book.addresses(peer), [left]);
+}

@@ -39,6 +39,8 @@ pub enum DialTarget {
     Listed(NodeId),
     /// Any trusted node, as at the address of a seed.
     Anyone,
+    /// A known node that has responded at the address of another.
+    Moved(NodeId),
     /// A peer over UDP, even if it is connected. The new connection replaces the earlier one.
     Udp(NodeId),
     /// The same from a socket whose probes have opened a path.
@@ -50,7 +52,9 @@ impl DialTarget {
     #[must_use]
     pub const fn peer(self) -> Option<NodeId> {
         match self {
-            Self::Listed(peer) | Self::Udp(peer) | Self::Punched(peer, _) => Some(peer),
+            Self::Listed(peer) | Self::Moved(peer) | Self::Udp(peer) | Self::Punched(peer, _) => {
+                Some(peer)
+            }
             Self::Anyone => None,
         }
     }

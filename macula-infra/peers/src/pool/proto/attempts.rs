@@ -24,7 +24,7 @@ impl Policy {
     /// Starts queued attempts, as far as the limit allows. No other function starts one.
     pub(super) fn start_attempts(&mut self, now: Instant) {
         while (self.attempts.len() < self.config.dials_max || self.is_stopping)
-            && let Some((attempt, dial)) = self.queued.pop_first()
+            && let Some((attempt, dial)) = self.dequeue()
         {
             let DialAttempt { address, target, request } = dial;
             if self.is_stopping {
@@ -39,6 +39,13 @@ impl Policy {
             self.stats.dials += 1;
             self.out.push_back(Output::Dial { attempt, target, address });
         }
+    }
+
+    /// Takes the next attempt. Punched paths close soon, and calls wait for replacements, so these come first.
+    fn dequeue(&mut self) -> Option<(AttemptId, DialAttempt)> {
+        let can_wait = |target| !matches!(target, DialTarget::Punched(..) | DialTarget::Udp(_));
+        let (&next, _) = self.queued.iter().min_by_key(|(_, dial)| can_wait(dial.target))?;
+        self.queued.remove_entry(&next)
     }
 
     /// Frees the place of a running attempt.
@@ -67,10 +74,11 @@ impl Policy {
         let (is_configured, is_known) =
             (self.book.set_taken(peer, address), self.book.contains(found));
         if found == self.local {
-            self.book.add_former(peer);
+            self.book.add_former(peer, address);
             self.extend_dial(now, peer);
         } else if (is_known || is_configured) && !self.is_connected(found) {
-            let target = if is_known { DialTarget::Udp(found) } else { DialTarget::Anyone };
+            self.book.add_hint(found, is_known.then_some(address).as_slice());
+            let target = if is_known { DialTarget::Moved(found) } else { DialTarget::Anyone };
             self.dial_once(DialAttempt { address, target, request: None });
         }
     }

@@ -30,6 +30,9 @@ pub(super) const DIAL_MAX: Duration = Duration::from_secs(150);
 impl Policy {
     /// Dials a peer without a connection if it is protected or requested: now, or after its backoff or its record.
     pub(super) fn dial_if_wanted(&mut self, now: Instant, id: NodeId) {
+        if self.conns_of(id).any(|(_, conn)| conn.dialled && conn.state == State::Pending) {
+            return;
+        }
         let Some(peer) = self.peers.get_mut(&id) else { return };
         if self.is_stopping || !peer.is_wanted() || peer.used.is_some() || peer.dial.is_some() {
             return self.timers.clear(Timer::Redial(id));
@@ -152,8 +155,9 @@ impl Policy {
                 false
             }
             Some(DialAttempt { request, .. }) => {
-                self.out.extend(request.map(|request| Output::Grant { request, conn: id }));
-                return self.on_accepted(now, id, Conn { state: State::Pending, ..conn });
+                self.peer(now, node).reset_backoff();
+                self.on_accepted(now, id, Conn { state: State::Pending, ..conn });
+                return request.into_iter().for_each(|request| self.acquire(now, request, node));
             }
         };
         let peer = self.peer(now, node);

@@ -221,7 +221,7 @@ impl Policy {
         }
     }
 
-    fn acquire(&mut self, now: Instant, request: AcquireId, id: NodeId) {
+    pub(super) fn acquire(&mut self, now: Instant, request: AcquireId, id: NodeId) {
         if self.requests.contains_key(&request) {
             return;
         }

@@ -46,7 +46,7 @@ fn running_dial_tries_at_most_eight_addresses() {
 fn protected_peer_is_dialled_at_its_latest_addresses() {
     let (mut policy, now, peer) = (policy(Config::default()), begin(), nodes(8)[1]);
     let learned = |port| Input::Learned { peer }.at(vec![address(port)]);
-    assert_eq!(tell(&mut policy, now, learned(1)), []);
+    assert_eq!(tell(&mut policy, now, Input::Learned { peer }), []);
     assert_eq!(policy.peers_len(), 0, "a peer that is not needed was stored");
     let protect = Input::Protect { peer, reason: ProtectReason::Pinned }.at(Vec::new());
     assert_eq!(tell(&mut policy, now, protect), []);

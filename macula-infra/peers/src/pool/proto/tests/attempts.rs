@@ -5,7 +5,7 @@ use macula_core::settings::DAY;
 use macula_infra_transport::tls::PeerVerifyError;
 use macula_infra_transport::{DialError, SocketId};
 
-use super::super::DialTarget::{self, Anyone, Punched, Udp};
+use super::super::DialTarget::{self, Anyone, Moved, Punched, Udp};
 use super::super::policy::STOPPING;
 use super::super::{ADOPTED, AcquireId, AttemptId, ConnId, DialAttempt, Input, Output};
 use super::directed::{accepted, closed, dial, dialed, retire, use_it, want};
@@ -59,8 +59,8 @@ fn connection_to_seed_waits_for_capacity() {
     tell(&mut policy, now, accepted(1, nodes[1], 1));
     tell(&mut policy, now, single(1, Anyone));
     let granted = Output::Grant { request: AcquireId(1), conn: ConnId(2) };
-    assert_eq!(tell(&mut policy, now, dialed(1, 2, nodes[2])), [granted, retire(1, now)]);
-    assert_eq!(tell(&mut policy, now, closed(1, true))[1..], [use_it(nodes[2], 2)]);
+    assert_eq!(tell(&mut policy, now, dialed(1, 2, nodes[2])), [retire(1, now)]);
+    assert_eq!(tell(&mut policy, now, closed(1, true))[1..], [use_it(nodes[2], 2), granted]);
     assert_eq!((policy.live(), policy.stats().accepted), (1, 1));
 }
 
@@ -90,7 +90,7 @@ fn tunnel_is_redialled_over_udp_at_growing_intervals_and_once_at_a_time() {
 fn known_node_is_dialled_at_address_of_another_peer_unless_connected() {
     let (now, peer, found) = (begin(), nodes(8)[1], nodes(8)[2]);
     for add in [AddressBook::add_seed, AddressBook::add_hint, AddressBook::add_member] {
-        for expected in [Some(started(2, Udp(found))), None] {
+        for expected in [Some(started(2, Moved(found))), None] {
             let mut policy = policy(Config::default());
             add(&policy.book, peer, &[address(1)]);
             add(&policy.book, found, &[address(2)]);
@@ -120,4 +120,14 @@ fn node_with_address_of_peer_dials_that_peer_at_its_own_former_address() {
     policy.book.set_former(vec![address(2)]);
     tell(&mut policy, now, want(1, nodes[1], &[1]));
     assert_eq!(tell(&mut policy, now, other_node(nodes[1], nodes[0])), [dial(2, nodes[1], 2)]);
+}
+
+#[test]
+fn punched_path_is_dialled_before_earlier_attempts() {
+    let (mut policy, now) = (policy(Config { dials_max: 1, ..Config::default() }), begin());
+    let punched = Punched(nodes(8)[1], SocketId(1));
+    for (request, target) in [(1, Anyone), (2, Anyone), (3, punched)] {
+        tell(&mut policy, now, single(request, target));
+    }
+    assert_eq!(tell(&mut policy, now, failed(1))[1..], [started(3, punched)]);
 }

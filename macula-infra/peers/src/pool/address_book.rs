@@ -261,7 +261,7 @@ impl AddressBook {
 
     /// Returns true if only the peer's record can tell whether a reported address is a closed port. The DHT can report
     /// the public address of a new node before that node has found its NAT.
-    pub(super) fn awaits_record(&self, peer: NodeId) -> bool {
+    pub(super) fn needs_record(&self, peer: NodeId) -> bool {
         self.0.lock().peers.get(&peer).is_some_and(|entry| {
             let is_open = entry.has_route || entry.rank.0 == Configured;
             !is_open && entry.list.iter().any(|of| of.address.is_ipv4() && is_public(of.address))

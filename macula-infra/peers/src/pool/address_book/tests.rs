@@ -59,9 +59,9 @@ fn dial_of_reported_public_address_waits_until_better_source_is_known() {
         let (book, peer) = (AddressBook::default(), node(1));
         book.add_hint(peer, &[at("192.0.2.1:7400")]);
         book.set_verified(peer, Some(&[]));
-        assert!(book.awaits_record(peer));
+        assert!(book.needs_record(peer));
         source(&book, peer);
-        assert!(!book.awaits_record(peer));
+        assert!(!book.needs_record(peer));
     }
 }
 
@@ -75,7 +75,7 @@ fn dial_waits_for_record_only_without_other_source() {
     (1..=5).for_each(|seed| book.add_hint(node(seed), &[at("192.0.2.2:7400")]));
     book.add_hint(node(6), &[at("10.0.0.1:7400"), at("[2001:db8::1]:7400")]);
     for seed in 1..=7 {
-        assert_eq!(book.awaits_record(node(seed)), seed == 1, "{seed}");
+        assert_eq!(book.needs_record(node(seed)), seed == 1, "{seed}");
     }
 }
 

@@ -37,7 +37,7 @@ impl Policy {
         if self.is_stopping || !peer.is_wanted() || peer.used.is_some() || peer.dial.is_some() {
             return self.timers.clear(Timer::Redial(id));
         }
-        let waits = !peer.is_protected() && self.book.awaits_record(id);
+        let waits = !peer.is_protected() && self.book.needs_record(id);
         let record = waits.then(|| *peer.record_deadline.get_or_insert(now + RECORD_TIMEOUT));
         match peer.retry_at.max(record).filter(|until| *until > now) {
             Some(until) => self.timers.set(Timer::Redial(id), until),

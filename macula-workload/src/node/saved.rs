@@ -90,6 +90,7 @@ struct RoutingTableFile {
 impl RoutingTableFile {
     async fn save_periodically(self: Arc<Self>) {
         let (mut written, mut waited) = (0, Duration::ZERO);
+        let (membership, mut own) = (self.mesh.membership(), None);
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             waited += POLL_INTERVAL;
@@ -100,7 +101,10 @@ impl RoutingTableFile {
                 && macula_core::threads::spawn_blocking(move || !file.path.exists())
                     .await
                     .unwrap_or(false);
-            if entries != written || waited >= WRITE_INTERVAL || is_deleted {
+            let is_joined = !membership.peers().borrow().is_empty();
+            let current = is_joined.then(|| membership.own_addresses());
+            let has_moved = std::mem::replace(&mut own, current) != own;
+            if entries != written || waited >= WRITE_INTERVAL || is_deleted || has_moved {
                 let file = Arc::clone(&self);
                 // A slow disk holds nothing else up.
                 let done = macula_core::threads::spawn_blocking(move || file.write()).await;

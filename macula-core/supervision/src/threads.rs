@@ -1,12 +1,14 @@
 //! Blocking work, whose threads a simulation replaces. No seed repeats the order in which threads end.
 
 use std::cell::Cell;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-/// Interval and maximum number of the checks with which a simulation waits for a thread.
-const CHECKS: (Duration, usize) = (Duration::from_millis(1), 1_000);
+/// Time for which a simulation stops for a job.
+const JOB_TIMEOUT: Duration = Duration::from_secs(1);
 
 thread_local! {
     static IS_SIMULATED: Cell<bool> = const { Cell::new(false) };
@@ -25,13 +27,20 @@ pub fn spawn_blocking<R: Send + 'static>(
 
 /// Runs a blocking job of the program. A simulation stops for it, but only for a second: the job may wait for a task.
 pub fn spawn_job<R: Send + 'static>(job: impl FnOnce() -> R + Send + 'static) -> JoinHandle<R> {
-    let ended = tokio::task::spawn_blocking(job);
-    if IS_SIMULATED.get() {
-        (0..CHECKS.1)
-            .take_while(|_| !ended.is_finished())
-            .for_each(|_| std::thread::sleep(CHECKS.0));
+    if !cfg!(feature = "test-util") || !IS_SIMULATED.get() {
+        return tokio::task::spawn_blocking(job);
     }
-    ended
+    // A thread of Tokio would wake the runtime at a moment that no seed repeats.
+    let (runtime, (running, ended)) = (Handle::current(), sync_channel::<()>(0));
+    let thread = std::thread::spawn(move || {
+        let _guards = (runtime.enter(), running);
+        job()
+    });
+    let join = move || thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    match ended.recv_timeout(JOB_TIMEOUT) {
+        Err(RecvTimeoutError::Timeout) => tokio::task::spawn_blocking(join),
+        _ => spawn_blocking(join),
+    }
 }
 
 /// Mark of a thread that runs a simulation, until it is dropped.

@@ -45,6 +45,7 @@ struct RaftSlotShared<R> {
     discard: Mutex<Option<DiscardReason>>,
     /// True once a member has run in this process.
     has_started: AtomicBool,
+    has_founded_again: AtomicBool,
     counters: RaftCounters,
 }
 
@@ -82,8 +83,8 @@ impl<R> Default for RaftSlot<R> {
 impl<R> RaftSlot<R> {
     fn new(counters: RaftCounters) -> Self {
         let status = ArcSwap::from_pointee(RaftNodeStatus::Away);
-        let (discard, has_started) = Default::default();
-        Self(Arc::new(RaftSlotShared { status, discard, has_started, counters }))
+        let (discard, has_started, has_founded_again) = Default::default();
+        Self(Arc::new(RaftSlotShared { status, discard, has_started, has_founded_again, counters }))
     }
 
     /// Returns the counters of the numbers that the node's clusters have issued.
@@ -117,6 +118,12 @@ impl<R> RaftSlot<R> {
         *self.0.discard.lock() == Some(DiscardReason::Retired)
     }
 
+    /// Returns true if this process has founded a cluster, although the node has had a voter before.
+    #[doc(hidden)]
+    pub fn has_founded_again(&self) -> bool {
+        self.0.has_founded_again.load(Ordering::Relaxed)
+    }
+
     /// Founds a cluster of a member that has none, unless the node was stopped during a rebuild.
     ///
     /// # Errors
@@ -133,6 +140,7 @@ impl<R> RaftSlot<R> {
             ));
         }
         if counters.has_run() {
+            self.0.has_founded_again.store(true, Ordering::Relaxed);
             tracing::warn!(
                 "founding a new cluster, although this node has had a voter before: if its data should exist, stop the node, and check `consensus.folder` and its volume"
             );

@@ -126,7 +126,7 @@ impl<R: ReplicatedState> VolumeMonitor<R> {
     ) -> watch::Receiver<VolumeState> {
         let (state, measured) = watch::channel(VolumeState::default());
         let (raft, log, machine) = (raft.clone(), log.clone(), machine.clone());
-        if storage.reserve(machine.state().snapshot_len_hint()) {
+        if storage.keeps_reserve() {
             tasks.spawn(Self { raft, log, machine, storage, state }.run());
         }
         measured
@@ -160,7 +160,10 @@ impl<R: ReplicatedState> VolumeMonitor<R> {
     async fn measure_later(&self, policy: &mut VolumePolicy) {
         let mut applied = self.machine.applied();
         tokio::time::sleep(INTERVALS.0).await;
-        drop(tokio::time::timeout(INTERVALS.1, applied.changed()).await);
+        // Space that a compaction frees returns to the ballast before another program takes it.
+        if !self.state.borrow().should_compact {
+            drop(tokio::time::timeout(INTERVALS.1, applied.changed()).await);
+        }
         self.measure(policy).await;
     }
 
@@ -173,8 +176,8 @@ impl<R: ReplicatedState> VolumeMonitor<R> {
             self.machine.snapshots().current_len(),
             next_len,
         ));
-        self.storage.reserve(self.state.borrow().needed_len);
-        Some(())
+        let (storage, needed_len) = (Arc::clone(&self.storage), self.state.borrow().needed_len);
+        macula_core::threads::spawn_blocking(move || storage.reserve(needed_len)).await.ok()
     }
 
     /// Replaces the log by a snapshot, and returns all other space to the file system.

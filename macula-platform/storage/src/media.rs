@@ -91,10 +91,13 @@ pub trait FileStorage: Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Reserves `_len` bytes for the next snapshot from now on. Returns false if the storage keeps no reserve.
-    fn reserve(&self, _len: u64) -> bool {
+    /// Returns true if the storage reserves space on its volume.
+    fn keeps_reserve(&self) -> bool {
         false
     }
+
+    /// Restores the reserve, with `_len` bytes for the next snapshot. Waits for the disk.
+    fn reserve(&self, _len: u64) {}
 
     /// Returns the usage of the volume; none if the storage keeps no reserve there.
     fn usage(&self) -> Option<VolumeUsage> {

@@ -155,7 +155,14 @@ fn voter_warnings(voter: &VoterHandles) -> impl Iterator<Item = NodeFinding> {
             "this realm has another cluster, with data of its own",
         )
     });
-    unconfigured.into_iter().chain(second)
+    let emptied = voter.group.has_founded_again().then(|| {
+        NodeFinding::degraded(
+            "consensus",
+            "this node has founded an empty cluster, although it has had a voter before".to_owned(),
+            "if the data should exist, stop the node, and check `consensus.folder` and its mount. Otherwise a restart ends this warning",
+        )
+    });
+    unconfigured.into_iter().chain(second).chain(emptied)
 }
 
 /// Adds the actors at and below a node of the tree that do not run, unless a drain has stopped them.

@@ -140,7 +140,13 @@ fn finding(
             _ if os::disk::is_out_of_files(error) => FindingKind::OpenFilesLimit,
             _ => FindingKind::DiskFailing,
         };
-        return Some(NodeFinding::new(kind, format!("cannot write to {folder}: {error}")));
+        let mut finding = NodeFinding::new(kind, format!("cannot write to {folder}: {error}"));
+        if kind == FindingKind::DiskFull
+            && space.is_some_and(|space| space.free_bytes >= FULL_BELOW_BYTES)
+        {
+            "the volume has free bytes, so check its inodes (`df -i`) and the quota of the node's user".clone_into(&mut finding.remedy);
+        }
+        return Some(finding);
     }
     let free_bytes = space.filter(DiskSpace::is_low)?.free_bytes;
     let kind =
@@ -182,6 +188,13 @@ mod tests {
         assert_eq!(kind(Ok(()), 1, 1_024), Some(Kind::DiskFull));
         assert_eq!(kind(Err(ErrorKind::QuotaExceeded.into()), 950, 1_024), Some(Kind::DiskFull));
         assert_eq!(kind(Err(io::Error::other("I/O")), 950, 1_024), Some(Kind::DiskFailing));
+    }
+
+    #[test]
+    fn full_disk_with_free_bytes_points_to_its_inodes() {
+        let space = DiskSpace { free_bytes: 50 << 20, total_bytes: 64 << 20 };
+        let found = finding(Path::new("data"), &Err(ErrorKind::StorageFull.into()), Some(space));
+        assert!(found.unwrap().remedy.contains("inodes"));
     }
 
     #[test]

@@ -65,6 +65,8 @@ pub(super) struct Ballast {
     /// Configured length, which only the space for a snapshot exceeds.
     len_max: u64,
     snapshot_len: AtomicU64,
+    /// Greatest length so far, up to the configured one. Freed space first restores this length.
+    peak_len: AtomicU64,
     /// Locked while the length of the file changes. Has the length that databases leave to the log.
     log_reserve_len: Mutex<u64>,
 }
@@ -76,7 +78,9 @@ impl Ballast {
             folder: folder.to_owned(),
             len_max,
             snapshot_len: len.saturating_sub(len_max / LOG_PARTS).into(),
-            log_reserve_len: Mutex::new(len.min(len_max) / LOG_PARTS),
+            peak_len: len.min(len_max).into(),
+            // The snapshot at the start of a voter may not fit, and each start would lose a part of the file.
+            log_reserve_len: Mutex::new(u64::MAX),
         }
     }
 
@@ -101,14 +105,19 @@ impl Ballast {
             usage.databases_len += if is_database(name) { len } else { 0 };
         }
         let share = free_len.saturating_add(usage.files_len) / VOLUME_PARTS;
-        usage.reserved_len = (share - share % OVERHEAD_LEN).max(len).min(self.len_max);
+        usage.reserved_len = (share - share % OVERHEAD_LEN)
+            .max(self.peak_len.load(Ordering::Relaxed))
+            .min(self.len_max);
         Some(usage)
     }
 
-    /// Sets the space that the next snapshot needs. Returns false if there is to be no ballast.
-    pub(super) fn set_snapshot_len(&self, len: u64) -> bool {
-        self.snapshot_len.store(len, Ordering::Relaxed);
+    pub(super) const fn is_configured(&self) -> bool {
         self.len_max > 0
+    }
+
+    /// Sets the space that the next snapshot needs.
+    pub(super) fn set_snapshot_len(&self, len: u64) {
+        self.snapshot_len.store(len, Ordering::Relaxed);
     }
 
     /// Gives the file its length, as far as the volume has the space.
@@ -117,14 +126,22 @@ impl Ballast {
         *log_reserve_len = usage.log_reserve_len();
         let (len, mut wanted) = (self.len(), usage.reserved_len);
         if wanted == self.len_max {
+            // Steps keep the file from changing with each write.
             let snapshot_len = self.snapshot_len.load(Ordering::Relaxed);
-            wanted = wanted.max(snapshot_len.next_multiple_of(OVERHEAD_LEN) + *log_reserve_len);
+            wanted = wanted.max(
+                snapshot_len.next_multiple_of(self.len_max.div_ceil(LOG_PARTS)) + *log_reserve_len,
+            );
         }
-        let possible = wanted.min(usage.free_len.saturating_sub(LEFT_FREE_LEN));
+        let restored = self
+            .peak_len
+            .load(Ordering::Relaxed)
+            .min(usage.free_len.saturating_sub(2 * OVERHEAD_LEN));
+        let possible = wanted.min(usage.free_len.saturating_sub(LEFT_FREE_LEN).max(restored));
         if len > wanted {
             self.open()?.set_len(wanted)?;
         } else if len < possible {
             os::allocate(self.open()?, possible)?;
+            self.peak_len.fetch_max(possible.min(self.len_max), Ordering::Relaxed);
         }
         Ok(())
     }
@@ -185,5 +202,7 @@ mod tests {
         ballast.set_snapshot_len(9 << 20);
         restore();
         assert_eq!(ballast.len(), 10 << 20);
+        Ballast::new(&files.0, 4 << 20).spend("snapshots.redb", 1, || fits_below(1)).unwrap_err();
+        assert_eq!(ballast.len(), 10 << 20, "a start has used the ballast");
     }
 }

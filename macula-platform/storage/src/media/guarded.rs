@@ -257,8 +257,14 @@ impl FileStorage for GuardedFolder {
         self.0.checked().map(drop)
     }
 
-    fn reserve(&self, len: u64) -> bool {
-        self.0.ballast.set_snapshot_len(len)
+    fn keeps_reserve(&self) -> bool {
+        self.0.ballast.is_configured()
+    }
+
+    fn reserve(&self, len: u64) {
+        self.0.ballast.set_snapshot_len(len);
+        // The node's check of its files reports a lasting error.
+        drop(self.restore_ballast());
     }
 
     fn usage(&self) -> Option<VolumeUsage> {

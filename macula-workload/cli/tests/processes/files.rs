@@ -47,7 +47,8 @@ fn deleted_files_are_written_again() {
 #[test]
 fn voter_acknowledges_nothing_while_its_files_are_displaced() {
     let folders = Folders::new("files-moved");
-    let _node = start(&folders, &folders.init("a", None));
+    let id = folders.init("a", None);
+    let node = start(&folders, &id);
     write(&folders, "before");
     let endpoint = Endpoint::of(&folders, "a");
     let assert_refused = |reason: &str| {
@@ -66,6 +67,13 @@ fn voter_acknowledges_nothing_while_its_files_are_displaced() {
     fs::write(folders.at(LOG), "").unwrap();
     assert_refused("was overwritten");
     until_done(&folders, "a", &["backup", "save", &folders.at("backup")]);
+    drop(node);
+    fs::rename(folders.at("a/consensus"), folders.at("moved")).unwrap();
+    let _node = start(&folders, &id);
+    until("the warning", || {
+        until_done(&folders, "a", &["status"]).contains("founded an empty cluster")
+    });
+    until_done(&folders, "a", &["backup", "restore", &folders.at("backup")]);
     assert_written(&folders, &["before", "after"]);
 }
 

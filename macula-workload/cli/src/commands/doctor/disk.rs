@@ -55,7 +55,14 @@ fn sync_in(folder: &Path) -> Vec<Finding> {
         Ok(took) => took,
         Err(error) => {
             let found = format!("{} cannot be written: {error}", folder.display());
-            let advice = "give the node's user write access, or set node.data_folder to a folder with that access";
+            let advice = match error.kind() {
+                std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
+                    "free space or inodes on that volume"
+                }
+                _ => {
+                    "give the node's user write access, or set node.data_folder to a folder with that access"
+                }
+            };
             return vec![Finding::error(found, advice)];
         }
     };

@@ -9,8 +9,8 @@ use macula_core::os::{self, FolderHandle, PRIVATE_MODE};
 use redb::StorageBackend;
 use redb::backends::FileBackend;
 
-use super::mark::FolderMark;
-use super::{CopyDetector, FileStorage};
+use super::interface::FileStorage;
+use super::mark::{CopyDetector, FolderMark};
 
 /// Name of the file that is written to check for free space.
 const PROBE: &str = "probe.tmp";

@@ -18,7 +18,9 @@ use parking_lot::Mutex;
 use redb::StorageBackend;
 
 use super::ballast::{Ballast, VolumeUsage, is_database};
-use super::{CopyDetector, FileStorage, Folder, archive};
+use super::folder::Folder;
+use super::interface::{FileStorage, archive};
+use super::mark::CopyDetector;
 use crate::os::{self, FileIdentity};
 use file::{GuardedBackend, GuardedFile};
 

@@ -13,8 +13,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::guarded::Displacement;
+use super::interface::{FileStorage, SimulatedLatency};
 use super::mirrored::{self, Mirrored};
-use super::{FileStorage, SimulatedLatency};
 use crate::checksummed::{self, Damage};
 
 /// Default memory for pages of one file, in bytes.

@@ -33,17 +33,17 @@ pub(super) struct GuardedFile {
     pub(super) first_name: String,
     /// Locked while the file is written or copied. Lock this before `handle`.
     content: Mutex<ExpectedContent>,
-    handle: RwLock<NamedHandle>,
+    handle: RwLock<FileAtPath>,
 }
 
 #[derive(Debug)]
-struct NamedHandle {
+struct FileAtPath {
     path: PathBuf,
     identity: FileIdentity,
     backend: Arc<FileBackend>,
 }
 
-impl NamedHandle {
+impl FileAtPath {
     fn open(path: PathBuf, truncates: bool) -> Result<Self> {
         let file = create_file(options().truncate(truncates), &path, PRIVATE_MODE)?;
         let identity = os::status_of(&file)?.identity;
@@ -67,7 +67,7 @@ struct ExpectedContent {
 
 impl GuardedFile {
     pub(super) fn open(guard: &Arc<FolderGuard>, name: &str) -> Result<Self> {
-        let handle = RwLock::new(NamedHandle::open(guard.folder.0.join(name), false)?);
+        let handle = RwLock::new(FileAtPath::open(guard.folder.0.join(name), false)?);
         Ok(Self {
             guard: Arc::clone(guard),
             first_name: name.to_owned(),
@@ -140,13 +140,13 @@ impl GuardedFile {
         let copy = self.copy_to(&temporary).and_then(|copy| {
             std::fs::rename(&temporary, &path)?;
             FolderHandle::open(folder)?.sync()?;
-            Ok(NamedHandle { path, ..copy })
+            Ok(FileAtPath { path, ..copy })
         });
         *self.handle.write() = copy.inspect_err(|_error| drop(std::fs::remove_file(&temporary)))?;
         Ok(())
     }
 
-    fn copy_to(&self, path: &Path) -> Result<NamedHandle> {
+    fn copy_to(&self, path: &Path) -> Result<FileAtPath> {
         let source = self.backend();
         let (len, ballast, mut needed) = (source.len()?, &self.guard.ballast, 0);
         let free = os::disk_space(&self.guard.folder.0)
@@ -162,7 +162,7 @@ impl GuardedFile {
                 }
             })?;
         }
-        let copy = ballast.spend(COPY, 0, || NamedHandle::open(path.to_owned(), true))?;
+        let copy = ballast.spend(COPY, 0, || FileAtPath::open(path.to_owned(), true))?;
         // No other process knows the copy, so only a file system without locks refuses.
         drop(copy.backend.try_lock_range(Bound::Unbounded, Bound::Unbounded));
         ballast.spend(COPY, len, || copy.backend.set_len(len))?;

@@ -80,7 +80,7 @@ impl Handler for DhtGet {
 pub struct DhtPut {
     /// The key space, such as `any`.
     pub space: String,
-    /// The name in the space.
+    /// The name in the space. In `own`, it begins with the id of the node.
     pub name: String,
     /// The value.
     pub value: String,

@@ -366,6 +366,11 @@ impl<'a> ProviderSearch<'a> {
             found = self.names.lookup(self.name, needed, Some(self.until)).await;
         }
         let mut providers = self.names.candidates(self.name, &found.nodes);
+        // Any member can announce made-up providers, whose dials would use up the time of the call.
+        let is_member = |of: &CandidateProvider| self.names.0.membership.is_member(of.node);
+        if !is_recent && found.nodes.len() > 1 && providers.iter().any(is_member) {
+            providers.retain(|of| is_member(of) || of.node == self.names.calling().node());
+        }
         if providers.len() > 1 && self.names.calling().served.is_draining() {
             providers.retain(|provider| provider.node != self.names.calling().node());
         }

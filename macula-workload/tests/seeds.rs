@@ -2,12 +2,12 @@
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test may panic")]
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::random::SeededRng;
 use macula_workload::entity::EntityContext;
 use macula_workload::supervision::WorkerPool;
 use macula_workload::test::{self, LocalMesh};
@@ -53,37 +53,43 @@ async fn inject_faults(mesh: &LocalMesh, first: usize) -> Result<(), test::Start
     Ok(())
 }
 
+fn timed(result: impl std::fmt::Debug) -> String {
+    format!("{:?} {result:?}", TokioClock.since_epoch())
+}
+
+async fn call(node: Node, caller: usize) -> Vec<String> {
+    let pool = WorkerPool::blocking(format!("double{caller}"), 1, |number: usize| 2 * number);
+    let (pool, mut lines) = (node.spawn_pool(pool.unwrap()).await.unwrap(), Vec::new());
+    for round in 0..16 {
+        let tally = node.entity::<SeededTally>(&(round % 5).to_string());
+        lines.push(timed(node.kv().put(format!("key/{}", round % 3), caller.to_string()).await));
+        lines.push(timed(tally.note(caller).await));
+        lines.push(timed(node.crdt().counter("c/calls").increment(1).await));
+        lines.push(timed(pool.call(round).await));
+        if (caller, round) == (0, 1) {
+            lines.push(timed(tally.fail().await));
+        }
+        sleep(Duration::from_millis(400)).await;
+    }
+    lines
+}
+
 /// Returns the results of concurrent calls under faults, each with its virtual time.
 ///
 /// One generator draws the delays of all datagrams. So a single further datagram changes all later times.
 fn trace(seed: usize) -> Vec<String> {
     let mesh =
         LocalMesh::simulated(CLIENT + 1).seed(seed as u64).program(start).config(|_, config| {
+            // The real time at which each runtime is created must not matter.
+            std::thread::sleep(Duration::from_micros(SeededRng::from_process().next_u64() % 5_000));
             config.crdt.settings.durable = vec!["c".into()];
             config.crdt.settings.hold = vec!["c".into()];
         });
     let traced = mesh.run(async move |mesh| {
-        let (node, lines) = (mesh.node(CLIENT), RefCell::new(Vec::new()));
-        let pool =
-            node.spawn_pool(WorkerPool::blocking("double", 2, |number: usize| 2 * number)?).await?;
-        let note = |result: &dyn std::fmt::Debug| {
-            lines.borrow_mut().push(format!("{:?} {result:?}", TokioClock.since_epoch()));
-        };
-        let call = async |caller: usize| {
-            for round in 0..16 {
-                let tally = node.entity::<SeededTally>(&(round % 5).to_string());
-                note(&node.kv().put(format!("key/{}", round % 3), caller.to_string()).await);
-                note(&tally.note(caller).await);
-                note(&node.crdt().counter("c/calls").increment(1).await);
-                note(&pool.call(round).await);
-                if (caller, round) == (0, 1) {
-                    note(&tally.fail().await);
-                }
-                sleep(Duration::from_millis(400)).await;
-            }
-        };
-        join(inject_faults(&mesh, seed % CLIENT), join_all((0..3).map(&call))).await.0?;
-        Ok(lines.take())
+        let calls = (0..3).map(|caller| mesh.run_on(CLIENT, move |node| call(node, caller)));
+        let (injected, lines) = join(inject_faults(&mesh, seed % CLIENT), join_all(calls)).await;
+        injected?;
+        Ok(lines.into_iter().flat_map(Result::unwrap).collect())
     });
     traced.unwrap()
 }
@@ -92,8 +98,9 @@ fn trace(seed: usize) -> Vec<String> {
 #[test]
 fn seed_gives_same_trace_twice() {
     let seeds = std::env::var("MACULA_SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
+    let from = std::env::var("MACULA_SEED").map_or(0, |seed| seed.parse().unwrap());
     let mut traces = BTreeSet::new();
-    for seed in 0..seeds {
+    for seed in (from..).take(seeds) {
         let (first, second) = (trace(seed), trace(seed));
         let difference =
             first.iter().zip(&second).enumerate().find(|(_, (one, other))| one != other);

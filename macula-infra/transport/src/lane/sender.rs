@@ -209,8 +209,11 @@ impl Shared {
     fn flush(self: &Arc<Self>, mut queue: MutexGuard<'_, LaneQueue>, may_wait: bool) {
         match std::mem::replace(&mut queue.stream, State::Busy) {
             State::Idle(mut stream) => {
+                // The clocks of simulated runtimes differ by a part of a millisecond, which no seed repeats.
+                let own_clock = cfg!(feature = "turmoil").then(|| self.runtime.enter());
                 let is_loaded = may_wait && queue.is_loaded();
                 queue.last_write = Some(TokioClock.now());
+                drop(own_clock);
                 let written =
                     if is_loaded { Ok(false) } else { write(&mut stream, &mut queue.pending) };
                 match written {

@@ -76,7 +76,7 @@ async fn call(node: Node, caller: usize) -> Vec<String> {
 
 /// Returns the results of concurrent calls under faults, each with its virtual time.
 ///
-/// One generator draws the delays of all datagrams. So a single further datagram changes all later times.
+/// The delays of all datagrams share a generator. So a single further datagram changes all later times.
 fn trace(seed: usize) -> Vec<String> {
     let mesh =
         LocalMesh::simulated(CLIENT + 1).seed(seed as u64).program(start).config(|_, config| {

@@ -2,7 +2,7 @@
 //!
 //! The network is that of [turmoil](https://docs.rs/turmoil). Each node is a host with an address and a tokio runtime
 //! of its own. Time goes on only while all hosts wait. A seed repeats the order, the delay and the loss of datagrams.
-//! With `--cfg tokio_unstable`, the seed also repeats the choices of Tokio, and so the whole run.
+//! With `--cfg tokio_unstable`, the seed also repeats the choices of Tokio.
 
 mod identities;
 mod node;

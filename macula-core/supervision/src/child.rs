@@ -83,7 +83,16 @@ impl ChildSpec {
     /// Runs the child and its descendants on the runtime of the program, if the tree has another one.
     #[doc(hidden)]
     pub fn on_program_runtime(self) -> Self {
-        self.wrap_start(start_on_program_runtime)
+        self.wrap_start(|launcher, request| match request.tree.environment.program.clone() {
+            Some(program) => start_on(&program, launcher, request),
+            None => launcher.start(request),
+        })
+    }
+
+    /// Runs the child and its descendants on a runtime.
+    #[doc(hidden)]
+    pub fn on_runtime(self, runtime: tokio::runtime::Handle) -> Self {
+        self.wrap_start(move |launcher, request| start_on(&runtime, launcher, request))
     }
 
     /// Passes each start to `start`, together with the child's own launcher.
@@ -235,15 +244,16 @@ impl StartChild for WrappedLaunch {
     }
 }
 
-/// Starts a child on the runtime of the program.
+/// Starts a child on another runtime, such as that of the program.
 ///
 /// The end of that runtime ends the runtime of the tree a moment later. The supervisor does not learn of the child's
 /// end then, so that it reports no failure and attempts no restart.
-fn start_on_program_runtime(launcher: &Launcher, request: StartRequest) -> StartFuture {
-    let Some(program) = request.tree.environment.program.clone() else {
-        return launcher.start(request);
-    };
-    let (launcher, runtime, listener) = (Arc::clone(launcher), program.clone(), request.listener);
+fn start_on(
+    target: &tokio::runtime::Handle,
+    launcher: &Launcher,
+    request: StartRequest,
+) -> StartFuture {
+    let (launcher, runtime, listener) = (Arc::clone(launcher), target.clone(), request.listener);
     let listener: ExitListener = Box::new(move |reason, started| {
         // A runtime that ends cancels each new task at once.
         if !matches!(runtime.spawn(async {}).now_or_never(), Some(Err(_))) {
@@ -251,7 +261,7 @@ fn start_on_program_runtime(launcher: &Launcher, request: StartRequest) -> Start
         }
     });
     let request = StartRequest { listener, ..request };
-    let start = program.spawn(async move { launcher.start(request).await });
+    let start = target.spawn(async move { launcher.start(request).await });
     Box::pin(async move {
         match start.await {
             Ok(result) => result,

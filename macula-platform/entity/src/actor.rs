@@ -19,7 +19,7 @@ use macula_platform_store::kv::command::Revision;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use super::address::{EntityAddress, check_kind};
+use super::address::{EntityAddress, QUEUE_KIND, check_kind};
 use super::batch::reports::ActorReports;
 use super::condition::HostOperation;
 use super::config::KindOptions;
@@ -78,8 +78,8 @@ impl EntityRuntime {
     ///
     /// [`Error::Invalid`] for an invalid or reserved name.
     pub fn check_kind(kind: &str) -> Result<(), Error> {
-        if kind == HOST_ID {
-            return Err(Error::Invalid(format!("the kind {HOST_ID:?} is reserved")));
+        if [HOST_ID, QUEUE_KIND].contains(&kind) {
+            return Err(Error::Invalid(format!("the kind {kind:?} is reserved")));
         }
         check_kind(kind)
     }
@@ -329,7 +329,10 @@ impl HostEffects {
                     kind.and_then(|kind| EntityWorker::start(id, kind, Arc::clone(&self.reports)));
                 self.workers.extend(worker.map(|worker| (number, worker)));
             }
-            host::Output::Run(number, job) => {
+            host::Output::Run(number, mut job) => {
+                if let Some(rows) = &mut job.rows {
+                    rows.store.clone_from(&self.store.lock());
+                }
                 if let Some(worker) = self.workers.get(&number) {
                     self.reports.expect_one();
                     worker.run(job);

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::error::Error;
 use super::limits::{ID_LEN_MAX, KIND_LEN_MAX, SHARDS};
 
+/// Kind whose entities are the queues of jobs.
+pub const QUEUE_KIND: &str = "macula-jobs";
+
 /// Kind and id of an entity. Its text is `KIND/ID`.
 #[derive(
     Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display,
@@ -78,6 +81,12 @@ impl EntityAddress {
         entity_access_pattern(kind, prefix)
     }
 
+    /// Returns true for a queue of jobs. A queue has rows of its own, and runs no code of the program. So its requests have
+    /// no outside effects, and end no process.
+    pub(super) fn is_queue(&self) -> bool {
+        self.kind() == QUEUE_KIND
+    }
+
     pub(super) const fn shard(&self) -> &ShardId {
         &self.shard
     }
@@ -98,7 +107,8 @@ impl EntityAddress {
     }
 
     /// Returns the id of the entity's actor in its supervisor. Different entities have different ones.
-    pub(super) fn child_id(&self) -> Result<ChildId, path::InvalidId> {
+    #[doc(hidden)]
+    pub fn child_id(&self) -> Result<ChildId, path::InvalidId> {
         let is_plain = |c: char| c.is_alphanumeric() || "_-.@/".contains(c);
         let legal = |c| {
             if c == '/' {
@@ -141,7 +151,8 @@ pub(super) fn check_kind(kind: &str) -> Result<(), Error> {
 }
 
 /// Validates an id, the key of `once`, or the name of a reminder.
-pub(super) fn check_name(what: &str, name: &str) -> Result<(), Error> {
+#[doc(hidden)]
+pub fn check_name(what: &str, name: &str) -> Result<(), Error> {
     if !(1..=ID_LEN_MAX).contains(&name.len()) {
         let len = name.len();
         return Err(Error::Invalid(format!("{what} has {len} bytes, and needs 1 to {ID_LEN_MAX}")));

@@ -16,7 +16,9 @@ use super::limits::{RETRY_WINDOW, millis};
 use super::metrics::CALL_ERRORS;
 use super::runtime::EntityRuntime;
 use super::table::ShardClaim;
-use super::wire::{CallAttempt, EntityMessage, REPAIR_REQUEST, Response};
+use super::wire::{
+    CallAttempt, EntityCallId, EntityMessage, IDEMPOTENT_SERIAL, REPAIR_REQUEST, Response,
+};
 use super::worker::CALLER;
 
 /// Shortest and longest delay between two attempts, unless the placement changes.
@@ -65,6 +67,21 @@ impl EntityRuntime {
         result
     }
 
+    /// Makes a call that may be handled any number of times. The owner stores no reply, and no error is `Unknown`.
+    #[doc(hidden)]
+    pub async fn call_idempotent(
+        &self,
+        to: EntityAddress,
+        message: EntityMessage,
+        timeout: Duration,
+    ) -> Result<Bytes, Error> {
+        self.check_access(&to)?;
+        let id = EntityCallId { client: self.0.parts.client, serial: IDEMPOTENT_SERIAL };
+        let (attempt, began) = (CallAttempt::new(to, message, id), TokioClock.now());
+        attempt.check()?;
+        self.attempts(attempt, began, deadline_after(began, timeout)).await
+    }
+
     pub(super) async fn call_with_retries(&self, request: EntityRequest) -> Result<Bytes, Error> {
         let EntityRequest { to, message, once, timeout } = request;
         self.check_access(&to)?;
@@ -83,17 +100,8 @@ impl EntityRuntime {
             Error::Unavailable(format!("{to} was busy with earlier calls of this node"))
         })?;
         let (id, done_below, caller) = (ticket.id, ticket.done_below, chain.last().cloned());
-        let attempt = CallAttempt {
-            to: to.clone(),
-            message,
-            id,
-            done_below,
-            once,
-            is_retry: false,
-            chain,
-            timeout_ms: 0,
-            digest: None,
-        };
+        let attempt =
+            CallAttempt { done_below, once, chain, ..CallAttempt::new(to.clone(), message, id) };
         attempt.check()?;
         let attempts = pin!(self.attempts(attempt, began, deadline));
         match caller {
@@ -134,7 +142,9 @@ impl EntityRuntime {
                 Response::Refused(error) => return Err(error),
                 Response::Retry { reason, may_have_run } => {
                     // The owner stores the reply to a retry, which a read of the state does not need.
-                    let has_effect = may_have_run && attempt.message.name != STATE_REQUEST;
+                    let has_effect = may_have_run
+                        && attempt.message.name != STATE_REQUEST
+                        && !attempt.is_idempotent();
                     if has_effect && !std::mem::replace(&mut attempt.is_retry, true) {
                         deadline = deadline.min(sent + RETRY_WINDOW);
                     }

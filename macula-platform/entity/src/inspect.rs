@@ -205,6 +205,40 @@ impl EntityRuntime {
         Ok(EntityPage { ids: page.rows.iter().filter(exists).filter_map(id).collect(), next })
     }
 
+    /// Reads the ids and states of a kind that have a prefix, or only those in the shards of this node.
+    #[doc(hidden)]
+    pub async fn states(
+        &self,
+        kind: &str,
+        prefix: &str,
+        only_own: bool,
+    ) -> Result<Vec<(String, Bytes)>, Error> {
+        if only_own && self.0.reports.lock().get(kind).is_none_or(|report| report.shards == 0) {
+            return Ok(Vec::new());
+        }
+        self.check_part(|| EntityAddress::access_pattern(kind, prefix))?;
+        let table =
+            if only_own { self.0.directory.view()? } else { self.read_table().await?.into() };
+        let Some((marker, _)) = &table.marker else { return Ok(Vec::new()) };
+        let (store, states) = (self.0.parts.stores.open_marked(marker).await?, rows::states(kind));
+        let first = format!("{states}{prefix}");
+        let (end, mut next, mut found) = (rows::end_of(&first), Some(first), Vec::new());
+        while let Some(from) = next {
+            let page = store.range(from, end.clone(), PAGE_MAX).await?;
+            for (key, row) in &page.rows {
+                let address = EntityAddress::new(kind, key.strip_prefix(&states).unwrap_or(key))?;
+                let is_own =
+                    table.claim(address.shard()).is_some_and(|it| it.node == self.0.parts.node);
+                let state = EntityRecord::decode(&address, Some(row))?
+                    .state
+                    .filter(|_| is_own || !only_own);
+                found.extend(state.map(|state| (address.id().to_owned(), state)));
+            }
+            next = page.rows.last().filter(|_| page.has_more).map(|(key, _)| rows::after(key));
+        }
+        Ok(found)
+    }
+
     /// Copies all entities into the store with this name, which the cluster uses from then on. Calls wait meanwhile.
     ///
     /// # Errors

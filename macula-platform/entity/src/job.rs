@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use super::address::{EntityAddress, check_name};
 use super::error::Error;
 use super::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, RETRY_BACKOFF, millis};
+use super::own_rows::{OwnRows, RowActions};
 use super::record::ReminderEntry;
 use super::wire::EntityMessage;
 
@@ -60,6 +61,9 @@ pub struct EntityJob {
     pub attempt: u32,
     /// Means to wait until the state is committed.
     pub barrier: CommitBarrier,
+    /// The rows of a queue.
+    #[doc(hidden)]
+    pub rows: Option<Box<OwnRows>>,
     pub(super) number: u64,
     pub(super) chain: Vec<EntityAddress>,
     pub(super) deadline: Option<Instant>,
@@ -113,6 +117,11 @@ pub struct JobActions {
     pub(super) expiry: Option<Option<u64>>,
     pub(super) messages: Vec<(EntityAddress, EntityMessage)>,
     pub(super) publications: Vec<(String, Bytes)>,
+    #[doc(hidden)]
+    pub rows: Option<Box<RowActions>>,
+    /// Error of an action that could not return it. The request fails with it.
+    #[doc(hidden)]
+    pub error: Option<Error>,
 }
 
 impl JobActions {
@@ -184,7 +193,7 @@ impl JobActions {
         let len = bodies.sum::<usize>() + message.body.len();
         if self.messages.len() == MESSAGES_MAX || len > REQUEST_LEN_MAX {
             return Err(Error::Invalid(format!(
-                "a request may send {MESSAGES_MAX} messages with {REQUEST_LEN_MAX} bytes in total: send the rest from a reminder"
+                "a request may send {MESSAGES_MAX} messages and jobs with {REQUEST_LEN_MAX} bytes in total: send the rest from a reminder"
             )));
         }
         self.messages.push((to, message));

@@ -9,7 +9,7 @@
 //! | what an owner does | `proto::host`; its IO is `actor` and `worker` |
 //! | whether a host can work | `condition`, `sample` |
 //! | calls | `client`, `session`, `batch`, `cycles`, `service` |
-//! | storage | `record`, `store` |
+//! | storage | `record`, `own_rows`, `store` |
 //! | operators | `inspect`, `stored`, `repair` |
 
 #[macro_use(planted)]
@@ -32,6 +32,7 @@ mod job;
 pub mod limits;
 #[doc(hidden)]
 pub mod metrics;
+mod own_rows;
 mod proto;
 mod record;
 mod repair;
@@ -69,3 +70,8 @@ pub use table::ShardMove;
 pub use wire::EntityMessage;
 #[doc(hidden)]
 pub use wire::REPLY_LIMITS;
+#[doc(hidden)]
+pub use {
+    address::{QUEUE_KIND, check_name},
+    own_rows::{OwnRows, RowActions},
+};

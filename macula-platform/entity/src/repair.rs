@@ -76,6 +76,11 @@ impl EntityRuntime {
             EntityRepair::ReplaceState(state) if state.len() > RECORD_LEN_MAX => {
                 return Err(too_long(state.len()));
             }
+            repair if address.is_queue() && repair != EntityRepair::Retry => {
+                return Err(Error::Invalid(format!(
+                    "{address} is a queue, and this repair would lose its jobs: use `macula job`"
+                )));
+            }
             repair => vec![repair],
         };
         let mut count = 0;

@@ -111,7 +111,11 @@ impl EntityRuntime {
     }
 
     /// Checks whether the access rules of this node allow it to use all entities of a kind.
-    pub(super) fn check_kind_access(&self, kind: &str) -> Result<(), Error> {
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Forbidden`].
+    pub fn check_kind_access(&self, kind: &str) -> Result<(), Error> {
         self.check_part(|| EntityAddress::access_pattern(kind, ""))
     }
 

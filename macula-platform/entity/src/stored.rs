@@ -233,7 +233,7 @@ async fn overdue(
     after: &EntityAddress,
     count: usize,
 ) -> Result<BTreeSet<EntityAddress>, Error> {
-    let (mut found, end) = (BTreeSet::new(), rows::end_of(&rows::kind_dues(after.kind())));
+    let (mut found, end) = (BTreeSet::new(), rows::kind_own_rows(after.kind()));
     let (mut from, now_ms) = (rows::dues(after.shard()), millis(TokioClock.since_epoch()));
     loop {
         let page = store.range(from, end.clone(), PAGE_ROWS).await?;

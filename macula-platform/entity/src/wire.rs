@@ -71,6 +71,9 @@ pub(super) struct EntityCallId {
     pub(super) serial: u64,
 }
 
+/// Serial of the calls that may be handled any number of times. No outcome is stored for them.
+pub(super) const IDEMPOTENT_SERIAL: u64 = u64::MAX;
+
 /// Attempt of a call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CallAttempt {
@@ -121,17 +124,8 @@ impl BatchedCall {
 
     pub(super) fn into_attempt(self, client: u64) -> CallAttempt {
         let Self(to, name, body, once, serial, done_below, timeout_ms) = self;
-        CallAttempt {
-            to,
-            message: EntityMessage { name, body },
-            id: EntityCallId { client, serial },
-            done_below,
-            once,
-            is_retry: false,
-            chain: Vec::new(),
-            timeout_ms,
-            digest: None,
-        }
+        let (message, id) = (EntityMessage { name, body }, EntityCallId { client, serial });
+        CallAttempt { done_below, once, timeout_ms, ..CallAttempt::new(to, message, id) }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -145,9 +139,27 @@ fn names_len(to: &EntityAddress, once: Option<&str>) -> usize {
 }
 
 impl CallAttempt {
+    pub(super) const fn new(to: EntityAddress, message: EntityMessage, id: EntityCallId) -> Self {
+        Self {
+            to,
+            message,
+            id,
+            done_below: 0,
+            once: None,
+            is_retry: false,
+            chain: Vec::new(),
+            timeout_ms: 0,
+            digest: None,
+        }
+    }
+
     /// Returns the length of the address, the key and the message.
     pub(super) fn len(&self) -> usize {
         names_len(&self.to, self.once.as_deref()) + self.message.len()
+    }
+
+    pub(super) const fn is_idempotent(&self) -> bool {
+        self.id.serial == IDEMPOTENT_SERIAL
     }
 
     /// Returns true for the request of an operator, which the host handles itself.

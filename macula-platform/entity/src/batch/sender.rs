@@ -60,6 +60,7 @@ impl EntityRuntime {
         owner != self.0.parts.node
             && !attempt.is_retry
             && !attempt.is_repair()
+            && !attempt.is_idempotent()
             && attempt.chain.is_empty()
             && attempt.len() <= BATCHED_LEN_MAX
             && self.0.directory.takes_batches(attempt.to.kind(), owner)

@@ -117,6 +117,8 @@ pub(crate) struct ShardHost {
     quotas: TenantQuotas,
     /// Last error of an operation that calls wait for.
     store_error: Option<EntityStoreError>,
+    /// Time until which queues take no new jobs, because the store has refused a commit.
+    full_until: Option<Instant>,
     clock: HostClock,
     /// Random number that no other process has.
     process: u64,
@@ -151,6 +153,7 @@ impl ShardHost {
             suspects: CrashSuspects::default(),
             quotas: TenantQuotas::new(config.tenant_quota_kib),
             store_error: None,
+            full_until: None,
             clock: HostClock::new(clock),
             process,
             rng: SeededRng::from_seed(process),

@@ -6,6 +6,7 @@
 //! | `due/KIND/SHARD/TIME/ID` | the entity has work at that time. The value is empty, or the time at which a reminder was last set |
 //! | `inbox/KIND/SHARD/ID<tab>STAMP-SENDER` | a message to the entity |
 //! | `reply/KIND/ID<tab>ENTRY` | stored replies that do not fit into the record |
+//! | `due/KIND/rows/ID<tab>KEY` | a row of the entity's own. Earlier releases copy this table to another store, and read only the parts of shards |
 
 use crate::address::{EntityAddress, ShardId};
 
@@ -34,6 +35,15 @@ pub(crate) fn replies(address: &EntityAddress) -> String {
 
 pub(crate) fn kind_dues(kind: &str) -> String {
     format!("due/{kind}/")
+}
+
+/// Returns the prefix of the entities' own rows, which follow all due times of their kind.
+pub(crate) fn kind_own_rows(kind: &str) -> String {
+    kind_dues(kind) + "rows/"
+}
+
+pub(crate) fn own_rows(address: &EntityAddress) -> String {
+    kind_own_rows(address.kind()) + address.id() + "\t"
 }
 
 pub(crate) fn dues(shard: &ShardId) -> String {

@@ -1,5 +1,5 @@
-//! Bytes that count against the quota of a tenant: its states, reminders and replies with a key, and the waiting messages
-//! that it has sent.
+//! Bytes that count against the quota of a tenant: its states, reminders and replies with a key, the waiting messages
+//! that it has sent, and the jobs in its queues.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
 
 use super::{EntityStore, rows};
-use crate::address::EntityAddress;
+use crate::address::{EntityAddress, QUEUE_KIND};
 use crate::error::EntityStoreError;
 use crate::limits::{PAGE_ROWS, millis};
 use crate::record::{ENTRY_OVERHEAD, EntityRecord};
@@ -47,6 +47,10 @@ pub(crate) async fn measure(
         len += sum(store, format!("{states}{tenant}/"), record).await?;
         len += sum(store, format!("{}{tenant}/", rows::kind_replies(&kind)), record).await?;
         len += sum(store, rows::kind_inboxes(&kind), message).await?;
+        if &*kind == QUEUE_KIND {
+            let jobs = format!("{}{tenant}/", rows::kind_own_rows(&kind));
+            len += sum(store, jobs, |key, value| Some(key.len() + value.len())).await?;
+        }
     }
     Ok(len)
 }

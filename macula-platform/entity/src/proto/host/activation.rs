@@ -81,6 +81,8 @@ pub(super) struct EntityChanges {
     pub(super) has_record: bool,
     /// True if a stored entity has expired, and only its replies are written.
     pub(super) is_deletion: bool,
+    /// True if a queue has got new jobs.
+    pub(super) adds_data: bool,
     pub(super) rows: Vec<(String, Option<Bytes>)>,
     /// True if a message was removed from the inbox.
     pub(super) handled_messages: bool,
@@ -137,6 +139,8 @@ pub(super) struct Activation {
     pub(super) indexed_due: Option<u64>,
     pub(super) is_stored: bool,
     pub(super) calls: VecDeque<WaitingCall>,
+    /// Calls of idle workers that wait for jobs.
+    pub(super) parked: VecDeque<WaitingCall>,
     pub(super) inbox: EntityInbox,
     pub(super) running: Option<CurrentJob>,
     /// Calls and background work take turns.
@@ -167,6 +171,7 @@ impl Activation {
             indexed_due: None,
             is_stored: false,
             calls: VecDeque::new(),
+            parked: VecDeque::new(),
             inbox: EntityInbox::default(),
             running: None,
             prefers_calls: false,
@@ -193,7 +198,7 @@ impl Activation {
     }
 
     /// Returns the changes that are not committed, the newest first.
-    pub(super) fn uncommitted(&self) -> impl Iterator<Item = &EntityChanges> {
+    pub(super) fn uncommitted(&self) -> impl DoubleEndedIterator<Item = &EntityChanges> {
         std::iter::once(&self.pending).chain(&self.committing)
     }
 

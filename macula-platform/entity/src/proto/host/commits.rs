@@ -1,7 +1,7 @@
 //! Group commit: the changes of many entities share a write, and each entity has at most one write in flight.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::activation::{Activation, EntityChanges};
 use super::messages::{ActivationId, Output};
@@ -20,6 +20,9 @@ pub(in crate::proto) const LARGE_COMMIT_ENTITIES: usize = COMMIT_ROWS_MAX;
 
 /// Maximum number of commits in flight.
 pub(in crate::proto) const COMMITS_MAX: usize = 16;
+
+/// Time for which queues refuse new jobs after the store has, so that their workers can commit.
+const FULL_PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 struct GroupCommit {
@@ -65,6 +68,8 @@ fn seal<'a>(address: &EntityAddress, activation: &'a mut Activation) -> &'a Enti
             return changes;
         }
         changes.is_deletion &= record.obsolete_ms().is_some() && changes.receivers.is_empty();
+        // A full store has to be worked off.
+        changes.is_deletion |= address.is_queue() && !changes.adds_data;
         let value = record.to_row();
         activation.is_stored = value.is_some();
         changes.rows.push((rows::state(address), value));
@@ -131,6 +136,9 @@ impl ShardHost {
         match result {
             Err(EntityStoreError::Full(_)) if size > 1 => self.commits.alone.extend(group.entities),
             Err(error @ EntityStoreError::Full(_)) => {
+                if group.entities.iter().any(|id| id.address.is_queue()) {
+                    self.full_until = Some(now + FULL_PAUSE);
+                }
                 for id in &group.entities {
                     self.fail_commit(now, id, &error);
                     self.refuse_activation(now, &id.address, &error.clone().into());

@@ -132,6 +132,7 @@ impl ShardHost {
         dues.map(move |due| self.instant_of(now, due))
             .chain(activation.inbox.retry_at)
             .chain(activation.calls.front().map(|call| call.deadline))
+            .chain(activation.parked.front().map(|call| call.deadline))
     }
 
     pub(super) fn expire_calls(
@@ -140,6 +141,9 @@ impl ShardHost {
         address: &EntityAddress,
         activation: &mut Activation,
     ) {
+        while let Some(call) = activation.parked.pop_front_if(|call| call.deadline <= now) {
+            self.unpark(address, call);
+        }
         while let Some(call) = activation.calls.pop_front_if(|call| call.deadline <= now) {
             let is_read = activation.load == LoadPhase::Done && activation.inbox.retry_at.is_none();
             let reason = match (self.problems.get(address), &self.store_error) {

@@ -23,7 +23,7 @@ pub(super) struct JobChanges {
     pub(super) has_rows: bool,
     /// Length of the state and the reminders after the job.
     pub(super) data_len: usize,
-    /// Upper bound of the length of the messages that the job sends.
+    /// Upper bound of the length of the messages that the job sends, and of its rows.
     pub(super) messages_len: usize,
     /// Bytes by which the tenant's use of its quota changes.
     pub(super) growth: i64,
@@ -39,6 +39,7 @@ impl JobChanges {
         wall_ms: u64,
     ) -> Result<Self, Error> {
         let (record, actions) = (&activation.record, &outcome.actions);
+        actions.error.clone().map_or(Ok(()), Err)?;
         let reminders = changed_reminders(activation, source, &outcome, wall_ms);
         let state = outcome.state.as_ref().filter(|_| !is_volatile);
         let has_rows = reminders.is_some()
@@ -61,6 +62,9 @@ impl JobChanges {
         let keyed = call.and_then(|it| Some((it.once.as_ref()?, &it.message.name)));
         let after = after + keyed.map_or(0, |(key, name)| keyed_len(key, name, &outcome.reply));
         let growth = i64::try_from(after.cast_signed() - before.cast_signed()).unwrap_or(0);
+        let growth = actions.rows.as_ref().map_or(growth, |own| own.growth);
+        let messages_len =
+            messages_len + actions.rows.as_ref().map_or(0, |own| own.rows.written().1);
         let changes =
             Self { outcome, reminders, is_volatile, has_rows, data_len, messages_len, growth };
         changes.check(address, source).map(|()| changes)
@@ -99,6 +103,10 @@ impl JobChanges {
             let (stamp, value) = record.next_message(message, wall_ms);
             pending.rows.push((rows::message(&to, stamp, address), Some(value)));
             pending.receivers.push(to);
+        }
+        if let Some(own) = actions.rows {
+            pending.adds_data |= own.growth > 0;
+            own.rows.into_writes().for_each(|(key, value)| pending.set_row(key, value));
         }
         let current = if self.is_volatile { volatile_state } else { &mut record.state };
         *current = state.or_else(|| current.take());

@@ -11,7 +11,9 @@ use super::{ShardHost, overflow};
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::job::{CommitBarrier, EntityJob};
+use crate::own_rows::OwnRows;
 use crate::record::failures::EntityWork;
+use crate::store::rows;
 use crate::wire::{EntityMessage, Response};
 
 /// Age from which a message may belong to a commit that its sender has given up. A database can show such a commit before its
@@ -76,8 +78,13 @@ impl ShardHost {
             && matches!(work, EntityWork::Message(_))
             && due_ms + UNCONFIRMED_AGE_MS < self.wall_ms(now)
             && activation.record.failures.get(&work).is_none();
-        self.record_start(activation, &work, is_inherited || is_unconfirmed);
-        if activation.uncommitted().any(|changes| changes.has_record)
+        self.record_start(
+            activation,
+            &work,
+            (is_inherited || is_unconfirmed) && !address.is_queue(),
+        );
+        if !address.is_queue()
+            && activation.uncommitted().any(|changes| changes.has_record)
             && !planted!(self.bug, crate::bug::EntityDefect::RunsBeforeCommit)
         {
             return false;
@@ -117,7 +124,8 @@ impl ShardHost {
         if call.attempt.is_repair() {
             return self.repair(now, address, activation, call);
         }
-        if call.attempt.is_retry || !activation.record.failures.is_empty() {
+        if (call.attempt.is_retry || !activation.record.failures.is_empty()) && !address.is_queue()
+        {
             let work = EntityWork::Call(call.attempt.message.name.clone());
             if let Some(failure) = activation.record.failures.delaying(&work, wall_ms) {
                 let error = Error::Unavailable(format!("{address}: {}", failure.describe(&work)));
@@ -158,6 +166,14 @@ impl ShardHost {
                 JobSource::Background(work) => activation.record.failures.next_attempt(work),
             },
             barrier: CommitBarrier::default(),
+            rows: address.is_queue().then(|| {
+                let uncommitted = activation.uncommitted().flat_map(|changes| &changes.rows);
+                Box::new(OwnRows::new(
+                    rows::own_rows(address),
+                    uncommitted,
+                    self.full_until > Some(now),
+                ))
+            }),
             number,
             chain: call.map(|call| call.attempt.chain.clone()).unwrap_or_default(),
             deadline: call.map(|call| call.deadline),

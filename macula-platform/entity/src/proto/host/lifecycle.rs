@@ -182,6 +182,7 @@ impl ShardHost {
         for call in std::mem::take(&mut activation.calls) {
             self.respond(address, call.responder, refuse(activation.load != LoadPhase::Done));
         }
+        activation.parked.drain(..).for_each(|call| self.unpark(address, call));
         self.outputs.extend(
             (activation.actor != ActorPhase::NotRequested)
                 .then_some(Output::StopActor(activation.number)),

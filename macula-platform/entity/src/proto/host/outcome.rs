@@ -104,7 +104,13 @@ impl ShardHost {
         }
         activation.last_used = now;
         let has_succeeded = result.is_ok();
+        let own = (*result).as_ref().ok().and_then(|it| it.outcome.actions.rows.as_deref());
+        let (parks, wakes) = own.map_or((false, false), |own| (own.parks, own.wakes));
         match (source, *result) {
+            (JobSource::Call(call), Ok(changes)) if parks => {
+                self.apply(address, activation, changes, wall_ms);
+                activation.parked.push_back(call);
+            }
             (JobSource::Call(call), result) => {
                 self.finish_call(now, address, activation, call, result);
             }
@@ -116,9 +122,16 @@ impl ShardHost {
                 self.apply(address, activation, changes, wall_ms);
             }
         }
+        if let Some(call) = activation.parked.pop_front_if(|_| wakes) {
+            self.unpark(address, call);
+        }
         if has_succeeded {
             self.clear_problem(address, activation);
         }
+    }
+
+    pub(super) fn unpark(&mut self, address: &EntityAddress, call: WaitingCall) {
+        self.respond(address, call.responder, Response::Done(Ok(Bytes::new())));
     }
 
     /// Discards the result of a job, because the next owner might not find the stored replies.
@@ -228,7 +241,7 @@ fn reply_of(result: &JobResult) -> Result<Bytes, Error> {
 fn is_stored(attempt: &CallAttempt, result: &JobResult) -> bool {
     let counts =
         |it: &JobChanges| it.has_rows || it.outcome.state.is_some() || attempt.once.is_some();
-    attempt.is_retry || result.as_ref().is_ok_and(counts)
+    !attempt.is_idempotent() && (attempt.is_retry || result.as_ref().is_ok_and(counts))
 }
 
 /// Removes the replies that are no longer needed, and returns the space for a result that is stored.

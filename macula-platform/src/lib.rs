@@ -10,6 +10,7 @@ pub mod tier;
 pub use macula_platform_crdt as crdt;
 pub use macula_platform_crdt::{crdt_type, registers};
 pub use macula_platform_entity as entity;
+pub use macula_platform_jobs as jobs;
 pub use macula_platform_raft as raft;
 #[doc(hidden)]
 pub use macula_platform_store::compat;

@@ -13,6 +13,7 @@ pub fn all() -> impl Iterator<Item = &'static Metric> {
         crdt::metrics::METRICS,
         election::metrics::METRICS,
         entity::metrics::METRICS,
+        macula_platform_jobs::metrics::METRICS,
         kv::metrics::METRICS,
         raft::metrics::METRICS,
     ];

@@ -61,6 +61,7 @@
 //! | [`node`] | start and stop of a node |
 //! | [`supervision`] | tasks, worker pools, actors, and their restarts |
 //! | [`mod@entity`] | actors with stored state, which continue on another node |
+//! | [`job`] | durable job queues and schedules |
 //! | [`rpc`] | procedures that any node can provide |
 //! | [`names`], [`remote`] | calls of actors on other nodes |
 //! | [`pubsub`], [`topic`] | messages for all subscribers of a topic |
@@ -109,6 +110,7 @@ mod error;
 mod error_text;
 pub mod health;
 pub mod identity;
+pub mod job;
 #[cfg(doctest)]
 mod manual;
 pub mod node;

@@ -52,6 +52,7 @@ use macula_platform::crdt::state::Kinds;
 use macula_platform::crdt::{self, Crdts};
 use macula_platform::election::Elections;
 use macula_platform::entity::EntityRuntime;
+use macula_platform::jobs::Jobs;
 use macula_platform::kv::Kv;
 use macula_platform::registers::Registers;
 use macula_platform::singleton::Singleton;
@@ -59,7 +60,7 @@ use macula_platform::tier::Platform;
 use ractor::Actor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{Mutex, broadcast};
+use tokio::sync::{Mutex, OnceCell, broadcast};
 use tokio::task::JoinSet;
 
 use crate::admin::{self, http};
@@ -79,6 +80,7 @@ use saved::{CountersSaver, RoutingTableSaver};
 use signals::Hangups;
 #[doc(hidden)]
 pub use tiers::WORKLOADS_MAX;
+pub(crate) use tiers::{JOB_WORKERS, WORKLOAD_BACKOFF};
 use tiers::{TierTree, WORKLOAD, tree};
 pub use voter::UnusedVoterFiles;
 
@@ -135,10 +137,11 @@ impl Builder {
             seed,
             access: config.access.clone(),
         };
-        let TierTree { root, infrastructure, platform, entities, workload } =
+        let TierTree { root, infrastructure, platform, entities, job_seed, workload } =
             tree(&config, infrastructure, kinds, workloads)?;
         let mesh = &infrastructure.mesh;
         connect_audit(&config, mesh.access().audit(), &platform);
+        let jobs = Jobs::new(entities.clone(), mesh.drain_signal().clone(), job_seed);
         let context = admin.connect(&config, mesh, &platform, &entities, started_at);
         // A node that does not vote has less in its tree, and one configuration may be for both.
         let declared = ChildSpec::from(root.clone());
@@ -165,6 +168,8 @@ impl Builder {
             infrastructure,
             platform,
             entities,
+            jobs,
+            job_workers: OnceCell::new(),
             workload,
             config,
             reloader,
@@ -318,6 +323,9 @@ struct RunningNode {
     infrastructure: Infrastructure,
     platform: Platform,
     entities: EntityRuntime,
+    jobs: Jobs,
+    /// Supervisor of the workers of job queues, from the first one on.
+    job_workers: OnceCell<SupervisorHandle>,
     workload: SupervisorHandle,
     /// Configuration with which the node has started.
     config: Arc<Config>,
@@ -569,6 +577,22 @@ impl Node {
     #[must_use]
     pub fn entities(&self) -> &EntityRuntime {
         &self.0.entities
+    }
+
+    /// Returns the job queues of the cluster, for operators.
+    ///
+    /// [`spawn_queue`](Self::spawn_queue) runs the jobs of a queue, and [`enqueue`](Self::enqueue) adds one.
+    #[must_use]
+    pub fn jobs(&self) -> &Jobs {
+        &self.0.jobs
+    }
+
+    pub(crate) fn job_workers(&self) -> &OnceCell<SupervisorHandle> {
+        &self.0.job_workers
+    }
+
+    pub(crate) fn program_runtime(&self) -> tokio::runtime::Handle {
+        self.0.runtime.program()
     }
 
     pub(crate) fn entity_version(&self) -> Option<&str> {

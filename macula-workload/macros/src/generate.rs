@@ -17,6 +17,7 @@ pub(crate) fn kind(
     let module = quote!(#library::entity);
     let types = requests.iter().map(|request| request_type(&module, state, request));
     let handlers = requests.iter().map(|request| handler(library, state, request));
+    let reports = requests.iter().filter_map(|request| report(library, state, request));
     let entries = requests.iter().map(|RequestMethod { conditions, type_name, .. }| {
         quote!(#(#conditions)* let entities = entities.on::<#type_name>();)
     });
@@ -25,6 +26,7 @@ pub(crate) fn kind(
     quote! {
         #(#types)*
         #(#handlers)*
+        #(#reports)*
 
         impl #module::Entity for #state {
             const KIND: &'static str = #kind;
@@ -125,6 +127,17 @@ fn request_type(module: &TokenStream, state: &Path, request: &RequestMethod) -> 
 
         #written
     }
+}
+
+fn report(library: &Path, state: &Path, request: &RequestMethod) -> Option<TokenStream> {
+    let RequestMethod { stored_name, type_name, conditions, .. } = request;
+    let finished = &request.fields.first().filter(|_| request.is_report)?.ty;
+    Some(quote! {
+        #(#conditions)*
+        impl #library::job::JobReport<#state, #finished> for #type_name {
+            const NAME: &'static str = #stored_name;
+        }
+    })
 }
 
 fn handler(library: &Path, state: &Path, request: &RequestMethod) -> TokenStream {

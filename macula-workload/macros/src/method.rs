@@ -38,6 +38,7 @@ pub(crate) struct RequestMethod {
     pub(crate) reply: Type,
     pub(crate) is_fallible: bool,
     pub(crate) is_private: bool,
+    pub(crate) is_report: bool,
     pub(crate) is_tuple: bool,
 }
 
@@ -64,6 +65,12 @@ impl RequestMethod {
         type_name.set_span(generated_at(signature.ident.span()));
         let mut types = TypeResolver { state, request: &type_name, error: None };
         let (fields, context_index) = parameters_of(signature, &mut types)?;
+        if options.is_report && fields.len() != 1 {
+            return refuse(
+                &signature.ident,
+                "a report has one parameter beside the context: `Finished<JOB>`",
+            );
+        }
         let (reply, is_fallible) = reply_of(&signature.output);
         let request = Self {
             method: signature.ident.clone(),
@@ -77,8 +84,9 @@ impl RequestMethod {
             fields,
             context_index,
             is_fallible,
-            is_private: options.is_private,
-            is_tuple: options.is_tuple,
+            is_private: options.is_private || options.is_report,
+            is_report: options.is_report,
+            is_tuple: options.is_tuple || options.is_report,
         };
         request.check_names(earlier)?;
         Ok(Some(request))

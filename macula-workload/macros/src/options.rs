@@ -39,6 +39,7 @@ pub(crate) struct MethodOptions {
     pub(crate) name: Option<LitStr>,
     pub(crate) type_name: Option<Ident>,
     pub(crate) is_private: bool,
+    pub(crate) is_report: bool,
     pub(crate) is_tuple: bool,
 }
 
@@ -50,9 +51,10 @@ impl MethodOptions {
                 "name" => set(&mut options.name, &option),
                 "type" => set(&mut options.type_name, &option),
                 "private" => enable(&mut options.is_private, &option),
+                "report" => enable(&mut options.is_report, &option),
                 "tuple" => enable(&mut options.is_tuple, &option),
                 _ => Err(option.error(
-                    "unknown option: `#[request]` has `name`, `private`, `tuple` and `type`",
+                    "unknown option: `#[request]` has `name`, `private`, `report`, `tuple` and `type`",
                 )),
             })?;
         }
@@ -87,7 +89,7 @@ fn checked_kind(literal: Option<LitStr>) -> Result<String> {
     let is_legal = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
     let text = if !(1..=KIND_LEN_MAX).contains(&kind.len()) || !kind.chars().all(is_legal) {
         format!("a kind has 1 to {KIND_LEN_MAX} ASCII letters, digits, `_` and `-`")
-    } else if kind == "entities" {
+    } else if ["entities", "macula-jobs"].contains(&kind.as_str()) {
         format!("the kind {kind:?} is reserved")
     } else {
         return Ok(kind);

@@ -10,6 +10,7 @@ use macula_core::topic::Topic;
 use macula_core::wire;
 use macula_infra::pubsub::PAYLOAD_LEN_MAX;
 use macula_platform::entity::{CommitBarrier, EntityAddress, EntityRuntime, Error, JobActions};
+use macula_platform::jobs::{EntityEnqueue, Job};
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -191,6 +192,17 @@ impl<E: Entity> EntityContext<E> {
         let to = EntityAddress::new(T::KIND, id)?;
         self.runtime.check_access(&to)?;
         self.actions.lock().tell(to, request::encode(request)?)
+    }
+
+    /// Adds a job to its queue with the commit of this request. The job counts as one of the request's messages.
+    ///
+    /// While the queue is full, the job waits before it as a message.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for a job that cannot be encoded or is too long.
+    pub fn enqueue<J: Job>(&self, job: &J) -> Result<EntityEnqueue<'_, E, J>, Error> {
+        EntityEnqueue::new(&self.runtime, &self.address, &self.actions, job)
     }
 
     /// Publishes a message after the commit, at most once.

@@ -158,6 +158,7 @@ impl Node {
         &self,
         entities: Entities<E>,
     ) -> crate::Result<SupervisorHandle> {
+        EntityRuntime::check_kind(E::KIND)?;
         let mut handlers = BTreeMap::new();
         for (name, handler) in entities.handlers {
             if name == STATE_REQUEST {
@@ -183,14 +184,13 @@ impl Node {
         self.host_kind(E::KIND, entities.options, Arc::new(TypedBehavior(Arc::new(kind)))).await
     }
 
-    pub(super) fn host_kind(
+    pub(crate) fn host_kind(
         &self,
         kind: &'static str,
         options: KindOptions,
         behavior: Arc<dyn EntityBehavior>,
     ) -> BoxFuture<'_, crate::Result<SupervisorHandle>> {
         Box::pin(async move {
-            EntityRuntime::check_kind(kind)?;
             let version =
                 self.entity_version().map_or_else(|| PROGRAM_VERSION.clone(), str::to_owned);
             match self.spawn_child(self.entities().host_worker(version)?).await {

@@ -9,6 +9,7 @@ use macula_core::path::ChildId;
 use tokio::time::timeout;
 
 use super::Node;
+use super::tiers::JOB_WORKERS;
 
 /// Time that is reserved for the stop of the tree, unless that is more than half of `node.shutdown`.
 const TREE_STOP_RESERVE: Duration = Duration::from_secs(2);
@@ -35,8 +36,10 @@ impl Node {
         };
         // Each actor logs the messages that are left at its end.
         // Entities finish their requests while their supervisors, which began later, still run.
-        if let Ok(host) = ChildId::new(macula_platform::entity::HOST_ID) {
-            drop(timeout(time_left(MAILBOXES_END), self.workload().terminate_child(host)).await);
+        // Before them, workers give their jobs back, perhaps to a queue on this node.
+        for id in [JOB_WORKERS, macula_platform::entity::HOST_ID].into_iter().flat_map(ChildId::new)
+        {
+            drop(timeout(time_left(MAILBOXES_END), self.workload().terminate_child(id)).await);
         }
         drop(timeout(time_left(MAILBOXES_END), root.flush_mailboxes()).await);
         drop(timeout(time_left(SUBSCRIBERS_END), self.pubsub().leave()).await);

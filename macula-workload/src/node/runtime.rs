@@ -105,6 +105,11 @@ impl NodeRuntime {
         self.0.upgrade().map_or_else(Handle::current, |lease| lease.nodes.clone())
     }
 
+    /// Returns the runtime for a task of the program.
+    pub(super) fn program(&self) -> Handle {
+        self.0.upgrade().map_or_else(Handle::current, |lease| lease.program.clone())
+    }
+
     /// Makes the timers, sockets and tasks of a future belong to the runtime. The caller still polls the future.
     pub(super) fn enter<'a, T: 'a>(&self, mut future: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
         let Some(lease) = self.0.upgrade() else { return future };

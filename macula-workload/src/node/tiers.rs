@@ -39,6 +39,9 @@ const CRDT: &str = "macula/crdt";
 /// Id of the workload tier.
 pub(super) const WORKLOAD: &str = "workload";
 
+/// Id of the supervisor of the workers of job queues.
+pub(crate) const JOB_WORKERS: &str = "macula-workers";
+
 /// Maximum number of children of the workload tier.
 pub const WORKLOADS_MAX: usize = 1_000_000;
 
@@ -50,7 +53,7 @@ const WORKLOAD_PERIOD: Duration = Duration::from_secs(10);
 
 /// Delay of further restarts: long enough to cost nothing, and short enough that a workload recovers soon after its
 /// dependency.
-const WORKLOAD_BACKOFF: Backoff =
+pub(crate) const WORKLOAD_BACKOFF: Backoff =
     Backoff::exponential(Duration::from_secs(1), Duration::from_secs(30));
 
 pub(super) struct TierTree {
@@ -58,6 +61,8 @@ pub(super) struct TierTree {
     pub(super) infrastructure: Infrastructure,
     pub(super) platform: Platform,
     pub(super) entities: EntityRuntime,
+    /// Seed of the workers of job queues.
+    pub(super) job_seed: u64,
     pub(super) workload: SupervisorHandle,
 }
 
@@ -127,7 +132,7 @@ pub(super) fn tree(
     let root =
         Supervisor::new("root")?.intensity(10, Duration::from_secs(60)).child(infrastructure_spec);
     let root = if is_bootstrap { root } else { root.child(platform_spec).child(workload_spec) };
-    Ok(TierTree { root, infrastructure, platform, entities, workload })
+    Ok(TierTree { root, infrastructure, platform, entities, job_seed: rng.next_u64(), workload })
 }
 
 /// Returns the dependencies of consensus on the mesh.

@@ -1,0 +1,194 @@
+//! Actor that works on one queue: it does the IO of the [machine](crate::proto).
+//!
+//! The actor runs on the runtime of the node, and the handlers on that of the program. So no handler delays a renewal.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use macula_core::clock::TokioClock;
+use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
+use macula_core::stopping::DrainHold;
+use macula_core::supervision::{ChildSpec, Shutdown, Worker};
+use macula_platform_entity::Error;
+use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::attempt::AttemptRunner;
+use crate::client::{Jobs, LocalQueue};
+use crate::config::QueueSpec;
+use crate::proto::{Input, JobPuller, Output, PULL_INTERVAL, STOP_TIMEOUT};
+use crate::record::JobClaim;
+use crate::wire::{JobPull, QueueDeclaration, Request, TIMEOUT};
+
+impl Jobs {
+    /// Returns the worker of a queue, whose handlers run on the runtime `program`.
+    #[doc(hidden)]
+    pub fn worker(&self, spec: QueueSpec, program: Handle) -> Result<ChildSpec, Error> {
+        let queue = spec.check()?;
+        self.0.entities.check_access(&queue)?;
+        let id = queue.child_id().map_err(|error| Error::Invalid(error.to_string()))?;
+        let (lease, slots) =
+            (spec.lease, spec.handler.as_ref().map_or(0, |_| spec.concurrency_max));
+        let link = QueueLink {
+            jobs: self.clone(),
+            runner: Arc::new(AttemptRunner::new(queue, spec)),
+            is_declared: Arc::default(),
+        };
+        let worker = Worker::unnamed(move || {
+            // Each input stands for a request or a job, so their number is bounded.
+            let (inbox, id) = (InputQueue::new(1), link.jobs.0.rng.lock().next_u64());
+            let effects = PullerEffects::new(link.clone(), program.clone(), inbox.clone());
+            (
+                MachineActor::default(),
+                MachineParts::new(JobPuller::new(id, lease, slots), effects, TokioClock, inbox),
+            )
+        });
+        let worker =
+            worker.id(id).shutdown(Shutdown::Timeout(STOP_TIMEOUT + Duration::from_secs(1)));
+        Ok(ChildSpec::from(worker).on_runtime(self.0.runtime.clone()))
+    }
+}
+
+/// Connection of a worker to its queue, which outlasts a restart of the actor.
+#[derive(Clone)]
+struct QueueLink {
+    jobs: Jobs,
+    runner: Arc<AttemptRunner>,
+    is_declared: Arc<AtomicBool>,
+}
+
+impl QueueLink {
+    /// Sends a declaration or a pull, and keeps its error for the health check.
+    async fn send<T: DeserializeOwned>(&self, request: Request, timeout: Duration) -> Option<T> {
+        let (queue, is_pull) = (&self.runner.queue, matches!(request, Request::Pull(_)));
+        let reply = request.send(&self.jobs.0.entities, queue, timeout).await;
+        self.jobs.0.local.send_if_modified(|all| {
+            let Some(LocalQueue { is_starting, errors: [declared, pulled] }) = all.get_mut(queue)
+            else {
+                return false;
+            };
+            *(if is_pull { pulled } else { declared }) = reply.as_ref().err().cloned();
+            std::mem::take(is_starting)
+        });
+        reply.ok()
+    }
+
+    async fn declare(self) -> Input {
+        let is_start = !self.is_declared.load(Ordering::Relaxed);
+        let declaration = QueueDeclaration { is_start, ..self.runner.spec.declaration.clone() };
+        let wait_ms = self.send(Request::Declare(declaration), TIMEOUT).await;
+        self.is_declared.fetch_or(wait_ms.is_some(), Ordering::Relaxed);
+        Input::Declared(wait_ms)
+    }
+
+    async fn pull(self, pull: JobPull, timeout: Duration) -> Input {
+        let takes_suspect = Arc::strong_count(&self.jobs.0.suspects) == 1;
+        Input::Pulled(self.send(Request::Pull(JobPull { takes_suspect, ..pull }), timeout).await)
+    }
+
+    async fn wait(self) -> Input {
+        let (queue, request) = (self.runner.queue.clone(), Request::Wait.message());
+        Input::Woken(
+            self.jobs
+                .0
+                .entities
+                .call_idempotent(queue, request, PULL_INTERVAL)
+                .await
+                .ok()
+                .map(drop),
+        )
+    }
+}
+
+struct PullerEffects {
+    link: QueueLink,
+    program: Handle,
+    inbox: InputQueue<Input>,
+    cancels: BTreeMap<JobClaim, watch::Sender<bool>>,
+    drain_hold: Option<DrainHold>,
+    tasks: JoinSet<()>,
+    is_stopped: bool,
+}
+
+impl PullerEffects {
+    fn new(link: QueueLink, program: Handle, inbox: InputQueue<Input>) -> Self {
+        let local = LocalQueue { is_starting: true, ..LocalQueue::default() };
+        link.jobs.0.local.send_modify(|all| drop(all.insert(link.runner.queue.clone(), local)));
+        let (mut tasks, drain, drains) = (JoinSet::new(), link.jobs.0.drain.clone(), inbox.clone());
+        tasks.spawn(async move {
+            loop {
+                drain.begun().await;
+                drains.push_unbounded(Input::Drain(true));
+                drain.cancelled().await;
+                drains.push_unbounded(Input::Drain(false));
+            }
+        });
+        Self {
+            link,
+            program,
+            inbox,
+            cancels: BTreeMap::new(),
+            drain_hold: None,
+            tasks,
+            is_stopped: false,
+        }
+    }
+
+    fn spawn(&mut self, work: impl Future<Output = Input> + Send + 'static) {
+        while self.tasks.try_join_next().is_some() {}
+        let inbox = self.inbox.clone();
+        self.tasks.spawn(async move { inbox.push_unbounded(work.await) });
+    }
+}
+
+impl Effects<JobPuller> for PullerEffects {
+    fn apply(&mut self, _now: Instant, output: Output, inbox: &InputQueue<Input>) {
+        match output {
+            Output::Declare => self.spawn(self.link.clone().declare()),
+            Output::Pull(pull, timeout) => {
+                self.cancels.retain(|_, is_over| !*is_over.borrow());
+                self.spawn(self.link.clone().pull(pull, timeout));
+            }
+            Output::Wait => self.spawn(self.link.clone().wait()),
+            Output::Run(claim, job) => {
+                let suspect = job.is_suspect().then(|| Arc::clone(&self.link.jobs.0.suspects));
+                let cancel = self.cancels.entry(claim).or_default().clone();
+                let (runner, inbox) = (Arc::clone(&self.link.runner), inbox.clone());
+                let attempt = async move {
+                    runner.run(claim, job, cancel, inbox).await;
+                    drop(suspect);
+                };
+                self.tasks.spawn_on(attempt, &self.program);
+            }
+            Output::Cancel(claim) => drop(self.cancels.get(&claim).map(|it| it.send_replace(true))),
+            Output::Stopped => self.is_stopped = true,
+        }
+    }
+
+    fn observe(&mut self, machine: &JobPuller) {
+        let hold =
+            || self.link.jobs.0.drain.hold(format!("jobs of {}", self.link.runner.queue.id()));
+        self.drain_hold = machine.has_claims().then(|| self.drain_hold.take().unwrap_or_else(hold));
+    }
+
+    fn shutdown_input(&mut self) -> Option<Input> {
+        Some(Input::Stop)
+    }
+
+    fn finished(&self) -> bool {
+        self.is_stopped
+    }
+}
+
+impl Drop for PullerEffects {
+    fn drop(&mut self) {
+        self.cancels
+            .values()
+            .for_each(|cancel| cancel.send_modify(|is_cancelled| *is_cancelled = true));
+        self.link.jobs.0.local.send_modify(|all| drop(all.remove(&self.link.runner.queue)));
+    }
+}

@@ -1,0 +1,104 @@
+//! Attempt of a job: its handler, with the time limit, the cancellation and the catching of a panic.
+
+use std::sync::Arc;
+
+use macula_core::clock::{Clock as _, TokioClock, format_duration};
+use macula_core::driver::InputQueue;
+use macula_core::supervision::watched;
+use macula_platform_entity::EntityAddress;
+use tokio::sync::watch;
+use tracing::Instrument as _;
+
+use crate::config::QueueSpec;
+use crate::job::{JobContext, JobError};
+use crate::metrics::{ATTEMPTS, DURATION};
+use crate::proto::Input;
+use crate::record::JobClaim;
+use crate::rows::{JobEntry, job_id};
+use crate::wire::AttemptResult;
+
+const OUTCOMES: [&str; 6] = ["ok", "failed", "given_up", "snoozed", "undecodable", "cancelled"];
+
+/// Handler of a queue on this node.
+pub(crate) struct AttemptRunner {
+    pub(crate) queue: EntityAddress,
+    pub(crate) spec: QueueSpec,
+    outcomes: [metrics::Counter; OUTCOMES.len()],
+    duration: metrics::Histogram,
+}
+
+impl AttemptRunner {
+    pub(crate) fn new(queue: EntityAddress, spec: QueueSpec) -> Self {
+        let outcomes = OUTCOMES.map(
+            |it| metrics::counter!(ATTEMPTS, "queue" => queue.id().to_owned(), "outcome" => it),
+        );
+        let duration = metrics::histogram!(DURATION, "queue" => queue.id().to_owned());
+        Self { queue, spec, outcomes, duration }
+    }
+
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        claim: JobClaim,
+        job: JobEntry,
+        cancel: watch::Sender<bool>,
+        worker: InputQueue<Input>,
+    ) {
+        let QueueSpec { handler: Some(handler), timeout, is_blocking, .. } = &self.spec else {
+            return;
+        };
+        let (began, mut cancelled) = (TokioClock.now(), cancel.subscribe());
+        let (id, attempt) = (job_id(self.queue.id(), job.id), job.attempts().saturating_add(1));
+        let span = tracing::debug_span!("job", id, attempt);
+        let cx = JobContext { id, attempt, due_ms: job.at_ms, is_cancelled: cancelled.clone() };
+        let handler = async move {
+            // The runtime of the program may have been blocked for longer than the lease.
+            if cx.is_cancelled() {
+                Err("cancelled".into())
+            } else {
+                handler(job.body, cx, job.report.is_some()).await
+            }
+        };
+        let mut handler = Box::pin(watched(handler).instrument(span));
+        let (result, has_returned) = tokio::select! {
+            biased;
+            result = &mut handler => (result.unwrap_or_else(|panic| Err(panic.to_string().into())), true),
+            // A thread cannot be stopped, so its job stays claimed.
+            _ = cancelled.wait_for(|is| *is), if !is_blocking => (Err("cancelled".into()), false),
+            () = tokio::time::sleep(*timeout) => (Err(format!("the handler has not finished within {}", format_duration(*timeout)).into()), false),
+        };
+        let result = result.map_or_else(|JobError(result)| result, AttemptResult::Done);
+        let is_void = cancel.send_replace(true) && matches!(result, AttemptResult::Failed(_));
+        self.duration.record(TokioClock.now().saturating_duration_since(began));
+        let result = Some(result).filter(|_| !is_void);
+        self.record(claim, attempt, result.as_ref());
+        if *is_blocking && !has_returned {
+            worker.push_unbounded(Input::Ended(claim, result));
+            drop(handler.await);
+            return worker.push_unbounded(Input::Freed);
+        }
+        drop(macula_core::supervision::catch_panic(|| drop(handler)));
+        worker.push_unbounded(Input::Freed);
+        worker.push_unbounded(Input::Ended(claim, result));
+    }
+
+    fn record(&self, claim: JobClaim, attempt: u32, result: Option<&AttemptResult>) {
+        let [ok, failed, given_up, snoozed, undecodable, cancelled] = &self.outcomes;
+        let (counter, error) = match result {
+            Some(AttemptResult::Done(_)) => (ok, None),
+            Some(AttemptResult::Failed(error)) => (failed, Some(error)),
+            Some(AttemptResult::GivenUp(error)) => (given_up, Some(error)),
+            Some(AttemptResult::Snoozed(_)) => (snoozed, None),
+            Some(AttemptResult::Undecodable(error)) => (undecodable, Some(error)),
+            None => (cancelled, None),
+        };
+        counter.increment(1);
+        if let Some(error) = error {
+            tracing::warn!(
+                job = job_id(self.queue.id(), claim.1),
+                attempt,
+                error,
+                "an attempt of a job has failed"
+            );
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! Description of a queue: its options, its schedules and its handler.
+
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::network::BoxedFuture;
+use macula_core::supervision::{Backoff, catch_panic};
+use macula_core::{threads, wire};
+use macula_platform_entity::{EntityAddress, Error, check_name};
+
+use crate::client::address;
+use crate::cron::Cron;
+use crate::job::{Job, JobContext, JobError, describe, encode};
+use crate::limits::{JOB_LEN_MAX, RUNNING_MAX, SCHEDULES_MAX, ceil_ms};
+use crate::record::QueueOptions;
+use crate::wire::{AttemptResult, QueueDeclaration};
+
+/// Function that decodes a job and runs it. The flag asks for the output.
+pub(crate) type JobHandlerFn = Arc<
+    dyn Fn(Bytes, JobContext, bool) -> BoxedFuture<'static, Result<Bytes, JobError>> + Send + Sync,
+>;
+
+/// Queue of the jobs `J`, for `Node::spawn_queue`.
+///
+/// The handler, `concurrency_max`, `timeout` and `lease` are for this node. The other options are for the cluster. If nodes
+/// differ in them, those of the last start hold while a node has them. A node that sets none of them follows the others.
+#[derive(derive_more::Debug)]
+#[debug("{_0:?}")]
+#[must_use]
+pub struct Queue<J>(QueueSpec, PhantomData<fn() -> J>);
+
+/// Queue without its type.
+#[derive(derive_more::Debug)]
+pub struct QueueSpec {
+    /// Entity of the queue, or the first error of an option.
+    address: Result<EntityAddress, Error>,
+    pub(crate) declaration: QueueDeclaration,
+    #[debug(skip)]
+    pub(crate) handler: Option<JobHandlerFn>,
+    pub(crate) is_blocking: bool,
+    pub(crate) concurrency_max: usize,
+    pub(crate) timeout: Duration,
+    pub(crate) lease: Duration,
+}
+
+impl<J: Job> Default for Queue<J> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<J: Job> Queue<J> {
+    /// Returns a queue with the default options. Without a handler, this node runs none of its jobs.
+    pub fn new() -> Self {
+        let spec = QueueSpec {
+            address: address(None, J::QUEUE),
+            declaration: QueueDeclaration::default(),
+            handler: None,
+            is_blocking: false,
+            concurrency_max: 16,
+            timeout: Duration::from_secs(300),
+            lease: Duration::from_secs(10),
+        };
+        Self(spec, PhantomData)
+    }
+
+    /// Runs the jobs with an async function. An error, a panic or the time limit fails only that attempt.
+    pub fn handle<F>(mut self, handler: impl Fn(J, JobContext) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<J::Output, JobError>> + Send + 'static,
+    {
+        self.0.is_blocking = false;
+        self.0.handler = Some(Arc::new(move |body, cx, has_report| {
+            let running = wire::decode(&body).map(|job| handler(job, cx));
+            Box::pin(async move {
+                let output = running
+                    .map_err(|error| JobError(AttemptResult::Undecodable(describe(&error))))?
+                    .await?;
+                if has_report {
+                    encode("the output of the job", &output).map_err(JobError::permanent)
+                } else {
+                    Ok(Bytes::new())
+                }
+            })
+        }));
+        self
+    }
+
+    /// Runs the jobs with a blocking function, each on a thread. A long one checks [`JobContext::is_cancelled`].
+    pub fn handle_blocking(
+        self,
+        handler: impl Fn(J, JobContext) -> Result<J::Output, JobError> + Send + Sync + 'static,
+    ) -> Self {
+        let handler = Arc::new(handler);
+        let mut queue = self.handle(move |job, cx| {
+            let (handler, span) = (Arc::clone(&handler), tracing::Span::current());
+            let thread =
+                threads::spawn_job(move || catch_panic(|| span.in_scope(|| handler(job, cx))));
+            async move { thread.await?.map_err(|panic| panic.to_string())? }
+        });
+        queue.0.is_blocking = true;
+        queue
+    }
+
+    /// Adds a job at each tick, once in the cluster, while a node has this schedule. Missed ticks become one job.
+    pub fn schedule(mut self, name: &str, cron: Cron, job: &J) -> Self {
+        match check_name("the name of a schedule", name)
+            .and_then(|()| cron.next_ms(0))
+            .and_then(|_| encode("the job", job))
+        {
+            Ok(body) => self.0.declaration.schedules.push((name.to_owned(), cron, body)),
+            Err(error) => self.0.address = Err(error),
+        }
+        self
+    }
+
+    /// Makes this the queue `TENANT/QUEUE`, which has its own limits and access rules, and counts against the tenant's quota.
+    pub fn tenant(mut self, tenant: &str) -> Self {
+        self.0.address = self.0.address.and_then(|_| address(Some(tenant), J::QUEUE));
+        self
+    }
+
+    /// Sets the number of jobs that this node runs at the same time, from 1 to 4,096. The default is 16.
+    pub const fn concurrency_max(mut self, count: usize) -> Self {
+        self.0.concurrency_max = count;
+        self
+    }
+
+    /// Sets the time after which an attempt is cancelled, and has failed. The default is five minutes.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.0.timeout = timeout;
+        self
+    }
+
+    /// Sets the time without contact after which the jobs of this node run elsewhere, from 5 s to a day. The default is 10 s.
+    ///
+    /// The node cancels its attempts after four fifths of it. So a longer lease lets them outlast an outage of the voters.
+    pub const fn lease(mut self, lease: Duration) -> Self {
+        self.0.lease = lease;
+        self
+    }
+
+    /// Sets the number of failed attempts after which a job is a dead letter. The default is 20.
+    pub fn attempts_max(self, count: u32) -> Self {
+        self.with(|options| options.attempts_max = count)
+    }
+
+    /// Sets the delays between the attempts of a job. The default is from 1 s to an hour. No delay is shorter than 10 ms.
+    pub fn backoff(self, backoff: Backoff) -> Self {
+        let delays_ms = (ceil_ms(backoff.initial), ceil_ms(backoff.max));
+        self.with(|options| (options.backoff_ms, options.jitter) = (delays_ms, backoff.jitter))
+    }
+
+    /// Sets the number of jobs that run at the same time in the cluster. The default and maximum is 4,096.
+    pub fn running_max(self, count: usize) -> Self {
+        self.with(|options| options.running_max = count)
+    }
+
+    /// Sets the number of jobs of one key that have their turn at the same time. Only the default of 1 keeps their order.
+    pub fn per_key_max(self, count: usize) -> Self {
+        self.with(|options| options.per_key_max = count)
+    }
+
+    /// Sets the number of attempts that the queue hands out within any such period. The default is no limit.
+    pub fn rate_max(self, count: usize, period: Duration) -> Self {
+        self.with(|options| options.rate_max = Some((count, ceil_ms(period))))
+    }
+
+    /// Sets the size of all jobs and dead letters beyond which the queue is full. The default is 256 MiB.
+    ///
+    /// A job counts its encoding, its key and 64 bytes. An empty queue takes any one job.
+    pub fn bytes_max(self, bytes: u64) -> Self {
+        self.with(|options| options.bytes_max = bytes)
+    }
+
+    /// Sets the time for which the key of [`once`](crate::Enqueue::once) is kept. The default is ten minutes.
+    pub fn once_ttl(self, ttl: Duration) -> Self {
+        self.with(|options| options.once_ttl_ms = ceil_ms(ttl))
+    }
+
+    /// Returns the queue without its type.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn into_spec(self) -> QueueSpec {
+        self.0
+    }
+
+    fn with(mut self, change: impl FnOnce(&mut QueueOptions)) -> Self {
+        change(self.0.declaration.options.get_or_insert_default());
+        self
+    }
+}
+
+impl QueueSpec {
+    /// Checks the options, and returns the entity of the queue.
+    pub(crate) fn check(&self) -> Result<EntityAddress, Error> {
+        let (address, options) =
+            (self.address.clone()?, self.declaration.options.unwrap_or_default());
+        let schedules = &self.declaration.schedules;
+        let names: std::collections::BTreeSet<_> =
+            schedules.iter().map(|(name, ..)| name).collect();
+        let rules = [
+            (
+                (1..=RUNNING_MAX).contains(&self.concurrency_max),
+                "a `concurrency_max` from 1 to 4,096",
+            ),
+            ((1..=RUNNING_MAX).contains(&options.running_max), "a `running_max` from 1 to 4,096"),
+            ((5..=86_400).contains(&self.lease.as_secs()), "a `lease` from 5 s to a day"),
+            (options.attempts_max > 0, "an `attempts_max` above zero"),
+            (options.per_key_max > 0, "a `per_key_max` above zero"),
+            (options.bytes_max > 0, "a `bytes_max` above zero"),
+            (
+                options.rate_max.is_none_or(|(count, period_ms)| count > 0 && period_ms > 0),
+                "a `rate_max` and a period above zero",
+            ),
+            ((0.0..=1.0).contains(&options.jitter), "a jitter from 0 to 1"),
+            (names.len() == schedules.len(), "another name for each schedule"),
+            (names.len() <= SCHEDULES_MAX, "at most 64 schedules"),
+            (
+                schedules.iter().map(|(.., job)| job.len()).sum::<usize>() <= JOB_LEN_MAX,
+                "schedules whose jobs have at most 100 KiB together",
+            ),
+        ];
+        match rules.iter().find(|(holds, _)| !holds) {
+            Some((_, rule)) => {
+                Err(Error::Invalid(format!("the queue {:?} needs {rule}", address.id())))
+            }
+            None => Ok(address),
+        }
+    }
+}

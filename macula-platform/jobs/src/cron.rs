@@ -1,0 +1,73 @@
+//! Cron expressions with a time zone.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use croner::parser::{CronParser, FixedTimeRule, Year};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use macula_core::clock::millis;
+use macula_platform_entity::{Error, check_name};
+use serde::{Deserialize, Serialize};
+
+/// Times of a schedule: a cron expression in a time zone.
+///
+/// A fixed local time has one tick on the day on which the clocks change: after a skipped hour, and in the first pass of a
+/// repeated one. An expression with `*` or `/` in its time of day follows the clock, and so ticks in both passes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+#[display("{expression} ({zone})")]
+pub struct Cron {
+    expression: String,
+    zone: String,
+}
+
+impl Cron {
+    /// Parses an expression such as `30 2 * * MON-FRI` or `@daily`, and the name of a zone such as `Europe/Berlin` or `UTC`.
+    ///
+    /// The fields are minute, hour, day, month and weekday. A sixth field before them is the second.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for an unknown zone, and for an expression that is malformed or has no tick.
+    pub fn new(expression: &str, zone: &str) -> Result<Self, Error> {
+        let expression = expression.split_whitespace().collect::<Vec<_>>().join(" ");
+        let cron = Self { expression, zone: zone.to_owned() };
+        cron.next_after(UNIX_EPOCH).map(|_| cron)
+    }
+
+    /// Returns the first tick after a time.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for a time beyond the calendar, and as [`new`](Self::new) for a deserialized value.
+    pub fn next_after(&self, time: SystemTime) -> Result<SystemTime, Error> {
+        let after_ms = millis(time.duration_since(UNIX_EPOCH).unwrap_or_default());
+        Ok(UNIX_EPOCH + Duration::from_millis(self.next_ms(after_ms)?))
+    }
+
+    pub(crate) fn next_ms(&self, after_ms: u64) -> Result<u64, Error> {
+        let Self { expression, zone } = self;
+        let invalid = |reason: &dyn std::fmt::Display| {
+            Error::Invalid(format!("the cron expression {expression:?} is refused: {reason}"))
+        };
+        check_name("a cron expression", expression)?;
+        let parser =
+            CronParser::builder().year(Year::Disallowed).fixed_time_rule(FixedTimeRule::NoWildcard);
+        let cron = parser.build().parse(expression).map_err(|error| invalid(&error))?;
+        // A machine may have no database of zones, or only a part of it.
+        let found =
+            TimeZone::get(zone).or_else(|_| jiff::tz::TimeZoneDatabase::bundled().get(zone));
+        // `localtime` is a file of some databases, and differs between nodes.
+        let found =
+            found.ok().filter(|it| !it.is_unknown() && !zone.eq_ignore_ascii_case("localtime"));
+        let zone = found.ok_or_else(|| {
+            Error::Invalid(format!(
+                "the time zone {zone:?} is unknown: use a name such as \"Europe/Berlin\" or \"UTC\""
+            ))
+        })?;
+        let after = Timestamp::from_second((after_ms / 1_000).cast_signed())
+            .map_err(|error| invalid(&error))?;
+        let next = cron.find_next_occurrence(&after.to_zoned(zone), false);
+        let next = next.map_err(|_none| invalid(&"no later date matches it"))?;
+        Ok(next.timestamp().as_millisecond().cast_unsigned())
+    }
+}

@@ -1,0 +1,175 @@
+//! Options of a new job, from a program or from an entity.
+
+use std::borrow::Cow;
+use std::marker::PhantomData;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock, deadline_after};
+use macula_core::network::BoxedFuture;
+use macula_platform_entity::{EntityAddress, EntityRuntime, Error, JobActions};
+use parking_lot::Mutex;
+
+use crate::client::{Jobs, address};
+use crate::job::{Enqueued, Finished, Job, JobReport, encode};
+use crate::limits::ceil_ms;
+use crate::outbox;
+use crate::wire::{NewJob, Request, TIMEOUT};
+
+/// Job that is stored when this is awaited.
+#[derive(Debug)]
+#[must_use = "no job is stored unless this is awaited"]
+pub struct Enqueue {
+    jobs: Jobs,
+    queue: Cow<'static, str>,
+    tenant: Option<String>,
+    body: Result<Bytes, Error>,
+    new: NewJob,
+    timeout: Duration,
+}
+
+/// Job that joins the commit of an entity of kind `E` when this is dropped. An invalid option fails the request.
+#[derive(Debug)]
+pub struct EntityEnqueue<'a, E, J: Job> {
+    entities: &'a EntityRuntime,
+    from: &'a EntityAddress,
+    actions: &'a Mutex<JobActions>,
+    tenant: Option<String>,
+    new: NewJob,
+    types: PhantomData<fn() -> (E, J)>,
+}
+
+macro_rules! job_options {
+    () => {
+        /// Runs the job after a delay at the earliest.
+        pub fn delay(mut self, delay: Duration) -> Self {
+            self.new.delay_ms = (!delay.is_zero()).then(|| ceil_ms(delay));
+            self
+        }
+
+        /// Runs the job at a time at the earliest, by the clock of the queue's owner. With a delay too, the later one holds.
+        pub fn at(mut self, time: SystemTime) -> Self {
+            self.new.job.due_ms =
+                Some(ceil_ms(time.duration_since(UNIX_EPOCH).unwrap_or_default()));
+            self
+        }
+
+        /// Runs the job after the earlier ones with this key, also if those are delayed or fail. Keys take turns.
+        pub fn key(mut self, key: impl Into<String>) -> Self {
+            self.new.job.key = Some(key.into());
+            self
+        }
+
+        /// Adds no job if one with this key was added within the queue's [`once_ttl`](crate::Queue::once_ttl).
+        pub fn once(mut self, key: impl Into<String>) -> Self {
+            self.new.once = Some(key.into());
+            self
+        }
+
+        /// Adds no job while one with this key waits for its first attempt.
+        pub fn unique(mut self, key: impl Into<String>) -> Self {
+            self.new.job.unique = Some(key.into());
+            self
+        }
+
+        /// Uses the [queue of a tenant](crate::Queue::tenant).
+        pub fn tenant(mut self, tenant: impl Into<String>) -> Self {
+            self.tenant = Some(tenant.into());
+            self
+        }
+    };
+}
+
+impl Jobs {
+    /// Returns a job that is stored when it is awaited. Programs call the method of their node.
+    #[doc(hidden)]
+    pub fn enqueue<J: Job>(&self, job: &J) -> Enqueue {
+        Enqueue::new(self, J::QUEUE.into(), encode("the job", job))
+    }
+}
+
+impl Enqueue {
+    pub(crate) fn new(jobs: &Jobs, queue: Cow<'static, str>, body: Result<Bytes, Error>) -> Self {
+        Self {
+            jobs: jobs.clone(),
+            queue,
+            tenant: None,
+            body,
+            new: NewJob::default(),
+            timeout: TIMEOUT,
+        }
+    }
+
+    job_options!();
+
+    /// Sets the time limit for storing the job, which is 10 s by default.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+}
+
+impl IntoFuture for Enqueue {
+    type Output = Result<Enqueued, Error>;
+    type IntoFuture = BoxedFuture<'static, Self::Output>;
+
+    fn into_future(mut self) -> Self::IntoFuture {
+        Box::pin(async move {
+            self.new.job.body = self.body?;
+            self.new.check()?;
+            let to = address(self.tenant.as_deref(), &self.queue)?;
+            outbox::enqueue(self.jobs, to, self.new, deadline_after(TokioClock.now(), self.timeout))
+                .await
+        })
+    }
+}
+
+impl<'a, E, J: Job> EntityEnqueue<'a, E, J> {
+    /// Returns a job of the entity `from`. Programs call the method of their context.
+    #[doc(hidden)]
+    pub fn new(
+        entities: &'a EntityRuntime,
+        from: &'a EntityAddress,
+        actions: &'a Mutex<JobActions>,
+        job: &J,
+    ) -> Result<Self, Error> {
+        let new = NewJob::new(encode("the job", job)?);
+        Ok(Self { entities, from, actions, tenant: None, new, types: PhantomData })
+    }
+
+    job_options!();
+
+    /// Sends this entity the request `R` when the job has ended, once. The method of `R` has `#[request(report)]`.
+    ///
+    /// A job that is a duplicate, or that an operator deletes, ends with an error.
+    pub fn report<R: JobReport<E, Finished<J>>>(mut self) -> Self {
+        self.new.job.report = Some(Box::new((self.from.clone(), R::NAME.to_owned())));
+        self
+    }
+}
+
+impl<E, J: Job> Drop for EntityEnqueue<'_, E, J> {
+    fn drop(&mut self) {
+        let (new, actions) = (std::mem::take(&mut self.new), &mut *self.actions.lock());
+        let sent = address(self.tenant.as_deref(), J::QUEUE)
+            .and_then(|to| tell(self.entities, actions, to, new));
+        actions.error = actions.error.take().or_else(|| sent.err());
+    }
+}
+
+fn tell(
+    entities: &EntityRuntime,
+    actions: &mut JobActions,
+    to: EntityAddress,
+    mut new: NewJob,
+) -> Result<(), Error> {
+    // The message may wait for long, and the delay begins now.
+    let due_ms = new
+        .delay_ms
+        .take()
+        .map(|delay_ms| delay_ms.saturating_add(ceil_ms(TokioClock.since_epoch())));
+    new.job.due_ms = new.job.due_ms.max(due_ms);
+    new.check()?;
+    entities.check_access(&to)?;
+    actions.tell(to, Request::Enqueue(vec![new]).message())
+}

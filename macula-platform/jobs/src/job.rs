@@ -1,0 +1,136 @@
+//! Types that a program implements, and that its handlers get and return.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use macula_core::wire;
+use macula_platform_entity::Error;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::limits::{ERROR_LEN_MAX, ceil_ms};
+use crate::wire::{AttemptResult, check_body};
+
+/// Work that is stored until a handler has done it. For several kinds of work in one queue, use an enum.
+///
+/// A job is stored with the names of its fields. Give a new field `#[serde(default)]`.
+pub trait Job: Serialize + DeserializeOwned + Send + 'static {
+    /// Name of the queue: 1 to 256 bytes. Stored data depends on it.
+    const QUEUE: &str;
+
+    /// Result of the handler, which a [report](crate::EntityEnqueue::report) brings to an entity.
+    type Output: Serialize + DeserializeOwned + Send + 'static;
+}
+
+/// Receipt for a job that is stored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Enqueued {
+    /// Id of the job. For a duplicate, this is the id of the earlier job.
+    pub id: String,
+    /// True if no job was added, because of a key of `once` or `unique`.
+    pub is_duplicate: bool,
+}
+
+/// End of a job, for the entity that has enqueued it.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(bound = "")]
+#[non_exhaustive]
+pub struct Finished<J: Job> {
+    /// Id of the job, as its handler has seen it.
+    pub id: String,
+    /// The job.
+    pub job: J,
+    /// Output of the handler, or the last error. A failed attempt may have had outside effects.
+    pub result: Result<J::Output, String>,
+}
+
+/// Request to the entities of kind `E` that is encoded as the [`Finished`] job `F`. `#[request(report)]` implements this.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is no request of `{E}` that takes a `{F}`",
+    note = "give the method `#[request(report)]`, and one parameter of that type"
+)]
+pub trait JobReport<E, F> {
+    /// Stored name of the request.
+    const NAME: &str;
+}
+
+/// Context of one attempt of a job.
+#[derive(Debug, Clone)]
+pub struct JobContext {
+    pub(crate) id: String,
+    pub(crate) attempt: u32,
+    pub(crate) due_ms: u64,
+    pub(crate) is_cancelled: watch::Receiver<bool>,
+}
+
+impl JobContext {
+    /// Returns the id of the job, which is the same in each attempt. Use it as the idempotency key of outside effects.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Returns the number of this attempt, from 1. Failures and lost workers count; snoozes and orderly stops do not.
+    #[must_use]
+    pub const fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
+    /// Returns the time for which the job was enqueued, in each attempt. For a schedule, that is the first tick not yet fired.
+    #[must_use]
+    pub fn scheduled_at(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_millis(self.due_ms)
+    }
+
+    /// Returns true once the attempt should end, because the job may soon run elsewhere. A blocking handler checks this.
+    #[must_use]
+    pub fn is_cancelled(&self) -> bool {
+        *self.is_cancelled.borrow()
+    }
+}
+
+/// End of an attempt without a result. `?` converts any error or text into a failure, after which the job is repeated.
+#[derive(Debug, Clone)]
+pub struct JobError(pub(crate) AttemptResult);
+
+impl JobError {
+    /// Repeats the job after a delay of at least 10 ms, and counts no attempt.
+    #[must_use]
+    pub fn snooze(delay: Duration) -> Self {
+        Self(AttemptResult::Snoozed(ceil_ms(delay)))
+    }
+
+    /// Gives the job up. The error goes to the entity that has asked for a report, or else into a dead letter.
+    pub fn permanent(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self(AttemptResult::GivenUp(describe(&*error.into())))
+    }
+}
+
+impl<E: Into<Box<dyn std::error::Error + Send + Sync>>> From<E> for JobError {
+    fn from(error: E) -> Self {
+        Self(AttemptResult::Failed(describe(&*error.into())))
+    }
+}
+
+/// Returns the beginning of an error with its causes.
+pub(crate) fn describe(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |cause| cause.source()) {
+        if !text.contains(&cause.to_string()) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text.truncate(text.floor_char_boundary(ERROR_LEN_MAX));
+    text
+}
+
+/// Encodes a job or its output.
+pub(crate) fn encode<T: Serialize + DeserializeOwned>(
+    what: &str,
+    value: &T,
+) -> Result<bytes::Bytes, Error> {
+    let body = wire::encode_readable(value)
+        .map_err(|error| Error::Invalid(format!("{what} cannot be encoded: {error}")))?;
+    check_body(what, &body).map(|()| body)
+}

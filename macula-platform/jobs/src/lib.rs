@@ -1,0 +1,41 @@
+//! Durable jobs: queues whose jobs run at least once, on any node that handles them.
+//!
+//! A queue is one entity, and its jobs are rows of that entity. So queues have the placement, the fences, the stores and the
+//! access rules of entities, and one owner makes order and limits exact. Workers pull jobs from that owner.
+//!
+//! | part | files |
+//! |---|---|
+//! | types of a program | `job`, `config`, `cron`, `enqueue` |
+//! | producers | `client`, `outbox` |
+//! | the entity of a queue | `owner`; its stored form is `record` and `rows` |
+//! | workers | `proto`; its IO is `actor` and `attempt` |
+//! | operators | `operator`, `status` |
+
+mod actor;
+mod attempt;
+mod client;
+mod config;
+mod cron;
+mod enqueue;
+mod job;
+pub mod limits;
+#[doc(hidden)]
+pub mod metrics;
+mod operator;
+mod outbox;
+mod owner;
+mod proto;
+mod record;
+mod rows;
+mod status;
+mod wire;
+
+pub use client::Jobs;
+pub use config::Queue;
+pub use cron::Cron;
+pub use enqueue::{Enqueue, EntityEnqueue};
+pub use job::{Enqueued, Finished, Job, JobContext, JobError, JobReport};
+pub use operator::QueueRef;
+pub use status::{JobPage, JobState, QueueStatus, ScheduleStatus, StoredJob};
+#[doc(hidden)]
+pub use {config::QueueSpec, owner::QueueBehavior};

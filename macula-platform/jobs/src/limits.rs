@@ -1,0 +1,33 @@
+//! Fixed limits of jobs.
+
+/// Maximum length of an encoded job, of a reported result, and of the jobs of all schedules of a queue, in bytes.
+pub const JOB_LEN_MAX: usize = 100 << 10;
+
+/// Maximum number of jobs of a queue that run at the same time.
+pub const RUNNING_MAX: usize = 4_096;
+
+/// Maximum number of schedules of a queue.
+pub const SCHEDULES_MAX: usize = 64;
+
+/// Number of workers that may end while they have a job. Then the job is a dead letter.
+pub const LOSSES_MAX: u32 = 5;
+
+/// Maximum length of a stored error, in bytes.
+pub const ERROR_LEN_MAX: usize = 1_024;
+
+/// Number of losses from which a job is suspected of ending its process. A node runs one such job at a time.
+pub(crate) const SUSPECT_LOSSES: u32 = 3;
+
+/// Number of rows and messages from which a request begins no further step. A step writes at most 12, and a request 64.
+pub(crate) const REQUEST_ROWS: usize = 52;
+
+/// Length of the jobs in a request or a reply from which it takes no further one, in bytes.
+pub(crate) const BATCH_LEN: usize = 128 << 10;
+
+/// Length of the results or reports in a request from which it takes no further one, in bytes.
+pub(crate) const RESULTS_LEN: usize = 48 << 10;
+
+/// Returns a duration in whole milliseconds, rounded up.
+pub(crate) fn ceil_ms(duration: std::time::Duration) -> u64 {
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}

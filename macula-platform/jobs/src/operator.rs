@@ -1,0 +1,183 @@
+//! Operations on one queue, by its name.
+
+use bytes::Bytes;
+use macula_platform_entity::{EntityAddress, Error};
+use serde::de::DeserializeOwned;
+
+use crate::client::{Jobs, address};
+use crate::enqueue::Enqueue;
+use crate::rows;
+use crate::status::{JobPage, JobState, QueueStatus, StoredJob};
+use crate::wire::{JobRepair, Request, TIMEOUT};
+
+/// Maximum number of jobs on a page.
+const PAGE_JOBS_MAX: usize = 10_000;
+
+/// Number of jobs that one request names for a change.
+const CHANGE_JOBS: usize = 512;
+
+/// Reference to a queue, for operators.
+///
+/// Each method can fail as a call to an entity does, and with [`Error::Invalid`] if the cluster has no such queue.
+#[derive(Debug, Clone)]
+pub struct QueueRef {
+    jobs: Jobs,
+    name: String,
+}
+
+impl Jobs {
+    /// Returns a reference to a queue. The queue of a tenant has the name `TENANT/QUEUE`.
+    #[must_use]
+    pub fn queue(&self, name: &str) -> QueueRef {
+        QueueRef { jobs: self.clone(), name: name.to_owned() }
+    }
+}
+
+#[expect(clippy::missing_errors_doc, reason = "the type describes them")]
+impl QueueRef {
+    /// Reads the counts and the schedules.
+    pub async fn status(&self) -> Result<QueueStatus, Error> {
+        self.send(Request::Status).await
+    }
+
+    /// Adds a job in MessagePack, for a caller without its type.
+    #[doc(hidden)]
+    pub fn add(&self, body: Bytes) -> Enqueue {
+        Enqueue::new(&self.jobs, self.name.clone().into(), Ok(body))
+    }
+
+    /// Reads at most `max` jobs with a state, after the cursor of the page before.
+    pub async fn list(
+        &self,
+        state: JobState,
+        after: Option<&str>,
+        max: usize,
+    ) -> Result<JobPage, Error> {
+        self.send(Request::List(
+            state,
+            after.unwrap_or_default().to_owned(),
+            max.min(PAGE_JOBS_MAX),
+        ))
+        .await
+    }
+
+    /// Finds a job; `None` if it has ended. Unless the job is dead, this reads the queue, and can miss a job that moves.
+    pub async fn get(&self, id: &str) -> Result<Option<StoredJob>, Error> {
+        let number =
+            id.strip_prefix(&self.name).and_then(|rest| rest.strip_prefix('-')?.parse().ok());
+        let number = number.ok_or_else(|| {
+            Error::Invalid(format!("{id:?} is no id of a job in the queue {:?}", self.name))
+        })?;
+        let find = |page: JobPage| page.jobs.into_iter().find(|job| job.position.1 == number);
+        let cursor = format!("0.{}", rows::numbered(rows::DEAD, number));
+        let mut found = find(self.list(JobState::Dead, Some(&cursor), 1).await?);
+        for state in [
+            JobState::Running,
+            JobState::Blocked,
+            JobState::Delayed,
+            JobState::Ready,
+            JobState::Running,
+        ] {
+            let mut next = Some(String::new());
+            while let Some(after) = next.filter(|_| found.is_none()) {
+                let mut page = self.list(state, Some(&after), PAGE_JOBS_MAX).await?;
+                (next, found) = (page.next.take(), find(page));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Runs a delayed job now, or gives a dead letter all of its attempts again. Returns false if there is no such job.
+    ///
+    /// The error is [`Error::Conflict`] for a job in another state, and for a dead letter whose entity has got its report.
+    pub async fn retry(&self, id: &str) -> Result<bool, Error> {
+        self.change_one(JobRepair::Retry, id).await
+    }
+
+    /// Deletes a job that does not run. An entity that waits for it gets an error. Returns false if there is no such job.
+    pub async fn delete(&self, id: &str) -> Result<bool, Error> {
+        self.change_one(JobRepair::Delete, id).await
+    }
+
+    /// Retries the jobs with a state, as far as [`retry`](Self::retry) allows that. Returns their number.
+    pub async fn retry_all(&self, state: JobState) -> Result<u64, Error> {
+        self.change_all(JobRepair::Retry, state).await
+    }
+
+    /// Deletes the jobs with a state, and returns their number. The deletion of a job gives its key's turn to a blocked one.
+    pub async fn delete_all(&self, state: JobState) -> Result<u64, Error> {
+        self.change_all(JobRepair::Delete, state).await
+    }
+
+    /// Starts no further job. Running jobs finish, and producers and schedules go on.
+    pub async fn pause(&self) -> Result<(), Error> {
+        self.send(Request::Pause(true)).await
+    }
+
+    /// Undoes a [pause](Self::pause).
+    pub async fn resume(&self) -> Result<(), Error> {
+        self.send(Request::Pause(false)).await
+    }
+
+    /// Removes an empty queue. A node that has spawned the queue creates it again.
+    pub async fn remove(&self) -> Result<(), Error> {
+        self.send(Request::Remove).await
+    }
+
+    async fn change_one(&self, repair: JobRepair, id: &str) -> Result<bool, Error> {
+        let Some(job) = self.get(id).await? else { return Ok(false) };
+        let reason = match repair.refusal(job.state, job.report_to.is_some()) {
+            None if self
+                .send::<(usize, u64)>(Request::Change(repair, vec![job.position]))
+                .await?
+                .1
+                > 0 =>
+            {
+                return Ok(true);
+            }
+            refusal => refusal.unwrap_or("has just changed its state: try again"),
+        };
+        Err(Error::Conflict(format!("the job {id} {reason}")))
+    }
+
+    async fn change_all(&self, repair: JobRepair, state: JobState) -> Result<u64, Error> {
+        if let Some(reason) = repair.refusal(state, false) {
+            return Err(Error::Conflict(format!("a job in this state {reason}")));
+        }
+        let (status, mut count) = (self.status().await?, 0);
+        // Jobs that arrive meanwhile must not keep the loop going.
+        let left = match state {
+            JobState::Ready | JobState::Running => status.ready,
+            JobState::Delayed => status.delayed,
+            JobState::Blocked => status.blocked,
+            JobState::Dead => status.dead,
+        };
+        let (mut left, mut next) =
+            (usize::try_from(left).unwrap_or(usize::MAX), Some(String::new()));
+        let pages = async {
+            while let Some(after) = next.take().filter(|_| left > 0) {
+                let page = self.list(state, Some(&after), CHANGE_JOBS.min(left)).await?;
+                let mut jobs: Vec<_> = page.jobs.into_iter().map(|job| job.position).collect();
+                (next, left) = (page.next, left.saturating_sub(jobs.len()));
+                while !jobs.is_empty() {
+                    let (seen, changed): (usize, u64) =
+                        self.send(Request::Change(repair, jobs.clone())).await?;
+                    jobs.drain(..seen.clamp(1, jobs.len()));
+                    count += changed;
+                }
+            }
+            Ok(())
+        };
+        match pages.await {
+            Err(error) if count > 0 => {
+                Err(Error::Unknown(format!("{count} jobs were changed, and then: {error}")))
+            }
+            result => result.map(|()| count),
+        }
+    }
+
+    async fn send<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {
+        let to: EntityAddress = address(None, &self.name)?;
+        Box::pin(request.send(&self.jobs.0.entities, &to, TIMEOUT)).await
+    }
+}

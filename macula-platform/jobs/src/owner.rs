@@ -1,0 +1,160 @@
+//! Entity of a queue. Each request is one [transaction](txn) over the record and the rows, and does a bounded amount of work.
+
+mod claims;
+mod declaration;
+mod lifecycle;
+mod repair;
+mod timer;
+mod txn;
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock, millis};
+use macula_core::network::BoxedFuture;
+use macula_core::supervision::Backoff;
+use macula_platform_entity::{
+    EntityBehavior, EntityInstance, EntityJob, EntityRuntime, Error, JobOutcome, RowActions,
+};
+
+use crate::record::QueueRecord;
+use crate::rows::{decode, encode};
+use crate::wire::{Request, full};
+use declaration::DeclarationTimes;
+use txn::{QueueTxn, ReadyWindow};
+
+/// Handlers of the kind whose entities are queues.
+#[derive(derive_more::Debug)]
+#[debug("QueueBehavior")]
+pub struct QueueBehavior(pub EntityRuntime);
+
+impl EntityBehavior for QueueBehavior {
+    fn instantiate(&self) -> Box<dyn EntityInstance> {
+        let now = TokioClock.now();
+        Box::new(QueueOwner {
+            entities: self.0.clone(),
+            cached: None,
+            counted_at: now,
+            declared: DeclarationTimes::new(now),
+        })
+    }
+
+    /// Returns short delays, because a job of an entity waits in this way while the queue is full.
+    fn backoff(&self) -> Backoff {
+        Backoff::exponential(Duration::from_millis(10), Duration::from_secs(2))
+    }
+}
+
+struct QueueOwner {
+    entities: EntityRuntime,
+    /// State after the last request, and its decoded form. The host may have discarded that state.
+    cached: Option<(Bytes, QueueRecord, ReadyWindow)>,
+    /// Time at which the silence of the workers was last counted.
+    counted_at: Instant,
+    declared: DeclarationTimes,
+}
+
+impl EntityInstance for QueueOwner {
+    fn handle(&mut self, job: EntityJob) -> BoxedFuture<'_, Result<JobOutcome, Error>> {
+        Box::pin(self.transact(job))
+    }
+}
+
+impl QueueOwner {
+    async fn transact(&mut self, mut job: EntityJob) -> Result<JobOutcome, Error> {
+        let (name, is_call) = (job.address.id().to_owned(), job.is_call());
+        let (Ok(request), Some(rows)) = (decode("", &job.message.body), job.rows.take()) else {
+            return Err(Error::Unsupported(format!(
+                "the owner of the queue {name:?} does not know this request"
+            )));
+        };
+        match &request {
+            Request::Enqueue(_) if is_call && rows.is_store_full => {
+                return Err(Error::Full(format!(
+                    "the entity store is full, so the queue {name:?} only works off its jobs"
+                )));
+            }
+            Request::Enqueue(jobs)
+                if is_call && jobs.iter().any(|new| new.job.report.is_some()) =>
+            {
+                return Err(Error::Forbidden(
+                    "only the job of an entity can have a report".to_owned(),
+                ));
+            }
+            Request::Status
+            | Request::List(..)
+            | Request::Change(..)
+            | Request::Pause(_)
+            | Request::Remove
+                if job.state.is_none() =>
+            {
+                return Err(Error::Invalid(format!(
+                    "the cluster has no queue {name:?}: see `macula job list`"
+                )));
+            }
+            _ => {}
+        }
+        let is_new = job.state.is_none() && matches!(request, Request::Declare(_));
+        let before = job.state.unwrap_or_else(|| encode(&QueueRecord::default()));
+        let (record, window) = match self.cached.take().filter(|(state, ..)| *state == before) {
+            Some((_, record, window)) => (record, window),
+            None => (decode("the record", &before)?, ReadyWindow::default()),
+        };
+        let (now, bytes) = (TokioClock.now(), record.bytes);
+        let mut txn = QueueTxn::new(
+            self.entities.clone(),
+            name,
+            millis(TokioClock.since_epoch()),
+            record,
+            window,
+            *rows,
+        );
+        txn.load().await?;
+        let next_count = timer::count_silence(&mut txn.record, &mut self.counted_at, now);
+        let parks = matches!(request, Request::Wait);
+        let reply = self.execute(&mut txn, request, is_call, now).await?;
+        txn.flush().await?;
+        let wakes = txn.record.ready_since_ms.is_some() && txn.record.capacity(txn.now_ms) > 0;
+        timer::set_reminder(&mut txn, next_count)?;
+        let QueueTxn { mut record, window, rows, mut actions, .. } = txn;
+        record.version += u64::from(rows.written().0 > 0);
+        // The job in a message was stored before.
+        let growth = if is_call { record.bytes.cast_signed() - bytes.cast_signed() } else { 0 };
+        actions.rows = Some(Box::new(RowActions { rows, growth, parks, wakes }));
+        let state = encode(&record);
+        self.cached = Some((state.clone(), record, window));
+        Ok(JobOutcome { reply, state: (is_new || state != before).then_some(state), actions })
+    }
+
+    async fn execute(
+        &mut self,
+        txn: &mut QueueTxn,
+        request: Request,
+        is_call: bool,
+        now: Instant,
+    ) -> Result<Bytes, Error> {
+        match request {
+            Request::Enqueue(jobs) => {
+                let reply = lifecycle::enqueue(txn, jobs).await?;
+                let waits = !is_call && reply.skipped.iter().any(|(_, earlier)| earlier.is_none());
+                return if waits { Err(full(&txn.name)) } else { Ok(encode(&reply)) };
+            }
+            Request::Declare(declared) => {
+                return Ok(encode(&self.declared.declare(txn, declared, now).await?));
+            }
+            Request::Pull(pull) => return Ok(encode(&claims::pull(txn, pull).await?)),
+            Request::Status => return Ok(encode(&txn.record.status(txn.name.clone()))),
+            Request::List(state, after, max) => {
+                return Ok(encode(&repair::list(txn, state, &after, max).await?));
+            }
+            Request::Change(repair, jobs) => {
+                return Ok(encode(&repair::change(txn, repair, jobs).await?));
+            }
+            Request::Timer if !is_call => timer::fire(txn).await?,
+            Request::Pause(is_paused) => txn.record.is_paused = is_paused,
+            Request::Remove => repair::remove(txn)?,
+            Request::Timer | Request::Wait => {}
+        }
+        Ok(encode(&()))
+    }
+}

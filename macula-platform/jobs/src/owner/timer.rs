@@ -1,0 +1,91 @@
+//! Work of a queue that time causes. One reminder stands for all of it.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use macula_platform_entity::Error;
+
+use super::claims::recover;
+use super::txn::QueueTxn;
+use crate::limits::{REQUEST_ROWS, ceil_ms};
+use crate::record::QueueRecord;
+use crate::rows::{self, JobEntry, decode};
+use crate::status::JobState;
+use crate::wire::Request;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Counts a second against each worker, if one has passed. Returns the time until the next one.
+///
+/// A longer gap counts as one second too, because workers could not reach an owner that did not run.
+pub(super) fn count_silence(
+    record: &mut QueueRecord,
+    counted_at: &mut Instant,
+    now: Instant,
+) -> Duration {
+    if now >= *counted_at + SECOND {
+        *counted_at = now;
+        record.workers.values_mut().for_each(|worker| worker.silent_s += 1);
+    }
+    (*counted_at + SECOND).saturating_duration_since(now)
+}
+
+pub(super) async fn fire(txn: &mut QueueTxn) -> Result<(), Error> {
+    // The host learns a moment later that the clock was set back, and would repeat the reminder until then.
+    txn.now_ms = txn.now_ms.max(txn.record.timer_ms.take().unwrap_or(0));
+    recover(txn).await?;
+    let cursor = txn.record.next_delayed.take();
+    txn.record.next_delayed = take_due(txn, rows::DELAYED, cursor, |txn, key, value| {
+        txn.record.count(JobState::Delayed, -1);
+        decode(key, value).map(|[job]: [JobEntry; 1]| txn.place(job))
+    })
+    .await?;
+    let cursor = txn.record.next_expiry.take();
+    txn.record.next_expiry = take_due(txn, rows::EXPIRY, cursor, |txn, key, _| {
+        txn.rows.set(rows::once(key.split_once('-').unwrap_or_default().1), None);
+        Ok(())
+    })
+    .await?;
+    Ok(())
+}
+
+/// Removes the first rows of a table whose time has come, and returns its new cursor.
+async fn take_due(
+    txn: &mut QueueTxn,
+    table: &str,
+    cursor: Option<String>,
+    handle: fn(&mut QueueTxn, &str, &Bytes) -> Result<(), Error>,
+) -> Result<Option<String>, Error> {
+    let is_next =
+        |txn: &QueueTxn, key: &str| rows::number_of(key) <= txn.now_ms && txn.has_capacity();
+    let Some(from) = cursor.as_ref().filter(|from| is_next(txn, from)) else { return Ok(cursor) };
+    let mut page = txn.rows.range(table, from, REQUEST_ROWS + 1).await?;
+    for (key, value) in &page.rows {
+        if !is_next(txn, key) {
+            return Ok(Some(key.clone()));
+        }
+        txn.rows.set(key.clone(), None);
+        handle(txn, key, value)?;
+    }
+    Ok(page.rows.pop().filter(|_| page.has_more).map(|(key, _)| key))
+}
+
+/// Sets the reminder, unless it fires early enough.
+pub(super) fn set_reminder(txn: &mut QueueTxn, next_count: Duration) -> Result<(), Error> {
+    let QueueTxn { record, actions, now_ms, .. } = txn;
+    let count_ms = *now_ms + ceil_ms(next_count) + 1;
+    let is_limited = record.ready_since_ms.is_some() && record.capacity(*now_ms) == 0;
+    let workers =
+        record.workers.values().map(|it| if it.silent_s > it.lease_s { 0 } else { count_ms });
+    let tables =
+        record.next_delayed.iter().chain(&record.next_expiry).map(|key| rows::number_of(key));
+    let rate = record.starts.front().filter(|_| is_limited).map(|(until_ms, _)| *until_ms);
+    let next_ms = workers.chain(tables).chain(rate).min().map(|at_ms| at_ms.max(*now_ms));
+    let Some(next_ms) =
+        next_ms.filter(|next_ms| record.timer_ms.is_none_or(|set_ms| *next_ms < set_ms))
+    else {
+        return Ok(());
+    };
+    record.timer_ms = Some(next_ms);
+    actions.remind("timer", Duration::from_millis(next_ms), None, Request::Timer.message())
+}

@@ -1,0 +1,260 @@
+//! Worker of one queue on one node, as a state machine without IO.
+//!
+//! One pull is in flight at a time. Each pull renews the lease of all claims, brings results, and asks for as many jobs as
+//! there are free slots. An idle worker also has a parked call, whose reply says that a job can start.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use macula_core::deadlines::TimerQueue;
+use macula_core::machine::Machine;
+
+use crate::limits::{RESULTS_LEN, ceil_ms};
+use crate::record::JobClaim;
+use crate::rows::JobEntry;
+use crate::wire::{AttemptResult, JobPull, PullReply};
+
+/// Longest time between two pulls.
+pub(crate) const PULL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Longest time between two declarations.
+const DECLARE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Time after which a failed request is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Time for which a result waits for those of other running jobs.
+const LINGER: Duration = Duration::from_millis(1);
+
+/// Time that cancelled handlers have to end in a stop. A worker without jobs waits as long for its pull in flight.
+const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Time in which a stop gives jobs back.
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Input of a worker. A reply is `None` if its request has failed.
+#[derive(Debug)]
+pub(crate) enum Input {
+    /// Time until the next tick, in milliseconds.
+    Declared(Option<u64>),
+    Pulled(Option<PullReply>),
+    Woken(Option<()>),
+    /// The result is `None` if the attempt was cancelled.
+    Ended(JobClaim, Option<AttemptResult>),
+    /// A handler has returned. A blocking one may do so long after its time limit.
+    Freed,
+    Drain(bool),
+    Stop,
+}
+
+#[derive(Debug)]
+pub(crate) enum Output {
+    Declare,
+    /// The reply is of no use after this time.
+    Pull(JobPull, Duration),
+    Wait,
+    Run(JobClaim, JobEntry),
+    Cancel(JobClaim),
+    Stopped,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Timer {
+    Lease,
+    Abandon,
+    Declare,
+    Pull,
+    Stop,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum PullerPhase {
+    #[default]
+    Running,
+    Draining,
+    Stopping,
+}
+
+#[derive(Debug)]
+pub(crate) struct JobPuller {
+    id: u64,
+    lease: Duration,
+    slots: usize,
+    phase: PullerPhase,
+    serial: u64,
+    /// Time at which the pull in flight was sent.
+    sent_at: Option<Instant>,
+    /// True if another pull has to follow that one at once.
+    pulls_again: bool,
+    /// True if the owner has claims of this worker, as of its last reply.
+    has_claims: bool,
+    /// Number of claims in the pull in flight.
+    named: usize,
+    is_parked: bool,
+    running: BTreeSet<JobClaim>,
+    results: BTreeMap<JobClaim, AttemptResult>,
+    timers: TimerQueue<Timer>,
+    outputs: VecDeque<Output>,
+}
+
+impl JobPuller {
+    pub(crate) fn new(id: u64, lease: Duration, slots: usize) -> Self {
+        let (phase, serial, sent_at, pulls_again, has_claims, named, is_parked, running, results) =
+            Default::default();
+        let (timers, outputs) = (TimerQueue::new(), [Output::Declare].into());
+        Self {
+            id,
+            lease,
+            slots,
+            phase,
+            serial,
+            sent_at,
+            pulls_again,
+            has_claims,
+            named,
+            is_parked,
+            running,
+            results,
+            timers,
+            outputs,
+        }
+    }
+
+    pub(crate) const fn has_claims(&self) -> bool {
+        self.has_claims
+    }
+
+    /// Returns the time after a pull for which its claims are safe. The rest of the lease is the margin for clocks.
+    fn safe_time(&self) -> Duration {
+        self.lease * 4 / 5
+    }
+
+    fn free_slots(&self) -> usize {
+        if self.phase == PullerPhase::Running { self.slots } else { 0 }
+    }
+
+    fn pull_by(&mut self, at: Instant) {
+        if self.timers.get(Timer::Pull).is_none_or(|set| at < set) {
+            self.timers.set(Timer::Pull, at);
+        }
+    }
+
+    fn pull(&mut self, now: Instant) {
+        self.pulls_again = self.sent_at.is_some();
+        if self.pulls_again || (self.serial == 0 && self.free_slots() == 0) {
+            return;
+        }
+        let (mut held, mut results, mut len) =
+            (Vec::from_iter(self.running.iter().copied()), Vec::new(), 0);
+        for (claim, result) in &self.results {
+            if len < RESULTS_LEN {
+                results.push((*claim, result.clone()))
+            } else {
+                held.push(*claim)
+            }
+            len += result.len();
+        }
+        (self.serial, self.sent_at, self.named) =
+            (self.serial + 1, Some(now), held.len() + results.len());
+        let slots = self.free_slots().saturating_sub(self.results.len() - results.len());
+        let (worker, serial, lease_s) = (self.id, self.serial, ceil_ms(self.lease).div_ceil(1_000));
+        let pull = JobPull { worker, serial, lease_s, held, results, slots, takes_suspect: false };
+        self.outputs.push_back(Output::Pull(pull, self.safe_time()));
+    }
+
+    fn finish_pull(&mut self, now: Instant, reply: Option<PullReply>) {
+        let Some((sent_at, PullReply { closed, jobs })) = self.sent_at.take().zip(reply) else {
+            return self.timers.set(Timer::Pull, now + RETRY_DELAY);
+        };
+        self.has_claims = closed.len() < self.named || !jobs.is_empty();
+        self.timers.set(Timer::Lease, sent_at + self.safe_time());
+        for claim in closed {
+            self.results.remove(&claim);
+            self.outputs.extend(self.running.contains(&claim).then_some(Output::Cancel(claim)));
+        }
+        // The next pull gives back the jobs that do not start.
+        let count = if now < sent_at + self.safe_time() { self.free_slots() } else { 0 };
+        let is_urgent = self.pulls_again || jobs.len() > count || !self.results.is_empty();
+        self.timers.set(Timer::Pull, sent_at + PULL_INTERVAL.min(self.lease / 5));
+        if is_urgent {
+            self.pull_by(if jobs.is_empty() { now } else { now + LINGER });
+        }
+        for (claim, job) in jobs.into_iter().take(count) {
+            self.slots -= 1;
+            self.running.insert(claim);
+            self.outputs.push_back(Output::Run(claim, job));
+        }
+        if !is_urgent && self.free_slots() > 0 && !std::mem::replace(&mut self.is_parked, true) {
+            self.outputs.push_back(Output::Wait);
+        }
+    }
+
+    /// Cancels all attempts. Their claims are held until they have ended, and a result still counts if its claim does.
+    fn cancel_all(&mut self) {
+        self.outputs.extend(self.running.iter().copied().map(Output::Cancel));
+    }
+}
+
+impl Machine for JobPuller {
+    type Input = Input;
+    type Output = Output;
+
+    fn handle(&mut self, now: Instant, input: Input) {
+        match input {
+            Input::Declared(wait_ms) => {
+                let wait = wait_ms.map_or(4 * RETRY_DELAY, Duration::from_millis);
+                self.timers.set(Timer::Declare, now + wait.min(DECLARE_INTERVAL));
+                self.pull_by(now);
+            }
+            Input::Pulled(reply) => self.finish_pull(now, reply),
+            Input::Woken(reply) => {
+                self.is_parked = false;
+                self.pull_by(reply.map_or(now + RETRY_DELAY, |()| now));
+            }
+            Input::Ended(claim, result) => {
+                self.running.remove(&claim);
+                self.results.extend(result.map(|result| (claim, result)));
+                self.pull_by(if self.running.is_empty() { now } else { now + LINGER });
+            }
+            Input::Freed => self.slots += 1,
+            Input::Drain(_) if self.phase == PullerPhase::Stopping => {}
+            Input::Drain(true) => self.phase = PullerPhase::Draining,
+            Input::Drain(false) => {
+                self.phase = PullerPhase::Running;
+                self.pull_by(now);
+            }
+            Input::Stop => {
+                self.phase = PullerPhase::Stopping;
+                self.cancel_all();
+                self.timers.set(Timer::Abandon, now + CANCEL_TIMEOUT);
+                self.timers.set(Timer::Stop, now + STOP_TIMEOUT);
+            }
+        }
+        if self.phase == PullerPhase::Stopping && !self.has_claims && self.sent_at.is_none() {
+            self.outputs.push_back(Output::Stopped);
+        }
+    }
+
+    fn handle_timeout(&mut self, now: Instant) {
+        while let Some(timer) = self.timers.due(now) {
+            match timer {
+                Timer::Lease => self.cancel_all(),
+                Timer::Declare => self.outputs.push_back(Output::Declare),
+                Timer::Pull => self.pull(now),
+                Timer::Abandon if self.has_claims => {
+                    self.running.clear();
+                    self.pull(now);
+                }
+                Timer::Abandon | Timer::Stop => self.outputs.push_back(Output::Stopped),
+            }
+        }
+    }
+
+    fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
+        self.timers.next().map(|(at, _)| (at, "jobs"))
+    }
+}

@@ -1,0 +1,144 @@
+//! State of a queue's entity, which is a stored format. The counts and cursors in it make a scan of the rows unnecessary.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+use crate::limits::RUNNING_MAX;
+use crate::status::{JobState, QueueStatus, ScheduleStatus};
+
+/// Number of parts of a rate's period whose starts are counted together.
+const RATE_STEPS: u64 = 32;
+
+/// Options that hold for the whole cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct QueueOptions {
+    pub(crate) attempts_max: u32,
+    /// First and longest delay.
+    pub(crate) backoff_ms: (u64, u64),
+    pub(crate) jitter: f64,
+    pub(crate) running_max: usize,
+    pub(crate) per_key_max: usize,
+    /// Number of starts, and their period.
+    pub(crate) rate_max: Option<(usize, u64)>,
+    pub(crate) bytes_max: u64,
+    pub(crate) once_ttl_ms: u64,
+}
+
+impl Default for QueueOptions {
+    fn default() -> Self {
+        Self {
+            attempts_max: 20,
+            backoff_ms: (1_000, 3_600_000),
+            jitter: 0.2,
+            running_max: RUNNING_MAX,
+            per_key_max: 1,
+            rate_max: None,
+            bytes_max: 256 << 20,
+            once_ttl_ms: 600_000,
+        }
+    }
+}
+
+/// Right of a worker to one attempt: the numbers of the ready row, of the job, and of the worker's request that got it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct JobClaim(pub(crate) u64, pub(crate) u64, pub(crate) u64);
+
+/// Worker that has claims.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct WorkerEntry {
+    /// Number of its last request.
+    pub(crate) serial: u64,
+    pub(crate) lease_s: u64,
+    /// Seconds that owners have counted since then. A count needs no common clock, and leaves out the time without an owner.
+    pub(crate) silent_s: u64,
+    pub(crate) claims: BTreeSet<JobClaim>,
+}
+
+/// Record of a queue. Times are milliseconds since the Unix epoch.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct QueueRecord {
+    /// Number of the requests that have written rows. So equal records have equal rows.
+    pub(crate) version: u64,
+    pub(crate) options: QueueOptions,
+    pub(crate) is_paused: bool,
+    pub(crate) schedules: Vec<ScheduleStatus>,
+    pub(crate) workers: BTreeMap<u64, WorkerEntry>,
+    /// Number of the last job, which is near its time in microseconds. So a restored or new queue repeats no id.
+    pub(crate) last_id: u64,
+    /// Range of the numbers of the ready rows.
+    pub(crate) first_row: u64,
+    pub(crate) end_row: u64,
+    /// Lower bounds of the keys in the tables that are ordered by time.
+    pub(crate) next_delayed: Option<String>,
+    pub(crate) next_expiry: Option<String>,
+    /// Time of the entity's reminder.
+    pub(crate) timer_ms: Option<u64>,
+    /// Recent starts: the time until which they count against the rate, and their number.
+    pub(crate) starts: VecDeque<(u64, usize)>,
+    /// Numbers of jobs. Those that run count as ready.
+    pub(crate) counts: BTreeMap<JobState, u64>,
+    pub(crate) done: u64,
+    pub(crate) bytes: u64,
+    pub(crate) ready_since_ms: Option<u64>,
+    pub(crate) undecodable: Option<(u64, String)>,
+}
+
+impl QueueRecord {
+    pub(crate) fn count(&mut self, state: JobState, change: i64) {
+        let count = self.counts.entry(state).or_default();
+        *count = count.saturating_add_signed(change);
+    }
+
+    fn running(&self) -> usize {
+        self.workers.values().map(|worker| worker.claims.len()).sum()
+    }
+
+    /// Returns the number of jobs that the limits of the cluster allow to start now.
+    pub(crate) fn capacity(&mut self, now_ms: u64) -> usize {
+        let (rate, period_ms) = self.options.rate_max.unwrap_or((usize::MAX, 0));
+        // The clock may have been set back, or the period shortened.
+        let latest_ms = rate_end_ms(now_ms, period_ms);
+        self.starts.iter_mut().for_each(|(until_ms, _)| *until_ms = latest_ms.min(*until_ms));
+        self.starts.retain(|(until_ms, _)| *until_ms > now_ms);
+        let by_rate = rate.saturating_sub(self.starts.iter().map(|(_, count)| count).sum());
+        let by_count = self.options.running_max.min(RUNNING_MAX).saturating_sub(self.running());
+        if self.is_paused { 0 } else { by_rate.min(by_count) }
+    }
+
+    /// Counts the start of a job against the rate.
+    pub(crate) fn note_start(&mut self, now_ms: u64) {
+        let Some((_, period_ms)) = self.options.rate_max else { return };
+        match (self.starts.back_mut(), rate_end_ms(now_ms, period_ms)) {
+            (Some((until_ms, count)), end_ms) if *until_ms == end_ms => *count += 1,
+            (_, end_ms) => self.starts.push_back((end_ms, 1)),
+        }
+    }
+
+    pub(crate) fn status(&self, name: String) -> QueueStatus {
+        let (count, running) =
+            (|state| self.counts.get(&state).copied().unwrap_or(0), self.running() as u64);
+        QueueStatus {
+            name,
+            is_paused: self.is_paused,
+            ready: count(JobState::Ready).saturating_sub(running),
+            running,
+            delayed: count(JobState::Delayed),
+            blocked: count(JobState::Blocked),
+            dead: count(JobState::Dead),
+            done: self.done,
+            bytes: self.bytes,
+            bytes_max: self.options.bytes_max,
+            ready_since_ms: self.ready_since_ms,
+            undecodable: self.undecodable.clone(),
+            schedules: self.schedules.clone(),
+        }
+    }
+}
+
+fn rate_end_ms(now_ms: u64, period_ms: u64) -> u64 {
+    let step_ms = (period_ms / RATE_STEPS).max(1);
+    (now_ms - now_ms % step_ms + step_ms).saturating_add(period_ms)
+}

@@ -1,0 +1,105 @@
+//! Queues and jobs as operators see them. Times are milliseconds since the Unix epoch.
+
+use bytes::Bytes;
+use macula_platform_entity::EntityAddress;
+use serde::{Deserialize, Serialize};
+
+use crate::cron::Cron;
+
+/// State of a stored job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum JobState {
+    /// The job waits for a worker.
+    Ready,
+    /// A worker has the job.
+    Running,
+    /// The job waits for its time, or for its next attempt.
+    Delayed,
+    /// The job waits for earlier jobs with its key.
+    Blocked,
+    /// The job has failed for good, and stays until it is deleted.
+    Dead,
+}
+
+/// Committed state of a queue.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct QueueStatus {
+    /// Name of the queue.
+    pub name: String,
+    /// True if no job starts.
+    pub is_paused: bool,
+    /// Number of jobs that wait for a worker.
+    pub ready: u64,
+    /// Number of jobs that workers have.
+    pub running: u64,
+    /// Number of jobs that wait for their time.
+    pub delayed: u64,
+    /// Number of jobs that wait for earlier ones with their key.
+    pub blocked: u64,
+    /// Number of dead letters.
+    pub dead: u64,
+    /// Number of jobs that have succeeded, or whose handlers have given up with a report.
+    pub done: u64,
+    /// Size of all jobs and dead letters, in bytes.
+    pub bytes: u64,
+    /// Size beyond which the queue refuses jobs, in bytes.
+    pub bytes_max: u64,
+    /// Time since which the next ready job waits for a worker.
+    pub ready_since_ms: Option<u64>,
+    /// Time and error of the last job that a worker could not decode. Such a job is offered again within 72 s.
+    pub undecodable: Option<(u64, String)>,
+    /// The schedules.
+    pub schedules: Vec<ScheduleStatus>,
+}
+
+/// Schedule of a queue.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ScheduleStatus {
+    /// Name of the schedule.
+    pub name: String,
+    /// Times of its ticks.
+    pub cron: Cron,
+    /// Time of the next tick. A time in the past means that no node has the schedule, or that the queue is full.
+    pub next_ms: u64,
+    /// Time at which the next tick was computed.
+    pub(crate) set_ms: u64,
+}
+
+/// Job in a queue.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StoredJob {
+    /// Id of the job.
+    pub id: String,
+    /// State of the job.
+    pub state: JobState,
+    /// The job, in MessagePack.
+    pub body: Bytes,
+    /// Key for order and fairness.
+    pub key: Option<String>,
+    /// Time from which the job may run. For a dead letter, this is the time of its last failure.
+    pub due_ms: u64,
+    /// Number of attempts that have failed or lost their worker.
+    pub attempts: u32,
+    /// The last error.
+    pub error: Option<String>,
+    /// Entity that gets the result. The entity of a dead letter was told of the failure.
+    pub report_to: Option<EntityAddress>,
+    /// Key of the job's row, and the number of the job.
+    pub(crate) position: (String, u64),
+}
+
+/// Jobs with one state, in the order of their queue.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct JobPage {
+    /// The jobs. A page may be empty although more follow.
+    pub jobs: Vec<StoredJob>,
+    /// Cursor after which the next page begins; `None` on the last page.
+    pub next: Option<String>,
+}

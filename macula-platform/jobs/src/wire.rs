@@ -1,0 +1,210 @@
+//! Requests to a queue, and their replies. Messages of entities and the reminder make [`Request`] a stored format.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::wire::{Limits, validate};
+use macula_platform_entity::{
+    EntityAddress, EntityMessage, EntityRequest, EntityRuntime, Error, check_name,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::cron::Cron;
+use crate::limits::JOB_LEN_MAX;
+use crate::record::{JobClaim, QueueOptions};
+use crate::rows::{JobEntry, decode, encode};
+use crate::status::JobState;
+
+/// Default time limit of a request: enough for a takeover after a crash.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Request {
+    /// Adds jobs. The reply is an [`EnqueueReply`].
+    Enqueue(Vec<NewJob>),
+    /// The reply is the time until the next tick of these schedules, in milliseconds.
+    Declare(QueueDeclaration),
+    /// The reply is a [`PullReply`].
+    Pull(JobPull),
+    /// The empty reply comes when a job can start.
+    Wait,
+    /// The reminder of the queue.
+    Timer,
+    Status,
+    /// Reads jobs after a cursor, and at most this many.
+    List(JobState, String, usize),
+    /// Changes jobs by their positions. The reply has the numbers of those that were looked at, and that were changed.
+    Change(JobRepair, Vec<(String, u64)>),
+    Pause(bool),
+    Remove,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum JobRepair {
+    Retry,
+    Delete,
+}
+
+/// Job that has no id yet. A job with a `due_ms` waits for that time.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct NewJob {
+    pub(crate) job: JobEntry,
+    /// Delay by the clock of the owner.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) delay_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) once: Option<String>,
+}
+
+/// Outcome of a batch. The reply is short, because the entity stores it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct EnqueueReply {
+    /// Number of the first job. The others follow it.
+    pub(crate) first_id: u64,
+    /// Indices of the jobs that were not added: each with the job that it duplicates, or `None` if the queue is full.
+    pub(crate) skipped: Vec<(usize, Option<u64>)>,
+}
+
+/// Options and schedules of one node, which it repeats while it runs.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct QueueDeclaration {
+    /// True until the owner has replied to this process.
+    pub(crate) is_start: bool,
+    /// `None` if the node sets no option for the cluster.
+    pub(crate) options: Option<QueueOptions>,
+    pub(crate) schedules: Vec<(String, Cron, Bytes)>,
+}
+
+/// Whole state of a worker. The owner takes back each claim that is missing here, and counts no attempt.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct JobPull {
+    pub(crate) worker: u64,
+    pub(crate) serial: u64,
+    pub(crate) lease_s: u64,
+    /// Claims whose jobs run, or whose results come later.
+    pub(crate) held: Vec<JobClaim>,
+    pub(crate) results: Vec<(JobClaim, AttemptResult)>,
+    pub(crate) slots: usize,
+    pub(crate) takes_suspect: bool,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct PullReply {
+    /// Claims in the request that the worker no longer has: their results are stored, or their lease has ended.
+    pub(crate) closed: Vec<JobClaim>,
+    pub(crate) jobs: Vec<(JobClaim, JobEntry)>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum AttemptResult {
+    /// The output is empty unless the job has a report.
+    Done(Bytes),
+    Failed(String),
+    GivenUp(String),
+    /// The delay is in milliseconds.
+    Snoozed(u64),
+    Undecodable(String),
+}
+
+impl JobRepair {
+    /// Returns the reason why the repair does not apply to a job.
+    pub(crate) const fn refusal(self, state: JobState, has_report: bool) -> Option<&'static str> {
+        match (self, state) {
+            (_, JobState::Running) => Some("is running: try again after its attempt"),
+            (Self::Retry, JobState::Ready | JobState::Blocked) => {
+                Some("already waits for its turn")
+            }
+            (Self::Retry, JobState::Dead) if has_report => {
+                Some("has reported its failure, so only its entity can enqueue it again")
+            }
+            _ => None,
+        }
+    }
+}
+
+impl AttemptResult {
+    /// Returns an upper bound of the encoded length, with the claim.
+    pub(crate) fn len(&self) -> usize {
+        48 + match self {
+            Self::Done(output) => output.len(),
+            Self::Failed(text) | Self::GivenUp(text) | Self::Undecodable(text) => text.len(),
+            Self::Snoozed(_) => 0,
+        }
+    }
+}
+
+impl NewJob {
+    pub(crate) fn new(body: Bytes) -> Self {
+        Self { job: JobEntry { body, ..JobEntry::default() }, ..Self::default() }
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        let keys = [
+            ("the key of a job", &self.job.key),
+            ("the key of `once`", &self.once),
+            ("the key of `unique`", &self.job.unique),
+        ];
+        keys.iter()
+            .try_for_each(|(what, key)| key.iter().try_for_each(|key| check_name(what, key)))?;
+        self.job
+            .report
+            .iter()
+            .try_for_each(|report| check_name("the name of a request", &report.1))?;
+        check_body("the job", &self.job.body)
+    }
+
+    /// Returns the most rows that the job writes beside the ready ones.
+    pub(crate) fn rows(&self) -> usize {
+        let JobEntry { key, unique, due_ms, .. } = &self.job;
+        let has_row = key.is_some() || due_ms.or(self.delay_ms).is_some();
+        usize::from(has_row)
+            + key.iter().chain(unique).count()
+            + 3 * usize::from(self.once.is_some())
+    }
+}
+
+impl Request {
+    pub(crate) fn message(&self) -> EntityMessage {
+        EntityMessage { name: "macula.queue".to_owned(), body: encode(self) }
+    }
+
+    /// Calls a queue.
+    pub(crate) async fn send<T: DeserializeOwned>(
+        self,
+        entities: &EntityRuntime,
+        to: &EntityAddress,
+        timeout: Duration,
+    ) -> Result<T, Error> {
+        let (to, message) = (to.clone(), self.message());
+        let reply =
+            if matches!(self, Self::Declare(_) | Self::Pull(_) | Self::Status | Self::List(..)) {
+                entities.call_idempotent(to, message, timeout).await
+            } else {
+                entities.call(EntityRequest { to, message, once: None, timeout }).await
+            };
+        decode("the reply", &reply?).map_err(|error| Error::Unknown(error.to_string()))
+    }
+}
+
+/// Checks that a job or its output is MessagePack within the limits.
+pub(crate) fn check_body(what: &str, body: &[u8]) -> Result<(), Error> {
+    let len = body.len();
+    if len > JOB_LEN_MAX {
+        return Err(Error::Invalid(format!(
+            "{what} has {len} bytes, and at most {JOB_LEN_MAX} are allowed: store the data elsewhere, and pass its key"
+        )));
+    }
+    validate(body, &Limits::for_body(len))
+        .map_err(|error| Error::Invalid(format!("{what} is refused: {error}")))
+}
+
+/// Returns the error for a job that does not fit.
+pub(crate) fn full(queue: &str) -> Error {
+    Error::Full(format!(
+        "the queue {queue:?} has reached its `bytes_max`: add workers, or delete dead letters"
+    ))
+}

@@ -1,0 +1,94 @@
+//! Durable jobs: work that is stored, and runs at least once on any node that handles its queue.
+//!
+//! ```
+//! use macula_workload::job::{Job, JobContext, JobError, Queue};
+//! use macula_workload::{Node, Result};
+//!
+//! #[derive(serde::Serialize, serde::Deserialize)]
+//! struct Welcome {
+//!     to: String,
+//! }
+//!
+//! impl Job for Welcome {
+//!     const QUEUE: &str = "welcome";
+//!     type Output = ();
+//! }
+//!
+//! async fn send(mail: Welcome, cx: JobContext) -> Result<(), JobError> {
+//!     println!("hello {}, in attempt {}", mail.to, cx.attempt());
+//!     Ok(())
+//! }
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<()> {
+//! let node = Node::start().await?;
+//! node.spawn_queue(Queue::new().attempts_max(5).handle(send)).await?;
+//! node.enqueue(&Welcome { to: "ada".into() }).once("ada").await?;
+//! # while node.jobs().queue("welcome").status().await?.done == 0 {}
+//! # node.shutdown().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! An entity [enqueues](crate::entity::EntityContext::enqueue) with its commit, and can get the result. A queue is an entity
+//! itself, so its errors are those of [entities](crate::entity::Error). The page on jobs in the manual has the guarantees.
+#![expect(clippy::module_name_repetitions, reason = "the items are used by their names alone")]
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use macula_core::supervision::{StartedChild, Supervisor, SupervisorHandle};
+use macula_platform::entity::{KindOptions, QUEUE_KIND};
+#[doc(inline)]
+pub use macula_platform::jobs::{
+    Cron, Enqueue, Enqueued, EntityEnqueue, Finished, Job, JobContext, JobError, JobPage,
+    JobReport, JobState, Jobs, Queue, QueueRef, QueueStatus, ScheduleStatus, StoredJob, limits,
+};
+use macula_platform::jobs::{QueueBehavior, QueueSpec};
+
+use crate::node::{JOB_WORKERS, Node, WORKLOAD_BACKOFF, WORKLOADS_MAX};
+
+impl Node {
+    /// Runs the jobs and the schedules of a queue on this node, until it stops. The method does not wait for the cluster.
+    ///
+    /// The worker is `workload/macula-workers/QUEUE`. If the access rules allow this node all queues, it also owns its share
+    /// of them.
+    ///
+    /// # Errors
+    ///
+    /// [`Invalid`](crate::entity::Error::Invalid) for an invalid option, and [`Forbidden`](crate::entity::Error::Forbidden).
+    /// [`AdminError`](crate::supervision::AdminError) if this node has the queue already, or is a bootstrap node.
+    pub async fn spawn_queue<J: Job>(&self, queue: Queue<J>) -> crate::Result<StartedChild> {
+        self.spawn_queue_spec(queue.into_spec()).await
+    }
+
+    /// Adds a job to its queue, from any node. After `Ok`, the job is stored, and runs at least once.
+    ///
+    /// A full queue or store refuses the job with [`Full`](crate::entity::Error::Full). After
+    /// [`Unknown`](crate::entity::Error::Unknown), repeat a job that has a key of [`once`](Enqueue::once).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the job is stored once or not at all.
+    pub fn enqueue<J: Job>(&self, job: &J) -> Enqueue {
+        self.jobs().enqueue(job)
+    }
+
+    fn spawn_queue_spec(&self, spec: QueueSpec) -> BoxFuture<'_, crate::Result<StartedChild>> {
+        Box::pin(async move {
+            let worker = self.jobs().worker(spec, self.program_runtime())?;
+            let workers = self.job_workers().get_or_try_init(|| self.start_jobs()).await?;
+            Ok(workers.start_child(worker).await?)
+        })
+    }
+
+    /// Hosts queues, and returns the supervisor of the workers.
+    async fn start_jobs(&self) -> crate::Result<SupervisorHandle> {
+        if self.entities().check_kind_access(QUEUE_KIND).is_ok() {
+            let behavior = Arc::new(QueueBehavior(self.entities().clone()));
+            self.host_kind(QUEUE_KIND, KindOptions::default(), behavior).await?;
+        }
+        let workers = Supervisor::dynamic(JOB_WORKERS, WORKLOADS_MAX)?.restart_dynamic_children();
+        Ok(self.spawn_supervisor(workers.backoff(WORKLOAD_BACKOFF).intensity_per_child()).await?)
+    }
+}

@@ -34,6 +34,9 @@
 //! itself, so its errors are those of [entities](crate::entity::Error). The page on jobs in the manual has the guarantees.
 #![expect(clippy::module_name_repetitions, reason = "the items are used by their names alone")]
 
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;

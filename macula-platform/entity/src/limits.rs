@@ -51,6 +51,7 @@ pub(super) const PAGE_ROWS: usize = 256;
 pub(super) const HOST_INPUTS_MAX: usize = 16_384;
 
 /// Returns a duration in whole milliseconds, rounded up.
-pub(super) fn millis(duration: Duration) -> u64 {
+#[doc(hidden)]
+pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

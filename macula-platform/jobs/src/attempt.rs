@@ -68,10 +68,14 @@ impl AttemptRunner {
         };
         let result = result.map_or_else(|JobError(result)| result, AttemptResult::Done);
         let is_void = cancel.send_replace(true) && matches!(result, AttemptResult::Failed(_));
+        let result = if is_void { AttemptResult::Lost } else { result };
         self.duration.record(TokioClock.now().saturating_duration_since(began));
-        let result = Some(result).filter(|_| !is_void);
-        self.record(claim, attempt, result.as_ref());
-        if *is_blocking && !has_returned {
+        self.record(claim, attempt, &result);
+        // A thread that does not end keeps its slot, and not its job.
+        if *is_blocking
+            && !has_returned
+            && tokio::time::timeout(self.spec.lease, &mut handler).await.is_err()
+        {
             worker.push_unbounded(Input::Ended(claim, result));
             drop(handler.await);
             return worker.push_unbounded(Input::Freed);
@@ -81,15 +85,15 @@ impl AttemptRunner {
         worker.push_unbounded(Input::Ended(claim, result));
     }
 
-    fn record(&self, claim: JobClaim, attempt: u32, result: Option<&AttemptResult>) {
+    fn record(&self, claim: JobClaim, attempt: u32, result: &AttemptResult) {
         let [ok, failed, given_up, snoozed, undecodable, cancelled] = &self.outcomes;
         let (counter, error) = match result {
-            Some(AttemptResult::Done(_)) => (ok, None),
-            Some(AttemptResult::Failed(error)) => (failed, Some(error)),
-            Some(AttemptResult::GivenUp(error)) => (given_up, Some(error)),
-            Some(AttemptResult::Snoozed(_)) => (snoozed, None),
-            Some(AttemptResult::Undecodable(error)) => (undecodable, Some(error)),
-            None => (cancelled, None),
+            AttemptResult::Done(_) => (ok, None),
+            AttemptResult::Failed(error) => (failed, Some(error)),
+            AttemptResult::GivenUp(error) => (given_up, Some(error)),
+            AttemptResult::Snoozed(_) => (snoozed, None),
+            AttemptResult::Undecodable(error) => (undecodable, Some(error)),
+            AttemptResult::Lost => (cancelled, None),
         };
         counter.increment(1);
         if let Some(error) = error {

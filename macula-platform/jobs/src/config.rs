@@ -89,6 +89,8 @@ impl<J: Job> Queue<J> {
     }
 
     /// Runs the jobs with a blocking function, each on a thread. A long one checks [`JobContext::is_cancelled`].
+    ///
+    /// No thread can be stopped. Its job goes on without it one [lease](Self::lease) after the time limit, or 3 s after a stop.
     pub fn handle_blocking(
         self,
         handler: impl Fn(J, JobContext) -> Result<J::Output, JobError> + Send + Sync + 'static,
@@ -106,10 +108,7 @@ impl<J: Job> Queue<J> {
 
     /// Adds a job at each tick, once in the cluster, while a node has this schedule. Missed ticks become one job.
     pub fn schedule(mut self, name: &str, cron: Cron, job: &J) -> Self {
-        match check_name("the name of a schedule", name)
-            .and_then(|()| cron.next_ms(0))
-            .and_then(|_| encode("the job", job))
-        {
+        match check_name("the name of a schedule", name).and_then(|()| encode("the job", job)) {
             Ok(body) => self.0.declaration.schedules.push((name.to_owned(), cron, body)),
             Err(error) => self.0.address = Err(error),
         }
@@ -170,7 +169,8 @@ impl<J: Job> Queue<J> {
 
     /// Sets the size of all jobs and dead letters beyond which the queue is full. The default is 256 MiB.
     ///
-    /// A job counts its encoding, its key and 64 bytes. An empty queue takes any one job.
+    /// A job counts its encoding, its key and 64 bytes. An empty queue takes any one job. Entities and schedules may fill
+    /// twice the size, and then their jobs wait.
     pub fn bytes_max(self, bytes: u64) -> Self {
         self.with(|options| options.bytes_max = bytes)
     }

@@ -66,7 +66,7 @@ impl Cron {
         })?;
         let after = Timestamp::from_second((after_ms / 1_000).cast_signed())
             .map_err(|error| invalid(&error))?;
-        let next = cron.find_next_occurrence(&after.to_zoned(zone), false);
+        let next = cron.find_next_occurrence(&after.to_zoned_datetime(zone), false);
         let next = next.map_err(|_none| invalid(&"no later date matches it"))?;
         Ok(next.timestamp().as_millisecond().cast_unsigned())
     }

@@ -141,7 +141,7 @@ impl<'a, E, J: Job> EntityEnqueue<'a, E, J> {
 
     /// Sends this entity the request `R` when the job has ended, once. The method of `R` has `#[request(report)]`.
     ///
-    /// A job that is a duplicate, or that an operator deletes, ends with an error.
+    /// A job that an operator deletes ends with an error. A job with a report cannot have `once` or `unique`.
     pub fn report<R: JobReport<E, Finished<J>>>(mut self) -> Self {
         self.new.job.report = Some(Box::new((self.from.clone(), R::NAME.to_owned())));
         self

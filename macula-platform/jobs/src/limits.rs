@@ -1,5 +1,7 @@
 //! Fixed limits of jobs.
 
+pub(crate) use macula_platform_entity::limits::millis as ceil_ms;
+
 /// Maximum length of an encoded job, of a reported result, and of the jobs of all schedules of a queue, in bytes.
 pub const JOB_LEN_MAX: usize = 100 << 10;
 
@@ -26,8 +28,3 @@ pub(crate) const BATCH_LEN: usize = 128 << 10;
 
 /// Length of the results or reports in a request from which it takes no further one, in bytes.
 pub(crate) const RESULTS_LEN: usize = 48 << 10;
-
-/// Returns a duration in whole milliseconds, rounded up.
-pub(crate) fn ceil_ms(duration: std::time::Duration) -> u64 {
-    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
-}

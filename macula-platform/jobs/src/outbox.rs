@@ -19,15 +19,11 @@ pub(crate) type JobOutbox = VecDeque<UnsentJob>;
 
 type ReceiptSender = oneshot::Sender<Result<Enqueued, Error>>;
 
-/// Part of the time that is left by which the deadlines in a batch may differ. The batch has the earliest one.
-const DEADLINE_DIVISOR: u32 = 16;
-
 #[derive(Debug)]
 pub(crate) struct UnsentJob {
     job: NewJob,
     deadline: Instant,
-    /// Channel that the sender closes when it takes the job.
-    _unsent: oneshot::Receiver<()>,
+    sent: oneshot::Sender<()>,
     receipt: ReceiptSender,
 }
 
@@ -37,30 +33,26 @@ pub(crate) async fn enqueue(
     job: NewJob,
     deadline: Instant,
 ) -> Result<Enqueued, Error> {
-    let ((receipt, mut received), (taken, _unsent)) = (oneshot::channel(), oneshot::channel());
+    let ((receipt, received), (sent, mut was_sent)) = (oneshot::channel(), oneshot::channel());
     let start = || {
         jobs.0.runtime.spawn(send_all(jobs.clone(), to.clone()));
         JobOutbox::new()
     };
-    jobs.0.outboxes.lock().entry(to.clone()).or_insert_with(start).push_back(UnsentJob {
-        job,
-        deadline,
-        _unsent,
-        receipt,
-    });
-    let ended = |_| Err(Error::Unknown("this node has stopped".to_owned()));
-    if let Ok(result) = timeout_at(deadline.into(), &mut received).await {
-        return result.unwrap_or_else(ended);
+    let unsent = UnsentJob { job, deadline, sent, receipt };
+    jobs.0.outboxes.lock().entry(to.clone()).or_insert_with(start).push_back(unsent);
+    if let Ok(Ok(result)) = timeout_at(deadline.into(), received).await {
+        return result;
     }
-    if let Some(outbox) = jobs.0.outboxes.lock().get_mut(&to).filter(|_| !taken.is_closed()) {
-        received.close();
+    // The receipt is closed now, so the job is not taken after this lock.
+    if let Some(outbox) = jobs.0.outboxes.lock().get_mut(&to) {
         while outbox.pop_front_if(|first| first.receipt.is_closed()).is_some() {}
-        return Err(Error::Unavailable(format!(
-            "the queue {:?} has not responded to earlier requests of this node: see `macula status`",
-            to.id()
-        )));
     }
-    received.await.unwrap_or_else(ended)
+    let reason = format!("no reply from the queue {:?} in time: see `macula doctor`", to.id());
+    Err(if was_sent.try_recv().is_ok() {
+        Error::Unknown(reason)
+    } else {
+        Error::Unavailable(reason)
+    })
 }
 
 async fn send_all(jobs: Jobs, to: EntityAddress) {
@@ -88,27 +80,22 @@ fn next_batch(
     jobs: &Jobs,
     to: &EntityAddress,
 ) -> Option<(Vec<NewJob>, Vec<ReceiptSender>, Duration)> {
-    let (mut outboxes, now) = (jobs.0.outboxes.lock(), TokioClock.now());
-    let mut outbox = outboxes.remove(to)?;
-    while outbox.pop_front_if(|first| first.receipt.is_closed()).is_some() {}
-    let mut timeout = outbox.front()?.deadline.saturating_duration_since(now);
-    let similar = timeout - timeout / DEADLINE_DIVISOR..=timeout + timeout / DEADLINE_DIVISOR;
-    let (mut batch, mut receipts, mut others, mut rows, mut len) =
-        (Vec::new(), Vec::new(), Vec::new(), 0, 0);
-    while let Some(next) =
-        outbox.pop_front_if(|next| len < BATCH_LEN && rows + next.job.rows() <= REQUEST_ROWS)
+    let mut outboxes = jobs.0.outboxes.lock();
+    let outbox = outboxes.get_mut(to)?;
+    let (mut batch, mut receipts, mut deadline, mut rows, mut len) = (vec![], vec![], None, 0, 0);
+    while len < BATCH_LEN
+        && let Some(next) = outbox.pop_front_if(|next| rows + next.job.rows() <= REQUEST_ROWS)
     {
-        let left = next.deadline.saturating_duration_since(now);
-        if !similar.contains(&left) {
-            others.push(next);
-        } else if !next.receipt.is_closed() {
-            (rows, len, timeout) =
-                (rows + next.job.rows(), len + next.job.job.encoded_len(), timeout.min(left));
+        if !next.receipt.is_closed() && next.sent.send(()).is_ok() {
+            (rows, len) = (rows + next.job.rows(), len + next.job.job.encoded_len());
+            deadline = deadline.max(Some(next.deadline));
             batch.push(next.job);
             receipts.push(next.receipt);
         }
     }
-    others.into_iter().rev().for_each(|other| outbox.push_front(other));
-    outboxes.insert(to.clone(), outbox);
-    Some((batch, receipts, timeout))
+    if batch.is_empty() {
+        outboxes.remove(to);
+    }
+    // The latest deadline holds, so that no caller cuts the call of another one short.
+    Some((batch, receipts, deadline?.saturating_duration_since(TokioClock.now())))
 }

@@ -111,6 +111,9 @@ impl QueueOwner {
         );
         txn.load().await?;
         let next_count = timer::count_silence(&mut txn.record, &mut self.counted_at, now);
+        // Quotas refuse only producers. The job in a message was stored before, and a tick must not fail its declaration.
+        let growth_max =
+            if is_call && matches!(request, Request::Enqueue(_)) { i64::MAX } else { 0 };
         let parks = matches!(request, Request::Wait);
         let reply = self.execute(&mut txn, request, is_call, now).await?;
         txn.flush().await?;
@@ -118,8 +121,7 @@ impl QueueOwner {
         timer::set_reminder(&mut txn, next_count)?;
         let QueueTxn { mut record, window, rows, mut actions, .. } = txn;
         record.version += u64::from(rows.written().0 > 0);
-        // The job in a message was stored before.
-        let growth = if is_call { record.bytes.cast_signed() - bytes.cast_signed() } else { 0 };
+        let growth = (record.bytes.cast_signed() - bytes.cast_signed()).min(growth_max);
         actions.rows = Some(Box::new(RowActions { rows, growth, parks, wakes }));
         let state = encode(&record);
         self.cached = Some((state.clone(), record, window));
@@ -135,7 +137,7 @@ impl QueueOwner {
     ) -> Result<Bytes, Error> {
         match request {
             Request::Enqueue(jobs) => {
-                let reply = lifecycle::enqueue(txn, jobs).await?;
+                let reply = lifecycle::enqueue(txn, jobs, is_call).await?;
                 let waits = !is_call && reply.skipped.iter().any(|(_, earlier)| earlier.is_none());
                 return if waits { Err(full(&txn.name)) } else { Ok(encode(&reply)) };
             }

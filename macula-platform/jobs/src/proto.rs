@@ -26,8 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Time for which a result waits for those of other running jobs.
 const LINGER: Duration = Duration::from_millis(1);
 
-/// Time that cancelled handlers have to end in a stop. A worker without jobs waits as long for its pull in flight.
-const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time that cancelled handlers have to end in a stop.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time in which a stop gives jobs back.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,8 +39,7 @@ pub(crate) enum Input {
     Declared(Option<u64>),
     Pulled(Option<PullReply>),
     Woken(Option<()>),
-    /// The result is `None` if the attempt was cancelled.
-    Ended(JobClaim, Option<AttemptResult>),
+    Ended(JobClaim, AttemptResult),
     /// A handler has returned. A blocking one may do so long after its time limit.
     Freed,
     Drain(bool),
@@ -75,7 +74,7 @@ enum PullerPhase {
     Stopping,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct JobPuller {
     id: u64,
     lease: Duration,
@@ -88,8 +87,8 @@ pub(crate) struct JobPuller {
     pulls_again: bool,
     /// True if the owner has claims of this worker, as of its last reply.
     has_claims: bool,
-    /// Number of claims in the pull in flight.
-    named: usize,
+    /// Number of claims in the last pull, until it has a reply. Such a pull may have got further claims.
+    named: Option<usize>,
     is_parked: bool,
     running: BTreeSet<JobClaim>,
     results: BTreeMap<JobClaim, AttemptResult>,
@@ -99,25 +98,7 @@ pub(crate) struct JobPuller {
 
 impl JobPuller {
     pub(crate) fn new(id: u64, lease: Duration, slots: usize) -> Self {
-        let (phase, serial, sent_at, pulls_again, has_claims, named, is_parked, running, results) =
-            Default::default();
-        let (timers, outputs) = (TimerQueue::new(), [Output::Declare].into());
-        Self {
-            id,
-            lease,
-            slots,
-            phase,
-            serial,
-            sent_at,
-            pulls_again,
-            has_claims,
-            named,
-            is_parked,
-            running,
-            results,
-            timers,
-            outputs,
-        }
+        Self { id, lease, slots, outputs: [Output::Declare].into(), ..Self::default() }
     }
 
     pub(crate) const fn has_claims(&self) -> bool {
@@ -148,14 +129,14 @@ impl JobPuller {
             (Vec::from_iter(self.running.iter().copied()), Vec::new(), 0);
         for (claim, result) in &self.results {
             if len < RESULTS_LEN {
-                results.push((*claim, result.clone()))
+                results.push((*claim, result.clone()));
             } else {
-                held.push(*claim)
+                held.push(*claim);
             }
             len += result.len();
         }
         (self.serial, self.sent_at, self.named) =
-            (self.serial + 1, Some(now), held.len() + results.len());
+            (self.serial + 1, Some(now), Some(held.len() + results.len()));
         let slots = self.free_slots().saturating_sub(self.results.len() - results.len());
         let (worker, serial, lease_s) = (self.id, self.serial, ceil_ms(self.lease).div_ceil(1_000));
         let pull = JobPull { worker, serial, lease_s, held, results, slots, takes_suspect: false };
@@ -166,7 +147,7 @@ impl JobPuller {
         let Some((sent_at, PullReply { closed, jobs })) = self.sent_at.take().zip(reply) else {
             return self.timers.set(Timer::Pull, now + RETRY_DELAY);
         };
-        self.has_claims = closed.len() < self.named || !jobs.is_empty();
+        self.has_claims = Some(closed.len()) < self.named.take() || !jobs.is_empty();
         self.timers.set(Timer::Lease, sent_at + self.safe_time());
         for claim in closed {
             self.results.remove(&claim);
@@ -204,7 +185,8 @@ impl Machine for JobPuller {
             Input::Declared(wait_ms) => {
                 let wait = wait_ms.map_or(4 * RETRY_DELAY, Duration::from_millis);
                 self.timers.set(Timer::Declare, now + wait.min(DECLARE_INTERVAL));
-                self.pull_by(now);
+                // No job runs before the limits of this node are known to the queue.
+                wait_ms.inspect(|_| self.pull_by(now));
             }
             Input::Pulled(reply) => self.finish_pull(now, reply),
             Input::Woken(reply) => {
@@ -213,16 +195,15 @@ impl Machine for JobPuller {
             }
             Input::Ended(claim, result) => {
                 self.running.remove(&claim);
-                self.results.extend(result.map(|result| (claim, result)));
+                let counts =
+                    self.phase != PullerPhase::Stopping || !matches!(result, AttemptResult::Lost);
+                self.results.extend(counts.then_some((claim, result)));
                 self.pull_by(if self.running.is_empty() { now } else { now + LINGER });
             }
             Input::Freed => self.slots += 1,
             Input::Drain(_) if self.phase == PullerPhase::Stopping => {}
             Input::Drain(true) => self.phase = PullerPhase::Draining,
-            Input::Drain(false) => {
-                self.phase = PullerPhase::Running;
-                self.pull_by(now);
-            }
+            Input::Drain(false) => self.phase = PullerPhase::Running,
             Input::Stop => {
                 self.phase = PullerPhase::Stopping;
                 self.cancel_all();
@@ -230,7 +211,9 @@ impl Machine for JobPuller {
                 self.timers.set(Timer::Stop, now + STOP_TIMEOUT);
             }
         }
-        if self.phase == PullerPhase::Stopping && !self.has_claims && self.sent_at.is_none() {
+        let is_unsure =
+            self.named.is_some() && (self.serial == 1 || self.timers.get(Timer::Lease).is_some());
+        if self.phase == PullerPhase::Stopping && !self.has_claims && !is_unsure {
             self.outputs.push_back(Output::Stopped);
         }
     }
@@ -241,11 +224,11 @@ impl Machine for JobPuller {
                 Timer::Lease => self.cancel_all(),
                 Timer::Declare => self.outputs.push_back(Output::Declare),
                 Timer::Pull => self.pull(now),
-                Timer::Abandon if self.has_claims => {
+                Timer::Abandon => {
                     self.running.clear();
                     self.pull(now);
                 }
-                Timer::Abandon | Timer::Stop => self.outputs.push_back(Output::Stopped),
+                Timer::Stop => self.outputs.push_back(Output::Stopped),
             }
         }
     }

@@ -58,6 +58,8 @@ pub(crate) struct JobFailures {
     pub(crate) losses: u32,
     pub(crate) undecoded: u32,
     pub(crate) last_error: String,
+    /// True if the entity of a dead letter has got the error.
+    pub(crate) is_reported: bool,
 }
 
 /// Jobs of one key.
@@ -89,6 +91,10 @@ impl JobEntry {
 
     pub(crate) fn attempts(&self) -> u32 {
         self.failures.as_ref().map_or(0, |it| it.errors.saturating_add(it.losses))
+    }
+
+    pub(crate) fn is_reported(&self) -> bool {
+        self.failures.as_ref().is_some_and(|it| it.is_reported)
     }
 
     pub(crate) fn is_suspect(&self) -> bool {

@@ -108,6 +108,8 @@ pub(crate) enum AttemptResult {
     /// The delay is in milliseconds.
     Snoozed(u64),
     Undecodable(String),
+    /// The worker has cancelled the attempt, because it could not renew its lease.
+    Lost,
 }
 
 impl JobRepair {
@@ -132,7 +134,7 @@ impl AttemptResult {
         48 + match self {
             Self::Done(output) => output.len(),
             Self::Failed(text) | Self::GivenUp(text) | Self::Undecodable(text) => text.len(),
-            Self::Snoozed(_) => 0,
+            Self::Snoozed(_) | Self::Lost => 0,
         }
     }
 }
@@ -154,6 +156,9 @@ impl NewJob {
             .report
             .iter()
             .try_for_each(|report| check_name("the name of a request", &report.1))?;
+        if self.job.report.is_some() && (self.once.is_some() || self.job.unique.is_some()) {
+            return Err(Error::Invalid("a duplicate has no result, so a job with a report cannot have `once` or `unique`: check the entity's state instead".to_owned()));
+        }
         check_body("the job", &self.job.body)
     }
 
@@ -198,8 +203,10 @@ pub(crate) fn check_body(what: &str, body: &[u8]) -> Result<(), Error> {
             "{what} has {len} bytes, and at most {JOB_LEN_MAX} are allowed: store the data elsewhere, and pass its key"
         )));
     }
-    validate(body, &Limits::for_body(len))
-        .map_err(|error| Error::Invalid(format!("{what} is refused: {error}")))
+    let mut limits = Limits::for_body(len);
+    // A report adds two levels.
+    limits.depth_max -= 2;
+    validate(body, &limits).map_err(|error| Error::Invalid(format!("{what} is refused: {error}")))
 }
 
 /// Returns the error for a job that does not fit.

@@ -196,7 +196,7 @@ impl<E: Entity> EntityContext<E> {
 
     /// Adds a job to its queue with the commit of this request. The job counts as one of the request's messages.
     ///
-    /// While the queue is full, the job waits before it as a message.
+    /// A full queue does not refuse it: beyond twice its `bytes_max`, the job waits as a message.
     ///
     /// # Errors
     ///

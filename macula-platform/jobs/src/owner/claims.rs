@@ -9,10 +9,12 @@ use macula_platform_entity::Error;
 
 use super::lifecycle::{dead_letter, finish, prefetch_turns};
 use super::txn::QueueTxn;
-use crate::limits::{BATCH_LEN, LOSSES_MAX, REQUEST_ROWS, ceil_ms};
+use crate::limits::{BATCH_LEN, LOSSES_MAX, REQUEST_ROWS, SUSPECT_LOSSES, ceil_ms};
 use crate::record::JobClaim;
 use crate::rows::{self, JobEntry};
 use crate::wire::{AttemptResult, JobPull, PullReply};
+
+const LOST: &str = "its worker has ended, was blocked, or has lost contact during the attempt";
 
 /// Shortest delay before another attempt, in milliseconds.
 const DELAY_MIN_MS: u64 = 10;
@@ -45,11 +47,8 @@ pub(super) async fn pull(txn: &mut QueueTxn, pull: JobPull) -> Result<PullReply,
         let keys = keys.take(REQUEST_ROWS).collect();
         prefetch_turns(txn, keys).await?;
         for (claim, result) in &pull.results {
-            if txn.has_capacity()
-                && worker.claims.remove(claim)
-                && let Some(job) = txn.take_ready(claim.0, claim.1)
-            {
-                settle(txn, job, result).await?;
+            if txn.has_capacity() && worker.claims.remove(claim) {
+                settle(txn, *claim, result).await?;
             }
         }
     }
@@ -101,9 +100,19 @@ fn claim(txn: &mut QueueTxn, pull: &JobPull, slots: usize) {
 
 async fn settle(
     txn: &mut QueueTxn,
-    mut job: JobEntry,
+    JobClaim(row, id, _): JobClaim,
     result: &AttemptResult,
 ) -> Result<(), Error> {
+    if let (AttemptResult::Lost, Some(job)) = (result, txn.window.get(row, id))
+        && job.fail(LOST).losses + 1 < SUSPECT_LOSSES
+    {
+        // The job keeps its place.
+        job.fail(LOST).losses += 1;
+        job.is_claimed = false;
+        txn.touch(row);
+        return Ok(());
+    }
+    let Some(mut job) = txn.take_ready(row, id) else { return Ok(()) };
     let options = txn.record.options;
     let (count, count_max, backoff) = match result {
         AttemptResult::Done(output) => return finish(txn, job, Ok(output)).await,
@@ -120,6 +129,7 @@ async fn settle(
             let backoff = Backoff { jitter: options.jitter, ..Backoff::exponential(initial, max) };
             (&mut job.fail(error).errors, options.attempts_max, backoff)
         }
+        AttemptResult::Lost => (&mut job.fail(LOST).losses, LOSSES_MAX, SUSPECT_BACKOFF),
         AttemptResult::Undecodable(error) => {
             let failures = job.fail(error);
             txn.record.undecodable = Some((txn.now_ms, failures.last_error.clone()));
@@ -138,21 +148,8 @@ async fn settle(
 pub(super) async fn recover(txn: &mut QueueTxn) -> Result<(), Error> {
     while txn.has_capacity() {
         let mut lost = txn.record.workers.values_mut().filter(|it| it.silent_s > it.lease_s);
-        let Some(JobClaim(row, id, _)) = lost.find_map(|worker| worker.claims.pop_first()) else {
-            break;
-        };
-        let Some(job) = txn.window.get(row, id) else { continue };
-        let failures = job.fail("its worker has ended or lost contact during the attempt");
-        failures.losses += 1;
-        let (is_dead, is_suspect) = (failures.losses >= LOSSES_MAX, job.is_suspect());
-        job.is_claimed = false;
-        txn.touch(row);
-        // Any other job keeps its place.
-        match is_suspect.then(|| txn.take_ready(row, id)).flatten() {
-            Some(job) if is_dead => dead_letter(txn, job).await?,
-            Some(job) => back_off(txn, job, SUSPECT_BACKOFF, 1),
-            None => {}
-        }
+        let Some(claim) = lost.find_map(|worker| worker.claims.pop_first()) else { break };
+        settle(txn, claim, &AttemptResult::Lost).await?;
     }
     txn.record.workers.retain(|_, worker| !worker.claims.is_empty());
     Ok(())

@@ -71,7 +71,7 @@ impl DeclarationTimes {
             {
                 let mut tick = NewJob::new(body);
                 tick.job.due_ms = Some(tick_ms);
-                let is_full = !enqueue(txn, vec![tick]).await?.skipped.is_empty();
+                let is_full = !enqueue(txn, vec![tick], false).await?.skipped.is_empty();
                 kept = kept.filter(|_| is_full);
             }
             let set_ms = stored.map_or(now_ms, |it| it.set_ms.max(now_ms));

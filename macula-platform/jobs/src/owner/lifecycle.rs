@@ -9,7 +9,13 @@ use crate::rows::{self, JobEntry, KeyTurns, encode};
 use crate::status::JobState;
 use crate::wire::{EnqueueReply, NewJob};
 
-pub(super) async fn enqueue(txn: &mut QueueTxn, jobs: Vec<NewJob>) -> Result<EnqueueReply, Error> {
+/// Adds jobs. Those without a caller who could be refused have a reserve, so that no caller can starve them.
+pub(super) async fn enqueue(
+    txn: &mut QueueTxn,
+    jobs: Vec<NewJob>,
+    has_caller: bool,
+) -> Result<EnqueueReply, Error> {
+    let bytes_max = txn.record.options.bytes_max.saturating_mul(if has_caller { 1 } else { 2 });
     let mut keys = Vec::new();
     for new in &jobs {
         new.check()?;
@@ -31,11 +37,8 @@ pub(super) async fn enqueue(txn: &mut QueueTxn, jobs: Vec<NewJob>) -> Result<Enq
             job.due_ms.max(delay_ms.map(|delay_ms| delay_ms.saturating_add(txn.now_ms + 1)));
         (job.id, job.at_ms, job.failures) = (id, job.due_ms.unwrap_or(txn.now_ms), None);
         let earlier = earlier_job(txn, once.as_deref(), job.unique.as_deref()).await?;
-        if let Some(earlier) = earlier {
-            let reason = format!("the job is a duplicate of {}", rows::job_id(&txn.name, earlier));
-            report(txn, &JobEntry { id: earlier, ..job }, Err(&reason))?;
-        } else if txn.record.bytes == 0
-            || txn.record.bytes + job.len() as u64 <= txn.record.options.bytes_max
+        if earlier.is_none()
+            && (txn.record.bytes == 0 || txn.record.bytes + job.len() as u64 <= bytes_max)
         {
             txn.record.last_id = id;
             remember(txn, &job, once);
@@ -160,24 +163,25 @@ pub(super) async fn finish(
 }
 
 /// Ends a job as a dead letter, and reports its last error.
-pub(super) async fn dead_letter(txn: &mut QueueTxn, job: JobEntry) -> Result<(), Error> {
-    report(txn, &job, Err(job.failures.as_ref().map_or("", |it| &it.last_error)))?;
+pub(super) async fn dead_letter(txn: &mut QueueTxn, mut job: JobEntry) -> Result<(), Error> {
+    let error = job.failures.as_ref().map_or("", |it| &it.last_error);
+    job.failures.get_or_insert_default().is_reported = report(txn, &job, Err(error))?;
     release(txn, &job).await?;
     txn.record.count(JobState::Dead, 1);
     txn.put(rows::numbered(rows::DEAD, job.id), &[JobEntry { due_ms: Some(txn.now_ms), ..job }]);
     Ok(())
 }
 
-/// Sends a `Finished` to the job's entity, if it has asked for that and this node may call it.
+/// Sends a `Finished` to the job's entity. Returns false if that has not asked for it, or this node may not call it.
 pub(super) fn report(
     txn: &mut QueueTxn,
     job: &JobEntry,
     result: Result<&[u8], &str>,
-) -> Result<(), Error> {
+) -> Result<bool, Error> {
     let Some((to, name)) =
         job.report.as_deref().filter(|(to, _)| txn.entities.check_access(to).is_ok())
     else {
-        return Ok(());
+        return Ok(false);
     };
     let result = result.map_or_else(
         |error| [b"\xa3Err", &*encode(&error)].concat(),
@@ -187,5 +191,6 @@ pub(super) fn report(
     let id = encode(&rows::job_id(&txn.name, job.id));
     let body = [b"\x83\xa2id", &*id, b"\xa3job", &job.body, b"\xa6result\x81", &result].concat();
     txn.reports = (txn.reports.0 + 1, txn.reports.1 + body.len());
-    txn.actions.tell(to.clone(), EntityMessage { name: name.clone(), body: body.into() })
+    txn.actions.tell(to.clone(), EntityMessage { name: name.clone(), body: body.into() })?;
+    Ok(true)
 }

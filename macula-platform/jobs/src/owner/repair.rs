@@ -61,16 +61,23 @@ pub(super) async fn list(
             last = (key.clone(), job.id);
             let runs =
                 table == READY && txn.window.get(row, job.id).is_some_and(|it| it.is_claimed);
-            jobs.extend((runs == (state == JobState::Running)).then(|| StoredJob {
-                id: rows::job_id(&txn.name, job.id),
-                state,
-                attempts: job.attempts(),
-                body: job.body,
-                key: job.key,
-                due_ms: job.due_ms.unwrap_or(job.at_ms),
-                error: job.failures.map(|it| it.last_error),
-                report_to: job.report.map(|it| it.0),
-                position: last.clone(),
+            jobs.extend((runs == (state == JobState::Running)).then(|| {
+                StoredJob {
+                    id: rows::job_id(&txn.name, job.id),
+                    state,
+                    attempts: job.attempts(),
+                    report_to: job
+                        .report
+                        .as_ref()
+                        .filter(|_| table != DEAD || job.is_reported())
+                        .map(|it| it.0.clone()),
+                    body: job.body,
+                    key: job.key,
+                    due_ms: job.due_ms.unwrap_or(job.at_ms),
+                    error: job.failures.map(|it| it.last_error),
+
+                    position: last.clone(),
+                }
             }));
         }
     }
@@ -89,7 +96,7 @@ pub(super) async fn change(
         let Some((state, _)) = table.filter(|_| txn.has_capacity()) else { break };
         seen += 1;
         let is_wanted =
-            |job: &JobEntry| job.id == id && repair.refusal(state, job.report.is_some()).is_none();
+            |job: &JobEntry| job.id == id && repair.refusal(state, job.is_reported()).is_none();
         let Some(job) = txn.take(state, key, is_wanted).await? else { continue };
         changed += 1;
         if (repair, state) == (JobRepair::Retry, JobState::Delayed) {

@@ -76,11 +76,11 @@ pub(super) fn set_reminder(txn: &mut QueueTxn, next_count: Duration) -> Result<(
     let count_ms = *now_ms + ceil_ms(next_count) + 1;
     let is_limited = record.ready_since_ms.is_some() && record.capacity(*now_ms) == 0;
     let workers =
-        record.workers.values().map(|it| if it.silent_s > it.lease_s { 0 } else { count_ms });
+        record.workers.values().map(|it| if it.silent_s > it.lease_s { 1 } else { count_ms });
     let tables =
         record.next_delayed.iter().chain(&record.next_expiry).map(|key| rows::number_of(key));
     let rate = record.starts.front().filter(|_| is_limited).map(|(until_ms, _)| *until_ms);
-    let next_ms = workers.chain(tables).chain(rate).min().map(|at_ms| at_ms.max(*now_ms));
+    let next_ms = workers.chain(tables).chain(rate).min();
     let Some(next_ms) =
         next_ms.filter(|next_ms| record.timer_ms.is_none_or(|set_ms| *next_ms < set_ms))
     else {

@@ -27,6 +27,9 @@ mod cycles;
 mod directory;
 mod error;
 mod error_codes;
+#[cfg(any(test, feature = "harness"))]
+#[doc(hidden)]
+pub mod harness;
 mod inspect;
 mod job;
 pub mod limits;

@@ -1,5 +1,7 @@
 //! Entities in simulated clusters, in virtual time.
 
+use crate::harness::host_faults;
+
 mod account;
 mod addresses;
 mod balance;
@@ -8,7 +10,6 @@ mod causes;
 pub(super) mod cluster;
 mod deploys;
 mod failures;
-mod host_faults;
 mod limits;
 mod log;
 mod moves;

@@ -105,7 +105,7 @@ pub(super) async fn call(
 
 /// Observations of all handlers in a cluster.
 #[derive(Debug, Default)]
-pub(super) struct HandlerProbe {
+pub(crate) struct HandlerProbe {
     pub(super) running: BTreeSet<EntityAddress>,
     /// Number of handlers that began while another one of their entity ran.
     pub(super) overlaps: u64,

@@ -9,8 +9,6 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::{ChildId, Path};
 use macula_core::random::SeededRng;
-use macula_platform_storage::harness::node;
-use macula_platform_storage::media::CopyDetector;
 use parking_lot::Mutex;
 use test_needs::needs;
 use tokio::task::JoinSet;
@@ -19,6 +17,7 @@ use tokio::time::sleep;
 use super::account::{Account, AccountOp, KIND, LogEnd, call, request, send};
 use super::cluster::{AccountCluster, CALLER, ClusterSetup};
 use crate::bug::EntityDefect;
+use crate::harness::{millis, pick};
 use crate::{Config, EntityRequest, EntityRuntime, Error, HOST_ID, KindOptions};
 
 const SEEDS: u64 = 12;
@@ -47,15 +46,6 @@ impl CallHistory {
     fn tick(&self) -> u64 {
         self.clock.fetch_add(1, Ordering::Relaxed)
     }
-}
-
-fn millis(rng: &mut SeededRng, max: u64) -> Duration {
-    Duration::from_millis(rng.gen_range(max))
-}
-
-fn pick(rng: &mut SeededRng, from: impl IntoIterator<Item = u8>) -> u8 {
-    let all: Vec<_> = from.into_iter().collect();
-    all[usize::try_from(rng.gen_range(u64::try_from(all.len()).unwrap())).unwrap()]
 }
 
 async fn client(
@@ -155,100 +145,6 @@ impl EntityStorm {
         if self.cluster.hosts.len() < 2 {
             self.add_host().await;
         }
-    }
-
-    /// Gives the disk of a voter a fault for a while, and then restarts the voter.
-    async fn strike_disk(&mut self, voter: u8) {
-        let (rng, world) = (&mut self.rng, &mut self.cluster.world);
-        world.start_all(3).await.unwrap();
-        let disk = &world.group.disks[&voter];
-        match rng.gen_range(3) {
-            0 => disk.fill(true),
-            1 => disk.cut_after(rng.gen_range(8)),
-            _ => disk.fail_sync_after(rng.gen_range(4)),
-        }
-        sleep(millis(rng, 1_500)).await;
-        disk.fill(false);
-        world.kill(voter).await;
-        world.start(voter).await.unwrap();
-    }
-
-    /// Replaces the files of a voter by earlier ones, if the two other voters have theirs.
-    async fn restore_voter(&mut self, voter: u8) {
-        let world = &mut self.cluster.world;
-        world.start_all(3).await.unwrap();
-        let backup = world.group.disks[&voter].backup();
-        sleep(millis(&mut self.rng, 1_500)).await;
-        let has_all_voters =
-            world.group.members.values().all(|member| member.members().voters.len() == 3);
-        if has_all_voters && !world.group.disks.values().any(CopyDetector::is_copy) {
-            world.kill(voter).await;
-            world.group.disks[&voter].restore(&backup);
-            world.start(voter).await.unwrap();
-        }
-    }
-
-    async fn strike(&mut self) {
-        let (rng, world) = (&mut self.rng, &mut self.cluster.world);
-        let nodes = || (1..=3).chain([CALLER]).chain(self.cluster.hosts.keys().copied());
-        let (victim, other, voter) = (pick(rng, nodes()), pick(rng, nodes()), pick(rng, 1..=3));
-        let wires = Arc::clone(&world.group.wires);
-        match rng.gen_range(23) {
-            0 => world.cut(victim),
-            // The victim still reaches the other hosts, and the store outside of the cluster.
-            1 | 2 => (1..=3).for_each(|voter| wires.cut_pair(victim, voter, true)),
-            3 => wires.cut_pair(victim, other, true),
-            4 => drop(wires.one_way_cuts.lock().insert((node(victim), node(other)))),
-            5 => wires.slow_pair(victim, other, millis(rng, 300), 20_000 + rng.gen_range(200_000)),
-            6 => drop(
-                wires
-                    .paused
-                    .lock()
-                    .insert(node(victim), (TokioClock.now() + millis(rng, 5_000)).into()),
-            ),
-            7 if world.group.members.len() == 3 => world.kill(voter).await,
-            7 => {
-                let all: Vec<_> = world.group.members.keys().copied().collect();
-                world.kill_all(&all).await;
-                world.start_all(3).await.unwrap();
-            }
-            8..=10 => {
-                let mut rates = self.cluster.rates.lock();
-                (rates.store, rates.calls) = (rng.gen_f64() * 0.15, rng.gen_f64() * 0.2);
-                (rates.is_full, rates.loses_notifications) =
-                    (rng.gen_bool(0.15), rng.gen_bool(0.5));
-            }
-            15 => {
-                let (operator, is_transfer) = (world.client().operator(), rng.gen_bool(0.5));
-                self.background.spawn(async move {
-                    drop(if is_transfer {
-                        operator.transfer(node(voter)).await.map(drop)
-                    } else {
-                        operator.remove(node(voter)).await.map(drop)
-                    });
-                    drop(operator.add_voter(node(voter)).await);
-                });
-            }
-            16 => self.cluster.voter_clocks[usize::from(voter - 1)]
-                .correct(955 + u32::try_from(rng.gen_range(91)).unwrap()),
-            17 => *self.cluster.wall_start.lock() += millis(rng, 10_000),
-            21 => self.strike_disk(voter).await,
-            22 => self.restore_voter(voter).await,
-            11..=14 => self.strike_host().await,
-            _ => {
-                world.start_all(3).await.unwrap();
-                self.cluster.mend();
-            }
-        }
-    }
-
-    async fn heal(&mut self) {
-        self.clients.clear();
-        self.cluster.mend();
-        self.cluster.world.group.wires.paused.lock().clear();
-        self.cluster.world.start_all(3).await.unwrap();
-        let mut rates = self.cluster.rates.lock();
-        (rates.store, rates.calls, rates.is_full) = (0.0, 0.0, false);
     }
 }
 
@@ -362,9 +258,12 @@ async fn run(seed: u64, bug: Option<EntityDefect>) -> Result<usize, String> {
     let until = TokioClock.now() + FAULTS_LAST;
     while TokioClock.now() < until {
         sleep(millis(&mut storm.rng, 1_200)).await;
-        storm.strike().await;
+        if storm.cluster.strike(&mut storm.rng, &mut storm.background).await {
+            storm.strike_host().await;
+        }
     }
-    storm.heal().await;
+    storm.clients.clear();
+    storm.cluster.heal().await;
     while storm.background.join_next().await.is_some() {}
     sleep(HEALING).await;
     // No call has woken the accounts since the faults.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_core::supervision::Backoff;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -12,20 +13,20 @@ use crate::{
     StoreCommit, StoreFuture,
 };
 
-pub(super) const ALL_OPERATIONS: &str = "id acquire get range commit";
+pub const ALL_OPERATIONS: &str = "id acquire get range commit";
 
 #[derive(Debug, Default)]
-pub(super) struct HostFaults {
+pub struct HostFaults {
     /// Operations of the store that fail.
-    pub(super) failing: &'static str,
+    pub failing: &'static str,
     /// Time that each operation takes.
-    pub(super) delay: Duration,
+    pub delay: Duration,
     /// Prefix of the ids whose states the program cannot decode.
-    pub(super) undecodable: Option<&'static str>,
+    pub undecodable: Option<&'static str>,
 }
 
 #[derive(Debug)]
-pub(super) struct WithFaults<T>(pub(super) T, pub(super) Arc<Mutex<HostFaults>>);
+pub struct WithFaults<T>(pub T, pub Arc<Mutex<HostFaults>>);
 
 impl<S> WithFaults<S> {
     fn run<'a, T: 'a>(&self, name: &'a str, operation: StoreFuture<'a, T>) -> StoreFuture<'a, T> {
@@ -64,7 +65,11 @@ impl<S: EntityStore> EntityStore for WithFaults<Arc<S>> {
     }
 }
 
-impl<B: EntityBehavior> EntityBehavior for WithFaults<B> {
+impl EntityBehavior for WithFaults<Box<dyn EntityBehavior>> {
+    fn backoff(&self) -> Backoff {
+        self.0.backoff()
+    }
+
     fn instantiate(&self) -> Box<dyn EntityInstance> {
         self.0.instantiate()
     }

@@ -1,0 +1,17 @@
+//! Simulated clusters in virtual time, whose stores and calls have faults on demand.
+
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    missing_debug_implementations,
+    reason = "only tests use it"
+)]
+
+mod cluster;
+mod faults;
+pub mod host_faults;
+mod strikes;
+
+pub use cluster::{CALLER, ClusterSetup, HostProgram, SimulatedCluster, SimulatedHost};
+pub use faults::{FaultRates, MemoryStore};
+pub use strikes::{millis, pick};

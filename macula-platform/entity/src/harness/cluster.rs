@@ -1,0 +1,251 @@
+//! Voters, and hosts as nodes of their own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::clock::{Clock as _, RuntimeClock, TokioClock};
+use macula_core::random::SeededRng;
+use macula_core::stopping::DrainSignal;
+use macula_core::supervision::{Backoff, RunningTree, Supervisor, TreeOptions};
+use macula_platform_raft as raft;
+use macula_platform_raft::harness::{From, Lane, until};
+use macula_platform_storage::harness::node;
+use macula_platform_store::kv::harness::{Skewed, World};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::faults::{FaultRates, FaultyPort, FaultyStore, MemoryStore, SharedRates};
+use super::host_faults::{HostFaults, WithFaults};
+use crate::record::EntityRecord;
+use crate::store::rows;
+use crate::{
+    Config, EmbeddedStore, EntityAddress, EntityBehavior, EntityPublisher, EntityRuntime,
+    EntityRuntimeParts, EntityStore, EntityStores, KindOptions,
+};
+
+/// Program of the hosts, with the observations of its handlers.
+pub trait HostProgram: Default {
+    fn kinds(&self, runtime: &EntityRuntime) -> Vec<(&'static str, Box<dyn EntityBehavior>)>;
+}
+
+#[derive(Debug)]
+struct NoSubscribers;
+
+impl EntityPublisher for NoSubscribers {
+    fn publish(&self, _topic: &str, _body: Bytes) {}
+}
+
+pub struct SimulatedHost {
+    pub runtime: EntityRuntime,
+    pub tree: RunningTree,
+    pub drain: DrainSignal,
+}
+
+pub struct SimulatedCluster<P> {
+    pub world: World,
+    pub hosts: BTreeMap<u8, SimulatedHost>,
+    /// Node that hosts nothing.
+    pub caller: EntityRuntime,
+    pub rates: SharedRates,
+    pub probe: P,
+    pub setup: ClusterSetup,
+    pub memory: Arc<MemoryStore>,
+    pub voter_clocks: [Arc<Skewed>; 3],
+    /// Time of the wall clock at the start of the cluster.
+    pub wall_start: Arc<Mutex<Duration>>,
+    dead: BTreeSet<u8>,
+    last_number: u8,
+    _clock: RuntimeClock,
+}
+
+/// Settings of the hosts that start from now on.
+#[derive(Debug, Clone, Default)]
+pub struct ClusterSetup {
+    pub seed: u64,
+    pub config: Config,
+    pub options: KindOptions,
+    pub version: String,
+    /// True if the entities begin in the key-value store, and not in the [`MemoryStore`].
+    pub is_embedded: bool,
+    /// True for one voter in place of three, which takes less time to simulate.
+    pub has_one_voter: bool,
+    #[cfg(test)]
+    pub(crate) bug: Option<crate::bug::EntityDefect>,
+    pub faults: Arc<Mutex<HostFaults>>,
+}
+
+pub const CALLER: u8 = 10;
+
+fn runtime(
+    world: &World,
+    number: u8,
+    setup: &ClusterSetup,
+    parts: (&SharedRates, &Arc<MemoryStore>),
+) -> EntityRuntime {
+    let (kv, (rates, memory)) = (world.client_at(number, false), parts);
+    let faulty = |store: Arc<dyn EntityStore>| Arc::new(FaultyStore(store, Arc::clone(rates)));
+    let mut stores = [
+        ("kv", faulty(Arc::new(EmbeddedStore::new(&kv)))),
+        ("memory", faulty(Arc::new(WithFaults(Arc::clone(memory), Arc::clone(&setup.faults))))),
+    ];
+    stores.rotate_left(usize::from(setup.is_embedded));
+    let port = From(Arc::clone(&world.group.wires), node(number), Lane::Entity);
+    let runtime = EntityRuntime::new(EntityRuntimeParts {
+        node: node(number),
+        config: setup.config,
+        stores: stores
+            .into_iter()
+            .fold(EntityStores::new(&kv), |all, (name, store)| all.with(name, store)),
+        kv,
+        port: Arc::new(FaultyPort(Arc::new(port), Arc::clone(rates))),
+        publisher: Arc::new(NoSubscribers),
+        drain: DrainSignal::default(),
+        client: number.into(),
+    });
+    #[cfg(test)]
+    runtime.0.bug.lock().clone_from(&setup.bug);
+    world.group.wires.serve(node(number), Lane::Entity, runtime.service());
+    runtime
+}
+
+impl<P: HostProgram> SimulatedCluster<P> {
+    /// Starts a cluster, and waits until its hosts have their shards.
+    pub async fn start(hosts: usize, setup: ClusterSetup) -> Self {
+        let began = TokioClock.now();
+        let wall_start = Arc::new(Mutex::new(Duration::from_secs(1_800_000_000)));
+        let start = Arc::clone(&wall_start);
+        let clock = RuntimeClock::set(move |_| *start.lock() + (TokioClock.now() - began));
+        let (mut world, voter_clocks) =
+            (World::empty(raft::Config::default()), [1_000; 3].map(Skewed::new));
+        world.group.timers = (1..)
+            .zip(&voter_clocks)
+            .map(|(number, clock)| (number, Arc::clone(clock) as _))
+            .collect();
+        let world = world.grown(if setup.has_one_voter { 1 } else { 3 }).await;
+        let rng = SeededRng::from_seed(setup.seed);
+        let rates = FaultRates {
+            rng,
+            store: 0.0,
+            calls: 0.0,
+            is_full: false,
+            loses_notifications: false,
+            commits: 0,
+            rows_read: 0,
+            ranges: None,
+            invalid_commit: None,
+        };
+        let (rates, memory) = (Arc::new(Mutex::new(rates)), Arc::default());
+        let caller = runtime(&world, CALLER, &setup, (&rates, &memory));
+        let (probe, dead) = Default::default();
+        let mut cluster = Self {
+            world,
+            hosts: BTreeMap::new(),
+            caller,
+            rates,
+            probe,
+            setup,
+            memory,
+            voter_clocks,
+            wall_start,
+            dead,
+            last_number: CALLER,
+            _clock: clock,
+        };
+        for _ in 0..hosts {
+            cluster.add_host().await;
+        }
+        sleep(Duration::from_secs(1)).await;
+        cluster
+    }
+
+    pub async fn of(hosts: usize) -> Self {
+        Self::start(hosts, ClusterSetup::default()).await
+    }
+
+    pub async fn add_host(&mut self) -> u8 {
+        self.last_number += 1;
+        let runtime =
+            runtime(&self.world, self.last_number, &self.setup, (&self.rates, &self.memory));
+        let backoff = Backoff::exponential(Duration::from_millis(100), Duration::from_secs(1));
+        let mut root = Supervisor::new("root").unwrap().intensity(100, Duration::from_secs(1));
+        let mut kinds = Vec::new();
+        for (kind, behavior) in self.probe.kinds(&runtime) {
+            let actors = Supervisor::dynamic(kind, 1_000_000).unwrap().backoff(backoff);
+            let (child, supervisor) = actors.intensity_per_child().split();
+            root = root.child(child);
+            kinds.push((kind, WithFaults(behavior, Arc::clone(&self.setup.faults)), supervisor));
+        }
+        let root = root.child(runtime.host_worker(self.setup.version.clone()).unwrap());
+        let options = TreeOptions {
+            entropy: Some(SeededRng::from_seed(self.setup.seed)),
+            ..TreeOptions::default()
+        };
+        let tree = root.start_in(options, Default::default()).await.unwrap();
+        for (kind, behavior, supervisor) in kinds {
+            runtime.host_kind(kind, self.setup.options, Arc::new(behavior), supervisor);
+        }
+        let drain = runtime.0.parts.drain.clone();
+        self.hosts.insert(self.last_number, SimulatedHost { runtime, tree, drain });
+        self.last_number
+    }
+
+    /// Ends a host as `kill -9` does.
+    pub fn kill(&mut self, number: u8) {
+        let host = self.hosts.remove(&number).unwrap();
+        self.dead.insert(number);
+        self.world.cut(number);
+        host.tree.kill();
+        host.runtime.close();
+    }
+
+    pub async fn stop(&mut self, number: u8) {
+        self.hosts[&number].tree.stop().await;
+        self.kill(number);
+    }
+
+    /// Drains a host, and waits until it has no shards.
+    pub async fn drain(&self, number: u8) {
+        let drain = &self.hosts[&number].drain;
+        drain.set_draining(true);
+        until(|| drain.holds().is_empty()).await;
+    }
+
+    pub fn mend(&self) {
+        self.world.mend();
+        self.dead.iter().for_each(|number| self.world.cut(*number));
+    }
+
+    pub async fn owner_of(&self, address: &EntityAddress) -> u8 {
+        let owner = self.caller.owner(address).await.unwrap();
+        self.hosts.keys().copied().find(|number| Some(node(*number)) == owner).unwrap()
+    }
+
+    /// Reads the store that is in use, with states in place of records. Rows that fit on a page are read at one moment.
+    pub async fn rows(&self) -> Option<BTreeMap<String, Bytes>> {
+        let (marker, _) = self.caller.read_table().await.ok()?.marker?;
+        let store = self.caller.0.parts.stores.open_marked(&marker).await.ok()?;
+        let (mut all, mut next) = (BTreeMap::new(), Some(String::new()));
+        while let Some(from) = next {
+            let page = store.range(from, "~".to_owned(), 1_000).await.ok()?;
+            next = page.rows.last().filter(|_| page.has_more).map(|(key, _)| rows::after(key));
+            all.extend(page.rows.into_iter().filter_map(|(key, value)| {
+                let Some(address) = key.strip_prefix("state/") else { return Some((key, value)) };
+                let (kind, id) = address.split_once('/')?;
+                let record =
+                    EntityRecord::decode(&EntityAddress::new(kind, id).unwrap(), Some(&value));
+                Some((key, record.unwrap().state?))
+            }));
+        }
+        Some(all)
+    }
+}
+
+impl<P> Drop for SimulatedCluster<P> {
+    fn drop(&mut self) {
+        self.hosts.values().for_each(|host| host.runtime.close());
+        let invalid = self.rates.lock().invalid_commit.take();
+        assert!(invalid.is_none() || std::thread::panicking(), "an invalid commit: {invalid:?}");
+    }
+}

@@ -1,0 +1,248 @@
+//! Stores and ports whose operations fail, lose their response, or take effect late.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::identity::NodeId;
+use macula_core::network::{BoxedFuture, RequestClient, RequestClientError};
+use macula_core::random::SeededRng;
+use macula_core::wire;
+use macula_platform_raft::harness::{From, LATENCY};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX};
+use crate::wire::Request;
+use crate::{EntityStore, EntityStoreError, RowPage, StoreCommit, StoreFuture};
+
+/// Faults that the stores and the ports of all nodes draw.
+#[derive(Debug)]
+pub struct FaultRates {
+    pub rng: SeededRng,
+    /// Probability that an operation fails, has an unknown outcome, or takes effect late.
+    pub store: f64,
+    pub calls: f64,
+    pub is_full: bool,
+    pub loses_notifications: bool,
+    /// Numbers of commits and of rows that were read.
+    pub commits: u64,
+    pub rows_read: usize,
+    /// First keys of the ranges that were read, if a test asks for them.
+    pub ranges: Option<Vec<String>>,
+    /// Commit that breaks a limit. A supervisor would hide a panic, so the end of the cluster reports it.
+    pub(super) invalid_commit: Option<String>,
+}
+
+pub(super) type SharedRates = Arc<Mutex<FaultRates>>;
+
+enum InjectedFault {
+    Refused,
+    ResponseLost,
+    /// The operation takes effect this long after it has failed.
+    Late(Duration),
+}
+
+impl FaultRates {
+    fn draw(&mut self, rate: f64) -> Option<InjectedFault> {
+        self.rng.gen_bool(rate).then(|| match self.rng.gen_range(3) {
+            0 => InjectedFault::Refused,
+            1 => InjectedFault::ResponseLost,
+            _ => InjectedFault::Late(Duration::from_millis(1 << self.rng.gen_range(13))),
+        })
+    }
+}
+
+/// Store outside of the cluster, as a database is.
+#[derive(Debug, Default)]
+pub struct MemoryStore {
+    pub rows: Mutex<BTreeMap<String, Bytes>>,
+    fences: Mutex<BTreeMap<String, u64>>,
+    /// Size in bytes, of which commits may fill the same parts as in the key-value store.
+    pub quota: Mutex<Option<usize>>,
+}
+
+impl MemoryStore {
+    fn is_beyond_quota(&self, commit: &StoreCommit) -> bool {
+        let (Some(quota), rows) = (*self.quota.lock(), self.rows.lock()) else { return false };
+        let len = |key: &str, value: Option<&Bytes>| value.map_or(0, |it| key.len() + it.len());
+        let before: usize = rows.iter().map(|(key, value)| len(key, Some(value))).sum();
+        let after = commit.writes.iter().fold(before, |sum, (key, value)| {
+            sum + len(key, value.as_ref()) - len(key, rows.get(key))
+        });
+        after > before.max(quota - quota / if commit.is_deletion { 16 } else { 8 })
+    }
+}
+
+async fn round_trip<T>(operation: impl FnOnce() -> T) -> T {
+    sleep(Duration::from_millis(1)).await;
+    let result = operation();
+    sleep(Duration::from_millis(1)).await;
+    result
+}
+
+impl EntityStore for MemoryStore {
+    fn id(&self) -> StoreFuture<'_, String> {
+        Box::pin(async { Ok("memory".to_owned()) })
+    }
+
+    fn acquire(&self, names: Vec<String>) -> StoreFuture<'_, u64> {
+        Box::pin(round_trip(move || {
+            let mut fences = self.fences.lock();
+            let epoch = fences.values().max().map_or(1, |last| last + 1);
+            fences.extend(names.into_iter().map(|name| (name, epoch)));
+            Ok(epoch)
+        }))
+    }
+
+    fn get(&self, key: String) -> StoreFuture<'_, Option<Bytes>> {
+        Box::pin(round_trip(move || Ok(self.rows.lock().get(&key).cloned())))
+    }
+
+    fn range(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+        Box::pin(round_trip(move || {
+            let rows = self.rows.lock();
+            let mut found = rows
+                .range(from..)
+                .take_while(|(key, _)| **key < to)
+                .map(|(key, value)| (key.clone(), value.clone()));
+            Ok(RowPage {
+                rows: found.by_ref().take(max).collect(),
+                has_more: found.next().is_some(),
+            })
+        }))
+    }
+
+    fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
+        Box::pin(round_trip(move || {
+            if commit.fences.iter().any(|(name, epoch)| self.fences.lock().get(name) != Some(epoch))
+            {
+                return Err(EntityStoreError::Fenced);
+            }
+            if self.is_beyond_quota(&commit) {
+                return Err(EntityStoreError::Full("its quota is reached".to_owned()));
+            }
+            let mut rows = self.rows.lock();
+            for (key, value) in commit.writes {
+                drop(match value {
+                    Some(value) => rows.insert(key, value),
+                    None => rows.remove(&key),
+                });
+            }
+            Ok(())
+        }))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct FaultyStore(pub(super) Arc<dyn EntityStore>, pub(super) SharedRates);
+
+impl FaultyStore {
+    fn run<T: Send + 'static, F: Future<Output = Result<T, EntityStoreError>> + Send + 'static>(
+        &self,
+        operation: impl FnOnce(Arc<dyn EntityStore>) -> F,
+    ) -> StoreFuture<'_, T> {
+        let mut rates = self.1.lock();
+        let (rate, operation) = (rates.store, operation(Arc::clone(&self.0)));
+        let fault = rates.draw(rate);
+        Box::pin(async move {
+            match fault {
+                None => return operation.await,
+                Some(InjectedFault::Refused) => sleep(Duration::from_millis(20)).await,
+                Some(InjectedFault::ResponseLost) => drop(operation.await),
+                Some(InjectedFault::Late(delay)) => drop(tokio::spawn(async move {
+                    sleep(delay).await;
+                    operation.await
+                })),
+            }
+            Err(EntityStoreError::Failed("an injected fault".to_owned()))
+        })
+    }
+}
+
+impl EntityStore for FaultyStore {
+    fn id(&self) -> StoreFuture<'_, String> {
+        self.run(|store| async move { store.id().await })
+    }
+
+    fn acquire(&self, fences: Vec<String>) -> StoreFuture<'_, u64> {
+        self.run(|store| async move { store.acquire(fences).await })
+    }
+
+    fn get(&self, key: String) -> StoreFuture<'_, Option<Bytes>> {
+        // The check of the store reads a row without an id.
+        self.1.lock().rows_read += usize::from(!key.ends_with('/'));
+        self.run(|store| async move { store.get(key).await })
+    }
+
+    fn range(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+        let rates = Arc::clone(&self.1);
+        rates.lock().ranges.iter_mut().for_each(|ranges| ranges.push(from.clone()));
+        self.run(|store| async move {
+            store
+                .range(from, to, max)
+                .await
+                .inspect(|page| rates.lock().rows_read += page.rows.len())
+        })
+    }
+
+    fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
+        let keys: BTreeSet<_> = commit.writes.iter().map(|(key, _)| key).collect();
+        let values = commit.writes.iter().flat_map(|(_, value)| value).map(Bytes::len);
+        let len: usize = keys.iter().map(|key| key.len()).chain(values).sum();
+        if keys.len() < commit.writes.len() || keys.len() > COMMIT_ROWS_MAX || len > COMMIT_LEN_MAX
+        {
+            self.1.lock().invalid_commit = Some(format!("{len} bytes in {keys:?}"));
+        }
+        self.1.lock().commits += 1;
+        if self.1.lock().is_full
+            && !commit.is_deletion
+            && commit.writes.iter().any(|(_, value)| value.is_some())
+        {
+            return Box::pin(round_trip(|| {
+                Err(EntityStoreError::Full("an injected fault".to_owned()))
+            }));
+        }
+        self.run(|store| async move { store.commit(commit).await })
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct FaultyPort(pub(super) Arc<From>, pub(super) SharedRates);
+
+impl RequestClient for FaultyPort {
+    fn time_left(&self) -> Option<Duration> {
+        self.0.time_left()
+    }
+
+    fn round_trip(&self, to: NodeId) -> Option<Duration> {
+        self.0.round_trip(to).or_else(|| Some(2 * LATENCY))
+    }
+
+    fn call<'a>(
+        &'a self,
+        to: NodeId,
+        request: Bytes,
+        within: Duration,
+    ) -> BoxedFuture<'a, Result<Bytes, RequestClientError>> {
+        let mut rates = self.1.lock();
+        let is_lost =
+            rates.loses_notifications && matches!(wire::decode(&request), Ok(Request::Notify(_)));
+        let rate = rates.calls;
+        let fault = if is_lost { Some(InjectedFault::Refused) } else { rates.draw(rate) };
+        let port = Arc::clone(&self.0);
+        Box::pin(async move {
+            match fault {
+                None => return port.call(to, request, within).await,
+                Some(InjectedFault::Refused) => {}
+                Some(InjectedFault::ResponseLost) => drop(port.call(to, request, within).await),
+                Some(InjectedFault::Late(delay)) => drop(tokio::spawn(async move {
+                    sleep(delay).await;
+                    port.call(to, request, within).await
+                })),
+            }
+            Err(RequestClientError::NoAnswer("an injected fault".to_owned()))
+        })
+    }
+}

@@ -76,6 +76,12 @@ pub struct ClusterSetup {
     pub faults: Arc<Mutex<HostFaults>>,
 }
 
+impl ClusterSetup {
+    pub(super) const fn voters(&self) -> u8 {
+        if self.has_one_voter { 1 } else { 3 }
+    }
+}
+
 pub const CALLER: u8 = 10;
 
 fn runtime(
@@ -123,7 +129,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
             .zip(&voter_clocks)
             .map(|(number, clock)| (number, Arc::clone(clock) as _))
             .collect();
-        let world = world.grown(if setup.has_one_voter { 1 } else { 3 }).await;
+        let world = world.grown(setup.voters()).await;
         let rng = SeededRng::from_seed(setup.seed);
         let rates = FaultRates {
             rng,

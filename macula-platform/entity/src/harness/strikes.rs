@@ -25,7 +25,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
     /// Gives the disk of a voter a fault for a while, and then restarts the voter.
     async fn strike_disk(&mut self, rng: &mut SeededRng, voter: u8) {
         let world = &mut self.world;
-        world.start_all(3).await.unwrap();
+        world.start_all(self.setup.voters()).await.unwrap();
         let disk = &world.group.disks[&voter];
         match rng.gen_range(3) {
             0 => disk.fill(true),
@@ -41,7 +41,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
     /// Replaces the files of a voter by earlier ones, if the two other voters have theirs.
     async fn restore_voter(&mut self, rng: &mut SeededRng, voter: u8) {
         let world = &mut self.world;
-        world.start_all(3).await.unwrap();
+        world.start_all(self.setup.voters()).await.unwrap();
         let backup = world.group.disks[&voter].backup();
         sleep(millis(rng, 1_500)).await;
         let has_all_voters =
@@ -56,13 +56,16 @@ impl<P: HostProgram> SimulatedCluster<P> {
     /// Causes a fault, or mends some. Returns true if the caller has to cause one of a host instead.
     pub async fn strike(&mut self, rng: &mut SeededRng, background: &mut JoinSet<()>) -> bool {
         let world = &mut self.world;
-        let nodes = || (1..=3).chain([CALLER]).chain(self.hosts.keys().copied());
-        let (victim, other, voter) = (pick(rng, nodes()), pick(rng, nodes()), pick(rng, 1..=3));
+        let nodes = || (1..=self.setup.voters()).chain([CALLER]).chain(self.hosts.keys().copied());
+        let (victim, other, voter) =
+            (pick(rng, nodes()), pick(rng, nodes()), pick(rng, 1..=self.setup.voters()));
         let wires = Arc::clone(&world.group.wires);
         match rng.gen_range(23) {
             0 => world.cut(victim),
             // The victim still reaches the other hosts, and the store outside of the cluster.
-            1 | 2 => (1..=3).for_each(|voter| wires.cut_pair(victim, voter, true)),
+            1 | 2 => {
+                (1..=self.setup.voters()).for_each(|voter| wires.cut_pair(victim, voter, true));
+            }
             3 => wires.cut_pair(victim, other, true),
             4 => drop(wires.one_way_cuts.lock().insert((node(victim), node(other)))),
             5 => wires.slow_pair(victim, other, millis(rng, 300), 20_000 + rng.gen_range(200_000)),
@@ -76,7 +79,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
             7 => {
                 let all: Vec<_> = world.group.members.keys().copied().collect();
                 world.kill_all(&all).await;
-                world.start_all(3).await.unwrap();
+                world.start_all(self.setup.voters()).await.unwrap();
             }
             8..=10 => {
                 let mut rates = self.rates.lock();
@@ -102,7 +105,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
             22 => self.restore_voter(rng, voter).await,
             11..=14 => return true,
             _ => {
-                world.start_all(3).await.unwrap();
+                world.start_all(self.setup.voters()).await.unwrap();
                 self.mend();
             }
         }
@@ -112,7 +115,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
     pub async fn heal(&mut self) {
         self.mend();
         self.world.group.wires.paused.lock().clear();
-        self.world.start_all(3).await.unwrap();
+        self.world.start_all(self.setup.voters()).await.unwrap();
         let mut rates = self.rates.lock();
         (rates.store, rates.calls, rates.is_full) = (0.0, 0.0, false);
     }

@@ -63,7 +63,11 @@ struct QueueLink {
 
 impl QueueLink {
     /// Sends a declaration or a pull, and keeps its error for the health check.
-    async fn send<T: DeserializeOwned>(&self, request: Request, timeout: Duration) -> Option<T> {
+    async fn send<T: DeserializeOwned>(
+        &self,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<T, Error> {
         let (queue, is_pull) = (&self.runner.queue, matches!(request, Request::Pull(_)));
         let reply = request.send(&self.jobs.0.entities, queue, timeout).await;
         self.jobs.0.local.send_if_modified(|all| {
@@ -74,20 +78,23 @@ impl QueueLink {
             *(if is_pull { pulled } else { declared }) = reply.as_ref().err().cloned();
             std::mem::take(is_starting)
         });
-        reply.ok()
+        reply
     }
 
     async fn declare(self) -> Input {
         let is_start = !self.is_declared.load(Ordering::Relaxed);
         let declaration = QueueDeclaration { is_start, ..self.runner.spec.declaration.clone() };
-        let wait_ms = self.send(Request::Declare(declaration), TIMEOUT).await;
+        let wait_ms = self.send(Request::Declare(declaration), TIMEOUT).await.ok();
         self.is_declared.fetch_or(wait_ms.is_some(), Ordering::Relaxed);
         Input::Declared(wait_ms)
     }
 
     async fn pull(self, pull: JobPull, timeout: Duration) -> Input {
         let takes_suspect = Arc::strong_count(&self.jobs.0.suspects) == 1;
-        Input::Pulled(self.send(Request::Pull(JobPull { takes_suspect, ..pull }), timeout).await)
+        match self.send(Request::Pull(JobPull { takes_suspect, ..pull }), timeout).await {
+            Err(Error::Full(_)) => Input::StoreFull,
+            reply => Input::Pulled(reply.ok()),
+        }
     }
 
     async fn wait(self) -> Input {

@@ -38,6 +38,8 @@ pub(crate) enum Input {
     /// Time until the next tick, in milliseconds.
     Declared(Option<u64>),
     Pulled(Option<PullReply>),
+    /// The store has refused a pull, because even its reserve is used up.
+    StoreFull,
     Woken(Option<()>),
     Ended(JobClaim, AttemptResult),
     /// A handler has returned. A blocking one may do so long after its time limit.
@@ -61,6 +63,7 @@ pub(crate) enum Output {
 enum Timer {
     Lease,
     Abandon,
+    DropFailures,
     Declare,
     Pull,
     Stop,
@@ -189,6 +192,11 @@ impl Machine for JobPuller {
                 wait_ms.inspect(|_| self.pull_by(now));
             }
             Input::Pulled(reply) => self.finish_pull(now, reply),
+            Input::StoreFull => {
+                let at = self.timers.get(Timer::DropFailures).unwrap_or(now + PULL_INTERVAL);
+                self.timers.set(Timer::DropFailures, at);
+                self.finish_pull(now, None);
+            }
             Input::Woken(reply) => {
                 self.is_parked = false;
                 self.pull_by(reply.map_or(now + RETRY_DELAY, |()| now));
@@ -222,6 +230,10 @@ impl Machine for JobPuller {
         while let Some(timer) = self.timers.due(now) {
             match timer {
                 Timer::Lease => self.cancel_all(),
+                // A failure needs space, and only a success frees some. So these jobs go back uncounted.
+                Timer::DropFailures => {
+                    self.results.retain(|_, it| !matches!(it, AttemptResult::Failed(_)));
+                }
                 Timer::Declare => self.outputs.push_back(Output::Declare),
                 Timer::Pull => self.pull(now),
                 Timer::Abandon => {

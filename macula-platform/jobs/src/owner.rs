@@ -34,7 +34,7 @@ impl EntityBehavior for QueueBehavior {
         Box::new(QueueOwner {
             entities: self.0.clone(),
             cached: None,
-            counted_at: now,
+            counted_at: None,
             declared: DeclarationTimes::new(now),
         })
     }
@@ -50,7 +50,7 @@ struct QueueOwner {
     /// State after the last request, and its decoded form. The host may have discarded that state.
     cached: Option<(Bytes, QueueRecord, ReadyWindow)>,
     /// Time at which the silence of the workers was last counted.
-    counted_at: Instant,
+    counted_at: Option<Instant>,
     declared: DeclarationTimes,
 }
 
@@ -110,7 +110,7 @@ impl QueueOwner {
             *rows,
         );
         txn.load().await?;
-        let next_count = timer::count_silence(&mut txn.record, &mut self.counted_at, now);
+        let next_count = timer::count_silence(&mut txn, &mut self.counted_at, now);
         // Quotas refuse only producers. The job in a message was stored before, and a tick must not fail its declaration.
         let growth_max =
             if is_call && matches!(request, Request::Enqueue(_)) { i64::MAX } else { 0 };

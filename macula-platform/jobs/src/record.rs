@@ -66,6 +66,8 @@ pub(crate) struct QueueRecord {
     pub(crate) is_paused: bool,
     pub(crate) schedules: Vec<ScheduleStatus>,
     pub(crate) workers: BTreeMap<u64, WorkerEntry>,
+    /// Time at which their silence was last counted.
+    pub(crate) counted_ms: Option<u64>,
     /// Number of the last job, which is near its time in microseconds. So a restored or new queue repeats no id.
     pub(crate) last_id: u64,
     /// Range of the numbers of the ready rows.

@@ -8,7 +8,6 @@ use macula_platform_entity::Error;
 use super::claims::recover;
 use super::txn::QueueTxn;
 use crate::limits::{REQUEST_ROWS, ceil_ms};
-use crate::record::QueueRecord;
 use crate::rows::{self, JobEntry, decode};
 use crate::status::JobState;
 use crate::wire::Request;
@@ -19,14 +18,20 @@ const SECOND: Duration = Duration::from_secs(1);
 ///
 /// A longer gap counts as one second too, because workers could not reach an owner that did not run.
 pub(super) fn count_silence(
-    record: &mut QueueRecord,
-    counted_at: &mut Instant,
+    txn: &mut QueueTxn,
+    counted_at: &mut Option<Instant>,
     now: Instant,
 ) -> Duration {
+    let (record, now_ms) = (&mut txn.record, txn.now_ms);
+    let mut counted_ms = record.counted_ms.unwrap_or(now_ms).min(now_ms);
+    // On a host at its `entities_max`, no activation may last for a second.
+    let inherited = Duration::from_millis(now_ms - counted_ms).min(SECOND);
+    let counted_at = counted_at.get_or_insert_with(|| now.checked_sub(inherited).unwrap_or(now));
     if now >= *counted_at + SECOND {
-        *counted_at = now;
+        (*counted_at, counted_ms) = (now, now_ms);
         record.workers.values_mut().for_each(|worker| worker.silent_s += 1);
     }
+    record.counted_ms = (!record.workers.is_empty()).then_some(counted_ms);
     (*counted_at + SECOND).saturating_duration_since(now)
 }
 

@@ -28,6 +28,8 @@ mod proto;
 mod record;
 mod rows;
 mod status;
+#[cfg(test)]
+mod tests;
 mod wire;
 
 pub use client::Jobs;

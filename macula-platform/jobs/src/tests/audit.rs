@@ -1,0 +1,129 @@
+//! Comparison of a queue's record with its rows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::program::Order;
+use crate::JobState;
+use crate::record::QueueRecord;
+use crate::rows::{self, JobEntry, KeyTurns, decode};
+
+pub(super) const RECORD: &str = "state/macula-jobs/tasks";
+pub(super) const OWN_ROWS: &str = "due/macula-jobs/rows/tasks\t";
+
+/// Returns an error with this text unless the condition holds.
+macro_rules! require {
+    ($holds:expr, $($text:tt)+) => {
+        ($holds).then_some(()).ok_or_else(|| format!($($text)+))?
+    };
+}
+pub(super) use require;
+
+/// Content of the store.
+#[derive(Debug, Default)]
+pub(super) struct Snapshot {
+    pub(super) record: QueueRecord,
+    pub(super) rows: BTreeMap<String, Bytes>,
+    pub(super) orders: Order,
+    pub(super) messages: usize,
+}
+
+impl Snapshot {
+    pub(super) fn new(all: BTreeMap<String, Bytes>) -> Self {
+        let mut snapshot = Self::default();
+        for (key, value) in all {
+            snapshot.messages += usize::from(key.starts_with("inbox/"));
+            if key == RECORD {
+                snapshot.record = decode(&key, &value).unwrap();
+            } else if let Some(key) = key.strip_prefix(OWN_ROWS) {
+                snapshot.rows.insert(key.to_owned(), value);
+            } else if key.starts_with("state/order/") {
+                let Order { placed, reports } = decode(&key, &value).unwrap();
+                snapshot.orders.placed.extend(placed);
+                snapshot.orders.reports.extend(reports);
+            }
+        }
+        snapshot
+    }
+
+    fn table(&self, table: &'static str) -> impl Iterator<Item = (&String, &Bytes)> {
+        self.rows.iter().filter(move |(key, _)| key.starts_with(table))
+    }
+
+    pub(super) fn jobs(&self, table: &'static str) -> impl Iterator<Item = (&String, JobEntry)> {
+        self.table(table).flat_map(|(key, value)| {
+            decode::<Vec<JobEntry>>(key, value).unwrap().into_iter().map(move |job| (key, job))
+        })
+    }
+
+    /// Checks that the counts, cursors and claims fit the rows, and that each row has a purpose.
+    pub(super) fn audit(&self) -> Result<(), String> {
+        let (record, mut ids, mut bytes) = (&self.record, BTreeSet::new(), 0);
+        let (mut needed, mut active) = (BTreeSet::new(), BTreeMap::<_, usize>::new());
+        for (state, table) in [
+            (JobState::Ready, rows::READY),
+            (JobState::Delayed, rows::DELAYED),
+            (JobState::Blocked, rows::BLOCKED),
+            (JobState::Dead, rows::DEAD),
+        ] {
+            let mut count = 0;
+            for (key, job) in self.jobs(table) {
+                require!(ids.insert(job.id), "the job {} is stored twice", job.id);
+                (count, bytes) = (count + 1, bytes + job.len() as u64);
+                needed.extend(
+                    job.unique.as_deref().map(rows::unique).into_iter().chain([key.clone()]),
+                );
+                if let Some(key) = job.key.filter(|_| state != JobState::Dead) {
+                    *active.entry(rows::turns(&key)).or_default() +=
+                        usize::from(state != JobState::Blocked);
+                }
+            }
+            require!(
+                count == *record.counts.get(&state).unwrap_or(&0),
+                "{table} has {count} jobs: {record:?}"
+            );
+        }
+        require!(bytes == record.bytes, "the jobs have {bytes} bytes: {record:?}");
+        for (key, count) in active {
+            let turns = self.rows.get(&key).map(|row| decode::<KeyTurns>(&key, row).unwrap());
+            require!(
+                count > 0 && turns.is_some_and(|it| it.active == count),
+                "{key} has {count} active jobs: {turns:?}"
+            );
+            needed.insert(key);
+        }
+        for (key, value) in self.table("once/") {
+            let (_, until_ms): (u64, u64) = decode(key, value).unwrap();
+            needed
+                .extend([key.clone(), rows::expiry(until_ms, key.strip_prefix("once/").unwrap())]);
+        }
+        let wrong = &needed ^ &self.rows.keys().cloned().collect();
+        require!(wrong.is_empty(), "rows are missing or left over: {wrong:?}");
+        self.audit_positions()
+    }
+
+    fn audit_positions(&self) -> Result<(), String> {
+        let record = &self.record;
+        for (table, cursor) in
+            [(rows::DELAYED, &record.next_delayed), (rows::EXPIRY, &record.next_expiry)]
+        {
+            let Some((first, _)) = self.table(table).next() else { continue };
+            require!(
+                cursor.as_ref().is_some_and(|it| it <= first) && record.timer_ms.is_some(),
+                "no timer finds {first}: {record:?}"
+            );
+        }
+        let mut ready: BTreeSet<_> =
+            self.jobs(rows::READY).map(|(key, job)| (rows::number_of(key), job.id)).collect();
+        require!(
+            ready.iter().all(|(row, _)| (record.first_row..record.end_row).contains(row)),
+            "no read finds all of {ready:?}: {record:?}"
+        );
+        for claim in record.workers.values().flat_map(|worker| &worker.claims) {
+            require!(ready.remove(&(claim.0, claim.1)), "{claim:?} has no job of its own");
+        }
+        require!(ready.is_empty() == record.ready_since_ms.is_none(), "{ready:?} wait: {record:?}");
+        Ok(())
+    }
+}

@@ -1,0 +1,121 @@
+//! Wrapper of a queue's entity, which observes its record, and plants bugs in its requests and its state.
+
+use macula_core::network::BoxedFuture;
+use macula_core::supervision::Backoff;
+use macula_platform_entity::{EntityBehavior, EntityInstance, EntityJob, Error, JobOutcome};
+
+use super::program::{Probe, wall_ms};
+use crate::QueueBehavior;
+use crate::record::QueueRecord;
+use crate::rows::{decode, encode, job_id};
+use crate::wire::{AttemptResult, EnqueueReply, Request};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum QueueDefect {
+    /// A new owner does not know which jobs run.
+    ForgetsClaims,
+    /// A new owner does not know the recent starts.
+    ForgetsRate,
+    /// A new owner fires the last tick again.
+    RepeatsTick,
+    /// The owner takes jobs back before their worker has cancelled them.
+    ShortensLease,
+    /// A job that has snoozed counts as done.
+    DropsSnoozed,
+    /// A delayed job does not hold its key's turn.
+    DelaysWithoutKey,
+    /// A delay is rounded down to seconds.
+    RoundsDelayDown,
+    /// A job with a key sends no report.
+    OmitsReport,
+}
+
+impl QueueDefect {
+    fn change_request(self, request: &mut Request) {
+        match (self, request) {
+            (Self::ShortensLease, Request::Pull(pull)) => pull.lease_s = 1,
+            (Self::DropsSnoozed, Request::Pull(pull)) => {
+                let snoozed =
+                    pull.results.iter_mut().filter(|it| matches!(it.1, AttemptResult::Snoozed(_)));
+                snoozed.for_each(|it| it.1 = AttemptResult::Done(encode(&"")));
+            }
+            (_, Request::Enqueue(jobs)) => {
+                for new in jobs {
+                    match (self, &mut new.delay_ms) {
+                        (Self::DelaysWithoutKey, Some(_)) => new.job.key = None,
+                        (Self::RoundsDelayDown, Some(delay_ms)) => *delay_ms -= *delay_ms % 1_000,
+                        (Self::OmitsReport, _) if new.job.key.is_some() => new.job.report = None,
+                        _ => {}
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn change_loaded(self, record: &mut QueueRecord) {
+        match self {
+            Self::ForgetsClaims => record.workers.clear(),
+            Self::ForgetsRate => record.starts.clear(),
+            Self::RepeatsTick => record.schedules.iter_mut().for_each(|it| it.next_ms -= 1_000),
+            _ => {}
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct WatchedQueue(pub(super) QueueBehavior, pub(super) Probe);
+
+impl EntityBehavior for WatchedQueue {
+    fn instantiate(&self) -> Box<dyn EntityInstance> {
+        Box::new(WatchedOwner { owner: self.0.instantiate(), probe: self.1.clone(), is_new: true })
+    }
+
+    fn backoff(&self) -> Backoff {
+        self.0.backoff()
+    }
+}
+
+struct WatchedOwner {
+    owner: Box<dyn EntityInstance>,
+    probe: Probe,
+    is_new: bool,
+}
+
+impl EntityInstance for WatchedOwner {
+    fn handle(&mut self, mut job: EntityJob) -> BoxedFuture<'_, Result<JobOutcome, Error>> {
+        Box::pin(async move {
+            let defect = self.probe.lock().defect;
+            if let Some(defect) = defect {
+                let mut request = decode("a request", &job.message.body)?;
+                defect.change_request(&mut request);
+                job.message = request.message();
+                if let Some(state) = job.state.as_mut().filter(|_| self.is_new) {
+                    let mut record = decode("the record", state)?;
+                    defect.change_loaded(&mut record);
+                    *state = encode(&record);
+                }
+            }
+            let (before, queue, now_ms) = (job.state.clone(), job.address.clone(), wall_ms());
+            let is_producer = job.is_call() && job.message.body.starts_with(b"\x81\xa7enqueue");
+            let outcome = self.owner.handle(job).await?;
+            let Some(after) = &outcome.state else { return Ok(outcome) };
+            let (after, mut seen) =
+                (decode::<QueueRecord>("the record", after)?, self.probe.lock());
+            (self.is_new, seen.bytes.1) = (false, seen.bytes.1.max(after.bytes));
+            if is_producer
+                && after.last_id >= decode::<EnqueueReply>("a reply", &outcome.reply)?.first_id
+            {
+                seen.bytes.0 = seen.bytes.0.max(after.bytes);
+            }
+            if let Some(before) = before.filter(|_| after.options.rate_max.is_some()) {
+                let mut before = decode::<QueueRecord>("the record", &before)?.workers;
+                for (id, worker) in after.workers {
+                    let new = worker.claims.difference(&before.entry(id).or_default().claims);
+                    seen.claimed_ms.extend(new.map(|claim| (job_id(queue.id(), claim.1), now_ms)));
+                }
+            }
+            Ok(outcome)
+        })
+    }
+}

@@ -1,0 +1,144 @@
+//! Nodes that come and go, and that differ in their options, schedules and types.
+
+use serde::{Deserialize, Serialize};
+use test_needs::needs;
+use tokio::time::sleep;
+
+use super::cluster::{HOUR, JobCluster, SECOND, queue, setup};
+use super::program::{Step, Task, peak, slow, task, wall_ms};
+use crate::{Cron, Job, JobState, Queue, QueueStatus};
+
+fn cron(expression: &str) -> Cron {
+    Cron::new(expression, "UTC").unwrap()
+}
+
+#[needs(MACULA_SLOW)]
+#[tokio::test(start_paused = true)]
+async fn options_and_schedules_follow_a_deploy_and_its_rollback() {
+    let version = |bytes, times| queue().bytes_max(bytes).schedule("a", cron(times), &task(0, &[]));
+    let is = |bytes, times| {
+        move |it: &QueueStatus| it.bytes_max == bytes && it.schedules[0].cron == cron(times)
+    };
+    let (mut cluster, _) = JobCluster::of(version(1_000, "@daily")).await;
+    let new = cluster.add(version(2_000, "@hourly")).await;
+    cluster.until(is(2_000, "@hourly")).await;
+    cluster.add(queue()).await;
+    for _ in 0..15 {
+        sleep(5 * SECOND).await;
+        assert!(is(2_000, "@hourly")(&cluster.queue.status().await.unwrap()));
+    }
+    cluster.stop(new).await;
+    cluster.until(is(1_000, "@daily")).await;
+    assert_eq!(cluster.runs(|run| run.token), [0; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn options_and_schedules_end_with_their_last_node() {
+    let (mut cluster, node) =
+        JobCluster::of(queue().bytes_max(1_000).schedule("a", cron("@hourly"), &task(0, &[])))
+            .await;
+    cluster.work(node, queue()).await;
+    cluster.skip(8 * 24 * HOUR);
+    cluster.until(|it| it.bytes_max == 256 << 20 && it.schedules.is_empty()).await;
+    cluster.ends_with(0, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn limit_of_a_key_changes_for_its_stored_jobs() {
+    let (mut cluster, node) = JobCluster::of(queue()).await;
+    cluster.fill(30, |jobs, it| jobs.enqueue(&slow(it, 500)).key("a")).await;
+    for limit in [4, 2] {
+        cluster.work(node, queue().per_key_max(limit)).await;
+        cluster.until(|it| it.running == limit as u64 && it.ready == 0 && it.blocked > 0).await;
+    }
+    cluster.ends_with(30, 0).await;
+    assert_eq!(peak(&cluster.nodes.probe.lock().runs), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn drain_finishes_running_jobs_and_takes_no_others() {
+    let (mut cluster, old) = JobCluster::of(queue().concurrency_max(1)).await;
+    cluster.fill(3, |jobs, it| jobs.enqueue(&slow(it, 8_000))).await;
+    cluster.until(|it| it.running == 1).await;
+    let new = cluster.add(queue().concurrency_max(1)).await;
+    cluster.nodes.drain(old).await;
+    cluster.kill(old);
+    cluster.ends_with(3, 0).await;
+    assert_eq!(cluster.runs(|run| (run.token, run.node)), [(0, old), (1, new), (2, new)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_outlasts_a_crash_of_the_owner_and_ends_on_a_worker_without_contact() {
+    let (mut cluster, first) = JobCluster::for_crashes(queue()).await;
+    let second = cluster.nodes.add_host().await;
+    cluster.stop_worker(first).await;
+    sleep(5 * SECOND).await;
+    let owner = cluster.owner().await;
+    let worker = first + second - owner;
+    cluster.work(worker, Queue::new()).await;
+    cluster.jobs.enqueue(&task(0, &[Step::Hang, Step::Succeed])).await.unwrap();
+    cluster.until(|it| it.running == 1).await;
+    cluster.kill(owner);
+    let third = cluster.add(queue()).await;
+    sleep(15 * SECOND).await;
+    assert_eq!(cluster.runs(|run| run.ended), [u64::MAX]);
+    let cut_ms = wall_ms();
+    cluster.nodes.world.cut(worker);
+    cluster.ends_with(1, 0).await;
+    assert_eq!(cluster.runs(|run| (run.node, run.attempt)), [(worker, 1), (third, 2)]);
+    assert_eq!(peak(&cluster.nodes.probe.lock().runs), 1);
+    assert!(wall_ms() < cut_ms + 16_000);
+    assert_eq!(cluster.workers[&worker].0.problems().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_job_is_taken_back_although_other_entities_displace_the_queue() {
+    let mut setup = setup();
+    setup.config.entities_max = 1;
+    let (cluster, node) = JobCluster::with(setup, queue()).await;
+    cluster.jobs.enqueue(&task(0, &[Step::Hang])).await.unwrap();
+    cluster.until(|it| it.running == 1).await;
+    cluster.workers[&node].1.kill();
+    for _ in 0..30 {
+        cluster.jobs.enqueue(&task(0, &[])).tenant("other").await.unwrap();
+        sleep(SECOND / 3).await;
+    }
+    assert_eq!(cluster.queue.status().await.unwrap().ready, 1);
+}
+
+#[derive(Serialize, Deserialize)]
+struct NextTask {
+    name: String,
+}
+
+impl Job for NextTask {
+    const QUEUE: &str = Task::QUEUE;
+    type Output = ();
+}
+
+#[tokio::test(start_paused = true)]
+async fn undecodable_job_waits_for_a_worker_of_its_version() {
+    let (mut cluster, _) = JobCluster::of(queue().attempts_max(1)).await;
+    cluster.jobs.enqueue(&NextTask { name: "a".to_owned() }).await.unwrap();
+    cluster.jobs.enqueue(&task(0, &[])).await.unwrap();
+    let (_, error) = cluster.until(|it| it.done == 1 && it.delayed == 1).await.undecodable.unwrap();
+    assert!(error.contains("token"), "{error}");
+    let new = cluster.nodes.add_host().await;
+    let next = Queue::<NextTask>::new().handle(async |_, cx| {
+        assert_eq!(cx.attempt(), 1);
+        Ok(())
+    });
+    cluster.spawn(new, next).await;
+    cluster.ends_with(2, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_that_no_version_decodes_ends_as_a_dead_letter() {
+    let (cluster, _) = JobCluster::of(queue()).await;
+    cluster.jobs.enqueue(&NextTask { name: "a".to_owned() }).await.unwrap();
+    for _ in 0..70 {
+        cluster.until(|it| it.delayed + it.dead == 1).await;
+        cluster.queue.retry_all(JobState::Delayed).await.unwrap();
+    }
+    cluster.ends_with(0, 1).await;
+}

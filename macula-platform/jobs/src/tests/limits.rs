@@ -1,0 +1,285 @@
+//! Queues and stores at their limits, and the work that a queue costs.
+
+use std::time::Duration;
+
+use macula_platform_entity::Error;
+use macula_platform_entity::harness::ClusterSetup;
+use test_needs::needs;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::cluster::{HOUR, JobCluster, MS, SECOND, fixed, queue, setup};
+use super::program::{Step, Submission, Task, peak, slow, task, wall_ms};
+use crate::limits::{ERROR_LEN_MAX, JOB_LEN_MAX, RUNNING_MAX, SCHEDULES_MAX};
+use crate::rows::encode;
+use crate::{Cron, Enqueue, JobState, Queue};
+
+/// Returns the job with an encoding of this length.
+fn padded(mut task: Task, len: usize) -> Task {
+    task.padding = "x".repeat(len);
+    task.padding.truncate(2 * len - encode(&task).len());
+    task
+}
+
+/// Enqueues until a job is refused, and returns the number of the others.
+async fn fill_up(reason: &str, job: impl Fn() -> Enqueue) -> u64 {
+    for count in 0..2_000 {
+        if let Err(error) = job().await {
+            assert!(matches!(&error, Error::Full(why) if why.contains(reason)), "{error}");
+            return count;
+        }
+    }
+    panic!("no job is refused");
+}
+
+/// Starts a paused queue in the key-value store, which checks the limits of commits and pages itself.
+async fn embedded(queue: Queue<Task>) -> JobCluster {
+    let (cluster, _) = JobCluster::with(ClusterSetup { is_embedded: true, ..setup() }, queue).await;
+    cluster.queue.pause().await.unwrap();
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_store_is_worked_off_while_producers_keep_trying() {
+    let (mut cluster, node) = JobCluster::for_crashes(queue()).await;
+    cluster.queue.pause().await.unwrap();
+    cluster
+        .fill(60, |jobs, token| {
+            jobs.enqueue(&Task { work_ms: 300, ..task(token, &[Step::Fail, Step::Succeed]) })
+                .key((token % 20).to_string())
+        })
+        .await;
+    cluster.nodes.rates.lock().is_full = true;
+    cluster.kill(node);
+    cluster.add(queue()).await;
+    cluster.queue.resume().await.unwrap();
+    let jobs = cluster.jobs.clone();
+    let mut producer = JoinSet::from_iter([async move {
+        while fill_up("store is full", || jobs.enqueue(&task(0, &[]))).await == 0 {
+            sleep(20 * MS).await;
+        }
+    }]);
+    cluster.ends_with(60, 0).await;
+    assert!(producer.try_join_next().is_none());
+    assert_eq!(cluster.runs(|_| ()).len(), 120);
+    cluster.nodes.rates.lock().is_full = false;
+    cluster.until(|it| it.done > 60).await;
+}
+
+/// Fills a store with a quota, and returns the number of jobs.
+async fn at_quota(queue: Queue<Task>, job: &Task) -> (JobCluster, u64) {
+    let (cluster, _) = JobCluster::of(queue).await;
+    cluster.queue.pause().await.unwrap();
+    *cluster.nodes.memory.quota.lock() = Some(40 << 10);
+    let count = fill_up("store is full", || cluster.jobs.enqueue(job)).await;
+    cluster.queue.resume().await.unwrap();
+    (cluster, count)
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_at_its_quota_is_worked_off() {
+    let (cluster, count) = at_quota(queue(), &padded(task(0, &[]), 500)).await;
+    assert!(count > 50 && cluster.ends_with(count, 0).await.rows.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_at_its_quota_is_worked_off_although_errors_need_space() {
+    let job = Task { result_len: 200, ..task(0, &[Step::Fail, Step::Succeed]) };
+    let (cluster, count) = at_quota(queue(), &job).await;
+    cluster.ends_with(count, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_queue_refuses_programs_and_keeps_jobs_of_entities_and_ticks() {
+    let hourly = Cron::new("@hourly", "UTC").unwrap();
+    let (mut cluster, _) = JobCluster::of(queue().bytes_max(1_000).schedule(
+        "a",
+        hourly,
+        &padded(task(9, &[]), 1_000),
+    ))
+    .await;
+    cluster.host_orders().await;
+    let failing = padded(task(0, &[Step::GiveUp]), 500 - 64);
+    assert_eq!(fill_up("bytes_max", || cluster.jobs.enqueue(&failing)).await, 2);
+    // The first job fits into the reserve, and the last one into an empty queue.
+    for (token, len) in [(1, 900), (2, 1_000), (3, 3_000)] {
+        Submission::of(padded(task(token, &[]), len)).place(&cluster.jobs, "a").await.unwrap();
+    }
+    cluster.skip(HOUR);
+    sleep(12 * SECOND).await;
+    assert_eq!(
+        (cluster.snapshot().await.messages, cluster.runs(|run| run.token)),
+        (2, vec![0, 0, 1])
+    );
+    assert_eq!(cluster.queue.delete_all(JobState::Dead).await, Ok(2));
+    let reports = cluster.ends_with(4, 0).await.orders.reports;
+    assert_eq!(Vec::from_iter(reports.iter().map(|it| it.0)), [1, 2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tenant_at_its_quota_is_refused_and_works_off_its_jobs() {
+    let mut setup = setup();
+    setup.config.tenant_quota_kib = 100;
+    let mut cluster = JobCluster::start(setup).await;
+    let (node, job) =
+        (cluster.add(queue()).await, padded(task(0, &[Step::Fail, Step::Succeed]), 10_000));
+    assert_eq!(fill_up("quota", || cluster.jobs.enqueue(&job).tenant("a")).await, 10);
+    cluster.jobs.enqueue(&job).tenant("ab").await.unwrap();
+    cluster.work(node, queue().tenant("a")).await;
+    cluster.queue = cluster.jobs.queue("a/tasks");
+    cluster.until(|it| it.done == 10).await;
+    cluster.jobs.enqueue(&job).tenant("a").await.unwrap();
+    let others = cluster.jobs.queues("ab/").await.unwrap();
+    assert_eq!(Vec::from_iter(others.iter().map(|it| (&*it.name, it.ready))), [("ab/tasks", 1)]);
+}
+
+#[needs(MACULA_SLOW)]
+#[tokio::test(start_paused = true)]
+async fn largest_jobs_outputs_and_errors_fit_in_bulk() {
+    let mut cluster = embedded(queue().concurrency_max(100).attempts_max(2)).await;
+    cluster.host_orders().await;
+    let new = |token: u64, step| {
+        // The encoding of a long text has five more bytes.
+        let task =
+            Task { work_ms: 100, result_len: JOB_LEN_MAX - 5, ..task(token, &[Step::Fail, step]) };
+        Submission {
+            key: Some(format!("{:0256}", token % 22)),
+            ..Submission::of(padded(task, JOB_LEN_MAX))
+        }
+    };
+    for token in 0..12 {
+        new(token, Step::Succeed).place(&cluster.jobs, &"a".repeat(256)).await.unwrap();
+    }
+    cluster.fill(12, |jobs, token| new(12 + token, Step::Fail).enqueue(jobs)).await;
+    cluster.queue.resume().await.unwrap();
+    let reports = cluster.ends_with(12, 12).await.orders.reports;
+    assert_eq!(Vec::from_iter(reports.into_iter().map(|it| it.2)), vec![Ok(JOB_LEN_MAX - 5); 12]);
+    let dead = cluster.list(JobState::Dead, 1_000).await;
+    assert_eq!(
+        Vec::from_iter(dead.into_iter().map(|job| job.error.unwrap().len())),
+        [ERROR_LEN_MAX; 12]
+    );
+    assert_eq!(cluster.queue.retry_all(JobState::Dead).await, Ok(12));
+    cluster.ends_with(12, 12).await;
+    assert_eq!(cluster.runs(|_| ()).len(), 72);
+}
+
+#[needs(MACULA_SLOW)]
+#[tokio::test(start_paused = true)]
+async fn longest_keys_fit_in_bulk_and_leave_no_rows() {
+    let cluster =
+        embedded(queue().concurrency_max(200).attempts_max(2).backoff(fixed(SECOND))).await;
+    let key = |number: u64| format!("{:-<256}", format!("{number}/"));
+    let job = Task { work_ms: 100, result_len: 2_000, ..task(0, &[Step::Fail]) };
+    let fill = || {
+        cluster.fill(200, |jobs, it| {
+            jobs.enqueue(&job).key(key(it % 100)).once(key(it)).unique(key(it)).delay(SECOND)
+        })
+    };
+    assert_eq!(fill().await, fill().await);
+    cluster.queue.resume().await.unwrap();
+    cluster.ends_with(0, 200).await;
+    cluster.skip(HOUR);
+    assert_eq!(cluster.queue.delete_all(JobState::Dead).await, Ok(200));
+    sleep(15 * SECOND).await;
+    assert_eq!(cluster.snapshot().await.rows.len(), 0);
+    assert!(!cluster.jobs.enqueue(&job).once(key(0)).await.unwrap().is_duplicate);
+}
+
+#[tokio::test(start_paused = true)]
+async fn most_schedules_tick_at_one_time() {
+    let job = padded(task(0, &[]), JOB_LEN_MAX / SCHEDULES_MAX);
+    let all = (0..SCHEDULES_MAX).fold(queue(), |queue, it| {
+        queue.schedule(&format!("{it:0256}"), Cron::new("@hourly", "UTC").unwrap(), &job)
+    });
+    let (cluster, _) = JobCluster::of(all).await;
+    cluster.skip(5 * HOUR);
+    cluster.ends_with(SCHEDULES_MAX as u64, 0).await;
+}
+
+#[needs(MACULA_SLOW)]
+#[tokio::test(start_paused = true)]
+async fn most_claims_are_held_and_taken_back() {
+    let (mut cluster, node) = JobCluster::for_crashes(queue().concurrency_max(RUNNING_MAX)).await;
+    let count = RUNNING_MAX as u64;
+    cluster
+        .fill(count, |jobs, token| jobs.enqueue(&task(token, &[Step::Hang, Step::Succeed])))
+        .await;
+    cluster.until(|it| it.running == count).await;
+    cluster.add(queue().concurrency_max(RUNNING_MAX)).await;
+    cluster.jobs.enqueue(&task(0, &[])).await.unwrap();
+    sleep(2 * SECOND).await;
+    cluster.kill(node);
+    cluster.ends_with(count + 1, 0).await;
+    let runs = &cluster.nodes.probe.lock().runs;
+    assert_eq!((peak(runs), runs.len()), (RUNNING_MAX, 2 * RUNNING_MAX + 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rate_is_reached_and_not_exceeded() {
+    let (cluster, _) = JobCluster::of(queue().rate_max(5, 300 * MS)).await;
+    cluster.fill(30, |jobs, token| jobs.enqueue(&task(token, &[]))).await;
+    cluster.ends_with(30, 0).await;
+    let times = cluster.runs(|run| run.claimed_ms.unwrap());
+    assert!(times.windows(6).all(|it| (300..340).contains(&(it[5] - it[0]))), "{times:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn longest_durations_are_valid() {
+    let never = Duration::MAX;
+    let (cluster, _) = JobCluster::of(
+        queue().timeout(never).once_ttl(never).backoff(fixed(never)).rate_max(9, never),
+    )
+    .await;
+    cluster.jobs.enqueue(&task(0, &[])).delay(never).timeout(never).once("a").await.unwrap();
+    for step in [Step::Fail, Step::Snooze(u64::MAX)] {
+        cluster.jobs.enqueue(&task(0, &[step, Step::Succeed])).await.unwrap();
+    }
+    cluster.until(|it| it.delayed == 3).await;
+    sleep(3 * SECOND).await;
+    assert_eq!(cluster.queue.retry_all(JobState::Delayed).await, Ok(3));
+    cluster.ends_with(3, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn takeover_reads_one_page_of_a_backlog() {
+    let (mut cluster, node) = JobCluster::for_crashes(queue().concurrency_max(1)).await;
+    for token in 0..300 {
+        cluster.jobs.enqueue(&slow(token, 60_000)).await.unwrap();
+    }
+    cluster
+        .fill(600, |jobs, it| jobs.enqueue(&task(it, &[])).delay(HOUR).key((it / 2).to_string()))
+        .await;
+    cluster.kill(node);
+    cluster.take_rows_read();
+    cluster.add(queue()).await;
+    cluster.until(|it| it.running >= 16).await;
+    let count = cluster.take_rows_read();
+    assert!(count < 80, "{count} rows were read");
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_queue_writes_nothing_and_starts_a_job_at_once() {
+    let idle = || {
+        queue().rate_max(5, SECOND).schedule(
+            "a",
+            Cron::new("@daily", "UTC").unwrap(),
+            &task(0, &[]),
+        )
+    };
+    let (mut cluster, _) = JobCluster::of(idle()).await;
+    cluster.add(idle()).await;
+    cluster.jobs.enqueue(&task(0, &[])).once("a").await.unwrap();
+    cluster.jobs.enqueue(&task(0, &[])).delay(HOUR).await.unwrap();
+    sleep(10 * SECOND).await;
+    let commits = cluster.nodes.rates.lock().commits;
+    sleep(25 * SECOND).await;
+    assert_eq!(cluster.nodes.rates.lock().commits, commits);
+    for _ in 0..10 {
+        let began_ms = wall_ms();
+        cluster.jobs.enqueue(&task(0, &[])).await.unwrap();
+        sleep(330 * MS).await;
+        let took_ms = cluster.runs(|run| run.began_ms).pop().unwrap() - began_ms;
+        assert!(took_ms < 20, "{took_ms} ms");
+    }
+}

@@ -1,0 +1,347 @@
+//! Seeded worlds with all kinds of fault. [`History`] has the guarantees.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::path::{ChildId, Path};
+use macula_core::random::SeededRng;
+use macula_core::supervision::Backoff;
+use macula_platform_entity::harness::{CALLER, ClusterSetup, millis, pick};
+use macula_platform_entity::{Error, HOST_ID, QUEUE_KIND};
+use parking_lot::Mutex;
+use test_needs::needs;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::audit::Snapshot;
+use super::cluster::{HOUR, JobCluster, MS, SECOND, queue};
+use super::defects::QueueDefect;
+use super::history::{ATTEMPTS_MAX, History, Offer, RATE_PERIOD, TICK, WorldLimits};
+use super::program::{ORDER, Probe, Step, Submission, Task, task, wall_ms};
+use crate::rows::{self, decode};
+use crate::{Cron, Job as _, JobState, Jobs, Queue, QueueRef};
+
+const SEEDS: u64 = 4;
+const FAULTS_LAST: Duration = Duration::from_secs(10);
+
+/// Time after which no late call or commit takes effect.
+const LATE_MAX: Duration = Duration::from_secs(5);
+
+/// Time after the faults in which all jobs end.
+const HEALING_MAX: Duration = Duration::from_secs(180);
+
+type SharedHistory = Arc<Mutex<History>>;
+
+fn draw_submission(rng: &mut SeededRng, token: u64) -> Submission {
+    let steps = match rng.gen_range(100) {
+        0 => vec![Step::KillNode, Step::Succeed],
+        1 | 2 => vec![Step::Hang, Step::Succeed],
+        3..=7 => vec![Step::Fail],
+        8..=12 => vec![Step::GiveUp],
+        13..=17 => vec![Step::Panic, Step::Fail, Step::Succeed],
+        18..=25 => vec![Step::Snooze(rng.gen_range(1_000)), Step::Succeed],
+        _ => Vec::new(),
+    };
+    let work_ms =
+        if steps.is_empty() { pick(rng, [0, 0, 0, 2, 20, 50, 200, 200, 600, 4_200]) } else { 5 };
+    let padding = "x".repeat(if rng.gen_bool(0.05) { 2_000 } else { 0 });
+    let task = Task { token, work_ms, steps, padding, result_len: pick(rng, 0..9) };
+    let delay_ms = if rng.gen_bool(0.2) { rng.gen_range(3_000) } else { 0 };
+    let mut name = |share, count| rng.gen_bool(share).then(|| rng.gen_range(count).to_string());
+    let (key, once, unique) = (name(0.5, 4), name(0.2, 10), name(0.2, 2));
+    Submission { task, delay_ms, key, once, unique }
+}
+
+async fn offer(jobs: Jobs, probe: Probe, history: SharedHistory, mut rng: SeededRng) {
+    let (token, timeout) = (probe.event(), pick(&mut rng, [20 * MS, 4 * SECOND, 4 * SECOND]));
+    let new = draw_submission(&mut rng, token);
+    let order = (new.once.is_none() && new.unique.is_none() && rng.gen_bool(0.45))
+        .then(|| rng.gen_range(2).to_string());
+    let result = Err(Error::Unknown("the producer has ended".to_owned()));
+    let offer = Offer {
+        new: new.clone(),
+        order: order.clone(),
+        began_ms: wall_ms(),
+        ended: u64::MAX,
+        result,
+    };
+    history.lock().offers.insert(token, offer);
+    let result = match order {
+        Some(order) => new.place(&jobs, &order).await.map(|()| None),
+        None => match new.enqueue(&jobs).timeout(timeout).await {
+            Err(unknown @ Error::Unknown(_)) if new.once.is_some() && new.unique.is_none() => {
+                new.enqueue(&jobs).await.map(Some).or(Err(unknown))
+            }
+            result => result.map(Some),
+        },
+    };
+    history
+        .lock()
+        .offers
+        .entry(token)
+        .and_modify(|it| (it.ended, it.result) = (probe.event(), result));
+}
+
+async fn produce(jobs: Jobs, probe: Probe, history: SharedHistory, mut rng: SeededRng) {
+    let mut offers = JoinSet::new();
+    loop {
+        for _ in 0..pick(&mut rng, [1, 1, 1, 5]) {
+            offers.spawn(offer(jobs.clone(), probe.clone(), Arc::clone(&history), rng.split()));
+        }
+        sleep(millis(&mut rng, 2_500)).await;
+    }
+}
+
+async fn operate(queue: QueueRef, history: SharedHistory, mut rng: SeededRng) {
+    loop {
+        sleep(millis(&mut rng, 1_500)).await;
+        if rng.gen_bool(0.1) {
+            drop(queue.pause().await);
+            sleep(millis(&mut rng, 1_000)).await;
+            drop(queue.resume().await);
+        }
+        let state =
+            pick(&mut rng, [JobState::Ready, JobState::Delayed, JobState::Blocked, JobState::Dead]);
+        let last = queue.list(state, None, 2).await.unwrap_or_default().jobs.pop();
+        let Some(job) =
+            last.filter(|job| decode::<Task>("a job", &job.body).unwrap().token != TICK)
+        else {
+            continue;
+        };
+        if matches!(state, JobState::Delayed | JobState::Dead) && rng.gen_bool(0.6) {
+            history.lock().retried.insert(job.id.clone());
+            drop(queue.retry(&job.id).await);
+        } else {
+            history.lock().deleted.insert(job.id.clone());
+            drop(queue.delete(&job.id).await);
+        }
+    }
+}
+
+fn limited(limits: WorldLimits) -> Queue<Task> {
+    let queue = queue()
+        .timeout(4_500 * MS)
+        .attempts_max(ATTEMPTS_MAX)
+        .backoff(Backoff::exponential(50 * MS, SECOND))
+        .concurrency_max(limits.concurrency)
+        .running_max(limits.running)
+        .per_key_max(limits.per_key)
+        .bytes_max(limits.bytes);
+    limits.rate.into_iter().fold(queue, |queue, rate| queue.rate_max(rate, RATE_PERIOD))
+}
+
+fn scheduled(limits: WorldLimits) -> Queue<Task> {
+    limited(limits).schedule("tick", Cron::new("* * * * * *", "UTC").unwrap(), &task(TICK, &[]))
+}
+
+struct JobStorm {
+    cluster: JobCluster,
+    limits: WorldLimits,
+    rng: SeededRng,
+    history: SharedHistory,
+    clients: BTreeMap<u8, JoinSet<()>>,
+    background: JoinSet<()>,
+}
+
+impl JobStorm {
+    async fn start(seed: u64, defect: Option<QueueDefect>) -> Self {
+        let mut rng = SeededRng::from_seed(seed);
+        let limits = WorldLimits {
+            concurrency: pick(&mut rng, [2, 3, 16]),
+            running: pick(&mut rng, [3, 5, 100]),
+            per_key: pick(&mut rng, [1, 1, 2]),
+            rate: pick(&mut rng, [None, None, Some(7)]),
+            bytes: pick(&mut rng, [3_000, 1 << 20, 1 << 20]),
+        };
+        // Each of these choices takes much time to simulate.
+        let [is_embedded, has_three_voters, moves_orders] = [3, 4, 5].map(|it| seed % it == it - 2);
+        let mut setup = ClusterSetup {
+            seed,
+            is_embedded,
+            has_one_voter: !has_three_voters,
+            ..Default::default()
+        };
+        (setup.config.moves_max, setup.options.idle) =
+            (128, pick(&mut rng, [150 * MS, HOUR, HOUR]));
+        let mut cluster = JobCluster::start(setup).await;
+        cluster.nodes.probe.lock().defect = defect;
+        if moves_orders {
+            cluster.nodes.probe.lock().kinds = &[QUEUE_KIND, ORDER];
+        } else {
+            cluster.host_orders().await;
+        }
+        for _ in 0..2 {
+            cluster.add(scheduled(limits)).await;
+        }
+        cluster.until(|status| status.done > 0).await;
+        let (history, clients, background) = Default::default();
+        Self { cluster, limits, rng, history, clients, background }
+    }
+
+    /// Gives each node that runs a producer.
+    fn update_clients(&mut self) {
+        let Self { cluster, clients, history, rng, .. } = self;
+        clients.retain(|number, _| *number == CALLER || cluster.workers.contains_key(number));
+        let hosts = cluster.workers.iter().map(|(number, (jobs, _))| (*number, jobs));
+        for (number, jobs) in hosts.chain([(CALLER, &cluster.jobs)]) {
+            clients.entry(number).or_insert_with(|| {
+                JoinSet::from_iter([produce(
+                    jobs.clone(),
+                    cluster.nodes.probe.clone(),
+                    Arc::clone(history),
+                    rng.split(),
+                )])
+            });
+        }
+    }
+
+    async fn strike_host(&mut self) {
+        let Self { cluster, rng, background, limits, .. } = self;
+        let victim = pick(rng, cluster.workers.keys().copied());
+        let host = &cluster.nodes.hosts[&victim];
+        match rng.gen_range(10) {
+            0 | 1 => cluster.kill(victim),
+            2 => cluster.stop(victim).await,
+            3 => drop(host.drain.set_draining(!host.drain.is_draining())),
+            4 => {
+                let (root, child) = (
+                    host.tree.supervisor(&Path::root()).unwrap(),
+                    pick(rng, [HOST_ID, QUEUE_KIND]),
+                );
+                background.spawn(async move {
+                    drop(root.restart_running(ChildId::new(child).unwrap()).await);
+                });
+            }
+            5 => {
+                let (runtime, to) = (host.runtime.clone(), pick(rng, ["kv", "memory"]));
+                background.spawn(async move { drop(runtime.copy_to(to, true).await) });
+            }
+            6 => {
+                host.drain.set_draining(true);
+                cluster.nodes.setup.version.push('1');
+                cluster.add(scheduled(*limits)).await;
+                sleep(millis(rng, 1_000)).await;
+                cluster.stop(victim).await;
+            }
+            7 => {
+                let step_ms = rng.gen_range(4_000);
+                self.history.lock().set_back_ms += step_ms;
+                cluster.set_clock(wall_ms() - step_ms);
+            }
+            8 => cluster.nodes.rates.lock().is_full = true,
+            _ => cluster.work(victim, scheduled(*limits)).await,
+        }
+        if cluster.workers.len() < 2 {
+            cluster.add(scheduled(*limits)).await;
+        }
+    }
+
+    async fn strike_all(&mut self) {
+        let _operator = JoinSet::from_iter([operate(
+            self.cluster.queue.clone(),
+            Arc::clone(&self.history),
+            self.rng.split(),
+        )]);
+        let until = TokioClock.now() + FAULTS_LAST;
+        while TokioClock.now() < until {
+            self.update_clients();
+            sleep(millis(&mut self.rng, 1_500)).await;
+            self.cluster.replace_doomed(|| scheduled(self.limits)).await;
+            if self.cluster.nodes.strike(&mut self.rng, &mut self.background).await {
+                self.strike_host().await;
+            }
+        }
+        self.clients.clear();
+    }
+
+    /// Ends the faults and the schedule, and waits until the queue has no rows.
+    async fn heal(&mut self) -> Result<Snapshot, String> {
+        let (Self { cluster, limits, history, .. }, began) = (self, TokioClock.now());
+        cluster.nodes.heal().await;
+        cluster.nodes.hosts.values().for_each(|host| _ = host.drain.set_draining(false));
+        let (mut snapshot, mut has_schedule) = (Snapshot::default(), true);
+        while TokioClock.now() < began + HEALING_MAX {
+            sleep(SECOND).await;
+            cluster.replace_doomed(|| limited(*limits)).await;
+            let Some(all) = cluster.nodes.rows().await else { continue };
+            snapshot = Snapshot::new(all);
+            snapshot.audit()?;
+            if snapshot.record.is_paused {
+                drop(cluster.queue.resume().await);
+            }
+            if TokioClock.now() < began + LATE_MAX {
+                continue;
+            }
+            // Dead letters may fill the queue, while jobs of entities wait.
+            for (_, job) in snapshot.jobs(rows::DEAD) {
+                let id = rows::job_id(Task::QUEUE, job.id);
+                history.lock().dead.insert(id.clone(), *job.failures.unwrap());
+                drop(cluster.queue.delete(&id).await);
+            }
+            // The workers that have lived through the faults must do all other jobs.
+            let is_tick = |body: &[u8]| decode::<Task>("a job", body).unwrap().token == TICK;
+            if snapshot.messages > 0
+                || !snapshot
+                    .jobs(rows::READY)
+                    .chain(snapshot.jobs(rows::DELAYED))
+                    .all(|(_, job)| is_tick(&job.body))
+            {
+                continue;
+            }
+            if std::mem::take(&mut has_schedule) {
+                for number in Vec::from_iter(cluster.workers.keys().copied()) {
+                    cluster.work(number, limited(*limits)).await;
+                }
+                cluster.skip(HOUR);
+            } else if snapshot.rows.is_empty() {
+                return Ok(snapshot);
+            }
+        }
+        Err(format!("the queue has not healed: {snapshot:?}"))
+    }
+}
+
+/// Runs a world, and returns the number of its runs.
+fn world(seed: u64, defect: Option<QueueDefect>) -> Result<usize, String> {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    let run = async {
+        let mut storm = JobStorm::start(seed, defect).await;
+        storm.strike_all().await;
+        let end = storm.heal().await?;
+        let seen = storm.cluster.nodes.probe.lock();
+        storm.history.lock().check(storm.limits, &seen, &end).map(|()| seen.runs.len())
+    };
+    runtime.unwrap().block_on(Box::pin(run)).map_err(|why| format!("seed {seed}: {why}"))
+}
+
+#[test]
+fn jobs_keep_guarantees_under_faults() {
+    let results: Vec<_> = macula_core::sim::seeds(SEEDS).map(|seed| world(seed, None)).collect();
+    let wrong: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
+    assert!(wrong.is_empty(), "{wrong:#?}; MACULA_SEED replays one of them");
+    let runs = results.iter().flatten().sum::<usize>() / results.len();
+    println!("{} worlds, each with {runs} runs on average", results.len());
+    assert!(runs > 25 || results.len() == 1, "a world has only {runs} runs");
+}
+
+#[needs(MACULA_SLOW)]
+#[test]
+fn job_worlds_detect_planted_bugs() {
+    for (defect, symptom) in [
+        (QueueDefect::ForgetsClaims, "beside itself"),
+        (QueueDefect::ForgetsRate, "exceed the rate"),
+        (QueueDefect::RepeatsTick, "fired twice"),
+        (QueueDefect::ShortensLease, "beside itself"),
+        (QueueDefect::DropsSnoozed, "is lost"),
+        (QueueDefect::DelaysWithoutKey, "out of order"),
+        (QueueDefect::RoundsDelayDown, "is early"),
+        (QueueDefect::OmitsReport, "has the reports []"),
+    ] {
+        let mut found = (0..60).filter_map(|seed| world(seed, Some(defect)).err());
+        let found = found.find(|why| why.contains(symptom));
+        println!("{defect:?}: {:.100}", found.unwrap_or_else(|| panic!("{defect:?} is not found")));
+    }
+}

@@ -24,7 +24,10 @@ async fn stored_sample_is_read_and_worked_off() {
     cluster.nodes.memory.rows.lock().extend(SAMPLE.lines().map(parse_row));
     let hourly = Cron::new("@hourly", "Europe/Berlin").unwrap();
     cluster.skip(HOUR / 60);
-    cluster.add(queue().schedule("hourly", hourly, &task(9, &[]))).await;
+    let node = cluster.add(queue().schedule("hourly", hourly, &task(9, &[]))).await;
+    // The sample has stored replies to the node that hosts nothing.
+    cluster.jobs = cluster.workers[&node].0.clone();
+    cluster.queue = cluster.jobs.queue("tasks");
     cluster.host_orders().await;
     let status = cluster.until(|it| it.is_paused && it.ready > 1).await;
     assert_eq!(

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
+use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::path::InvalidId;
 use macula_core::stopping::DrainHold;
@@ -26,6 +27,7 @@ use super::config::KindOptions;
 use super::directory::owner_in;
 use super::error::{EntityStoreError, Error};
 use super::job::EntityBehavior;
+use super::labels::check::LabelChecker;
 use super::limits::{HOST_INPUTS_MAX, PAGE_ROWS};
 use super::metrics::{ACTIVE, COMMIT_DURATION, COMMITS, FAILING, SHARDS};
 use super::proto::host::{self, KindReport, ShardHost};
@@ -92,7 +94,13 @@ impl EntityRuntime {
         behavior: Arc<dyn EntityBehavior>,
         supervisor: SupervisorHandle,
     ) {
-        let hosted = Arc::new(KindRuntime::new(kind, options, behavior, supervisor));
+        let mut hosted = KindRuntime::new(kind, options, Arc::clone(&behavior), supervisor);
+        if !behavior.label_names().is_empty() {
+            let (runtime, checked) = (self.clone(), Arc::clone(&hosted.labels_checked));
+            let checker = LabelChecker { runtime, kind: kind.to_owned(), behavior, checked };
+            hosted.label_checker = Some(self.0.directory.spawn(checker.run()));
+        }
+        let hosted = Arc::new(hosted);
         // The lock orders this with the start of the host.
         let mut kinds = self.0.kinds.write();
         kinds.insert(kind.into(), Arc::clone(&hosted));
@@ -112,6 +120,7 @@ fn kind_inputs(kind: Arc<str>, hosted: &KindRuntime) -> [Input; 2] {
         Arc::clone(&kind),
         hosted.options,
         hosted.behavior.backoff(),
+        hosted.label_checker.is_some(),
     ));
     [host, Input::Placement(placement::Input::Kind { kind, is_hosted: true })]
 }
@@ -340,6 +349,7 @@ impl HostEffects {
             }
             host::Output::StopActor(number) => drop(self.workers.remove(&number)),
             host::Output::Notify(receivers) => self.notify(receivers),
+            host::Output::Changed((node, all)) => self.send_notice(node, Request::Changed(all)),
             host::Output::Publish(topic, body) => {
                 self.runtime.0.parts.publisher.publish(&topic, body);
             }
@@ -357,12 +367,12 @@ impl HostEffects {
                 by_owner.entry(owner.node).or_default().push(receiver);
             }
         }
-        for (owner, receivers) in by_owner {
-            let runtime = self.runtime.clone();
-            self.tasks.spawn(async move {
-                drop(runtime.request(owner, Request::Notify(receivers), NOTIFY_TIMEOUT).await);
-            });
-        }
+        by_owner.into_iter().for_each(|(owner, all)| self.send_notice(owner, Request::Notify(all)));
+    }
+
+    fn send_notice(&mut self, node: NodeId, notice: Request) {
+        let runtime = self.runtime.clone();
+        self.tasks.spawn(async move { drop(runtime.request(node, notice, NOTIFY_TIMEOUT).await) });
     }
 
     fn record(&mut self, report: KindReport) {

@@ -141,12 +141,18 @@ fn fnv1a(bytes: impl Iterator<Item = u8>) -> u64 {
 ///
 /// [`Error::Invalid`].
 pub(super) fn check_kind(kind: &str) -> Result<(), Error> {
+    check_identifier("a kind of entity", kind)
+}
+
+/// Validates a kind, or the name of a label.
+#[doc(hidden)]
+pub fn check_identifier(what: &str, name: &str) -> Result<(), Error> {
     let is_legal = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
-    if (1..=KIND_LEN_MAX).contains(&kind.len()) && kind.chars().all(is_legal) {
+    if (1..=KIND_LEN_MAX).contains(&name.len()) && name.chars().all(is_legal) {
         return Ok(());
     }
     Err(Error::Invalid(format!(
-        "a kind of entity has 1 to {KIND_LEN_MAX} ASCII letters, digits, `_` and `-`, and {kind:?} has not"
+        "{what} has 1 to {KIND_LEN_MAX} ASCII letters, digits, `_` and `-`, and {name:?} has not"
     )))
 }
 

@@ -16,4 +16,8 @@ pub(super) enum EntityDefect {
     ForgetsReminderAtEviction,
     /// A message whose notification was lost is never found.
     NoSweep,
+    /// The followers of an entity get no notice of its change.
+    ForgetsFollowers,
+    /// A check of labels corrects only the entities whose records differ.
+    TrustsLabelRows,
 }

@@ -58,13 +58,16 @@ impl PlacementDirectory {
     pub(super) fn subscribe(&self) -> watch::Receiver<TableView> {
         self.follower.get_or_init(|| {
             let (refresh, failure) = (Arc::clone(&self.refresh), Arc::clone(&self.failure));
-            let follower = follow(self.kv.clone(), self.view.clone(), refresh, failure);
-            let runtime = self.runtime.clone().unwrap_or_else(tokio::runtime::Handle::current);
-            let mut tasks = JoinSet::new();
-            tasks.spawn_on(follower, &runtime);
-            tasks.into()
+            self.spawn(follow(self.kv.clone(), self.view.clone(), refresh, failure)).into()
         });
         self.view.subscribe()
+    }
+
+    /// Runs a task on the runtime of the node, until the returned set is dropped.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinSet<()> {
+        let mut tasks = JoinSet::new();
+        tasks.spawn_on(task, &self.runtime.clone().unwrap_or_else(tokio::runtime::Handle::current));
+        tasks
     }
 
     pub(super) fn view(&self) -> TableView {

@@ -84,8 +84,10 @@ pub struct KindStatus {
 pub struct EntityPage {
     /// The ids. A page may be empty although more follow.
     pub ids: Vec<String>,
-    /// Id after which the next page begins; `None` on the last page.
+    /// Id or cursor after which the next page begins; `None` on the last page.
     pub next: Option<String>,
+    /// True if a list by label may lack entities or have wrong ones: its labels are not checked since the last move of a shard.
+    pub is_partial: bool,
 }
 
 fn kind_shards(kind: &str, table: &KindTable) -> KindShards {
@@ -202,7 +204,8 @@ impl EntityRuntime {
                 .map_or(true, |record| record.state.is_some() || !record.reminders.is_empty())
         };
         let next = page.rows.last().filter(|_| page.has_more).and_then(id);
-        Ok(EntityPage { ids: page.rows.iter().filter(exists).filter_map(id).collect(), next })
+        let ids = page.rows.iter().filter(exists).filter_map(id).collect();
+        Ok(EntityPage { ids, next, is_partial: false })
     }
 
     /// Reads the ids and states of a kind that have a prefix, or only those in the shards of this node.
@@ -234,7 +237,7 @@ impl EntityRuntime {
                     .filter(|_| is_own || !only_own);
                 found.extend(state.map(|state| (address.id().to_owned(), state)));
             }
-            next = page.rows.last().filter(|_| page.has_more).map(|(key, _)| rows::after(key));
+            next = page.next_key();
         }
         Ok(found)
     }

@@ -1,6 +1,8 @@
 //! Interface between the runtime and the handlers of a kind: a job, and its outcome.
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,6 +14,7 @@ use tokio::sync::oneshot;
 
 use super::address::{EntityAddress, check_name};
 use super::error::Error;
+use super::labels::value::{EntityLabels, LabelValue, check_labels};
 use super::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, RETRY_BACKOFF, millis};
 use super::own_rows::{OwnRows, RowActions};
 use super::record::ReminderEntry;
@@ -40,6 +43,33 @@ pub trait EntityBehavior: Debug + Send + Sync {
     fn backoff(&self) -> Backoff {
         RETRY_BACKOFF
     }
+
+    /// Returns the names of the kind's labels.
+    fn label_names(&self) -> BTreeSet<String> {
+        BTreeSet::new()
+    }
+
+    /// Returns the labels of a state, each with its name.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Undecodable`].
+    fn labels(&self, _of: &EntityAddress, _state: &[u8]) -> Result<Vec<(&str, LabelValue)>, Error> {
+        Ok(Vec::new())
+    }
+}
+
+/// Returns the labels of a state in their stored form. An entity without a state has none.
+pub(super) fn labels_of(
+    behavior: &dyn EntityBehavior,
+    address: &EntityAddress,
+    state: Option<Bytes>,
+) -> Result<EntityLabels, Error> {
+    let Some(state) = state else { return Ok(EntityLabels::new()) };
+    let labels = catch_unwind(AssertUnwindSafe(|| behavior.labels(address, &state)))
+        .map_err(|_panic| Error::Failed(format!("a label of {address} has panicked")))??;
+    check_labels(labels.iter().map(|(name, value)| value.stored(name)).collect())
+        .map_err(|error| Error::Invalid(format!("{address}: {error}")))
 }
 
 /// Handlers of one entity, which may cache its decoded state.
@@ -117,6 +147,10 @@ pub struct JobActions {
     pub(super) expiry: Option<Option<u64>>,
     pub(super) messages: Vec<(EntityAddress, EntityMessage)>,
     pub(super) publications: Vec<(String, Bytes)>,
+    /// Labels after the request, if they were derived again.
+    pub(super) labels: Option<EntityLabels>,
+    /// Labels whose rows are written even if the record has no change for them.
+    pub(super) suspect_labels: EntityLabels,
     #[doc(hidden)]
     pub rows: Option<Box<RowActions>>,
     /// Error of an action that could not return it. The request fails with it.

@@ -10,6 +10,7 @@
 //! | whether a host can work | `condition`, `sample` |
 //! | calls | `client`, `session`, `batch`, `cycles`, `service` |
 //! | storage | `record`, `own_rows`, `store` |
+//! | following and finding | `follow`, `labels` |
 //! | operators | `inspect`, `stored`, `repair` |
 
 #[macro_use(planted)]
@@ -30,8 +31,10 @@ mod error_codes;
 #[cfg(any(test, feature = "harness"))]
 #[doc(hidden)]
 pub mod harness;
+mod follow;
 mod inspect;
 mod job;
+mod labels;
 pub mod limits;
 #[doc(hidden)]
 pub mod metrics;
@@ -61,6 +64,8 @@ pub use config::{Config, KindOptions};
 pub use error::{EntityStoreError, Error};
 pub use inspect::{EntityPage, EntityPlacement, HostShards, KindShards, KindStatus};
 pub use job::{CommitBarrier, EntityBehavior, EntityInstance, EntityJob, JobActions, JobOutcome};
+pub use labels::query::LabelQuery;
+pub use labels::value::LabelValue;
 pub use repair::EntityRepair;
 pub use runtime::{EntityPublisher, EntityRuntime, EntityRuntimeParts};
 pub use store::copy::CopyReport;
@@ -75,6 +80,8 @@ pub use wire::EntityMessage;
 pub use wire::REPLY_LIMITS;
 #[doc(hidden)]
 pub use {
-    address::{QUEUE_KIND, check_name},
+    address::{QUEUE_KIND, check_identifier, check_name},
+    follow::EncodedFollower,
     own_rows::{OwnRows, RowActions},
+    wire::{FOLLOW_REQUEST, RELABEL_REQUEST},
 };

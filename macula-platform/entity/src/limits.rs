@@ -25,6 +25,15 @@ pub const REMINDERS_MAX: usize = 64;
 /// Maximum number of messages that one request sends to entities. Together they have at most [`REQUEST_LEN_MAX`] bytes.
 pub const MESSAGES_MAX: usize = 64;
 
+/// Maximum number of the labels of an entity. A label with several values counts once for each.
+pub const LABELS_MAX: usize = 16;
+
+/// Maximum length of the name of a label together with its text, in bytes.
+pub const LABEL_LEN_MAX: usize = 512;
+
+/// Time without a notice after which a follower reads again, because notices can be lost.
+pub(super) const FOLLOW_INTERVAL: Duration = Duration::from_secs(15);
+
 /// Back-off of a message or a reminder that fails, unless its kind has another one.
 #[doc(hidden)]
 pub const RETRY_BACKOFF: Backoff =

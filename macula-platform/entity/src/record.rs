@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::address::EntityAddress;
 use super::error::Error;
+use super::labels::value::EntityLabels;
 use super::limits::{SESSION_TTL, millis};
 use super::store::rows;
 use super::wire::EntityMessage;
@@ -45,6 +46,8 @@ pub(super) struct EntityRecord {
     pub(super) failures: WorkFailures,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) overflow: Option<ReplyOverflow>,
+    #[serde(skip_serializing_if = "EntityLabels::is_empty")]
+    pub(super) labels: EntityLabels,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,6 +99,24 @@ impl EntityRecord {
         self.stamp = self.stamp.saturating_add(1).max(now_ms.saturating_mul(1_000));
         let sent_ms = (self.stamp / 1_000 > now_ms).then_some(now_ms);
         (self.stamp, encode(&MessageRow { name: message.name, body: message.body, sent_ms }))
+    }
+
+    /// Replaces the labels. Returns the writes for those that change, and for the suspect ones.
+    pub(super) fn set_labels(
+        &mut self,
+        address: &EntityAddress,
+        labels: EntityLabels,
+        suspects: &EntityLabels,
+    ) -> Vec<(String, Option<Bytes>)> {
+        let old = std::mem::replace(&mut self.labels, labels);
+        let write =
+            |it: &String| (rows::label(address, it), self.labels.contains(it).then(Bytes::new));
+        old.symmetric_difference(&self.labels).chain(suspects).map(write).collect()
+    }
+
+    /// Removes the labels, and returns the deletions of their rows.
+    pub(super) fn clear_labels(&mut self, address: &EntityAddress) -> Vec<(String, Option<Bytes>)> {
+        self.set_labels(address, EntityLabels::new(), &EntityLabels::new())
     }
 
     /// Removes the state, the reminders and the expiry.
@@ -151,9 +172,9 @@ impl EntityRecord {
         self.reminders.values().filter_map(ReminderEntry::began_ms).max()
     }
 
-    /// Returns an upper bound of the length of the state and the reminders.
+    /// Returns an upper bound of the length of the state, the reminders and the labels.
     pub(super) fn data_len(&self) -> usize {
-        data_len(self.state.as_ref(), &self.reminders)
+        data_len(self.state.as_ref(), &self.reminders, &self.labels)
     }
 }
 
@@ -186,13 +207,16 @@ pub(super) fn encode(value: &impl Serialize) -> Bytes {
     wire::encode(value).unwrap_or_else(|error| unreachable!("plain data has an encoding: {error}"))
 }
 
-/// Returns an upper bound of the stored length of a state and reminders.
+/// Returns an upper bound of the stored length of a state, reminders and labels.
 pub(super) fn data_len(
     state: Option<&Bytes>,
     reminders: &BTreeMap<String, ReminderEntry>,
+    labels: &EntityLabels,
 ) -> usize {
     let reminders = reminders.iter().map(|(name, reminder)| name.len() + reminder.message.len());
-    state.map_or(0, Bytes::len) + reminders.map(|len| len + ENTRY_OVERHEAD).sum::<usize>()
+    // A label is in the record, and in the key of its row.
+    let entries = reminders.chain(labels.iter().map(|label| 2 * label.len()));
+    state.map_or(0, Bytes::len) + entries.map(|len| len + ENTRY_OVERHEAD).sum::<usize>()
 }
 
 /// Removes a reminder that has fired, or moves it to its first tick after `now_ms`.

@@ -146,6 +146,10 @@ async fn repair_rows(
     };
     let mut writes = BTreeMap::from_iter(record.due_row(address).map(|(key, _)| (key, None)));
     let now_ms = millis(TokioClock.since_epoch());
+    // The next host derives the labels of a new state.
+    if repair.overwrites_state() {
+        writes.extend(record.clear_labels(address));
+    }
     let count = match repair {
         EntityRepair::DropMessages(ids) => {
             let before = writes.len();

@@ -21,6 +21,7 @@ use super::condition::{HostCondition, HostOperation};
 use super::config::Config;
 use super::directory::PlacementDirectory;
 use super::error::Error;
+use super::follow::FollowedEntities;
 use super::proto;
 use super::proto::host::KindReport;
 use super::session::CallSessions;
@@ -64,6 +65,7 @@ pub(super) struct Shared {
     pub(super) rights: Option<Arc<dyn CallerRights>>,
     pub(super) directory: PlacementDirectory,
     pub(super) sessions: CallSessions,
+    pub(super) followed: FollowedEntities,
     pub(super) outboxes: CallOutboxes,
     pub(super) batches: ServedBatches,
     /// Inputs of the host, while it runs.
@@ -84,6 +86,7 @@ impl EntityRuntime {
             rights: parts.port.own_rights(),
             directory: PlacementDirectory::new(&parts.kv),
             sessions: CallSessions::new(parts.client),
+            followed: FollowedEntities::new(),
             outboxes: CallOutboxes::default(),
             batches: ServedBatches::new(parts.client),
             parts,

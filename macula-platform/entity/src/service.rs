@@ -1,6 +1,7 @@
 //! Requests of callers to this node.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,15 +15,17 @@ use tokio::sync::oneshot;
 use super::address::EntityAddress;
 use super::batch::{BATCH_CALLS_MAX, BATCHED_LEN_MAX};
 use super::error::Error;
+use super::job::labels_of;
 use super::proto::Input;
 use super::proto::host::{self, CallResponder};
+use super::record::encode;
 use super::repair::EntityRepair;
 use super::runtime::EntityRuntime;
 use super::store::rows;
 use super::table::StoreMarker;
 use super::wire::{
-    BatchedCall, CALL_LEN_MAX, CallAttempt, NOTICE_LEN_MAX, REPLY_LIMITS, REQUEST_LIMITS, Request,
-    RequestDigest, Response,
+    BatchedCall, CALL_LEN_MAX, CallAttempt, FOLLOW_REQUEST, LabelStatus, NOTICE_LEN_MAX,
+    REPLY_LIMITS, REQUEST_LIMITS, Request, RequestDigest, Response,
 };
 
 impl EntityRuntime {
@@ -67,17 +70,27 @@ impl EntityRuntime {
     }
 
     /// Does the part of a call that needs the types of its kind, so that no code of the program runs in the host.
-    fn prepare(&self, call: &mut CallAttempt) -> Result<(), Error> {
+    fn prepare(&self, caller: &Caller, call: &mut CallAttempt) -> Result<(), Error> {
+        if call.message.name == FOLLOW_REQUEST && call.is_idempotent() {
+            let message = wire::decode(&call.message.body);
+            call.message = message.map_err(|error| Error::Invalid(error.to_string()))?;
+            call.follower = Some(caller.node().into());
+            call.check()?;
+            if call.is_repair() || call.to.is_queue() {
+                return Err(Error::Invalid("repairs and queues cannot be followed".to_owned()));
+            }
+        }
         let kind = || self.0.kinds.read().get(call.to.kind()).cloned();
         if call.is_repair()
             && let EntityRepair::ReplaceState(state) = EntityRepair::decode(&call.message)?
             && let Some(kind) = kind()
         {
-            kind.behavior.check_state(&call.to, state).map_err(|error| {
+            kind.behavior.check_state(&call.to, state.clone()).map_err(|error| {
                 Error::Invalid(format!(
                     "the new state is refused; with it, calls would fail: {error}"
                 ))
             })?;
+            call.labels = labels_of(&*kind.behavior, &call.to, Some(state))?;
         }
         if call.once.is_some() {
             let normal_form = kind().and_then(|kind| kind.behavior.normal_form(&call.message));
@@ -113,7 +126,7 @@ impl EntityRuntime {
                 RequestRefusal::Forbidden(reason) => Error::Forbidden(reason),
                 RequestRefusal::Failed(reason) => Error::Unsupported(reason),
             });
-            match admitted.and_then(|()| self.prepare(&mut call)) {
+            match admitted.and_then(|()| self.prepare(caller, &mut call)) {
                 Ok(()) => inputs.push(host::Input::Call(call, batch.responder(index))),
                 Err(error) => batch.finish(index, Response::Refused(error)),
             }
@@ -133,7 +146,7 @@ impl EntityRuntime {
         let (sender, response) = oneshot::channel();
         let responder = CallResponder(Box::new(|response| drop(sender.send(response))));
         let (input, has_response) = match request {
-            Request::Call(mut call) => match self.prepare(&mut call) {
+            Request::Call(mut call) => match self.prepare(caller, &mut call) {
                 Ok(()) => (host::Input::Call(Box::new(call), responder), true),
                 Err(error) => return Response::Refused(error),
             },
@@ -146,6 +159,17 @@ impl EntityRuntime {
             Request::Waiters(entity) => (host::Input::Waiters(entity, responder), true),
             Request::Notify(receivers) => (host::Input::Notify(receivers), false),
             Request::Withdraw { to, id, cycle } => (host::Input::Withdraw { to, id, cycle }, false),
+            Request::Changed(entities) => {
+                self.0.followed.read_again(&entities);
+                return Response::Accepted;
+            }
+            Request::Labels(kind, shards) => {
+                let hosted = self.0.kinds.read().get(&*kind).cloned();
+                let Some(hosted) = hosted else { return Response::NotOwner };
+                let checked = hosted.labels_checked.load(Ordering::Relaxed);
+                let reply = encode(&LabelStatus { names: hosted.behavior.label_names(), checked });
+                (host::Input::Confirm(kind.into(), shards, reply, responder), true)
+            }
             Request::Problem(entity) => {
                 let reports = self.0.reports.lock();
                 let mut all = reports.get(entity.kind()).into_iter().flat_map(|it| &it.problems);
@@ -190,6 +214,10 @@ fn admit_call(caller: &Caller, call: &CallAttempt) -> Result<(), RequestRefusal>
 fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
     let failed = |error: &dyn std::fmt::Display| RequestRefusal::Failed(error.to_string());
     let request = wire::from_body(encoded, &REQUEST_LIMITS).map_err(|error| failed(&error))?;
+    let admit_all = |pattern: &str| {
+        let checked = if caller.has_part_rules() { caller.check_part(pattern) } else { Ok(()) };
+        checked.map_err(RequestRefusal::Forbidden)
+    };
     let addresses = match &request {
         Request::Call(call) if call.is_repair() || encoded.len() <= CALL_LEN_MAX => {
             return admit_call(caller, call).map(|()| request);
@@ -199,7 +227,10 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
         Request::Waiters(address)
         | Request::Problem(address)
         | Request::Withdraw { to: address, .. } => std::slice::from_ref(address),
-        Request::Notify(addresses) => addresses,
+        Request::Notify(addresses) | Request::Changed(addresses) => addresses,
+        Request::Labels(kind, _) => {
+            return admit_all(&EntityAddress::access_pattern(kind, "")).map(|()| request);
+        }
         Request::Calls(_, calls)
             if calls.len() > BATCH_CALLS_MAX
                 || calls.iter().any(|call| call.len() > BATCHED_LEN_MAX) =>
@@ -209,12 +240,7 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
         // Each call of a batch is admitted by itself, and only its node can collect the outcome.
         Request::Calls(..) | Request::Collect(_) => &[],
         // A copy concerns all entities.
-        Request::CheckStore(_) => {
-            if caller.has_part_rules() {
-                caller.check_part("**").map_err(RequestRefusal::Forbidden)?;
-            }
-            &[]
-        }
+        Request::CheckStore(_) => return admit_all("**").map(|()| request),
     };
     for address in addresses.iter().filter(|_| caller.has_part_rules()) {
         caller.check_part(&address.access_name()).map_err(RequestRefusal::Forbidden)?;
@@ -297,8 +323,11 @@ mod tests {
                 chain,
                 timeout_ms: 1,
                 digest: None,
+                follower: None,
+                labels: [].into(),
             }),
             Request::Notify(vec![own, to.clone()]),
+            Request::Changed(vec![to.clone()]),
             Request::Waiters(to.clone()),
             Request::Problem(to.clone()),
             Request::Withdraw { to, id, cycle: Vec::new() },
@@ -311,6 +340,8 @@ mod tests {
 
     #[test]
     fn each_request_needs_the_right_to_all_its_entities() {
+        let labels = refusal(&Request::Labels("cart".to_owned(), Vec::new()));
+        assert_eq!(labels, Some(RequestRefusal::Forbidden("cart.**".to_owned())));
         let check = Request::CheckStore(super::StoreMarker::default());
         assert_eq!(refusal(&check), Some(RequestRefusal::Forbidden("**".to_owned())));
         // Batches have tests of their own.

@@ -89,6 +89,13 @@ pub struct RowPage {
     pub has_more: bool,
 }
 
+impl RowPage {
+    /// Returns the key at which the next page begins.
+    pub(crate) fn next_key(&self) -> Option<String> {
+        self.rows.last().filter(|_| self.has_more).map(|(key, _)| rows::after(key))
+    }
+}
+
 /// Atomic write of at most 128 rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoreCommit {

@@ -1,11 +1,15 @@
 //! Messages between callers and the owners of entities.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
+use macula_core::identity::NodeId;
 use macula_core::wire::{Limits, validate};
 use serde::{Deserialize, Serialize};
 
 use super::address::{EntityAddress, check_name};
 use super::error::Error;
+use super::labels::value::EntityLabels;
 use super::limits::{RECORD_LEN_MAX, REQUEST_LEN_MAX};
 use super::table::StoreMarker;
 
@@ -23,6 +27,12 @@ pub const REPLY_LIMITS: Limits = Limits::for_body(64 << 20);
 
 /// Name of the request of an operator, which no type has.
 pub(super) const REPAIR_REQUEST: &str = "macula.repair";
+
+/// Name of the request of a follower, whose body is another request. So an owner that would commit its changes refuses it.
+pub const FOLLOW_REQUEST: &str = "macula.follow";
+
+/// Name of the request that derives the labels of an entity again. The body has the labels whose rows may be wrong.
+pub const RELABEL_REQUEST: &str = "macula.relabel";
 
 /// Encoded request to an entity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +101,12 @@ pub(super) struct CallAttempt {
     /// Digest of a request with a key, which the owner computes.
     #[serde(skip)]
     pub(super) digest: Option<RequestDigest>,
+    /// Node that follows the entity with this request, which the owner has unwrapped.
+    #[serde(skip)]
+    pub(super) follower: Option<Box<NodeId>>,
+    /// Labels of the state that a repair sets, which the owner derives.
+    #[serde(skip)]
+    pub(super) labels: EntityLabels,
 }
 
 /// Hashes of a request: of its bytes, and of its normal form. The first is the same for all versions of the owner, and the
@@ -150,6 +166,8 @@ impl CallAttempt {
             chain: Vec::new(),
             timeout_ms: 0,
             digest: None,
+            follower: None,
+            labels: EntityLabels::new(),
         }
     }
 
@@ -198,6 +216,18 @@ pub(super) enum Request {
     CheckStore(StoreMarker),
     /// Asks why an entity fails. The reason is the error of a refusal.
     Problem(EntityAddress),
+    /// Notice to a follower: these entities have changed.
+    Changed(Vec<EntityAddress>),
+    /// Asks for the [`LabelStatus`] of a kind. The host must have fenced the earlier owners of these shards.
+    Labels(String, Vec<u8>),
+}
+
+/// Labels of a kind at a host.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct LabelStatus {
+    pub(super) names: BTreeSet<String>,
+    /// Revision of the last claim before the host's last complete check.
+    pub(super) checked: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,7 @@
 //! Actor of one entity, and the task that keeps it in its supervisor.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use macula_core::backoff::exponential_delay;
@@ -9,17 +10,22 @@ use macula_core::supervision::{
     AdminError, Availability, ChildKey, ChildSpec, Handle, Shutdown, StartedChild,
     SupervisorHandle, Worker,
 };
+use macula_core::wire;
 use metrics::{Counter, Histogram};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::address::EntityAddress;
 use super::batch::reports::ActorReports;
 use super::config::KindOptions;
-use super::job::{CommitBarrier, EntityBehavior, EntityInstance, EntityJob};
+use super::error::Error;
+use super::job::{CommitBarrier, EntityBehavior, EntityInstance, EntityJob, JobOutcome, labels_of};
+use super::labels::value::check_labels;
 use super::metrics::{HANDLER_DURATION, REQUESTS};
 use super::proto::host::{self, ActivationId, ActorEvent, CallResponder};
+use super::wire::RELABEL_REQUEST;
 
 /// Shortest and longest delay before a request to the supervisor is repeated.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(500));
@@ -44,6 +50,9 @@ pub(super) struct CallingJob {
 pub(super) struct KindRuntime {
     pub(super) options: KindOptions,
     pub(super) behavior: Arc<dyn EntityBehavior>,
+    /// Task that checks the labels, if the kind has any.
+    pub(super) label_checker: Option<JoinSet<()>>,
+    pub(super) labels_checked: Arc<AtomicU64>,
     supervisor: SupervisorHandle,
     succeeded: Counter,
     failed: Counter,
@@ -63,6 +72,8 @@ impl KindRuntime {
         Self {
             options,
             behavior,
+            label_checker: None,
+            labels_checked: Arc::default(),
             supervisor,
             succeeded: counter("ok"),
             failed: counter("failed"),
@@ -124,7 +135,7 @@ impl EntityActor {
         let mut chain = std::mem::take(&mut job.chain);
         chain.push(job.address.clone());
         let handler =
-            CALLER.scope(CallingJob { chain, deadline: job.deadline }, instance.handle(*job));
+            CALLER.scope(CallingJob { chain, deadline: job.deadline }, self.outcome(job, instance));
         let Ok(result) = timeout(limit, handler).await else {
             return Err(
                 format!("the handler has not finished within {}", format_duration(limit)).into()
@@ -134,6 +145,26 @@ impl EntityActor {
         if result.is_ok() { &self.kind.succeeded } else { &self.kind.failed }.increment(1);
         self.report(ActorEvent::Finished(number, result.map(Box::new)));
         Ok(())
+    }
+
+    /// Runs the handler of a job, and derives the labels of a new state.
+    async fn outcome(
+        &self,
+        job: Box<EntityJob>,
+        instance: &mut dyn EntityInstance,
+    ) -> Result<JobOutcome, Error> {
+        let labels = |state| labels_of(&*self.kind.behavior, &self.id.address, state).map(Some);
+        if job.message.name == RELABEL_REQUEST {
+            let (mut outcome, suspects) = (JobOutcome::default(), wire::decode(&job.message.body));
+            outcome.actions.suspect_labels = check_labels(suspects.unwrap_or_default())?;
+            outcome.actions.labels = labels(job.state)?;
+            return Ok(outcome);
+        }
+        let mut outcome = instance.handle(*job).await?;
+        if outcome.state.is_some() {
+            outcome.actions.labels = labels(outcome.state.clone())?;
+        }
+        Ok(outcome)
     }
 
     fn report(&self, event: ActorEvent) {

@@ -9,6 +9,7 @@ pub(super) mod clock;
 pub(super) mod commits;
 mod dispatch;
 pub(super) mod failures;
+mod followers;
 mod inbox;
 mod job_changes;
 mod jobs;
@@ -43,6 +44,7 @@ use activation::Activation;
 use activations::ActivationTable;
 use clock::{ClockStep, HostClock};
 use commits::CommitQueue;
+use followers::FollowerNodes;
 use quota::TenantQuotas;
 use suspects::CrashSuspects;
 use wakeups::{DueScan, WakeQueue};
@@ -84,6 +86,7 @@ struct OwnedShard {
 
 #[derive(Debug)]
 struct HostedKind {
+    has_labels: bool,
     options: KindOptions,
     backoff: Backoff,
     /// Number of entities in memory.
@@ -114,6 +117,7 @@ pub(crate) struct ShardHost {
     /// Failures of entities whose commit has failed, and the time of that.
     unstored: BTreeMap<EntityAddress, (WorkFailures, Instant)>,
     suspects: CrashSuspects,
+    followers: FollowerNodes,
     quotas: TenantQuotas,
     /// Last error of an operation that calls wait for.
     store_error: Option<EntityStoreError>,
@@ -152,6 +156,7 @@ impl ShardHost {
             unstored: BTreeMap::new(),
             suspects: CrashSuspects::default(),
             quotas: TenantQuotas::new(config.tenant_quota_kib),
+            followers: FollowerNodes::default(),
             store_error: None,
             full_until: None,
             clock: HostClock::new(clock),
@@ -351,10 +356,12 @@ impl Machine for ShardHost {
 
     fn handle(&mut self, now: Instant, input: Input) {
         match input {
-            Input::Kind(kind, options, backoff) => {
-                let hosted = HostedKind { options, backoff, active: 0, is_sweeping: false };
+            Input::Kind(kind, options, backoff, has_labels) => {
+                let hosted =
+                    HostedKind { has_labels, options, backoff, active: 0, is_sweeping: false };
                 let hosted = self.kinds.entry(kind).or_insert(hosted);
                 (hosted.options, hosted.backoff) = (options, backoff);
+                hosted.has_labels = has_labels;
             }
             Input::Clock(at, since_epoch) => self.set_clock(now, (at, since_epoch)),
             Input::MixedKinds(kinds) => self.mixed_kinds = kinds,
@@ -364,6 +371,12 @@ impl Machine for ShardHost {
             Input::Withdraw { to, id, cycle } => self.withdraw(&to, id, cycle),
             Input::Waiters(entity, responder) => self.report_waiters(now, &entity, responder),
             Input::Notify(addresses) => addresses.iter().for_each(|to| self.notify(now, to)),
+            Input::Confirm(kind, shards, reply, responder) => {
+                let epoch = |number| self.open_epoch(&ShardId { number, kind: Arc::clone(&kind) });
+                let owns = shards.into_iter().all(|number| epoch(number).is_some());
+                let response = if owns { Response::Done(Ok(reply)) } else { Response::NotOwner };
+                self.outputs.push_back(Output::Respond(responder, response));
+            }
             Input::Acquired(result) => self.set_epochs(now, &result),
             Input::Loaded(id, result) => self.load(now, &id, result),
             Input::Range(purpose, result) => self.on_range(now, purpose, result),
@@ -397,6 +410,7 @@ impl Machine for ShardHost {
         if self.outputs.is_empty() {
             self.request_epochs();
             self.send_commits();
+            self.outputs.extend(self.followers.poll_notice().map(Output::Changed));
         }
         self.outputs.pop_front().or_else(|| self.quotas.poll_request().map(Output::Measure))
     }

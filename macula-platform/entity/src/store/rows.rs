@@ -5,13 +5,14 @@
 //! | `state/KIND/ID` | the record of the entity |
 //! | `due/KIND/SHARD/TIME/ID` | the entity has work at that time. The value is empty, or the time at which a reminder was last set |
 //! | `inbox/KIND/SHARD/ID<tab>STAMP-SENDER` | a message to the entity |
+//! | `label/KIND/NAME/VALUE<tab>ID` | none: the entity has this [label](crate::labels::value) |
 //! | `reply/KIND/ID<tab>ENTRY` | stored replies that do not fit into the record |
 //! | `due/KIND/rows/ID<tab>KEY` | a row of the entity's own. Earlier releases copy this table to another store, and read only the parts of shards |
 
 use crate::address::{EntityAddress, ShardId};
 
 /// Prefixes of all rows.
-pub(crate) const TABLES: [&str; 4] = ["due/", "inbox/", "reply/", "state/"];
+pub(crate) const TABLES: [&str; 5] = ["due/", "inbox/", "label/", "reply/", "state/"];
 
 pub(crate) fn fence(shard: &ShardId) -> String {
     format!("{}/{:03}", shard.kind, shard.number)
@@ -23,6 +24,14 @@ pub(crate) fn states(kind: &str) -> String {
 
 pub(crate) fn state(address: &EntityAddress) -> String {
     ["state/", address.kind(), "/", address.id()].concat()
+}
+
+pub(crate) fn labels(kind: &str) -> String {
+    format!("label/{kind}/")
+}
+
+pub(crate) fn label(address: &EntityAddress, label: &str) -> String {
+    ["label/", address.kind(), "/", label, "\t", address.id()].concat()
 }
 
 pub(crate) fn kind_replies(kind: &str) -> String {

@@ -64,7 +64,7 @@ async fn sum(
     while let Some(from) = next {
         let page = store.range(from, end.clone(), PAGE_ROWS).await?;
         len += page.rows.iter().filter_map(|(key, value)| usage(key, value)).sum::<usize>() as u64;
-        next = page.rows.last().filter(|_| page.has_more).map(|(key, _)| rows::after(key));
+        next = page.next_key();
     }
     Ok(len)
 }

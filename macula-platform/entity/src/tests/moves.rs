@@ -304,6 +304,8 @@ fn owner_refuses_call_after_pause_before_its_timers_have_run() {
         let id = EntityCallId { client: 1, serial: 1 };
         let attempt = CallAttempt {
             digest: None,
+            follower: None,
+            labels: [].into(),
             to: to.clone(),
             message,
             id,

@@ -84,6 +84,8 @@ pub(super) struct EntityChanges {
     /// True if a queue has got new jobs.
     pub(super) adds_data: bool,
     pub(super) rows: Vec<(String, Option<Bytes>)>,
+    /// Number of rows that one job can need for labels.
+    pub(super) label_rows: usize,
     /// True if a message was removed from the inbox.
     pub(super) handled_messages: bool,
     /// True if a reminder was set or removed.
@@ -115,9 +117,10 @@ impl EntityChanges {
         self.spare_rows() > 0 && self.rows_len() <= REQUEST_LEN_MAX
     }
 
-    /// Returns the number of rows that are left beside the record and the messages of one more job.
+    /// Returns the number of rows that are left beside the record, and the messages and labels of one more job.
     pub(super) const fn spare_rows(&self) -> usize {
-        COMMIT_ROWS_MAX.saturating_sub(self.rows.len() + RECORD_ROWS + MESSAGES_MAX)
+        COMMIT_ROWS_MAX
+            .saturating_sub(self.rows.len() + RECORD_ROWS + MESSAGES_MAX + self.label_rows)
     }
 
     /// Adds a write, in place of an earlier one with its key.
@@ -154,6 +157,8 @@ pub(super) struct Activation {
     /// True while the entity counts against its tenant's share of the busy ones.
     pub(super) is_counted_busy: bool,
     pub(super) last_used: Instant,
+    /// True if only a check of labels has called the entity. A check must not fill the memory.
+    pub(super) leaves_at_once: bool,
     /// Time to which the entity's timer was last set.
     pub(super) timer_at: Instant,
     /// Limits of woken entities against which this one counts.
@@ -182,6 +187,7 @@ impl Activation {
             idle_number: None,
             is_counted_busy: false,
             last_used: now,
+            leaves_at_once: false,
             timer_at: now,
             wake: None,
         }

@@ -63,6 +63,7 @@ fn seal<'a>(address: &EntityAddress, activation: &'a mut Activation) -> &'a Enti
     activation.committing.get_or_insert_with(|| {
         let mut changes = std::mem::take(&mut activation.pending);
         activation.is_queued_for_commit = false;
+        activation.pending.label_rows = changes.label_rows;
         let (record, due) = (&activation.record, activation.record.due_ms());
         if !changes.has_record {
             return changes;

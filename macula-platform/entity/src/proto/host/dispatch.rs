@@ -106,7 +106,8 @@ impl ShardHost {
         if !is_busy {
             activation.calls.shrink_to_fit();
             // Each scan would wake an entity again whose work backs off.
-            if leaves_at <= now && !activation.has_due_work(wall_ms) {
+            if (leaves_at <= now || activation.leaves_at_once) && !activation.has_due_work(wall_ms)
+            {
                 return Some("the entity has left memory");
             }
         }

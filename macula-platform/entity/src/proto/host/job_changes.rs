@@ -42,13 +42,16 @@ impl JobChanges {
         actions.error.clone().map_or(Ok(()), Err)?;
         let reminders = changed_reminders(activation, source, &outcome, wall_ms);
         let state = outcome.state.as_ref().filter(|_| !is_volatile);
+        let is_relabel = actions.labels.is_some() && outcome.state.is_none();
         let has_rows = reminders.is_some()
+            || is_relabel
             || actions.expiry.is_some_and(|expiry| expiry != record.expires_ms)
             || !actions.messages.is_empty()
             || state.is_some();
         let data_len = data_len(
             state.or(record.state.as_ref()),
             reminders.as_ref().unwrap_or(&record.reminders),
+            actions.labels.as_ref().unwrap_or(&record.labels),
         );
         let sent = actions.messages.iter();
         let messages_len: usize =
@@ -62,6 +65,8 @@ impl JobChanges {
         let keyed = call.and_then(|it| Some((it.once.as_ref()?, &it.message.name)));
         let after = after + keyed.map_or(0, |(key, name)| keyed_len(key, name, &outcome.reply));
         let growth = i64::try_from(after.cast_signed() - before.cast_signed()).unwrap_or(0);
+        // A tenant at its quota must not keep the labels of its kind incomplete.
+        let growth = if is_relabel { 0 } else { growth };
         let growth = actions.rows.as_ref().map_or(growth, |own| own.growth);
         let messages_len =
             messages_len + actions.rows.as_ref().map_or(0, |own| own.rows.written().1);
@@ -71,6 +76,15 @@ impl JobChanges {
     }
 
     fn check(&self, address: &EntityAddress, source: &JobSource) -> Result<(), Error> {
+        let JobOutcome { state, actions, .. } = &self.outcome;
+        if let Some(call) = source.call().filter(|call| call.attempt.follower.is_some())
+            && (self.has_rows || state.is_some() || !actions.publications.is_empty())
+        {
+            return Err(Error::Invalid(format!(
+                "the request {} changes {address} or sends something: follow a request that only reads",
+                call.attempt.message.name
+            )));
+        }
         let (len, reply_len) = (self.data_len, self.outcome.reply.len());
         let reply_len_max =
             COMMIT_DATA_LEN_MAX.saturating_sub(len + self.messages_len).min(RECORD_LEN_MAX);
@@ -107,6 +121,10 @@ impl JobChanges {
         if let Some(own) = actions.rows {
             pending.adds_data |= own.growth > 0;
             own.rows.into_writes().for_each(|(key, value)| pending.set_row(key, value));
+        }
+        if let Some(labels) = actions.labels {
+            let writes = record.set_labels(address, labels, &actions.suspect_labels);
+            writes.into_iter().for_each(|(key, value)| pending.set_row(key, value));
         }
         let current = if self.is_volatile { volatile_state } else { &mut record.state };
         *current = state.or_else(|| current.take());

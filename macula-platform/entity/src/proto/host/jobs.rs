@@ -196,6 +196,10 @@ impl ShardHost {
             activation.pending.is_deletion |= activation.is_stored;
             (activation.volatile_state, activation.pending.has_record) = (None, true);
             activation.record.delete();
+            for (key, value) in activation.record.clear_labels(address) {
+                activation.pending.set_row(key, value);
+            }
+            self.followers.notify(address);
             self.clear_problem(address, activation);
         }
         if activation.record.obsolete_ms().is_some_and(|at| at <= wall_ms) {

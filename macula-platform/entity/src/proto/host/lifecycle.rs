@@ -11,10 +11,11 @@ use super::messages::{ActivationId, CallResponder, Output};
 use super::{ShardHost, Timer};
 use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, Error};
+use crate::limits::LABELS_MAX;
 use crate::record::EntityRecord;
 use crate::repair::EntityRepair;
 use crate::store::rows;
-use crate::wire::{CallAttempt, EntityCallId, Response};
+use crate::wire::{CallAttempt, EntityCallId, RELABEL_REQUEST, Response};
 
 /// Time after which an entity that ended with work left is woken again.
 const REWAKE_DELAY: Duration = Duration::from_secs(1);
@@ -36,6 +37,10 @@ impl ShardHost {
         let overloaded = |reason| {
             Response::Refused(Error::Overloaded(format!("the owner of {address} {reason}")))
         };
+        if attempt.follower.as_ref().is_some_and(|it| !self.followers.insert(now, &address, **it)) {
+            let response = overloaded("has too many entities with followers");
+            return self.outputs.push_back(Output::Respond(responder, response));
+        }
         let (tenant, is_repair) = (address.tenant_key(), attempt.is_repair());
         // The longer the queue of an entity is, the more it has to leave to the others.
         let found = self.activations.get(&address);
@@ -47,12 +52,15 @@ impl ShardHost {
         }
         let deadline = deadline_after(now, Duration::from_millis(attempt.timeout_ms));
         let is_busy = found.is_some_and(|found| found.idle_number.is_none());
+        let leaves =
+            attempt.message.name == RELABEL_REQUEST && found.is_none_or(|it| it.leaves_at_once);
         let has_share = is_busy || self.busy.has_capacity(tenant, 1);
         if !has_share || (found.is_none() && self.activate(now, &address).is_none()) {
             let response = overloaded("has too many busy entities (entities.entities_max)");
             return self.respond(&address, responder, response);
         }
         self.change(now, &address, |_, activation| {
+            activation.leaves_at_once = leaves;
             let at = if is_repair { 0 } else { activation.calls.len() };
             activation.calls.insert(at, WaitingCall { attempt, responder, deadline, stored: None });
         });
@@ -110,6 +118,7 @@ impl ShardHost {
         result: Result<Option<Bytes>, EntityStoreError>,
     ) {
         let address = &id.address;
+        let has_labels = self.kinds.get(address.kind()).is_some_and(|kind| kind.has_labels);
         let Some(activation) = self.current(id) else { return };
         let stored = match result {
             Ok(stored) => stored,
@@ -129,6 +138,9 @@ impl ShardHost {
                 self.set_problem(now, address, error.to_string());
                 return self.refuse_activation(now, address, &error);
             }
+        }
+        if has_labels || !activation.record.labels.is_empty() {
+            activation.pending.label_rows = 2 * LABELS_MAX;
         }
         let due = activation.record.due_ms();
         // The row that has woken the entity may be left from a record that an operator has deleted.
@@ -191,6 +203,9 @@ impl ShardHost {
         activation.idle_number.and_then(|number| self.idle.remove(&number));
         self.wakes.follow(now, address, &mut activation, false);
         self.suspects.release(address);
+        if activation.volatile_state.is_some() {
+            self.followers.notify(address);
+        }
         self.timers.clear(Timer::Entity(address.clone()));
         self.kinds.entry(address.shard().kind.clone()).and_modify(|kind| kind.active -= 1);
         let forgets = planted!(self.bug, crate::bug::EntityDefect::ForgetsReminderAtEviction);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use macula_core::identity::NodeId;
 use macula_core::supervision::Backoff;
 
 use crate::address::{EntityAddress, ShardId};
@@ -58,7 +59,8 @@ pub(crate) enum RangePurpose {
 
 #[derive(Debug)]
 pub(crate) enum Input {
-    Kind(Arc<str>, KindOptions, Backoff),
+    /// Kind that the node hosts, and true if the kind has labels.
+    Kind(Arc<str>, KindOptions, Backoff, bool),
     /// Monotonic time, and the wall clock just before it.
     Clock(Instant, Duration),
     /// Kinds that also have a host of release 0.2.0.
@@ -76,6 +78,8 @@ pub(crate) enum Input {
     },
     Waiters(EntityAddress, CallResponder),
     Notify(Vec<EntityAddress>),
+    /// Asks for this reply, if the host has an epoch for each of these shards of a kind.
+    Confirm(Arc<str>, Vec<u8>, Bytes, CallResponder),
     Acquired(Result<u64, EntityStoreError>),
     Loaded(ActivationId, Result<Option<Bytes>, EntityStoreError>),
     Range(RangePurpose, Result<RowPage, EntityStoreError>),
@@ -104,6 +108,8 @@ pub(crate) enum Output {
     StopActor(u64),
     /// Tells the owners of these entities that they have messages.
     Notify(Vec<EntityAddress>),
+    /// Tells a node that these entities, which it follows, have changed.
+    Changed((NodeId, Vec<EntityAddress>)),
     Publish(String, Bytes),
     /// An entity has begun to fail.
     Problem(EntityAddress, String),

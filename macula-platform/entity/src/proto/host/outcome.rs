@@ -224,6 +224,10 @@ impl ShardHost {
         wall_ms: u64,
     ) {
         self.quotas.reserve(address, changes.growth);
+        let forgets = planted!(self.bug, crate::bug::EntityDefect::ForgetsFollowers);
+        if changes.outcome.state.is_some() && !forgets {
+            self.followers.notify(address);
+        }
         for (topic, body) in changes.apply(address, activation, wall_ms) {
             match activation.last_changes() {
                 Some(changes) => changes.publications.push((topic, body)),

@@ -78,8 +78,7 @@ impl ReplyRows {
         };
         let is_expired =
             |value: &Bytes| decode(value).replies_until_ms() <= Some(collection.began_ms);
-        collection.next =
-            page.rows.last().filter(|_| page.has_more).map(|(key, _)| rows::after(key));
+        collection.next = page.next_key();
         let expired = page.rows.into_iter().filter(|(_, value)| is_expired(value));
         (collection.expired, collection.is_reading) =
             (expired.map(|(key, _)| key).collect(), false);

@@ -50,6 +50,7 @@ impl ShardHost {
                     outcome.actions.expire(None);
                 }
                 outcome.state = Some(state);
+                outcome.actions.labels = Some(call.attempt.labels.clone());
                 1_usize
             }
             Ok(EntityRepair::Delete) => {

@@ -185,6 +185,7 @@ impl ShardHost {
     pub(super) fn start_sweep(&mut self, now: Instant, kind: Arc<str>) {
         self.report(now, &kind);
         self.quotas.prune(now);
+        self.followers.prune(now);
         self.timers.set(Timer::Sweep(Arc::clone(&kind)), now + SWEEP_INTERVAL);
         let has_shards = self.shards.keys().any(|shard| shard.kind == kind);
         let sweeps = has_shards && !planted!(self.bug, crate::bug::EntityDefect::NoSweep);

@@ -143,7 +143,12 @@ impl HostDriver {
     }
 
     pub(super) fn set_options(&mut self, options: KindOptions) {
-        self.handle(Input::Kind(KIND.into(), options, Backoff { jitter: 0.0, ..RETRY_BACKOFF }));
+        self.handle(Input::Kind(
+            KIND.into(),
+            options,
+            Backoff { jitter: 0.0, ..RETRY_BACKOFF },
+            false,
+        ));
     }
 
     pub(super) fn handle(&mut self, input: Input) -> String {
@@ -223,6 +228,8 @@ impl HostDriver {
             chain: vec![address("caller")],
             timeout_ms: 500,
             digest: None,
+            follower: None,
+            labels: [].into(),
         };
         let outputs = self.handle(Input::Call(Box::new(attempt), CallResponder(Box::new(drop))));
         // The start of a retry is committed first.

@@ -1,0 +1,208 @@
+//! Comparison of the labels of a kind with its states, which fills in new labels and removes wrong ones.
+//!
+//! A host without the labels leaves no trace of the states that it has changed, but it needs a claim to change any. So a check
+//! holds until the next claim to a shard of the kind. The owner of the first shard checks, and the owners of the entities write.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use macula_core::backoff::exponential_delay;
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::NodeId;
+use macula_core::wire;
+use macula_platform_store::kv::command::Revision;
+use tokio::time::{sleep, timeout};
+
+use super::value::EntityLabels;
+use crate::address::EntityAddress;
+use crate::directory::TableView;
+use crate::error::Error;
+use crate::job::{EntityBehavior, labels_of};
+use crate::limits::{PAGE_ROWS, SHARDS};
+use crate::record::{EntityRecord, encode};
+use crate::runtime::EntityRuntime;
+use crate::store::{EntityStore, rows};
+use crate::table::{KindTable, PlacementTable};
+use crate::wire::{EntityMessage, LabelStatus, RELABEL_REQUEST, Request, Response};
+
+/// Shortest and longest time without a move before a check. Each failure doubles the time.
+const DELAYS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(600));
+
+/// Number of failures in a row that a deploy or a takeover explains.
+const QUIET_FAILURES_MAX: u32 = 4;
+
+/// Minimum time between two pages. A check also pauses for as long as the last page took.
+const PAGE_PAUSE: Duration = Duration::from_millis(10);
+
+/// Maximum number of rows that are being corrected.
+const CORRECTIONS_MAX: usize = 32;
+
+/// Number of the checksums among which the keys of labels are divided.
+const CHECKSUMS: u64 = 1 << 18;
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const RELABEL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Task of a host that checks the labels of a kind.
+pub(crate) struct LabelChecker {
+    pub(crate) runtime: EntityRuntime,
+    pub(crate) kind: String,
+    pub(crate) behavior: Arc<dyn EntityBehavior>,
+    /// Revision of the last claim before the last complete check.
+    pub(crate) checked: Arc<AtomicU64>,
+}
+
+/// State of one check.
+struct LabelPass<'a> {
+    checker: &'a LabelChecker,
+    store: Arc<dyn EntityStore>,
+    /// XOR of the hashes of the keys that the states need, and of those that exist. Equal keys cancel out.
+    checksums: Vec<AtomicU64>,
+    /// True in the second round, which looks up the keys whose checksum is not zero.
+    is_second: bool,
+}
+
+/// Returns the node that checks a kind and the revision of the last claim, if hosts of one version own all shards.
+fn settled(kind: &KindTable) -> Option<(NodeId, Revision)> {
+    let version = |node| kind.hosts.get(&node).map(|host| &host.offer.version);
+    let first = kind.claims.get(&0)?.node;
+    let equal = kind.claims.values().filter(|claim| version(claim.node) == version(first));
+    let last = kind.claims.values().map(|claim| claim.created).max()?;
+    (equal.count() == usize::from(SHARDS)).then_some((first, last))
+}
+
+impl EntityRuntime {
+    /// Returns true if a label is known to be right for all entities. Fails for a label that the hosts do not have.
+    pub(super) async fn is_label_checked(
+        &self,
+        table: &PlacementTable,
+        kind: &str,
+        label: &str,
+    ) -> Result<bool, Error> {
+        let Some((node, last)) = table.kinds.get(kind).and_then(settled) else { return Ok(false) };
+        match self.label_status(node, kind, Vec::new()).await {
+            Some(LabelStatus { names, .. }) if !names.contains(label) => {
+                Err(Error::Invalid(format!("{kind:?} has no label {label:?}, only {names:?}")))
+            }
+            status => Ok(status.is_some_and(|status| status.checked == last)),
+        }
+    }
+
+    async fn label_status(&self, node: NodeId, kind: &str, shards: Vec<u8>) -> Option<LabelStatus> {
+        match self.request(node, Request::Labels(kind.to_owned(), shards), STATUS_TIMEOUT).await {
+            Response::Done(Ok(status)) => wire::decode(&status).ok(),
+            _ => None,
+        }
+    }
+}
+
+impl LabelChecker {
+    pub(crate) async fn run(self) {
+        let (mut view, mut failures) = (self.runtime.0.directory.subscribe(), 0);
+        let due = |view: &TableView| {
+            let (node, last) = settled(view.as_ref().ok()?.kinds.get(&*self.kind)?)?;
+            let is_due = node == self.runtime.0.parts.node;
+            (is_due && last != self.checked.load(Ordering::Relaxed)).then_some(last)
+        };
+        while let Ok(table) = view.wait_for(|it| due(it).is_some()).await.map(|it| it.clone()) {
+            let (last, delay) = (due(&table), exponential_delay(DELAYS.0, DELAYS.1, failures + 1));
+            if timeout(delay, view.wait_for(|view| due(view) != last)).await.is_ok() {
+                failures = 0;
+            } else if let Err(error) = Box::pin(self.check(table)).await {
+                failures += 1;
+                if failures > QUIET_FAILURES_MAX {
+                    tracing::warn!(kind = self.kind, %error, "lists by label stay partial");
+                }
+            } else {
+                self.checked.store(last.unwrap_or_default(), Ordering::Relaxed);
+                failures = 0;
+            }
+        }
+    }
+
+    async fn check(&self, table: TableView) -> Result<(), Error> {
+        let Self { runtime, kind, .. } = self;
+        let claims = table?.kinds.get(&**kind).map(|it| it.claims.clone()).unwrap_or_default();
+        for node in claims.values().map(|claim| claim.node).collect::<BTreeSet<_>>() {
+            let shards = claims.iter().filter(|(_, it)| it.node == node).map(|(number, _)| *number);
+            let status = runtime.label_status(node, kind, shards.collect()).await;
+            if status.is_none_or(|status| status.names != self.behavior.label_names()) {
+                let reason = format!("the host {} has other labels, or is not ready", node.short());
+                return Err(Error::Unavailable(reason));
+            }
+        }
+        let Some(store) = runtime.current_store().await? else { return Ok(()) };
+        let checksums = (0..CHECKSUMS).map(|_| AtomicU64::new(0)).collect();
+        let pass = LabelPass { checker: self, store, checksums, is_second: false };
+        let failure = pass.round().await?;
+        let differs = pass.checksums.iter().any(|sum| sum.load(Ordering::Relaxed) != 0)
+            && !planted!(*runtime.0.bug.lock(), crate::bug::EntityDefect::TrustsLabelRows);
+        let second = LabelPass { is_second: true, ..pass };
+        failure.or(if differs { second.round().await? } else { None }).map_or(Ok(()), Err)
+    }
+}
+
+impl LabelPass<'_> {
+    /// Reads all states, and then all labels. Returns the first failure of an entity, which does not hold up the others.
+    async fn round(&self) -> Result<Option<Error>, Error> {
+        let mut failure = None;
+        for prefix in [rows::states(&self.checker.kind), rows::labels(&self.checker.kind)] {
+            let mut next = Some(prefix.clone());
+            while let Some(from) = next {
+                let began = TokioClock.now();
+                let page = self.store.range(from, rows::end_of(&prefix), PAGE_ROWS).await?;
+                next = page.next_key();
+                let checks = stream::iter(page.rows).map(|row| self.check_row(prefix.len(), row));
+                let results: Vec<_> = checks.buffered(CORRECTIONS_MAX).collect().await;
+                failure = failure.or_else(|| results.into_iter().find_map(Result::err));
+                sleep(PAGE_PAUSE.max(TokioClock.now() - began)).await;
+            }
+        }
+        Ok(failure)
+    }
+
+    async fn check_row(&self, prefix_len: usize, (key, row): (String, Bytes)) -> Result<(), Error> {
+        let (kind, rest) = (&self.checker.kind, key.get(prefix_len..).unwrap_or_default());
+        if let Some((label, id)) = rest.split_once('\t') {
+            return self.check_label(&EntityAddress::new(kind, id)?, label).await;
+        }
+        let address = EntityAddress::new(kind, rest)?;
+        let record = EntityRecord::decode(&address, Some(&row))?;
+        let labels = labels_of(&*self.checker.behavior, &address, record.state)?;
+        if labels != record.labels {
+            self.relabel(&address, &labels).await?;
+        }
+        for label in &labels {
+            self.check_label(&address, label).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_label(&self, address: &EntityAddress, label: &str) -> Result<(), Error> {
+        let key = rows::label(address, label);
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&key);
+        let Some(sum) = self.checksums.get((hash % CHECKSUMS) as usize) else { return Ok(()) };
+        if !self.is_second {
+            sum.fetch_xor(hash, Ordering::Relaxed);
+        } else if sum.load(Ordering::Relaxed) != 0 {
+            // Most differences come from commits during the first round.
+            let row = self.store.get(rows::state(address)).await?;
+            let record = EntityRecord::decode(address, row.as_deref())?;
+            if record.labels.contains(label) != self.store.get(key).await?.is_some() {
+                self.relabel(address, &[label.to_owned()].into()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the owner derive the labels of an entity again, and write or delete the rows of the suspect ones.
+    async fn relabel(&self, to: &EntityAddress, suspects: &EntityLabels) -> Result<Bytes, Error> {
+        let message = EntityMessage { name: RELABEL_REQUEST.to_owned(), body: encode(suspects) };
+        Box::pin(self.checker.runtime.call_idempotent(to.clone(), message, RELABEL_TIMEOUT)).await
+    }
+}

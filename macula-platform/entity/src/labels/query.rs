@@ -1,0 +1,137 @@
+//! Lists of the entities with a label.
+
+use std::ops::{Bound, RangeBounds};
+
+use macula_core::network::BoxedFuture;
+use macula_platform_store::kv::limits::PAGE_MAX;
+
+use super::value::{LabelValue, check_labels};
+use crate::address::{check_identifier, check_kind};
+use crate::error::Error;
+use crate::inspect::EntityPage;
+use crate::runtime::EntityRuntime;
+use crate::store::{EntityStore, rows};
+
+/// Search for the entities with a label, which begins when it is awaited.
+///
+/// The result is an [`EntityPage`], in the order of the values and then of the ids. An entity is listed once for each of its
+/// values that match.
+#[derive(derive_more::Debug, Clone)]
+#[debug("LabelQuery({kind}, {label})")]
+#[must_use = "a search does nothing unless it is awaited"]
+pub struct LabelQuery {
+    runtime: EntityRuntime,
+    kind: String,
+    label: String,
+    values: [Bound<LabelValue>; 2],
+    after: Option<String>,
+    max: usize,
+}
+
+impl EntityRuntime {
+    /// Lists the entities of a kind that have a label.
+    #[doc(hidden)]
+    pub fn find(&self, kind: String, label: String) -> LabelQuery {
+        let values = [Bound::Unbounded, Bound::Unbounded];
+        LabelQuery { runtime: self.clone(), kind, label, values, after: None, max: 100 }
+    }
+}
+
+impl LabelQuery {
+    /// Lists only the entities with this value: the short form of a [`range`](Self::range).
+    pub fn equals(self, value: impl Into<LabelValue>) -> Self {
+        let value = value.into();
+        self.range(value.clone()..=value)
+    }
+
+    /// Lists only the entities with a value in this range.
+    pub fn range<V: Into<LabelValue> + Clone>(self, range: impl RangeBounds<V>) -> Self {
+        let values = [range.start_bound(), range.end_bound()].map(|it| it.cloned().map(V::into));
+        Self { values, ..self }
+    }
+
+    /// Continues after a page, whose [`next`](EntityPage::next) is the cursor.
+    pub fn after(self, cursor: impl Into<String>) -> Self {
+        Self { after: Some(cursor.into()), ..self }
+    }
+
+    /// Sets the maximum number of ids, from 1 to 1,000. The default is 100.
+    pub fn max(self, max: usize) -> Self {
+        Self { max: max.clamp(1, PAGE_MAX), ..self }
+    }
+
+    async fn run(self) -> Result<EntityPage, Error> {
+        let Self { runtime, kind, label, .. } = &self;
+        check_kind(kind)?;
+        check_identifier("the name of a label", label)?;
+        runtime.check_kind_access(kind)?;
+        let table = runtime.read_table().await?;
+        if !table.kinds.contains_key(&**kind) {
+            runtime.check_known(kind).await?;
+        }
+        let is_partial = !runtime.is_label_checked(&table, kind, label).await?;
+        let mut page = EntityPage { is_partial, ..EntityPage::default() };
+        let Some((marker, _)) = &table.marker else { return Ok(page) };
+        let store = runtime.0.parts.stores.open_marked(marker).await?;
+        let prefix = format!("{}{label}/", rows::labels(kind));
+        let (from, to) = self.key_range(&*store, &prefix).await?;
+        if from < to {
+            let found = store.range(from, to, self.max).await?;
+            let mut keys = found.rows.iter().filter_map(|(key, _)| key.strip_prefix(&prefix));
+            page.ids.extend(keys.clone().filter_map(|key| Some(key.split_once('\t')?.1.into())));
+            // People type the cursor, so it has no tab.
+            let last = keys.next_back().filter(|_| found.has_more);
+            page.next = last.map(|key| key.replace('~', "~0").replace('\t', "~1"));
+        }
+        Ok(page)
+    }
+
+    /// Returns the first key of the page, and the end of the range.
+    async fn key_range(
+        &self,
+        store: &dyn EntityStore,
+        prefix: &str,
+    ) -> Result<(String, String), Error> {
+        // Operators give each value as text, so the stored values decide the type.
+        let (label, first) = (&self.label, format!("{prefix}i"));
+        let is_text = store.range(first.clone(), rows::end_of(&first), 1).await?.rows.is_empty();
+        let first = if is_text { format!("{prefix}t") } else { first };
+        let key = |value: &LabelValue| {
+            let text = value.to_string();
+            let value = match text.parse() {
+                _ if is_text => LabelValue::Text(text),
+                Ok(number) => LabelValue::Integer(number),
+                Err(_) => Err(Error::Invalid(format!("the label {label:?} has only integers")))?,
+            };
+            let stored = value.stored(label);
+            check_labels([stored.clone()].into()).map(|_| rows::labels(&self.kind) + &stored + "\t")
+        };
+        let [start, end] = &self.values;
+        let from = match start {
+            Bound::Included(value) => key(value)?,
+            Bound::Excluded(value) => rows::end_of(&key(value)?),
+            Bound::Unbounded => first.clone(),
+        };
+        let to = match end {
+            Bound::Included(value) => rows::end_of(&key(value)?),
+            Bound::Excluded(value) => key(value)?,
+            Bound::Unbounded => rows::end_of(&first),
+        };
+        match self.after.as_ref().map(|cursor| cursor.replace("~1", "\t").replace("~0", "~")) {
+            None => Ok((from, to)),
+            Some(last) if last.contains('\t') => {
+                Ok((from.max(rows::after(&[prefix, &last].concat())), to))
+            }
+            Some(_) => Err(Error::Invalid("the cursor is not the `next` of a page".to_owned())),
+        }
+    }
+}
+
+impl IntoFuture for LabelQuery {
+    type Output = Result<EntityPage, Error>;
+    type IntoFuture = BoxedFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}

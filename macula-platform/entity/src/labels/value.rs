@@ -1,0 +1,61 @@
+//! Values of labels, and their stored form: `NAME/tTEXT` or `NAME/iHEX`, whose order is that of the values.
+
+use std::collections::BTreeSet;
+
+use crate::error::Error;
+use crate::limits::{LABEL_LEN_MAX, LABELS_MAX};
+
+/// Labels of an entity, in their stored form.
+pub(crate) type EntityLabels = BTreeSet<String>;
+
+/// Value of a label. Texts and integers convert into it. All values of a label must be of the same variant.
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[non_exhaustive]
+pub enum LabelValue {
+    /// Text without control characters. Texts have the order of their bytes.
+    Text(String),
+    /// Integer. Integers have their numeric order.
+    Integer(i128),
+}
+
+macro_rules! conversions {
+    ($variant:ident: $($from:ty),*) => {$(
+        impl From<$from> for LabelValue {
+            fn from(value: $from) -> Self {
+                Self::$variant(value.into())
+            }
+        }
+    )*};
+}
+
+conversions!(Text: String, &String, &str);
+conversions!(Integer: u8, u16, u32, u64, i8, i16, i32, i64);
+
+impl From<usize> for LabelValue {
+    fn from(value: usize) -> Self {
+        (value as u64).into()
+    }
+}
+
+impl LabelValue {
+    /// Returns the stored form of the label `name` with this value.
+    pub(crate) fn stored(&self, name: &str) -> String {
+        match self {
+            Self::Text(text) => format!("{name}/t{text}"),
+            Self::Integer(number) => format!("{name}/i{:032x}", number ^ i128::MIN),
+        }
+    }
+}
+
+/// Checks the limits of the labels of one entity.
+pub(crate) fn check_labels(labels: EntityLabels) -> Result<EntityLabels, Error> {
+    let is_valid = |it: &&String| it.len() <= LABEL_LEN_MAX + 2 && !it.contains(char::is_control);
+    Err(Error::Invalid(match labels.iter().find(|label| !is_valid(label)) {
+        Some(label) => format!(
+            "the label {:?} has a control character, or more than {LABEL_LEN_MAX} bytes with its value",
+            label.split('/').next().unwrap_or_default()
+        ),
+        None if labels.len() <= LABELS_MAX => return Ok(labels),
+        None => format!("an entity may have {LABELS_MAX} labels, and not {}", labels.len()),
+    }))
+}

@@ -44,6 +44,8 @@
 
 mod call;
 mod context;
+mod cron;
+mod follower;
 #[doc(hidden)]
 pub mod generated;
 mod hosting;
@@ -54,11 +56,12 @@ mod tests;
 
 pub use call::{EntityCall, EntityRef, StateRead};
 pub use context::EntityContext;
+pub use follower::EntityFollower;
 pub use hosting::Entities;
 #[doc(inline)]
 pub use macula_platform::entity::{
     Config, CopyReport, EntityAddress, EntityPage, EntityPlacement, EntityRepair, EntityRuntime,
-    Error, HostShards, InboxMessage, KindShards, KindStatus, ShardMove, StoredEntity,
-    StoredFailure, StoredReminder, UnhostedKind, limits,
+    Error, HostShards, InboxMessage, KindShards, KindStatus, LabelQuery, LabelValue, ShardMove,
+    StoredEntity, StoredFailure, StoredReminder, UnhostedKind, limits,
 };
 pub use request::{Entity, Request};

@@ -2,6 +2,7 @@
 
 use proc_macro2::TokenStream;
 use quote::{ToTokens, format_ident, quote, quote_spanned};
+use syn::ext::IdentExt as _;
 use syn::{Index, Path};
 
 use crate::method::{RequestField, RequestMethod, generated_at, name_of};
@@ -22,6 +23,13 @@ pub(crate) fn kind(
         quote!(#(#conditions)* let entities = entities.on::<#type_name>();)
     });
     let calls = requests.iter().filter(|it| !it.is_private).map(|it| call(&module, it));
+    let is_free = requests.iter().all(|it| it.is_private || it.method.unraw() != "follow");
+    let follow = is_free.then_some(quote! {
+        /// Follows the entity with a request that only reads: see `EntityRef::follow`.
+        pub fn follow<__R: #module::Request<#state>>(&self, request: &__R) -> #module::EntityFollower<__R::Reply> {
+            #module::EntityRef::follow(self.__entity(), request)
+        }
+    });
     let calls_name = format_ident!("CallsTo{}", name_of(state));
     quote! {
         #(#types)*
@@ -64,6 +72,7 @@ pub(crate) fn kind(
 
             impl dyn #calls_name {
                 #(#calls)*
+                #follow
             }
         };
     }

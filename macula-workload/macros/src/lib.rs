@@ -22,6 +22,7 @@ use self::options::BlockOptions;
 /// |---|---|
 /// | `impl Entity for Cart` | has the name of the kind |
 /// | `Cart::entities()` | lists all requests, for `Node::spawn_entities` |
+/// | `follow(&request)` on `EntityRef<Cart>` | is `EntityRef::follow`, unless the block has a call with that name |
 /// | `struct CartAdd { item: String }`, with `Request<Cart>` | is sent and stored as `Add`; the value for `tell` and `remind` |
 /// | `add(item)` on `EntityRef<Cart>` | calls the entity |
 ///
@@ -46,6 +47,7 @@ use self::options::BlockOptions;
 /// |---|---|
 /// | `#[request(name = "Add")]` | Stored name of the request. The default is the method's name in upper camel case |
 /// | `#[request(private)]` | Refuses calls: the request is only for reminders and messages |
+/// | `#[request(report)]` | Receives the result of a job from `cx.enqueue(&job)?.report()`, as its only parameter `Finished<JOB>`. Implies `private` and `tuple`. See `docs/jobs.md` in the manual |
 /// | `#[request(tuple)]` | Stores the parameters without their names, and a single parameter as its value alone |
 /// | `#[request(type = AddItem)]` | Name of the request's type, which is not stored |
 /// | `#[derive(…)]`, `#[serde(…)]` | Applies to the request's type |

@@ -10,6 +10,7 @@ use macula_platform::entity::{
 };
 use serde::de::DeserializeOwned;
 
+use super::follower::EntityFollower;
 use super::request::{self, Entity, Request, STATE_REQUEST};
 
 /// Time limit of a call without [`EntityCall::timeout`]: enough for a takeover after a crash.
@@ -70,6 +71,15 @@ impl<E: Entity> EntityRef<E> {
         StateRead(
             self.call_with(body.map(|body| EntityMessage { name: STATE_REQUEST.to_owned(), body })),
         )
+    }
+
+    /// Follows an entity: returns the replies to a request that only reads, now and after each change of the state.
+    ///
+    /// With [`#[entity]`](macro@crate::entity), write `entity.follow(&request)`. The function has no `self`, so that it does not
+    /// hide a request of the kind that is named `follow`.
+    pub fn follow<R: Request<E>>(entity: &Self, request: &R) -> EntityFollower<R::Reply> {
+        let follow = |to| Ok(entity.runtime.follow(to, &request::encode(request)?));
+        EntityFollower::new(entity.address.clone().and_then(follow))
     }
 
     fn call_with<T>(&self, message: Result<EntityMessage, Error>) -> EntityCall<T> {

@@ -10,11 +10,12 @@ use macula_core::topic::Topic;
 use macula_core::wire;
 use macula_infra::pubsub::PAYLOAD_LEN_MAX;
 use macula_platform::entity::{CommitBarrier, EntityAddress, EntityRuntime, Error, JobActions};
-use macula_platform::jobs::{EntityEnqueue, Job};
+use macula_platform::jobs::{Cron, EntityEnqueue, Job};
 use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::call::EntityRef;
+use super::cron::CronReminder;
 use super::request::{self, Entity, Request};
 
 /// Values that a program provides to the handlers of a kind.
@@ -165,6 +166,21 @@ impl<E: Entity> EntityContext<E> {
         request: &R,
     ) -> Result<(), Error> {
         self.actions.lock().remind(name, from_now(period), Some(period), request::encode(request)?)
+    }
+
+    /// As [`remind`](Self::remind), at each tick of a cron expression. Ticks that were missed become one request.
+    ///
+    /// # Errors
+    ///
+    /// As [`remind`](Self::remind).
+    pub fn remind_cron<R: Request<E>>(
+        &self,
+        name: &str,
+        cron: &Cron,
+        request: &R,
+    ) -> Result<(), Error> {
+        let (name, cron, request) = (name.to_owned(), cron.clone(), request::encode(request)?);
+        CronReminder { name, cron, due: Duration::ZERO, request }.set_next(&mut self.actions.lock())
     }
 
     /// Removes the reminder with this name, if there is one.

@@ -11,10 +11,16 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use macula_core::supervision::{AdminError, Backoff, Supervisor, SupervisorHandle};
 use macula_platform::entity::limits::RETRY_BACKOFF;
-use macula_platform::entity::{EntityBehavior, EntityRuntime, Error, KindOptions};
+use macula_platform::entity::{
+    EntityBehavior, EntityRuntime, Error, FOLLOW_REQUEST, KindOptions, LabelQuery, LabelValue,
+    RELABEL_REQUEST, check_identifier,
+};
 
 use super::call::EntityRef;
-use super::instance::{KindHandlers, NormalFormFn, RequestFn, TypedBehavior, handle, normal_form};
+use super::cron::CRON_REQUEST;
+use super::instance::{
+    KindHandlers, LabelFn, NormalFormFn, RequestFn, TypedBehavior, handle, normal_form,
+};
 use super::request::{Entity, Request, STATE_REQUEST};
 use crate::node::{Node, WORKLOADS_MAX};
 
@@ -52,6 +58,7 @@ pub struct Entities<E> {
     handlers: Vec<(&'static str, RequestFn<E>)>,
     private: BTreeSet<&'static str>,
     normal_forms: BTreeMap<&'static str, NormalFormFn>,
+    labels: Vec<(String, LabelFn<E>)>,
     backoff: Backoff,
     provided: Vec<Box<dyn Any + Send + Sync>>,
     options: KindOptions,
@@ -80,6 +87,7 @@ impl<E: Entity> Entities<E> {
             handlers: Vec::new(),
             private: BTreeSet::new(),
             normal_forms: BTreeMap::new(),
+            labels: Vec::new(),
             backoff: RETRY_BACKOFF,
             provided: Vec::new(),
             options: KindOptions::default(),
@@ -91,6 +99,19 @@ impl<E: Entity> Entities<E> {
         self.handlers.push((R::name(), handle::<E, R>));
         self.normal_forms.insert(R::name(), normal_form::<E, R>);
         self.private.extend(R::IS_PRIVATE.then(R::name));
+        self
+    }
+
+    /// Derives a label from each state, by which [`Node::find`] lists entities. Labels are stored in the commit of their state.
+    ///
+    /// The name has the form of a kind. The function returns texts or integers, for instance in an `Option` or a `Vec`, and must
+    /// depend only on the state. A request fails if its new state has labels beyond the [limits](super::limits).
+    pub fn label<I>(mut self, name: &str, values: impl Fn(&E) -> I + Send + Sync + 'static) -> Self
+    where
+        I: IntoIterator<Item: Into<LabelValue>>,
+    {
+        let values = move |state: &E| values(state).into_iter().map(Into::into).collect();
+        self.labels.push((name.to_owned(), Box::new(values)));
         self
     }
 
@@ -152,7 +173,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] for an invalid kind, or two requests with one name. [`AdminError`] if the workload tier has a child
+    /// [`Error::Invalid`] for an invalid kind or label, or two requests with one name. [`AdminError`] if the workload tier has a child
     /// with the kind's name, or this is a bootstrap node.
     pub async fn spawn_entities<E: Entity>(
         &self,
@@ -161,7 +182,7 @@ impl Node {
         EntityRuntime::check_kind(E::KIND)?;
         let mut handlers = BTreeMap::new();
         for (name, handler) in entities.handlers {
-            if name == STATE_REQUEST {
+            if [STATE_REQUEST, FOLLOW_REQUEST, RELABEL_REQUEST, CRON_REQUEST].contains(&name) {
                 let reason = format!("the name {name} is reserved: change `Request::name`");
                 return Err(Error::Invalid(reason).into());
             }
@@ -173,9 +194,18 @@ impl Node {
                 return Err(Error::Invalid(reason).into());
             }
         }
+        let mut labels = BTreeMap::new();
+        for (name, values) in entities.labels {
+            check_identifier("the name of a label", &name)?;
+            if labels.insert(name.clone(), values).is_some() || entities.options.is_volatile {
+                let reason = format!("the label {name:?} is given twice, or its kind is volatile");
+                return Err(Error::Invalid(reason).into());
+            }
+        }
         let kind = KindHandlers {
             runtime: self.entities().clone(),
             handlers,
+            labels,
             private: entities.private,
             normal_forms: entities.normal_forms,
             backoff: entities.backoff,
@@ -213,6 +243,14 @@ impl Node {
     #[must_use]
     pub fn entity<E: Entity>(&self, id: impl AsRef<str>) -> EntityRef<E> {
         EntityRef::new(self.entities(), id.as_ref())
+    }
+
+    /// Lists the entities of kind `E` that have a [label](Entities::label), from the store. No entity is started.
+    ///
+    /// Awaiting it gives a page, or an [`Error`]: [`Invalid`](Error::Invalid) for a label that the hosts do not have, and
+    /// [`Forbidden`](Error::Forbidden) without the right to the whole kind.
+    pub fn find<E: Entity>(&self, label: &str) -> LabelQuery {
+        self.entities().find(E::KIND.to_owned(), label.to_owned())
     }
 }
 

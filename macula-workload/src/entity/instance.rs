@@ -10,10 +10,11 @@ use macula_core::supervision::Backoff;
 use macula_core::wire::{self, SerializeError};
 use macula_platform::entity::{
     EntityAddress, EntityBehavior, EntityInstance, EntityJob, EntityMessage, EntityRuntime, Error,
-    JobOutcome, REPLY_LIMITS,
+    JobOutcome, LabelValue, REPLY_LIMITS,
 };
 
 use super::context::{EntityContext, ProvidedValues};
+use super::cron::unwrap_tick;
 use super::request::{self, Entity, Request, STATE_REQUEST};
 
 /// Function that decodes a request, handles it, and encodes the reply.
@@ -50,12 +51,16 @@ pub(super) fn normal_form<E: Entity, R: Request<E>>(body: &Bytes) -> Option<Vec<
     wire::normal_form(&request::decode::<E, R>(body).ok()?).ok()
 }
 
+/// Function that returns the values of one label.
+pub(super) type LabelFn<E> = Box<dyn Fn(&E) -> Vec<LabelValue> + Send + Sync>;
+
 pub(super) struct KindHandlers<E> {
     pub(super) runtime: EntityRuntime,
     pub(super) handlers: BTreeMap<&'static str, RequestFn<E>>,
     /// Names of the requests that are refused as calls.
     pub(super) private: BTreeSet<&'static str>,
     pub(super) normal_forms: BTreeMap<&'static str, NormalFormFn>,
+    pub(super) labels: BTreeMap<String, LabelFn<E>>,
     pub(super) backoff: Backoff,
     pub(super) provided: ProvidedValues,
 }
@@ -111,6 +116,19 @@ impl<E: Entity> EntityBehavior for TypedBehavior<E> {
     fn backoff(&self) -> Backoff {
         self.0.backoff
     }
+
+    fn label_names(&self) -> BTreeSet<String> {
+        self.0.labels.keys().cloned().collect()
+    }
+
+    fn labels(&self, of: &EntityAddress, state: &[u8]) -> Result<Vec<(&str, LabelValue)>, Error> {
+        if self.0.labels.is_empty() {
+            return Ok(Vec::new());
+        }
+        let state = decode_state(of, state)?;
+        let labels = self.0.labels.iter().map(|(name, values)| (name.as_str(), values(&state)));
+        Ok(labels.flat_map(|(name, values)| std::iter::repeat(name).zip(values)).collect())
+    }
 }
 
 struct TypedInstance<E> {
@@ -129,11 +147,7 @@ struct DecodedState<E> {
 impl<E: Entity> DecodedState<E> {
     fn new(address: &EntityAddress, stored: Option<Bytes>) -> Result<Self, Error> {
         let value =
-            stored.as_deref().map_or_else(|| Ok(E::default()), wire::decode).map_err(|error| {
-                Error::Undecodable(format!(
-                    "the stored state of {address} cannot be decoded, and is kept: {error}"
-                ))
-            })?;
+            stored.as_ref().map_or_else(|| Ok(E::default()), |it| decode_state(address, it))?;
         let baseline = wire::encode(&value).map_err(|error| unencodable(address, &error))?;
         Ok(Self { value, stored, baseline })
     }
@@ -155,13 +169,22 @@ impl<E: Entity> DecodedState<E> {
     }
 }
 
+fn decode_state<E: Entity>(address: &EntityAddress, stored: &[u8]) -> Result<E, Error> {
+    wire::decode(stored).map_err(|error| {
+        Error::Undecodable(format!(
+            "the stored state of {address} cannot be decoded, and is kept: {error}"
+        ))
+    })
+}
+
 fn unencodable(address: &EntityAddress, error: &SerializeError) -> Error {
     Error::Failed(format!("the state of {address} cannot be encoded: {error}"))
 }
 
 impl<E: Entity> EntityInstance for TypedInstance<E> {
-    fn handle(&mut self, job: EntityJob) -> BoxFuture<'_, Result<JobOutcome, Error>> {
+    fn handle(&mut self, mut job: EntityJob) -> BoxFuture<'_, Result<JobOutcome, Error>> {
         Box::pin(async move {
+            let actions = unwrap_tick(&mut job)?;
             let (kind, address) = (&self.kind, &job.address);
             let handler = kind.handler_of(&job)?;
             let cached = self.decoded.take().filter(|decoded| decoded.stored == job.state);
@@ -181,6 +204,7 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
                 job.attempt,
                 job.barrier,
             );
+            *cx.actions.get_mut() = actions;
             let reply = handler(job.message.body, &mut state.value, &mut cx).await?;
             let change = state.take_change().map_err(|error| unencodable(address, &error))?;
             self.decoded = Some(state);

@@ -13,7 +13,7 @@ macro_rules! states {
         struct $name;
     )*};
 }
-states!(A B C D E F Order OrderStatus);
+states!(A B C D E F J Order OrderStatus);
 
 #[entity] //~ needs a name for the kind
 impl A {}
@@ -25,6 +25,9 @@ impl B {}
 
 #[entity(kind = "entities")] //~ is reserved
 impl C {}
+
+#[entity(kind = "macula-jobs")] //~ is reserved
+impl J {}
 
 #[entity(name = "d")] //~ unknown option
 impl D {}
@@ -62,6 +65,8 @@ impl Order {
     async fn misspelled(&self) {}
     #[request(private = false)] //~ takes no value
     async fn valued(&self) {}
+    #[request(report)]
+    async fn reported(&self) {} //~ a report has one parameter
     #[request(private)]
     fn blocking(&self) {} //~ is an `async fn`
 

@@ -89,7 +89,7 @@ async fn state_that_is_private_or_of_another_type_is_refused() {
 
 /// Handlers of a release that has no request for the state.
 #[derive(Debug)]
-struct EarlierRelease;
+pub(super) struct EarlierRelease;
 
 impl EntityBehavior for EarlierRelease {
     fn instantiate(&self) -> Box<dyn EntityInstance> {
@@ -98,8 +98,10 @@ impl EntityBehavior for EarlierRelease {
 }
 
 impl EntityInstance for EarlierRelease {
-    fn handle(&mut self, _: EntityJob) -> BoxFuture<'_, Result<JobOutcome, Error>> {
-        Box::pin(async { Err(Error::Unsupported("Add it with `Entities::on`".to_owned())) })
+    fn handle(&mut self, job: EntityJob) -> BoxFuture<'_, Result<JobOutcome, Error>> {
+        Box::pin(
+            async move { Err(Error::Unsupported(format!("no handler for {}", job.message.name))) },
+        )
     }
 }
 

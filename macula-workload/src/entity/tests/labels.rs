@@ -1,0 +1,144 @@
+//! Labels, and lists by them.
+
+use std::ops::Bound;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use macula_core::wire;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::admin::tests::ask;
+use crate::entity::{Entities, EntityAddress, EntityRepair, Error, LabelQuery};
+use crate::test::{self, LocalMesh};
+use crate::tests::assert_contains;
+use crate::{Config, Node, entity};
+
+#[derive(Default, Serialize, Deserialize)]
+struct Parcel {
+    tags: Vec<String>,
+    weight: i64,
+}
+
+#[entity(kind = "parcel", crate = crate)]
+impl Parcel {
+    async fn set(&mut self, tags: String, weight: i64) {
+        *self = Self { tags: tags.split(',').map(str::to_owned).collect(), weight };
+    }
+}
+
+fn parcels() -> Entities<Parcel> {
+    Parcel::entities().label("tag", |it| it.tags.clone()).label("weight", |it| Some(it.weight))
+}
+
+async fn set(node: &Node, id: &str, tags: &str, weight: i64) -> Result<(), Error> {
+    node.entity::<Parcel>(id).set(tags.to_owned(), weight).await
+}
+
+/// Returns the ids of all pages, each of which has one.
+async fn ids(query: LabelQuery) -> String {
+    let (mut page, mut all) = (query.clone().max(1).await.unwrap(), Vec::new());
+    loop {
+        all.extend(page.ids);
+        let Some(cursor) = page.next else { return all.join(" ") };
+        page = query.clone().max(1).after(cursor).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn labels_are_found_by_value_and_range_and_follow_changes_and_repairs() {
+    let node = Node::start().await.unwrap();
+    node.spawn_entities(parcels()).await.unwrap();
+    let (tag, weight) = (|| node.find::<Parcel>("tag"), || node.find::<Parcel>("weight"));
+    for (id, tags, weight) in
+        [("a", "x,x y", 10), ("b/~1", "x", 9), ("c", "10", -1), ("d", "", i64::MIN)]
+    {
+        set(&node, id, tags, weight).await.unwrap();
+    }
+    assert_eq!(ids(tag()).await, "d c a b/~1 a");
+    assert_eq!(ids(tag().equals("x")).await, "a b/~1");
+    assert_eq!(ids(tag().range("1".."x")).await, "c");
+    assert_eq!(ids(tag().range("x".."1")).await, "");
+    assert_eq!(ids(weight().range(..=10)).await, "d c b/~1 a");
+    assert_eq!(ids(weight().range((Bound::Excluded(-1), Bound::Excluded(10)))).await, "b/~1");
+    for (label, key, id) in
+        [("weight", "from", "a"), ("tag", "equals", "c"), ("tag", "before", "d")]
+    {
+        let find = json!({ "kind": "parcel", "label": label, key: "10" });
+        assert_eq!(ask(&node, "entity_find", find).await.unwrap()["ids"], json!([id]));
+    }
+    set(&node, "a", "z", 0).await.unwrap();
+    let replace = EntityRepair::ReplaceState(wire::encode(&Parcel::default()).unwrap());
+    for (id, repair) in [("d", replace), ("c", EntityRepair::Delete)] {
+        node.entities().repair(&EntityAddress::new("parcel", id).unwrap(), repair).await.unwrap();
+    }
+    assert_eq!([ids(tag()).await, ids(weight()).await], ["b/~1 a", "a d b/~1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn labels_and_searches_beyond_their_limits_are_refused() {
+    let node = Node::start().await.unwrap();
+    for kind in
+        [parcels().volatile(), parcels().label("tag", |_| [1]), parcels().label("a/b", |_| [1])]
+    {
+        assert_contains(node.spawn_entities(kind).await.unwrap_err(), "label");
+    }
+    node.spawn_entities(parcels()).await.unwrap();
+    let tags =
+        |from: i64, count| Vec::from_iter((from..).take(count).map(|it| it.to_string())).join(",");
+    for tags in [tags(0, 16), "a\tb".to_owned(), "x".repeat(510)] {
+        assert_contains(set(&node, "a", &tags, 1).await.unwrap_err(), "label");
+    }
+    set(&node, "a", &"x".repeat(509), 1).await.unwrap();
+    let parcel = node.entity::<Parcel>("a");
+    try_join_all((0..20).map(|at| parcel.set(tags(at * 15, 15), at).into_future())).await.unwrap();
+    assert_eq!(node.find::<Parcel>("tag").await.unwrap().ids.len(), 15);
+    assert_contains(node.find::<Parcel>("tga").await.unwrap_err(), "\"tag\", \"weight\"");
+    assert_contains(node.find::<Parcel>("weight").equals("x").await.unwrap_err(), "integers");
+    assert_contains(node.find::<Parcel>("tag").after("a").await.unwrap_err(), "cursor");
+}
+
+#[test]
+fn new_labels_are_filled_in_after_a_deploy_and_count_against_the_quota() -> test::Result {
+    let mesh = LocalMesh::simulated(3).voters(1).config(|index, config| {
+        config.entities.settings.tenant_quota_kib = 1;
+        config.entities.version = Some(index.to_string());
+    });
+    mesh.run(async |mesh| {
+        let (new, old, node) = (mesh.node(0), mesh.node(1), mesh.node(2));
+        old.spawn_entities(Parcel::entities()).await?;
+        set(&node, "acme/1", &"x".repeat(400), 1).await?;
+        new.spawn_entities(parcels()).await?;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        assert!(node.find::<Parcel>("tag").await?.is_partial);
+        old.shutdown().await?;
+        let find = async || node.find::<Parcel>("tag").await.unwrap();
+        assert_eq!(mesh.until(find, |page| !page.is_partial).await?.ids, ["acme/1"]);
+        assert!(matches!(set(&node, "zeta/1", &"x".repeat(400), 1).await, Err(Error::Full(_))));
+        Ok(())
+    })
+}
+
+#[test]
+fn search_needs_the_right_to_its_whole_kind_and_to_no_other() -> test::Result {
+    for (kind, is_allowed) in [("parcel", false), ("cart", true)] {
+        let rules = format!(
+            r#"access.rules=[{{ effect = "deny", actions = ["call"], names = ["macula.entity.{kind}.secret.**"] }}]"#
+        );
+        let access = Config::load(None, [], &[rules])?.access;
+        // Only the voter has the rule.
+        let mesh = LocalMesh::simulated(2).voters(1).config(move |index, config| {
+            if index == 0 {
+                config.access = access.clone();
+            }
+        });
+        mesh.run(async move |mesh| {
+            mesh.node(0).spawn_entities(parcels()).await?;
+            set(&mesh.node(0), "a", "x", 1).await?;
+            let found = mesh.node(1).find::<Parcel>("tag").equals("x").await;
+            assert_eq!(found.is_ok(), is_allowed, "{found:?}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use macula_core::escape;
 use macula_workload::admin::op;
-use macula_workload::admin::op::entity::{EntityIdPage, EntityKindList};
+use macula_workload::admin::op::entity::{EntityKindList, FoundEntityPage};
 use macula_workload::admin::op::entity_data::{EntityData, WaitingEntityPage, WorkFailureStatus};
 use serde_json::json;
 
@@ -45,6 +45,33 @@ pub(super) enum EntityCommand {
         prefix: String,
         /// Begin after this id.
         #[arg(long, value_name = "ID", requires = "kind")]
+        after: Option<String>,
+        /// Maximum number of ids.
+        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=1_000))]
+        max: u16,
+        #[command(flatten)]
+        target: TargetArgs,
+    },
+    /// List the entities with a label, in the order of its values.
+    #[command(
+        after_help = "Examples:\n  macula entity find order step paying\n  macula entity find order cents --from 100 --before 500"
+    )]
+    Find {
+        /// Kind of the entities.
+        kind: String,
+        /// Name of the label.
+        label: String,
+        /// List only this value.
+        #[arg(allow_negative_numbers = true, conflicts_with_all = ["from", "before"])]
+        value: Option<String>,
+        /// List only values from this one on.
+        #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+        from: Option<String>,
+        /// List only values before this one.
+        #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+        before: Option<String>,
+        /// Continue after the page that has printed this cursor.
+        #[arg(long, value_name = "CURSOR")]
         after: Option<String>,
         /// Maximum number of ids.
         #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=1_000))]
@@ -132,7 +159,11 @@ pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
         }
         EntityCommand::List { kind: Some(kind), prefix, after, max, target } => {
             let request = op::EntityList { kind, prefix, after, max: max.into() };
-            query(&target, request)?.print(&target, |page| ids(page))
+            query(&target, request)?.print(&target, |page| ids(&page.ids, page.next.as_deref()))
+        }
+        EntityCommand::Find { kind, label, value: equals, from, before, after, max, target } => {
+            let find = op::EntityFind { kind, label, equals, from, before, after, max: max.into() };
+            query(&target, find)?.print(&target, |page| found(page))
         }
         EntityCommand::Where(EntityArgs { kind, id, target }) => {
             let hint = format!("`macula entity list` shows whether a node hosts the kind {kind:?}");
@@ -221,9 +252,14 @@ fn kinds(found: &EntityKindList) -> String {
     report(&summary, "", &table(&["failing", "reason"], &failing))
 }
 
-fn ids(EntityIdPage { ids, next }: &EntityIdPage) -> String {
+fn found(page: &FoundEntityPage) -> String {
+    let note = if page.partial { "partial list, until the labels are checked: " } else { "" };
+    note.to_owned() + &ids(&page.ids, page.next.as_deref())
+}
+
+fn ids(ids: &[String], next: Option<&str>) -> String {
     let rows: Vec<_> = ids.iter().map(|id| json!({ "id": id })).collect();
-    page(&["id"], &rows, next.as_deref())
+    page(&["id"], &rows, next)
 }
 
 fn waiting(WaitingEntityPage { entities, next }: &WaitingEntityPage) -> String {

@@ -1,11 +1,13 @@
 //! Operations on entities.
 
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::time::Duration;
 
 use macula_core::error_code::ErrorCode;
 use macula_core::wire;
 use macula_platform::entity::{
-    EntityAddress, EntityMessage, EntityRequest, HostShards, KindShards, KindStatus, ShardMove,
+    EntityAddress, EntityMessage, EntityRequest, HostShards, KindShards, KindStatus, QUEUE_KIND,
+    ShardMove,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -187,6 +189,57 @@ impl Handler for EntityList {
     }
 }
 
+/// Ids of the entities with a label, in the order of its values.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EntityFind {
+    /// The kind.
+    pub kind: String,
+    /// Name of the label.
+    pub label: String,
+    /// Only this value, without `from` and `before`; by default all values.
+    pub equals: Option<String>,
+    /// Only values from this one on; by default from the least.
+    pub from: Option<String>,
+    /// Only values before this one; by default up to the greatest.
+    pub before: Option<String>,
+    /// `next` of the previous page; by default the first page is sent.
+    pub after: Option<String>,
+    /// Maximum number of ids. A page has at most 1000.
+    #[serde(default = "count::<100>")]
+    pub max: usize,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct FoundEntityPage {
+    pub ids: Vec<String>,
+    /// Value of `after` for the next page; null on the last page.
+    pub next: Option<String>,
+    /// True if entities may be missing or wrong, because the labels are not checked since the last move of a shard.
+    pub partial: bool,
+}
+
+impl Handler for EntityFind {
+    const HAS_USER_DATA: bool = true;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let query = call.node.entities.find(self.kind, self.label).max(self.max);
+        let range =
+            (self.from.map_or(Unbounded, Included), self.before.map_or(Unbounded, Excluded));
+        let query = match (self.equals, range) {
+            (None, range) => query.range(range),
+            (Some(value), (Unbounded, Unbounded)) => query.equals(value),
+            _ => return Err(RequestFailure::invalid("give `equals`, or `from` and `before`")),
+        };
+        let page = if let Some(cursor) = self.after { query.after(cursor) } else { query }.await?;
+        Ok(FoundEntityPage { ids: page.ids, next: page.next, partial: page.is_partial })
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Entities { kind: &self.kind, prefix: "" }]
+    }
+}
+
 /// Shard of an entity, and the node that owns it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -239,6 +292,9 @@ impl Handler for EntityInvoke {
     const HAS_USER_DATA: bool = true;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        if self.kind == QUEUE_KIND {
+            return Err(RequestFailure::invalid("a queue takes no calls: use `macula job`"));
+        }
         let body = wire::encode(&AnyValue(self.body)).map_err(RequestFailure::invalid)?;
         let request = EntityRequest {
             to: EntityAddress::new(&self.kind, &self.id)?,

@@ -30,7 +30,7 @@ use fields::{
 pub use crdt::{CrdtChange, CrdtGet, CrdtKeys, CrdtRelease, CrdtRetire, CrdtUpdate, CrdtWatch};
 pub use dht::{DhtGet, DhtLookup, DhtProviders, DhtPut, DhtTable};
 pub use election::{ElectionCampaign, ElectionList, ElectionObserve, ElectionResign};
-pub use entity::{EntityCopy, EntityInvoke, EntityKinds, EntityList, EntityWhere};
+pub use entity::{EntityCopy, EntityFind, EntityInvoke, EntityKinds, EntityList, EntityWhere};
 pub use entity_data::{EntityExport, EntityGet, EntityWaiting};
 pub use entity_repair::{EntityDelete, EntityDrop, EntityForget, EntityReplace, EntityRetry};
 pub use entity_store::{EntityAdopt, EntityDiagnose};

@@ -121,6 +121,7 @@ operations! {
     single EntityKinds      "entity_kinds"      Read    [GET "/entities"] -> entity::EntityKindList;
     single EntityWhere      "entity_where"      Read    [GET "/entity-owners/{kind}/{*id}"] -> entity::EntityOwner;
     single EntityList       "entity_list"       Data    [GET "/entities/{kind}"] -> entity::EntityIdPage;
+    single EntityFind       "entity_find"       Data    [GET "/entity-labels/{kind}/{label}"] -> entity::FoundEntityPage;
     single EntityGet        "entity_get"        Data    [GET "/entities/{kind}/{*id}"] -> entity_data::EntityData;
     single EntityInvoke     "entity_call"       Data    [POST "/entities/{kind}/{*id}"] -> Value;
     single EntityWaiting    "entity_waiting"    Data    [GET "/entity-waiting/{kind}"] -> entity_data::WaitingEntityPage;

@@ -87,6 +87,7 @@ const CASES: &[(&str, &[&str], Answers)] = &[
         &[],
         With(r#"{ "kinds": [{ "kind": "HOSTILE", "failing_here": [{ "id": "HOSTILE" }] }] }"#),
     ),
+    ("entity find", &["a", "b"], With(r#"{ "ids": ["HOSTILE"], "next": "HOSTILE" }"#)),
     ("entity where", &["a", "b"], With(r#"{ "node": "HOSTILE" }"#)),
     ("entity get", &["a", "b"], With(r#"{ "state": "HOSTILE", "messages": ["HOSTILE"] }"#)),
     ("entity call", &["a", "b", "C"], With("{}")),

@@ -304,7 +304,7 @@ mod tests {
     }
 
     /// Returns a request of each kind to an entity. The message of the call has nested arrays.
-    fn requests(id: &str, depth: usize) -> [Request; 5] {
+    fn requests(id: &str, depth: usize) -> [Request; 6] {
         let [own, to] = ["acme/1", id].map(|id| EntityAddress::new("cart", id).unwrap());
         let id = EntityCallId { client: 1, serial: 1 };
         let message = EntityMessage {

@@ -53,7 +53,7 @@ fn cron_reminder_ticks_once_outlasts_an_earlier_release_and_ends_by_forget() -> 
         mesh.until(ticks, |ticks| ticks.len() >= 5).await?;
         sleep(Duration::from_secs(3)).await;
         let gaps: Vec<_> = ticks().await.windows(2).map(|pair| pair[1] - pair[0]).collect();
-        assert!(matches!(gaps[..], [1, 3.., 1, 1]), "{gaps:?}");
+        assert!(matches!(gaps[..], [1, (3..), 1, 1]), "{gaps:?}");
 
         let call = json!({ "kind": "bell", "id": "a", "request": "macula.cron" });
         assert_contains(format!("{:?}", ask(&node, "entity_call", call).await), "no handler");

@@ -125,7 +125,7 @@ fn search_needs_the_right_to_its_whole_kind_and_to_no_other() -> test::Result {
         let rules = format!(
             r#"access.rules=[{{ effect = "deny", actions = ["call"], names = ["macula.entity.{kind}.secret.**"] }}]"#
         );
-        let access = Config::load(None, [], &[rules])?.access;
+        let access = Config::load(None, [], &[rules]).unwrap().access;
         // Only the voter has the rule.
         let mesh = LocalMesh::simulated(2).voters(1).config(move |index, config| {
             if index == 0 {

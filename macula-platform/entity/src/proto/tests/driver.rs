@@ -312,6 +312,7 @@ impl HostDriver {
 
     fn take_output(&mut self, output: Output) -> Option<String> {
         Some(match output {
+            Output::Changed(_) => "changed".to_owned(),
             Output::Respond(_, response) => self.take_response(response),
             Output::Acquire(fences) => format!("acquire {}", fences.len()),
             Output::Load(id) => {

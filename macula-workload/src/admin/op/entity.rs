@@ -292,8 +292,10 @@ impl Handler for EntityInvoke {
     const HAS_USER_DATA: bool = true;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        // Such a call could change a queue without the scope `operate`, and without the audit.
         if self.kind == QUEUE_KIND {
-            return Err(RequestFailure::invalid("a queue takes no calls: use `macula job`"));
+            let reason = "a queue cannot be called as an entity: see `macula job --help`";
+            return Err(RequestFailure::new(ErrorCode::Forbidden, reason));
         }
         let body = wire::encode(&AnyValue(self.body)).map_err(RequestFailure::invalid)?;
         let request = EntityRequest {

@@ -28,6 +28,7 @@ mod kind;
 mod limits;
 mod metrics;
 mod monitor;
+pub(crate) mod queues;
 mod store;
 #[cfg(test)]
 mod tests;

@@ -122,8 +122,7 @@ impl Builder {
         let simulated = simulation.as_ref().map(|simulation| simulation.incarnation);
         let incarnation = simulated.unwrap_or_else(|| next_incarnation(&counters, &credentials));
         let seed = simulation.as_ref().map(|simulation| simulation.seed);
-        let started_at = TokioClock.now();
-        let admin = AdminInterfaces::new(&config);
+        let admin = AdminInterfaces::new(&config, TokioClock.now());
         let infrastructure = macula_infra::stack::Config {
             telemetry: admin.workers(&config)?,
             discovery: discovery(&config)?,
@@ -142,7 +141,7 @@ impl Builder {
         let mesh = &infrastructure.mesh;
         connect_audit(&config, mesh.access().audit(), &platform);
         let jobs = Jobs::new(entities.clone(), mesh.drain_signal().clone(), job_seed);
-        let context = admin.connect(&config, mesh, &platform, &entities, started_at);
+        let context = admin.connect(&config, mesh, &platform, &entities, &jobs);
         // A node that does not vote has less in its tree, and one configuration may be for both.
         let declared = ChildSpec::from(root.clone());
         let (overrides, awaited) = config.overrides_here(&declared, tree_spec)??;
@@ -287,7 +286,7 @@ pub fn declared_tree_with(workloads: Vec<ChildSpec>) -> Result<ChildSpec, Error>
         ..config::AdminSection::default()
     };
     let infrastructure = macula_infra::stack::Config {
-        telemetry: AdminInterfaces::new(&config).workers(&config)?,
+        telemetry: AdminInterfaces::new(&config, TokioClock.now()).workers(&config)?,
         transport: config.transport.clone(),
         ..macula_infra::stack::Config::new(crate::identity::ephemeral()?, 0)
     };

@@ -20,6 +20,7 @@ mod foreign;
 mod home;
 mod identity;
 mod init;
+mod job;
 mod kv;
 mod manual;
 mod mesh;
@@ -188,6 +189,9 @@ enum Command {
     /// List, find, read and call entities, and copy them to another store.
     #[command(subcommand)]
     Entity(entity::EntityCommand),
+    /// List, add, retry and delete durable jobs, and pause their queues.
+    #[command(subcommand)]
+    Job(job::JobCommand),
     /// Read and write records of the distributed hash table.
     #[command(subcommand)]
     Dht(mesh::DhtCommand),
@@ -335,6 +339,7 @@ fn run_command(command: Command) -> ExitCode {
         Command::Peers(args) => mesh::peers(&args),
         Command::Audit(args) => mesh::audit(&args),
         Command::Entity(command) => entity::run(command),
+        Command::Job(command) => job::run(command),
         Command::Rpc(command) => rpc::run(&command),
         Command::Dht(command) => mesh::dht(&command),
         Command::Kv(command) => kv::run(&command),

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use super::dispatch::fields_of;
 use super::failure::SocketResponse;
-use super::op::{EntityAdopt, EntityCopy, KvBackup, KvDeletePrefix, KvRestore, Status};
+use super::op::{EntityAdopt, EntityCopy, JobChange, KvBackup, KvDeletePrefix, KvRestore, Status};
 use super::operation::Operation;
 use super::stream::{LAST_EVENT_ID, NOTICES};
 use crate::os::socket::{BlockingStream, connect};
@@ -200,6 +200,7 @@ impl AdminRequest {
             KvBackup::COMMAND
             | KvRestore::COMMAND
             | KvDeletePrefix::COMMAND
+            | JobChange::COMMAND
             | EntityAdopt::COMMAND
             | EntityCopy::COMMAND => BULK_TIMEOUT,
             _ => RESPONSE_TIMEOUT,

@@ -9,6 +9,7 @@ use macula_infra::mesh::Mesh;
 use macula_platform::consensus::Consensus;
 use macula_platform::crdt::Crdts;
 use macula_platform::entity::EntityRuntime;
+use macula_platform::jobs::Jobs;
 use parking_lot::Mutex;
 
 use super::limits::AdminLimits;
@@ -43,6 +44,7 @@ pub(crate) struct NodeContext {
     pub(crate) consensus: Consensus,
     pub(crate) crdts: Crdts,
     pub(crate) entities: EntityRuntime,
+    pub(crate) jobs: Jobs,
     /// The node's supervision tree, once it has started.
     pub(crate) tree: Arc<OnceLock<Observer>>,
     pub(crate) health: HealthCheck,

@@ -14,6 +14,8 @@ pub mod entity_data;
 pub mod entity_repair;
 pub mod entity_store;
 pub mod fields;
+pub mod job;
+pub mod job_queue;
 pub mod kv;
 pub mod mesh;
 pub mod node;
@@ -34,6 +36,8 @@ pub use entity::{EntityCopy, EntityFind, EntityInvoke, EntityKinds, EntityList, 
 pub use entity_data::{EntityExport, EntityGet, EntityWaiting};
 pub use entity_repair::{EntityDelete, EntityDrop, EntityForget, EntityReplace, EntityRetry};
 pub use entity_store::{EntityAdopt, EntityDiagnose};
+pub use job::{JobAdd, JobChange, JobList};
+pub use job_queue::{QueueGet, QueueList, QueuePause, QueueRemove};
 pub use kv::backup::{KvBackup, KvRestore};
 pub use kv::leases::{KvGrant, KvKeepAlive, KvLeases, KvRevoke};
 pub use kv::ranges::{KvDeletePrefix, KvRange};

@@ -6,8 +6,8 @@ use http::Method;
 use serde_json::Value;
 
 use super::op::{
-    self, crdt, dht, election, entity, entity_data, entity_repair, entity_store, kv, mesh, node,
-    raft, rpc, topics, tree,
+    self, crdt, dht, election, entity, entity_data, entity_repair, entity_store, job, job_queue,
+    kv, mesh, node, raft, rpc, topics, tree,
 };
 use super::operation::{Operation, OperationEntry, UnaryOperation};
 use super::scope::AdminScope;
@@ -134,4 +134,12 @@ operations! {
     single EntityCopy       "entity_copy"       Operate [] -> entity::EntityCopyResult;
     single EntityAdopt      "entity_adopt"      Operate [] -> entity_store::EntityAdoptResult;
     single EntityDiagnose   "entity_diagnose"   Read    [] -> entity_store::DatabaseReport;
+
+    single QueueList        "queue_list"        Read    [GET "/queues"] -> job_queue::QueueListing;
+    single QueueGet         "queue_get"         Data    [GET "/queues/{*queue}"] -> job_queue::QueueFields;
+    single QueuePause       "queue_pause"       Operate [PUT "/queues/{*queue}"] -> job_queue::QueueFields;
+    single QueueRemove      "queue_remove"      Operate [DELETE "/queues/{*queue}"] -> job_queue::QueueFields;
+    single JobList          "job_list"          Data    [GET "/jobs/{*queue}"] -> job::JobListPage;
+    single JobAdd           "job_add"           Data    [POST "/jobs/{*queue}"] -> job::AddedJob;
+    single JobChange        "job_repair"        Operate [POST "/job-repairs/{repair}/{*queue}"] -> job::ChangedJobs;
 }

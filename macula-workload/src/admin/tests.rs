@@ -1,6 +1,7 @@
 //! Admin operations on nodes in the process of the test, without a socket.
 
 mod crdt;
+mod jobs;
 mod store;
 mod topics;
 mod tree;

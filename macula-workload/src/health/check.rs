@@ -8,6 +8,7 @@ use macula_core::supervision::{ChildKind, ChildState, ExitReason, Observer, Tree
 use macula_infra::mesh::Mesh;
 use macula_platform::consensus::{Consensus, VoterHandles, VoterProblem};
 use macula_platform::entity::{EntityRuntime, HostObstacle};
+use macula_platform::jobs::Jobs;
 
 use super::finding::{Health, NodeFinding, ReportedFindings};
 use super::kind::FindingKind;
@@ -32,6 +33,7 @@ pub(crate) struct HealthCheck {
     pub(crate) mesh: Mesh,
     pub(crate) consensus: Consensus,
     pub(crate) entities: EntityRuntime,
+    pub(crate) jobs: Jobs,
     /// The node's supervision tree, once it has started.
     pub(crate) tree: Arc<OnceLock<Observer>>,
     pub(crate) reported: ReportedFindings,
@@ -93,6 +95,9 @@ impl HealthCheck {
             findings.extend(voter_warnings(voter));
         }
         findings.extend(entity_findings(&self.entities));
+        findings.extend(self.jobs.problems().into_iter().map(|(queue, error)| {
+            NodeFinding::new(FindingKind::QueueUnreachable, format!("queue {queue:?}: {error}"))
+        }));
         findings.extend(certificates::findings(&self.mesh));
         conditions::add(
             self.mesh.credentials().conditions().current(TokioClock.now()),

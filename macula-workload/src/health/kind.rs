@@ -176,6 +176,16 @@ kinds! {
         AdminLimit = "admin_limit", "admin", "close clients, or raise admin.streams_max and admin.connections_max";
         /// The admin endpoint cannot listen at its address.
         AdminEndpointDown = "admin_endpoint_down", "admin", "set admin.listen to a free address";
+        /// A queue that the node owns has dead letters.
+        DeadLetters = "dead_letters", "jobs", "`macula job list QUEUE --state dead` shows the errors; then use `macula job retry` or `macula job delete`";
+        /// A job in a queue that the node owns has waited for a worker for ten minutes.
+        JobBacklog = "job_backlog", "jobs", "start nodes that handle the queue, or raise its limits; `macula job resume QUEUE` ends a pause";
+        /// A queue that the node owns is near its maximum size.
+        QueueSizeLimit = "queue_size_limit", "jobs", "add workers, delete dead letters, or raise `bytes_max` of the queue";
+        /// A worker cannot decode a job in a queue that the node owns.
+        JobsUndecodable = "jobs_undecodable", "jobs", "`macula job list QUEUE --state delayed` shows the error; deploy a version that decodes the job, or delete it";
+        /// The node has spawned a queue, and its requests to that queue fail.
+        QueueUnreachable = "queue_unreachable", "jobs", "check the voters and the access rules; `macula entity list` must show a host of the kind macula-jobs";
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use macula_platform::jobs::QueueStatus;
+
 use super::finding::Health;
 use super::kind::FindingKind;
 
@@ -12,6 +14,16 @@ macula_core::metrics! {
     Gauge CERTIFICATE_EXPIRY = "macula_certificate_expiry_timestamp_seconds";
     /// Free space on a disk of the node, by folder: data, consensus or crdt.
     Gauge DISK_FREE = "macula_disk_free_bytes";
+    /// Jobs in the queues that this node owns, by queue and state (`ready`, `running`, `delayed`, `blocked`, `dead`).
+    Gauge QUEUE_JOBS = "macula_job_queue_jobs";
+    /// Time for which the next ready job has waited for a worker, by queue.
+    Gauge QUEUE_BACKLOG = "macula_job_queue_backlog_seconds";
+    /// Size of all jobs and dead letters, by queue.
+    Gauge QUEUE_BYTES = "macula_job_queue_bytes";
+    /// Size beyond which jobs are refused, by queue.
+    Gauge QUEUE_LIMIT = "macula_job_queue_limit_bytes";
+    /// 1 during a pause, by queue.
+    Gauge QUEUE_PAUSED = "macula_job_queue_paused";
 }
 
 pub(super) fn record_findings(health: &Health) {
@@ -30,4 +42,18 @@ pub(super) fn record_expiry(certificate: &'static str, until: Duration) {
 #[expect(clippy::cast_precision_loss, reason = "metrics are approximate")]
 pub(super) fn record_free_space(folder: &'static str, free_bytes: u64) {
     ::metrics::gauge!(DISK_FREE, "folder" => folder).set(free_bytes as f64);
+}
+
+#[expect(clippy::cast_precision_loss, reason = "metrics are approximate")]
+pub(super) fn record_queue(name: &str, queue: &QueueStatus, backlog_s: u64) {
+    let jobs = |state| ::metrics::gauge!(QUEUE_JOBS, "queue" => name.to_owned(), "state" => state);
+    jobs("ready").set(queue.ready as f64);
+    jobs("running").set(queue.running as f64);
+    jobs("delayed").set(queue.delayed as f64);
+    jobs("blocked").set(queue.blocked as f64);
+    jobs("dead").set(queue.dead as f64);
+    ::metrics::gauge!(QUEUE_BACKLOG, "queue" => name.to_owned()).set(backlog_s as f64);
+    ::metrics::gauge!(QUEUE_BYTES, "queue" => name.to_owned()).set(queue.bytes as f64);
+    ::metrics::gauge!(QUEUE_LIMIT, "queue" => name.to_owned()).set(queue.bytes_max as f64);
+    ::metrics::gauge!(QUEUE_PAUSED, "queue" => name.to_owned()).set(u8::from(queue.is_paused));
 }

@@ -10,6 +10,7 @@ use macula_core::supervision::{ChildSpec, RunningTree};
 use macula_infra::membership::update::MemberRole;
 use macula_infra::mesh::Mesh;
 use macula_platform::entity::EntityRuntime;
+use macula_platform::jobs::Jobs;
 use macula_platform::tier::Platform;
 use tokio::task::JoinSet;
 
@@ -31,10 +32,11 @@ pub(super) struct AdminInterfaces {
     limits: AdminLimits,
     certificate: Option<http::EndpointCertificate>,
     reported: ReportedFindings,
+    started_at: Instant,
 }
 
 impl AdminInterfaces {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(super) fn new(config: &Config, started_at: Instant) -> Self {
         let files = config.admin_endpoint().and_then(|endpoint| endpoint.tls);
         Self {
             context: Arc::default(),
@@ -42,6 +44,7 @@ impl AdminInterfaces {
             limits: AdminLimits::new(config.endpoint.connections_max, config.endpoint.streams_max),
             certificate: files.map(|(chain, key)| http::EndpointCertificate::new(chain, key)),
             reported: ReportedFindings::default(),
+            started_at,
         }
     }
 
@@ -72,13 +75,14 @@ impl AdminInterfaces {
         mesh: &Mesh,
         platform: &Platform,
         entities: &EntityRuntime,
-        started_at: Instant,
+        jobs: &Jobs,
     ) -> NodeContext {
         let (tree, consensus) = (Arc::default(), &platform.consensus);
         let health = HealthCheck {
             mesh: mesh.clone(),
             consensus: consensus.clone(),
             entities: entities.clone(),
+            jobs: jobs.clone(),
             tree: Arc::clone(&tree),
             reported: self.reported.clone(),
         };
@@ -87,6 +91,7 @@ impl AdminInterfaces {
             consensus: consensus.clone(),
             crdts: platform.types.crdts.clone(),
             entities: entities.clone(),
+            jobs: jobs.clone(),
             drain: NodeDrain::new(mesh, platform, &tree),
             tree,
             health,
@@ -94,7 +99,7 @@ impl AdminInterfaces {
             events: EventLog::default(),
             endpoint: self.address.clone(),
             settings: Arc::new(config.settings().clone().into()),
-            started_at,
+            started_at: self.started_at,
         };
         self.context.get_or_init(|| context).clone()
     }
@@ -131,7 +136,7 @@ impl AdminInterfaces {
         &self,
         reloader: &Arc<Reloader>,
         hangups: Hangups,
-        NodeContext { health: check, crdts, .. }: &NodeContext,
+        NodeContext { health: check, crdts, jobs, .. }: &NodeContext,
         counters: &Counters,
     ) -> JoinSet<()> {
         let (config, mut tasks) = (&*reloader.started_with, JoinSet::new());
@@ -139,6 +144,7 @@ impl AdminInterfaces {
             tasks.spawn(Arc::clone(reloader).watch_files().boxed());
         }
         tasks.spawn(Arc::clone(reloader).follow_hangups(hangups).boxed());
+        tasks.spawn(health::queues::watch(jobs.clone(), self.reported.clone()).boxed());
         let voter = check.consensus.voter.as_ref().and_then(|voter| voter.folder.clone());
         if voter.is_some() || config.crdt().folder.is_some() || counters.is_stored() {
             let files = StoredFiles { voter, crdts: crdts.clone(), counters: counters.clone() };

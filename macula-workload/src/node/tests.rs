@@ -25,12 +25,12 @@ impl Node {
     /// Returns the context in which admin operations run on this node.
     pub(crate) fn admin_context(&self) -> NodeContext {
         let RunningNode { config, platform, entities, health, drain, .. } = &*self.0;
-        let new = AdminInterfaces::new(config).connect(
+        let new = AdminInterfaces::new(config, TokioClock.now()).connect(
             config,
             self.mesh(),
             platform,
             entities,
-            TokioClock.now(),
+            self.jobs(),
         );
         NodeContext {
             tree: health.tree.clone(),

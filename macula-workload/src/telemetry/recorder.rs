@@ -115,7 +115,7 @@ pub(crate) fn render(mesh: &Mesh, tree: Option<&TreeNode>, is_ready: bool) -> Op
     }
     macula_infra::metrics::record(mesh);
     let mut text = handle.render();
-    STORE.end_buckets(TokioClock.now());
+    STORE.end_idle(TokioClock.now());
     STORE.render(&mut text);
     Some(text)
 }

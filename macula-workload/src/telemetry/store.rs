@@ -1,7 +1,7 @@
 //! Store of the counters, gauges and histograms of this process.
 //!
 //! The labels `child` and `bucket` have values that programs choose, so their series end with the thing that the label
-//! names. All other labels have a fixed set of values, and their series stay.
+//! names, as do the gauges of a queue. All other labels have a fixed set of values, and their series stay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -27,8 +27,8 @@ pub(super) const OTHER_CHILDREN: &str = "other";
 /// Label with the name of a CRDT bucket. A node records the metrics of its buckets every second.
 const BUCKET: &str = "bucket";
 
-/// Time without records after which the series of a bucket end.
-const BUCKET_IDLE_MAX: Duration = Duration::from_secs(60);
+/// Time without records after which the series of a bucket or a queue end.
+const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// The metrics of this process.
 pub(super) static STORE: LazyLock<MetricStore> = LazyLock::new(MetricStore::new);
@@ -37,7 +37,7 @@ pub(super) static STORE: LazyLock<MetricStore> = LazyLock::new(MetricStore::new)
 pub(super) struct MetricStore {
     registry: Registry<Key, SeriesStorage>,
     descriptions: Mutex<BTreeMap<String, SharedString>>,
-    /// Time of the latest record of each series with the label [`BUCKET`].
+    /// Time of the latest record of each series of a bucket or a queue.
     recorded_at: Mutex<BTreeMap<Key, Instant>>,
 }
 
@@ -95,13 +95,13 @@ impl MetricStore {
         Some(Histogram::from_arc(self.registry.get_or_create_histogram(key, Arc::clone)))
     }
 
-    /// Keeps the series of a bucket from ending. A new one ends the idle ones, since no client may read the metrics.
+    /// Keeps the series of a bucket or a queue from ending. A new one ends the idle ones, since no client may read the metrics.
     fn note_record(&self, key: &Key) {
-        if own_label(key, BUCKET).is_some() {
+        if own_label(key, BUCKET).is_some() || key.name().starts_with("macula_job_queue_") {
             let now = TokioClock.now();
             let is_new = self.recorded_at.lock().insert(key.clone(), now).is_none();
             if is_new {
-                self.end_buckets(now);
+                self.end_idle(now);
             }
         }
     }
@@ -113,15 +113,15 @@ impl MetricStore {
         (all.remove(OTHER_CHILDREN) || !all.is_empty()).then_some(all)
     }
 
-    /// Ends the series of buckets that the process no longer holds.
-    pub(super) fn end_buckets(&self, now: Instant) {
+    /// Ends the series of buckets and queues that the process no longer holds.
+    pub(super) fn end_idle(&self, now: Instant) {
         // The registry has one reference to a value, and the lookup makes a second one.
         let has_handle = |key: &Key| {
             let value = self.registry.get_counter(key).or_else(|| self.registry.get_gauge(key));
             value.is_some_and(|value| Arc::strong_count(&value) > 2)
         };
         let has_ended = |key: &Key, at: &mut Instant| {
-            now.saturating_duration_since(*at) >= BUCKET_IDLE_MAX && !has_handle(key)
+            now.saturating_duration_since(*at) >= IDLE_MAX && !has_handle(key)
         };
         let mut recorded_at = self.recorded_at.lock();
         for (key, _) in recorded_at.extract_if(.., has_ended) {
@@ -238,8 +238,9 @@ macula_restarts_total{child=\"other\",path=\"workload\"} 2\n\n";
         store.describe(&"macula_keys".into(), "Keys.".into());
         store.gauge(&key("macula_keys", BUCKET, "old")).set(1.0);
         store.gauge(&key("of_program", BUCKET, "old")).set(1.0);
+        store.gauge(&key("macula_job_queue_bytes", "queue", "old")).set(0.0);
         let _held = store.gauge(&key("macula_keys", BUCKET, "held"));
-        tokio::time::advance(BUCKET_IDLE_MAX).await;
+        tokio::time::advance(IDLE_MAX).await;
         store.gauge(&key("macula_keys", BUCKET, "new")).set(2.5);
         let expected = "# HELP macula_keys Keys.
 # TYPE macula_keys gauge

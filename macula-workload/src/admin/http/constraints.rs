@@ -13,7 +13,7 @@ use macula_platform::entity::limits::{ID_LEN_MAX, KIND_LEN_MAX};
 use macula_platform::kv::limits::{CLAIMS, KEY_LEN_MAX, LEASE_TTL_MS, OPS_MAX, VALUE_LEN_MAX};
 use serde_json::{Value, json};
 
-use crate::admin::WITHIN_MAX;
+use crate::admin::{WITHIN_MAX, op};
 
 /// Keyword of a field whose limits only its handler checks, since they depend on settings or on other fields.
 pub(super) const SOFT: &str = "x-soft-limits";
@@ -103,6 +103,10 @@ pub(super) fn of_field(owner: &str, name: &str) -> Value {
             "pattern": r"^([ -.0-~]{1,256}/[ -~]*|[^/]{1,32}/[\s\S]{0,95})$", "maxLength": 512, SOFT: true,
             "examples": ["site/visits"],
         }),
+        (_, "queue") | ("job", "key" | "once" | "unique") => printable(ID_LEN_MAX),
+        ("job", "repair") => json!({ "enum": ["retry", "delete"] }),
+        ("job", "state") => json!({ "enum": op::job::STATES }),
+        ("queue", "prefix") => text(0, ID_LEN_MAX),
         ("election", "name") => printable(NAME_LEN_MAX),
         ("election", "after") => text(0, KEY_LEN_MAX - CLAIMS.len() - 1),
         ("entity", "kind") => matching("[A-Za-z0-9_-]+", KIND_LEN_MAX),

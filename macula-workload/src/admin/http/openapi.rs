@@ -26,8 +26,15 @@ const DESCRIPTION: &str = "On a loopback address, `admin.anonymous.reads` says w
 const RETRY_AFTER: &str = "Seconds before a retry, with the codes `overloaded` and `unavailable`.";
 
 /// Operations whose responses have counters or values of programs.
-const WITH_LARGE_INTEGERS: [&str; 6] =
-    ["crdt_get", "crdt_watch", "entity_call", "entity_export", "entity_get", "rpc_call"];
+const WITH_LARGE_INTEGERS: [&str; 7] = [
+    "crdt_get",
+    "crdt_watch",
+    "entity_call",
+    "entity_export",
+    "entity_get",
+    "job_list",
+    "rpc_call",
+];
 
 /// Statuses of failures, with their meanings.
 const FAILURES: [(&str, &str); 7] = [

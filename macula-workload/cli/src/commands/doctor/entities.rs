@@ -1,7 +1,8 @@
-//! Checks the database and the hosts of the entities.
+//! Checks the database and the hosts of the entities, and the queues of jobs.
 
 use macula_workload::admin::op::entity::EntityKindList;
 use macula_workload::admin::op::entity_store::DatabaseFinding;
+use macula_workload::admin::op::job_queue::{QUEUE_KIND, QueueListing};
 use macula_workload::admin::{AdminRequest, op};
 use serde_json::Value;
 
@@ -37,6 +38,23 @@ pub(super) fn hosts(context: &CheckContext) -> Vec<Finding> {
     }
 }
 
+/// Checks all queues of the cluster. If the node cannot read them, its own warnings remain.
+pub(super) fn queues(context: &CheckContext) -> Vec<Finding> {
+    let Some(status) = &context.status else { return Vec::new() };
+    let knows_voters = status.voters.is_some() || status.leader.is_some();
+    // Otherwise the request would only wait for its timeout.
+    let works = knows_voters && status.warnings.iter().all(|it| it.kind != "store_without_quorum");
+    let listed = works.then(|| ask(context, op::QueueList::default())).flatten();
+    let listed = listed.and_then(|it| read::<QueueListing>(&it).ok());
+    let own = status.warnings.iter().filter(|it| it.subsystem == "jobs");
+    let own = own.filter(|it| listed.is_none() || it.kind == "queue_unreachable");
+    let all = listed.iter().flat_map(|it| &it.queues).flat_map(|it| &it.findings).chain(own);
+    let advice = "`macula job list` shows the reason";
+    let unchecked = (listed.is_none() && knows_voters)
+        .then(|| Finding::warning("the queues were not checked", advice));
+    all.map(|it| Finding::warning(&it.reason, &it.remedy)).chain(unchecked).collect()
+}
+
 fn unhosted_work(response: Option<&Value>) -> Vec<Finding> {
     let Some(unhosted) = response.and_then(|it| read::<EntityKindList>(it).ok()?.unhosted) else {
         return vec![Finding::warning(
@@ -46,6 +64,10 @@ fn unhosted_work(response: Option<&Value>) -> Vec<Finding> {
     };
     let waiting = unhosted.into_iter().filter(|it| it.has_work).map(|it| it.kind);
     let finding = |kind| {
+        if kind == QUEUE_KIND {
+            let advice = "start a node that spawns a queue, and whose roles may use all queues";
+            return Finding::warning("queues of jobs have work, and no node owns them", advice);
+        }
         Finding::warning(
             format!(
                 "messages, reminders or expiries of the kind {kind:?} wait, and no node hosts it"

@@ -1,0 +1,189 @@
+//! `macula job`: queues and their jobs, through a running node.
+
+use std::time::Duration;
+
+use macula_core::escape;
+use macula_workload::admin::op::job::{JobFields, STATES};
+use macula_workload::admin::op::{self, job_queue::QueueFields};
+use serde_json::{Value, json};
+
+use super::client::{TargetArgs, millis, query};
+use super::report::{count, details, report, table, time};
+use super::typed::line;
+use super::{CommandFailure, argument, duration};
+
+#[derive(Debug, clap::Args)]
+pub(super) struct QueueArgs {
+    /// Name of the queue. That of a tenant is `TENANT/QUEUE`.
+    queue: String,
+    #[command(flatten)]
+    target: TargetArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct JobSelection {
+    #[command(flatten)]
+    of: QueueArgs,
+    /// Id of the job.
+    #[arg(required_unless_present = "state")]
+    id: Option<String>,
+    /// Take all jobs in this state.
+    #[arg(long, value_parser = STATES, conflicts_with = "id")]
+    state: Option<String>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum JobCommand {
+    /// List the queues with their schedules and findings, or the jobs of one queue.
+    #[command(after_help = "Examples:\n  macula job list\n  macula job list mail --state dead")]
+    List {
+        /// Queue whose jobs are listed.
+        queue: Option<String>,
+        /// List only queues whose names begin with this text.
+        #[arg(long, value_name = "TEXT", conflicts_with_all = ["queue", "state", "after", "max"])]
+        prefix: Option<String>,
+        /// List only jobs in this state. A blocked job waits for earlier ones with its key.
+        #[arg(long, value_parser = STATES, requires = "queue")]
+        state: Option<String>,
+        /// Begin at this cursor, which the previous page names.
+        #[arg(long, value_name = "CURSOR", requires = "queue")]
+        after: Option<String>,
+        /// Maximum number of jobs.
+        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=1_000), requires = "queue")]
+        max: u16,
+        #[command(flatten)]
+        target: TargetArgs,
+    },
+    /// Show a queue, or one job with its content and its last error.
+    #[command(after_help = "Examples:\n  macula job show mail\n  macula job show mail mail-17")]
+    Show {
+        #[command(flatten)]
+        of: QueueArgs,
+        /// Id of the job.
+        id: Option<String>,
+    },
+    /// Add a job to a queue that exists. The command does not check that workers can decode the job.
+    #[command(after_help = "Example:\n  macula job add mail '{\"to\": \"ada\"}' --delay 1h")]
+    Add {
+        #[command(flatten)]
+        of: QueueArgs,
+        /// The job, as JSON. `-` reads standard input, and `@FILE` a file.
+        #[arg(value_name = "JSON", allow_negative_numbers = true)]
+        body: String,
+        /// Run the job after this delay at the earliest.
+        #[arg(long, value_name = "DURATION", value_parser = duration)]
+        delay: Option<Duration>,
+        /// Run the job at this time at the earliest, such as `2030-01-31T08:00Z` or `2030-01-31T09:00+01:00`.
+        #[arg(long, value_name = "TIME")]
+        at: Option<jiff::Timestamp>,
+        /// Run the job after the earlier ones with this key.
+        #[arg(long)]
+        key: Option<String>,
+        /// Add no job if one with this key was added within the queue's `once_ttl`.
+        #[arg(long, value_name = "KEY")]
+        once: Option<String>,
+        /// Add no job while one with this key waits for its first attempt.
+        #[arg(long, value_name = "KEY")]
+        unique: Option<String>,
+    },
+    /// Run delayed jobs now, or give dead letters their attempts again.
+    ///
+    /// A dead letter that has reported its failure to an entity stays: only that entity can enqueue the job again.
+    #[command(after_help = "Example:\n  macula job retry mail --state dead")]
+    Retry(JobSelection),
+    /// Delete jobs that do not run. An entity that waits for such a job gets an error.
+    ///
+    /// To empty a queue, delete its blocked jobs first. Otherwise they take the turns of the deleted ones.
+    #[command(after_help = "Example:\n  macula job delete mail mail-17")]
+    Delete(JobSelection),
+    /// Start no further job of a queue. Running jobs finish, and producers and schedules go on.
+    #[command(after_help = "Example:\n  macula job pause mail")]
+    Pause(QueueArgs),
+    /// Start the jobs of a paused queue again.
+    #[command(after_help = "Example:\n  macula job resume mail")]
+    Resume(QueueArgs),
+    /// Remove an empty queue. A node that has spawned the queue creates it again.
+    #[command(after_help = "Example:\n  macula job remove acme/mail")]
+    Remove(QueueArgs),
+}
+
+pub(super) fn run(command: JobCommand) -> Result<(), CommandFailure> {
+    match command {
+        JobCommand::List { queue: None, prefix, target, .. } => {
+            query(&target, op::QueueList { prefix })?.print(&target, |all| queues(&all.queues))
+        }
+        JobCommand::List { queue: Some(queue), state, after, max, target, .. } => {
+            let request = op::JobList { queue, id: None, state, after, max: max.into() };
+            query(&target, request)?.print(&target, |page| jobs(&page.jobs, page.next.as_deref()))
+        }
+        JobCommand::Show { of: QueueArgs { queue, target }, id: None } => {
+            let found = query(&target, op::QueueGet { queue })?;
+            found.print(&target, |queue| queues(std::slice::from_ref(queue)))
+        }
+        JobCommand::Show { of: QueueArgs { queue, target }, id } => {
+            let fields = ["id", "state", "due", "key", "attempts", "error", "report_to"];
+            let text = |job: &JobFields| report(&line(&job.body), &details(&row(job), &fields), "");
+            let page = query(&target, op::JobList { queue, id, ..op::JobList::default() })?;
+            page.print(&target, |page| page.jobs.iter().map(text).collect())
+        }
+        JobCommand::Add { of: QueueArgs { queue, target }, body, delay, at, key, once, unique } => {
+            let (body, delay_ms) = (argument::json(&body)?, delay.map(millis));
+            let at_ms = at.map(|at| at.as_millisecond().max(0).cast_unsigned());
+            let request = op::JobAdd { queue, body, delay_ms, at_ms, key, once, unique };
+            query(&target, request)?.print(&target, |job| match job.duplicate {
+                true => format!("added nothing: the job is a duplicate of {}", job.id),
+                false => format!("added {}", job.id),
+            })
+        }
+        JobCommand::Retry(jobs) => repair(jobs, "retry", "retried"),
+        JobCommand::Delete(jobs) => repair(jobs, "delete", "deleted"),
+        JobCommand::Pause(queue) => pause(queue, true, "paused"),
+        JobCommand::Resume(queue) => pause(queue, false, "resumed"),
+        JobCommand::Remove(QueueArgs { queue, target }) => {
+            let done = query(&target, op::QueueRemove { queue })?;
+            done.print(&target, |done| format!("removed {}", done.queue))
+        }
+    }
+}
+
+fn repair(selection: JobSelection, repair: &str, verb: &str) -> Result<(), CommandFailure> {
+    let JobSelection { of: QueueArgs { queue, target }, id, state } = selection;
+    let jobs = id.or(state).unwrap_or_default();
+    let done = query(&target, op::JobChange { repair: repair.to_owned(), queue, jobs })?;
+    done.print(&target, |it| format!("{verb} {} of {}", count(it.count, "job", "jobs"), it.queue))
+}
+
+fn pause(args: QueueArgs, paused: bool, verb: &str) -> Result<(), CommandFailure> {
+    let done = query(&args.target, op::QueuePause { queue: args.queue, paused })?;
+    done.print(&args.target, |done| format!("{verb} {}", done.queue))
+}
+
+fn queues(all: &[QueueFields]) -> String {
+    let (mut ticks, mut findings) = (Vec::new(), Vec::new());
+    for queue in all {
+        for it in &queue.schedules {
+            let (of, next) = (&queue.queue, time(it.next_ms / 1_000));
+            ticks.push(json!({ "queue": of, "schedule": it.name, "cron": it.cron, "next": next }));
+        }
+        findings.extend(queue.findings.iter().map(|it| json!({ "warning": it.reason })));
+    }
+    let columns = [&["queue", "paused"], &STATES[..], &["done", "backlog_s", "bytes"]].concat();
+    let rows: Vec<_> = all.iter().map(|queue| json!(queue)).collect();
+    let text = report(&count(all.len(), "queue", "queues"), "", &table(&columns, &rows));
+    let text = report(&text, "", &table(&["queue", "schedule", "cron", "next"], &ticks));
+    report(&text, "", &table(&["warning"], &findings))
+}
+
+fn jobs(jobs: &[JobFields], next: Option<&str>) -> String {
+    let more = next.map(|next| format!(", and more with --after {}", escape::shell_argument(next)));
+    let verdict = count(jobs.len(), "job", "jobs") + &more.unwrap_or_default();
+    let rows: Vec<_> = jobs.iter().map(row).collect();
+    report(&verdict, "", &table(&["id", "state", "due", "key", "attempts", "error"], &rows))
+}
+
+fn row(job: &JobFields) -> Value {
+    json!({
+        "id": job.id, "state": job.state, "due": time(job.due_ms / 1_000), "key": job.key,
+        "attempts": job.attempts, "error": job.error, "report_to": job.report_to,
+    })
+}

@@ -1,0 +1,208 @@
+//! Operations on the jobs of a queue.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use macula_core::error_code::ErrorCode;
+use macula_core::wire;
+use macula_platform::jobs::{Enqueue, Enqueued, JobState, StoredJob};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::entity::to_json;
+use super::job_queue::{QUEUE_KIND, open};
+use super::{count, variant_name};
+use crate::admin::dispatch::AdminCall;
+use crate::admin::failure::RequestFailure;
+use crate::admin::json_value::AnyValue;
+use crate::admin::operation::Handler;
+use crate::admin::scope::DataResource;
+
+/// Names of the states of jobs, in the order of a list.
+pub const STATES: [&str; 5] = ["dead", "running", "ready", "delayed", "blocked"];
+
+/// Maximum number of jobs on a page.
+const PAGE_JOBS_MAX: usize = 1_000;
+
+/// Length of the jobs on a page from which it reads no further ones, in bytes.
+const PAGE_LEN: usize = 512 << 10;
+
+/// Jobs of a queue, with their content and their last errors.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct JobList {
+    /// The queue.
+    pub queue: String,
+    /// Only this job, in any state; by default all jobs.
+    pub id: Option<String>,
+    /// Only jobs in this state; by default all, with the dead letters first.
+    pub state: Option<String>,
+    /// `next` of the previous page; by default the first page is sent.
+    pub after: Option<String>,
+    /// Maximum number of jobs. A page has at most 1000, and fewer if they are large.
+    #[serde(default = "count::<100>")]
+    pub max: usize,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct JobListPage {
+    pub jobs: Vec<JobFields>,
+    /// Value of `after` for the next page; null on the last page.
+    pub next: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct JobFields {
+    pub id: String,
+    pub state: String,
+    /// The job; null if it has no form in JSON.
+    pub body: Value,
+    pub key: Option<String>,
+    /// Time from which the job may run, or of the last failure of a dead letter, in milliseconds since the Unix epoch.
+    pub due_ms: u64,
+    /// Number of attempts that have failed or lost their worker.
+    pub attempts: u64,
+    pub error: Option<String>,
+    /// Entity that gets the result, as `KIND/ID`.
+    pub report_to: Option<String>,
+}
+
+impl Handler for JobList {
+    const HAS_USER_DATA: bool = true;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let (queue, status) = open(&call.node.jobs, &self.queue).await?;
+        if let Some(id) = &self.id {
+            let job = queue.get(id).await?.ok_or_else(|| missing(id))?;
+            return Ok(JobListPage { jobs: vec![fields(job)], next: None });
+        }
+        // A cursor is a state, a colon, and the cursor of the queue within that state.
+        let start = format!("{}:", self.state.as_deref().unwrap_or("dead"));
+        let cursor = self.after.as_ref().unwrap_or(&start).split_once(':');
+        let is_wanted = |state: &str| self.state.as_ref().is_none_or(|only| only == state);
+        let Some((first, after)) = cursor.filter(|it| STATES.contains(&it.0) && is_wanted(it.0))
+        else {
+            let reason = "`after` is no cursor of this list: use `next` of the page before";
+            return Err(RequestFailure::invalid(reason));
+        };
+        let counts = [status.dead, status.running, status.ready, status.delayed, status.blocked];
+        let (mut jobs, mut len, max) = (Vec::new(), 0, self.max.clamp(1, PAGE_JOBS_MAX));
+        for (name, count) in STATES.into_iter().zip(counts).skip_while(|it| it.0 != first) {
+            let state = parse_state(name).filter(|_| count > 0 && is_wanted(name));
+            let mut next = Some(if name == first { after } else { "" }.to_owned());
+            while let Some((state, after)) = state.zip(next) {
+                if jobs.len() >= max || len >= PAGE_LEN {
+                    return Ok(JobListPage { jobs, next: Some(format!("{name}:{after}")) });
+                }
+                let page = queue.list(state, Some(&after), max - jobs.len()).await?;
+                len += page.jobs.iter().map(|job| job.body.len()).sum::<usize>();
+                jobs.extend(page.jobs.into_iter().map(fields));
+                next = page.next;
+            }
+        }
+        Ok(JobListPage { jobs, next: None })
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Entity { kind: QUEUE_KIND, id: &self.queue }]
+    }
+}
+
+/// Add a job to a queue that exists. The response comes when the job is stored.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct JobAdd {
+    /// The queue.
+    pub queue: String,
+    /// The job.
+    pub body: Value,
+    /// Delay before the job may run, in milliseconds; by default none.
+    pub delay_ms: Option<u64>,
+    /// Time from which the job may run, in milliseconds since the Unix epoch; by default now.
+    pub at_ms: Option<u64>,
+    /// The job runs after the earlier ones with this key; by default it waits for none.
+    pub key: Option<String>,
+    /// No job is added if one with this key was added within the queue's `once_ttl`; by default each is added.
+    pub once: Option<String>,
+    /// No job is added while one with this key waits for its first attempt; by default each is added.
+    pub unique: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AddedJob {
+    /// Id of the job. For a duplicate, this is the id of the earlier job.
+    pub id: String,
+    /// True if no job was added, because of `once` or `unique`.
+    pub duplicate: bool,
+}
+
+impl Handler for JobAdd {
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let body = wire::encode(&AnyValue(self.body)).map_err(RequestFailure::invalid)?;
+        let mut job = open(&call.node.jobs, &self.queue).await?.0.add(body);
+        if let Some(at_ms) = self.at_ms {
+            let at = UNIX_EPOCH.checked_add(Duration::from_millis(at_ms));
+            job = job.at(at.ok_or_else(|| RequestFailure::invalid("at_ms is too large"))?);
+        }
+        job = job.delay(Duration::from_millis(self.delay_ms.unwrap_or(0)));
+        job = self.key.into_iter().fold(job, Enqueue::key);
+        job = self.once.into_iter().fold(job, Enqueue::once);
+        job = self.unique.into_iter().fold(job, Enqueue::unique);
+        let Enqueued { id, is_duplicate, .. } = job.await?;
+        Ok(AddedJob { id, duplicate: is_duplicate })
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Entity { kind: QUEUE_KIND, id: &self.queue }]
+    }
+}
+
+/// Retry or delete jobs.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct JobChange {
+    /// `retry` runs delayed jobs now, and gives dead letters without a report their attempts again. `delete` takes jobs that
+    /// do not run, and an entity that waits for one gets an error.
+    pub repair: String,
+    /// The queue.
+    pub queue: String,
+    /// Id of a job, or a state such as `dead` for all jobs in it.
+    pub jobs: String,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ChangedJobs {
+    pub queue: String,
+    /// Number of jobs that were changed.
+    pub count: u64,
+}
+
+impl Handler for JobChange {
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let (queue, _) = open(&call.node.jobs, &self.queue).await?;
+        let count = match (self.repair.as_str(), parse_state(&self.jobs)) {
+            ("retry", Some(state)) => queue.retry_all(state).await?,
+            ("delete", Some(state)) => queue.delete_all(state).await?,
+            ("retry", None) if queue.retry(&self.jobs).await? => 1,
+            ("delete", None) if queue.delete(&self.jobs).await? => 1,
+            ("retry" | "delete", None) => return Err(missing(&self.jobs)),
+            _ => return Err(RequestFailure::invalid("repair must be `retry` or `delete`")),
+        };
+        Ok(ChangedJobs { queue: self.queue, count })
+    }
+}
+
+fn fields(job: StoredJob) -> JobFields {
+    let StoredJob { id, key, due_ms, error, .. } = job;
+    let body = to_json(&job.body, ErrorCode::Undecodable).unwrap_or_default();
+    let (state, report_to) = (variant_name(job.state), job.report_to.map(String::from));
+    JobFields { id, state, body, key, due_ms, attempts: job.attempts.into(), error, report_to }
+}
+
+fn parse_state(name: &str) -> Option<JobState> {
+    serde_json::from_value(name.into()).ok()
+}
+
+fn missing(id: &str) -> RequestFailure {
+    RequestFailure::new(ErrorCode::NotFound, format!("there is no job {id}: it may have ended"))
+}

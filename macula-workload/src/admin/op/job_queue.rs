@@ -1,0 +1,156 @@
+//! Operations on queues. Their responses have neither the content of a job nor an error that may quote it.
+
+use macula_core::error_code::ErrorCode;
+pub use macula_platform::entity::QUEUE_KIND;
+use macula_platform::entity::{Error, check_name};
+use macula_platform::jobs::{Jobs, QueueRef, QueueStatus, ScheduleStatus};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::node::FindingFields;
+use crate::admin::dispatch::AdminCall;
+use crate::admin::failure::RequestFailure;
+use crate::admin::operation::Handler;
+use crate::admin::scope::DataResource;
+use crate::health::{NodeFinding, queues};
+
+/// Queues of jobs, read from the store. The queue of a tenant has the name `TENANT/QUEUE`.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct QueueList {
+    /// Only queues whose names begin with this text; by default all.
+    pub prefix: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct QueueListing {
+    pub queues: Vec<QueueFields>,
+}
+
+/// Queue, with the number of its jobs in each state.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct QueueFields {
+    pub queue: String,
+    pub paused: bool,
+    pub ready: u64,
+    pub running: u64,
+    pub delayed: u64,
+    /// Jobs that wait for earlier ones with their key.
+    pub blocked: u64,
+    pub dead: u64,
+    pub done: u64,
+    pub bytes: u64,
+    pub bytes_max: u64,
+    /// Time for which the next ready job has waited for a worker, in seconds.
+    pub backlog_s: Option<u64>,
+    pub schedules: Vec<ScheduleFields>,
+    #[schemars(with = "Vec<NodeFinding>")]
+    pub findings: Vec<FindingFields>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ScheduleFields {
+    pub name: String,
+    /// The expression, with its time zone in parentheses.
+    pub cron: String,
+    /// Next tick, in milliseconds since the Unix epoch. A past one means that no node has the schedule, or the queue is full.
+    pub next_ms: u64,
+}
+
+impl From<QueueStatus> for QueueFields {
+    fn from(status: QueueStatus) -> Self {
+        let schedule = |it: ScheduleStatus| ScheduleFields {
+            cron: it.cron.to_string(),
+            name: it.name,
+            next_ms: it.next_ms,
+        };
+        Self {
+            findings: queues::findings(&status).iter().map(FindingFields::from).collect(),
+            backlog_s: status.ready_since_ms.map(queues::age_s),
+            queue: status.name,
+            paused: status.is_paused,
+            ready: status.ready,
+            running: status.running,
+            delayed: status.delayed,
+            blocked: status.blocked,
+            dead: status.dead,
+            done: status.done,
+            bytes: status.bytes,
+            bytes_max: status.bytes_max,
+            schedules: status.schedules.into_iter().map(schedule).collect(),
+        }
+    }
+}
+
+impl Handler for QueueList {
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let queues = call.node.jobs.queues(&self.prefix.unwrap_or_default()).await?;
+        Ok(QueueListing { queues: queues.into_iter().map(QueueFields::from).collect() })
+    }
+}
+
+/// Counts, schedules and findings of a queue.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct QueueGet {
+    /// The queue.
+    pub queue: String,
+}
+
+impl Handler for QueueGet {
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        Ok(open(&call.node.jobs, &self.queue).await?.1.into())
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Entity { kind: QUEUE_KIND, id: &self.queue }]
+    }
+}
+
+/// Pause or resume a queue.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct QueuePause {
+    /// The queue.
+    pub queue: String,
+    /// True if no further job starts. Running jobs finish, and producers and schedules go on.
+    pub paused: bool,
+}
+
+impl Handler for QueuePause {
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let (queue, mut status) = open(&call.node.jobs, &self.queue).await?;
+        if self.paused { queue.pause().await } else { queue.resume().await }?;
+        status.is_paused = self.paused;
+        Ok(status.into())
+    }
+}
+
+/// Remove an empty queue, and respond with its last state. A node that has spawned the queue creates it again.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct QueueRemove {
+    /// The queue.
+    pub queue: String,
+}
+
+impl Handler for QueueRemove {
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let (queue, status) = open(&call.node.jobs, &self.queue).await?;
+        queue.remove().await?;
+        Ok(status.into())
+    }
+}
+
+/// Returns a queue that exists, with its status.
+pub(super) async fn open(
+    jobs: &Jobs,
+    name: &str,
+) -> Result<(QueueRef, QueueStatus), RequestFailure> {
+    check_name("the name of a queue", name)?;
+    let queue = jobs.queue(name);
+    match queue.status().await {
+        Err(Error::Invalid(reason)) => Err(RequestFailure::new(ErrorCode::NotFound, reason)),
+        status => Ok((queue, status?)),
+    }
+}

@@ -16,6 +16,8 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/console/tree.js", "text/javascript; charset=utf-8", include_str!("console/tree.js")),
     ("/console/mesh.js", "text/javascript; charset=utf-8", include_str!("console/mesh.js")),
     ("/console/series.js", "text/javascript; charset=utf-8", include_str!("console/series.js")),
+    ("/console/dom.js", "text/javascript; charset=utf-8", include_str!("console/dom.js")),
+    ("/console/work.js", "text/javascript; charset=utf-8", include_str!("console/work.js")),
 ];
 
 /// Returns the file of a path. All references are relative, since a proxy may serve the console below a prefix.

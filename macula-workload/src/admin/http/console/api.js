@@ -28,7 +28,7 @@ export class Refused extends Error {
 // Names and errors may come from other nodes. Control characters, bidirectional controls and invisible characters would
 // change how the text around them is shown.
 const HIDDEN = /[\p{Cc}\p{Default_Ignorable_Code_Point}\p{Bidi_Control}\p{Zl}\p{Zp}\ufff9-\ufffb]/gu;
-const escaped = (text) => text.replace(HIDDEN, (hidden) => `\\u{${hidden.codePointAt(0).toString(16)}}`);
+export const escaped = (text) => text.replace(HIDDEN, (hidden) => `\\u{${hidden.codePointAt(0).toString(16)}}`);
 
 /** Parses a response, with the hidden characters of all its strings escaped. */
 const parse = (text) => JSON.parse(text, (_name, value) => (typeof value === "string" ? escaped(value) : value));

@@ -1,33 +1,14 @@
 // The page: reads the node's state, follows its events, and draws both.
 
 import { act, follow, hasToken, read, readText, Refused, setToken } from "./api.js";
+import { $, duration, fill, make } from "./dom.js";
 import { Mesh, nameOf } from "./mesh.js";
 import { Series } from "./series.js";
 import { reasonText, Tree } from "./tree.js";
+import { refreshEntity, refreshQueues } from "./work.js";
 
-const $ = (id) => document.getElementById(id);
 const EVENTS_MAX = 300;
 const events = [];
-
-const make = (name, { text, kind, title } = {}, ...children) => {
-  const element = document.createElement(name);
-  if (kind) element.className = kind;
-  if (title) element.title = title;
-  if (text !== undefined) element.textContent = text;
-  element.append(...children);
-  return element;
-};
-
-const duration = (seconds) => {
-  const units = [["d", 86400], ["h", 3600], ["min", 60], ["s", 1]];
-  const at = units.findIndex(([, size]) => seconds >= size);
-  if (at < 0) return "0 s";
-  const [unit, size] = units[at];
-  const rest = units[at + 1];
-  const whole = Math.floor(seconds / size);
-  const more = rest ? Math.floor((seconds % size) / rest[1]) : 0;
-  return more ? `${whole} ${unit} ${more} ${rest[0]}` : `${whole} ${unit}`;
-};
 
 const notice = (text, isWarning = false) => {
   $("notice").classList.toggle("warn", isWarning);
@@ -205,14 +186,6 @@ async function refreshNames() {
   fill($("names"), rows.slice(0, 200), "Nothing is served or published yet.");
 }
 
-function fill(table, rows, nothing) {
-  const cells = (row) => row.map((text, index) => make("td", { text, kind: index === row.length - 1 ? "number" : "" }));
-  const body = rows.map((row) => make("tr", {}, ...cells(row)));
-  const none = make("td", { text: nothing, kind: "muted" });
-  none.colSpan = 3;
-  table.tBodies[0].replaceChildren(...(body.length ? body : [make("tr", {}, none)]));
-}
-
 /** Repeats a task, never two at one time, and less often while the page is hidden. */
 async function every(seconds, task) {
   for (;;) {
@@ -260,6 +233,8 @@ function start(recent) {
   every(2, async () => series.take(await readText("metrics")));
   every(3, async () => refreshLeaders(await read("api/v1/status")));
   every(2, refreshEntities);
+  every(2, refreshEntity);
+  every(3, refreshQueues);
   every(0.5, async () => {
     if (!isStale) return;
     isStale = false;

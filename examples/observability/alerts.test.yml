@@ -94,3 +94,50 @@ tests:
             exp_annotations:
               summary: "one cannot store its entities"
               action: "The label `outcome` of macula_entity_commits_total says whether the store is full."
+  # The queue mail moves from one node to the other after three minutes. The queue labels is paused.
+  - interval: 1m
+    input_series:
+      - { series: 'macula_node_finding{instance="one", kind="dead_letters"}', values: "1x2 0x5" }
+      - { series: 'macula_node_finding{instance="two", kind="dead_letters"}', values: "_x3 1x5" }
+      - { series: 'macula_job_queue_backlog_seconds{instance="one", queue="mail"}', values: "4000x2 0x5" }
+      - { series: 'macula_job_queue_backlog_seconds{instance="two", queue="mail"}', values: "_x3 4000x5" }
+      - { series: 'macula_job_queue_paused{instance="one", queue="mail"}', values: "0x2 0x5" }
+      - { series: 'macula_job_queue_paused{instance="two", queue="mail"}', values: "_x3 0x5" }
+      - { series: 'macula_job_queue_bytes{instance="one", queue="mail"}', values: "99x2 0x5" }
+      - { series: 'macula_job_queue_bytes{instance="two", queue="mail"}', values: "_x3 99x5" }
+      - { series: 'macula_job_queue_limit_bytes{instance="one", queue="mail"}', values: "100x2 0x5" }
+      - { series: 'macula_job_queue_limit_bytes{instance="two", queue="mail"}', values: "_x3 100x5" }
+      - { series: 'macula_node_finding{instance="two", kind="queue_unreachable"}', values: "1x8" }
+      - { series: 'macula_job_queue_backlog_seconds{instance="one", queue="labels"}', values: "4000x8" }
+      - { series: 'macula_job_queue_paused{instance="one", queue="labels"}', values: "1x8" }
+      - { series: 'macula_job_queue_bytes{instance="one", queue="labels"}', values: "90x8" }
+      - { series: 'macula_job_queue_limit_bytes{instance="one", queue="labels"}', values: "100x8" }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: MaculaQueuesNeedOperator
+        exp_alerts:
+          - exp_labels: { severity: warning, kind: dead_letters }
+            exp_annotations:
+              summary: "A queue of jobs needs an operator: dead_letters"
+              action: "`macula doctor` on any node names the queue and the remedy."
+      - eval_time: 6m
+        alertname: MaculaQueueUnreachable
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: two }
+            exp_annotations:
+              summary: "two does not reach a queue of jobs"
+              action: "`macula status` on that machine names the queue and the error."
+      - eval_time: 6m
+        alertname: MaculaQueueStalled
+        exp_alerts:
+          - exp_labels: { severity: critical, queue: mail }
+            exp_annotations:
+              summary: "A job of the queue mail has waited for over an hour"
+              action: "Start nodes that handle the queue, or raise its limits."
+      - eval_time: 6m
+        alertname: MaculaQueueFull
+        exp_alerts:
+          - exp_labels: { severity: critical, queue: mail }
+            exp_annotations:
+              summary: "The queue mail refuses jobs, or soon will"
+              action: "Add workers, delete dead letters, or raise `bytes_max` of the queue."

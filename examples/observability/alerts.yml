@@ -172,3 +172,31 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot store its entities"
           action: "The label `outcome` of macula_entity_commits_total says whether the store is full."
+      - alert: MaculaQueuesNeedOperator
+        expr: max by (kind) (macula_node_finding{kind=~"dead_letters|job_backlog|queue_size_limit|jobs_undecodable"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A queue of jobs needs an operator: {{ $labels.kind }}"
+          action: "`macula doctor` on any node names the queue and the remedy."
+      - alert: MaculaQueueUnreachable
+        expr: max by (instance) (macula_node_finding{kind=~"queue_unreachable"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} does not reach a queue of jobs"
+          action: "`macula status` on that machine names the queue and the error."
+      - alert: MaculaQueueStalled
+        expr: max by (queue) (macula_job_queue_backlog_seconds * (1 - macula_job_queue_paused)) > 3600
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "A job of the queue {{ $labels.queue }} has waited for over an hour"
+          action: "Start nodes that handle the queue, or raise its limits."
+      - alert: MaculaQueueFull
+        expr: max by (queue) (macula_job_queue_bytes / clamp_min(macula_job_queue_limit_bytes, 1)) > 0.98
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The queue {{ $labels.queue }} refuses jobs, or soon will"
+          action: "Add workers, delete dead letters, or raise `bytes_max` of the queue."

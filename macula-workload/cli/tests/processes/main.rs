@@ -35,6 +35,7 @@ mod health;
 mod home;
 mod host;
 mod http;
+mod job;
 mod job_queue;
 mod kubernetes;
 mod log;

@@ -11,7 +11,7 @@ use test_needs::needs;
 
 use super::child::KillOnDrop;
 use super::endpoint::Endpoint;
-use super::{Folders, Polling, Running, http, run_json, text};
+use super::{Folders, Polling, Running, http, job, run_json, text};
 
 fn examples() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/observability")
@@ -113,6 +113,7 @@ fn load(endpoint: &Endpoint, round: usize) {
         json!({ "value": "hello", "at_least_once": true }),
     );
     done("POST", "/api/v1/entities/hot/load", json!({ "request": "Work", "body": "Write" }));
+    done("POST", "/api/v1/jobs/mail", json!({ "body": "ada" }));
     done("PUT", "/api/v1/kv/load/key", json!({ "value": round.to_string() }));
     done(
         "POST",
@@ -125,13 +126,12 @@ fn load(endpoint: &Endpoint, round: usize) {
 #[needs(prometheus, promtool)]
 #[test]
 fn prometheus_has_data_for_every_panel_and_rule() {
+    job::run_if_program();
     promtool(&["test", "rules", "alerts.test.yml"], "");
     let folders = Folders::new("prometheus");
     let ids = ["a", "b", "c"].map(|name| folders.init(name, (name != "a").then_some("a")));
-    let [a, b, c] = ids;
-    let host =
-        super::macula(&["run", "--host-bench-entities", "--config", &folders.configuration("a")]);
-    let a = Running::run(host, a);
+    let [_, b, c] = ids;
+    let a = job::start(&folders);
     let seed = format!("mesh.seeds={}", a.address);
     let b = Running::start_with(&folders, "b", b, &[&seed]);
     let c = Running::start_with(&folders, "c", c, &[&seed]);

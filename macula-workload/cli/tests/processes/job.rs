@@ -40,6 +40,7 @@ impl Job for Mail {
 }
 
 /// In a process of [`start`], runs the queues `mail` and `acme/mail` and the kind `hot`, and exits after SIGTERM.
+#[expect(clippy::exit, reason = "the process of the program must not run the test")]
 pub(super) fn run_if_program() {
     let Some(folder) = std::env::var_os(FOLDER) else { return };
     let log = telemetry::start_log("info").unwrap();

@@ -1,12 +1,10 @@
 //! Operations, findings and gauges of queues, in virtual time.
 
-use std::time::Duration;
-
-use tokio::time::sleep;
-
 use super::*;
 use crate::health::FindingKind as Kind;
 use crate::job::{Job, JobError, Queue};
+
+type Outcome = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Mail(String);
@@ -17,7 +15,7 @@ impl Job for Mail {
 }
 
 /// Spawns a queue whose jobs all become dead letters.
-async fn spawn(mesh: &LocalMesh, queue: Queue<Mail>) -> test::Result {
+async fn spawn(mesh: &LocalMesh, queue: Queue<Mail>) -> Outcome {
     let node = mesh.node(0);
     node.spawn_queue(queue.handle(async |mail: Mail, _| Err(JobError::permanent(mail.0)))).await?;
     mesh.until_ok(async || mail(&node, "queue_get", json!({})).await).await?;
@@ -29,7 +27,7 @@ async fn mail(node: &Node, command: &str, mut fields: Value) -> Answer {
     ask(node, command, fields).await
 }
 
-async fn until_findings(mesh: &LocalMesh, index: usize, expected: &[Kind]) -> test::Result {
+async fn until_findings(mesh: &LocalMesh, index: usize, expected: &[Kind]) -> Outcome {
     let is_expected = |health: &crate::health::Health| {
         health.warnings().filter(|it| it.subsystem == "jobs").map(|it| &it.kind).eq(expected)
     };
@@ -97,7 +95,11 @@ fn findings_of_a_queue_begin_and_end_and_quote_no_job() -> test::Result {
         let listed = ask(&node, "queue_list", json!({})).await.unwrap().to_string();
         assert!(!listed.contains("secret") && !listed.contains("4711.25"), "{listed}");
         node.jobs().queue("mail").pause().await?;
-        sleep(Duration::from_secs(1)).await;
+        mesh.until(
+            async || node.jobs().queue("mail").status().await.unwrap(),
+            |it| it.running == 0,
+        )
+        .await?;
         for state in ["dead", "delayed", "ready"] {
             mail(&node, "job_repair", json!({ "repair": "delete", "jobs": state })).await.unwrap();
         }

@@ -11,7 +11,8 @@ use macula_workload::Node;
 
 pub(crate) use self::counter::host;
 use self::counter::{COLD_IDLE, Cold, ECHO, Hot, VALUE_LEN, Work};
-use self::load::{CallTimings, run_callers};
+pub(crate) use self::load::{CallTimings, run_callers};
+pub(crate) use self::moves::wait_balanced;
 use super::kv::cluster::{KvTestbed, TIMEOUT};
 use super::kv::disk::ScratchDir;
 use super::report::{Measure, Suite, quantile};
@@ -27,25 +28,34 @@ const ENTITIES: usize = 10_000;
 const LARGE: usize = 1_000_000;
 
 pub(super) fn run(amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
-    let scratch = ScratchDir::new(folder)?;
-    let runtime = macula_terminal::process::runtime()?;
-    let results = runtime.block_on(async {
-        let mut cluster = KvTestbed::start(&scratch, &["--host-bench-entities"]).await?;
-        moves::wait_balanced(&cluster).await?;
+    run_on_hosts("entities", &["--host-bench-entities"], folder, async |cluster| {
         let (node, scale) = (cluster.client().clone(), amounts.scale);
-        let mut results = Vec::new();
         if amounts.large {
-            results.extend(growth(&mut cluster, scale).await?);
-        } else {
-            results.push(memory(&cluster, scale).await?);
-            results.extend(rates(&node, scale).await?);
-            results.push(first_request(&node, scale).await?);
-            results.extend(moves::measure(&mut cluster, round_count(scale, 6)).await?);
+            return growth(cluster, scale).await;
         }
+        let mut results = vec![memory(cluster, scale).await?];
+        results.extend(rates(&node, scale).await?);
+        results.push(first_request(&node, scale).await?);
+        results.extend(moves::measure(cluster, round_count(scale, 6)).await?);
+        Ok(results)
+    })
+}
+
+/// Runs a suite on three voters, which their flags make the hosts of two kinds.
+pub(crate) fn run_on_hosts(
+    suite: &'static str,
+    flags: &'static [&'static str],
+    folder: &Path,
+    measure: impl AsyncFnOnce(&mut KvTestbed) -> anyhow::Result<Vec<Measure>>,
+) -> anyhow::Result<Suite> {
+    let scratch = ScratchDir::new(folder)?;
+    macula_terminal::process::runtime()?.block_on(async {
+        let mut cluster = KvTestbed::start(&scratch, flags).await?;
+        wait_balanced(&cluster).await?;
+        let results = measure(&mut cluster).await?;
         cluster.stop().await?;
-        anyhow::Ok(results)
-    })?;
-    Ok(Suite { disk: Some(scratch.describe()), ..Suite::new("entities", results) })
+        Ok(Suite { disk: Some(scratch.describe()), ..Suite::new(suite, results) })
+    })
 }
 
 /// Sends `count` requests to the entities with the numbers below `entities`.
@@ -86,14 +96,15 @@ async fn cold(
     .await
 }
 
-async fn puts(node: &Node, callers: usize, count: usize) -> anyhow::Result<CallTimings> {
-    run_callers(node, callers, count, |node, number| async move {
-        Ok(node
-            .kv()
-            .timeout(TIMEOUT)
-            .put(format!("bench/{}", number % ENTITIES), vec![7; VALUE_LEN])
-            .await
-            .map(drop)?)
+pub(crate) async fn puts(
+    node: &Node,
+    callers: usize,
+    count: usize,
+    len: usize,
+) -> anyhow::Result<CallTimings> {
+    run_callers(node, callers, count, move |node, number| async move {
+        let key = format!("bench/{}", number % ENTITIES);
+        Ok(node.kv().timeout(TIMEOUT).put(key, vec![7; len]).await.map(drop)?)
     })
     .await
 }
@@ -102,9 +113,9 @@ async fn puts(node: &Node, callers: usize, count: usize) -> anyhow::Result<CallT
 async fn memory(cluster: &KvTestbed, scale: usize) -> anyhow::Result<Measure> {
     let count = (3 * ENTITIES / scale).max(300);
     hot(cluster.client(), Work::Read, 64, count / 3, 64).await?;
-    let before = cluster.resident_bytes()?;
+    let before = cluster.resident_bytes(|_| true)?;
     hot(cluster.client(), Work::Read, 64, count, count).await?;
-    let each = cluster.resident_bytes()?.saturating_sub(before) as f64 / count as f64;
+    let each = cluster.resident_bytes(|_| true)?.saturating_sub(before) as f64 / count as f64;
     Ok(Measure::new("entity_memory", "B", each)
         .note("growth of the hosts' resident memory for each of 30,000 entities"))
 }
@@ -119,9 +130,9 @@ async fn rates(node: &Node, scale: usize) -> anyhow::Result<Vec<Measure>> {
         let round = [
             calls.await?,
             hot(node, Work::Read, 64, part(40_000), entities).await?,
-            puts(node, 1_024, part(40_000)).await?,
+            puts(node, 1_024, part(40_000), VALUE_LEN).await?,
             hot(node, Work::Write, 1_024, part(40_000), entities).await?,
-            puts(node, 1, part(500)).await?,
+            puts(node, 1, part(500), VALUE_LEN).await?,
             hot(node, Work::Write, 64, part(10_000), 1).await?,
         ];
         samples.iter_mut().zip(round).for_each(|(all, timings)| all.push(timings.rate));

@@ -1,10 +1,11 @@
 //! `macula bench`: each subsystem beside the raw layer below it, in the same run.
 //!
-//! The suites `rpc`, `kv` and `entities` start nodes with the current program, which has to be the `macula` command.
+//! The suites `rpc`, `kv`, `entities` and `jobs` start nodes with the current program, which has to be the `macula` command.
 
 mod crdt;
 mod dht;
 mod entities;
+mod jobs;
 mod kv;
 mod os;
 mod pubsub;
@@ -34,10 +35,10 @@ pub struct BenchArgs {
     /// Seed of the simulated meshes (dht, crdt).
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Simulate a mesh of 100,000 nodes as well, which takes many minutes and some GiB (dht). Store a million entities (entities).
+    /// Simulate a mesh of 100,000 nodes as well, which takes many minutes and some GiB (dht). Store a million entities or jobs (entities, jobs).
     #[arg(long)]
     large: bool,
-    /// Folder for temporary files, which has to be on a disk (kv, entities).
+    /// Folder for temporary files, which has to be on a disk (kv, entities, jobs).
     #[arg(long, value_name = "DIR", default_value = ".")]
     dir: PathBuf,
 }
@@ -56,6 +57,7 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<()> {
         SuiteName::Dht => dht::run(amounts),
         SuiteName::Kv => kv::run(amounts, &args.dir),
         SuiteName::Entities => entities::run(amounts, &args.dir),
+        SuiteName::Jobs => jobs::run(amounts, &args.dir),
         SuiteName::Crdt => crdt::run(amounts),
     }?;
     match args.json {
@@ -69,6 +71,11 @@ pub fn host_entities(
     node: &Node,
 ) -> Pin<Box<dyn Future<Output = macula_workload::Result<()>> + '_>> {
     Box::pin(entities::host(node))
+}
+
+/// Makes a node a worker of the suite `jobs`. With the box, the command does not compile the future.
+pub fn host_jobs(node: &Node) -> Pin<Box<dyn Future<Output = macula_workload::Result<()>> + '_>> {
+    Box::pin(jobs::host(node))
 }
 
 /// Makes a node a provider for the suite `rpc`. With the box, the command does not compile the future.
@@ -118,6 +125,9 @@ enum SuiteName {
     /// Entities: three processes that are hosts and voters, beside plain calls and puts. With --large, a million stored
     /// entities beside a tenth of them. `MACULA_ENTITIES__POSTGRES_URL_FILE` selects an empty PostgreSQL database.
     Entities,
+    /// Durable jobs: three processes that are workers and voters, beside puts. With --large, a backlog of a million
+    /// beside a tenth of it. `MACULA_ENTITIES__POSTGRES_URL_FILE` selects an empty PostgreSQL database.
+    Jobs,
 }
 
 /// Instructions to measure other systems on the same machine.

@@ -265,6 +265,10 @@ pub(crate) struct RunArgs {
     #[cfg(feature = "bench")]
     #[arg(long, hide = true)]
     host_bench_entities: bool,
+    /// Run the jobs of `macula bench jobs`.
+    #[cfg(feature = "bench")]
+    #[arg(long, hide = true)]
+    host_bench_jobs: bool,
     /// Serve the calls of `macula bench rpc`.
     #[cfg(feature = "bench")]
     #[arg(long, hide = true)]

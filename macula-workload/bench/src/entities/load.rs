@@ -8,14 +8,14 @@ use tokio::task::JoinSet;
 
 use crate::kv::load::rate;
 
-pub(super) struct CallTimings {
+pub(crate) struct CallTimings {
     /// Requests per second.
-    pub(super) rate: f64,
-    pub(super) longest: Duration,
+    pub(crate) rate: f64,
+    pub(crate) longest: Duration,
 }
 
 /// Sends the requests with the numbers below `count`. Each caller sends one at a time.
-pub(super) async fn run_callers<F: Future<Output = anyhow::Result<()>> + Send>(
+pub(crate) async fn run_callers<F: Future<Output = anyhow::Result<()>> + Send>(
     node: &Node,
     callers: usize,
     count: usize,

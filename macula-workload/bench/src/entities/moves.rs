@@ -14,7 +14,7 @@ use crate::kv::cluster::{KvTestbed, TIMEOUT};
 use crate::report::{Measure, quantile};
 
 /// Waits until each of the three hosts has a third of the shards, and returns the leader of the voters.
-pub(super) async fn wait_balanced(cluster: &KvTestbed) -> anyhow::Result<NodeId> {
+pub(crate) async fn wait_balanced(cluster: &KvTestbed) -> anyhow::Result<NodeId> {
     let is_even = |kind: &&KindShards| {
         kind.free == 0 && kind.hosts.iter().filter(|host| host.shards >= 42).count() == 3
     };

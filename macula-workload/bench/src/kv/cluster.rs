@@ -229,9 +229,13 @@ impl KvTestbed {
         &self.client
     }
 
-    /// Returns the resident memory of all voters, in bytes.
-    pub(crate) fn resident_bytes(&self) -> anyhow::Result<u64> {
-        let processes = self.voters.iter().filter_map(|voter| voter.process.as_ref());
+    pub(crate) fn voters(&self) -> impl Iterator<Item = NodeId> {
+        self.voters.iter().map(|voter| voter.node)
+    }
+
+    /// Returns the resident memory of the selected voters, in bytes.
+    pub(crate) fn resident_bytes(&self, select: impl Fn(NodeId) -> bool) -> anyhow::Result<u64> {
+        let processes = self.voters.iter().filter(|it| select(it.node)).flat_map(|it| &it.process);
         processes.map(|process| resident_bytes_of(process.id())).sum()
     }
 

@@ -99,6 +99,10 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
         macula_bench::host_entities(&node).await.map_err(anyhow::Error::from)?;
     }
     #[cfg(feature = "bench")]
+    if args.host_bench_jobs {
+        macula_bench::host_jobs(&node).await.map_err(anyhow::Error::from)?;
+    }
+    #[cfg(feature = "bench")]
     if args.serve_bench_calls {
         macula_bench::serve_calls(&node).await.map_err(anyhow::Error::from)?;
     }

@@ -220,3 +220,17 @@ fn bench_entities_reports_all_figures() {
         &["first_request_1m", "write_1024_1m", "takeover_1m"],
     );
 }
+
+#[needs(MACULA_SLOW, disk)]
+#[test]
+fn bench_jobs_reports_all_figures() {
+    let _alone = one_at_a_time();
+    let folders = Folders::new("bench-jobs");
+    let arguments = ["bench", "jobs", "--json", "--scale", "1000", "--dir", &folders.at("")];
+    let figures = ["enqueue_to_start", "enqueue_and_run", "backlog", "with_keys", "from_entities"];
+    has_figures(&run_json(&arguments), &figures);
+    has_figures(
+        &run_json(&[&arguments[..], &["--large"]].concat()),
+        &["backlog_1m", "takeover_1m", "owner_memory_1m", "voter_memory_1m"],
+    );
+}

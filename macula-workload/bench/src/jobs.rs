@@ -1,0 +1,199 @@
+//! The job suite: three processes that are workers and voters, and producers on a fourth node.
+
+mod worker;
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_workload::entity::EntityAddress;
+use macula_workload::job::{Job as _, QueueRef};
+use macula_workload::{Node, NodeId};
+
+pub(crate) use self::worker::host;
+use self::worker::{BenchJob, BenchProducer, PAYLOAD_LEN, WorkerLog};
+use super::entities::{puts, run_callers, run_on_hosts, wait_balanced};
+use super::kv::cluster::{KvTestbed, TIMEOUT};
+use super::kv::load::rate;
+use super::report::{Measure, Suite, quantile};
+use super::{Amounts, round_count};
+
+/// Number of rounds of a measurement. The median counts.
+const ROUNDS: usize = 3;
+
+/// Number of callers, of keys, and of entities that enqueue.
+const CALLERS: usize = 1_024;
+
+/// Time between two reads of the queue's counts, and between two jobs for an idle queue.
+const INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Clone, Copy)]
+enum JobSource {
+    Plain,
+    Keyed,
+    Entities,
+}
+
+pub(super) fn run(amounts: Amounts, folder: &Path) -> Result<Suite> {
+    run_on_hosts("jobs", &["--host-bench-jobs"], folder, async |cluster| {
+        // The first job creates the queue, if no worker has done that yet.
+        enqueue(cluster.client(), JobSource::Plain, 1).await?;
+        wait_done(cluster, 1).await?;
+        verify(cluster, 1).await?;
+        if amounts.large {
+            return growth(cluster, amounts.scale).await;
+        }
+        let mut results = vec![latency(cluster, amounts.scale).await?];
+        results.extend(rates(cluster, amounts.scale).await?);
+        Ok(results)
+    })
+}
+
+fn queue(cluster: &KvTestbed) -> QueueRef {
+    cluster.client().jobs().queue(BenchJob::QUEUE)
+}
+
+/// Enqueues the jobs with the numbers below `count`. Each caller waits for the commit of each job.
+async fn enqueue(node: &Node, source: JobSource, count: usize) -> Result<()> {
+    let send = move |node: Node, number| async move {
+        let (job, key) = (BenchJob::new(number, None), || (number % CALLERS).to_string());
+        match source {
+            JobSource::Plain => drop(node.enqueue(&job).timeout(TIMEOUT).await?),
+            JobSource::Keyed => drop(node.enqueue(&job).key(key()).timeout(TIMEOUT).await?),
+            JobSource::Entities => {
+                node.entity::<BenchProducer>(key()).produce(job).timeout(TIMEOUT).await?;
+            }
+        }
+        Ok(())
+    };
+    run_callers(node, CALLERS, count, send).await.map(drop)
+}
+
+/// Waits until the queue has committed the end of `count` jobs since its creation.
+async fn wait_done(cluster: &KvTestbed, count: u64) -> Result<()> {
+    let end = TokioClock.now() + 10 * TIMEOUT;
+    while queue(cluster).status().await?.done < count {
+        ensure!(TokioClock.now() < end, "the jobs did not end in time");
+        tokio::time::sleep(INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Checks that a handler has run each job with a number below `count`. Returns their waits, in microseconds.
+async fn verify(cluster: &KvTestbed, count: usize) -> Result<Vec<f64>> {
+    let mut logs: Vec<WorkerLog> = Vec::new();
+    for name in cluster.voters().map(WorkerLog::procedure) {
+        logs.push(cluster.client().rpc().request(&name, &()).timeout(TIMEOUT).await?);
+    }
+    let lost = (0..count).filter(|number| !logs.iter().any(|log| log.contains(*number))).count();
+    ensure!(lost == 0, "{lost} of {count} jobs have not run");
+    Ok(logs.iter().flat_map(|log| &log.waits).map(|wait| wait.as_secs_f64() * 1e6).collect())
+}
+
+/// Returns the rate of `count` jobs until their ends are committed. Without a source, they wait in the paused queue.
+async fn job_rate(cluster: &KvTestbed, source: Option<JobSource>, count: usize) -> Result<f64> {
+    let (before, began) = (queue(cluster).status().await?.done, TokioClock.now());
+    match source {
+        Some(source) => enqueue(cluster.client(), source, count).await?,
+        None => queue(cluster).resume().await?,
+    }
+    wait_done(cluster, before + count as u64).await?;
+    let took = TokioClock.now() - began;
+    verify(cluster, count).await?;
+    Ok(rate(count, took))
+}
+
+async fn add_backlog(cluster: &KvTestbed, count: usize) -> Result<()> {
+    queue(cluster).pause().await?;
+    enqueue(cluster.client(), JobSource::Plain, count).await
+}
+
+async fn latency(cluster: &KvTestbed, scale: usize) -> Result<Measure> {
+    let (node, count, mut single_puts) = (cluster.client(), (300 / scale).max(8), Vec::new());
+    for _ in 0..count {
+        single_puts.push(puts(node, 1, 1, PAYLOAD_LEN).await?.longest.as_secs_f64() * 1e6);
+    }
+    for (number, done) in (0..count).zip(queue(cluster).status().await?.done + 1..) {
+        node.enqueue(&BenchJob::new(number, Some(TokioClock.since_epoch()))).await?;
+        tokio::time::sleep(INTERVAL).await;
+        wait_done(cluster, done).await?;
+    }
+    let mut waits = verify(cluster, count).await?;
+    Ok(Measure::new("enqueue_to_start", "us", quantile(&mut waits, 0.5))
+        .p99(quantile(&mut waits, 0.99))
+        .against("one put", quantile(&mut single_puts, 0.5))
+        .note("one job at a time; all jobs and puts have a payload of 100 bytes"))
+}
+
+async fn rates(cluster: &KvTestbed, scale: usize) -> Result<[Measure; 4]> {
+    let part = |whole: usize| (whole / scale).max(8);
+    let mut samples: [Vec<f64>; 5] = Default::default();
+    for _ in 0..round_count(scale, ROUNDS) {
+        add_backlog(cluster, part(50_000)).await?;
+        let round = [
+            job_rate(cluster, None, part(50_000)).await?,
+            puts(cluster.client(), CALLERS, part(40_000), PAYLOAD_LEN).await?.rate,
+            job_rate(cluster, Some(JobSource::Plain), part(50_000)).await?,
+            job_rate(cluster, Some(JobSource::Keyed), part(4_000)).await?,
+            job_rate(cluster, Some(JobSource::Entities), part(4_000)).await?,
+        ];
+        samples.iter_mut().zip(round).for_each(|(all, rate)| all.push(rate));
+    }
+    let [backlog, puts, plain, keyed, entities] = samples.map(|mut all| quantile(&mut all, 0.5));
+    let beside = |name, rate| Measure::new(name, "1/s", rate).against("puts", puts);
+    Ok([
+        beside("enqueue_and_run", plain).note("1,024 callers, as for the puts"),
+        beside("backlog", backlog).note("50,000 waiting jobs; each worker runs up to 1,024"),
+        beside("with_keys", keyed).note("enqueue and run, with 1,024 keys"),
+        beside("from_entities", entities).note("enqueue and run, by requests to 1,024 entities"),
+    ])
+}
+
+async fn owner(node: &Node) -> Result<NodeId> {
+    let address = EntityAddress::new("macula-jobs", BenchJob::QUEUE)?;
+    node.entities().owner(&address).await?.context("the queue has no owner")
+}
+
+/// Returns the time from the kill of the queue's owner until the next one has read the first jobs, in milliseconds.
+async fn takeover(cluster: &mut KvTestbed) -> Result<f64> {
+    let (owner, began) = (owner(cluster.client()).await?, TokioClock.now());
+    cluster.kill(owner)?;
+    while let Err(error) = queue(cluster).status().await {
+        ensure!(TokioClock.now() < began + TIMEOUT, "no node has taken the queue over: {error}");
+        tokio::time::sleep(INTERVAL).await;
+    }
+    let took = TokioClock.now() - began;
+    cluster.restart(owner)?;
+    wait_balanced(cluster).await?;
+    Ok(took.as_secs_f64() * 1e3)
+}
+
+/// Returns the figures of [`growth`] for one backlog.
+#[expect(clippy::cast_precision_loss, reason = "sizes far below 2^52")]
+async fn with_backlog(cluster: &mut KvTestbed, count: usize, rounds: usize) -> Result<[f64; 4]> {
+    add_backlog(cluster, count).await?;
+    let (owner, mut takeovers) = (owner(cluster.client()).await?, Vec::new());
+    let own = cluster.resident_bytes(|node| node == owner)? as f64 / 1e6;
+    let others = cluster.resident_bytes(|node| node != owner)? as f64 / 1e6;
+    for _ in 0..rounds {
+        takeovers.push(takeover(cluster).await?);
+    }
+    Ok([job_rate(cluster, None, count).await?, quantile(&mut takeovers, 0.5), own, others / 2.0])
+}
+
+async fn growth(cluster: &mut KvTestbed, scale: usize) -> Result<Vec<Measure>> {
+    let (count, rounds) = (1_000_000 / scale, round_count(scale, ROUNDS));
+    let tenth = with_backlog(cluster, count / 10, rounds).await?;
+    let whole = with_backlog(cluster, count, rounds).await?;
+    let names = [
+        ("backlog_1m", "1/s", "working off a million jobs"),
+        ("takeover_1m", "ms", "from `kill -9` of the queue's owner to the next reply"),
+        ("owner_memory_1m", "MB", "resident memory of the owner, which is a voter too"),
+        ("voter_memory_1m", "MB", "mean of the other two; the embedded store is in each voter"),
+    ];
+    let measure = |(((name, unit, note), whole), tenth)| {
+        Measure::new(name, unit, whole).against("a tenth of the jobs", tenth).note(note)
+    };
+    Ok(names.into_iter().zip(whole).zip(tenth).map(measure).collect())
+}

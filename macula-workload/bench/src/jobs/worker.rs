@@ -1,0 +1,84 @@
+//! Jobs of the benchmark, their workers, and entities that enqueue them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_workload::entity::EntityContext;
+use macula_workload::job::{Job, JobContext, JobError, Queue};
+use macula_workload::prelude::{Node, NodeId, with_state};
+use macula_workload::{Result, entity};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+
+/// Length of a job's payload, in bytes.
+pub(super) const PAYLOAD_LEN: usize = 100;
+
+/// Job with its number, the time of its enqueue if that is measured, and its payload.
+#[derive(Serialize, Deserialize)]
+pub(super) struct BenchJob(usize, Option<Duration>, Bytes);
+
+impl BenchJob {
+    pub(super) const fn new(number: usize, sent: Option<Duration>) -> Self {
+        Self(number, sent, Bytes::from_static(&[7; PAYLOAD_LEN]))
+    }
+}
+
+impl Job for BenchJob {
+    const QUEUE: &str = "bench";
+    type Output = ();
+}
+
+/// Jobs that one worker has run since it was last asked.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct WorkerLog {
+    /// One bit for each number.
+    #[serde(with = "serde_bytes")]
+    numbers: Vec<u8>,
+    /// Times from the enqueue to the start.
+    pub(super) waits: Vec<Duration>,
+}
+
+impl WorkerLog {
+    /// Returns the name of the procedure that takes the log of a node.
+    pub(super) fn procedure(node: NodeId) -> String {
+        format!("bench.log.{node}")
+    }
+
+    pub(super) fn contains(&self, number: usize) -> bool {
+        self.numbers.get(number / 8).is_some_and(|bits| bits & (1 << (number % 8)) > 0)
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct BenchProducer(u64);
+
+#[entity(kind = "producer")]
+impl BenchProducer {
+    pub(super) async fn produce(&mut self, job: BenchJob, cx: &EntityContext<Self>) -> Result<()> {
+        self.0 += 1;
+        Ok(cx.enqueue(&job).map(drop)?)
+    }
+}
+
+/// Makes a node a worker of the benchmark.
+pub(crate) async fn host(node: &Node) -> Result<()> {
+    let log = Arc::new(Mutex::default());
+    node.rpc().serve(&WorkerLog::procedure(node.id()), with_state(&log, take_log)).await?;
+    node.spawn_queue(Queue::new().concurrency_max(1_024).handle(with_state(&log, run))).await?;
+    node.spawn_entities(BenchProducer::entities()).await.map(drop)
+}
+
+async fn run(log: Arc<Mutex<WorkerLog>>, job: BenchJob, _: JobContext) -> Result<(), JobError> {
+    let BenchJob(number, sent, _) = job;
+    let WorkerLog { numbers, waits } = &mut *log.lock().await;
+    waits.extend(sent.map(|sent| TokioClock.since_epoch().saturating_sub(sent)));
+    numbers.resize(numbers.len().max(number / 8 + 1), 0);
+    numbers.get_mut(number / 8).into_iter().for_each(|bits| *bits |= 1 << (number % 8));
+    Ok(())
+}
+
+async fn take_log(log: Arc<Mutex<WorkerLog>>, (): ()) -> Result<WorkerLog> {
+    Ok(std::mem::take(&mut *log.lock().await))
+}

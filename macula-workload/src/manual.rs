@@ -22,6 +22,7 @@ pages! {
     FromEtcd "../../docs/from-etcd.md"
     FromNats "../../docs/from-nats.md"
     FromOtp "../../docs/from-otp.md"
+    Jobs "../../docs/jobs.md"
     KeyValue "../../docs/key-value.md"
     Nat "../../docs/nat.md"
     Network "../../docs/network.md"

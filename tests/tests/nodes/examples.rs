@@ -107,10 +107,10 @@ fn pinning() {
 #[test]
 fn coordinator() {
     let stdout = run("coordinator");
-    assert!(stdout.starts_with("20 jobs, "), "{stdout}");
+    assert!(stdout.starts_with("20 tasks, "), "{stdout}");
     let coordinators: u32 = stdout
         .trim_end()
-        .trim_start_matches("20 jobs, ")
+        .trim_start_matches("20 tasks, ")
         .split(' ')
         .next()
         .unwrap()
@@ -149,4 +149,11 @@ fn cart() {
 fn presence() {
     let stdout = run("presence");
     assert_eq!(stdout, "in the lobby: ada ben dan eve\nwithout that node: ben dan\n");
+}
+
+#[test]
+fn shop() {
+    let stdout = run("shop");
+    assert_eq!(stdout.matches("the bank charges 350 cents").count(), 1, "{stdout}");
+    assert!(stdout.ends_with("Shipped { label: \"tea for order 1\" }\n"), "{stdout}");
 }

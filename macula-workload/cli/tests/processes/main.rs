@@ -36,7 +36,6 @@ mod home;
 mod host;
 mod http;
 mod job;
-mod job_queue;
 mod kubernetes;
 mod log;
 mod manual;
@@ -56,6 +55,7 @@ mod restore;
 mod secrets;
 mod seed_names;
 mod service;
+mod shop;
 mod soak;
 mod supervision;
 #[cfg(target_os = "linux")]

@@ -81,8 +81,10 @@ async fn demo() -> Result<()> {
         macula_examples::say(&format!("{step:?}"));
         match step {
             Step::Unpaid { .. } => drop(order.pay(4242).await?),
-            Step::Shipped { .. } | Step::Cancelled { .. } => return Ok(node.shutdown().await?),
+            Step::Shipped { .. } | Step::Cancelled { .. } => break,
             _ => {}
         }
     }
+    node.shutdown().await?;
+    Ok(())
 }

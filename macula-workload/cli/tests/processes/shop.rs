@@ -128,8 +128,9 @@ async fn buy(client: Node, number: u64) -> (u64, Step) {
         assert!(rank > last_rank, "the follower of the order {number} went back to {step:?}");
         last_rank = rank;
         if matches!(step, Step::Unpaid { .. }) && customer != Customer::NeverPays {
-            let pay = async || order.pay(number).timeout(WAIT_TIMEOUT).await.unwrap();
-            assert!(pay().await && !pay().await, "the order {number} must take one payment");
+            for is_first in [true, false] {
+                assert_eq!(order.pay(number).timeout(WAIT_TIMEOUT).await.unwrap(), is_first);
+            }
         }
     }
 }

@@ -119,9 +119,8 @@ impl Builder {
         (!self.ignores_voter_files).then(|| voter::check_files(&config)).transpose()?;
         operation::prepare_data_folder(&config)?;
         let counters = counters.unwrap_or_else(|| stored_counters(&config));
-        let simulated = simulation.as_ref().map(|simulation| simulation.incarnation);
+        let (simulated, seed) = simulation.as_ref().map(|it| (it.incarnation, it.seed)).unzip();
         let incarnation = simulated.unwrap_or_else(|| next_incarnation(&counters, &credentials));
-        let seed = simulation.as_ref().map(|simulation| simulation.seed);
         let admin = AdminInterfaces::new(&config, TokioClock.now());
         let infrastructure = macula_infra::stack::Config {
             telemetry: admin.workers(&config)?,
@@ -145,9 +144,8 @@ impl Builder {
         // A node that does not vote has less in its tree, and one configuration may be for both.
         let declared = ChildSpec::from(root.clone());
         let (overrides, awaited) = config.overrides_here(&declared, tree_spec)??;
-        let entropy = seed.map(SeededRng::from_seed);
-        let environment = tree_environment(mesh, lease.as_deref())?;
-        let root = root.start_in(TreeOptions { overrides, entropy }, environment).await?;
+        let options = TreeOptions { overrides, entropy: seed.map(SeededRng::from_seed) };
+        let root = root.start_in(options, tree_environment(mesh, lease.as_deref())?).await?;
         let runtime = NodeRuntime::new(lease.as_ref());
         let ending = (mesh.ending(), entities::Closer(entities.clone()));
         let guards = NodeGuards { _ending: ending, _detector: detector, _lease: lease };

@@ -28,10 +28,10 @@ mod cycles;
 mod directory;
 mod error;
 mod error_codes;
+mod follow;
 #[cfg(any(test, feature = "harness"))]
 #[doc(hidden)]
 pub mod harness;
-mod follow;
 mod inspect;
 mod job;
 mod labels;

@@ -16,4 +16,5 @@ mod moves;
 mod ownership;
 mod repairs;
 mod stores;
+mod views;
 mod worlds;

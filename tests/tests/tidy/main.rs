@@ -17,7 +17,7 @@ use macula_tests::sources::{Source, none, sources, top};
 const CODE_LINES_MAX: usize = 500;
 
 /// Modules without IO, clock, `async` and randomness of their own.
-const PURE_MODULES: [&str; 47] = [
+const PURE_MODULES: [&str; 49] = [
     "macula-platform/store/src/consensus/joining/decision.rs",
     "macula-platform/store/src/consensus/joining/proto.rs",
     "macula-platform/store/src/kv/claims.rs",
@@ -60,6 +60,8 @@ const PURE_MODULES: [&str; 47] = [
     "macula-platform/entity/src/proto",
     "macula-platform/entity/src/record.rs",
     "macula-platform/entity/src/table.rs",
+    "macula-platform/jobs/src/proto.rs",
+    "macula-platform/jobs/src/record.rs",
     "macula-platform/store/src/kv/server/lease_timers.rs",
     "macula-platform/store/src/kv/state",
     "macula-platform/store/src/kv/validate.rs",

@@ -70,6 +70,18 @@ impl EntityBehavior for WithFaults<Box<dyn EntityBehavior>> {
         self.0.backoff()
     }
 
+    fn label_names(&self) -> std::collections::BTreeSet<String> {
+        self.0.label_names()
+    }
+
+    fn labels(
+        &self,
+        of: &EntityAddress,
+        state: &[u8],
+    ) -> Result<Vec<(&str, crate::LabelValue)>, Error> {
+        self.0.labels(of, state)
+    }
+
     fn instantiate(&self) -> Box<dyn EntityInstance> {
         self.0.instantiate()
     }

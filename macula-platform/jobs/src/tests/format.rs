@@ -24,6 +24,8 @@ async fn stored_sample_is_read_and_worked_off() {
     cluster.nodes.memory.rows.lock().extend(SAMPLE.lines().map(parse_row));
     let hourly = Cron::new("@hourly", "Europe/Berlin").unwrap();
     cluster.skip(HOUR / 60);
+    // The worker gets another id than that of the sample.
+    cluster.nodes.probe.event();
     let node = cluster.add(queue().schedule("hourly", hourly, &task(9, &[]))).await;
     // The sample has stored replies to the node that hosts nothing.
     cluster.jobs = cluster.workers[&node].0.clone();

@@ -149,7 +149,7 @@ fn state_is_exported_deleted_and_replaced_and_stays_out_of_the_audit() {
     assert!(refusal(&folders, &["export", "hot", "1"], 1).contains("nothing is stored"));
     assert!(refusal(&folders, &["replace", "hot", "1", "7"], 2).contains("state is refused"));
     assert!(refusal(&folders, &["call", "hot", "1", "macula.repair"], 2).contains("reserved"));
-    assert!(refusal(&folders, &["call", "macula-jobs", "q", "X"], 2).contains("`macula job`"));
+    assert!(refusal(&folders, &["call", "macula-jobs", "q", "X"], 1).contains("`macula job "));
     assert!(refusal(&folders, &["find", "hot", "a b", "-1"], 2).contains("name of a label"));
     assert!(refusal(&folders, &["call", "hto", "1", "Work"], 1).contains("Did you mean"));
     entity(&folders, &["replace", "hot", "1", &state]);

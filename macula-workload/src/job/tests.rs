@@ -1,0 +1,162 @@
+//! Jobs on whole nodes: their stop, their runtimes, their access rules and their stores.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use test_needs::needs;
+
+use super::{Finished, Job, JobContext, JobError, JobState, Queue};
+use crate::entity::{EntityContext, Error};
+use crate::test::{self, LocalMesh};
+use crate::{Config, Node, Result, entity};
+
+#[derive(Serialize, Deserialize)]
+struct Halve(u32);
+
+impl Job for Halve {
+    const QUEUE: &str = "halve";
+    type Output = u32;
+}
+
+fn halve(Halve(number): Halve, cx: JobContext) -> Result<u32, JobError> {
+    assert!(number != 0 || cx.attempt() > 1, "the first attempt fails");
+    if number % 2 == 0 { Ok(number / 2) } else { Err(JobError::permanent("odd")) }
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Results(Vec<(u32, Result<u32, String>)>);
+
+#[entity(kind = "results", crate = crate)]
+impl Results {
+    async fn ask(&self, numbers: Vec<u32>, key: String, cx: &EntityContext<Self>) -> Result<()> {
+        for number in numbers {
+            cx.enqueue(&Halve(number))?.key(&key).report::<ResultsHalved>();
+        }
+        Ok(())
+    }
+
+    #[request(report)]
+    async fn halved(&mut self, done: Finished<Halve>) {
+        self.0.push((done.job.0, done.result));
+    }
+}
+
+/// Checks that the results of a blocking handler return in order, and that an invalid option commits nothing.
+async fn check_reports(config: Config) -> Result<()> {
+    let node = Node::builder().config(config).start().await?;
+    node.spawn_entities(Results::entities()).await?;
+    node.spawn_queue(Queue::new().handle_blocking(halve)).await?;
+    let results = node.entity::<Results>("ada");
+    let refused = results.ask(vec![2], String::new()).await;
+    assert!(matches!(refused, Err(Error::Invalid(_))), "{refused:?}");
+    results.ask(vec![0, 3, 8], "ada".into()).await?;
+    for _ in 0..1_000 {
+        if results.state().await?.0.len() < 3 {
+            tokio::time::sleep(Duration::from_millis(30)).await;
+        }
+    }
+    assert_eq!(results.state().await?.0, [(0, Ok(0)), (3, Err("odd".into())), (8, Ok(4))]);
+    let queues = node.jobs().queues("").await?;
+    assert_eq!((queues.len(), queues[0].done, queues[0].bytes), (1, 3, 0));
+    Ok(node.shutdown().await.map(drop)?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn results_return_to_their_entity_in_the_embedded_store() -> Result<()> {
+    check_reports(Config::default()).await
+}
+
+#[cfg(feature = "postgres")]
+#[needs(MACULA_SLOW, postgres)]
+#[tokio::test(flavor = "multi_thread")]
+async fn results_return_to_their_entity_in_postgres() {
+    let (server, mut config) = (test::PostgresServer::start(None).unwrap(), Config::default());
+    config.entities.postgres_url_file = Some(server.url_file().unwrap());
+    check_reports(config).await.unwrap();
+}
+
+#[test]
+fn stop_of_the_only_host_counts_no_attempt_and_a_crash_counts_one() -> test::Result {
+    let attempts = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&attempts);
+    let program = move |node: Node| {
+        let seen = Arc::clone(&seen);
+        let queue = Queue::<Halve>::new().handle(move |_, cx| {
+            seen.lock().push(cx.attempt());
+            std::future::pending()
+        });
+        async move { node.spawn_queue(queue).await.map(drop) }
+    };
+    LocalMesh::simulated(1).program(program).run(async move |mesh| {
+        let started = async |count| {
+            mesh.until(async || attempts.lock().clone(), |it| it.len() == count).await
+        };
+        mesh.node(0).enqueue(&Halve(2)).await?;
+        started(1).await?;
+        mesh.node(0).shutdown().await?;
+        mesh.restart(0).await?;
+        started(2).await?;
+        mesh.crash(0).await;
+        mesh.restart(0).await?;
+        assert_eq!(started(3).await?, [1, 1, 2]);
+        Ok(())
+    })
+}
+
+#[test]
+fn rules_keep_producers_workers_and_operators_from_a_queue() -> test::Result {
+    let rule = r#"access.rules=[{ effect = "deny", actions = ["call"], names = ["macula.entity.macula-jobs.secret.**"] }]"#;
+    let mesh = LocalMesh::simulated(2).voters(1).config(move |index, config| {
+        if index == 1 {
+            config.access = Config::load(None, [], &[rule.to_owned()]).unwrap().access;
+        }
+    });
+    mesh.run(async |mesh| {
+        let (node, queue) =
+            (mesh.node(1), |tenant| Queue::new().tenant(tenant).handle_blocking(halve));
+        mesh.node(0).spawn_queue(queue("secret")).await?;
+        let spawned = node.spawn_queue(queue("secret")).await;
+        assert!(matches!(spawned, Err(crate::Error::Entity(Error::Forbidden(_)))), "{spawned:?}");
+        assert!(matches!(node.enqueue(&Halve(2)).tenant("secret").await, Err(Error::Forbidden(_))));
+        assert!(matches!(
+            node.jobs().queue("secret/halve").pause().await,
+            Err(Error::Forbidden(_))
+        ));
+        // A node with the right to some queues works on them, and owns none.
+        node.spawn_queue(queue("acme")).await?;
+        let id = node.enqueue(&Halve(3)).tenant("acme").await?.id;
+        let dead = async || {
+            node.jobs().queue("acme/halve").list(JobState::Dead, None, 9).await.unwrap().jobs
+        };
+        assert_eq!(mesh.until(dead, |jobs| !jobs.is_empty()).await?[0].id, id);
+        assert_eq!(node.entities().placement().await?.kinds[0].hosts.len(), 1);
+        Ok(())
+    })
+}
+
+/// The failure of taskforcesh/bullmq#3056.
+#[needs(MACULA_SLOW)]
+#[test]
+fn handler_that_blocks_its_whole_runtime_keeps_its_claim() -> test::Result {
+    let program =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let blocked = program.handle().clone();
+    LocalMesh::loopback(1).run(async move |mesh| {
+        let (node, attempts) = (mesh.node(0), Arc::new(Mutex::new(Vec::new())));
+        let seen = Arc::clone(&attempts);
+        let queue = Queue::<Halve>::new().lease(Duration::from_secs(5)).handle(move |_, cx| {
+            std::thread::sleep(Duration::from_secs(8));
+            seen.lock().push((cx.attempt(), cx.is_cancelled()));
+            async { Ok(0) }
+        });
+        let worker = node.jobs().worker(queue.into_spec(), blocked.clone())?;
+        // The start comes from the runtime of the handlers, as it does in the workload tier.
+        node.start_jobs().await?.start_child(worker.on_runtime(blocked)).await?;
+        node.enqueue(&Halve(0)).await?;
+        mesh.until(async || attempts.lock().len(), |count| *count > 0).await?;
+        assert_eq!(*attempts.lock(), [(1, false)]);
+        Ok(())
+    })
+}

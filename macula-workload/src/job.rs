@@ -40,7 +40,7 @@ mod tests;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use macula_core::supervision::{StartedChild, Supervisor, SupervisorHandle};
+use macula_core::supervision::{StartedChild, Supervisor, SupervisorHandle, background};
 use macula_platform::entity::{KindOptions, QUEUE_KIND};
 #[doc(inline)]
 pub use macula_platform::jobs::{
@@ -49,6 +49,7 @@ pub use macula_platform::jobs::{
 };
 use macula_platform::jobs::{QueueBehavior, QueueSpec};
 
+use crate::health::queues;
 use crate::node::{JOB_WORKERS, Node, WORKLOAD_BACKOFF, WORKLOADS_MAX};
 
 impl Node {
@@ -90,6 +91,10 @@ impl Node {
         if self.entities().check_kind_access(QUEUE_KIND).is_ok() {
             let behavior = Arc::new(QueueBehavior(self.entities().clone()));
             self.host_kind(QUEUE_KIND, KindOptions::default(), behavior).await?;
+            let (jobs, reported) = (self.jobs().clone(), self.health_check().reported.clone());
+            let watch = move || queues::watch(jobs.clone(), reported.clone());
+            self.spawn(background::worker("macula-queue-monitor", "the monitor has ended", watch)?)
+                .await?;
         }
         let workers = Supervisor::dynamic(JOB_WORKERS, WORKLOADS_MAX)?.restart_dynamic_children();
         Ok(self.spawn_supervisor(workers.backoff(WORKLOAD_BACKOFF).intensity_per_child()).await?)

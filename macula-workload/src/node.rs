@@ -584,6 +584,10 @@ impl Node {
         &self.0.jobs
     }
 
+    pub(crate) fn health_check(&self) -> &HealthCheck {
+        &self.0.health
+    }
+
     pub(crate) fn job_workers(&self) -> &OnceCell<SupervisorHandle> {
         &self.0.job_workers
     }

@@ -58,13 +58,13 @@ pub(super) struct FollowedEntities {
 
 #[derive(Debug)]
 struct FollowedEntity {
-    views: BTreeMap<Bytes, SharedView>,
+    views: BTreeMap<Bytes, FollowedView>,
     permits: Arc<Semaphore>,
 }
 
 /// Task that serves all followers of a node with equal requests.
 #[derive(Debug)]
-struct SharedView {
+struct FollowedView {
     followers: usize,
     /// Number of the next read. A change asks for that read.
     wanted: watch::Sender<u64>,
@@ -94,7 +94,7 @@ impl EntityRuntime {
             let message = EntityMessage { name: FOLLOW_REQUEST.to_owned(), body: request.clone() };
             let permits = Arc::clone(&entity.permits);
             let task = self.clone().read_view(to.clone(), message, permits, asked, sender);
-            SharedView { followers: 0, wanted, reads, _task: self.0.directory.spawn(task) }
+            FollowedView { followers: 0, wanted, reads, _task: self.0.directory.spawn(task) }
         });
         view.followers += 1;
         view.wanted.send_modify(|number| *number += 1);

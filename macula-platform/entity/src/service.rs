@@ -340,12 +340,12 @@ mod tests {
 
     #[test]
     fn each_request_needs_the_right_to_all_its_entities() {
-        let labels = refusal(&Request::Labels("cart".to_owned(), Vec::new()));
-        assert_eq!(labels, Some(RequestRefusal::Forbidden("cart.**".to_owned())));
+        let labels = Request::Labels("cart".to_owned(), Vec::new());
+        assert_eq!(refusal(&labels), Some(RequestRefusal::Forbidden("cart.**".to_owned())));
         let check = Request::CheckStore(super::StoreMarker::default());
         assert_eq!(refusal(&check), Some(RequestRefusal::Forbidden("**".to_owned())));
         // Batches have tests of their own.
-        let others = [check, Request::Calls(1, Vec::new()), Request::Collect(1)];
+        let others = [check, labels, Request::Calls(1, Vec::new()), Request::Collect(1)];
         let kinds: HashSet<_> =
             requests("acme/2", 1).iter().chain(&others).map(std::mem::discriminant).collect();
         assert_eq!(kinds.len(), variant_names::<Request>().len(), "a request is not tried");

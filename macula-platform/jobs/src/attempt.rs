@@ -15,7 +15,7 @@ use crate::metrics::{ATTEMPTS, DURATION};
 use crate::proto::Input;
 use crate::record::JobClaim;
 use crate::rows::{JobEntry, job_id};
-use crate::wire::AttemptResult;
+use crate::wire::AttemptEnd;
 
 const OUTCOMES: [&str; 6] = ["ok", "failed", "given_up", "snoozed", "undecodable", "cancelled"];
 
@@ -66,9 +66,9 @@ impl AttemptRunner {
             _ = cancelled.wait_for(|is| *is), if !is_blocking => (Err("cancelled".into()), false),
             () = tokio::time::sleep(*timeout) => (Err(format!("the handler has not finished within {}", format_duration(*timeout)).into()), false),
         };
-        let result = result.map_or_else(|JobError(result)| result, AttemptResult::Done);
-        let is_void = cancel.send_replace(true) && matches!(result, AttemptResult::Failed(_));
-        let result = if is_void { AttemptResult::Lost } else { result };
+        let result = result.map_or_else(|JobError(result)| result, AttemptEnd::Done);
+        let is_void = cancel.send_replace(true) && matches!(result, AttemptEnd::Failed(_));
+        let result = if is_void { AttemptEnd::Lost } else { result };
         self.duration.record(TokioClock.now().saturating_duration_since(began));
         self.record(claim, attempt, &result);
         // A thread that does not end keeps its slot, and not its job.
@@ -85,15 +85,15 @@ impl AttemptRunner {
         worker.push_unbounded(Input::Ended(claim, result));
     }
 
-    fn record(&self, claim: JobClaim, attempt: u32, result: &AttemptResult) {
+    fn record(&self, claim: JobClaim, attempt: u32, result: &AttemptEnd) {
         let [ok, failed, given_up, snoozed, undecodable, cancelled] = &self.outcomes;
         let (counter, error) = match result {
-            AttemptResult::Done(_) => (ok, None),
-            AttemptResult::Failed(error) => (failed, Some(error)),
-            AttemptResult::GivenUp(error) => (given_up, Some(error)),
-            AttemptResult::Snoozed(_) => (snoozed, None),
-            AttemptResult::Undecodable(error) => (undecodable, Some(error)),
-            AttemptResult::Lost => (cancelled, None),
+            AttemptEnd::Done(_) => (ok, None),
+            AttemptEnd::Failed(error) => (failed, Some(error)),
+            AttemptEnd::GivenUp(error) => (given_up, Some(error)),
+            AttemptEnd::Snoozed(_) => (snoozed, None),
+            AttemptEnd::Undecodable(error) => (undecodable, Some(error)),
+            AttemptEnd::Lost => (cancelled, None),
         };
         counter.increment(1);
         if let Some(error) = error {

@@ -15,7 +15,7 @@ use crate::cron::Cron;
 use crate::job::{Job, JobContext, JobError, describe, encode};
 use crate::limits::{JOB_LEN_MAX, RUNNING_MAX, SCHEDULES_MAX, ceil_ms};
 use crate::record::QueueOptions;
-use crate::wire::{AttemptResult, QueueDeclaration};
+use crate::wire::{AttemptEnd, QueueDeclaration};
 
 /// Function that decodes a job and runs it. The flag asks for the output.
 pub(crate) type JobHandlerFn = Arc<
@@ -76,7 +76,7 @@ impl<J: Job> Queue<J> {
             let running = wire::decode(&body).map(|job| handler(job, cx));
             Box::pin(async move {
                 let output = running
-                    .map_err(|error| JobError(AttemptResult::Undecodable(describe(&error))))?
+                    .map_err(|error| JobError(AttemptEnd::Undecodable(describe(&error))))?
                     .await?;
                 if has_report {
                     encode("the output of the job", &output).map_err(JobError::permanent)

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::limits::{ERROR_LEN_MAX, ceil_ms};
-use crate::wire::{AttemptResult, check_body};
+use crate::wire::{AttemptEnd, check_body};
 
 /// Work that is stored until a handler has done it. For several kinds of work in one queue, use an enum.
 ///
@@ -92,24 +92,24 @@ impl JobContext {
 
 /// End of an attempt without a result. `?` converts any error or text into a failure, after which the job is repeated.
 #[derive(Debug, Clone)]
-pub struct JobError(pub(crate) AttemptResult);
+pub struct JobError(pub(crate) AttemptEnd);
 
 impl JobError {
     /// Repeats the job after a delay of at least 10 ms, and counts no attempt.
     #[must_use]
     pub fn snooze(delay: Duration) -> Self {
-        Self(AttemptResult::Snoozed(ceil_ms(delay)))
+        Self(AttemptEnd::Snoozed(ceil_ms(delay)))
     }
 
     /// Gives the job up. The error goes to the entity that has asked for a report, or else into a dead letter.
     pub fn permanent(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
-        Self(AttemptResult::GivenUp(describe(&*error.into())))
+        Self(AttemptEnd::GivenUp(describe(&*error.into())))
     }
 }
 
 impl<E: Into<Box<dyn std::error::Error + Send + Sync>>> From<E> for JobError {
     fn from(error: E) -> Self {
-        Self(AttemptResult::Failed(describe(&*error.into())))
+        Self(AttemptEnd::Failed(describe(&*error.into())))
     }
 }
 

@@ -12,7 +12,7 @@ use macula_core::machine::Machine;
 use crate::limits::{RESULTS_LEN, ceil_ms};
 use crate::record::JobClaim;
 use crate::rows::JobEntry;
-use crate::wire::{AttemptResult, JobPull, PullReply};
+use crate::wire::{AttemptEnd, JobPull, PullReply};
 
 /// Longest time between two pulls.
 pub(crate) const PULL_INTERVAL: Duration = Duration::from_secs(2);
@@ -41,7 +41,7 @@ pub(crate) enum Input {
     /// The store has refused a pull, because even its reserve is used up.
     StoreFull,
     Woken(Option<()>),
-    Ended(JobClaim, AttemptResult),
+    Ended(JobClaim, AttemptEnd),
     /// A handler has returned. A blocking one may do so long after its time limit.
     Freed,
     Drain(bool),
@@ -94,7 +94,7 @@ pub(crate) struct JobPuller {
     named: Option<usize>,
     is_parked: bool,
     running: BTreeSet<JobClaim>,
-    results: BTreeMap<JobClaim, AttemptResult>,
+    results: BTreeMap<JobClaim, AttemptEnd>,
     timers: TimerQueue<Timer>,
     outputs: VecDeque<Output>,
 }
@@ -204,7 +204,7 @@ impl Machine for JobPuller {
             Input::Ended(claim, result) => {
                 self.running.remove(&claim);
                 let counts =
-                    self.phase != PullerPhase::Stopping || !matches!(result, AttemptResult::Lost);
+                    self.phase != PullerPhase::Stopping || !matches!(result, AttemptEnd::Lost);
                 self.results.extend(counts.then_some((claim, result)));
                 self.pull_by(if self.running.is_empty() { now } else { now + LINGER });
             }
@@ -232,7 +232,7 @@ impl Machine for JobPuller {
                 Timer::Lease => self.cancel_all(),
                 // A failure needs space, and only a success frees some. So these jobs go back uncounted.
                 Timer::DropFailures => {
-                    self.results.retain(|_, it| !matches!(it, AttemptResult::Failed(_)));
+                    self.results.retain(|_, it| !matches!(it, AttemptEnd::Failed(_)));
                 }
                 Timer::Declare => self.outputs.push_back(Output::Declare),
                 Timer::Pull => self.pull(now),

@@ -86,7 +86,7 @@ pub(crate) struct JobPull {
     pub(crate) lease_s: u64,
     /// Claims whose jobs run, or whose results come later.
     pub(crate) held: Vec<JobClaim>,
-    pub(crate) results: Vec<(JobClaim, AttemptResult)>,
+    pub(crate) results: Vec<(JobClaim, AttemptEnd)>,
     pub(crate) slots: usize,
     pub(crate) takes_suspect: bool,
 }
@@ -100,7 +100,7 @@ pub(crate) struct PullReply {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum AttemptResult {
+pub(crate) enum AttemptEnd {
     /// The output is empty unless the job has a report.
     Done(Bytes),
     Failed(String),
@@ -128,7 +128,7 @@ impl JobRepair {
     }
 }
 
-impl AttemptResult {
+impl AttemptEnd {
     /// Returns an upper bound of the encoded length, with the claim.
     pub(crate) fn len(&self) -> usize {
         48 + match self {

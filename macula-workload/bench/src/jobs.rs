@@ -29,7 +29,7 @@ const CALLERS: usize = 1_024;
 const INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy)]
-enum JobSource {
+enum JobProducer {
     Plain,
     Keyed,
     Entities,
@@ -38,7 +38,7 @@ enum JobSource {
 pub(super) fn run(amounts: Amounts, folder: &Path) -> Result<Suite> {
     run_on_hosts("jobs", &["--host-bench-jobs"], folder, async |cluster| {
         // The first job creates the queue, if no worker has done that yet.
-        enqueue(cluster.client(), JobSource::Plain, 1).await?;
+        enqueue(cluster.client(), JobProducer::Plain, 1).await?;
         wait_done(cluster, 1).await?;
         verify(cluster, 1).await?;
         if amounts.large {
@@ -55,13 +55,13 @@ fn queue(cluster: &KvTestbed) -> QueueRef {
 }
 
 /// Enqueues the jobs with the numbers below `count`. Each caller waits for the commit of each job.
-async fn enqueue(node: &Node, source: JobSource, count: usize) -> Result<()> {
+async fn enqueue(node: &Node, source: JobProducer, count: usize) -> Result<()> {
     let send = move |node: Node, number| async move {
         let (job, key) = (BenchJob::new(number, None), || (number % CALLERS).to_string());
         match source {
-            JobSource::Plain => drop(node.enqueue(&job).timeout(TIMEOUT).await?),
-            JobSource::Keyed => drop(node.enqueue(&job).key(key()).timeout(TIMEOUT).await?),
-            JobSource::Entities => {
+            JobProducer::Plain => drop(node.enqueue(&job).timeout(TIMEOUT).await?),
+            JobProducer::Keyed => drop(node.enqueue(&job).key(key()).timeout(TIMEOUT).await?),
+            JobProducer::Entities => {
                 node.entity::<BenchProducer>(key()).produce(job).timeout(TIMEOUT).await?;
             }
         }
@@ -92,7 +92,7 @@ async fn verify(cluster: &KvTestbed, count: usize) -> Result<Vec<f64>> {
 }
 
 /// Returns the rate of `count` jobs until their ends are committed. Without a source, they wait in the paused queue.
-async fn job_rate(cluster: &KvTestbed, source: Option<JobSource>, count: usize) -> Result<f64> {
+async fn job_rate(cluster: &KvTestbed, source: Option<JobProducer>, count: usize) -> Result<f64> {
     let (before, began) = (queue(cluster).status().await?.done, TokioClock.now());
     match source {
         Some(source) => enqueue(cluster.client(), source, count).await?,
@@ -106,7 +106,7 @@ async fn job_rate(cluster: &KvTestbed, source: Option<JobSource>, count: usize) 
 
 async fn add_backlog(cluster: &KvTestbed, count: usize) -> Result<()> {
     queue(cluster).pause().await?;
-    enqueue(cluster.client(), JobSource::Plain, count).await
+    enqueue(cluster.client(), JobProducer::Plain, count).await
 }
 
 async fn latency(cluster: &KvTestbed, scale: usize) -> Result<Measure> {
@@ -134,9 +134,9 @@ async fn rates(cluster: &KvTestbed, scale: usize) -> Result<[Measure; 4]> {
         let round = [
             job_rate(cluster, None, part(50_000)).await?,
             puts(cluster.client(), CALLERS, part(40_000), PAYLOAD_LEN).await?.rate,
-            job_rate(cluster, Some(JobSource::Plain), part(50_000)).await?,
-            job_rate(cluster, Some(JobSource::Keyed), part(4_000)).await?,
-            job_rate(cluster, Some(JobSource::Entities), part(4_000)).await?,
+            job_rate(cluster, Some(JobProducer::Plain), part(50_000)).await?,
+            job_rate(cluster, Some(JobProducer::Keyed), part(4_000)).await?,
+            job_rate(cluster, Some(JobProducer::Entities), part(4_000)).await?,
         ];
         samples.iter_mut().zip(round).for_each(|(all, rate)| all.push(rate));
     }

@@ -136,7 +136,7 @@ impl AdminInterfaces {
         &self,
         reloader: &Arc<Reloader>,
         hangups: Hangups,
-        NodeContext { health: check, crdts, jobs, .. }: &NodeContext,
+        NodeContext { health: check, crdts, .. }: &NodeContext,
         counters: &Counters,
     ) -> JoinSet<()> {
         let (config, mut tasks) = (&*reloader.started_with, JoinSet::new());
@@ -144,7 +144,6 @@ impl AdminInterfaces {
             tasks.spawn(Arc::clone(reloader).watch_files().boxed());
         }
         tasks.spawn(Arc::clone(reloader).follow_hangups(hangups).boxed());
-        tasks.spawn(health::queues::watch(jobs.clone(), self.reported.clone()).boxed());
         let voter = check.consensus.voter.as_ref().and_then(|voter| voter.folder.clone());
         if voter.is_some() || config.crdt().folder.is_some() || counters.is_stored() {
             let files = StoredFiles { voter, crdts: crdts.clone(), counters: counters.clone() };

@@ -32,7 +32,7 @@ const CONTEXT: &str = "context";
 /// Callback that receives the result of a write.
 pub(super) type WriteCallback = Box<dyn FnOnce(Result<u64, Arc<StoreError>>) + Send>;
 
-struct Job {
+struct BucketWrite {
     bucket: Arc<str>,
     /// Batch to write, or `None` to delete all data of the bucket.
     batch: Option<BucketWriteBatch>,
@@ -50,7 +50,7 @@ struct Inner {
 
 #[derive(Default)]
 struct BucketWriteQueue {
-    jobs: VecDeque<Job>,
+    jobs: VecDeque<BucketWrite>,
     is_busy: bool,
     /// Error of the write after which no further one is made.
     failure: Option<String>,
@@ -107,7 +107,7 @@ impl BucketFile {
         on_written: WriteCallback,
     ) {
         let mut queue = self.0.queue.lock();
-        queue.jobs.push_back(Job { bucket: Arc::clone(bucket), batch, on_written });
+        queue.jobs.push_back(BucketWrite { bucket: Arc::clone(bucket), batch, on_written });
         let was_busy = std::mem::replace(&mut queue.is_busy, true);
         drop(queue);
         if !was_busy {
@@ -172,7 +172,7 @@ impl BucketFile {
                 tracing::info!("the disk takes writes again, wrote the waiting replicated data");
             }
             let error = written.err().map(Arc::new);
-            for Job { batch, on_written, .. } in jobs {
+            for BucketWrite { batch, on_written, .. } in jobs {
                 let ticket = batch.map_or(0, |batch| batch.ticket);
                 on_written(error.clone().map_or(Ok(ticket), Err));
             }
@@ -181,7 +181,7 @@ impl BucketFile {
 
     /// Queues jobs again, before those that came meanwhile. A job that is on disk already can be
     /// written again: its records are joined when they are read.
-    fn wait_for_space(&self, mut jobs: VecDeque<Job>, error: &StoreError) {
+    fn wait_for_space(&self, mut jobs: VecDeque<BucketWrite>, error: &StoreError) {
         let mut queue = self.0.queue.lock();
         jobs.append(&mut queue.jobs);
         queue.jobs = jobs;
@@ -238,7 +238,7 @@ fn next_name(bucket: &str) -> String {
     format!("{bucket}\0")
 }
 
-fn write_job(write: &WriteTransaction, job: &Job) -> Result<(), StoreError> {
+fn write_job(write: &WriteTransaction, job: &BucketWrite) -> Result<(), StoreError> {
     let bucket: &str = &job.bucket;
     let mut metadata = write.open_table(METADATA)?;
     let mut log = write.open_table(LOG)?;

@@ -12,7 +12,7 @@ use super::txn::QueueTxn;
 use crate::limits::{BATCH_LEN, LOSSES_MAX, REQUEST_ROWS, SUSPECT_LOSSES, ceil_ms};
 use crate::record::JobClaim;
 use crate::rows::{self, JobEntry};
-use crate::wire::{AttemptResult, JobPull, PullReply};
+use crate::wire::{AttemptEnd, JobPull, PullReply};
 
 const LOST: &str = "its worker has ended, was blocked, or has lost contact during the attempt";
 
@@ -101,9 +101,9 @@ fn claim(txn: &mut QueueTxn, pull: &JobPull, slots: usize) {
 async fn settle(
     txn: &mut QueueTxn,
     JobClaim(row, id, _): JobClaim,
-    result: &AttemptResult,
+    result: &AttemptEnd,
 ) -> Result<(), Error> {
-    if let (AttemptResult::Lost, Some(job)) = (result, txn.window.get(row, id))
+    if let (AttemptEnd::Lost, Some(job)) = (result, txn.window.get(row, id))
         && job.fail(LOST).losses + 1 < SUSPECT_LOSSES
     {
         // The job keeps its place.
@@ -115,22 +115,22 @@ async fn settle(
     let Some(mut job) = txn.take_ready(row, id) else { return Ok(()) };
     let options = txn.record.options;
     let (count, count_max, backoff) = match result {
-        AttemptResult::Done(output) => return finish(txn, job, Ok(output)).await,
-        AttemptResult::GivenUp(error) => {
+        AttemptEnd::Done(output) => return finish(txn, job, Ok(output)).await,
+        AttemptEnd::GivenUp(error) => {
             job.fail(error).errors += 1;
             return finish(txn, job, Err(error)).await;
         }
-        AttemptResult::Snoozed(delay_ms) => {
+        AttemptEnd::Snoozed(delay_ms) => {
             delay(txn, job, *delay_ms);
             return Ok(());
         }
-        AttemptResult::Failed(error) => {
+        AttemptEnd::Failed(error) => {
             let [initial, max] = <[u64; 2]>::from(options.backoff_ms).map(Duration::from_millis);
             let backoff = Backoff { jitter: options.jitter, ..Backoff::exponential(initial, max) };
             (&mut job.fail(error).errors, options.attempts_max, backoff)
         }
-        AttemptResult::Lost => (&mut job.fail(LOST).losses, LOSSES_MAX, SUSPECT_BACKOFF),
-        AttemptResult::Undecodable(error) => {
+        AttemptEnd::Lost => (&mut job.fail(LOST).losses, LOSSES_MAX, SUSPECT_BACKOFF),
+        AttemptEnd::Undecodable(error) => {
             let failures = job.fail(error);
             txn.record.undecodable = Some((txn.now_ms, failures.last_error.clone()));
             (&mut failures.undecoded, UNDECODED_MAX, UNDECODED_BACKOFF)
@@ -149,7 +149,7 @@ pub(super) async fn recover(txn: &mut QueueTxn) -> Result<(), Error> {
     while txn.has_capacity() {
         let mut lost = txn.record.workers.values_mut().filter(|it| it.silent_s > it.lease_s);
         let Some(claim) = lost.find_map(|worker| worker.claims.pop_first()) else { break };
-        settle(txn, claim, &AttemptResult::Lost).await?;
+        settle(txn, claim, &AttemptEnd::Lost).await?;
     }
     txn.record.workers.retain(|_, worker| !worker.claims.is_empty());
     Ok(())

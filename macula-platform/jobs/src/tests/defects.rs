@@ -8,7 +8,7 @@ use super::program::{Probe, wall_ms};
 use crate::QueueBehavior;
 use crate::record::QueueRecord;
 use crate::rows::{decode, encode, job_id};
-use crate::wire::{AttemptResult, EnqueueReply, Request};
+use crate::wire::{AttemptEnd, EnqueueReply, Request};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum QueueDefect {
@@ -36,8 +36,8 @@ impl QueueDefect {
             (Self::ShortensLease, Request::Pull(pull)) => pull.lease_s = 1,
             (Self::DropsSnoozed, Request::Pull(pull)) => {
                 let snoozed =
-                    pull.results.iter_mut().filter(|it| matches!(it.1, AttemptResult::Snoozed(_)));
-                snoozed.for_each(|it| it.1 = AttemptResult::Done(encode(&"")));
+                    pull.results.iter_mut().filter(|it| matches!(it.1, AttemptEnd::Snoozed(_)));
+                snoozed.for_each(|it| it.1 = AttemptEnd::Done(encode(&"")));
             }
             (_, Request::Enqueue(jobs)) => {
                 for new in jobs {

@@ -33,7 +33,7 @@ impl Job for BenchJob {
 /// Jobs that one worker has run since it was last asked.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct WorkerLog {
-    /// One bit for each number.
+    /// Set with a bit for each number.
     #[serde(with = "serde_bytes")]
     numbers: Vec<u8>,
     /// Times from the enqueue to the start.

@@ -109,9 +109,9 @@ pub(super) fn of_field(owner: &str, name: &str) -> Value {
         ("queue", "prefix") => text(0, ID_LEN_MAX),
         ("election", "name") => printable(NAME_LEN_MAX),
         ("election", "after") => text(0, KEY_LEN_MAX - CLAIMS.len() - 1),
-        ("entity", "kind") => matching("[A-Za-z0-9_-]+", KIND_LEN_MAX),
+        ("entity", "kind" | "label") => matching("[A-Za-z0-9_-]+", KIND_LEN_MAX),
         ("entity", "id" | "request" | "once") => printable(ID_LEN_MAX),
-        ("entity", "after") => soft(printable(ID_LEN_MAX)),
+        ("entity", "after" | "equals" | "from" | "before") => soft(printable(ID_LEN_MAX)),
         ("entity", "prefix") => soft(text(0, ID_LEN_MAX)),
         (_, "question" | "body" | "state") | ("crdt" | "CrdtUpdate", "value") => {
             json!({ "$ref": PROGRAM_VALUE })

@@ -99,9 +99,10 @@ impl EntityBehavior for EarlierRelease {
 
 impl EntityInstance for EarlierRelease {
     fn handle(&mut self, job: EntityJob) -> BoxFuture<'_, Result<JobOutcome, Error>> {
-        Box::pin(
-            async move { Err(Error::Unsupported(format!("no handler for {}", job.message.name))) },
-        )
+        // An earlier host does not unwrap a followed request, as this one has done.
+        let name =
+            if job.message.name == "macula.state" { "macula.state" } else { "macula.follow" };
+        Box::pin(async move { Err(Error::Unsupported(format!("no handler for {name}"))) })
     }
 }
 

@@ -50,7 +50,11 @@ pub(super) fn queues(context: &CheckContext) -> Vec<Finding> {
     let own = own.filter(|it| listed.is_none() || it.kind == "queue_unreachable");
     let all = listed.iter().flat_map(|it| &it.queues).flat_map(|it| &it.findings).chain(own);
     let advice = "`macula job list` shows the reason";
-    let unchecked = (listed.is_none() && knows_voters)
+    let has_queues = || {
+        let list = ask(context, op::EntityKinds {}).and_then(|it| read::<EntityKindList>(&it).ok());
+        list.is_some_and(|list| list.kinds.iter().any(|it| it.kind == QUEUE_KIND))
+    };
+    let unchecked = (works && listed.is_none() && has_queues())
         .then(|| Finding::warning("the queues were not checked", advice));
     all.map(|it| Finding::warning(&it.reason, &it.remedy)).chain(unchecked).collect()
 }

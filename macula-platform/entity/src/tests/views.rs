@@ -207,6 +207,8 @@ async fn thousands_of_followers_starve_no_call_and_delay_no_drain() {
         read.message.name = (number % 800).to_string();
         caller.follow(read.to, &read.message)
     };
+    // Without the placement, the first read would fail.
+    caller.0.directory.subscribe().wait_for(Result::is_ok).await.unwrap();
     let mut followers: Vec<_> = (0..4_000).map(follow).collect();
     for follower in &mut followers {
         follower.next_reply(Duration::ZERO).await.unwrap();

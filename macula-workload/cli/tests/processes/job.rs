@@ -63,14 +63,17 @@ pub(super) fn run_if_program() {
 
 /// Starts the program as the node `a`. The test begins with [`run_if_program`].
 pub(super) fn start(folders: &Folders) -> Running {
-    let mut command = this_test();
+    start_as(folders, "a", this_test())
+}
+
+fn start_as(folders: &Folders, name: &str, mut command: std::process::Command) -> Running {
     command
-        .env(FOLDER, folders.at("a"))
+        .env(FOLDER, folders.at(name))
         .env("MACULA_LOG", "info")
         .stdout(std::process::Stdio::null());
     let node = Running::run(command, String::new());
     for queue in ["mail", "acme/mail"] {
-        until_done(folders, "a", &["job", "show", queue]);
+        until_done(folders, name, &["job", "show", queue]);
     }
     node
 }
@@ -190,6 +193,11 @@ fn dead_letter_is_in_the_gauges_of_the_owner_and_in_the_doctor_of_any_node() {
     for name in ["a", "b"] {
         until("the finding, once", || doctor(name).matches("has 1 dead letter").count() == 1);
     }
+    // The only host would keep its shards.
+    b.stop();
+    let mut command = this_test();
+    command.env("MACULA_MESH__SEEDS", seed.trim_start_matches("mesh.seeds="));
+    let b = start_as(&folders, "b", command);
     until_done(&folders, "a", &["drain", "--force"]);
     until("the end of the gauge with the shard", || has_gauge(0));
     [b, a].into_iter().for_each(Running::stop);

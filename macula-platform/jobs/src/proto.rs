@@ -1,6 +1,6 @@
 //! Worker of one queue on one node, as a state machine without IO.
 //!
-//! One pull is in flight at a time. Each pull renews the lease of all claims, brings results, and asks for as many jobs as
+//! A worker has one pull in flight. Each pull renews the lease of all claims, brings results, and asks for as many jobs as
 //! there are free slots. An idle worker also has a parked call, whose reply says that a job can start.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

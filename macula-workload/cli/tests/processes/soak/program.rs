@@ -6,10 +6,11 @@ use anyhow::ensure;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::dht::Quorum;
 use macula_workload::dht::validation::space;
-use macula_workload::entity::{Entities, Entity, EntityContext, Request};
+use macula_workload::entity::EntityContext;
+use macula_workload::job::{Finished, Job, JobContext, JobError, Queue};
 use macula_workload::prelude::*;
 use macula_workload::rpc::{StreamReceiver, StreamSender};
-use macula_workload::{Error, Result, telemetry};
+use macula_workload::{Error, Result, entity, telemetry};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -45,23 +46,34 @@ impl CycleReport {
 #[derive(Default, Serialize, Deserialize)]
 struct Session {
     visits: u64,
+    greetings: u64,
 }
 
-impl Entity for Session {
-    const KIND: &str = "session";
+#[entity(kind = "session")]
+impl Session {
+    async fn visit(&mut self, cx: &EntityContext<Self>) -> Result<u64> {
+        cx.enqueue(&Greeting)?.report::<SessionGreeted>();
+        self.visits += 1;
+        Ok(self.visits)
+    }
+
+    #[request(report)]
+    async fn greeted(&mut self, done: Finished<Greeting>, cx: &EntityContext<Self>) {
+        cx.expire(LIFETIME);
+        self.greetings += u64::from(done.result.is_ok());
+    }
+
+    async fn greetings(&self) -> u64 {
+        self.greetings
+    }
 }
 
 #[derive(Serialize, Deserialize)]
-struct Visit;
+struct Greeting;
 
-impl Request<Session> for Visit {
-    type Reply = u64;
-
-    async fn handle(self, session: &mut Session, cx: &mut EntityContext<Session>) -> Result<u64> {
-        cx.expire(LIFETIME);
-        session.visits += 1;
-        Ok(session.visits)
-    }
+impl Job for Greeting {
+    const QUEUE: &str = "greetings";
+    type Output = ();
 }
 
 async fn echo_items(
@@ -80,11 +92,14 @@ async fn echo_items(
 pub(super) async fn run(folder: &str) -> Result<()> {
     let _log = telemetry::start_log("info")?;
     let node = Node::open(folder).await?;
-    node.spawn_entities(Entities::<Session>::new().on::<Visit>().idle(PAUSE)).await?;
+    let sessions = Session::entities().label("visits", |session| Some(session.visits));
+    node.spawn_entities(sessions.idle(PAUSE)).await?;
+    let greet = async |_: Greeting, _: JobContext| Ok::<_, JobError>(());
+    node.spawn_queue(Queue::new().once_ttl(LIFETIME).handle(greet)).await?;
     node.rpc().serve("echo", async |name: String| Ok::<_, Error>(name)).idempotent().await?;
     node.rpc().serve_stream("echo.items", echo_items).await?;
     node.pubsub()
-        .receive("jobs")
+        .receive("notices")
         .group("workers")
         .handle(async |_: String| Ok::<_, Error>(()))
         .await?;
@@ -122,7 +137,7 @@ async fn cycle(node: &Node, name: &str) -> anyhow::Result<()> {
     items.send(&echo).await?;
     items.finish();
     ensure!(echoes.next().await? == Some(echo), "a stream has lost its item");
-    node.pubsub().send("jobs", name).at_least_once().await?;
+    node.pubsub().send("notices", name).at_least_once().await?;
 
     let (dht, record) = (node.mesh().dht(), (space::ANY, name.as_bytes()));
     dht.entry(record.0, record.1).ttl(LIFETIME).quorum(Quorum::One).put("online").await?;
@@ -136,7 +151,12 @@ async fn cycle(node: &Node, name: &str) -> anyhow::Result<()> {
     node.kv().put(key.clone(), vec![7; VALUE_LEN]).ttl(LIFETIME).await?;
     ensure!(watch.next().await?.key == key, "a watch has reported another key");
     ensure!(node.kv().get(key).await?.is_some(), "a key is lost");
-    ensure!(node.entity::<Session>(name).call(&Visit).await? == 1, "a request was handled twice");
+
+    let session = node.entity::<Session>(name);
+    ensure!(session.visit().await? == 1, "a request was handled twice");
+    let mut greetings = session.follow(&SessionGreetings);
+    while greetings.next().await? == 0 {}
+    node.enqueue(&Greeting).key(name).once(name).await?;
 
     node.crdt().counter("soak/cycles").increment(1).await?;
     let (online, name) = (node.crdt().or_set::<String>("soak/online"), name.to_owned());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use macula_core::supervision::event::DeadLetterReason;
 use macula_core::supervision::{
     ActorCallError, Availability, Backoff, Handle, Mailbox, RunningTree, SendError, Supervisor,
-    TreeEventKind, WhileRestarting,
+    TreeEventKind, WhileRestarting, Worker,
 };
 use macula_tests::nodes::trees::{id, ms, path, start, timed};
 
@@ -220,4 +220,33 @@ async fn handle_reports_gone_when_supervisor_restarts_without_child() {
             root.stop().await;
         }
     }
+}
+
+struct SlowCounter;
+
+#[ractor::actor(message = enum SlowCounterMsg, state = u32)]
+impl SlowCounter {
+    async fn pre_start(
+        &self,
+        _: ractor::ActorRef<SlowCounterMsg>,
+        _: (),
+    ) -> Result<u32, ractor::ActorProcessingErr> {
+        Ok(0)
+    }
+
+    #[ractor::rpc(Count)]
+    async fn count(&self, count: &mut u32) -> u32 {
+        tokio::time::sleep(ms(100)).await;
+        *count += 1;
+        *count
+    }
+}
+
+/// The manual teaches this form of an actor.
+#[tokio::test(start_paused = true)]
+async fn actor_keeps_its_state_after_caller_has_given_up() {
+    let (spec, counter) = Worker::new("a", || (SlowCounter, ())).unwrap().split();
+    let _root = start(top().child(spec)).await;
+    counter.timeout(ms(10)).call(SlowCounterMsg::Count).await.unwrap_err();
+    assert_eq!(counter.call(SlowCounterMsg::Count).await, Ok(2));
 }

@@ -96,7 +96,7 @@ impl HostProcess {
     pub(crate) async fn terminate(&mut self) -> Result<()> {
         Command::new("sh").arg("-c").arg(format!("kill -TERM {}", self.0.id())).status()?;
         until("the host does not end", async || Ok(self.0.try_wait()?.is_some())).await?;
-        ensure!(self.0.wait()?.success(), "the host has not stopped in order");
+        ensure!(self.0.wait()?.success(), "the host has not stopped gracefully");
         Ok(())
     }
 }

@@ -17,7 +17,7 @@ use macula_platform::crdt::Crdts;
 use macula_platform::tier::Platform;
 use tokio::sync::Mutex;
 
-/// Path of the supervisor of the election actor, which resigns when it is stopped in order.
+/// Path of the supervisor of the election actor, which resigns when it is stopped gracefully.
 const CONSENSUS: &str = "platform/consensus";
 
 /// Id of the actor that runs the candidacies.

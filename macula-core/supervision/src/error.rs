@@ -112,7 +112,7 @@ pub enum UnusedPolicy {
     RootPolicy,
 }
 
-/// Reason why a tree has not run until a signal and then stopped in order.
+/// Reason why a tree has not run until a signal and then stopped gracefully.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[expect(clippy::module_name_repetitions, reason = "it is used by its name alone")]

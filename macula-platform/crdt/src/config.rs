@@ -21,7 +21,7 @@ macula_core::settings! {
         /// Folder of the buckets on disk. Without one, nothing is stored there.
         pub folder: Option<PathBuf> = None;
         /// Buckets that are stored on disk; `*` stands for all. After a restart the node holds the
-        /// buckets that it has on disk. All other buckets are in memory: a node that stops in order
+        /// buckets that it has on disk. All other buckets are in memory: a node that stops gracefully
         /// hands them over, and a restarted node gets them from other nodes. Data that no running node
         /// holds is lost.
         pub durable: Vec<String> = Vec::new();

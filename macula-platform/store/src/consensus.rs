@@ -139,7 +139,7 @@ impl Consensus {
         }
     }
 
-    /// Releases the vote of a node that stops in order: the cluster may remove its voter while enough others remain.
+    /// Releases the vote of a node that stops gracefully: the cluster may remove its voter while enough others remain.
     ///
     /// A voter that only an operator can add again keeps its vote.
     pub async fn depart(&self) {

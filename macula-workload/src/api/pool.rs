@@ -1,5 +1,6 @@
 //! Connections to other nodes: limits, reuse and back-off.
 //!
+//! A node dials its peers when it needs them, within the limits of `[pool]` in its [configuration](crate::config).
 //! For pools of workers, see [`WorkerPool`](crate::supervision::WorkerPool).
 
 #[doc(hidden)]

@@ -1,4 +1,7 @@
 //! Settings of the Raft node below the key-value store.
+//!
+//! Programs use the store through [`kv`](crate::kv), and never call Raft. Timeouts and snapshots are set in the section
+//! `[consensus]` of the [configuration](crate::config).
 
 #[doc(no_inline)]
 pub use macula_platform::raft::{ClusterMembers, Config};

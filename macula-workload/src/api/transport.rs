@@ -1,6 +1,7 @@
 //! Settings and errors of the QUIC transport.
 //!
 //! All connections use TLS 1.3, and both sides prove their identity. [`identity`](crate::identity) has the credentials.
+//! Addresses, timeouts and sizes are set in the section `[transport]` of the [configuration](crate::config).
 
 #[doc(no_inline)]
 pub use macula_infra::transport::{

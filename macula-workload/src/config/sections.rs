@@ -169,7 +169,7 @@ macula_core::settings! {
         /// If true, an idle node moves far less data, and a crash is detected later: after up to half a minute. This
         /// changes the defaults of `membership.probe_interval`, `sync_interval` and `reconnect_interval`, of
         /// `transport.keep_alive` and `idle_timeout`, of `pool.lifetime` and of `dht.provider_ttl_max`. Set it on all
-        /// nodes of the mesh, once none runs release 0.1.0: those may not find the names of metered nodes.
+        /// nodes of the mesh.
         pub metered: bool = false, false..=true;
         /// Features that this node neither announces nor uses: "kv-batches", "kv-forwarding", "kv-fast-transfer", "kv-shared-entries".
         /// A feature of the store begins by itself once all voters announce it. `macula status` shows the state of each.

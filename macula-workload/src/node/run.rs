@@ -21,7 +21,7 @@ use crate::telemetry;
 /// Time limit for open calls after Ctrl-C: a person waits at the terminal.
 const INTERRUPT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time after a stop signal in which a start may still complete. The node then stops in order.
+/// Time after a stop signal in which a start may still complete. The node then stops gracefully.
 const START_GRACE: Duration = Duration::from_secs(1);
 
 impl Builder {
@@ -64,7 +64,7 @@ impl Builder {
     /// Makes the process handle signals from the start of the node on, as [`Node::open`] does.
     ///
     /// SIGHUP [reloads](Node::reload) the node. SIGTERM and SIGINT wait for [`Node::run_until_signal`], so the program
-    /// completes its own start and then stops in order. If the program has neither called that method nor ended after
+    /// completes its own start and then stops gracefully. If the program has neither called that method nor ended after
     /// `node.drain`, the node is drained and stopped, and the process exits with 128 plus the number of the signal.
     ///
     /// A write beyond the limit on file size (`ulimit -f`) returns an error, and SIGXFSZ does not end the process.
@@ -312,7 +312,7 @@ impl Node {
             _reason = self.wait() => return,
         };
         if let Err(error) = self.drain_and_stop(signal).await {
-            tracing::error!(%error, "the node did not stop in order");
+            tracing::error!(%error, "the node did not stop gracefully");
         }
     }
 

@@ -62,7 +62,7 @@ const DIRECT: Load = Load {
 /// All nodes are one queue group.
 const QUEUE_GROUP: Load = Load { topology: Topology { relays: 0, is_queue_group: true }, ..DIRECT };
 
-/// The members of the group drain and stop in order. No actor is killed, so no job may be lost.
+/// The members of the group drain and stop gracefully. No actor is killed, so no job may be lost.
 const STOPS: Load = Load { crashes: false, stops: true, kills: &[Part::Connection], ..QUEUE_GROUP };
 
 /// A message with more than one subscriber goes over a broadcast tree.

@@ -48,7 +48,7 @@ pub fn stoppable<F: Future<Output = ()> + Send + 'static>(
     Ok(Worker::build(Some(ChildId::new(id)?), start, task_launcher))
 }
 
-/// Waits until the actor is stopped in order.
+/// Waits until the actor is stopped gracefully.
 ///
 /// # Cancel safety
 ///

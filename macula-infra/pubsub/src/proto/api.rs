@@ -222,7 +222,7 @@ pub(crate) enum Output {
     Adopted { topic: Topic },
     /// Give back the queued messages of a subscription that have one of these ascending tickets.
     Recall { from: SubId, tickets: Vec<Ticket> },
-    /// Publish a job again that its member has not handled, and whose publisher has stopped in order.
+    /// Publish a job again that its member has not handled, and whose publisher has stopped gracefully.
     Orphan(ReceivedJob),
     /// Message that no subscriber could handle.
     DeadLetter(Box<DeadLetter>),

@@ -12,7 +12,7 @@ use crate::dot::Dot;
 /// this counter.
 pub(super) const ALL_BEFORE: u64 = u64::MAX;
 
-/// Number of nodes that stay in the table after they have left in order, although nothing of them is
+/// Number of nodes that stay in the table after they have left gracefully, although nothing of them is
 /// in the context.
 pub(super) const DEPARTURES_RETAINED: usize = 16;
 
@@ -34,7 +34,7 @@ pub(crate) enum BucketMemberStatus {
     /// Member that writes as this incarnation or a later one.
     Holds(u64),
     /// Node that has left or was evicted, with those of its updates that were known. A node that has
-    /// left in order has added the marker of [`known_of_member`].
+    /// left gracefully has added the marker of [`known_of_member`].
     Retired(DotSet),
 }
 
@@ -64,7 +64,7 @@ impl BucketMemberEntry {
         }
     }
 
-    /// Returns the last incarnation with updates of a node that has left in order.
+    /// Returns the last incarnation with updates of a node that has left gracefully.
     fn left_as(&self) -> Option<ReplicaId> {
         let known = self.known()?;
         known.replicas().find(|replica| known.last(*replica) == ALL_BEFORE)
@@ -155,7 +155,7 @@ impl BucketMemberTable {
         differing.filter_map(|(_, entry)| entry.known()).map(DotSet::spans_len).sum()
     }
 
-    /// Returns `true` if a node has left in order.
+    /// Returns `true` if a node has left gracefully.
     pub(super) fn has_left(&self, node: u64) -> bool {
         self.entry(node).is_some_and(|entry| entry.left_as().is_some())
     }
@@ -181,12 +181,12 @@ impl BucketMemberTable {
         versions.filter(|version| *version <= ORDERED_VERSION_MAX).max().unwrap_or(0)
     }
 
-    /// Returns the number of nodes that have left in order after the departure with this version.
+    /// Returns the number of nodes that have left gracefully after the departure with this version.
     pub(super) fn left_after(&self, version: u64) -> usize {
         self.ordered(|entry| entry.version > version && entry.left_as().is_some()).len()
     }
 
-    /// Drops nodes that have left in order, apart from the latest ones and from those in a context.
+    /// Drops nodes that have left gracefully, apart from the latest ones and from those in a context.
     pub(super) fn drop_left(&mut self, context: &DotSet) {
         let left = self.ordered(|entry| entry.left_as().is_some());
         let writers: Vec<u64> = context.replicas().map(|replica| replica.node).collect();

@@ -1,4 +1,4 @@
-//! Nodes that stop in order, crash, return, or are replaced by others.
+//! Nodes that stop gracefully, crash, return, or are replaced by others.
 
 mod adoption;
 

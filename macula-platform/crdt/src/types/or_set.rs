@@ -14,6 +14,19 @@ use super::{EwFlag, OrMap};
 /// As in Bieniusa et al., *An optimized conflict-free replicated set* (INRIA RR-8083, 2012).
 ///
 /// ```
+/// # mod macula_workload { pub use macula_platform_crdt as crdt; }
+/// use macula_workload::crdt::{Crdts, Error};
+///
+/// /// Takes `node.crdt()`. Ada stays in the set, even if another node removes her at the same time.
+/// async fn enter(crdts: &Crdts) -> Result<(), Error> {
+///     crdts.or_set::<String>("lobby/players").insert(&"ada".to_owned()).await?;
+///     Ok(())
+/// }
+/// ```
+///
+/// The same conflict between two replicas without a node:
+///
+/// ```
 /// use macula_platform_crdt::bucket::Bucket;
 /// use macula_platform_crdt::types::OrSet;
 /// # use macula_core::replica::ReplicaId;

@@ -1,4 +1,4 @@
-//! Release of the vote of a node that stops in order, so that deploys by new identities keep the quorum.
+//! Release of the vote of a node that stops gracefully, so that deploys by new identities keep the quorum.
 //!
 //! A node cannot know at its stop whether it returns. So its voter writes a key that allows the cluster to remove it
 //! while enough voters remain. A voter that returns and finds its key joins again. An operator's removal deletes the key.
@@ -43,7 +43,7 @@ enum DeparturePhase {
     Stopped,
 }
 
-/// Keys of the voters that have stopped in order, and the changes of the cluster that follow from them.
+/// Keys of the voters that have stopped gracefully, and the changes of the cluster that follow from them.
 #[derive(Debug, Clone)]
 pub(super) struct Departures {
     node: NodeId,
@@ -160,7 +160,7 @@ impl Departures {
             return;
         }
         match self.kv.operator().release(node).await {
-            Ok(()) => tracing::info!(%node, "removed a voter that has stopped in order"),
+            Ok(()) => tracing::info!(%node, "removed a voter that has stopped gracefully"),
             Err(error) => tracing::debug!(%node, %error, "failed to remove a voter, retrying"),
         }
     }

@@ -89,7 +89,7 @@ struct CandidacyTask {
     requests: FuturesUnordered<BoxedFuture<'static, ElectionResponse>>,
     /// Delay before a failed read of the key is repeated.
     retry: Duration,
-    /// Holds `true` once the node stops in order.
+    /// Holds `true` once the node stops gracefully.
     stop: watch::Receiver<bool>,
     is_stopping: bool,
 }

@@ -24,7 +24,7 @@ pub const CLAIMS: &str = "macula/election/";
 /// Prefix of the keys of nodes that are [present](super::Presence).
 pub const PRESENCE: &str = "macula/presence/";
 
-/// Prefix of the keys of voters that have stopped in order. The cluster may remove these, and they may join again.
+/// Prefix of the keys of voters that have stopped gracefully. The cluster may remove these, and they may join again.
 pub const DEPARTED: &str = "macula/departed/";
 
 /// Number of keys of [departed](DEPARTED) voters above which the oldest is deleted.
@@ -91,7 +91,7 @@ pub const PAGE_MAX: usize = 1_000;
 /// Maximum size of a page, in bytes, unless its first entry alone is larger.
 pub const PAGE_LEN_MAX: usize = 1 << 20;
 
-/// Returns the key that a voter writes when it stops in order.
+/// Returns the key that a voter writes when it stops gracefully.
 pub(crate) fn departed_key(node: NodeId) -> Bytes {
     format!("{DEPARTED}{node}").into()
 }

@@ -1,4 +1,4 @@
-//! Waits of callers when a host is killed, stops in order, or joins.
+//! Waits of callers when a host is killed, stops gracefully, or joins.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -58,7 +58,7 @@ pub(super) async fn takeovers(cluster: &mut KvTestbed, count: usize) -> anyhow::
     Ok(took)
 }
 
-/// Returns the longest wait of 16 callers while a host stops in order and joins again, in milliseconds.
+/// Returns the longest wait of 16 callers while a host stops gracefully and joins again, in milliseconds.
 async fn planned_move(cluster: &mut KvTestbed, of_leader: bool) -> anyhow::Result<f64> {
     let (node, is_done) = (cluster.client().clone(), AtomicBool::new(false));
     let (_, host) = entity_on(&node, wait_balanced(cluster).await?, of_leader).await?;

@@ -125,8 +125,8 @@ pub(super) enum EntityCommand {
     /// Copy all entities to another store, which the cluster uses from then on.
     ///
     /// Calls wait during the copy. The old store keeps its rows. All hosts, and the node that copies, need
-    /// `entities.postgres_url_file`. The copy begins only if each host can use the new store. Hosts of release 0.2.0
-    /// cannot be asked, and the result names them.
+    /// `entities.postgres_url_file`. The copy begins only if each host can use the new store. The result names hosts
+    /// that are too old to be asked.
     #[command(after_help = "Example:\n  macula entity copy --to postgres")]
     Copy {
         /// The new store.

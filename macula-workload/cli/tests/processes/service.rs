@@ -133,7 +133,7 @@ fn program_handles_signals_from_open_on_and_notifies_systemd() {
     folders.init("a", None);
     let go_on = |program: &Running| writeln!(program.process.stdin.as_ref().unwrap()).unwrap();
 
-    // Signals during the program's own start: the start completes, and the node stops in order.
+    // Signals during the program's own start: the start completes, and the node stops gracefully.
     let mut program = start_program(test, &folders, "2m", &systemd);
     program.signal("HUP");
     program.wait_for_log("reloaded identity and access rules");

@@ -99,7 +99,7 @@ mod signals {
             node.spawn(hanging(false)).await.unwrap();
             kill_process(getpid(), Signal::TERM).unwrap();
             assert_contains(log_line("has neither ended nor called").await, "SIGTERM");
-            assert_contains(log_line("did not stop in order").await, "did not stop within 100ms");
+            assert_contains(log_line("did not stop gracefully").await, "did not stop within 100ms");
         });
     }
 

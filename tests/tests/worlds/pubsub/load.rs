@@ -32,7 +32,7 @@ pub(crate) const QUEUE_LEN: usize = 16;
 /// Maximum time that a slow subscriber takes for a message, in milliseconds.
 const SLOW_MAX_MS: u64 = 40;
 
-/// Maximum time until a subscriber stops in order, in milliseconds.
+/// Maximum time until a subscriber stops gracefully, in milliseconds.
 const STOP_MAX_MS: u64 = 2_000;
 
 /// The longest pause between two messages of one publisher, in milliseconds.
@@ -101,7 +101,7 @@ fn name(topic: usize) -> Topic {
 pub(crate) struct Load {
     /// True if publishers and subscribers crash.
     pub(crate) crashes: bool,
-    /// True if nodes drain during the storm, and their subscribers stop in order and come back.
+    /// True if nodes drain during the storm, and their subscribers stop gracefully and come back.
     pub(crate) stops: bool,
     pub(crate) topology: Topology,
     /// Duration of the faults.

@@ -42,7 +42,7 @@ impl PubSubState {
         self.timers.clear(Timer::Drained);
     }
 
-    /// Takes over the jobs of a publisher that has stopped in order. This node passes on those that it does not handle.
+    /// Takes over the jobs of a publisher that has stopped gracefully. This node passes on those that it does not handle.
     pub(super) fn take_over_jobs(&mut self, publisher: NodeId) {
         self.subscribers.orphan_jobs(publisher);
         if self.subscribers.is_draining() {

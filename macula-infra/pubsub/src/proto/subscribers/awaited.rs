@@ -38,7 +38,7 @@ struct AwaitedRun {
 pub(super) struct AwaitedMessages {
     pub(super) next: Ticket,
     runs: BTreeMap<Ticket, AwaitedRun>,
-    /// Jobs of other nodes among them, each with `true` once its publisher has stopped in order.
+    /// Jobs of other nodes among them, each with `true` once its publisher has stopped gracefully.
     jobs: BTreeMap<Ticket, (ReceivedJob, bool)>,
     settlements: VecDeque<Settlement>,
 }
@@ -125,7 +125,7 @@ impl Subscribers {
         self.unfinished.jobs.insert(ticket, (job, false));
     }
 
-    /// Marks the unfinished jobs of a publisher that has stopped in order.
+    /// Marks the unfinished jobs of a publisher that has stopped gracefully.
     pub(crate) fn orphan_jobs(&mut self, publisher: NodeId) {
         let AwaitedMessages { runs, jobs, .. } = &mut self.unfinished;
         for (ticket, (_, is_orphan)) in jobs {
@@ -133,12 +133,12 @@ impl Subscribers {
         }
     }
 
-    /// Returns true if the publisher of a job has stopped in order.
+    /// Returns true if the publisher of a job has stopped gracefully.
     pub(crate) fn is_orphan(&self, ticket: Ticket) -> bool {
         self.unfinished.jobs.get(&ticket).is_some_and(|(_, is_orphan)| *is_orphan)
     }
 
-    /// Removes the copy of a settled job, and returns it if its publisher has stopped in order.
+    /// Removes the copy of a settled job, and returns it if its publisher has stopped gracefully.
     pub(crate) fn take_orphan(&mut self, ticket: Ticket) -> Option<ReceivedJob> {
         let (job, is_orphan) = self.unfinished.jobs.remove(&ticket)?;
         is_orphan.then_some(job)

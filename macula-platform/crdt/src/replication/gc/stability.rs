@@ -91,7 +91,7 @@ impl SurveyRound {
 
     /// Returns what is needed to compact keys, now that everything in the local context is stable.
     pub(super) fn into_compaction(self, table: &BucketMemberTable) -> Compaction {
-        // Replicas that were replaced by later incarnations, or have left in order, send nothing more.
+        // Replicas that were replaced by later incarnations, or have left gracefully, send nothing more.
         // An evicted node may.
         let is_over = |replica: &ReplicaId| {
             (table.holds(replica.node) || table.has_ended(*replica)) && self.is_known(*replica)

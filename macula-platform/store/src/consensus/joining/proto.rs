@@ -44,7 +44,7 @@ pub(in crate::consensus) enum NodeIntent {
     Running,
     /// The voter does not keep a leadership.
     Drained,
-    /// The node stops in order. The machine has no further output.
+    /// The node stops gracefully. The machine has no further output.
     Departing,
 }
 

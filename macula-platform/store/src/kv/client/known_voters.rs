@@ -1,6 +1,6 @@
 //! Service by which a client tells a founder the voters that it knows.
 //!
-//! Voters withdraw their announcements when they stop in order. Then only their clients know of the cluster.
+//! Voters withdraw their announcements when they stop gracefully. Then only their clients know of the cluster.
 
 use std::time::Duration;
 

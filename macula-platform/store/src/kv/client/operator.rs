@@ -263,7 +263,7 @@ impl ClusterAdmin {
         }
     }
 
-    /// Removes a voter that has stopped in order, or is about to. The voter may join again by itself.
+    /// Removes a voter that has stopped gracefully, or is about to. The voter may join again by itself.
     pub(crate) async fn release(&self, node: NodeId) -> Result<(), Error> {
         self.change_with_retries(ClusterChange::Remove(node.into()), RESIGN_TIMEOUT).await
     }
@@ -275,7 +275,7 @@ impl ClusterAdmin {
         })
     }
 
-    /// Deletes the key by which a voter that has stopped in order joins again. Returns true if there was one.
+    /// Deletes the key by which a voter that has stopped gracefully joins again. Returns true if there was one.
     async fn forbid_return(&self, node: NodeId) -> Result<bool, Error> {
         // Most nodes have no key, and then the operator needs no right to write one.
         match self.kv.get(departed_key(node)).await {

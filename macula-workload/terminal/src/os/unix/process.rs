@@ -77,7 +77,7 @@ pub fn open_files_max() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
-/// Asks a process to stop in order.
+/// Asks a process to stop gracefully.
 ///
 /// # Errors
 ///

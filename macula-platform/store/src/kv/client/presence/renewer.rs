@@ -40,7 +40,7 @@ impl PresenceRenewer {
         Self { kv: kv.for_new_user(), key: key.into(), ttl, lease: Mutex::default() }
     }
 
-    /// Keeps the node present while it does not drain, until the worker is stopped in order.
+    /// Keeps the node present while it does not drain, until the worker is stopped gracefully.
     pub(super) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
         tokio::select! {
             biased;

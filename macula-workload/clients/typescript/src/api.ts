@@ -18,6 +18,8 @@ export interface Client<Api = UntypedApi> {
     onMessage: (message: Value<At<Api, "topics">, Pattern>) => unknown,
     options?: SubscribeOptions,
   ): Stop;
+  /** Returns the id of the user whom the token names, once the client is ready. */
+  user(): Promise<string>;
   /** Reports the status now, and after each change of the status or its error. */
   onStatus(listener: StatusListener): Stop;
   /** Fails the open calls, ends the streams, and closes the sockets. */

@@ -34,6 +34,7 @@ export function connect<Api = UntypedApi>(
     enqueue: caller("queues"),
     subscribe: (pattern: string, to: string, ...rest: Callbacks) =>
       streams.start(`topics/${pattern}`, to, ...rest),
+    user: session.readyUser.bind(session),
     onStatus: session.onStatus.bind(session),
     close: session.close.bind(session),
   } satisfies Record<keyof Client, unknown> as unknown as Client<Api>;

@@ -17,6 +17,8 @@ export class Session {
   /** Former sockets that still owe the replies of procedures. */
   private readonly retired = new Set<Socket>();
   private readonly listeners = new Set<StatusListener>();
+  /** Callers that wait for a change of the status. Unlike listeners, they take no errors. */
+  private readonly waiting: (() => void)[] = [];
   private readonly name = randomHex(16);
   private status: Status = "connecting";
   private user: string | undefined;
@@ -41,6 +43,12 @@ export class Session {
     this.listeners.add(listener);
     notify(listener, this.status, this.error);
     return () => this.listeners.delete(listener);
+  }
+
+  async readyUser(): Promise<string> {
+    while (this.status === "connecting") await new Promise<void>((wake) => this.waiting.push(wake));
+    if (this.status === "closed" || this.user === undefined) throw closedError();
+    return this.user;
   }
 
   /** Closes the former sockets that are of no more use, and sends the calls that wait. */
@@ -133,6 +141,7 @@ export class Session {
     if (error && error.code !== this.error?.code && this.listeners.size === 0) report(error);
     this.status = status;
     this.error = error;
+    for (const wake of this.waiting.splice(0)) wake();
     for (const listener of [...this.listeners]) {
       // An earlier listener may have closed the client, or stopped this listener.
       if (this.status === status && this.listeners.has(listener)) notify(listener, status, error);

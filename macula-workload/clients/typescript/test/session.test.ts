@@ -160,3 +160,16 @@ test("a long frame gets more time on each new socket (socket.io#2666)", async (t
   assert.ok(fourth.createdAt - third.createdAt > 26_000);
   assert.ok(fifth.createdAt - fourth.createdAt < 6_000);
 });
+
+test("the user is that of the next ready socket, unless the client closes", async (t) => {
+  const { app, accept } = world(t);
+  for (const user of ["ada", "bob"]) {
+    const early = app.user();
+    const socket = await accept({ user });
+    assert.deepEqual([await early, await app.user()], [user, user]);
+    socket.onclose();
+  }
+  const late = failure(app.user());
+  app.close();
+  assert.deepEqual(await late, ["invalid", false]);
+});

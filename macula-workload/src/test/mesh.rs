@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use macula_core::identity::NodeId;
 use macula_core::network::BoxedFuture;
 use tokio::runtime::Handle;
@@ -215,6 +216,30 @@ impl LocalMesh {
             (0..self.len())
                 .find(|index| Some(self.id(*index)) == owner)
                 .ok_or_else(|| BoxError::from("shards still move"))
+        })
+        .await
+    }
+
+    /// Returns the index of the running node that leads an election, and so runs its singleton.
+    ///
+    /// # Errors
+    ///
+    /// [`NotReached`] if no such node leads in time.
+    pub async fn leader_of(&self, election: &str) -> Result<usize, NotReached> {
+        self.until_ok(async || {
+            let nodes = self.nodes();
+            // Some nodes may be cut off, so the first response counts.
+            let mut asked: FuturesUnordered<_> = nodes
+                .iter()
+                .map(async |node| {
+                    Ok::<_, BoxError>(node.elections().observe(election)?.next().await?.leader)
+                })
+                .collect();
+            let leader = asked.next().await.ok_or("no node runs")??.ok_or("no node leads")?.node;
+            let is_running = nodes.iter().any(|node| node.id() == leader);
+            (0..self.len())
+                .find(|index| is_running && self.id(*index) == leader)
+                .ok_or_else(|| BoxError::from("the leader has ended, but its lease has not"))
         })
         .await
     }

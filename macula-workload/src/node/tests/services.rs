@@ -132,6 +132,11 @@ fn singleton_is_served_by_each_of_its_leaders_only() -> test::Result {
             tokio::time::sleep(Duration::from_secs(3)).await;
         }
         assert!(leaders.len() > 1, "the leader has never changed");
+
+        let crashed = mesh.leader_of("counter").await?;
+        assert!(is_served(&mesh.node(crashed)));
+        mesh.crash(crashed).await;
+        assert_ne!(mesh.leader_of("counter").await?, crashed);
         Ok(())
     })
 }

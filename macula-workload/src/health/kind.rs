@@ -169,7 +169,7 @@ kinds! {
         WorkloadStarting = "workload_starting", "workload",
             "find out what its `pre_start` waits for; `liveness` in its policy limits the time of a start";
         /// An entity of this node has crashed, cannot be decoded, or repeats a message or a reminder.
-        EntityFailing = "entity_failing", "entities", "`macula entity list` names all of them; deploy a version that handles them, or repair them: `macula entity --help`";
+        EntityFailing = "entity_failing", "entities", "`macula entity list` names all of them for two minutes; if the failures go on, deploy a version that handles them, or repair them: `macula entity --help`";
         /// The node hosts entities, and operations of their store or of its lease fail.
         EntityStoreFailing = "entity_store_failing", "entities", "repair the voters or the database, and the node continues by itself; after a change of the URL, restart the node";
         /// The admin endpoint or the admin socket refuses clients at a limit.

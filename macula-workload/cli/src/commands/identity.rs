@@ -89,6 +89,10 @@ pub(super) struct RotateArgs {
     json: bool,
 }
 
+/// Advice after a change of a node's key.
+const VOTER_ADVICE: &str = "the files of a voter belong to its old key: before its restart, run `macula backup save FILE`, \
+    and see docs/identity.md#certificates";
+
 /// Report on a node's certificate.
 #[derive(Debug, Serialize)]
 struct CertificateReport {
@@ -177,14 +181,14 @@ fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
     let old =
         format!("the old certificate, serial {}, is valid until {until}", issued::hex(&serial));
     let advice = match new_key {
-        None => format!("send SIGHUP to a running node to load the certificate; {old}"),
+        None => format!("a running node loads the certificate within seconds; {old}"),
         Some(key) => {
             let backup = back_up_key(folder, &old_key)?;
             replace_key(&folder.join(NODE_KEY), &key)?;
             let backup = escape::line(&backup.to_string_lossy()).into_owned();
             let realm = escape::shell_path(realm_folder);
             format!(
-                "the old key is saved as {backup}; restart a running node to load the new key\n{old}; revoke the old certificate with: macula identity revoke --dir {realm} --node {old_id}\nin the [peers] of other nodes, replace {old_id} by {node}"
+                "the old key is saved as {backup}; restart a running node to load the new key\n{VOTER_ADVICE}\n{old}; revoke the old certificate with: macula identity revoke --dir {realm} --node {old_id}\nin the [peers] of other nodes, replace {old_id} by {node}"
             )
         }
     };

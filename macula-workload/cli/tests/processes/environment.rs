@@ -255,6 +255,7 @@ fn rotate_hint_quotes_path() {
     let mut rotate = macula(&["identity", "rotate", "--new-key", "--dir", "my node"]);
     let output = rotate.current_dir(&folders.path).output().unwrap();
     assert!(text(&output.stderr).contains("revoke --dir 'my node' --node"), "{output:?}");
+    assert!(text(&output.stderr).contains("a voter belong to its old key"), "{output:?}");
 }
 
 #[needs(namespaces)]

@@ -156,7 +156,7 @@ fn print_result(
         print(&listing(&format!("revoked {certificates} of node {node}"), &details))?;
     }
     let advice = format!(
-        "copy {REVOKED} into the folders of the other nodes, and send SIGHUP to these nodes, which then disconnect and refuse the revoked node; keep {} in this folder",
+        "copy {REVOKED} into the folders of the other nodes, which then disconnect and refuse the revoked node; keep {} in this folder",
         issued::REVOKED
     );
     print_stderr(&advice);

@@ -451,7 +451,7 @@
 //! A node is a supervision tree with three tiers. Each tier uses those above it in this picture, and stops before them:
 //!
 //! ```text
-//! node
+//! root
 //! ├─ infrastructure    connections, members, names, calls, messages
 //! ├─ platform          key-value store, elections, replicated types
 //! └─ workload          tasks and actors of the program

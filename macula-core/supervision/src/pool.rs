@@ -1,4 +1,4 @@
-//! Pools: supervised workers that take jobs from one bounded queue.
+//! Pools: supervised workers that take calls from one bounded queue.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -25,7 +25,7 @@ use super::worker::{TaskWorker, Worker, catch_panic};
 /// Maximum number of workers of a pool.
 pub const POOL_WORKERS_MAX: usize = 4_096;
 
-/// Default length of the queue of a pool, in jobs.
+/// Default length of the queue of a pool, in calls.
 const QUEUE_LEN_MAX_DEFAULT: usize = 1_024;
 
 /// Immediate restarts of a worker in [`PERIOD`]. Further ones are delayed by [`BACKOFF`].
@@ -37,32 +37,32 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// Delay of further restarts.
 const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(100), Duration::from_secs(5));
 
-/// Reason for a job that gets no thread.
+/// Reason for a call that gets no thread.
 const NO_THREAD: &str = "the system refuses a thread, and the job did not run: raise the limit on threads (`ulimit -u`, TasksMax, pids.max)";
 
-/// Reason why a pool has no result for a job.
+/// Reason why a pool has no result for a call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PoolError {
-    /// The queue is full. The job did not run.
+    /// The queue is full. The call did not run.
     #[error("the queue of the pool is full ({queue_len_max} jobs)")]
     Full {
         /// Capacity of the queue.
         queue_len_max: usize,
     },
-    /// The worker ended while it ran the job: after a panic, for instance. Parts of the job may be
+    /// The worker ended while it ran the call: after a panic, for instance. Parts of the call may be
     /// done.
     #[error("the worker ended before the job was done: {0}")]
     WorkerExited(ExitReason),
-    /// The pool does not run. Neither did the job, unless an earlier worker exited.
+    /// The pool does not run. Neither did the call, unless an earlier worker exited.
     #[error("the pool is not running")]
     Stopped,
 }
 
 /// Pool of supervised workers that run an async function, before its start.
 ///
-/// Any free worker takes the next job. A job that panics ends its worker, which is restarted, and
-/// affects no other job. The drain of a node waits for the running and queued jobs of the pools in its workload tier.
+/// Any free worker takes the next call. A call that panics ends its worker, which is restarted, and
+/// affects no other call. The drain of a node waits for the running and queued calls of the pools in its workload tier.
 ///
 /// On a node of `macula-workload`:
 ///
@@ -120,14 +120,14 @@ pub struct WorkerPool<Q, R> {
     run: JobFn<Q, R>,
 }
 
-/// Function that runs the jobs of a pool.
+/// Function that runs the calls of a pool.
 enum JobFn<Q, R> {
     Async(Box<dyn Fn(Q) -> BoxFuture<'static, R> + Send + Sync>),
-    /// The future completes when the job has ended on its thread, with the panic if there was one.
+    /// The future completes when the call has ended on its thread, with the panic if there was one.
     Blocking(Box<dyn Fn(Q) -> BoxFuture<'static, Result<R, ExitReason>> + Send + Sync>),
 }
 
-/// Repetition of jobs whose workers exited.
+/// Repetition of calls whose workers exited.
 struct JobRetry<Q> {
     max: u32,
     copy: fn(&Q) -> Q,
@@ -144,7 +144,7 @@ impl<Q, R> Debug for WorkerPool<Q, R> {
 }
 
 impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
-    /// Creates a pool of `workers` workers that run jobs with an async function.
+    /// Creates a pool of `workers` workers that run calls with an async function.
     ///
     /// The number of workers is at least 1 and at most [`POOL_WORKERS_MAX`].
     ///
@@ -163,11 +163,11 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
         )
     }
 
-    /// Creates a pool of `workers` workers that run jobs with a function that may block its thread.
+    /// Creates a pool of `workers` workers that run calls with a function that may block its thread.
     ///
-    /// Jobs run on the threads that Tokio has for blocking work, by default at most 512. So they delay no task. A job
-    /// that has begun cannot be cancelled: its worker takes the next job when the function has returned. If Tokio has no
-    /// such thread and the system refuses one, the job fails with [`PoolError::WorkerExited`], and does not run.
+    /// Calls run on the threads that Tokio has for blocking work, by default at most 512. So they delay no task. A call
+    /// that has begun cannot be cancelled: its worker takes the next call when the function has returned. If Tokio has no
+    /// such thread and the system refuses one, the call fails with [`PoolError::WorkerExited`], and does not run.
     ///
     /// ```
     /// use macula_supervision::{Supervisor, TreeOptions, WorkerPool};
@@ -216,15 +216,15 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
         })
     }
 
-    /// Sets how many jobs can wait for a free worker. Further ones are refused. Default: 1,024.
+    /// Sets how many calls can wait for a free worker. Further ones are refused. Default: 1,024.
     #[must_use]
     pub fn queue_len_max(self, queue_len_max: usize) -> Self {
         Self { queue_len_max, ..self }
     }
 
-    /// Sets how often a job is repeated if its worker exits. Default: never.
+    /// Sets how often a call is repeated if its worker exits. Default: never.
     ///
-    /// A job that ends each worker is also repeated so often.
+    /// A call that ends each worker is also repeated so often.
     #[must_use]
     pub fn retries(self, max: u32) -> Self
     where
@@ -240,7 +240,7 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
         Self { backoff, ..self }
     }
 
-    /// Returns the spec for another supervisor's list, and the handle that runs jobs.
+    /// Returns the spec for another supervisor's list, and the handle that runs calls.
     #[must_use]
     pub fn split(self) -> (ChildSpec, PoolHandle<Q, R>) {
         let Self { supervisor, ids, backoff, queue_len_max, retry, run } = self;
@@ -265,7 +265,7 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
     }
 }
 
-/// Runs a job on a thread for blocking work.
+/// Runs a call on a thread for blocking work.
 async fn run_on_thread<R: Send + 'static>(
     job: impl FnOnce() -> Result<R, ExitReason> + Send + 'static,
 ) -> Result<R, ExitReason> {
@@ -294,7 +294,7 @@ fn worker<Q: Send + 'static, R: Send + 'static>(
         .on_exit(move |reason| reply.resolve(Err(PoolError::WorkerExited(reason.clone()))))
 }
 
-/// Runs one job after the other. `current` holds the reply to the job that runs.
+/// Runs one call after the other. `current` holds the reply to the call that runs.
 async fn run_jobs<Q, R>(
     pool: Arc<PoolShared<Q, R>>,
     current: Promise<Result<R, PoolError>>,
@@ -316,10 +316,10 @@ async fn run_jobs<Q, R>(
     }
 }
 
-/// Hold on the drain, which all attempts of a job share.
+/// Hold on the drain, which all attempts of a call share.
 type JobHold = Option<Arc<DrainHold>>;
 
-/// Job that waits for a worker.
+/// Call that waits for a worker.
 struct PoolJob<Q, R> {
     input: Q,
     reply: oneshot::Sender<Result<R, PoolError>>,
@@ -330,7 +330,7 @@ struct PoolJob<Q, R> {
 
 struct JobQueue<Q, R> {
     jobs: VecDeque<PoolJob<Q, R>>,
-    /// Number of jobs that workers run.
+    /// Number of calls that workers run.
     running: usize,
     /// True while the supervisor of the workers runs.
     is_open: bool,
@@ -348,11 +348,11 @@ impl<Q, R> JobQueue<Q, R> {
 /// State that the workers and the handles of a pool share.
 struct PoolShared<Q, R> {
     queue: Mutex<JobQueue<Q, R>>,
-    /// Notified once for each job.
+    /// Notified once for each call.
     change: Notify,
     /// Number of workers.
     workers: usize,
-    /// Maximum number of jobs that wait while all workers are busy.
+    /// Maximum number of calls that wait while all workers are busy.
     queue_len_max: usize,
     retry: Option<JobRetry<Q>>,
     run: JobFn<Q, R>,
@@ -380,7 +380,7 @@ impl<Q, R> PoolShared<Q, R> {
         Ok(())
     }
 
-    /// Takes the next job whose caller still waits.
+    /// Takes the next call whose caller still waits.
     fn take(&self) -> Option<(PoolJob<Q, R>, RunningJob<'_, Q, R>)> {
         loop {
             let mut queue = self.queue.lock();
@@ -395,7 +395,7 @@ impl<Q, R> PoolShared<Q, R> {
         }
     }
 
-    /// Fails all waiting and later jobs.
+    /// Fails all waiting and later calls.
     fn close(&self) {
         let mut queue = self.queue.lock();
         queue.is_open = false;
@@ -405,7 +405,7 @@ impl<Q, R> PoolShared<Q, R> {
     }
 }
 
-/// Job that a worker runs, until this is dropped.
+/// Call that a worker runs, until this is dropped.
 struct RunningJob<'a, Q, R>(&'a PoolShared<Q, R>);
 
 impl<Q, R> Drop for RunningJob<'_, Q, R> {
@@ -414,7 +414,7 @@ impl<Q, R> Drop for RunningJob<'_, Q, R> {
     }
 }
 
-/// Handle that runs jobs on a [`WorkerPool`]. Clones refer to the same pool.
+/// Handle that runs calls on a [`WorkerPool`]. Clones refer to the same pool.
 pub struct PoolHandle<Q, R> {
     shared: Arc<PoolShared<Q, R>>,
     supervisor: SupervisorHandle,
@@ -436,7 +436,7 @@ impl<Q, R> Debug for PoolHandle<Q, R> {
 }
 
 impl<Q, R> PoolHandle<Q, R> {
-    /// Returns the number of jobs that wait for a free worker.
+    /// Returns the number of calls that wait for a free worker.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.shared.queue.lock().jobs.len()
@@ -450,17 +450,17 @@ impl<Q, R> PoolHandle<Q, R> {
 }
 
 impl<Q: Send + 'static, R: Send + 'static> PoolHandle<Q, R> {
-    /// Runs a job on the next free worker, and returns the result.
+    /// Runs a call on the next free worker, and returns the result.
     ///
     /// # Errors
     ///
-    /// [`PoolError`]. A job whose worker exits is repeated only if the pool has
+    /// [`PoolError`]. A call whose worker exits is repeated only if the pool has
     /// [`retries`](WorkerPool::retries).
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, a waiting job does not run, and a running one is dropped at its next
-    /// await. A running job of a [blocking](WorkerPool::blocking) pool continues.
+    /// If the future is dropped, a waiting call does not run, and a running one is dropped at its next
+    /// await. A running call of a [blocking](WorkerPool::blocking) pool continues.
     pub async fn call(&self, job: Q) -> Result<R, PoolError> {
         let hold = self.supervisor.hold_drain().map(Arc::new);
         let Some(JobRetry { max, copy }) = &self.shared.retry else {

@@ -24,10 +24,10 @@
 //! An at-least-once message is delivered when its subscribers are done with it. Their node reports
 //! that in a *receipt*, and the publisher's node keeps the message until then.
 //!
-//! An at-least-once message for a queue group is a *job*. Jobs wait at the publisher's node until a
-//! member has capacity. A job goes to another member if its member fails, leaves, unsubscribes or
-//! cannot decode it. If a lost member may have received the job, it counts as lost with that node,
-//! and again for the other member. A job that no member handles becomes a [`DeadLetter`].
+//! An at-least-once message for a queue group waits at the publisher's node until a subscriber has capacity.
+//! It goes to another subscriber if the first fails, leaves, unsubscribes or cannot decode it. If a lost
+//! subscriber may have received the message, it counts as lost with that node, and again for the next one.
+//! A message that no subscriber handles becomes a [`DeadLetter`].
 //!
 //! # Retained values
 //!

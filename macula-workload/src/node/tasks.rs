@@ -98,9 +98,9 @@ impl Node {
         self.spawn_singleton(Singleton::task(name, self.elections(), run)).await
     }
 
-    /// Starts a pool of workers, which run jobs with an async or a [blocking](WorkerPool::blocking) function.
+    /// Starts a pool of workers, which run calls with an async or a [blocking](WorkerPool::blocking) function.
     ///
-    /// A [drain](Self::drain) waits for the running and queued jobs.
+    /// A [drain](Self::drain) waits for the running and queued calls.
     ///
     /// ```
     /// use macula_workload::prelude::*;

@@ -23,7 +23,6 @@ pages! {
     Errors "../../docs/errors.md"
     FromAkkaOrleans "../../docs/from-akka-orleans.md"
     FromErlangMacula "../../docs/from-erlang-macula.md"
-    FromEtcd "../../docs/from-etcd.md"
     FromNats "../../docs/from-nats.md"
     FromOtp "../../docs/from-otp.md"
     Jobs "../../docs/jobs.md"

@@ -149,8 +149,16 @@ pub(super) fn run(command: JobCommand) -> Result<(), CommandFailure> {
 fn repair(selection: JobSelection, repair: &str, verb: &str) -> Result<(), CommandFailure> {
     let JobSelection { of: QueueArgs { queue, target }, id, state } = selection;
     let jobs = id.or(state).unwrap_or_default();
+    let note = match (repair, jobs.as_str()) {
+        ("retry", "dead") => {
+            "\na job that has reported its failure to an entity stays dead: you can only delete it"
+        }
+        _ => "",
+    };
     let done = query(&target, op::JobChange { repair: repair.to_owned(), queue, jobs })?;
-    done.print(&target, |it| format!("{verb} {} of {}", count(it.count, "job", "jobs"), it.queue))
+    done.print(&target, |it| {
+        format!("{verb} {} of {}{note}", count(it.count, "job", "jobs"), it.queue)
+    })
 }
 
 fn pause(args: QueueArgs, paused: bool, verb: &str) -> Result<(), CommandFailure> {

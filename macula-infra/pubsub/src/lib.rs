@@ -25,7 +25,7 @@
 //! that in a *receipt*, and the publisher's node keeps the message until then.
 //!
 //! An at-least-once message for a queue group waits at the publisher's node until a subscriber has capacity.
-//! It goes to another subscriber if the first fails, leaves, unsubscribes or cannot decode it. If a lost
+//! The message goes to another subscriber if the first fails, leaves, unsubscribes or cannot decode it. If a lost
 //! subscriber may have received the message, it counts as lost with that node, and again for the next one.
 //! A message that no subscriber handles becomes a [`DeadLetter`].
 //!

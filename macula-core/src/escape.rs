@@ -71,6 +71,15 @@ pub fn json(text: &str) -> Cow<'_, str> {
     })
 }
 
+/// Cuts a text after at most `len_max` bytes, and appends the number of the bytes that are left out.
+#[must_use]
+pub fn truncated(text: &str, len_max: usize) -> Cow<'_, str> {
+    match text.split_at(text.floor_char_boundary(len_max)) {
+        (whole, "") => whole.into(),
+        (kept, rest) => format!("{kept}... ({} more bytes)", rest.len()).into(),
+    }
+}
+
 /// Quotes a text as one argument of a POSIX shell, for a command that a hint proposes.
 #[must_use]
 pub fn shell_argument(text: &str) -> String {

@@ -1,8 +1,17 @@
 //! Checks of JSON from outside, for what its parser would change or not survive.
 
+use serde::Deserialize;
+use serde::de::Error as _;
+
 /// Prefix of the keys under which a `serde_json::Value` parses a text as further JSON, if any crate enables the feature `raw_value`.
 /// The nesting of such texts has no limit, so they can overflow the stack.
-const RESERVED_KEY: &str = "$serde_json::private";
+pub const RESERVED_KEY: &str = "$serde_json::private";
+
+/// Memory of a `serde_json::Value` without its content, in bytes.
+const VALUE_LEN: usize = 32;
+
+/// Memory of the first node of a `BTreeMap` of such values, which has space for eleven entries, in bytes.
+const OBJECT_LEN: usize = 640;
 
 /// JSON that a recursive parser must not get.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -14,6 +23,29 @@ pub enum JsonNestingError {
     /// A key would make the parser read its value as further JSON.
     #[error("a key begins with {RESERVED_KEY}, which is reserved")]
     ReservedKey,
+}
+
+/// Parses JSON of which a user or a peer may have chosen a part. The parser's limit of 127 levels holds for the result.
+///
+/// # Errors
+///
+/// If the JSON is malformed, is no `T`, or fails [`check_nesting`].
+pub fn parse<'a, T: Deserialize<'a>>(json: &'a [u8]) -> serde_json::Result<T> {
+    check_nesting(json, usize::MAX).map_err(serde_json::Error::custom)?;
+    serde_json::from_slice(json)
+}
+
+/// Estimates the memory that JSON takes as a `serde_json::Value`, in bytes. Small objects take a hundred times their text.
+#[must_use]
+pub fn decoded_len(json: &[u8]) -> usize {
+    let len_of = |token: &[u8]| match token {
+        b"{" => VALUE_LEN + OBJECT_LEN,
+        // A `Vec` begins with space for four values.
+        b"[" => 4 * VALUE_LEN,
+        b"}" | b"]" | b"," | b":" => 0,
+        _ => VALUE_LEN + token.len(),
+    };
+    tokens(json).map(len_of).fold(0, usize::saturating_add)
 }
 
 /// Checks that JSON has at most `depth_max` levels, and hides no further ones in its texts.

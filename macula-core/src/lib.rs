@@ -10,6 +10,7 @@ pub mod audit;
 mod compat;
 #[doc(hidden)]
 pub mod conditions;
+pub mod counted_bytes;
 pub mod counters;
 pub mod deadlines;
 #[doc(hidden)]

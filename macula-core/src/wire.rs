@@ -61,6 +61,7 @@ mod frame;
 #[doc(hidden)]
 pub mod leb128;
 mod limits;
+mod map_key;
 mod scan;
 mod value;
 

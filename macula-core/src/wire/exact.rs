@@ -11,6 +11,8 @@ use serde::de::{
 };
 use serde::forward_to_deserialize_any;
 
+use super::map_key::{CheckedKey, forward_values};
+
 /// Reader, visitor, seed or access that passes the checks on to all nested values.
 pub(super) struct Exact<T>(pub(super) T);
 
@@ -83,14 +85,6 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Exact<D> {
     }
 }
 
-macro_rules! forward_values {
-    ($($method:ident($($value:ident: $type:ty)?);)*) => {$(
-        fn $method<E: de::Error>(self $(, $value: $type)?) -> Result<V::Value, E> {
-            self.0.$method($($value)?)
-        }
-    )*};
-}
-
 impl<'de, V: Visitor<'de>> Visitor<'de> for Exact<V> {
     type Value = V::Value;
 
@@ -161,7 +155,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Exact<A> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        self.0.next_key_seed(Exact(seed))
+        self.0.next_key_seed(Exact(CheckedKey(seed)))
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {

@@ -37,6 +37,9 @@ pub(crate) use actor::worker;
 )]
 pub use client::{AdminRequest, Error};
 pub(crate) use context::{AdminEndpointAddress, NodeContext, NodeSettingsMap};
+#[cfg(feature = "test-util")]
+#[doc(hidden)]
+pub use http::harness::fuzz;
 #[doc(hidden)]
 pub use json_value::{AnyValue, ExactValue};
 pub(crate) use limits::{AdminLimits, CONNECTIONS_MIN};

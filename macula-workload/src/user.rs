@@ -124,8 +124,7 @@ impl User {
             "the request has no user: only a call through a gateway or with `user` has one";
         let encoded =
             encoded.ok_or_else(|| Error::Subsystem(ErrorCode::Unauthenticated, reason.into()))?;
-        json_scan::check_nesting(encoded.as_bytes(), usize::MAX).map_err(invalid)?;
-        let profile = serde_json::from_str(&encoded).map_err(invalid)?;
+        let profile = json_scan::parse(encoded.as_bytes()).map_err(invalid)?;
         Ok(Self { profile, encoded, expires_at: None })
     }
 

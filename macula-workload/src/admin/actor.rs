@@ -206,7 +206,7 @@ impl RequestQueue {
 }
 
 /// Parses the line of a request.
-fn parse(
+pub(super) fn parse(
     line: &[u8],
 ) -> Result<(&'static OperationEntry, ParsedRequest, Resumption), RequestFailure> {
     ExactValue::check_text(line).map_err(malformed)?;

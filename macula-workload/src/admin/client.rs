@@ -271,7 +271,8 @@ impl<'a> SocketClient<'a> {
         {
             return Err(Error::Ended { path: self.path.to_owned() });
         }
-        serde_json::from_str(&line).map_err(|error| self.invalid_response(error.to_string()))
+        macula_core::json_scan::parse(line.as_bytes())
+            .map_err(|error| self.invalid_response(error.to_string()))
     }
 
     fn io_error(&self, source: std::io::Error) -> Error {

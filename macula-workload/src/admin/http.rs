@@ -15,6 +15,8 @@ mod clients;
 mod console;
 mod constraints;
 mod guard;
+#[cfg(feature = "test-util")]
+pub(super) mod harness;
 mod integers;
 mod openapi;
 mod parameters;
@@ -44,6 +46,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_io_timeout::TimeoutWriter;
 
 use super::context::{AdminEndpointAddress, NodeContext};
 use super::limits::AdminLimits;
@@ -74,6 +77,9 @@ const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Time for which the rest of a refused request is read and discarded.
 const LINGER: Duration = Duration::from_secs(5);
+
+/// Time after which a client that reads nothing is disconnected. An unsent response holds one of the permits for requests.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of the buffers of a connection, and so of the head of a request, in bytes.
 const BUFFER_LEN_MAX: usize = 128 << 10;
@@ -242,6 +248,10 @@ async fn connection(
     public_urls: Arc<[PublicUrl]>,
     client: Arc<ClientActivity>,
 ) {
+    let mut stream = TimeoutWriter::new(stream);
+    stream.set_timeout(Some(WRITE_TIMEOUT));
+    let stream = Box::pin(stream);
+
     let mut stream: Box<dyn ClientStream> = match tls {
         None => Box::new(stream),
         Some(tls) => match timeout(REQUEST_TIMEOUT, tls.accept(stream)).await {

@@ -2,12 +2,13 @@
 //!
 //! A value that JSON does not have is an object with one field, whose name begins with `$`.
 
+use std::collections::BTreeSet;
 use std::fmt::{Formatter, Result as FmtResult};
 
 use bytes::Bytes;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use macula_core::identity::NodeId;
-use macula_core::json_scan;
+use macula_core::{json_scan, wire};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde::ser::{Error as _, Serializer};
 use serde::{Deserialize, Serialize};
@@ -29,14 +30,18 @@ pub struct AnyValue(pub Value);
 pub struct ExactValue(pub Value);
 
 /// Names of the objects that stand for other values, with the content that each needs.
-const FORMS: [(&str, &str); 6] = [
+const FORMS: [(&str, &str); 7] = [
     ("$bytes", "a text with hexadecimal digits"),
     ("$node", "the text of a node id"),
     ("$int128", "a text with an integer of at most 128 bits"),
     ("$float", r#""NaN", "inf" or "-inf""#),
     ("$map", "a list of pairs of a key and a value"),
     ("$ext", "a type from -128 to 127 and a text with hexadecimal digits"),
+    ("$msgpack", "a text with the hexadecimal digits of one value in MessagePack"),
 ];
+
+/// Maximum nesting of a value in JSON. `serde_json` reads 127 levels, and a response adds a few around the value.
+const JSON_DEPTH_MAX: usize = 120;
 
 /// Maximum number of digits that an error repeats.
 const DIGITS_SHOWN_MAX: usize = 64;
@@ -124,6 +129,10 @@ fn serialize_form<S: Serializer>(
         "$node" => serializer.serialize_bytes(content.as_str()?.parse::<NodeId>().ok()?.as_bytes()),
         "$int128" => serializer.serialize_u128(parse_int128(content.as_str()?)?),
         "$float" => serializer.serialize_f64(content.as_str()?.parse().ok()?),
+        "$msgpack" => {
+            let UnpackedValue(value) = wire::decode(&bytes(content)?).ok()?;
+            JsonArgument(&value).serialize(serializer)
+        }
         "$map" => {
             let entries = content.as_array()?.iter().map(pair);
             let entries = entries.collect::<Option<Vec<_>>>()?.into_iter();
@@ -144,13 +153,49 @@ fn pair(value: &Value) -> Option<(&Value, &Value)> {
 
 impl<'de> Deserialize<'de> for AnyValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(JsonNotation::Readable).map(Self)
+        JsonNotation::Readable.read(deserializer).map(Self)
     }
 }
 
 impl<'de> Deserialize<'de> for ExactValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        JsonNotation::Exact.read(deserializer).map(Self)
+    }
+}
+
+/// Content of the form `$msgpack`, at its whole depth.
+struct UnpackedValue(Value);
+
+impl<'de> Deserialize<'de> for UnpackedValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(JsonNotation::Exact).map(Self)
+    }
+}
+
+/// Returns true if a value has more than this number of levels.
+fn is_deeper(value: &Value, levels: usize) -> bool {
+    let is_child_deeper = |child| is_deeper(child, levels - 1);
+    match value {
+        Value::Array(items) => levels == 0 || items.iter().any(is_child_deeper),
+        Value::Object(fields) => levels == 0 || fields.values().any(is_child_deeper),
+        _ => false,
+    }
+}
+
+/// Seed for the key of a map.
+struct JsonKeySeed(JsonNotation);
+
+impl<'de> DeserializeSeed<'de> for JsonKeySeed {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+        let notation = match self.0 {
+            JsonNotation::Readable | JsonNotation::ReadableKey => JsonNotation::ReadableKey,
+            JsonNotation::Exact => JsonNotation::Exact,
+        };
+        // MessagePack answers this request with a key of any type, and also with the one that `serde_json` reserves.
+        // Operators have to see a state with that key in order to repair it.
+        deserializer.deserialize_string(notation)
     }
 }
 
@@ -159,6 +204,8 @@ impl<'de> Deserialize<'de> for ExactValue {
 enum JsonNotation {
     /// Texts and numbers, from which the value cannot be made again.
     Readable,
+    /// The same within a key, which becomes a text. Keys within it do not, because each level would double the escapes.
+    ReadableKey,
     /// The [`FORMS`].
     Exact,
 }
@@ -218,7 +265,7 @@ impl<'de> Visitor<'de> for JsonNotation {
         let node = value.try_into().ok().and_then(|bytes| NodeId::from_bytes(bytes).ok());
         let text = || node.map_or_else(|| HEXLOWER.encode(value), |node| node.to_string());
         Ok(match (self, number) {
-            (Self::Readable, _) => {
+            (Self::Readable | Self::ReadableKey, _) => {
                 number.and_then(Number::from_i128).map_or_else(|| text().into(), Value::from)
             }
             (Self::Exact, Some(number)) if number.unsigned_abs() >> 96 == 0 => {
@@ -230,7 +277,7 @@ impl<'de> Visitor<'de> for JsonNotation {
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, extension: D) -> Result<Value, D::Error> {
-        if self == Self::Readable {
+        if self != Self::Exact {
             return Err(Error::invalid_type(Unexpected::NewtypeStruct, &self));
         }
         let (kind, bytes) = <(i8, Bytes)>::deserialize(extension)?;
@@ -238,33 +285,75 @@ impl<'de> Visitor<'de> for JsonNotation {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut all: A) -> Result<Value, A::Error> {
-        std::iter::from_fn(|| all.next_element_seed(self).transpose()).collect()
+        // A loop takes less stack for each level than an iterator, and a stored value can have a thousand levels.
+        let mut items = Vec::new();
+        while let Some(item) = all.next_element_seed(self)? {
+            items.push(item);
+        }
+        Ok(Value::Array(items))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut all: A) -> Result<Value, A::Error> {
-        let entries = std::iter::from_fn(|| all.next_entry_seed(self, self).transpose());
-        let object = self.object(entries.collect::<Result<_, _>>()?);
-        object.map_err(|key| {
+        let mut entries = Vec::new();
+        while let Some(entry) = all.next_entry_seed(JsonKeySeed(self), self)? {
+            entries.push(entry);
+        }
+        self.object(entries).map_err(|key| {
             Error::custom(format!("two keys are the same in JSON: {key:?} is given more than once"))
         })
     }
 }
 
 impl JsonNotation {
+    /// Reads a whole value. A value that is too deep for parsers of JSON gets the form `$msgpack`.
+    fn read<'de, D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+        let is_from_json = deserializer.is_human_readable();
+        let value = deserializer.deserialize_any(self)?;
+        if is_from_json || !is_deeper(&value, JSON_DEPTH_MAX) {
+            return Ok(value);
+        }
+
+        let packed = wire::encode(&JsonArgument(&value)).map_err(Error::custom)?;
+        Ok(json!({ "$msgpack": HEXLOWER.encode(&packed) }))
+    }
+
     /// Returns the JSON of a map, or a key that the notation cannot tell from another one.
     fn object(self, entries: Vec<(Value, Value)>) -> Result<Value, String> {
-        // A key of JSON is text.
-        let name = |key: &Value| key.as_str().map_or_else(|| key.to_string(), str::to_owned);
-        let mut fields = Map::new();
-        let mut keys = entries.iter().map(|(key, _)| key);
-        let repeated = keys.find(|key| fields.insert(name(key), Value::Null).is_some()).map(name);
-        let is_plain = entries.iter().all(|(key, _)| key.is_string()) && form_of(&fields).is_none();
-        if self == Self::Exact && !(repeated.is_none() && is_plain) {
+        if self.needs_pairs(&entries) {
             let pairs = entries.into_iter().map(|(key, value)| Value::Array(vec![key, value]));
-            return Ok(json!({ "$map": pairs.collect::<Value>() }));
+            return Ok(Value::from_iter([("$map", Value::from_iter(pairs))]));
         }
-        fields.extend(entries.into_iter().map(|(key, value)| (name(&key), value)));
-        repeated.map_or_else(|| Ok(fields.into()), Err)
+
+        let mut fields = Map::new();
+        for (key, value) in entries {
+            // A key of JSON is text.
+            let name = match key {
+                Value::String(name) => name,
+                other => other.to_string(),
+            };
+            if fields.contains_key(&name) {
+                return Err(name);
+            }
+            fields.insert(name, value);
+        }
+        Ok(Value::Object(fields))
+    }
+
+    /// Returns true if a map needs the form `$map`.
+    fn needs_pairs(self, entries: &[(Value, Value)]) -> bool {
+        let names = || entries.iter().filter_map(|(key, _)| key.as_str());
+        // The command would parse the text below such a key as further JSON.
+        if names().any(|name| name.starts_with(json_scan::RESERVED_KEY)) {
+            return true;
+        }
+        if self == Self::Readable {
+            return false;
+        }
+
+        let names: BTreeSet<&str> = names().collect();
+        let has_distinct_names = names.len() == entries.len();
+        let resembles_form = names.len() == 1 && FORMS.iter().any(|(form, _)| names.contains(form));
+        !has_distinct_names || resembles_form
     }
 }
 
@@ -279,7 +368,7 @@ mod tests {
     use serde::de::Visitor as _;
     use serde_json::{Value, json};
 
-    use super::{ExactValue, JsonNotation};
+    use super::{AnyValue, ExactValue, JsonNotation};
 
     fn put_back(stored: &[u8]) -> Bytes {
         let text = decode::<ExactValue>(stored).unwrap().0.to_string();
@@ -324,5 +413,21 @@ mod tests {
         ] {
             assert_eq!(ExactValue::check_text(fits.as_bytes()), Ok(()), "{fits}");
         }
+    }
+
+    #[test]
+    fn deep_value_and_reserved_key_are_printed_and_put_back() {
+        let deep = (0..150).fold(json!(1), |inner, _| Value::Array(vec![inner]));
+        for value in [deep, json!({ "$serde_json::private::RawValue": "[1]" })] {
+            let stored = encode(&value).unwrap();
+            assert_eq!(put_back(&stored), stored);
+        }
+    }
+
+    #[test]
+    fn maps_as_keys_of_maps_do_not_grow_exponentially_in_json() {
+        let stored = [&[0x81; 20][..], &[0; 21]].concat();
+        let shown = decode::<AnyValue>(&stored).unwrap().0.to_string();
+        assert!(shown.len() < 1_000, "{} bytes", shown.len());
     }
 }

@@ -50,7 +50,7 @@ struct StoredEvent {
 
 impl StoredEvent {
     fn decode(&self) -> SequencedEvent {
-        let event = serde_json::from_str(&self.json).unwrap_or_default();
+        let event = macula_core::json_scan::parse(self.json.as_bytes()).unwrap_or_default();
         SequencedEvent { sequence: self.sequence, event }
     }
 }

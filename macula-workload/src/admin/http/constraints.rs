@@ -165,7 +165,7 @@ pub(super) fn between_fields(command: &str) -> Option<Value> {
 /// Returns the schema of the values of programs. The schema has no `type`, so that generated clients take any value.
 pub(super) fn program_value() -> Value {
     json!({
-        "description": "Any JSON whose integers fit into 64 bits. An object whose only field is `$bytes`, `$node`, `$int128`, `$float`, `$map` or `$ext` stands for a value that JSON lacks.",
+        "description": "Any JSON whose integers fit into 64 bits. An object whose only field is `$bytes`, `$node`, `$int128`, `$float`, `$map`, `$ext` or `$msgpack` stands for a value that JSON lacks.",
         "if": { "type": "integer" },
         "then": { "minimum": i64::MIN, "maximum": u64::MAX },
         "else": { "items": { "$ref": PROGRAM_VALUE }, "additionalProperties": { "$ref": PROGRAM_VALUE } },

@@ -16,7 +16,7 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use macula_core::error_code::ErrorCode;
-use macula_core::escape;
+use macula_core::{counted_bytes, escape};
 use schemars::generate::SchemaSettings;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -145,10 +145,15 @@ pub(super) fn with_common_headers(mut response: Response) -> Response {
     response
 }
 
-/// Returns a response with a JSON body. The body has no hidden characters, since people read it on terminals too.
 fn json_response(status: StatusCode, value: &Value) -> Response {
-    (status, [(CONTENT_TYPE, "application/json")], escape::json(&value.to_string()).into_owned())
-        .into_response()
+    counted_response(status, value, ())
+}
+
+/// Returns a response with a JSON body, which holds a permit until its last byte is sent.
+fn counted_response(status: StatusCode, value: &Value, permit: impl Send + 'static) -> Response {
+    // The body has no hidden characters, since people read it on terminals too.
+    let text = escape::json(&value.to_string()).into_owned();
+    (status, [(CONTENT_TYPE, "application/json")], counted_bytes::new(text, permit)).into_response()
 }
 
 fn other_method() -> HttpFailure {
@@ -288,7 +293,7 @@ async fn api(
     let (grant, client) = authorize(effect)?;
     // The permit also limits the memory of bodies.
     let overloaded = |failure| HttpFailure(StatusCode::TOO_MANY_REQUESTS, failure);
-    let _permit = state.limits.http_request(entry.has_reserve).map_err(overloaded)?;
+    let permit = state.limits.http_request(entry.has_reserve).map_err(overloaded)?;
     let _busy = connection.activity.busy();
     let body = read_body(body).await?;
     let path = path.map_err(|rejection| RequestFailure::invalid(rejection.body_text()))?;
@@ -307,10 +312,10 @@ async fn api(
             let AdminResponse { mut json, shortfall } = request.respond(&mut call).await?;
             adapt(&mut json);
             let (Some(failure), Some(fields)) = (shortfall, json.as_object_mut()) else {
-                return Ok(json_response(StatusCode::OK, &json));
+                return Ok(counted_response(StatusCode::OK, &json, permit));
             };
             fields.extend(fields_of(&failure));
-            Ok(json_response(StatusCode::SERVICE_UNAVAILABLE, &json))
+            Ok(counted_response(StatusCode::SERVICE_UNAVAILABLE, &json, permit))
         }
         ParsedRequest::Stream(request) => {
             if request.is_change() {
@@ -336,15 +341,12 @@ async fn read_body(body: axum::body::Body) -> Result<bytes::Bytes, HttpFailure> 
         HttpFailure(StatusCode::REQUEST_TIMEOUT, RequestFailure::unavailable(reason))
     })?;
     let body = body.map_err(|error| {
-        let status = if error.is::<LengthLimitError>() {
-            StatusCode::PAYLOAD_TOO_LARGE
-        } else {
-            StatusCode::BAD_REQUEST
-        };
-        HttpFailure(
-            status,
-            RequestFailure::invalid(format!("cannot read the request body: {error}")),
-        )
+        if error.is::<LengthLimitError>() {
+            let reason =
+                format!("the request body exceeds the length limit of {BODY_LEN_MAX} bytes");
+            return HttpFailure(StatusCode::PAYLOAD_TOO_LARGE, RequestFailure::invalid(reason));
+        }
+        RequestFailure::invalid(format!("cannot read the request body: {error}")).into()
     })?;
     Ok(body.to_bytes())
 }

@@ -66,6 +66,13 @@ impl Routes {
 
     /// Returns the status of the response, and its headers with the first frame of its body.
     async fn send(&self, line: &str, body: impl Into<Body>) -> (u16, String) {
+        let (head, mut body) = self.respond(line, body).await.into_parts();
+        let body = body.frame().await.map(|frame| frame.unwrap().into_data().unwrap());
+        let body = String::from_utf8(body.unwrap_or_default().into()).unwrap();
+        (head.status.as_u16(), format!("{:?} {body}", head.headers))
+    }
+
+    async fn respond(&self, line: &str, body: impl Into<Body>) -> http::Response<Body> {
         let (method, path) = line.split_once(' ').unwrap();
         let request = http::Request::builder()
             .method(method)
@@ -75,11 +82,7 @@ impl Routes {
             .extension(HttpClient { address: Self::LOCAL.into(), activity: activity() })
             .body(body.into())
             .unwrap();
-        let response = TowerToHyperService::new(self.router.clone()).call(request).await;
-        let (head, mut body) = response.unwrap().into_parts();
-        let body = body.frame().await.map(|frame| frame.unwrap().into_data().unwrap());
-        let body = String::from_utf8(body.unwrap_or_default().into()).unwrap();
-        (head.status.as_u16(), format!("{:?} {body}", head.headers))
+        TowerToHyperService::new(self.router.clone()).call(request).await.unwrap()
     }
 }
 
@@ -232,4 +235,15 @@ fn token_files_that_are_equal_or_unusable_are_logged() {
         assert_eq!(logged("two admin tokens are equal").len(), 1);
         assert_contains(log_line("no admin token in this file").await, "lost.token");
     });
+}
+
+#[tokio::test]
+async fn unsent_response_counts_as_an_open_request() {
+    let node = Node::start().await.unwrap();
+    let routes = Routes::of(&node);
+    let unsent = routes.respond("GET /api/v1/status", "").await.into_body().frame().await;
+    let _others: Vec<_> = std::iter::from_fn(|| routes.limits.http_request(true).ok()).collect();
+
+    drop(unsent);
+    assert!(routes.limits.http_request(true).is_ok(), "the bytes have held no permit");
 }

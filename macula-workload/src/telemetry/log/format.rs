@@ -22,6 +22,9 @@ use super::super::log_level::NODE;
 /// The span in which ractor runs an actor, with the actor's number in its field `id`.
 const ACTOR: &str = "Actor";
 
+/// Maximum length of a line of text, and of each field in JSON, in bytes. An error can quote a whole request.
+const TEXT_LEN_MAX: usize = 8 << 10;
+
 /// The format of a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Format {
@@ -53,6 +56,7 @@ where
             path.iter().try_for_each(|path| write!(text, "{path}: "))?;
             spans.iter().try_for_each(|(name, fields)| write!(text, "{name}{{{fields}}}: "))?;
             context.format_fields(Writer::new(&mut text), event)?;
+            let text = escape::truncated(&text, TEXT_LEN_MAX);
             let text = escape::line(&text);
             return writeln!(writer, "{dim}{at}{plain} {color}{level:>5}{plain} {text}");
         }
@@ -147,11 +151,11 @@ impl Fields {
 
 impl Visit for Fields {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        self.put(field, format!("{value:?}"));
+        self.record_str(field, &format!("{value:?}"));
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.put(field, value);
+        self.put(field, escape::truncated(value, TEXT_LEN_MAX));
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
@@ -316,6 +320,15 @@ mod tests {
         });
         for level in ["31mERROR", "33m WARN", "32m INFO", "34mDEBUG", "35mTRACE"] {
             crate::tests::assert_contains(&log, &format!("\u{1b}[{level}\u{1b}[0m a\n"));
+        }
+    }
+
+    #[test]
+    fn long_field_is_cut_in_the_log() {
+        for format in [Format::Text { is_colored: false }, Format::Json] {
+            let line = log_of(format, || tracing::warn!(error = %"é".repeat(100_000), "failed"));
+            assert!(line.len() < 9_000, "{} bytes", line.len());
+            crate::tests::assert_contains(&line, "more bytes)");
         }
     }
 }

@@ -134,6 +134,8 @@ impl ClientCall {
                 .request::<Q, R>(&name, &request)
                 .header(header, user)
                 .timeout(self.time_left());
+            // The call has encoded the request, and the decoded form can be far larger.
+            drop(request);
             json::encode(&call.await.map_err(ClientFailure::internal)?, len_max)
         }))
     }

@@ -8,7 +8,8 @@ use crate::error::misconfigured;
 
 /// Limits of one gateway, for [`Gateway::limits`](crate::Gateway::limits). Beyond a number of connections, calls or streams, a client gets `overloaded`.
 ///
-/// For the limits of a user and of the node, a call counts once more for each 16 KiB of its body.
+/// For the limits of a user and of the node, a call counts once more for each 16 KiB that its body takes as a `serde_json::Value`,
+/// and until the last byte of its reply is sent. [`Serve`](crate::Serve) has the limits for IP addresses.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct Limits {
@@ -26,6 +27,8 @@ pub struct Limits {
     pub user_connections_max: usize,
     /// Open calls of a user, also over HTTP. The default is 256.
     pub user_calls_max: usize,
+    /// Calls of a user over HTTP in a second. The default is 1,000.
+    pub user_rate_max: u32,
     /// Streams of a user. The default is 1,024.
     pub user_streams_max: usize,
     /// Connections of all users. The default is 50,000.
@@ -50,6 +53,7 @@ impl Default for Limits {
             connection_streams_max: 128,
             user_connections_max: 32,
             user_calls_max: 256,
+            user_rate_max: 1_000,
             user_streams_max: 1_024,
             node_connections_max: 50_000,
             node_calls_max: 16_384,
@@ -67,6 +71,7 @@ impl Limits {
             (self.frame_len_max >= 1 << 10, "a `frame_len_max` of at least 1 KiB"),
             (self.value_len_max <= 64 << 20, "a `value_len_max` of at most 64 MiB"),
             (self.frame_rate_max > 0, "a `frame_rate_max` above zero"),
+            (self.user_rate_max > 0, "a `user_rate_max` above zero"),
             (self.connection_calls_max > 0, "a `connection_calls_max` above zero"),
             (self.token_age_max.as_secs() >= 2, "a `token_age_max` of at least 2 s"),
         ];

@@ -1,12 +1,29 @@
 //! Errors as clients see them. The cause of an internal error goes only to the log.
 
+use std::fmt::Display;
 use std::panic::AssertUnwindSafe;
+use std::sync::LazyLock;
 
 use futures_util::FutureExt as _;
-use macula_workload::{Error, ErrorCode};
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::escape;
+use macula_core::rate_limit::{TokenBucket, TokenRate};
+use macula_workload::remote::{CallError, CallRefusal};
+use macula_workload::{Error, ErrorCode, entity};
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::metrics::REFUSED;
+
+/// Maximum length of a cause in the log, in bytes. The error of a handler can quote its whole input.
+const CAUSE_LEN_MAX: usize = 1 << 10;
+
+/// Rate of the warnings about failed requests. Clients decide how many requests fail, so further ones have the level `debug`.
+const WARNING_RATE: TokenRate = TokenRate { per_s: 10, burst: 100 };
+
+/// Budget of those warnings. All gateways of a process share it, as they share the log.
+static WARNINGS: LazyLock<Mutex<TokenBucket>> =
+    LazyLock::new(|| Mutex::new(TokenBucket::full(TokioClock.now(), WARNING_RATE)));
 
 pub(crate) type ClientResult<T> = Result<T, ClientFailure>;
 
@@ -26,6 +43,7 @@ impl ClientFailure {
         let mut error: String = text.into();
         // The text can quote the client's input.
         error.truncate(error.floor_char_boundary(512));
+        error.shrink_to_fit();
         Self { code, may_have_run: code.may_have_run(), error, reference: None }
     }
 
@@ -42,14 +60,18 @@ impl ClientFailure {
     }
 
     /// Counts and returns the refusal at a limit.
-    pub(crate) fn overloaded(limit: &'static str, max: usize) -> Self {
+    pub(crate) fn overloaded(limit: &'static str, max: impl Display) -> Self {
         metrics::counter!(REFUSED, "limit" => limit).increment(1);
         Self::new(ErrorCode::Overloaded, format!("the limit `{limit}` of {max} is reached"))
     }
 
-    /// Logs an error, and returns its code with a fixed text.
+    /// Logs an error, and returns its code with a fixed text, or with the limit that the request has met.
     pub(crate) fn internal(cause: impl Into<Error>) -> Self {
         let cause = cause.into();
+        if names_limit(&cause) {
+            return Self::new(cause.code(), cause.to_string()).logged(&cause);
+        }
+
         let text = match cause.code() {
             ErrorCode::Conflict => {
                 "the request conflicts with another one: give each its own idempotency key"
@@ -68,7 +90,15 @@ impl ClientFailure {
     /// Logs the cause under a new reference.
     pub(crate) fn logged(self, cause: &Error) -> Self {
         let reference = format!("{:016x}", getrandom::u64().unwrap_or_default());
-        tracing::warn!(reference, code = %self.code, error = ?cause, "a request through the gateway has failed");
+        let cause = format!("{cause:?}");
+        let error = escape::truncated(&cause, CAUSE_LEN_MAX);
+
+        let may_warn = WARNINGS.lock().take(TokioClock.now(), WARNING_RATE, 1).is_ok();
+        if may_warn {
+            tracing::warn!(reference, code = %self.code, %error, "a request through the gateway has failed");
+        } else {
+            tracing::debug!(reference, code = %self.code, %error, "a request through the gateway has failed");
+        }
         Self { reference: Some(reference), ..self }
     }
 
@@ -83,6 +113,20 @@ impl ClientFailure {
 
     pub(crate) fn panicked() -> Self {
         Self::internal(Error::other("a rule, a hook or a type of the gateway has panicked"))
+    }
+}
+
+/// Returns true for a refusal at one of Macula's limits. No such error has text of a handler, whose errors are all `Failed`.
+const fn names_limit(error: &Error) -> bool {
+    use entity::Error::{Full, Invalid, Overloaded};
+
+    match error {
+        Error::Entity(error) => matches!(error, Invalid(_) | Full(_) | Overloaded(_)),
+        Error::Call(CallError::Refused(refusal)) => {
+            matches!(refusal, CallRefusal::Busy(_) | CallRefusal::Overloaded(_))
+        }
+        Error::Call(CallError::TooLarge { .. }) => true,
+        _ => false,
     }
 }
 

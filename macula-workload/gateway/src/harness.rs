@@ -1,12 +1,15 @@
-//! Body of the fuzz target `gateway`: the parser of frames, the state machine of a socket, and the decoder of bodies.
+//! Bodies of the fuzz targets `gateway` and `gateway_http`: all parsers that a client reaches, and the state machine of a socket.
 
 #![expect(clippy::unwrap_used, reason = "a violated property is a panic")]
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use axum::http::{HeaderMap, HeaderValue};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::machine::Machine as _;
+use macula_core::{json_scan, wire};
 use macula_workload::User;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -14,7 +17,9 @@ use serde_json::value::RawValue;
 use crate::config::Limits;
 use crate::error::{ClientFailure, ClientResult};
 use crate::json::{self, JsonText};
+use crate::patch::{self, ViewChange};
 use crate::proto::{ClientConnection, GatewayPhase, Input, Output};
+use crate::proxy::TrustedProxies;
 use crate::wire::{ClientFrame, GatewayFrame};
 
 const OPEN_MAX: usize = 2;
@@ -50,6 +55,84 @@ pub fn fuzz(data: &[u8]) {
             machine.poll_timeout().map(|(at, _)| at > now),
             (!model.is_closed).then_some(true)
         );
+    }
+}
+
+/// Reads two lines as bodies of `POST` and versions of a view, and the first one also as a proxy's header and as a token.
+///
+/// # Panics
+///
+/// If a body changes, a patch is wrong or too long, a client chooses its address, or a token passes without a signature.
+pub fn fuzz_http(data: &[u8]) {
+    let mut lines = data.splitn(2, |byte| *byte == b'\n');
+    let first = lines.next().unwrap_or_default();
+    let second = lines.next().unwrap_or_default();
+
+    let accept = |body| echo(serde_json::from_slice(body).ok()?).ok();
+    if let Some(old) = accept(first)
+        && let Some(new) = accept(second)
+    {
+        check_patch(&old, &new);
+    }
+    check_address_header(first);
+    #[cfg(feature = "jwt")]
+    check_token(first);
+}
+
+/// Checks the patch between two values against another implementation of RFC 6902.
+pub(crate) fn check_patch(old: &RawValue, new: &RawValue) {
+    let parse = |text: &RawValue| json_scan::parse::<Value>(text.get().as_bytes()).unwrap();
+    match patch::diff(old, new) {
+        ViewChange::None => assert_eq!(parse(old), parse(new)),
+        ViewChange::Whole => assert_ne!(old.get(), new.get()),
+        ViewChange::Patch(text) => {
+            assert!(text.get().len() < new.get().len());
+            let operations: json_patch::Patch = serde_json::from_value(parse(&text)).unwrap();
+            let mut view = parse(old);
+            json_patch::patch(&mut view, &operations).unwrap();
+            assert_eq!(view, parse(new));
+        }
+    }
+}
+
+/// Checks that no header of a client changes the address that a proxy appends to it.
+fn check_address_header(sent: &[u8]) {
+    let proxy = IpAddr::from([10, 0, 0, 1]);
+    let client = IpAddr::from([192, 0, 2, 1]);
+
+    for (name, appended) in [("x-forwarded-for", ", 192.0.2.1"), ("forwarded", ",for=192.0.2.1")] {
+        let proxies = TrustedProxies::new(&[proxy.to_string()], name).unwrap();
+        let client_of = |line: &[u8]| {
+            let mut headers = HeaderMap::new();
+            headers.insert(name, HeaderValue::from_bytes(line).ok()?);
+            Some(proxies.client_of(proxy, &headers))
+        };
+        if client_of(sent).is_some() {
+            assert_eq!(client_of(&[sent, appended.as_bytes()].concat()), Some(client));
+        }
+    }
+}
+
+/// Checks a text as the header of an unsigned token, and as the claims of a signed one.
+#[cfg(feature = "jwt")]
+fn check_token(json: &[u8]) {
+    use futures_util::FutureExt as _;
+
+    use crate::{Authenticator as _, Jwt};
+
+    let secret = [1; 32];
+    let jwt = Jwt::secret(secret, "app", "app").unwrap();
+    let user_of = |token| jwt.authenticate(token).now_or_never().unwrap().ok().flatten();
+
+    let header = data_encoding::BASE64URL_NOPAD.encode(json);
+    assert!(user_of(format!("{header}.e30.")).is_none());
+
+    let Ok(claims) = serde_json::from_slice::<&RawValue>(json) else { return };
+    let key = jsonwebtoken::EncodingKey::from_secret(&secret).unwrap();
+    let header = jsonwebtoken::Header::new(jsonwebtoken::Algorithm::HS256);
+    if let Some(user) = user_of(jsonwebtoken::encode(&header, &claims, &key).unwrap()) {
+        let claims: Value = json_scan::parse(json).unwrap();
+        assert!(user.claims().iter().all(|(name, value)| claims.get(name) == Some(value)));
     }
 }
 
@@ -123,11 +206,12 @@ impl SocketModel {
     }
 }
 
-/// Checks that an accepted body can be sent back unchanged.
+/// Checks that an accepted body can be stored, loaded and sent back unchanged.
 fn echo(body: Option<&RawValue>) -> ClientResult<JsonText> {
     drop(json::decode::<(i128, f32, BTreeMap<u64, Result<char, ()>>)>(body));
     let value: Value = json::decode(body)?;
-    let text = json::encode(&value, usize::MAX).unwrap();
+    let loaded: Value = wire::decode(&wire::encode_readable(&value).unwrap()).unwrap();
+    let text = json::encode(&loaded, usize::MAX).unwrap();
     assert_eq!(json::decode(Some(&text)), Ok(value));
     Ok(text)
 }

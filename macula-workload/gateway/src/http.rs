@@ -16,9 +16,11 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use http_body_util::LengthLimitError;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::counted_bytes;
 use macula_workload::ErrorCode;
 use serde_json::value::RawValue;
 
+use crate::addresses::AddressPermit;
 use crate::auth::{authenticate, invalid_token, time_left};
 use crate::calls::ClientCall;
 use crate::error::{ClientFailure, ClientResult};
@@ -35,7 +37,7 @@ const READ_BUFFER_LEN: usize = 2 << 10;
 const WRITE_BUFFER_LEN: usize = 8 << 10;
 
 /// Error with its status.
-struct GatewayRejection(StatusCode, ClientFailure);
+pub(crate) struct GatewayRejection(StatusCode, ClientFailure);
 
 pub(crate) fn router(shared: Arc<Shared>) -> Router {
     let client = (
@@ -63,7 +65,16 @@ async fn upgrade(
     let refusal = check_origin(&shared.origins, &head).err();
     let upgrade = upgrade.protocols([PROTOCOL]).max_frame_size(len_max).max_message_size(len_max);
     let upgrade = upgrade.read_buffer_size(READ_BUFFER_LEN).write_buffer_size(WRITE_BUFFER_LEN);
-    Ok(upgrade.on_upgrade(|socket| SocketSession::new(shared, socket, permit, refusal).run()))
+
+    // Behind a proxy, the socket counts for the address of its client through the permit of this request.
+    let address_permit = head.extensions.get::<Arc<AddressPermit>>().cloned();
+    Ok(upgrade.on_upgrade(|socket| {
+        let session = SocketSession::new(shared, socket, permit, refusal);
+        async move {
+            session.run().await;
+            drop(address_permit);
+        }
+    }))
 }
 
 /// Accepts programs, which send no origin, pages of the gateway's own host, and listed origins.
@@ -98,6 +109,7 @@ async fn call(
     check_origin(&shared.origins, &head)?;
     let mut reading = shared.usage.calls.take(1)?;
     let (user, _) = authenticate(&*shared.authenticator, bearer(&head.headers)?).await?;
+    shared.user_rates.take(user.id().to_owned())?;
     reading.assign(&user)?;
     let body = read_body(body, shared.cx.limits.frame_len_max).await?;
     drop(reading);
@@ -122,7 +134,8 @@ async fn call(
         Err(failure) if !failure.code.may_have_run() && shared.is_ending() => {
             Err(stopping().into())
         }
-        result => Ok(json(result?.0.get().to_owned())),
+        Err(failure) => Err(failure.into()),
+        Ok((reply, permit)) => Ok(json(counted_bytes::new(reply.get().to_owned(), permit))),
     }
 }
 
@@ -159,7 +172,7 @@ async fn read_body(body: Body, len_max: usize) -> Result<Option<Box<RawValue>>, 
     Err(GatewayRejection(status, ClientFailure::invalid(format!("the body {reason}"))))
 }
 
-fn json(text: String) -> Response {
+fn json(text: impl IntoResponse) -> Response {
     ([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")], text).into_response()
 }
 

@@ -8,8 +8,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::future::BoxFuture;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::json_scan::check_nesting;
+use macula_core::json_scan::{self, check_nesting};
 use macula_workload::{Error, Result, User};
+use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use self::provider::{IdentityProvider, TokenKey};
@@ -19,6 +20,9 @@ use crate::json::DEPTH_MAX;
 
 /// Claims that describe the token, and not its user.
 const REGISTERED_CLAIMS: [&str; 7] = ["iss", "aud", "sub", "exp", "nbf", "iat", "jti"];
+
+/// Maximum length of the encoded header of a token, in bytes. The header is parsed before any signature is checked.
+const HEADER_LEN_MAX: usize = 16 << 10;
 
 /// Minimum length of a secret, in bytes: that of the hash of HS256.
 const SECRET_LEN_MIN: usize = 32;
@@ -128,7 +132,11 @@ impl Jwt {
         validation.set_required_spec_claims(&["iss", "aud", "sub", "exp"]);
         validation.set_issuer(&[&self.issuer]);
         validation.set_audience(&[&self.audience]);
-        Some(jsonwebtoken::decode(token, &key.key, &validation).map_err(log_refusal).ok()?.claims)
+
+        // A provider also signs claims that its users edit. So the library returns the text, which is checked before it is parsed.
+        let verified = jsonwebtoken::decode::<Box<RawValue>>(token, &key.key, &validation);
+        let claims = verified.map_err(log_refusal).ok()?.claims;
+        json_scan::parse(claims.get().as_bytes()).map_err(log_refusal).ok()
     }
 
     fn user_of(&self, claims: &Map<String, Value>) -> Result<Option<User>> {
@@ -177,7 +185,13 @@ impl Authenticator for Jwt {
 
 /// Reads the header, which anyone can have written.
 fn read_header(token: &str) -> Option<Header> {
-    let json = data_encoding::BASE64URL_NOPAD.decode(token.split('.').next()?.as_bytes());
+    let encoded = token.split('.').next()?;
+    if encoded.len() > HEADER_LEN_MAX {
+        log_refusal(format_args!("the header has more than {HEADER_LEN_MAX} bytes"));
+        return None;
+    }
+
+    let json = data_encoding::BASE64URL_NOPAD.decode(encoded.as_bytes());
     check_nesting(&json.map_err(log_refusal).ok()?, DEPTH_MAX).map_err(log_refusal).ok()?;
     jsonwebtoken::decode_header(token).map_err(log_refusal).ok()
 }

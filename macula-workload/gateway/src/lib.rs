@@ -93,7 +93,7 @@
 //! # Your own routes, and TLS
 //!
 //! [`Gateway::router`] returns an [`axum::Router`], to which you can add your pages and your login. [`serve`] runs it under the
-//! supervision of the node, and has an example with TLS.
+//! supervision of the node, limits each IP address, and has an example with TLS.
 //!
 //! # Features
 //!
@@ -109,6 +109,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![doc(test(attr(allow(unused))))]
 
+mod addresses;
 mod auth;
 mod builder;
 mod calls;
@@ -124,11 +125,16 @@ mod jwt;
 mod listener;
 #[doc(hidden)]
 pub mod metrics;
+mod patch;
 mod proto;
+mod proxy;
+mod rate;
 mod route;
 mod schema;
+mod server;
 mod session;
 mod shared;
+mod tcp;
 #[cfg(test)]
 mod tests;
 mod topics;

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::Bytes;
-use axum::extract::ws::{Message, WebSocket};
+use axum::extract::ws::{CloseCode, CloseFrame, Message, WebSocket, close_code};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{
     AbortHandle, Abortable, BoxStream, FuturesUnordered, SelectAll, abortable,
@@ -18,9 +18,10 @@ use futures_util::stream::{
 use futures_util::{FutureExt as _, SinkExt as _, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::machine::Machine as _;
-use macula_workload::User;
+use macula_workload::{ErrorCode, User};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Sleep;
+use tungstenite::error::ProtocolError;
 
 use crate::auth::authenticate;
 use crate::error::{ClientFailure, ClientResult};
@@ -36,6 +37,9 @@ const TURN_INPUTS_MAX: usize = 64;
 
 /// Time for the last frames of a socket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum length of the reason in a close frame, in bytes: a control frame has 125, and the status takes two.
+const CLOSE_REASON_LEN_MAX: usize = 123;
 
 pub(crate) struct SocketSession {
     shared: Arc<Shared>,
@@ -55,6 +59,8 @@ pub(crate) struct SocketSession {
     message_budget: Arc<Semaphore>,
     /// True if a source has changed since it was polled.
     polls_again: bool,
+    /// Status for the close frame after an unreadable frame, which says more than the code of the error.
+    close_status: Option<CloseCode>,
     has_ended: bool,
 }
 
@@ -96,6 +102,7 @@ impl SocketSession {
             stream_frames: SelectAll::new(),
             message_budget: Semaphore::new(limits.value_len_max).into(),
             polls_again: false,
+            close_status: None,
             has_ended: false,
         });
         session.handle(
@@ -185,13 +192,34 @@ impl SocketSession {
             Some(Ok(Message::Text(text))) => Some(ClientFrame::parse(&text)),
             Some(Ok(Message::Ping(_) | Message::Pong(_))) => Some(Ok(ClientFrame::Pong)),
             Some(Ok(Message::Binary(_))) => {
-                Some(Err(ClientFailure::invalid("frames are JSON text, and not binary")))
+                Some(Err(self.unreadable(close_code::UNSUPPORTED, "is binary, and not JSON text")))
             }
-            Some(Err(error)) => read_failure(error).map(Err),
+            Some(Err(error)) => self.read_failure(error).map(Err),
             Some(Ok(Message::Close(_))) | None => None,
         };
         self.has_ended |= frame.is_none();
         Poll::Ready(frame.map(Input::Frame))
+    }
+
+    /// Returns the error for a client whose frame cannot be read; `None` if the client is gone.
+    fn read_failure(&mut self, error: axum::Error) -> Option<ClientFailure> {
+        use tungstenite::Error::{Capacity, Protocol, Utf8};
+
+        Some(match error.into_inner().downcast_ref()? {
+            Capacity(error) => {
+                self.unreadable(close_code::SIZE, &format!("exceeds `frame_len_max`: {error}"))
+            }
+            Utf8(_) => self.unreadable(close_code::INVALID, "is no UTF-8"),
+            Protocol(error) if *error != ProtocolError::ResetWithoutClosingHandshake => {
+                self.unreadable(close_code::PROTOCOL, &format!("violates the protocol: {error}"))
+            }
+            _ => return None,
+        })
+    }
+
+    fn unreadable(&mut self, status: CloseCode, reason: &str) -> ClientFailure {
+        self.close_status = Some(status);
+        ClientFailure::invalid(format!("the frame {reason}"))
     }
 
     fn poll_timer(&mut self, cx: &mut Context<'_>) {
@@ -270,13 +298,22 @@ impl SocketSession {
                         worker.finish(result);
                     }
                 }
-                Output::Close(failure) => {
-                    metrics::counter!(CLOSED, "code" => failure.code.to_string()).increment(1);
-                    self.unsent.push_back(GatewayFrame::Error(failure).encode(None).into());
-                    self.has_ended = true;
-                }
+                Output::Close(failure) => self.end_with(failure),
             }
         }
+    }
+
+    /// Queues the last two frames: the error for clients of this protocol, and the status for any library of WebSockets.
+    fn end_with(&mut self, failure: ClientFailure) {
+        metrics::counter!(CLOSED, "code" => failure.code.to_string()).increment(1);
+
+        let code = self.close_status.unwrap_or_else(|| close_status(failure.code));
+        let mut reason = failure.to_string();
+        reason.truncate(reason.floor_char_boundary(CLOSE_REASON_LEN_MAX));
+
+        self.unsent.push_back(GatewayFrame::Error(failure).encode(None).into());
+        self.unsent.push_back(Message::Close(Some(CloseFrame { code, reason: reason.into() })));
+        self.has_ended = true;
     }
 
     fn spawn(&mut self, task: impl Future<Output = Input> + Send + 'static) {
@@ -339,13 +376,11 @@ impl SocketSession {
     }
 }
 
-/// Returns the error for a client whose frame cannot be read; `None` if the client is gone.
-fn read_failure(error: axum::Error) -> Option<ClientFailure> {
-    match error.into_inner().downcast_ref()? {
-        tungstenite::Error::Capacity(error) => {
-            Some(ClientFailure::invalid(format!("the frame exceeds `frame_len_max`: {error}")))
-        }
-        tungstenite::Error::Utf8(_) => Some(ClientFailure::invalid("the frame is no UTF-8")),
-        _ => None,
+/// Returns the status of the close frame after an error.
+const fn close_status(code: ErrorCode) -> CloseCode {
+    match code {
+        ErrorCode::Unavailable => close_code::AWAY,
+        ErrorCode::Overloaded => close_code::AGAIN,
+        _ => close_code::POLICY,
     }
 }

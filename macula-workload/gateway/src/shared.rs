@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::json_scan::decoded_len;
 use macula_core::supervision::Availability;
 use macula_workload::entity::EntityAddress;
 use macula_workload::{ErrorCode, Node};
@@ -17,10 +18,11 @@ use crate::error::{ClientFailure, ClientResult, isolate, isolate_future};
 use crate::json::JsonText;
 use crate::metrics::{CALL_DURATION, CALLS, UPDATES};
 use crate::proto::GatewayPhase;
+use crate::rate::ClientRates;
 use crate::route::{AllowedStream, ClientStreamRequest, RouteContext};
 use crate::usage::{GatewayUsage, UsageCounter, UsagePermit};
 
-/// Length of a body for which its call counts once more, in bytes.
+/// Memory of a decoded body for which its call counts once more, in bytes.
 const CALL_UNIT_LEN: usize = 16 << 10;
 
 /// Time that each client adds to a move, and the shortest and the longest move. A drain has 10 s by default.
@@ -47,6 +49,8 @@ pub(crate) struct Shared {
     pub(crate) authenticator: Box<dyn Authenticator>,
     pub(crate) origins: Vec<String>,
     pub(crate) usage: GatewayUsage,
+    /// Rates of the calls over HTTP, by the id of the user.
+    pub(crate) user_rates: ClientRates<String>,
     pub(crate) phase: watch::Receiver<GatewayPhase>,
     pub(crate) updates: metrics::Counter,
     calls: BTreeMap<String, MeteredRoute>,
@@ -76,6 +80,7 @@ impl Shared {
             (GatewayUsage::new(&cx.limits), watch::channel(GatewayPhase::Serving));
         tokio::spawn(follow_node(cx.node.clone(), Arc::clone(&usage.connections), phases));
         Self {
+            user_rates: ClientRates::new("user_rate_max", cx.limits.user_rate_max),
             cx,
             authenticator,
             origins,
@@ -116,7 +121,7 @@ impl Shared {
     ) -> ClientResult<(JsonText, UsagePermit)> {
         let (began, deadline) = (TokioClock.now(), call.deadline);
         check_target(&call.frame.route, call.to())?;
-        let len = call.frame.body.as_ref().map_or(0, |body| body.get().len());
+        let len = call.frame.body.as_ref().map_or(0, |body| decoded_len(body.get().as_bytes()));
         let permit = self.usage.calls.take_for(&call.user, 1 + len / CALL_UNIT_LEN)?;
         let route = route.ok_or_else(ClientFailure::forbidden)?;
         let allowed = (route.allow)(&self.cx, call)?;

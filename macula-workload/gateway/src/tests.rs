@@ -1,9 +1,11 @@
 //! Tests of the gateway. Those that wait for leases, timers or takeovers use simulated nodes, with pipes as sockets.
 
 mod access;
+mod addresses;
 mod builder;
 mod calls;
 mod client;
+mod costs;
 mod drain;
 mod faults;
 mod http;
@@ -11,8 +13,10 @@ mod json;
 #[cfg(feature = "jwt")]
 mod jwt;
 mod limits;
+mod log;
 mod machine;
 mod memory;
+mod patch;
 mod program;
 mod tls;
 mod topics;

@@ -9,7 +9,6 @@ use std::time::Duration;
 use axum::body::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
-use macula_core::json_scan::check_nesting;
 use macula_workload::Error;
 use macula_workload::entity::{Entity, EntityAddress, EntityRef, Request};
 use parking_lot::Mutex;
@@ -18,6 +17,7 @@ use tokio::task::AbortHandle;
 
 use crate::error::{ClientFailure, ClientResult};
 use crate::json::{self, JsonText};
+use crate::patch::{self, ViewChange};
 use crate::route::{AllowedStream, RouteContext};
 use crate::wire::GatewayFrame;
 
@@ -171,25 +171,21 @@ fn publish(versions: &watch::Sender<ViewVersion>, value: ClientResult<JsonText>)
     // The handler refuses this user.
     let value = value
         .and_then(|it| if it.get() == "null" { Err(ClientFailure::forbidden()) } else { Ok(it) });
-    let last = versions.borrow();
-    let patch =
-        last.value.as_ref().ok().zip(value.as_ref().ok()).and_then(|(old, new)| diff(old, new));
-    let number = last.number + 1;
-    drop(last);
-    if patch.as_ref().is_none_or(|ops| ops.get() != "[]") {
-        versions.send_replace(ViewVersion { number, value, patch });
-    }
-}
 
-/// Returns the patch between two values, if it is empty or shorter than the new one.
-fn diff(old: &JsonText, new: &JsonText) -> Option<JsonText> {
-    let parse = |text: &JsonText| {
-        check_nesting(text.get().as_bytes(), usize::MAX).ok()?;
-        serde_json::from_str(text.get()).ok()
+    let last = versions.borrow();
+    let number = last.number + 1;
+    let change = match (&last.value, &value) {
+        (Ok(old), Ok(new)) => patch::diff(old, new),
+        _ => ViewChange::Whole,
     };
-    let patch = json_patch::diff(&parse(old)?, &parse(new)?);
-    let ops = serde_json::value::to_raw_value(&patch).ok()?;
-    (patch.is_empty() || ops.get().len() < new.get().len()).then(|| ops.into())
+    drop(last);
+
+    let patch = match change {
+        ViewChange::None => return,
+        ViewChange::Patch(operations) => Some(operations.into()),
+        ViewChange::Whole => None,
+    };
+    versions.send_replace(ViewVersion { number, value, patch });
 }
 
 impl ViewVersion {

@@ -9,7 +9,7 @@ use macula_core::text;
 use rustls::ServerConfig;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::server::TlsStream;
 
 use super::credentials::earliest_end;
@@ -55,7 +55,10 @@ impl TcpAcceptor {
     /// # Errors
     ///
     /// The [`Error`] with which the handshake failed.
-    pub async fn accept(&self, stream: TcpStream) -> Result<TlsStream<TcpStream>> {
+    pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+    ) -> Result<TlsStream<S>> {
         self.acceptor.accept(stream).await
     }
 }

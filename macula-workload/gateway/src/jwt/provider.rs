@@ -165,7 +165,7 @@ impl IdentityProvider {
                 return Err(Error::other(format!("{url} has more than {DOCUMENT_LEN_MAX} bytes")));
             }
         }
-        serde_json::from_slice(&body)
+        macula_core::json_scan::parse(&body)
             .map_err(|error| Error::other(format!("{url} is malformed: {error}")))
     }
 }

@@ -6,7 +6,10 @@ use tokio::net::TcpListener;
 
 use super::client::{TestClient, TestStream};
 use super::program::{SECRET, TestSite, WAIT, simulate};
-use super::{SECOND, assert_has, until};
+use super::{SECOND, assert_error, assert_has, until};
+use crate::addresses::{AddressLimits, AddressUsage};
+use crate::proxy::TrustedProxies;
+use crate::server::GatewayServer;
 
 const ADD: &str = "entities/list/Add/a";
 
@@ -127,4 +130,64 @@ async fn router_works_under_a_prefix_of_an_axum_server() {
     assert_has!(client.hello("ada").await, {"user": "ada", "calls_max": 64, "frame_len_max": 262_144});
     assert!(!site.node.drain(SECOND / 100).await.is_complete());
     assert_has!(client.next().await, {"type": "move"});
+}
+
+#[test]
+fn unread_response_counts_as_a_call_until_its_connection_is_closed() {
+    simulate(async |site| {
+        let address = ([192, 0, 2, 1], 80).into();
+        let server = GatewayServer {
+            router: site.router(),
+            address,
+            first: None.into(),
+            certificate: None,
+            drain: site.node.drain_signal().clone(),
+            proxies: TrustedProxies::new(&[], "forwarded").unwrap(),
+            addresses: AddressUsage::new(AddressLimits::default()).unwrap(),
+        };
+        let (mut client, stream) = tokio::io::duplex(1 << 10);
+        let connection =
+            site.runtime.spawn(async move { server.requests(stream, address, None).await });
+
+        let body = json!("x".repeat(9_998));
+        let head = "authorization: Bearer ada\r\ncontent-length: 10000";
+        let request = format!("POST /{WAIT} HTTP/1.1\r\nhost: a\r\n{head}\r\n\r\n{body}");
+        site.gate.add_permits(1);
+        client.write_all(request.as_bytes()).await.unwrap();
+        client.read_u8().await.unwrap();
+        assert_eq!(site.shared.usage.calls.total(), 1);
+
+        tokio::time::timeout(65 * SECOND, connection).await.unwrap().unwrap().unwrap_err();
+        site.until_unused().await;
+    });
+}
+
+#[tokio::test]
+async fn posts_of_a_user_have_a_rate() {
+    let site = TestSite::with_limits(|limits| limits.user_rate_max = 1).await;
+    let call = async |user| post(&site, "procedures/whoami", user, "", "").await;
+
+    let refusal = "the limit `user_rate_max` of 1 is reached";
+    until("the user is refused", async || call("ada").await["error"] == refusal).await;
+    assert_has!(call("bob").await, {"status": 200});
+    until("the user may call again", async || call("ada").await["status"] == 200).await;
+}
+
+#[tokio::test]
+async fn client_that_sends_an_oversized_body_to_its_end_reads_the_refusal() {
+    let site = TestSite::start().await;
+    let body = vec![b'1'; 16 << 20];
+    let mut stream = send_head(&site, ADD, "ada", "", body.len()).await;
+
+    stream.write_all(&body).await.expect("the connection was reset");
+    assert_error(&send_body(stream, "").await, "invalid", "frame_len_max");
+}
+
+#[tokio::test]
+async fn refusal_behind_the_gateway_names_its_limit() {
+    let site = TestSite::start().await;
+    // A float has four bytes here, and nine in a request.
+    let floats = json!(vec![0.1; 60_000]).to_string();
+    let refusal = post(&site, "entities/list/Put/a", "ada", "", &floats).await;
+    assert_error(&refusal, "invalid", "262144");
 }

@@ -228,3 +228,22 @@ async fn nested_header_of_a_token_overflows_no_stack() {
         Jwt::secret([1; 32], "app", "app").unwrap().authenticate(token).await.unwrap().is_none()
     );
 }
+
+/// Signs in with a valid token that has this JSON in a claim which the program does not keep.
+pub(super) async fn sign_in_with_metadata(json: &str) -> Option<User> {
+    let secret = [1; 32];
+    let registered = r#"{"iss":"app","aud":"app","sub":"ada","exp":4000000000,"metadata":"#;
+    let claims =
+        serde_json::value::RawValue::from_string([registered, json, "}"].concat()).unwrap();
+
+    let jwt = Jwt::secret(secret, "app", "app").unwrap().claims(["org"]);
+    let key = EncodingKey::from_secret(&secret).unwrap();
+    let token = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims, &key).unwrap();
+    jwt.authenticate(token).await.unwrap()
+}
+
+#[tokio::test]
+async fn nested_claim_of_a_signed_token_overflows_no_stack() {
+    assert!(sign_in_with_metadata("[1]").await.is_some());
+    assert!(sign_in_with_metadata(&super::json::nested_texts()).await.is_none());
+}

@@ -1,10 +1,12 @@
 //! Limits by connection, user and node.
 
-use futures_util::SinkExt as _;
+use futures_util::{SinkExt as _, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock};
 use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
 use tungstenite::Message;
 
+use super::client::TestClient;
 use super::program::{ADD, ITEMS, NEWS, TestSite, WAIT, WORK, simulate};
 use super::{SECOND, assert_error, assert_has, until};
 
@@ -129,4 +131,46 @@ fn unread_replies_count_as_calls_of_their_user() {
         }
         until("no call counts", async || site.shared.usage.calls.total() == 0).await;
     });
+}
+
+#[tokio::test]
+async fn body_counts_by_its_decoded_size() {
+    let site = TestSite::with_limits(|limits| limits.user_calls_max = 8).await;
+    let mut client = site.client("ada").await;
+    client.begin("call", json!({"route": WAIT, "body": vec![json!({"": 0}); 1_000]})).await;
+    assert_error(&client.call("procedures/whoami", "", ()).await, "overloaded", "user_calls_max");
+}
+
+/// Returns the status of the close frame that follows an error.
+async fn close_status(mut client: TestClient, error: Value) -> u16 {
+    let Some(Ok(Message::Close(Some(frame)))) = client.socket.next().await else {
+        panic!("no status follows {error}");
+    };
+    assert!(error["error"].as_str().unwrap().starts_with(frame.reason.as_str()));
+    frame.code.into()
+}
+
+#[tokio::test]
+async fn close_frame_has_a_status_and_the_reason() {
+    let site = TestSite::with_limits(|limits| limits.user_connections_max = 1).await;
+    let frames: [(&[u8], u16); 5] = [
+        (b"\x81\x01a", 1002),
+        (b"\x82\x80\0\0\0\0", 1003),
+        (b"\x81\x81\0\0\0\0\xff", 1007),
+        (b"\x81\x81\0\0\0\0{", 1008),
+        (b"\x81\xff\0\0\0\0\x01\0\0\0\0\0\0\0", 1009),
+    ];
+    for (frame, status) in frames {
+        let mut client = site.socket().await.unwrap();
+        client.socket.get_mut().write_all(frame).await.unwrap();
+        let error = client.next().await;
+        assert_eq!(close_status(client, error).await, status);
+    }
+
+    let _first = site.client("ada").await;
+    for (token, status) in [("outage", 1001), ("refused", 1008), ("ada", 1013)] {
+        let mut client = site.socket().await.unwrap();
+        let error = client.hello(token).await;
+        assert_eq!(close_status(client, error).await, status);
+    }
 }

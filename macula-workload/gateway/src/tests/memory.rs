@@ -9,18 +9,28 @@ use super::assert_has;
 use super::program::{ITEMS, TestSite};
 
 #[global_allocator]
-static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+pub(super) static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 const SOCKETS: usize = 100;
 
+/// Runs a test in a process of its own, whose allocator and log no other test uses. Returns false in that process.
+pub(super) fn has_run_alone(test: &str) -> bool {
+    if std::env::var_os("GATEWAY_TEST_ALONE").is_some() {
+        return false;
+    }
+
+    let mut alone = Command::new(std::env::current_exe().unwrap());
+    alone.args([test, "--include-ignored", "--show-output"]).env("GATEWAY_TEST_ALONE", "1");
+    let output = String::from_utf8(alone.output().unwrap().stdout).unwrap();
+    println!("{output}");
+    assert!(output.contains("ok. 1 passed"));
+    true
+}
+
 #[tokio::test]
 async fn idle_socket_with_a_view_takes_at_most_16_kb() {
-    // The allocations of other tests must not count.
-    if std::env::var_os("GATEWAY_TEST_ALONE").is_none() {
-        let mut alone = Command::new(std::env::current_exe().unwrap());
-        let output = alone.arg("tests::memory::").env("GATEWAY_TEST_ALONE", "1").output().unwrap();
-        let text = String::from_utf8_lossy(&output.stdout);
-        return assert!(text.contains("ok. 1 passed"), "{text}");
+    if has_run_alone("tests::memory::") {
+        return;
     }
     let site = TestSite::start().await;
     let connect = async |user| {

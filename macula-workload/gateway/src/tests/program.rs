@@ -139,7 +139,7 @@ pub(super) struct TestSite {
     pub(super) gate: Arc<Semaphore>,
     /// `None` for a simulated node.
     pub(super) address: Option<SocketAddr>,
-    runtime: Handle,
+    pub(super) runtime: Handle,
 }
 
 /// Runs a test on one simulated node.

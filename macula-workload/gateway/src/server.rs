@@ -1,0 +1,267 @@
+//! HTTP server: it accepts connections, applies the limits of their addresses, and passes their requests to the router.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Router;
+use axum::extract::ConnectInfo;
+use axum::response::{IntoResponse as _, Response};
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::stopping::DrainSignal;
+use macula_workload::transport::tls::TcpAcceptor;
+use parking_lot::Mutex;
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_io_timeout::TimeoutWriter;
+
+use crate::addresses::{AddressPermit, AddressUsage};
+use crate::error::{ClientFailure, ClientResult};
+use crate::http::{GatewayRejection, READ_TIMEOUT};
+use crate::proxy::TrustedProxies;
+use crate::tcp::LingeringStream;
+
+/// Maximum number of HTTP connections, not counting upgraded ones. Further ones wait in the backlog.
+const CONNECTIONS_MAX: usize = 16_384;
+
+/// Length of the queue of new connections. The clients of a crashed node arrive together.
+const BACKLOG: i32 = 4_096;
+
+/// Size of a socket's buffer in the kernel, in bytes. With megabytes, a slow client would get old versions instead of skipping them.
+const SEND_BUFFER_LEN: usize = 128 << 10;
+
+/// Maximum length of the head of a request, in bytes.
+const HEAD_LEN_MAX: usize = 64 << 10;
+
+/// Time after which a connection without a request is closed. Load balancers keep theirs for a minute.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+
+/// Delay after a failed accept.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Time in which the first request of a connection may still arrive during a drain.
+const FIRST_REQUEST_GRACE: Duration = Duration::from_millis(250);
+
+/// Time after which the files of the certificate are read again.
+const CERTIFICATE_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// Time after which a client that reads nothing is disconnected.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time that a refused connection has to send a request and to read the refusal.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) async fn bind(address: &str) -> io::Result<TcpListener> {
+    let explain = |error: io::Error| {
+        io::Error::new(error.kind(), format!("the gateway cannot listen at {address}: {error}"))
+    };
+    let listener = TcpListener::bind(address).await.map_err(explain)?;
+    // Accepted sockets inherit the size.
+    SockRef::from(&listener).set_send_buffer_size(SEND_BUFFER_LEN)?;
+    SockRef::from(&listener).listen(BACKLOG)?;
+    Ok(listener)
+}
+
+pub(crate) struct GatewayServer {
+    pub(crate) router: Router,
+    pub(crate) address: SocketAddr,
+    /// Listener of the start, until the task takes it.
+    pub(crate) first: Mutex<Option<TcpListener>>,
+    pub(crate) certificate: Option<GatewayCertificate>,
+    pub(crate) drain: DrainSignal,
+    pub(crate) proxies: TrustedProxies,
+    pub(crate) addresses: Arc<AddressUsage>,
+}
+
+impl GatewayServer {
+    pub(crate) async fn run(self: Arc<Self>) -> io::Result<()> {
+        let mut first = self.first.lock().take();
+        let mut connections = JoinSet::new();
+        loop {
+            let listener = match first.take() {
+                Some(listener) => listener,
+                None => {
+                    self.drain.cancelled().await;
+                    bind(&self.address.to_string()).await?
+                }
+            };
+            loop {
+                // Connections in the backlog would be reset, so they come before the drain.
+                let accepted = tokio::select! {
+                    biased;
+                    Some(_) = connections.join_next() => continue,
+                    accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => accepted,
+                    () = self.drain.begun() => break,
+                };
+                match accepted {
+                    Ok((stream, from)) => {
+                        drop(connections.spawn(Arc::clone(&self).connection(stream, from)));
+                    }
+                    Err(_) if self.drain.is_draining() => break,
+                    Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+                    Err(error) => {
+                        tracing::warn!(%error, "gateway cannot accept a connection: check the limit of open files");
+                        sleep(ACCEPT_RETRY_DELAY).await;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn connection(self: Arc<Self>, socket: TcpStream, peer: SocketAddr) -> io::Result<()> {
+        let admission = self.admit_connection(peer);
+        if admission.is_err() && !self.addresses.take_explanation(peer.ip()) {
+            return Ok(());
+        }
+
+        // A refused connection has no permit, so only its short time limits the number of such connections.
+        let time_limit = if admission.is_ok() { Duration::MAX } else { REFUSAL_TIMEOUT };
+        timeout(time_limit, self.serve_socket(socket, peer, admission)).await?
+    }
+
+    fn admit_connection(&self, peer: SocketAddr) -> ClientResult<Option<AddressPermit>> {
+        // The connection of a proxy carries many clients, so its requests count in its place.
+        if self.proxies.contains(peer.ip()) {
+            return Ok(None);
+        }
+        if self.certificate.is_some() {
+            self.addresses.take_handshake(peer.ip())?;
+        }
+        self.addresses.take_connection(peer.ip()).map(Some)
+    }
+
+    async fn serve_socket(
+        &self,
+        socket: TcpStream,
+        peer: SocketAddr,
+        admission: ClientResult<Option<AddressPermit>>,
+    ) -> io::Result<()> {
+        socket.set_nodelay(true)?;
+        // A silent connection gets no buffers.
+        timeout(READ_TIMEOUT, socket.readable()).await??;
+
+        let refusal = admission.as_ref().err().cloned();
+        let stream = LingeringStream::new(socket, admission.unwrap_or_default());
+        let Some(certificate) = &self.certificate else {
+            return self.requests(stream, peer, refusal).await;
+        };
+
+        // Boxed, so that a connection without TLS has no memory for it.
+        Box::pin(async {
+            let stream = timeout(READ_TIMEOUT, certificate.acceptor().accept(stream)).await??;
+            self.requests(stream, peer, refusal).await
+        })
+        .await
+    }
+
+    /// Serves the requests of a connection. After a `refusal`, the first request gets that, and the connection ends.
+    pub(crate) async fn requests(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Send + 'static,
+        peer: SocketAddr,
+        refusal: Option<ClientFailure>,
+    ) -> io::Result<()> {
+        let _hold = self.drain.hold("gateway requests");
+        let began = TokioClock.now();
+
+        let mut stream = TimeoutWriter::new(stream);
+        stream.set_timeout(Some(WRITE_TIMEOUT));
+        let stream = TokioIo::new(Box::pin(stream));
+
+        let service = service_fn(|request| self.respond(request, peer, refusal.clone()));
+        let mut builder = http1::Builder::new();
+        builder
+            .timer(TokioTimer::new())
+            .header_read_timeout(IDLE_TIMEOUT)
+            .max_buf_size(HEAD_LEN_MAX)
+            .keep_alive(refusal.is_none());
+        let mut connection = pin!(builder.serve_connection(stream, service).with_upgrades());
+
+        let drained = async {
+            self.drain.begun().await;
+            tokio::time::sleep_until((began + FIRST_REQUEST_GRACE).into()).await;
+        };
+        tokio::select! {
+            biased;
+            served = connection.as_mut() => return served.map_err(io::Error::other),
+            () = drained => connection.as_mut().graceful_shutdown(),
+        }
+        connection.await.map_err(io::Error::other)
+    }
+
+    async fn respond(
+        &self,
+        mut request: Request<Incoming>,
+        peer: SocketAddr,
+        refusal: Option<ClientFailure>,
+    ) -> Result<Response, Infallible> {
+        let admission = match refusal {
+            Some(refusal) => Err(refusal),
+            None => self.admit_request(&mut request, peer),
+        };
+        match admission {
+            Ok(_permit) => TowerToHyperService::new(self.router.clone()).call(request).await,
+            Err(refusal) => Ok(GatewayRejection::from(refusal).into_response()),
+        }
+    }
+
+    /// Counts a request for its client, and adds the client's address to it.
+    fn admit_request(
+        &self,
+        request: &mut Request<Incoming>,
+        peer: SocketAddr,
+    ) -> ClientResult<Option<Arc<AddressPermit>>> {
+        let client = self.proxies.client_of(peer.ip(), request.headers());
+        self.addresses.take_request(client)?;
+        request.extensions_mut().insert(ConnectInfo(SocketAddr::new(client, peer.port())));
+        if !self.proxies.contains(peer.ip()) {
+            return Ok(None);
+        }
+
+        // A WebSocket takes this permit from its request, and keeps it.
+        let permit = Arc::new(self.addresses.take_connection(client)?);
+        request.extensions_mut().insert(Arc::clone(&permit));
+        Ok(Some(permit))
+    }
+}
+
+pub(crate) struct GatewayCertificate {
+    chain: PathBuf,
+    key: PathBuf,
+    /// Last usable content of the files, and the time of their last read.
+    loaded: Mutex<(TcpAcceptor, Instant)>,
+}
+
+impl GatewayCertificate {
+    pub(crate) fn open(chain: PathBuf, key: PathBuf) -> io::Result<Self> {
+        let loaded = Mutex::new((TcpAcceptor::open(&chain, &key)?, TokioClock.now()));
+        Ok(Self { chain, key, loaded })
+    }
+
+    fn acceptor(&self) -> TcpAcceptor {
+        let (acceptor, read_at) = &mut *self.loaded.lock();
+        if *read_at + CERTIFICATE_AGE_MAX <= TokioClock.now() {
+            *read_at = TokioClock.now();
+            match TcpAcceptor::open(&self.chain, &self.key) {
+                Ok(renewed) => *acceptor = renewed,
+                Err(error) => {
+                    tracing::warn!(%error, "gateway keeps its certificate: the files are unusable");
+                }
+            }
+        }
+        acceptor.clone()
+    }
+}

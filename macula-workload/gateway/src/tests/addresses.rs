@@ -1,0 +1,141 @@
+//! Limits of IP addresses, and addresses behind proxies.
+
+use std::net::IpAddr;
+
+use axum::http::HeaderMap;
+use macula_workload::ErrorCode;
+use serde_json::Value;
+use tokio::io::AsyncReadExt as _;
+use tungstenite::client::ClientRequestBuilder;
+
+use super::http::post;
+use super::program::TestSite;
+use super::{assert_error, assert_has, until};
+use crate::Serve;
+use crate::addresses::{AddressLimits, AddressUsage};
+use crate::proxy::TrustedProxies;
+
+async fn site_with(options: fn(Serve) -> Serve) -> TestSite {
+    let mut site = TestSite::start().await;
+    let serve = crate::serve(&site.node, site.router(), "127.0.0.1:0");
+    site.address = Some(options(serve).await.unwrap());
+    site
+}
+
+/// Sends a request with an invalid token, which gets 401 unless its address is at a limit.
+async fn sign_in(site: &TestSite, forwarded_for: &str) -> Value {
+    let header = format!("x-forwarded-for: {forwarded_for}");
+    post(site, "procedures/whoami", "refused", &header, "").await
+}
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+#[tokio::test]
+async fn silent_and_upgraded_connections_count_for_their_address() {
+    let site = site_with(|serve| serve.address_connections_max(2)).await;
+    let _silent = site.stream().await;
+    let upgraded = site.client("ada").await;
+
+    let refusal = sign_in(&site, "192.0.2.1").await;
+    assert_error(&refusal, "overloaded", "`address_connections_max` of 2");
+    assert_has!(refusal, {"status": 429, "retry-after": "1"});
+    assert!(site.stream().await.read_u8().await.is_err(), "a refused connection stays open");
+
+    drop(upgraded);
+    until("the place is free", async || site.socket().await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn rate_of_an_address_holds_before_the_sign_in_and_whatever_the_header_claims() {
+    let site = site_with(|serve| serve.address_rate_max(1)).await;
+    for host in 1..=100 {
+        let response = sign_in(&site, &format!("192.0.2.{host}")).await;
+        if response["status"] != 401 {
+            return assert_error(&response, "overloaded", "`address_rate_max` of 1");
+        }
+    }
+    panic!("no request was refused");
+}
+
+#[tokio::test]
+async fn clients_of_a_trusted_proxy_have_their_own_limits() {
+    let site =
+        site_with(|serve| serve.trusted_proxy("127.0.0.0/8").address_connections_max(1)).await;
+    let upgrade = ClientRequestBuilder::new("ws://localhost/socket".parse().unwrap())
+        .with_header("x-forwarded-for", "192.0.2.1");
+    let socket = tokio_tungstenite::client_async(upgrade, site.stream().await).await.unwrap();
+
+    assert_has!(sign_in(&site, "192.0.2.9, 192.0.2.1").await, {"status": 429});
+    assert_has!(sign_in(&site, "192.0.2.2").await, {"status": 401});
+
+    drop(socket);
+    until("the place is free", async || sign_in(&site, "192.0.2.1").await["status"] == 401).await;
+}
+
+#[tokio::test]
+async fn invalid_proxy_header_or_limit_fails_the_start() {
+    let site = TestSite::start().await;
+    let serve = || crate::serve(&site.node, site.router(), "127.0.0.1:0");
+    for (server, option) in [
+        (serve().trusted_proxy("nginx"), "trusted_proxy"),
+        (serve().trusted_proxy("10.0.0.0/33"), "trusted_proxy"),
+        (serve().address_header("real ip"), "address_header"),
+        (serve().address_connections_max(0), "address_connections_max"),
+        (serve().address_rate_max(0), "address_rate_max"),
+    ] {
+        let error = server.await.unwrap_err();
+        assert!(
+            error.code() == ErrorCode::Invalid && error.to_string().contains(option),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn client_is_the_last_address_that_is_no_trusted_proxy() {
+    let cases: [(&str, &[&str], &str); 8] = [
+        ("x-forwarded-for", &[], "::ffff:10.0.0.1"),
+        ("x-forwarded-for", &["192.0.2.9, 192.0.2.1, 10.0.0.2"], "192.0.2.1"),
+        ("x-forwarded-for", &["192.0.2.9", "192.0.2.1:4711"], "192.0.2.1"),
+        ("x-forwarded-for", &["192.0.2.9, unknown, 10.0.0.2"], "10.0.0.2"),
+        ("x-forwarded-for", &["[2001:db8::1]:443"], "2001:db8::1"),
+        ("x-real-ip", &["2001:db8::1"], "2001:db8::1"),
+        ("forwarded", &["for=192.0.2.9, proto=https;For=\"[2001:db8::1]\""], "2001:db8::1"),
+        ("forwarded", &["for=\"192.0.2.9, for=192.0.2.1;by=10.0.0.1"], "192.0.2.1"),
+    ];
+    for (name, lines, client) in cases {
+        let proxies = TrustedProxies::new(&["10.0.0.0/8".to_owned()], name).unwrap();
+        let mut headers = HeaderMap::new();
+        for line in lines {
+            headers.append(name, line.parse().unwrap());
+        }
+        assert_eq!(proxies.client_of(ip("::ffff:10.0.0.1"), &headers), ip(client), "{lines:?}");
+        assert_eq!(proxies.client_of(ip("192.0.2.7"), &headers), ip("192.0.2.7"), "{lines:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn default_limits_apply_to_each_public_network() {
+    let usage = AddressUsage::new(AddressLimits::default()).unwrap();
+    let mut permits = Vec::new();
+    for (address, connections, requests) in [
+        ("192.0.2.1", 1_024, 1_000),
+        ("::ffff:192.0.2.1", 0, 0),
+        ("::ffff:192.0.2.2", 1_024, 1_000),
+        ("2001:db8::1", 1_024, 1_000),
+        ("2001:db8:0:ff::2", 0, 0),
+        ("2001:db8:0:100::1", 1_024, 1_000),
+        ("127.0.0.1", 2_000, 2_000),
+        ("10.0.0.1", 2_000, 2_000),
+        ("fd00::1", 2_000, 2_000),
+    ] {
+        let attempts = || std::iter::repeat_n(ip(address), 2_000);
+        let open: Vec<_> = attempts().flat_map(|ip| usage.take_connection(ip)).collect();
+        assert_eq!(open.len(), connections, "{address}");
+        assert_eq!(attempts().flat_map(|ip| usage.take_request(ip)).count(), requests);
+        assert_eq!(attempts().flat_map(|ip| usage.take_handshake(ip)).count(), requests);
+        permits.push(open);
+    }
+}

@@ -1,0 +1,236 @@
+//! Memory that one request allocates, for each way into a node: ten times the input may cost twelve times the bytes.
+
+use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
+
+use macula_workload::Node;
+use macula_workload::config::{DataPath, Listen};
+use macula_workload::job::{Job, Queue};
+use macula_workload::test::LocalMesh;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use test_needs::needs;
+
+use super::client::TestClient;
+use super::http::post;
+use super::memory::{ALLOCATOR, has_run_alone};
+use super::program::{TestSite, WAIT, gateway, hook};
+use super::{assert_has, until};
+
+const FACTOR_MAX: usize = 12;
+
+/// Length that is left for the fields around a value, in bytes.
+const ENVELOPE_LEN: usize = 1 << 10;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Entry {
+    Frame,
+    Post,
+    View,
+    Job,
+    #[cfg(feature = "jwt")]
+    Token,
+    Admin,
+    Peer,
+    Message,
+}
+
+/// Each entry with the length of its largest input.
+const ENTRIES: &[(Entry, usize)] = &[
+    (Entry::Frame, 256 << 10),
+    (Entry::Post, 256 << 10),
+    (Entry::View, 256 << 10),
+    (Entry::Job, 100 << 10),
+    #[cfg(feature = "jwt")]
+    (Entry::Token, 192 << 10),
+    (Entry::Admin, 8 << 20),
+    (Entry::Peer, 64 << 20),
+    (Entry::Message, 1 << 20),
+];
+
+/// Maximum length of the inputs with many values. A debug build takes minutes and gigabytes for longer ones.
+const STRUCTURE_LEN_MAX: usize = 1 << 20;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Shape {
+    Text,
+    SmallObjects,
+    DeepLists,
+    ManyKeys,
+    ListBelowLongKey,
+}
+
+impl Shape {
+    const ALL: [Self; 5] =
+        [Self::Text, Self::SmallObjects, Self::DeepLists, Self::ManyKeys, Self::ListBelowLongKey];
+
+    /// Returns a value with about `len` bytes of JSON, whose leaves all have this digit.
+    fn value(self, len: usize, digit: u8) -> Value {
+        // A `Vec` doubles its capacity, so ten times the items can take sixteen times the bytes. Short lists avoid that step.
+        let repeat = |item: Value, len: usize| {
+            let row = Value::from(vec![item; 16]);
+            let rows = len / (row.to_string().len() + 1);
+            Value::from(vec![row; rows])
+        };
+        match self {
+            Self::Text => digit.to_string().repeat(len).into(),
+            Self::SmallObjects => repeat(json!({"": digit}), len),
+            Self::DeepLists => repeat((0..21).fold(json!(digit), |inner, _| json!([inner])), len),
+            Self::ManyKeys => (0..len / 11).map(|key| (format!("{key:06}"), digit)).collect(),
+            Self::ListBelowLongKey => json!({"k".repeat(len / 2): repeat(json!(digit), len / 2)}),
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+struct Import(Value);
+
+impl Job for Import {
+    const QUEUE: &str = "import";
+    type Output = ();
+}
+
+/// Node with a gateway and an admin endpoint, and its peer.
+struct Nodes {
+    site: TestSite,
+    peer: Node,
+    admin: SocketAddr,
+    admin_token: String,
+}
+
+impl Nodes {
+    async fn start(mesh: &LocalMesh, admin: SocketAddr, token_file: PathBuf) -> Self {
+        let start = async |node: Node| {
+            let mut site = TestSite::on(node.clone(), |_| {}).await;
+            let gateway = gateway().enqueue::<Import>(|_, _| true);
+            site.shared = gateway.start(&node, Box::new(hook)).await.unwrap();
+            site.gate.add_permits(1_000);
+
+            node.spawn_queue(Queue::<Import>::new()).await.unwrap();
+            node.rpc().serve("discard", async |_: Value| Ok::<_, String>(())).await.unwrap();
+            let messages = node.pubsub().receive("discard");
+            messages.handle(async |_: Value| Ok::<_, String>(())).await.unwrap();
+            site.listen().await
+        };
+        let site = mesh.run_on(0, start).await.unwrap();
+
+        let peer = mesh.node(1);
+        until("the queue exists", async || peer.jobs().queue("import").status().await.is_ok())
+            .await;
+        let admin_token = std::fs::read_to_string(token_file).unwrap().trim().to_owned();
+        Self { site, peer, admin, admin_token }
+    }
+
+    /// Returns the bytes that the process allocates for an input. Timers add to some samples, so the least one counts.
+    async fn cost(&self, entry: Entry, shape: Shape, len: usize) -> usize {
+        let id = format!("{entry:?}-{shape:?}-{len}");
+        let mut client = self.site.client("ada").await;
+        if matches!(entry, Entry::Post | Entry::View) {
+            self.put(&id, &shape.value(len, 0).to_string()).await;
+        }
+        if entry == Entry::View {
+            assert_has!(client.open("views/list/Part", &id).await, {"type": "value"});
+        }
+
+        let mut least = usize::MAX;
+        for digit in 1..=2 {
+            let value = shape.value(len, digit);
+            let text = value.to_string();
+            let before = ALLOCATOR.stats().bytes_allocated;
+            Box::pin(self.send(entry, &mut client, &id, &value, &text)).await;
+            least = least.min(ALLOCATOR.stats().bytes_allocated - before);
+        }
+        least
+    }
+
+    /// Sends a value, and asserts that it is accepted.
+    async fn send(
+        &self,
+        entry: Entry,
+        client: &mut TestClient,
+        id: &str,
+        value: &Value,
+        text: &str,
+    ) {
+        match entry {
+            Entry::Frame => {
+                assert_has!(client.call(WAIT, "", value.clone()).await, {"type": "reply"})
+            }
+            Entry::Post => self.put(id, text).await,
+            Entry::View => {
+                self.put(id, text).await;
+                assert_has!(client.next().await, {"type": "value"});
+            }
+            Entry::Job => {
+                assert_has!(post(&self.site, "queues/import", "ada", "", text).await, {"status": 200});
+            }
+            #[cfg(feature = "jwt")]
+            Entry::Token => assert!(super::jwt::sign_in_with_metadata(text).await.is_some()),
+            Entry::Admin => {
+                let mut endpoint = self.site.clone();
+                endpoint.address = Some(self.admin);
+                let path = "api/v1/procedures/discard/call";
+                let body = [r#"{"question":"#, text, "}"].concat();
+                assert_has!(post(&endpoint, path, &self.admin_token, "", &body).await, {"status": 200});
+            }
+            Entry::Peer => {
+                let call = self.peer.rpc().request::<_, ()>("discard", value);
+                call.timeout(10 * super::WAIT_MAX).await.unwrap();
+            }
+            Entry::Message => {
+                self.peer.pubsub().send("discard", value).at_least_once().await.unwrap();
+            }
+        }
+    }
+
+    async fn put(&self, id: &str, text: &str) {
+        let path = format!("entities/list/Put/{id}");
+        let body = [r#"{"red":"#, text, "}"].concat();
+        assert_has!(post(&self.site, &path, "ada", "", &body).await, {"status": 200});
+    }
+}
+
+#[needs(MACULA_SLOW)]
+#[test]
+fn allocations_of_a_request_are_proportional_to_its_size() {
+    if has_run_alone("tests::costs::") {
+        return;
+    }
+
+    let admin = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let folder = std::env::temp_dir().join(format!("macula-costs-{}", std::process::id()));
+    std::fs::create_dir(&folder).unwrap();
+    let token_file = folder.join("token");
+    let token_path = DataPath::At(token_file.clone());
+    let mesh = LocalMesh::loopback(2).config(move |index, config| {
+        if index == 0 {
+            config.admin.listen = Listen::At(admin);
+            config.admin.token_file = token_path.clone();
+        }
+    });
+
+    let excesses = mesh.run(async move |mesh| {
+        let nodes = Nodes::start(&mesh, admin, token_file).await;
+        let mut excesses = Vec::new();
+        for &(entry, len_max) in ENTRIES {
+            for shape in Shape::ALL {
+                let len_max =
+                    if shape == Shape::Text { len_max } else { len_max.min(STRUCTURE_LEN_MAX) };
+                let len = len_max - ENVELOPE_LEN;
+                let tenth = nodes.cost(entry, shape, len / 10).await;
+                let whole = nodes.cost(entry, shape, len).await;
+
+                println!(
+                    "{entry:?}, {shape:?}, {len} bytes: {whole} allocated, and {tenth} for a tenth"
+                );
+                if whole > FACTOR_MAX * tenth {
+                    excesses.push((entry, shape));
+                }
+            }
+        }
+        Ok(excesses)
+    });
+    std::fs::remove_dir_all(folder).unwrap();
+    assert_eq!(excesses.unwrap(), []);
+}

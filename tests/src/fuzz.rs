@@ -14,7 +14,8 @@ use macula_core::identity::{Certificate, Keypair, NodeId, crl_from_pem};
 use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 use macula_core::wire::{
-    Frame, FrameDecoder, Limits, MalformedFrame, encode_raw, from_body, to_body_within, validate,
+    self, Frame, FrameDecoder, Limits, MalformedFrame, encode_raw, from_body, to_body_within,
+    validate,
 };
 use macula_infra::link::ConnId;
 use macula_infra::nat::proto::{Input, Link, LocalIdentity, Output, Route, Traversal, UdpPath};
@@ -23,6 +24,7 @@ use macula_infra::transport::{Side, SocketId};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use serde_json::Value;
 
 /// The longest body of a frame in a stream, in bytes: short, so that frames are refused too.
 const FRAME_LEN_MAX: usize = 1024;
@@ -126,6 +128,8 @@ fn decode(stream: &Bytes, step: usize) -> (Vec<Frame>, Result<(), MalformedFrame
 /// If the scan and serde disagree about it, or a message decoded from it changes when it is encoded
 /// and decoded again.
 pub fn body(data: &[u8]) {
+    stored_json_value(data);
+
     let limits = Limits::default();
     let ignored = from_body::<IgnoredAny>(data, &limits).map(drop);
     assert_eq!(validate(data, &limits), ignored, "serde reads what the scan takes");
@@ -139,6 +143,20 @@ pub fn body(data: &[u8]) {
     let again = from_body::<Message>(&written, &limits);
     assert!(again.is_ok(), "what was written can be read: {again:?}");
     assert_eq!(to_body_within(&again.unwrap_or_default(), &limits), Ok(written));
+}
+
+/// Checks that a stored value which is loaded as a `Value` hides no further levels, and is stored again unchanged or not at all.
+fn stored_json_value(data: &[u8]) {
+    let Ok(value) = wire::decode::<Value>(data) else { return };
+    let limits = Limits::for_body(usize::MAX);
+    if validate(data, &limits).is_ok() {
+        assert!(to_body_within(&value, &limits).is_ok(), "the value is deeper than its bytes");
+    }
+
+    for stored in [wire::encode_readable(&value), wire::encode_over(&value, data)] {
+        let Ok(stored) = stored else { continue };
+        assert_eq!(wire::decode::<Value>(&stored).as_ref(), Ok(&value));
+    }
 }
 
 /// A datagram or a frame of NAT traversal, for a node with a direct and a relayed connection.

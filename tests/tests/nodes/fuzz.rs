@@ -113,6 +113,30 @@ fn certificate_parser_handles_mutated_input() -> Result<(), FailedSeed> {
 }
 
 #[test]
+fn admin_parsers_handle_mutated_input() -> Result<(), FailedSeed> {
+    smoke("admin", macula_workload::admin::fuzz)
+}
+
+#[test]
+fn gateway_http_parsers_handle_mutated_input() -> Result<(), FailedSeed> {
+    smoke("gateway_http", macula_gateway::harness::fuzz_http)
+}
+
+/// The thread has the stack of tokio's threads.
+#[test]
+fn deepest_stored_value_overflows_no_stack() {
+    let read = || {
+        for level in [&b"\x91"[..], b"\x81\xa1a"] {
+            let deepest = [level.repeat(1_023), vec![0]].concat();
+            macula_core::wire::decode::<serde_json::Value>(&deepest).unwrap();
+            fuzz::body(&deepest);
+            macula_workload::admin::fuzz(&deepest);
+        }
+    };
+    std::thread::Builder::new().stack_size(2 << 20).spawn(read).unwrap().join().unwrap();
+}
+
+#[test]
 fn nat_traversal_handles_mutated_input() -> Result<(), FailedSeed> {
     smoke("nat", fuzz::nat)
 }
@@ -161,6 +185,7 @@ fn body_files() -> Files {
         ("default.bin", body(&Message::default())),
         ("full.bin", body(&message())),
         ("nested.bin", body(&nested)),
+        ("reserved_key.bin", reserved_key()),
         ("empty_map.bin", vec![0x80]),
         ("extension.bin", vec![0x92, 0xd4, 1, 2, 0xc7, 3, 5, 1, 2, 3]),
         ("deep.bin", [&[0x91; 31][..], &[0x90]].concat()),
@@ -169,6 +194,45 @@ fn body_files() -> Files {
             "wide.bin",
             b"\xde\x00\x02\xa1a\xdc\x00\x01\xdb\x00\x00\x00\x01x\xa1b\xdd\0\0\0\x00".to_vec(),
         ),
+    ]
+    .into()
+}
+
+/// Returns a body of one level, in whose text a `serde_json::Value` would find forty.
+fn reserved_key() -> Vec<u8> {
+    let text = "[".repeat(40) + &"]".repeat(40);
+    to_body(&BTreeMap::from([("$serde_json::private::RawValue", text)]), 4_096).unwrap().to_vec()
+}
+
+fn admin_files() -> Files {
+    let forms = r#"[{"$bytes":"00ff"},{"$map":[[1,{"$int128":"-7"}]]},{"$msgpack":"9101"}]"#;
+    let line = format!(r#"{{"command":"rpc_call","procedure":"a.b","question":{forms}}}"#);
+    [
+        ("line.bin", line.into_bytes()),
+        ("call.bin", format!("rpc_call\na.b\n\n{{\"question\":{forms}}}").into_bytes()),
+        ("query.bin", b"kv_range\n\nprefix=a%2F&max=7&keys_only=true\n".to_vec()),
+        ("txn.bin", b"kv_txn\n\n\n{\"txn\":{\"then\":[{\"op\":\"get\",\"key\":\"a\"}]}}".to_vec()),
+        ("value.bin", to_body(&message(), 4_096).unwrap().to_vec()),
+        ("reserved_key.bin", reserved_key()),
+        ("maps_as_keys.bin", [&[0x81; 16][..], &[0; 17]].concat()),
+        ("deep.bin", [&[0x91; 130][..], &[0xd4, 1, 2]].concat()),
+    ]
+    .into()
+}
+
+fn gateway_http_files() -> Files {
+    let view = |changing: &str| format!(r#"{{"text":"{}","a/~":{changing}}}"#, "x".repeat(200));
+    let versions = [view(r#"[1,{"b":[]},3,4]"#), view(r#"[0.5,{"c":null}]"#)];
+    let claims = |more: &str| {
+        format!(r#"{{"iss":"app","aud":"app","sub":"ada","exp":4000000000,"more":{more}}}"#)
+    };
+    [
+        ("versions.bin", versions.join("\n").into_bytes()),
+        ("claims.bin", claims(r#"["a",{"b":1}]"#).into_bytes()),
+        ("reserved_key.bin", claims(r#"{"$serde_json::private::RawValue":"[1]"}"#).into_bytes()),
+        ("token_header.bin", br#"{"alg":"HS256","kid":"a","crit":["b"],"b":{}}"#.to_vec()),
+        ("addresses.bin", b"192.0.2.7:80, [2001:db8::1], 10.0.0.1".to_vec()),
+        ("forwarded.bin", br#"for="[2001:db8::1]:80";proto=https, For=10.0.0.1"#.to_vec()),
     ]
     .into()
 }
@@ -269,6 +333,8 @@ fn certificate_files() -> Files {
 #[test]
 fn corpus_matches_its_generator() {
     let made = [
+        ("admin", admin_files()),
+        ("gateway_http", gateway_http_files()),
         ("body", body_files()),
         ("frames", frame_files()),
         ("certificate", certificate_files()),

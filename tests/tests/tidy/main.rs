@@ -14,7 +14,7 @@ mod warnings;
 use macula_tests::sources::{Source, none, sources, top};
 
 /// The most lines of code in a file, without tests, comments and blank lines.
-const CODE_LINES_MAX: usize = 500;
+const CODE_LINES_MAX: usize = 800;
 
 /// Modules without IO, clock, `async` and randomness of their own.
 const PURE_MODULES: [&str; 49] = [

@@ -19,7 +19,7 @@ macula_core::settings! {
         pub calls_max: usize = 16_384, 8..=10_000_000;
         /// Maximum number of shards of a kind that move at the same time, when a node joins or drains.
         pub moves_max: usize = 8, 1..=128;
-        /// Maximum size of the states, reminders, waiting messages and replies with a key of each tenant, in KiB. 0 means no
+        /// Maximum size of the entities, waiting messages, stored replies and queues of each tenant, in KiB. 0 means no
         /// quota. Give all hosts the same value.
         pub tenant_quota_kib: u64 = 0, 0..=1_073_741_824;
         /// Percentage of the sampled states of a kind that a starting host may fail to decode. Beyond it, the host is not

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::identity::NodeId;
-use macula_core::wire;
 use macula_platform_store::kv::limits::PAGE_MAX;
 
 use super::address::{EntityAddress, check_kind};
@@ -210,7 +209,7 @@ impl EntityRuntime {
         let id = |(key, _): &(String, Bytes)| key.strip_prefix(&states).map(str::to_owned);
         // An entity that has expired keeps its replies for some minutes.
         let exists = |(_, value): &&(String, Bytes)| {
-            wire::decode::<EntityRecord>(value)
+            EntityRecord::from_row(value)
                 .map_or(true, |record| record.state.is_some() || !record.reminders.is_empty())
         };
         let next = page.rows.last().filter(|_| page.has_more).and_then(id);

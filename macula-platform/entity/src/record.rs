@@ -6,7 +6,8 @@ pub(super) mod replies;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use macula_core::wire;
+use macula_core::wire::{self, BodyError};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::address::EntityAddress;
@@ -73,10 +74,32 @@ pub(super) struct MessageRow {
     pub(super) sent_ms: Option<u64>,
 }
 
+/// Stored value of an enum to which a later release may add variants.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum StoredVariant<T> {
+    Known(T),
+    Unknown(IgnoredAny),
+}
+
 impl EntityRecord {
+    /// Decodes a record or a row of replies. Fields of later releases are skipped.
+    pub(super) fn from_row(row: &[u8]) -> Result<Self, BodyError> {
+        let record: Self = wire::decode(row)?;
+
+        // All fields are optional, so any map would pass for the empty record. But each release writes the stamp.
+        if record == Self::default() {
+            let fields: BTreeMap<String, IgnoredAny> = wire::decode(row)?;
+            if !fields.contains_key("stamp") {
+                return Err(BodyError::Invalid("the row has no field of a record".to_owned()));
+            }
+        }
+        Ok(record)
+    }
+
     /// Decodes the row of an entity. An entity without a row has the empty record.
     pub(super) fn decode(address: &EntityAddress, row: Option<&[u8]>) -> Result<Self, Error> {
-        row.map_or_else(|| Ok(Self::default()), wire::decode).map_err(|error| {
+        row.map_or_else(|| Ok(Self::default()), Self::from_row).map_err(|error| {
             Error::Undecodable(format!(
                 "the stored record of {address} cannot be decoded, and is kept: {error}"
             ))

@@ -3,6 +3,8 @@
 //! A repair is a call with a reserved name, so it reaches the owner and is committed as any other call is. If no node can own
 //! the entity, the operator's node takes an epoch of the shard, and writes to the store itself.
 
+mod damaged_rows;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -41,7 +43,7 @@ pub enum EntityRepair {
     RemoveReminder(String),
     /// Replaces the state by this MessagePack. The owner refuses a state that it cannot decode.
     ReplaceState(Bytes),
-    /// Deletes the state, the reminders and the expiry. Waiting messages stay.
+    /// Deletes the state, the reminders, the expiry, and stored replies that cannot be decoded. Waiting messages stay.
     Delete,
 }
 
@@ -69,6 +71,12 @@ impl EntityRuntime {
     ) -> Result<usize, Error> {
         self.check_kind_access(address.kind())?;
         self.check_known(address.kind()).await?;
+
+        let was_damaged = Box::pin(self.delete_damaged_rows(address, &repair)).await?;
+        if was_damaged && address.is_queue() {
+            return Ok(1);
+        }
+
         let steps = match repair {
             EntityRepair::DropMessages(ids) => {
                 ids.chunks(DROPS_MAX).map(|ids| EntityRepair::DropMessages(ids.into())).collect()
@@ -93,7 +101,7 @@ impl EntityRuntime {
                     }
                 })?;
         }
-        Ok(count)
+        Ok(count.max(was_damaged.into()))
     }
 
     async fn repair_once(&self, to: &EntityAddress, repair: EntityRepair) -> Result<usize, Error> {

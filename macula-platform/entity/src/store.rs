@@ -14,6 +14,7 @@ use bytes::Bytes;
 use macula_core::network::BoxedFuture;
 
 use super::error::EntityStoreError;
+use super::limits::PAGE_ROWS;
 
 /// Result of an operation of a store.
 pub type StoreFuture<'a, T> = BoxedFuture<'a, Result<T, EntityStoreError>>;
@@ -105,4 +106,22 @@ pub struct StoreCommit {
     pub writes: Vec<(String, Option<Bytes>)>,
     /// True if the values are only the stored replies of deleted entities, which expire. A full store should take them.
     pub is_deletion: bool,
+}
+
+/// Reads all rows with a prefix, one page at a time.
+pub(super) async fn for_each_row(
+    store: &dyn EntityStore,
+    prefix: String,
+    mut visit: impl FnMut(&str, &Bytes),
+) -> Result<(), EntityStoreError> {
+    let end = rows::end_of(&prefix);
+    let mut next = Some(prefix);
+    while let Some(from) = next {
+        let page = store.range(from, end.clone(), PAGE_ROWS).await?;
+        for (key, value) in &page.rows {
+            visit(key, value);
+        }
+        next = page.next_key();
+    }
+    Ok(())
 }

@@ -19,6 +19,7 @@ mod outcome;
 mod overflow;
 mod quota;
 mod repair;
+mod reply_quota;
 mod suspects;
 pub(super) mod wakeups;
 
@@ -382,7 +383,13 @@ impl Machine for ShardHost {
             Input::Range(purpose, result) => self.on_range(now, purpose, result),
             Input::Actor(id, event) => self.on_actor_event(now, &id, event),
             Input::Committed(number, result) => self.finish_commit(now, number, result),
-            Input::Measured(tenant, result) => {
+            Input::Measured(tenant, mut result) => {
+                if let Ok(found) = &mut result
+                    && !found.to_wake.is_empty()
+                {
+                    let entities = std::mem::take(&mut found.to_wake);
+                    self.outputs.push_back(Output::Notify(entities.into_iter().collect()));
+                }
                 for address in self.quotas.set_measured(now, &tenant, result) {
                     self.advance(now, &address);
                 }

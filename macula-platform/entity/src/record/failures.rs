@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use macula_core::backoff::exponential_delay;
 use macula_core::clock::format_duration;
-use serde::{Deserialize, Serialize};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer, Serialize};
 
-use super::is_ahead;
+use super::{ENTRY_OVERHEAD, StoredVariant, is_ahead};
 use crate::limits::millis;
 
 /// Number of crashes after which work is set aside.
@@ -57,7 +58,9 @@ pub(crate) struct WorkFailure {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct WorkFailures(Vec<(EntityWork, WorkFailure)>);
+pub(crate) struct WorkFailures(
+    #[serde(deserialize_with = "known_failures")] Vec<(EntityWork, WorkFailure)>,
+);
 
 impl WorkFailure {
     /// Returns the text that names failing work to operators and callers.
@@ -73,6 +76,17 @@ impl WorkFailure {
 impl WorkFailures {
     pub(crate) const fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns about the length that the failures add to a record.
+    pub(crate) fn stored_len(&self) -> usize {
+        let entry_len = |(work, failure): &(EntityWork, WorkFailure)| {
+            let (EntityWork::Message(name)
+            | EntityWork::Reminder { name, .. }
+            | EntityWork::Call(name)) = work;
+            ENTRY_OVERHEAD + name.len() + failure.error.len()
+        };
+        self.failed().map(entry_len).sum()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &(EntityWork, WorkFailure)> {
@@ -181,4 +195,16 @@ impl WorkFailures {
 fn aside_delay(crashes: u32) -> Duration {
     let delay = |excess| exponential_delay(ASIDE_DELAYS.0, ASIDE_DELAYS.1, excess + 1);
     crashes.checked_sub(CRASHES_MAX).map_or(Duration::ZERO, delay)
+}
+
+/// Skips the failures of work that only a later release knows. This release never runs such work, so it needs no back-off.
+fn known_failures<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<(EntityWork, WorkFailure)>, D::Error> {
+    let stored = Vec::<(StoredVariant<EntityWork>, WorkFailure)>::deserialize(deserializer)?;
+    let known = stored.into_iter().filter_map(|(work, failure)| match work {
+        StoredVariant::Known(work) => Some((work, failure)),
+        StoredVariant::Unknown(IgnoredAny) => None,
+    });
+    Ok(known.collect())
 }

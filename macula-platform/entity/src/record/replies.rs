@@ -5,14 +5,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{ENTRY_OVERHEAD, EntityRecord};
+use super::{ENTRY_OVERHEAD, EntityRecord, StoredVariant};
 use crate::error::Error;
 use crate::limits::{SESSION_TTL, millis};
 use crate::wire::{CallAttempt, RequestDigest};
 
-/// Outcome that replaces a reply which fits into no row.
+/// Outcome that replaces a reply which fits into no row, or not into the quota of its tenant.
 const DISCARDED: &str = "the reply was too long to be stored";
 
 /// Identity of an entry. Its text is part of the key of its row.
@@ -36,6 +37,7 @@ pub(crate) struct ReplyOverflow {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CallerSession {
     done_below: u64,
+    #[serde(deserialize_with = "known_outcomes")]
     outcomes: BTreeMap<u64, Result<Bytes, Error>>,
     until_ms: u64,
 }
@@ -56,7 +58,8 @@ impl CallerSession {
 
     /// Discards the oldest replies until the session fits. A retry of such a call is still not handled again.
     fn shrink(&mut self, len_max: usize) {
-        let (mut len, discarded) = (self.len(), Err(Error::Unknown(DISCARDED.to_owned())));
+        let mut len = self.len();
+        let discarded = discarded_outcome();
         for outcome in self.outcomes.values_mut() {
             if len > len_max
                 && let Some(saved) = outcome_len(outcome).checked_sub(outcome_len(&discarded))
@@ -73,6 +76,11 @@ impl CallerSession {
 }
 
 impl EntityRecord {
+    /// Decodes a row of replies; `None` if the row is damaged. Each such row is written with one entry.
+    pub(crate) fn from_reply_row(row: &[u8]) -> Option<Self> {
+        Self::from_row(row).ok().filter(|record| record.reply_count() > 0)
+    }
+
     /// Returns the outcome of a call that must not be handled again. `rows` has the call's entries that are not in the record.
     pub(crate) fn outcome_of(
         &self,
@@ -132,6 +140,25 @@ impl EntityRecord {
         }
     }
 
+    /// Replaces the stored outcome of a call by a short error. A retry of the call is still not handled again.
+    pub(crate) fn discard_outcome(&mut self, call: &CallAttempt) {
+        if let Some(session) = self.sessions.get_mut(&call.id.client) {
+            session.outcomes.insert(call.id.serial, discarded_outcome());
+        }
+    }
+
+    /// Returns the length of the valid session of a call's client, without the outcomes below a serial.
+    pub(crate) fn session_len(
+        &self,
+        call: &CallAttempt,
+        from_serial: u64,
+        now_ms: u64,
+    ) -> Option<usize> {
+        let session = self.sessions.get(&call.id.client).filter(|it| it.until_ms > now_ms)?;
+        let kept = session.outcomes.range(from_serial..).map(|(_, outcome)| outcome_len(outcome));
+        Some(ENTRY_OVERHEAD + kept.sum::<usize>())
+    }
+
     /// Removes the replies whose time is over.
     pub(crate) fn prune(&mut self, now_ms: u64) {
         self.sessions.retain(|_, session| session.until_ms > now_ms);
@@ -146,13 +173,20 @@ impl EntityRecord {
 
     /// Returns an upper bound of the length of the replies in the record.
     pub(crate) fn replies_len(&self) -> usize {
-        self.sessions.values().map(CallerSession::len).sum::<usize>() + self.keyed_replies_len(0)
+        self.expired_replies_len(u64::MAX)
     }
 
-    /// Returns an upper bound of the length of the replies with a key that are still valid at a time.
-    pub(crate) fn keyed_replies_len(&self, at_ms: u64) -> usize {
-        let valid = self.once.iter().filter(|(_, it)| it.until_ms > at_ms);
-        valid.map(|(key, it)| keyed_len(key, &it.request, &it.reply)).sum()
+    /// Returns an upper bound of the length of the replies that have expired at a time.
+    pub(crate) fn expired_replies_len(&self, at_ms: u64) -> usize {
+        let sessions = self.sessions.values().filter(|it| it.until_ms <= at_ms);
+        let keyed = self.once.iter().filter(|(_, it)| it.until_ms <= at_ms);
+        let keyed_lens = keyed.map(|(key, it)| keyed_len(key, &it.request, &it.reply));
+        sessions.map(CallerSession::len).chain(keyed_lens).sum()
+    }
+
+    /// Returns the number of sessions and of replies with a key.
+    pub(crate) fn reply_count(&self) -> usize {
+        self.sessions.len() + self.once.len()
     }
 
     /// Returns the entries that may have the outcome of a call, and are not in the record.
@@ -197,11 +231,36 @@ pub(crate) fn stored_len(call: &CallAttempt, outcome: &Result<Bytes, Error>) -> 
     ENTRY_OVERHEAD + outcome_len(outcome) + keyed
 }
 
-fn outcome_len(outcome: &Result<Bytes, Error>) -> usize {
+/// Returns an upper bound of the length of an outcome in a session.
+pub(crate) fn outcome_len(outcome: &Result<Bytes, Error>) -> usize {
     ENTRY_OVERHEAD + outcome.as_ref().map_or_else(|error| error.to_string().len(), Bytes::len)
 }
 
 /// Returns an upper bound of the length of a reply with a key.
 pub(crate) const fn keyed_len(key: &str, request: &str, reply: &Bytes) -> usize {
     ENTRY_OVERHEAD + key.len() + request.len() + reply.len()
+}
+
+/// Returns the outcome that stands in for a reply which is not stored.
+pub(crate) fn discarded_outcome() -> Result<Bytes, Error> {
+    Err(Error::Unknown(DISCARDED.to_owned()))
+}
+
+/// Reads an error of a later release as an unknown outcome, so that its call is not handled again.
+fn known_outcomes<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<u64, Result<Bytes, Error>>, D::Error> {
+    let known = |error| match error {
+        StoredVariant::Known(error) => error,
+        StoredVariant::Unknown(IgnoredAny) => {
+            Error::Unknown("the call has ended with an error of a later release".to_owned())
+        }
+    };
+    let stored = BTreeMap::<u64, Result<Bytes, StoredVariant<Error>>>::deserialize(deserializer)?;
+
+    let mut outcomes = BTreeMap::new();
+    for (serial, outcome) in stored {
+        outcomes.insert(serial, outcome.map_err(known));
+    }
+    Ok(outcomes)
 }

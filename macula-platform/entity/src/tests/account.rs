@@ -63,6 +63,8 @@ pub(super) enum AccountOp {
     Fail(u64),
     Panic(u64),
     Pad(usize),
+    /// Does the rest, and replies with this number of bytes.
+    Reply(usize, Box<Self>),
     /// Waits, and then does the rest.
     Slow(u64, Box<Self>),
     /// Sets a reminder with a delay.
@@ -165,10 +167,14 @@ impl EntityInstance for Accounts {
             {
                 return Err(Error::Failed("poisoned".to_owned()));
             }
+            let long_reply = match &op {
+                AccountOp::Reply(len, _) => Some(vec![0; *len].into()),
+                _ => None,
+            };
             let actions = account.apply(job.address.id(), op)?;
             let reply = wire::encode(&(account.log.len(), account.log.last())).unwrap();
             Ok(JobOutcome {
-                reply,
+                reply: long_reply.unwrap_or(reply),
                 state: (account != before).then(|| wire::encode(&account).unwrap()),
                 actions,
             })
@@ -233,6 +239,7 @@ impl Account {
             AccountOp::Later(ms, op) => {
                 actions.remind_after("later", Duration::from_millis(ms), message(&op))?;
             }
+            AccountOp::Reply(_, rest) => return self.apply(id, *rest),
             AccountOp::Pad(len) => self.padding = "x".repeat(len),
         }
         Ok(actions)

@@ -250,7 +250,8 @@ async fn tenant_at_its_quota_cannot_grow_and_disturbs_no_other() {
     let pad = async |id: &str, len| call(&cluster.caller, id, AccountOp::Pad(len)).await;
     let mut stored = 0;
     for id in 0..130 {
-        match pad(&format!("acme/{id}"), 850).await {
+        // The record and the stored reply make up the rest of 1 KiB.
+        match pad(&format!("acme/{id}"), 630).await {
             Ok(_) => stored += 1,
             Err(error) => {
                 assert!(matches!(&error, Error::Full(why) if why.contains("quota")), "{error}");

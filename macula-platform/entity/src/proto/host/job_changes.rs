@@ -9,7 +9,6 @@ use crate::error::Error;
 use crate::job::JobOutcome;
 use crate::limits::{RECORD_LEN_MAX, REMINDERS_MAX};
 use crate::record::failures::EntityWork;
-use crate::record::replies::keyed_len;
 use crate::record::{ReminderEntry, advance_reminder, data_len};
 use crate::store::{rows, usage};
 
@@ -25,8 +24,10 @@ pub(super) struct JobChanges {
     pub(super) data_len: usize,
     /// Upper bound of the length of the messages that the job sends, and of its rows.
     pub(super) messages_len: usize,
-    /// Bytes by which the tenant's use of its quota changes.
+    /// Bytes by which the tenant's use of its quota changes, without the stored reply.
     pub(super) growth: i64,
+    /// True if the job deletes an entity that has data.
+    pub(super) is_deletion: bool,
 }
 
 impl JobChanges {
@@ -48,30 +49,43 @@ impl JobChanges {
             || actions.expiry.is_some_and(|expiry| expiry != record.expires_ms)
             || !actions.messages.is_empty()
             || state.is_some();
+        let labels = actions.labels.as_ref().unwrap_or(&record.labels);
         let data_len = data_len(
             state.or(record.state.as_ref()),
             reminders.as_ref().unwrap_or(&record.reminders),
-            actions.labels.as_ref().unwrap_or(&record.labels),
+            labels,
         );
         let sent = actions.messages.iter();
         let messages_len: usize =
             sent.map(|(to, it)| usage::of_message(address, to, it.len())).sum();
-        let kept_len = if actions.expiry == Some(Some(0)) { 0 } else { data_len };
-        let after = usage::of_record(address.id(), kept_len) + messages_len;
-        let before = usage::of_record(address.id(), record.data_len())
-            + handled_len(address, activation, source).unwrap_or(0);
-        // A tenant at its quota can also delete with a key.
-        let call = source.call().filter(|_| after >= before && !is_volatile).map(|it| &it.attempt);
-        let keyed = call.and_then(|it| Some((it.once.as_ref()?, &it.message.name)));
-        let after = after + keyed.map_or(0, |(key, name)| keyed_len(key, name, &outcome.reply));
+
+        let stored_len = usage::of_record(address.id(), record);
+        let kept_len = if actions.expiry == Some(Some(0)) {
+            0
+        } else {
+            let expires_ms = actions.expiry.unwrap_or(record.expires_ms);
+            usage::of_data(address.id(), data_len, labels.len(), expires_ms)
+        };
+        let is_deletion = stored_len > 0 && kept_len == 0;
+
+        let before = stored_len + handled_len(address, activation, source).unwrap_or(0);
+        let after = kept_len + messages_len;
         let growth = i64::try_from(after.cast_signed() - before.cast_signed()).unwrap_or(0);
         // A tenant at its quota must not keep the labels of its kind incomplete.
         let growth = if is_relabel { 0 } else { growth };
         let growth = actions.rows.as_ref().map_or(growth, |own| own.growth);
         let messages_len =
             messages_len + actions.rows.as_ref().map_or(0, |own| own.rows.written().1);
-        let changes =
-            Self { outcome, reminders, is_volatile, has_rows, data_len, messages_len, growth };
+        let changes = Self {
+            outcome,
+            reminders,
+            is_volatile,
+            has_rows,
+            data_len,
+            messages_len,
+            growth,
+            is_deletion,
+        };
         changes.check(address, source).map(|()| changes)
     }
 

@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::job::{CommitBarrier, EntityJob};
 use crate::own_rows::OwnRows;
 use crate::record::failures::EntityWork;
-use crate::store::rows;
+use crate::store::{rows, usage};
 use crate::wire::{EntityMessage, Response};
 
 /// Age from which a message may belong to a commit that its sender has given up. A database can show such a commit before its
@@ -111,7 +111,16 @@ impl ShardHost {
     fn start_call(&mut self, now: Instant, id: &ActivationId, activation: &mut Activation) -> bool {
         let (address, wall_ms) = (&id.address, self.wall_ms(now));
         self.expire_calls(now, address, activation);
-        let is_known = overflow::look_up(id, activation, &mut self.outputs);
+        let is_known = match overflow::look_up(id, activation, &mut self.outputs) {
+            Ok(is_known) => is_known,
+            Err(error) => {
+                self.set_problem(now, address, error.to_string());
+                if let Some(call) = activation.calls.pop_front() {
+                    self.respond(address, call.responder, Response::Refused(error));
+                }
+                return true;
+            }
+        };
         let Some(call) = activation.calls.pop_front_if(|_| is_known) else { return false };
         let forgets = planted!(self.bug, crate::bug::EntityDefect::ForgetsReplies);
         let stored = activation.record.outcome_of(call.stored.as_deref(), &call.attempt, wall_ms);
@@ -205,6 +214,15 @@ impl ShardHost {
         }
         if activation.record.obsolete_ms().is_some_and(|at| at <= wall_ms) {
             activation.record.clear_history();
+            activation.pending.has_record |= activation.is_stored;
+        }
+
+        // A measurement of the tenant does not count these replies, and notifies the entity instead.
+        if activation.calls.is_empty()
+            && self.quotas.applies_to(address)
+            && activation.record.expired_replies_len(wall_ms) > usage::EXPIRED_LEN_MAX
+        {
+            activation.record.prune(wall_ms);
             activation.pending.has_record |= activation.is_stored;
         }
     }

@@ -23,6 +23,9 @@ const REWAKE_DELAY: Duration = Duration::from_secs(1);
 /// Time after which a record that cannot be decoded is read again for its reminders.
 const UNDECODABLE_DELAY: Duration = Duration::from_secs(60);
 
+/// Byte with which no value in MessagePack begins.
+const NEVER_USED: u8 = 0xc1;
+
 impl ShardHost {
     pub(super) fn admit(
         &mut self,
@@ -132,7 +135,8 @@ impl ShardHost {
             Ok(record) => activation.record = record,
             // The row stands in as a state that no handler can decode, until the repair replaces it.
             Err(_) if activation.calls.front().is_some_and(overwrites) => {
-                activation.record.state.clone_from(&stored);
+                let row = stored.as_deref().unwrap_or_default();
+                activation.record.state = Some([&[NEVER_USED], row].concat().into());
             }
             Err(error) => {
                 self.set_problem(now, address, error.to_string());

@@ -12,6 +12,7 @@ use crate::config::KindOptions;
 use crate::error::{EntityStoreError, Error};
 use crate::job::{EntityJob, JobOutcome};
 use crate::proto::placement::ShardOrder;
+use crate::store::usage::TenantMeasurement;
 use crate::store::{RowPage, StoreCommit, rows};
 use crate::wire::{CallAttempt, EntityCallId, Response};
 
@@ -86,7 +87,7 @@ pub(crate) enum Input {
     Actor(ActivationId, ActorEvent),
     Committed(u64, Result<(), EntityStoreError>),
     /// Bytes that a tenant has in the store.
-    Measured(String, Result<u64, EntityStoreError>),
+    Measured(String, Result<TenantMeasurement, EntityStoreError>),
 }
 
 #[derive(Debug)]
@@ -106,7 +107,7 @@ pub(crate) enum Output {
     /// Gives a job to the actor of the activation with this number.
     Run(u64, Box<EntityJob>),
     StopActor(u64),
-    /// Tells the owners of these entities that they have messages.
+    /// Tells the owners of these entities that they have messages or expired replies.
     Notify(Vec<EntityAddress>),
     /// Tells a node that these entities, which it follows, have changed.
     Changed((NodeId, Vec<EntityAddress>)),

@@ -1,6 +1,6 @@
 //! End of a job: its changes go into the entity's next commit, and its reply waits for that commit.
 
-use std::task::Poll;
+use std::task::{Poll, ready};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -10,15 +10,18 @@ use super::activation::{Activation, ActorPhase, CurrentJob, HeldReply, JobSource
 use super::job_changes::JobChanges;
 use super::messages::{ActivationId, ActorEvent, Output};
 use super::overflow::{self, NeededSpace};
+use super::quota::QuotaLimit;
+use super::reply_quota::ReplyCharge;
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::job::JobOutcome;
 use crate::limits::millis;
+use crate::record::EntityRecord;
 use crate::record::failures::EntityWork;
 use crate::record::replies::stored_len;
 use crate::wire::{CallAttempt, Response};
 
-type JobResult = Result<JobChanges, Error>;
+pub(super) type JobResult = Result<JobChanges, Error>;
 
 impl ShardHost {
     pub(super) fn on_actor_event(&mut self, now: Instant, id: &ActivationId, event: ActorEvent) {
@@ -84,22 +87,28 @@ impl ShardHost {
         else {
             return;
         };
-        let growth = (*result).as_ref().map_or(0, |changes| changes.growth);
-        let quota = self.quotas.check(now, address, growth);
-        if let Poll::Ready(Err(error)) = &quota {
-            *result = Err(error.clone());
-        }
+
+        let charge = match self.check_quota(now, address, &activation.record, &source, &mut result)
+        {
+            Poll::Ready(Ok(charge)) => charge,
+            Poll::Ready(Err(error)) => {
+                return self.refuse_job(now, address, activation, source, error);
+            }
+            Poll::Pending => {
+                activation.running = Some(CurrentJob { number, source, result: Some(result) });
+                return;
+            }
+        };
+
         let wall_ms = self.wall_ms(now);
         let is_mixed = self.mixed_kinds.contains(&address.shard().kind);
         let needed = needed_space(activation, &mut source, &result, wall_ms, is_mixed);
         if is_mixed
             && needed.is_some_and(|needed| overflow::would_begin(&activation.record, needed))
         {
-            return self.refuse_overflow(now, address, activation, source);
+            return self.refuse_job(now, address, activation, source, overflow_refusal(address));
         }
-        if quota.is_pending()
-            || needed.is_some_and(|needed| !overflow::make_space(address, activation, needed))
-        {
+        if needed.is_some_and(|needed| !overflow::make_space(address, activation, needed)) {
             activation.running = Some(CurrentJob { number, source, result: Some(result) });
             return;
         }
@@ -113,7 +122,7 @@ impl ShardHost {
                 activation.parked.push_back(call);
             }
             (JobSource::Call(call), result) => {
-                self.finish_call(now, address, activation, call, result);
+                self.finish_call(now, activation, call, result, charge);
             }
             (JobSource::Background(work), Err(error)) => {
                 self.fail_background(now, address, activation, work, error.to_string());
@@ -135,24 +144,45 @@ impl ShardHost {
         self.respond(address, call.responder, Response::Done(Ok(Bytes::new())));
     }
 
-    /// Discards the result of a job, because the next owner might not find the stored replies.
-    fn refuse_overflow(
+    /// Checks a result against the quota of its tenant. Changes that do not fit are replaced by their error.
+    ///
+    /// Fails if the outcome of the job has to be stored, and does not fit.
+    fn check_quota(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        record: &EntityRecord,
+        source: &JobSource,
+        result: &mut JobResult,
+    ) -> Poll<Result<ReplyCharge, Error>> {
+        let growth = result.as_ref().map_or(0, |changes| changes.growth);
+        if let Err(error) = ready!(self.quotas.check(now, address, growth, QuotaLimit::Quota)) {
+            *result = Err(error);
+        }
+
+        match source.call() {
+            Some(call) if is_stored(&call.attempt, result) => {
+                self.charge_reply(now, address, record, call, result)
+            }
+            _ => Poll::Ready(Ok(ReplyCharge::default())),
+        }
+    }
+
+    /// Discards the result of a job, and stores no outcome for it.
+    fn refuse_job(
         &mut self,
         now: Instant,
         address: &EntityAddress,
         activation: &mut Activation,
         source: JobSource,
+        error: Error,
     ) {
-        let reason = format!(
-            "the stored replies of {address} do not fit beside its state, as a host of release 0.2.0 requires: \
-             upgrade all hosts of the kind"
-        );
         match source {
             JobSource::Call(call) => {
-                self.respond(address, call.responder, Response::Refused(Error::Overloaded(reason)));
+                self.respond(address, call.responder, Response::Refused(error))
             }
             JobSource::Background(work) => {
-                self.fail_background(now, address, activation, work, reason);
+                self.fail_background(now, address, activation, work, error.to_string());
             }
         }
     }
@@ -172,12 +202,13 @@ impl ShardHost {
     fn finish_call(
         &mut self,
         now: Instant,
-        address: &EntityAddress,
         activation: &mut Activation,
         call: WaitingCall,
         result: JobResult,
+        charge: ReplyCharge,
     ) {
         let WaitingCall { attempt, responder, stored, .. } = call;
+        let address = &attempt.to;
         let (options, wall_ms) = (self.options(address.kind()), self.wall_ms(now));
         let (is_stored, outcome) = (is_stored(&attempt, &result), reply_of(&result));
         let mut has_written = is_stored && !options.is_volatile;
@@ -193,8 +224,18 @@ impl ShardHost {
         if is_stored {
             record.add_replies(stored.map(|rows| *rows).unwrap_or_default());
             record.store_outcome(&attempt, &outcome, wall_ms, millis(options.once_ttl));
+            if charge.is_discarded {
+                record.discard_outcome(&attempt);
+            }
             overflow::move_excess(address, activation);
         }
+
+        // A volatile entity keeps its replies in memory, unless it writes its record for another reason.
+        if has_written || activation.pending.has_record {
+            self.quotas.reserve(address, charge.growth);
+            activation.pending.growth += charge.growth;
+        }
+
         let (failures, work) =
             (&mut activation.record.failures, EntityWork::Call(attempt.message.name));
         let is_cleared = failures.crashes(&work) > 0 && failures.retain(|other| *other != work);
@@ -238,7 +279,15 @@ impl ShardHost {
     }
 }
 
-fn reply_of(result: &JobResult) -> Result<Bytes, Error> {
+/// Returns the error for replies that the next owner might not find.
+fn overflow_refusal(address: &EntityAddress) -> Error {
+    Error::Overloaded(format!(
+        "the stored replies of {address} do not fit beside its state, as a host of release 0.2.0 requires: \
+         upgrade all hosts of the kind"
+    ))
+}
+
+pub(super) fn reply_of(result: &JobResult) -> Result<Bytes, Error> {
     result.as_ref().map(|changes| changes.outcome.reply.clone()).map_err(Clone::clone)
 }
 

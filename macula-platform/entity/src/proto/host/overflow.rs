@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use macula_core::wire;
 
 use super::activation::Activation;
 use super::messages::{ActivationId, Output, RangePurpose};
 use crate::address::EntityAddress;
+use crate::error::Error;
 use crate::limits::{COMMIT_LEN_MAX, RECORD_LEN_MAX};
 use crate::record::EntityRecord;
 use crate::record::replies::{ReplyKey, ReplyOverflow};
@@ -50,6 +50,8 @@ pub(super) struct ReplyRows {
 #[derive(Debug, Default)]
 struct ReplyCollection {
     began_ms: u64,
+    /// True if all rows had expired when the pass began.
+    is_last: bool,
     /// First key of the next page; `None` after the last page.
     next: Option<String>,
     is_reading: bool,
@@ -78,8 +80,11 @@ impl ReplyRows {
             // A pass that began at zero has found nothing to be expired, so another one follows.
             return **collection = ReplyCollection::default();
         };
-        let is_expired =
-            |value: &Bytes| decode(value).replies_until_ms() <= Some(collection.began_ms);
+        // A row that cannot be decoded may have a valid reply for as long as any other row.
+        let is_expired = |value: &Bytes| match EntityRecord::from_reply_row(value) {
+            Some(row) => row.replies_until_ms() <= Some(collection.began_ms),
+            None => collection.is_last,
+        };
         collection.next = page.next_key();
         let expired = page.rows.into_iter().filter(|(_, value)| is_expired(value));
         (collection.expired, collection.is_reading) =
@@ -97,17 +102,19 @@ impl ReplyRows {
 }
 
 /// Gives the next call the rows that may have its outcome. Returns false while one of them is being read.
+///
+/// Fails if such a row cannot be decoded, because the call may have been committed before.
 pub(super) fn look_up(
     id: &ActivationId,
     activation: &mut Activation,
     outputs: &mut VecDeque<Output>,
-) -> bool {
+) -> Result<bool, Error> {
     let Some(call) = activation.calls.front().filter(|_| activation.record.overflow.is_some())
     else {
-        return true;
+        return Ok(true);
     };
     if activation.reply_rows.reading.is_some() {
-        return false;
+        return Ok(false);
     }
     let missing = activation.record.missing_replies(&call.attempt);
     let keys: Vec<_> = missing.iter().map(|key| row_key(&id.address, key)).collect();
@@ -120,15 +127,26 @@ pub(super) fn look_up(
         let Some(value) = written.or_else(|| activation.reply_rows.known.get(&key)).cloned() else {
             activation.reply_rows.reading = Some(key.clone());
             outputs.push_back(Output::range(RangePurpose::Reply(id.clone(), key), None));
-            return false;
+            return Ok(false);
         };
-        found.add_replies(value.as_ref().map(decode).unwrap_or_default());
+        if let Some(value) = &value {
+            let Some(row) = EntityRecord::from_reply_row(value) else {
+                // The next call reads the row again, which an operator may have deleted by then.
+                activation.reply_rows.known.remove(&key);
+                return Err(Error::Undecodable(format!(
+                    "the stored reply {key:?} cannot be decoded, so its call is not handled again: \
+                     wait until the replies of {} expire, or use `macula entity delete`",
+                    id.address
+                )));
+            };
+            found.add_replies(row);
+        }
         activation.reply_rows.known.insert(key, value);
     }
     if let Some(call) = activation.calls.front_mut() {
         call.stored = Some(Box::new(found));
     }
-    true
+    Ok(true)
 }
 
 /// Returns true if a result needs the first row with replies.
@@ -189,7 +207,8 @@ pub(super) fn collect(
     let Some(ReplyOverflow { until_ms, collect_ms }) = activation.record.overflow else { return };
     let start = || {
         let next = Some(rows::replies(&id.address));
-        Box::new(ReplyCollection { began_ms: wall_ms, next, ..ReplyCollection::default() })
+        let is_last = until_ms <= wall_ms;
+        Box::new(ReplyCollection { began_ms: wall_ms, is_last, next, ..ReplyCollection::default() })
     };
     let running = activation.reply_rows.collection.take();
     let Some(mut pass) = running.or_else(|| (collect_ms <= wall_ms).then(start)) else { return };
@@ -239,8 +258,4 @@ fn has_spare_row(activation: &Activation) -> bool {
 
 fn row_key(address: &EntityAddress, key: &ReplyKey) -> String {
     format!("{}{key}", rows::replies(address))
-}
-
-fn decode(value: &Bytes) -> EntityRecord {
-    wire::decode(value).unwrap_or_default()
 }

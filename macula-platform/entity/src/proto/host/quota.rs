@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, Error};
+use crate::store::usage::TenantMeasurement;
 
 /// A host measures a tenant again when it has added this fraction of the quota.
 const SLACK_DIVISOR: i64 = 16;
@@ -21,6 +22,23 @@ const FRESH_RATIO: u32 = 10;
 /// Time after which a measurement is forgotten.
 const MEASUREMENT_TTL: Duration = Duration::from_secs(600);
 
+/// Number of tenants from which only fresh measurements are kept, because clients may choose the names of tenants.
+const TENANTS_MAX: usize = 65_536;
+
+/// Fraction of the quota that a tenant has in addition, for the replies to requests that add no data.
+const RESERVE_DIVISOR: i64 = 8;
+
+/// Minimum of that reserve, in bytes.
+const RESERVE_LEN_MIN: i64 = 64 << 10;
+
+/// Limit up to which a tenant may grow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum QuotaLimit {
+    Quota,
+    /// The quota and its reserve. Data beyond the quota takes nothing from the reserve, so any tenant can shrink.
+    Reserve,
+}
+
 #[derive(Debug)]
 pub(super) struct TenantQuotas {
     /// Quota of each tenant in bytes, or 0.
@@ -32,7 +50,7 @@ pub(super) struct TenantQuotas {
 #[derive(Debug, Default)]
 struct TenantUsage {
     /// Last measurement, and the time until which it is fresh.
-    measured: Option<(Result<i64, EntityStoreError>, Instant)>,
+    measured: Option<(Result<TenantMeasurement, EntityStoreError>, Instant)>,
     /// Bytes that this host has committed since that measurement began.
     committed: i64,
     uncommitted: i64,
@@ -47,28 +65,43 @@ impl TenantQuotas {
         Self { quota, tenants: BTreeMap::new(), requests: VecDeque::new() }
     }
 
+    /// Returns true if the tenant of an entity has a quota.
+    pub(super) fn applies_to(&self, address: &EntityAddress) -> bool {
+        self.quota > 0 && !address.tenant().is_empty()
+    }
+
     /// Checks whether the tenant of an entity may grow. If that is pending, a measurement has been requested.
     pub(super) fn check(
         &mut self,
         now: Instant,
         address: &EntityAddress,
         growth: i64,
+        limit: QuotaLimit,
     ) -> Poll<Result<(), Error>> {
         let (quota, tenant) = (self.quota, address.tenant());
         let Some(usage) = self.usage(address, growth.max(0)) else { return Poll::Ready(Ok(())) };
         let (added, slack) = (usage.committed + usage.uncommitted + growth, quota / SLACK_DIVISOR);
         let is_fresh = |until: &Instant| now < *until && usage.committed <= slack;
+        let total = |found: &TenantMeasurement| signed(found.data_len + found.replies_len) + added;
+        let allowed = |found: &TenantMeasurement| match limit {
+            QuotaLimit::Quota => quota,
+            QuotaLimit::Reserve => {
+                let reserve = (quota / RESERVE_DIVISOR).max(RESERVE_LEN_MIN);
+                quota.max(signed(found.data_len)).saturating_add(reserve)
+            }
+        };
+
         match &usage.measured {
-            Some((Ok(len), until))
-                if len + added <= quota && (added <= slack || is_fresh(until)) =>
+            Some((Ok(found), until))
+                if total(found) <= allowed(found) && (added <= slack || is_fresh(until)) =>
             {
                 return Poll::Ready(Ok(()));
             }
-            Some((Ok(len), until)) if is_fresh(until) => {
+            Some((Ok(found), until)) if is_fresh(until) => {
                 return Poll::Ready(Err(Error::Full(format!(
                     "the tenant {tenant:?} would have {} bytes, and its quota is {quota} (entities.tenant_quota_kib): \
-                     delete some of its entities",
-                    len + added
+                     delete some of its entities, or wait until its stored replies expire",
+                    total(found)
                 ))));
             }
             Some((Err(error), until)) if is_fresh(until) => {
@@ -112,28 +145,34 @@ impl TenantQuotas {
         &mut self,
         now: Instant,
         tenant: &str,
-        result: Result<u64, EntityStoreError>,
+        result: Result<TenantMeasurement, EntityStoreError>,
     ) -> BTreeSet<EntityAddress> {
         let Some(usage) = self.tenants.get_mut(tenant) else { return BTreeSet::new() };
         let (began, included) = usage.measuring.take().unwrap_or((now, 0));
         let took = if result.is_ok() { now - began } else { Duration::ZERO };
         let until = now + FRESH_MIN.max(took * FRESH_RATIO);
-        usage.measured = Some((result.map(u64::cast_signed), until));
+        usage.measured = Some((result, until));
         usage.committed -= included;
         std::mem::take(&mut usage.waiting)
     }
 
     /// Forgets old measurements.
     pub(super) fn prune(&mut self, now: Instant) {
+        let ttl = if self.tenants.len() > TENANTS_MAX { Duration::ZERO } else { MEASUREMENT_TTL };
         self.tenants.retain(|_, usage| {
-            usage.measured.take_if(|(_, until)| *until + MEASUREMENT_TTL <= now);
+            usage.measured.take_if(|(_, until)| *until + ttl <= now);
             usage.measured.is_some() || usage.measuring.is_some() || usage.uncommitted != 0
         });
     }
 
     /// Returns the usage that a change of an entity counts against, if there is one.
     fn usage(&mut self, address: &EntityAddress, growth: i64) -> Option<&mut TenantUsage> {
-        let counts = self.quota > 0 && growth != 0 && !address.tenant().is_empty();
+        let counts = growth != 0 && self.applies_to(address);
         counts.then(|| self.tenants.entry(address.tenant().to_owned()).or_default())
     }
+}
+
+/// Converts a length into a growth.
+pub(super) fn signed(len: usize) -> i64 {
+    i64::try_from(len).unwrap_or(i64::MAX)
 }

@@ -151,6 +151,9 @@ pub fn check_identifier(what: &str, name: &str) -> Result<(), Error> {
     if (1..=KIND_LEN_MAX).contains(&name.len()) && name.chars().all(is_legal) {
         return Ok(());
     }
+
+    // The name comes from the caller, and may have any length.
+    let name: String = name.chars().take(2 * KIND_LEN_MAX).collect();
     Err(Error::Invalid(format!(
         "{what} has 1 to {KIND_LEN_MAX} ASCII letters, digits, `_` and `-`, and {name:?} has not"
     )))

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Maximum length of the text of a job's error, in bytes. A handler may quote its whole request.
+pub(super) const TEXT_LEN_MAX: usize = 2_048;
+
 /// Error of a call to an entity, or of an operation on entities.
 ///
 /// Only after [`Unknown`](Self::Unknown) may the request have been committed.
@@ -22,6 +25,8 @@ pub enum Error {
     #[error("{0}")]
     Undecodable(String),
     /// The handler returned an error, panicked, or took too long. Nothing was committed.
+    ///
+    /// The handler has run and may have had outside effects, so `may_have_run` is true. The text has at most 2 KiB.
     #[error("{0}")]
     Failed(String),
     /// The call would wait for itself. Each of these entities calls the next one.
@@ -42,6 +47,37 @@ pub enum Error {
     /// The outcome is unknown. Repeat the request with the same key of `once`.
     #[error("{0}; the request may have been committed")]
     Unknown(String),
+}
+
+impl Error {
+    /// Cuts the text to [`TEXT_LEN_MAX`].
+    pub(super) fn shortened(mut self) -> Self {
+        match &mut self {
+            Self::Invalid(text)
+            | Self::Forbidden(text)
+            | Self::Unsupported(text)
+            | Self::Undecodable(text)
+            | Self::Failed(text)
+            | Self::Full(text)
+            | Self::Overloaded(text)
+            | Self::Unavailable(text)
+            | Self::Conflict(text)
+            | Self::Unknown(text) => shorten(text),
+            Self::Cycle(_) => {}
+        }
+        self
+    }
+}
+
+/// Cuts a text to [`TEXT_LEN_MAX`], and frees the rest.
+pub(super) fn shorten(text: &mut String) {
+    const ELLIPSIS: &str = "...";
+
+    if text.len() > TEXT_LEN_MAX {
+        text.truncate(text.floor_char_boundary(TEXT_LEN_MAX - ELLIPSIS.len()));
+        text.push_str(ELLIPSIS);
+        text.shrink_to_fit();
+    }
 }
 
 /// Error of an [`EntityStore`](super::EntityStore).

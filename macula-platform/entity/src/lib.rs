@@ -39,6 +39,7 @@ pub mod limits;
 #[doc(hidden)]
 pub mod metrics;
 mod own_rows;
+mod owner_features;
 mod proto;
 mod record;
 mod repair;

@@ -15,6 +15,7 @@ use super::address::EntityAddress;
 use super::batch::{BATCH_CALLS_MAX, BATCHED_LEN_MAX};
 use super::error::Error;
 use super::job::labels_of;
+use super::owner_features::OwnerFeature;
 use super::proto::Input;
 use super::proto::host::{self, CallResponder};
 use super::record::encode;
@@ -44,7 +45,7 @@ impl EntityRuntime {
         if node == self.0.parts.node {
             return self.execute(&Caller::unrestricted(node), request).await;
         }
-        let has_user = matches!(request, Request::UserCall(..));
+        let feature = OwnerFeature::needed_by(&request);
         let request = match wire::encode(&request) {
             Ok(request) => request,
             Err(error) => return Response::Refused(Error::Invalid(error.to_string())),
@@ -53,20 +54,11 @@ impl EntityRuntime {
             reason: format!("its owner {}: {reason}", node.short()),
             may_have_run,
         };
-        match self.0.parts.port.call(node, request, timeout).await {
+        let response = match self.0.parts.port.call(node, request, timeout).await {
             Ok(response) => wire::from_body(&response, &REPLY_LIMITS)
                 .unwrap_or_else(|error| retry(&error, true)),
             Err(RequestClientError::Forbidden(reason)) => {
                 Response::Refused(Error::Forbidden(reason))
-            }
-            Err(RequestClientError::Refused(reason))
-                if has_user && reason.contains("user_call") =>
-            {
-                let reason = format!(
-                    "the owner {} has a release without users: upgrade or drain that node",
-                    node.short()
-                );
-                Response::Refused(Error::Unsupported(reason))
             }
             Err(RequestClientError::Refused(reason)) => {
                 Response::Refused(Error::Unsupported(reason))
@@ -75,6 +67,13 @@ impl EntityRuntime {
                 error @ (RequestClientError::Unreachable(_) | RequestClientError::NotServed(_)),
             ) => retry(&error, false),
             Err(error) => retry(&error, true),
+        };
+
+        match feature {
+            Some(feature) if feature.is_missing_in(&response) => {
+                Response::Refused(feature.error(node))
+            }
+            _ => response,
         }
     }
 
@@ -236,8 +235,16 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
         Request::Call(call) if call.is_repair() || encoded.len() <= CALL_LEN_MAX => {
             return admit_call(caller, call).map(|()| request);
         }
-        Request::Call(_) | Request::UserCall(..) => return Err(failed(&"the call is too long")),
-        _ if encoded.len() > NOTICE_LEN_MAX => return Err(failed(&"the request is too long")),
+        Request::Call(_) | Request::UserCall(..) => {
+            return Err(failed(&format!(
+                "the call is too long: at most {CALL_LEN_MAX} bytes are allowed"
+            )));
+        }
+        _ if encoded.len() > NOTICE_LEN_MAX => {
+            return Err(failed(&format!(
+                "the request is too long: at most {NOTICE_LEN_MAX} bytes are allowed"
+            )));
+        }
         Request::Waiters(address)
         | Request::Problem(address)
         | Request::Withdraw { to: address, .. } => std::slice::from_ref(address),
@@ -249,7 +256,9 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
             if calls.len() > BATCH_CALLS_MAX
                 || calls.iter().any(|call| call.len() > BATCHED_LEN_MAX) =>
         {
-            return Err(failed(&"the batch is too long"));
+            return Err(failed(&format!(
+                "the batch is too long: at most {BATCH_CALLS_MAX} calls of {BATCHED_LEN_MAX} bytes are allowed"
+            )));
         }
         // Each call of a batch is admitted by itself, and only its node can collect the outcome.
         Request::Calls(..) | Request::Collect(_) => &[],

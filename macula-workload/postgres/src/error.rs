@@ -58,11 +58,13 @@ impl Error {
 
 impl From<Error> for EntityStoreError {
     fn from(error: Error) -> Self {
-        let reason = format!("PostgreSQL: {error}");
         // A panic of the server has the same code, and can follow the commit.
         match error.rollback_code() {
-            Some(&SqlState::DISK_FULL) => Self::Full(reason),
-            _ => Self::Failed(reason),
+            // Users of a gateway see this text, and the server's message names its files.
+            Some(&SqlState::DISK_FULL) => {
+                Self::Full("the disk of the database has no space (SQLSTATE 53100)".to_owned())
+            }
+            _ => Self::Failed(format!("PostgreSQL: {error}")),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::wire;
-use macula_platform::entity::{EncodedFollower, Error, FOLLOW_REQUEST, REPLY_LIMITS};
+use macula_platform::entity::{EncodedFollower, Error, REPLY_LIMITS};
 use serde::de::DeserializeOwned;
 
 /// Sequence of the replies to a request that only reads, from [`EntityRef::follow`](super::EntityRef::follow).
@@ -68,7 +68,7 @@ impl<T: DeserializeOwned + 'static> EntityFollower<T> {
     /// If the future is dropped, no reply is lost.
     pub async fn next(&mut self) -> Result<T, Error> {
         let replies = self.replies.as_mut().map_err(|error| error.clone())?;
-        let reply = replies.next_reply(self.timeout).await.map_err(explain)?;
+        let reply = replies.next_reply(self.timeout).await?;
         wire::from_body(&reply, &REPLY_LIMITS).map_err(|error| {
             Error::Undecodable(format!("the reply is no {}: {error}", std::any::type_name::<T>()))
         })
@@ -79,14 +79,5 @@ impl<T: DeserializeOwned + 'static> EntityFollower<T> {
     pub fn into_stream(self) -> BoxStream<'static, Result<T, Error>> {
         let next = |mut all: Self| async { Ok(Some((all.next().await?, all))) };
         Box::pin(stream::try_unfold(self, next).fuse())
-    }
-}
-
-fn explain(error: Error) -> Error {
-    match error {
-        Error::Unsupported(reason) if reason.contains(FOLLOW_REQUEST) => Error::Unsupported(
-            "the owner runs a release of Macula without `follow`: upgrade all hosts".to_owned(),
-        ),
-        error => error,
     }
 }

@@ -7,7 +7,7 @@ use super::ShardHost;
 use super::activation::Activation;
 use super::messages::{ActivationId, KindReport, Output};
 use crate::address::EntityAddress;
-use crate::error::EntityStoreError;
+use crate::error::{EntityStoreError, shorten};
 use crate::limits::{RETRY_BACKOFF, millis};
 use crate::record::failures::{EntityWork, WorkFailure};
 
@@ -120,7 +120,13 @@ impl ShardHost {
         activation.pending.has_record |= has_changed;
     }
 
-    pub(super) fn set_problem(&mut self, now: Instant, address: &EntityAddress, reason: String) {
+    pub(super) fn set_problem(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        mut reason: String,
+    ) {
+        shorten(&mut reason);
         if self.problems.len() < PROBLEMS_MAX || self.problems.contains_key(address) {
             let is_new = self.problems.insert(address.clone(), (reason.clone(), now)).is_none();
             self.outputs.extend(is_new.then(|| Output::Problem(address.clone(), reason)));

@@ -7,6 +7,7 @@ use macula_core::clock::deadline_after;
 use macula_core::fair_shares::SHARES;
 
 use super::activation::{Activation, ActorPhase, JobSource, LoadPhase, WaitingCall};
+use super::followers::FOLLOWED_MAX;
 use super::messages::{ActivationId, CallResponder, Output};
 use super::{ShardHost, Timer};
 use crate::address::EntityAddress;
@@ -37,11 +38,13 @@ impl ShardHost {
         if self.shards.get(address.shard()).is_none_or(|owned| owned.is_closing) {
             return self.outputs.push_back(Output::Respond(responder, Response::NotOwner));
         }
-        let overloaded = |reason| {
-            Response::Refused(Error::Overloaded(format!("the owner of {address} {reason}")))
+        let overloaded = |what: &str, max: usize| {
+            Response::Refused(Error::Overloaded(format!(
+                "the owner of {address} has too many {what}: all callers share {max}, so try again later"
+            )))
         };
         if attempt.follower.as_ref().is_some_and(|it| !self.followers.insert(now, &address, **it)) {
-            let response = overloaded("has too many followers of this node or tenant");
+            let response = overloaded("followers of this node or tenant", FOLLOWED_MAX);
             return self.outputs.push_back(Output::Respond(responder, response));
         }
         let (tenant, is_repair) = (address.tenant_key(), attempt.is_repair());
@@ -50,7 +53,8 @@ impl ShardHost {
         let queue = found.filter(|_| !is_repair);
         let reserve = queue.map_or(0, |found| found.calls.len() / (SHARES - 1));
         if !self.calls.has_capacity(tenant, 1 + reserve) || !self.calls.take(tenant, 1) {
-            let response = overloaded("has too many calls that wait (entities.calls_max)");
+            let response =
+                overloaded("calls that wait (entities.calls_max)", self.config.calls_max);
             return self.outputs.push_back(Output::Respond(responder, response));
         }
         let deadline = deadline_after(now, Duration::from_millis(attempt.timeout_ms));
@@ -59,7 +63,8 @@ impl ShardHost {
             attempt.message.name == RELABEL_REQUEST && found.is_none_or(|it| it.leaves_at_once);
         let has_share = is_busy || self.busy.has_capacity(tenant, 1);
         if !has_share || (found.is_none() && self.activate(now, &address).is_none()) {
-            let response = overloaded("has too many busy entities (entities.entities_max)");
+            let response =
+                overloaded("busy entities (entities.entities_max)", self.config.entities_max);
             return self.respond(&address, responder, response);
         }
         self.change(now, &address, |_, activation| {

@@ -72,6 +72,7 @@ impl ShardHost {
         let result = result.and_then(|outcome| {
             JobChanges::new(address, activation, &job.source, outcome, is_volatile, wall_ms)
         });
+        let result = result.map_err(Error::shortened);
         activation.running = Some(CurrentJob { result: Some(Box::new(result)), ..job });
     }
 

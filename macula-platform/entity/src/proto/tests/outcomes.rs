@@ -4,6 +4,7 @@ use macula_core::settings::ms;
 use macula_platform_store::kv::limits::VALUE_LEN_MAX;
 
 use super::driver::{HostDriver, START_MS, address, message, read, record, with, write};
+use crate::error::{Error, TEXT_LEN_MAX};
 use crate::limits::{COMMIT_LEN_MAX, RECORD_LEN_MAX, REMINDERS_MAX};
 use crate::proto::host::{ActorEvent, Input, RangePurpose};
 use crate::record::ENTRY_OVERHEAD;
@@ -154,4 +155,37 @@ fn collection_of_replies_does_not_change_the_indexed_time_of_a_reminder() {
     let mut record = super::driver::reminder(9);
     record.overflow = Some(crate::record::replies::ReplyOverflow { until_ms: 5, collect_ms: 5 });
     assert_eq!(record.due_ms(), Some(9));
+}
+
+#[test]
+fn error_of_a_handler_is_cut_before_it_is_stored_sent_or_logged() {
+    let text = "é".repeat(100_000);
+    for has_panicked in [false, true] {
+        let mut host = HostDriver::new();
+        host.idle("a", &record(1));
+        host.call_with("a", None, true);
+
+        let event = if has_panicked {
+            ActorEvent::Exited(text.clone())
+        } else {
+            ActorEvent::Finished(host.jobs["a"].number, Err(Error::Failed(text.clone())))
+        };
+        host.actor("a", event);
+        let stored_len = host.last_commit().writes[0].1.as_ref().unwrap().len();
+        assert!(stored_len < 2 * TEXT_LEN_MAX, "{stored_len} bytes are stored");
+
+        assert_eq!(host.committed(Ok(())), "Failed");
+        assert!(host.last_error.len() <= TEXT_LEN_MAX);
+        assert!(host.last_problem.len() <= TEXT_LEN_MAX);
+    }
+}
+
+#[test]
+fn refusal_of_a_full_host_names_the_limit_and_its_value() {
+    let mut host = HostDriver::with_capacity(1);
+    host.running("b", &record(1));
+
+    assert_eq!(host.call("a"), "Overloaded");
+    let error = host.last_error;
+    assert!(error.contains("(entities.entities_max): all callers share 1,"), "{error}");
 }

@@ -59,6 +59,8 @@ impl EntityRuntime {
     ///
     /// Never: [`HOST_ID`] is an id.
     pub fn host_worker(&self, version: String) -> Result<ChildSpec, InvalidId> {
+        self.0.trials.set_version(&version);
+
         let runtime = self.clone();
         let worker = Worker::new(HOST_ID, move || {
             let (parts, inbox) = (&runtime.0.parts, InputQueue::new(HOST_INPUTS_MAX));
@@ -97,7 +99,13 @@ impl EntityRuntime {
         behavior: Arc<dyn EntityBehavior>,
         supervisor: SupervisorHandle,
     ) -> Option<ChildSpec> {
-        let hosted = Arc::new(KindRuntime::new(kind, options, behavior, supervisor));
+        // Queues run no code of the program, so a plain voter needs no file.
+        if kind != QUEUE_KIND {
+            self.0.trials.open();
+        }
+
+        let trials = Arc::clone(&self.0.trials);
+        let hosted = Arc::new(KindRuntime::new(kind, options, behavior, supervisor, trials));
         // The lock orders this with the start of the host.
         let mut kinds = self.0.kinds.write();
         kinds.insert(kind.into(), Arc::clone(&hosted));

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | who owns a shard | `table`, `directory`, `proto::placement` |
 //! | what an owner does | `proto::host`; its IO is `actor` and `worker` |
-//! | whether a host can work | `condition`, `sample` |
+//! | whether a host can work | `condition`, `sample`, `trials` |
 //! | calls | `client`, `session`, `batch`, `cycles`, `service` |
 //! | storage | `record`, `own_rows`, `store` |
 //! | following and finding | `follow`, `labels` |
@@ -52,6 +52,7 @@ mod stored;
 mod table;
 #[cfg(test)]
 mod tests;
+mod trials;
 mod unknown_kinds;
 mod wire;
 mod worker;

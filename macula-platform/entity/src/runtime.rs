@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -26,6 +27,7 @@ use super::proto;
 use super::proto::host::KindReport;
 use super::session::CallSessions;
 use super::store::selection::EntityStores;
+use super::trials::StateTrials;
 use super::worker::KindRuntime;
 
 /// Receiver of the messages that entities publish.
@@ -73,6 +75,7 @@ pub(super) struct Shared {
     pub(super) kinds: RwLock<BTreeMap<Arc<str>, Arc<KindRuntime>>>,
     pub(super) reports: Mutex<BTreeMap<Arc<str>, KindReport>>,
     pub(super) condition: Mutex<HostCondition>,
+    pub(super) trials: Arc<StateTrials>,
     #[cfg(test)]
     pub(super) bug: Mutex<Option<super::bug::EntityDefect>>,
 }
@@ -94,9 +97,15 @@ impl EntityRuntime {
             kinds: RwLock::default(),
             reports: Mutex::default(),
             condition: Mutex::default(),
+            trials: Arc::default(),
             #[cfg(test)]
             bug: Mutex::default(),
         }))
+    }
+
+    /// Sets the file by which a host finds the states that end its process. Call this before the node hosts a kind.
+    pub fn record_trials_in(&self, path: PathBuf) {
+        self.0.trials.set_path(path);
     }
 
     /// Checks whether the access rules of this node allow it to use an entity.
@@ -139,6 +148,7 @@ impl EntityRuntime {
     /// Releases the handlers and the tasks of a node that has ended. Later calls fail.
     pub fn close(&self) {
         self.0.directory.close();
+        self.0.trials.close();
         drop(std::mem::take(&mut *self.0.kinds.write()));
     }
 

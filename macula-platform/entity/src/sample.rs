@@ -3,14 +3,12 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use macula_core::wire;
-
 use super::address::EntityAddress;
 use super::error::EntityStoreError;
-use super::job::EntityBehavior;
 use super::limits::ID_LEN_MAX;
 use super::record::EntityRecord;
 use super::store::{EntityStore, rows};
+use super::worker::KindRuntime;
 
 /// Maximum number of reads for a sample. Each byte of a prefix that all ids share costs one read without rows.
 const READS_MAX: usize = ID_LEN_MAX + 64;
@@ -24,6 +22,12 @@ const READ_ROWS_MAX: usize = 16;
 /// Time after which a sample that has failed is taken again.
 const REPEAT_DELAY: Duration = Duration::from_secs(5);
 
+/// Number of damaged records and of states that are set aside, beyond which the version of the program is the likely cause.
+const DAMAGED_MAX: usize = 8;
+
+/// Beginning of the keys that the decoder refuses for all programs. Releases up to 0.3.0 have stored them for any user.
+const RESERVED_KEY: &[u8] = b"$serde_json::private";
+
 #[derive(Debug, Clone)]
 pub(super) struct StateSample {
     taken: Instant,
@@ -31,6 +35,8 @@ pub(super) struct StateSample {
     percent_max: usize,
     pub(super) undecodable: usize,
     first_error: Option<String>,
+    /// Errors of the rows that say nothing about this version of the program, and so are not counted.
+    pub(super) damaged: Vec<String>,
 }
 
 impl StateSample {
@@ -39,11 +45,17 @@ impl StateSample {
         now: Instant,
         store: &dyn EntityStore,
         kind: &str,
-        behavior: &dyn EntityBehavior,
+        hosted: &KindRuntime,
         percent_max: usize,
     ) -> Result<Self, EntityStoreError> {
-        let mut sample =
-            Self { taken: now, states: 0, percent_max, undecodable: 0, first_error: None };
+        let mut sample = Self {
+            taken: now,
+            states: 0,
+            percent_max,
+            undecodable: 0,
+            first_error: None,
+            damaged: Vec::new(),
+        };
         let prefix = rows::states(kind);
         let mut ranges = vec![(prefix.clone(), rows::end_of(&prefix))];
         let mut pages = 0;
@@ -54,7 +66,7 @@ impl StateSample {
                 if let Some(Ok(address)) =
                     key.strip_prefix(&prefix).map(|id| EntityAddress::new(kind, id))
                 {
-                    sample.add(&address, value, behavior);
+                    sample.add(&address, value, hosted);
                 }
             }
             pages += usize::from(!page.rows.is_empty());
@@ -70,17 +82,31 @@ impl StateSample {
         Ok(sample)
     }
 
-    fn add(&mut self, address: &EntityAddress, row: &[u8], behavior: &dyn EntityBehavior) {
-        let error = match wire::decode::<EntityRecord>(row).map(|record| record.state) {
+    fn add(&mut self, address: &EntityAddress, row: &[u8], hosted: &KindRuntime) {
+        let admitted = EntityRecord::decode(address, Some(row)).and_then(|record| {
+            hosted.admit_state(address, record.state.as_ref())?;
+            Ok(record.state)
+        });
+        let state = match admitted {
+            Ok(Some(state)) => state,
             Ok(None) => return,
-            Ok(Some(state)) => {
-                match catch_unwind(AssertUnwindSafe(|| behavior.check_state(address, state))) {
-                    Ok(checked) => checked.err().map(|error| error.to_string()),
-                    Err(_) => Some(format!("the decoding of {address} has panicked")),
-                }
+            Err(error) if self.damaged.len() < DAMAGED_MAX => {
+                return self.damaged.push(error.to_string());
             }
-            Err(error) => Some(format!("the record of {address} cannot be decoded: {error}")),
+            Err(error) => return self.count(Some(error.to_string())),
         };
+
+        let check = AssertUnwindSafe(|| hosted.behavior.check_state(address, state.clone()));
+        let has_reserved_key = || state.windows(RESERVED_KEY.len()).any(|it| it == RESERVED_KEY);
+        match catch_unwind(check) {
+            Ok(Ok(())) => self.count(None),
+            Ok(Err(error)) if has_reserved_key() => self.damaged.push(error.to_string()),
+            Ok(Err(error)) => self.count(Some(error.to_string())),
+            Err(_) => self.count(Some(format!("the decoding of {address} has panicked"))),
+        }
+    }
+
+    fn count(&mut self, error: Option<String>) {
         self.states += 1;
         self.undecodable += usize::from(error.is_some());
         self.first_error = self.first_error.take().or(error);

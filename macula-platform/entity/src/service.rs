@@ -100,6 +100,9 @@ impl EntityRuntime {
             })?;
             call.labels = labels_of(&*kind.behavior, &call.to, Some(state))?;
         }
+        if call.is_repair() && EntityRepair::decode(&call.message)? == EntityRepair::Retry {
+            call.has_released_state = self.0.trials.retry(&call.to);
+        }
         if call.once.is_some() {
             let normal_form = kind().and_then(|kind| kind.behavior.normal_form(&call.message));
             call.digest = Some(RequestDigest::new(&call.message.body, normal_form.as_deref()));

@@ -18,5 +18,6 @@ mod ownership;
 mod quotas;
 mod repairs;
 mod stores;
+mod trials;
 mod views;
 mod worlds;

@@ -111,6 +111,9 @@ pub(super) struct CallAttempt {
     /// Labels of the state that a repair sets, which the owner derives.
     #[serde(skip)]
     pub(super) labels: EntityLabels,
+    /// True if the owner has released a state that was set aside, for this repair.
+    #[serde(skip)]
+    pub(super) has_released_state: bool,
 }
 
 /// Hashes of a request: of its bytes, and of its normal form. The first is the same for all versions of the owner, and the
@@ -187,6 +190,7 @@ impl CallAttempt {
             digest: None,
             follower: None,
             labels: EntityLabels::new(),
+            has_released_state: false,
         }
     }
 

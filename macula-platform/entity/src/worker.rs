@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use macula_core::backoff::exponential_delay;
 use macula_core::clock::{Clock as _, TokioClock, format_duration};
 use macula_core::supervision::{
@@ -28,6 +29,7 @@ use super::job::{
 use super::labels::value::{check_labels, valid_labels};
 use super::metrics::{HANDLER_DURATION, REQUESTS};
 use super::proto::host::{self, ActivationId, ActorEvent, CallResponder};
+use super::trials::StateTrials;
 use super::wire::RELABEL_REQUEST;
 
 /// Shortest and longest delay before a request to the supervisor is repeated.
@@ -64,6 +66,7 @@ pub(super) struct KindRuntime {
     pub(super) behavior: Arc<dyn EntityBehavior>,
     pub(super) labels: Mutex<LabelProgress>,
     supervisor: SupervisorHandle,
+    trials: Arc<StateTrials>,
     succeeded: Counter,
     failed: Counter,
     duration: Histogram,
@@ -75,6 +78,7 @@ impl KindRuntime {
         options: KindOptions,
         behavior: Arc<dyn EntityBehavior>,
         supervisor: SupervisorHandle,
+        trials: Arc<StateTrials>,
     ) -> Self {
         let counter =
             |outcome| metrics::counter!(REQUESTS, "kind" => kind.to_owned(), "outcome" => outcome);
@@ -84,10 +88,20 @@ impl KindRuntime {
             behavior,
             labels: Mutex::default(),
             supervisor,
+            trials,
             succeeded: counter("ok"),
             failed: counter("failed"),
             duration,
         }
+    }
+
+    /// Fails if a stored state is set aside. Call this before the program reads the state.
+    pub(super) fn admit_state(
+        &self,
+        address: &EntityAddress,
+        state: Option<&Bytes>,
+    ) -> Result<(), Error> {
+        state.map_or(Ok(()), |state| self.trials.admit(&*self.behavior, address, state))
     }
 
     /// Returns false once the supervisor of the kind has ended for good.
@@ -103,9 +117,16 @@ struct EntityActor {
     host: Arc<ActorReports>,
 }
 
+struct EntityActorState {
+    instance: Box<dyn EntityInstance>,
+    barrier: CommitBarrier,
+    /// True once the stored state was admitted. This process has decoded each later state before its commit.
+    is_admitted: bool,
+}
+
 impl Actor for EntityActor {
     type Msg = Box<EntityJob>;
-    type State = (Box<dyn EntityInstance>, CommitBarrier);
+    type State = EntityActorState;
     type Arguments = ();
 
     async fn pre_start(
@@ -118,18 +139,31 @@ impl Actor for EntityActor {
             let respond = |_| committed.send(()).unwrap_or_default();
             actor.report(ActorEvent::AwaitsCommit(CallResponder(Box::new(respond))));
         })));
-        Ok((self.kind.behavior.instantiate(), barrier))
+        Ok(EntityActorState {
+            instance: self.kind.behavior.instantiate(),
+            barrier,
+            is_admitted: false,
+        })
     }
 
     async fn handle(
         &self,
         _: ActorRef<Self::Msg>,
         mut job: Self::Msg,
-        (instance, barrier): &mut Self::State,
+        state: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        job.barrier = barrier.clone();
+        if !state.is_admitted
+            && let Err(error) = self.kind.admit_state(&job.address, job.state.as_ref())
+        {
+            self.kind.failed.increment(1);
+            self.report(ActorEvent::Finished(job.number, Err(error)));
+            return Ok(());
+        }
+        state.is_admitted = true;
+
+        job.barrier = state.barrier.clone();
         // Boxed, so that an idle entity has no memory for it.
-        Box::pin(self.run(job, &mut **instance)).await
+        Box::pin(self.run(job, &mut *state.instance)).await
     }
 }
 

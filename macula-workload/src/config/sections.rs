@@ -25,6 +25,7 @@ pub(crate) const CONSENSUS: &str = "consensus";
 
 /// Name of the file of the members of buckets in that folder.
 const BUCKET_MEMBERS: &str = "bucket-members";
+const ENTITY_TRIALS: &str = "entity-trials";
 
 /// Name of the file of counters in that folder.
 const COUNTERS: &str = "counters.json";
@@ -404,6 +405,11 @@ impl Config {
     /// Returns the file of the members of the node's buckets, if the node has a data folder.
     pub(crate) fn bucket_members_file(&self) -> Option<PathBuf> {
         self.at(&DataPath::Auto, BUCKET_MEMBERS)
+    }
+
+    /// Returns the file of the trial reads of entities, if the node has a data folder.
+    pub(crate) fn entity_trials_file(&self) -> Option<PathBuf> {
+        self.at(&DataPath::Auto, ENTITY_TRIALS)
     }
 
     /// Returns the path of the admin socket, if there is one.

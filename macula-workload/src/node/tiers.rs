@@ -109,6 +109,9 @@ pub(super) fn tree(
         entities::runtime(&config.entities, mesh, &platform.consensus.kv, rng.next_u64())?;
     if !is_bootstrap {
         entities::serve(mesh, &entities)?;
+        if let Some(path) = config.entity_trials_file() {
+            entities.record_trials_in(path);
+        }
         if let Some(path) = config.bucket_members_file() {
             platform.types.remember_members_in(path);
         }

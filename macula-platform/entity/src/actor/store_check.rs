@@ -100,11 +100,16 @@ impl StoreCheck {
         let percent_max = self.runtime.0.parts.config.undecodable_percent_max;
         let sample = match earlier.filter(|earlier| earlier.is_current(now)) {
             Some(earlier) => earlier,
-            None => StateSample::take(now, store, kind, &*hosted.behavior, percent_max).await?,
+            None => StateSample::take(now, store, kind, hosted, percent_max).await?,
         };
         let is_first = condition.lock().samples.insert(Arc::clone(kind), sample.clone()).is_none();
         if is_first && sample.undecodable > 0 {
             tracing::warn!(why = %sample.details(kind), "calls of some entities would fail on this node");
+        }
+        if is_first {
+            for reason in &sample.damaged {
+                tracing::warn!(why = %reason, "found an entity that cannot be read");
+            }
         }
         Ok(sample.has_failed().then(|| sample.summary(kind)))
     }

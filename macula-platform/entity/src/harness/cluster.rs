@@ -73,6 +73,8 @@ pub struct ClusterSetup {
     pub has_one_voter: bool,
     #[cfg(test)]
     pub(crate) bug: Option<crate::bug::EntityDefect>,
+    /// File of the trial reads.
+    pub trials: Option<std::path::PathBuf>,
     pub faults: Arc<Mutex<HostFaults>>,
 }
 
@@ -112,6 +114,9 @@ fn runtime(
     });
     #[cfg(test)]
     runtime.0.bug.lock().clone_from(&setup.bug);
+    if let Some(path) = &setup.trials {
+        runtime.record_trials_in(path.clone());
+    }
     world.group.wires.serve(node(number), Lane::Entity, runtime.service());
     runtime
 }

@@ -213,6 +213,7 @@ impl LabelPass<'_> {
         }
         let address = EntityAddress::new(kind, rest)?;
         let record = EntityRecord::decode(&address, Some(row))?;
+        self.checker.hosted.admit_state(&address, record.state.as_ref())?;
         let labels = labels_of(&*self.checker.hosted.behavior, &address, record.state)?;
         if labels != record.labels {
             self.relabel(&address, &labels).await?;

@@ -306,6 +306,7 @@ fn owner_refuses_call_after_pause_before_its_timers_have_run() {
             user: None,
             digest: None,
             follower: None,
+            has_released_state: false,
             labels: [].into(),
             to: to.clone(),
             message,

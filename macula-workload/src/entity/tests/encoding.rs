@@ -1,6 +1,7 @@
 //! Requests, replies and states that cannot be encoded or decoded, and the texts of handles.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -109,4 +110,50 @@ async fn entity_handles_show_their_address_or_requests() {
         provided: Arc::default(),
     };
     assert_eq!(format!("{:?}", TypedBehavior(Arc::new(kind))), r#"{"Add"}"#);
+}
+
+/// State, request and reply with a variant that can be written, and cannot be read.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+enum OneWay {
+    #[default]
+    Intact,
+    InState,
+    InMessage,
+    InReminder,
+    InReply,
+    #[serde(skip_deserializing)]
+    Unreadable,
+}
+
+impl Entity for OneWay {
+    const KIND: &str = "one-way";
+}
+
+impl Request<Self> for OneWay {
+    type Reply = Self;
+
+    async fn handle(self, state: &mut Self, cx: &mut EntityContext<Self>) -> crate::Result<Self> {
+        *state = Self::InState;
+        match self {
+            Self::InState => *state = Self::Unreadable,
+            Self::InMessage => cx.tell::<Self>("ada", &Self::Unreadable)?,
+            Self::InReminder => cx.remind("tick", Duration::ZERO, &Self::Unreadable)?,
+            Self::InReply => return Ok(Self::Unreadable),
+            Self::Intact | Self::Unreadable => {}
+        }
+        Ok(Self::Intact)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn value_that_cannot_be_read_back_is_never_committed() {
+    let node = Node::start().await.unwrap();
+    node.spawn_entities(Entities::<OneWay>::new().on::<OneWay>()).await.unwrap();
+    let address = EntityAddress::new(OneWay::KIND, "ada").unwrap();
+
+    for request in [OneWay::InState, OneWay::InMessage, OneWay::InReminder, OneWay::InReply] {
+        let error = node.entity::<OneWay>("ada").call(&request).await.unwrap_err();
+        assert_contains(error, "could not read it back");
+        assert_eq!(node.entities().stored(&address).await, Ok(None), "{request:?}");
+    }
 }

@@ -231,10 +231,12 @@ impl ShardHost {
             overflow::move_excess(address, activation);
         }
 
-        // A volatile entity keeps its replies in memory, unless it writes its record for another reason.
+        // A volatile entity keeps its replies in memory, unless it writes its record for another reason. So the replies that it
+        // drops may never have counted.
         if has_written || activation.pending.has_record {
-            self.quotas.reserve(address, charge.growth);
-            activation.pending.growth += charge.growth;
+            let growth = if options.is_volatile { charge.growth.max(0) } else { charge.growth };
+            self.quotas.reserve(address, growth);
+            activation.pending.growth += growth;
         }
 
         let (failures, work) =

@@ -39,6 +39,7 @@ impl ShardHost {
             Ok(EntityRepair::Retry) => {
                 let count = activation.record.failures.retry_now();
                 activation.pending.has_record |= count > 0;
+                let count = count + usize::from(call.attempt.has_released_state);
                 return self.finish_repair(address, activation, call, count);
             }
             Ok(EntityRepair::RemoveReminder(name)) => {

@@ -231,6 +231,7 @@ impl HostDriver {
             digest: None,
             follower: None,
             labels: [].into(),
+            has_released_state: false,
         };
         let outputs = self.handle(Input::Call(Box::new(attempt), CallResponder(Box::new(drop))));
         // The start of a retry is committed first.

@@ -47,7 +47,7 @@ impl TenantMeasurement {
 
         let expired_len = record.expired_replies_len(now_ms);
         record.prune(now_ms);
-        self.replies_len += record.replies_len() + record.reply_count() * of_keys(id);
+        self.replies_len += of_replies(id, &record);
 
         let is_reply_row = id != name;
         let tolerated_len = if is_reply_row { 0 } else { EXPIRED_LEN_MAX };
@@ -65,6 +65,11 @@ impl TenantMeasurement {
 /// Returns the usage of the keys of a record or a reply: each can need a row, and another one in the index of due times.
 pub(crate) const fn of_keys(id: &str) -> usize {
     2 * id.len()
+}
+
+/// Returns the usage of the replies in a record.
+pub(crate) fn of_replies(id: &str, record: &EntityRecord) -> usize {
+    record.replies_len() + record.reply_count() * of_keys(id)
 }
 
 /// Returns the usage of a record without its replies and failures.

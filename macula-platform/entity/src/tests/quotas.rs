@@ -161,3 +161,30 @@ async fn reading_following_and_failing_on_new_ids_leave_no_row() {
     *cluster.wall_start.lock() += secs(601);
     until(|| stored_len(&cluster) == 0).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn replies_that_a_volatile_entity_writes_later_count_until_they_expire() {
+    let cluster = with_quota(KindOptions { is_volatile: true, ..KindOptions::default() }).await;
+    for session in 0..10 {
+        let id = format!("acme/{session}");
+        call_in(&cluster, first_call(session), &id, long_reply(AccountOp::Append(1)))
+            .await
+            .unwrap();
+    }
+    assert_eq!(stored_len(&cluster), 0);
+
+    // The first entity never writes its reply.
+    for id in 1..10 {
+        let resent = first_call(99).resend(true);
+        call_in(&cluster, resent, &format!("acme/{id}"), AccountOp::Read).await.unwrap();
+    }
+    assert!(stored_len(&cluster) <= QUOTA_LEN, "{} bytes", stored_len(&cluster));
+
+    *cluster.wall_start.lock() += secs(601);
+    until(|| stored_len(&cluster) == 0).await;
+    // A measurement refuses requests for a second.
+    tokio::time::sleep(secs(1)).await;
+    let read = request("acme/0", &AccountOp::Reply(90_000, AccountOp::Read.into()));
+    let keyed = EntityRequest { once: Some("key".to_owned()), ..read };
+    Box::pin(cluster.caller.call(keyed)).await.unwrap();
+}

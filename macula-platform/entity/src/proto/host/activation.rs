@@ -138,6 +138,8 @@ pub(super) struct Activation {
     pub(super) record: EntityRecord,
     /// State of an entity whose kind stores none.
     pub(super) volatile_state: Option<Bytes>,
+    /// Bytes of the quota that are reserved for replies which such an entity has not written yet.
+    pub(super) unwritten_growth: i64,
     /// Time of the entity's row in the index of due times, after the commit in flight.
     pub(super) indexed_due: Option<u64>,
     pub(super) is_stored: bool,
@@ -173,6 +175,7 @@ impl Activation {
             actor: ActorPhase::NotRequested,
             record: EntityRecord::default(),
             volatile_state: None,
+            unwritten_growth: 0,
             indexed_due: None,
             is_stored: false,
             calls: VecDeque::new(),

@@ -68,6 +68,7 @@ fn seal<'a>(address: &EntityAddress, activation: &'a mut Activation) -> &'a Enti
         if !changes.has_record {
             return changes;
         }
+        changes.growth += std::mem::take(&mut activation.unwritten_growth);
         changes.is_deletion &= record.obsolete_ms().is_some() && changes.receivers.is_empty();
         // A full store has to be worked off.
         changes.is_deletion |= address.is_queue() && !changes.adds_data;

@@ -218,12 +218,12 @@ impl ShardHost {
         }
 
         // A measurement of the tenant does not count these replies, and notifies the entity instead.
-        if activation.calls.is_empty()
-            && self.quotas.applies_to(address)
+        if self.quotas.applies_to(address)
             && activation.record.expired_replies_len(wall_ms) > usage::EXPIRED_LEN_MAX
         {
             activation.record.prune(wall_ms);
             activation.pending.has_record |= activation.is_stored;
         }
+        self.expire_unwritten(address, activation, wall_ms);
     }
 }

@@ -185,6 +185,7 @@ impl ShardHost {
         let Some(mut activation) = self.activations.remove(address) else { return };
         let is_clean = activation.load == LoadPhase::Done && !activation.has_unfinished_work();
         self.quotas.settle(address, activation.uncommitted().map(|it| it.growth).sum(), false);
+        self.quotas.reserve(address, -activation.unwritten_growth);
         let retry = |may_have_run| Response::Retry { reason: reason.to_owned(), may_have_run };
         let refuse = |fails: bool| {
             refusal.filter(|_| fails).cloned().map_or_else(|| retry(false), Response::Refused)

@@ -231,13 +231,7 @@ impl ShardHost {
             overflow::move_excess(address, activation);
         }
 
-        // A volatile entity keeps its replies in memory, unless it writes its record for another reason. So the replies that it
-        // drops may never have counted.
-        if has_written || activation.pending.has_record {
-            let growth = if options.is_volatile { charge.growth.max(0) } else { charge.growth };
-            self.quotas.reserve(address, growth);
-            activation.pending.growth += growth;
-        }
+        self.reserve_reply(address, activation, charge, has_written);
 
         let (failures, work) =
             (&mut activation.record.failures, EntityWork::Call(attempt.message.name));

@@ -11,7 +11,7 @@ use std::task::{Poll, ready};
 use std::time::Instant;
 
 use super::ShardHost;
-use super::activation::WaitingCall;
+use super::activation::{Activation, WaitingCall};
 use super::outcome::{JobResult, reply_of};
 use super::quota::{QuotaLimit, signed};
 use crate::address::EntityAddress;
@@ -81,6 +81,43 @@ impl ShardHost {
         let adds_data = data_growth > 0 || (data_growth == 0 && keyed_growth > 0);
         let limit = if adds_data { QuotaLimit::Quota } else { QuotaLimit::Reserve };
         self.quotas.check(now, address, growth, limit).map_ok(|()| shortest)
+    }
+
+    /// Counts the outcome of a call. A volatile entity writes it only with a later commit, which no quota may refuse.
+    pub(super) fn reserve_reply(
+        &mut self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        charge: ReplyCharge,
+        is_written: bool,
+    ) {
+        if is_written {
+            self.quotas.reserve(address, charge.growth);
+            activation.pending.growth += charge.growth;
+        } else {
+            // Without a write, the replies in the store are not freed.
+            let growth = charge.growth.max(-activation.unwritten_growth);
+            self.quotas.reserve(address, growth);
+            activation.unwritten_growth += growth;
+        }
+    }
+
+    /// Frees the quota of the replies that have expired before they were written.
+    pub(super) fn expire_unwritten(
+        &mut self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        wall_ms: u64,
+    ) {
+        if activation.unwritten_growth == 0 || activation.pending.has_record {
+            return;
+        }
+
+        activation.record.prune(wall_ms);
+        let valid = signed(usage::of_replies(address.id(), &activation.record));
+        let expired = (activation.unwritten_growth - valid).max(0);
+        self.quotas.reserve(address, -expired);
+        activation.unwritten_growth -= expired;
     }
 }
 

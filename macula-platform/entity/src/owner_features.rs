@@ -34,8 +34,8 @@ impl OwnerFeature {
             }
             (Self::Follow, Response::Done(Err(Error::Unsupported(text)))) => {
                 // The id of the entity comes earlier in the text, and may have any words.
-                let request = text.rsplit_once(" has no handler for ");
-                request.is_some_and(|(_, name)| name.starts_with("macula.follow,"))
+                let request = text.rsplit_once("no handler for ");
+                request.is_some_and(|(_, name)| name.split(',').next() == Some(FOLLOW_REQUEST))
             }
             _ => false,
         }
@@ -43,7 +43,7 @@ impl OwnerFeature {
 
     pub(super) fn error(self, owner: NodeId) -> Error {
         Error::Unsupported(format!(
-            "the owner {} has a release without {self}: upgrade or drain that node",
+            "the owner {} has a release without {self}: upgrade all hosts, or drain that node",
             owner.short()
         ))
     }

@@ -42,10 +42,17 @@ impl EntityRuntime {
         request: Request,
         timeout: Duration,
     ) -> Response {
-        if node == self.0.parts.node {
-            return self.execute(&Caller::unrestricted(node), request).await;
-        }
         let feature = OwnerFeature::needed_by(&request);
+        let explain = move |response: Response| match feature {
+            Some(feature) if feature.is_missing_in(&response) => {
+                Response::Refused(feature.error(node))
+            }
+            _ => response,
+        };
+
+        if node == self.0.parts.node {
+            return explain(self.execute(&Caller::unrestricted(node), request).await);
+        }
         let request = match wire::encode(&request) {
             Ok(request) => request,
             Err(error) => return Response::Refused(Error::Invalid(error.to_string())),
@@ -68,13 +75,7 @@ impl EntityRuntime {
             ) => retry(&error, false),
             Err(error) => retry(&error, true),
         };
-
-        match feature {
-            Some(feature) if feature.is_missing_in(&response) => {
-                Response::Refused(feature.error(node))
-            }
-            _ => response,
-        }
+        explain(response)
     }
 
     /// Does the part of a call that needs the types of its kind, so that no code of the program runs in the host.

@@ -219,7 +219,7 @@ impl EntityRuntime {
 
     /// Reads the ids and states of a kind that have a prefix, or only those in the shards of this node.
     ///
-    /// A record that cannot be decoded is left out. Its owner reports the entity as failing.
+    /// A record that cannot be decoded has a state of zero bytes.
     #[doc(hidden)]
     pub async fn states(
         &self,
@@ -243,8 +243,14 @@ impl EntityRuntime {
                 let address = EntityAddress::new(kind, key.strip_prefix(&states).unwrap_or(key))?;
                 let is_own =
                     table.claim(address.shard()).is_some_and(|it| it.node == self.0.parts.node);
-                let record = EntityRecord::decode(&address, Some(row)).unwrap_or_default();
-                let state = record.state.filter(|_| is_own || !only_own);
+                if only_own && !is_own {
+                    continue;
+                }
+                let state = match EntityRecord::decode(&address, Some(row)) {
+                    Ok(record) => record.state,
+                    // No type decodes from zero bytes, so the caller sees an undecodable state, and not an absent one.
+                    Err(_) => Some(Bytes::new()),
+                };
                 found.extend(state.map(|state| (address.id().to_owned(), state)));
             }
             next = page.next_key();

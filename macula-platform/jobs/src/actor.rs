@@ -55,9 +55,26 @@ impl Jobs {
         let id = name.child_id().map_err(|error| Error::Invalid(error.to_string()))?;
         let (lease, slots) =
             (spec.lease, spec.handler.as_ref().map_or(0, |_| spec.concurrency_max));
+
+        // The client of a gateway chooses the tenant of its worker, and a name alone must create neither a record nor series.
+        let has_settings =
+            spec.declaration.options.is_some() || !spec.declaration.schedules.is_empty();
+        let creates_queue = is_lost.is_none() || queue.tenant().is_empty() || has_settings;
         let (jobs, runner) = (self.clone(), AttemptRunner::new(queue, spec));
+        if creates_queue {
+            runner.metrics();
+        }
+
         let (is_declared, is_lost) = (false.into(), is_lost.unwrap_or_default());
-        let link = Arc::new(QueueLink { jobs, runner, program, is_declared, name, is_lost });
+        let link = Arc::new(QueueLink {
+            jobs,
+            runner,
+            program,
+            creates_queue,
+            is_declared,
+            name,
+            is_lost,
+        });
         let worker = Worker::unnamed(move || {
             // Each input stands for a request or a job, so their number is bounded.
             let (inbox, id) = (InputQueue::new(1), link.jobs.0.rng.lock().next_u64());
@@ -76,6 +93,8 @@ struct QueueLink {
     jobs: Jobs,
     runner: AttemptRunner,
     program: Handle,
+    /// False if the worker declares nothing, and waits until a producer or another worker has created the queue.
+    creates_queue: bool,
     is_declared: AtomicBool,
     /// Name of the worker on its node. The first worker has that of its queue.
     name: EntityAddress,
@@ -101,6 +120,11 @@ impl QueueLink {
     }
 
     async fn declare(self: Arc<Self>) -> Input {
+        if !self.creates_queue {
+            // No tick is ever due.
+            return Input::Declared(Some(u64::MAX));
+        }
+
         let is_start = !self.is_declared.load(Ordering::Relaxed);
         let declaration = QueueDeclaration { is_start, ..self.runner.spec.declaration.clone() };
         let wait_ms = self.send(Request::Declare(declaration), TIMEOUT).await;

@@ -1,5 +1,7 @@
 //! Attempt of a job: its handler, with the time limit, the cancellation and the catching of a panic.
 
+use std::sync::OnceLock;
+
 use macula_core::clock::{Clock as _, TokioClock, format_duration};
 use macula_core::driver::InputQueue;
 use macula_core::supervision::watched;
@@ -21,17 +23,27 @@ const OUTCOMES: [&str; 6] = ["ok", "failed", "given_up", "snoozed", "undecodable
 pub(crate) struct AttemptRunner {
     pub(crate) queue: EntityAddress,
     pub(crate) spec: QueueSpec,
+    metrics: OnceLock<AttemptMetrics>,
+}
+
+pub(crate) struct AttemptMetrics {
     outcomes: [metrics::Counter; OUTCOMES.len()],
     duration: metrics::Histogram,
 }
 
 impl AttemptRunner {
-    pub(crate) fn new(queue: EntityAddress, spec: QueueSpec) -> Self {
-        let outcomes = OUTCOMES.map(
-            |it| metrics::counter!(ATTEMPTS, "queue" => queue.id().to_owned(), "outcome" => it),
-        );
-        let duration = metrics::histogram!(DURATION, "queue" => queue.id().to_owned());
-        Self { queue, spec, outcomes, duration }
+    pub(crate) const fn new(queue: EntityAddress, spec: QueueSpec) -> Self {
+        Self { queue, spec, metrics: OnceLock::new() }
+    }
+
+    /// Returns the metrics of the queue. The first call creates their series.
+    pub(crate) fn metrics(&self) -> &AttemptMetrics {
+        let queue = || self.queue.id().to_owned();
+        self.metrics.get_or_init(|| AttemptMetrics {
+            outcomes: OUTCOMES
+                .map(|it| metrics::counter!(ATTEMPTS, "queue" => queue(), "outcome" => it)),
+            duration: metrics::histogram!(DURATION, "queue" => queue()),
+        })
     }
 
     pub(crate) async fn run(
@@ -67,7 +79,7 @@ impl AttemptRunner {
         let result = result.map_or_else(|JobError(result)| result, AttemptEnd::Done);
         let is_void = cancel.send_replace(true) && matches!(result, AttemptEnd::Failed(_));
         let result = if is_void { AttemptEnd::Lost } else { result };
-        self.duration.record(TokioClock.now().saturating_duration_since(began));
+        self.metrics().duration.record(TokioClock.now().saturating_duration_since(began));
         self.record(claim, attempt, &result);
         // A thread that does not end keeps its slot, and not its job.
         if *is_blocking
@@ -84,7 +96,7 @@ impl AttemptRunner {
     }
 
     fn record(&self, claim: JobClaim, attempt: u32, result: &AttemptEnd) {
-        let [ok, failed, given_up, snoozed, undecodable, cancelled] = &self.outcomes;
+        let [ok, failed, given_up, snoozed, undecodable, cancelled] = &self.metrics().outcomes;
         let (counter, error) = match result {
             AttemptEnd::Done(_) => (ok, None),
             AttemptEnd::Failed(error) => (failed, Some(error)),

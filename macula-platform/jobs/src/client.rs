@@ -14,7 +14,6 @@ use tokio::sync::watch;
 
 use crate::outbox::JobOutbox;
 use crate::record::QueueRecord;
-use crate::rows::decode;
 use crate::status::QueueStatus;
 
 /// Time between two reads of all queues, for each queue that this node owns, in milliseconds.
@@ -60,6 +59,8 @@ impl Jobs {
 
     /// Reads the queues whose names have a prefix from the store, in order. The read needs no host.
     ///
+    /// A queue whose record cannot be decoded is [marked](QueueStatus::is_record_undecodable), so that it hides no other.
+    ///
     /// # Errors
     ///
     /// [`Error::Forbidden`] without the right to all of them, or another [`Error`] if the store cannot be read.
@@ -93,8 +94,10 @@ impl Jobs {
     async fn read(&self, prefix: &str, only_own: bool) -> Result<Vec<QueueStatus>, Error> {
         let mut queues = Vec::new();
         for (name, state) in Box::pin(self.0.entities.states(QUEUE_KIND, prefix, only_own)).await? {
-            let record: QueueRecord = decode(&format!("the record {name:?}"), &state)?;
-            queues.push(record.status(name));
+            queues.push(match QueueRecord::decode(&state) {
+                Ok(record) => record.status(name),
+                Err(_) => QueueStatus { name, is_record_undecodable: true, ..Default::default() },
+            });
         }
         Ok(queues)
     }
@@ -105,6 +108,7 @@ pub(crate) fn address(tenant: Option<&str>, queue: &str) -> Result<EntityAddress
     check_name("the name of a queue", queue)?;
     match tenant.filter(|tenant| !tenant.is_empty()) {
         Some(tenant) if tenant.contains('/') => {
+            check_name("the name of a tenant", tenant)?;
             Err(Error::Invalid(format!("the tenant {tenant:?} has a slash")))
         }
         Some(tenant) => address(None, &format!("{tenant}/{queue}")),

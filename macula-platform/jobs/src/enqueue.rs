@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_core::network::BoxedFuture;
+use macula_core::wire::normalize;
 use macula_platform_entity::{EntityAddress, EntityRuntime, Error, JobActions};
 use parking_lot::Mutex;
 
@@ -14,6 +15,7 @@ use crate::client::{Jobs, address};
 use crate::job::{Enqueued, Finished, Job, JobReport, encode};
 use crate::limits::ceil_ms;
 use crate::outbox;
+use crate::rows::JobDigest;
 use crate::wire::{NewJob, Request, TIMEOUT};
 
 /// Job that is stored when this is awaited.
@@ -26,6 +28,9 @@ pub struct Enqueue {
     body: Result<Bytes, Error>,
     new: NewJob,
     timeout: Duration,
+    refuses_conflict: bool,
+    /// Function that returns the normal form of the body, if its type is known.
+    normalize: fn(&[u8]) -> Option<Vec<u8>>,
 }
 
 /// Job that joins the commit of an entity of kind `E` when this is dropped. An invalid option fails the request.
@@ -87,16 +92,43 @@ impl Jobs {
     /// Returns a job that is stored when it is awaited. Programs call the method of their node.
     #[doc(hidden)]
     pub fn enqueue<J: Job>(&self, job: &J) -> Enqueue {
-        Enqueue::new(self.clone(), J::QUEUE.into(), encode("the job", job))
+        let untyped = Enqueue::new(self.clone(), J::QUEUE.into(), encode("the job", job));
+        Enqueue { normalize: normalize::<J>, ..untyped }
     }
 }
 
 impl Enqueue {
     pub(crate) fn new(jobs: Jobs, queue: Cow<'static, str>, body: Result<Bytes, Error>) -> Self {
-        Self { jobs, queue, tenant: None, body, new: NewJob::default(), timeout: TIMEOUT }
+        Self {
+            jobs,
+            queue,
+            tenant: None,
+            body,
+            new: NewJob::default(),
+            timeout: TIMEOUT,
+            refuses_conflict: false,
+            normalize: |_| None,
+        }
     }
 
     job_options!();
+
+    /// Fails with [`Error::Conflict`] if the key of [`once`](Self::once) has come with another job.
+    ///
+    /// Use this if a client chooses the key, so that it is not told of success for a job that was dropped. Both jobs need this
+    /// option. Only their contents are compared, and the order of a hash map or hash set does not matter.
+    pub const fn refuse_conflict(mut self) -> Self {
+        self.refuses_conflict = true;
+        self
+    }
+
+    /// Fails with [`Error::Invalid`] if the queue does not exist. By default, the first job creates its queue.
+    ///
+    /// Use this if a client chooses the [tenant](Self::tenant), so that it cannot create queues which no worker serves.
+    pub const fn require_queue(mut self) -> Self {
+        self.new.requires_queue = true;
+        self
+    }
 
     /// Sets the time limit for storing the job, which is 10 s by default.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
@@ -113,6 +145,11 @@ impl IntoFuture for Enqueue {
         Box::pin(async move {
             self.new.job.body = self.body?;
             self.new.check()?;
+            if self.refuses_conflict && self.new.once.is_some() {
+                let body = &self.new.job.body;
+                self.new.digest = Some(JobDigest::new(body, (self.normalize)(body).as_deref()));
+            }
+
             let to = address(self.tenant.as_deref(), &self.queue)?;
             outbox::enqueue(self.jobs, to, self.new, deadline_after(TokioClock.now(), self.timeout))
                 .await

@@ -180,7 +180,8 @@ pub(crate) fn encode<T: Serialize + DeserializeOwned>(
     what: &str,
     value: &T,
 ) -> Result<bytes::Bytes, Error> {
-    let body = wire::encode_readable(value)
-        .map_err(|error| Error::Invalid(format!("{what} cannot be encoded: {error}")))?;
+    let body = wire::encode_readable(value).map_err(|error| {
+        Error::Invalid(format!("{what} cannot be encoded: {}", describe(&error)))
+    })?;
     check_body(what, &body).map(|()| body)
 }

@@ -1,6 +1,7 @@
 //! Operations on one queue, by its name.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::Bytes;
 use macula_platform_entity::Error;
@@ -11,13 +12,16 @@ use crate::enqueue::Enqueue;
 use crate::rows;
 use crate::status::JobState::{self, Blocked, Dead, Delayed, Ready, Running};
 use crate::status::{JobPage, QueueStatus, StoredJob};
-use crate::wire::{JobRepair, Request, TIMEOUT};
+use crate::wire::{JobRepair, RebuildReply, Request, TIMEOUT};
 
 /// Maximum number of jobs on a page.
 const PAGE_JOBS_MAX: usize = 10_000;
 
 /// Number of jobs that one request names for a change.
 const CHANGE_JOBS: usize = 512;
+
+/// Time limit of one step of a rebuild, which reads the whole queue.
+const REBUILD_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Reference to a queue, for operators.
 ///
@@ -131,6 +135,32 @@ impl QueueRef {
     /// Removes an empty queue. A node that has spawned the queue creates it again.
     pub async fn remove(&self) -> Result<(), Error> {
         self.send(Request::Remove).await
+    }
+
+    /// Deletes the stored rows that the owner cannot decode, and counts the others again. Returns the number of deleted rows.
+    ///
+    /// The jobs in such rows are lost, and send no report. A record that cannot be decoded is replaced, and then the queue is
+    /// [paused](Self::pause). Other requests wait while the owner reads the whole queue.
+    pub async fn rebuild(&self) -> Result<u64, Error> {
+        let to = address(None, &self.name)?;
+        let mut deleted = 0;
+        let mut has_begun = false;
+        loop {
+            let step = Request::Rebuild.send(&self.jobs.0.entities, &to, REBUILD_TIMEOUT);
+            let reply: RebuildReply = match Box::pin(step).await {
+                Err(error) if has_begun => {
+                    let reason = format!("{deleted} rows were deleted, and then: {error}");
+                    return Err(Error::Unknown(reason));
+                }
+                reply => reply?,
+            };
+
+            has_begun = true;
+            deleted += reply.deleted;
+            if !reply.has_more {
+                return Ok(deleted);
+            }
+        }
     }
 
     async fn change_one(&self, repair: JobRepair, id: &str) -> Result<bool, Error> {

@@ -12,7 +12,7 @@ use crate::client::Jobs;
 use crate::job::Enqueued;
 use crate::limits::{BATCH_LEN, REQUEST_ROWS};
 use crate::rows::job_id;
-use crate::wire::{EnqueueReply, NewJob, Request, full};
+use crate::wire::{EnqueueReply, NewJob, Request};
 
 /// Jobs of one queue that are not sent yet. An outbox exists while a task sends them.
 pub(crate) type JobOutbox = VecDeque<UnsentJob>;
@@ -63,7 +63,7 @@ async fn send_all(jobs: Jobs, to: EntityAddress) {
                 let skipped = reply.skipped.iter().find(|(at, _)| *at == index);
                 let id =
                     skipped.map_or(Some(reply.first_id + index as u64), |(_, earlier)| *earlier);
-                let id = job_id(to.id(), id.ok_or_else(|| full(to.id()))?);
+                let id = job_id(to.id(), id.ok_or_else(|| reply.error(to.id(), index))?);
                 Ok(Enqueued { id, is_duplicate: skipped.is_some() })
             })));
         }

@@ -1,8 +1,11 @@
 //! Entity of a queue. Each request is one [transaction](txn) over the record and the rows, and does a bounded amount of work.
+//!
+//! Only the [rebuild] by an operator reads a whole queue.
 
 mod claims;
 mod declaration;
 mod lifecycle;
+mod rebuild;
 mod repair;
 mod timer;
 mod txn;
@@ -15,12 +18,12 @@ use macula_core::network::BoxedFuture;
 use macula_core::supervision::Backoff;
 use macula_platform_entity::{
     EntityBehavior, EntityInstance, EntityJob, EntityRuntime, Error, JobActions, JobOutcome,
-    RowActions,
+    OwnRows, RowActions,
 };
 
 use crate::record::QueueRecord;
-use crate::rows::{decode, encode};
-use crate::wire::{Request, full};
+use crate::rows::{JOB_TABLES, decode, encode};
+use crate::wire::Request;
 use declaration::DeclarationTimes;
 use txn::{QueueTxn, ReadyWindow};
 
@@ -67,12 +70,17 @@ impl QueueOwner {
         };
         admit(&request, &job, rows.is_store_full)?;
         rows.is_store_full |= request.saves_space().is_some_and(|saves| *saves);
-        let is_new = job.state.is_none() && matches!(request, Request::Declare(_));
-        let before = job.state.unwrap_or_else(|| encode(&QueueRecord::default()));
-        let (record, window) = match self.cached.take().filter(|(state, ..)| *state == before) {
-            Some((_, record, window)) => (record, window),
-            None => (decode("the record", &before)?, ReadyWindow::default()),
+
+        let is_stored = job.state.is_some();
+        let (record, window) = match self.cached.take() {
+            Some((state, record, window)) if job.state.as_ref() == Some(&state) => (record, window),
+            _ => (read_record(&job, &request, &rows).await?, ReadyWindow::default()),
         };
+        let before = job.state.unwrap_or_else(|| encode(&QueueRecord::default()));
+        let declares_queue = !is_stored && matches!(request, Request::Declare(_));
+        // Quotas refuse only calls, because the job in a message was stored before. So were the jobs that a rebuild counts.
+        let can_grow = is_call && !matches!(request, Request::Rebuild);
+
         let (now, bytes) = (TokioClock.now(), record.bytes);
         let mut txn = QueueTxn {
             entities: self.entities.clone(),
@@ -83,7 +91,8 @@ impl QueueOwner {
             rows: *rows,
             actions: JobActions::default(),
             reports: (0, 0),
-            added_len: if is_new { before.len() } else { 0 },
+            added_len: 0,
+            is_stored,
         };
         txn.load().await?;
         let next_count = timer::count_silence(&mut txn, &mut self.counted_at, now);
@@ -92,15 +101,21 @@ impl QueueOwner {
         txn.flush().await?;
         let wakes = txn.record.ready_since_ms.is_some() && txn.record.capacity(txn.now_ms) > 0;
         timer::set_reminder(&mut txn, next_count)?;
-        let QueueTxn { mut record, window, rows, mut actions, added_len, .. } = txn;
+
+        let QueueTxn { mut record, window, rows, mut actions, mut added_len, .. } = txn;
         record.version += u64::from(rows.written().0 > 0);
+        let state = record.unknown.encode_with(&record);
+        let has_changed = declares_queue || state != before;
+        if has_changed && !is_stored {
+            added_len += state.len();
+        }
+
+        // If a quota refuses the growth, a worker repeats its call without any.
         let growth = (record.bytes + added_len as u64).cast_signed() - bytes.cast_signed();
-        // Quotas refuse only calls, because the job in a message was stored before. A worker then repeats its call without growth.
-        let growth = if is_call { growth } else { growth.min(0) };
+        let growth = if can_grow { growth } else { growth.min(0) };
         actions.rows = Some(Box::new(RowActions { rows, growth, parks, wakes }));
-        let state = encode(&record);
         self.cached = Some((state.clone(), record, window));
-        Ok(JobOutcome { reply, state: (is_new || state != before).then_some(state), actions })
+        Ok(JobOutcome { reply, state: has_changed.then_some(state), actions })
     }
 
     async fn execute(
@@ -113,8 +128,8 @@ impl QueueOwner {
         Ok(match request {
             Request::Enqueue(jobs) => {
                 let reply = lifecycle::enqueue(txn, jobs, is_call).await?;
-                if !is_call && reply.skipped.iter().any(|(_, earlier)| earlier.is_none()) {
-                    return Err(full(&txn.name));
+                if !is_call && let Some(refusal) = reply.refusals.values().next() {
+                    return Err(refusal.error(&txn.name));
                 }
                 encode(&reply)
             }
@@ -129,14 +144,56 @@ impl QueueOwner {
                 encode(&())
             }
             Request::Remove => encode(&repair::remove(txn)?),
+            Request::Rebuild => encode(&Box::pin(rebuild::rebuild(txn)).await?),
             Request::Timer | Request::Wait => encode(&()),
         })
     }
 }
 
+/// Returns the record with which a request begins. Only a rebuild replaces a record that is undecodable or lost.
+async fn read_record(
+    job: &EntityJob,
+    request: &Request,
+    rows: &OwnRows,
+) -> Result<QueueRecord, Error> {
+    let name = job.address.id();
+    let damage = match (job.state.as_deref().map(QueueRecord::decode), request) {
+        (Some(Ok(record)), _) => return Ok(record),
+        (Some(Err(_)), _) => "cannot be decoded",
+        // Workers may wait for a queue that does not exist, and their requests write nothing.
+        (None, Request::Pull(_) | Request::Wait | Request::Timer) => {
+            return Ok(QueueRecord::default());
+        }
+        // A new record would number its rows from zero, and so overwrite these jobs.
+        (None, _) if has_jobs(rows).await? => "is missing",
+        (None, Request::Enqueue(_) | Request::Declare(_)) => return Ok(QueueRecord::default()),
+        (None, _) => {
+            let reason = format!("the cluster has no queue {name:?}: see `macula job list`");
+            return Err(Error::Invalid(reason));
+        }
+    };
+
+    if matches!(request, Request::Rebuild) {
+        // The limits and the claims are lost with the record, and the queue may have been paused. So no job starts yet.
+        return Ok(QueueRecord { is_paused: true, ..QueueRecord::default() });
+    }
+    Err(Error::Undecodable(format!(
+        "the record of the queue {name:?} {damage}, and its jobs are kept: see `macula job rebuild --help`"
+    )))
+}
+
+async fn has_jobs(rows: &OwnRows) -> Result<bool, Error> {
+    for (_, table) in JOB_TABLES {
+        if !rows.range(table, table, 1).await?.rows.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Refuses the requests that need no look at the record.
 fn admit(request: &Request, job: &EntityJob, is_store_full: bool) -> Result<(), Error> {
-    use Request::{Change, Enqueue, List, Pause, Remove, Status};
+    use Request::Enqueue;
     let name = job.address.id();
     Err(match request {
         Enqueue(_) if job.is_call() && is_store_full => Error::Full(format!(
@@ -144,9 +201,6 @@ fn admit(request: &Request, job: &EntityJob, is_store_full: bool) -> Result<(), 
         )),
         Enqueue(jobs) if job.is_call() && jobs.iter().any(|new| new.job.report.is_some()) => {
             Error::Forbidden("only the job of an entity can have a report".to_owned())
-        }
-        Status | List(..) | Change(..) | Pause(_) | Remove if job.state.is_none() => {
-            Error::Invalid(format!("the cluster has no queue {name:?}: see `macula job list`"))
         }
         _ => return Ok(()),
     })

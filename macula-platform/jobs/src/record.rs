@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use macula_platform_entity::Error;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::RUNNING_MAX;
+use crate::rows::{UnknownFields, decode};
 use crate::status::{JobState, QueueStatus, ScheduleStatus};
 
 /// Number of parts of a rate's period whose starts are counted together.
@@ -56,6 +58,15 @@ pub(crate) struct WorkerEntry {
     pub(crate) claims: BTreeSet<JobClaim>,
 }
 
+/// State whose jobs the record counts.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(crate) enum CountedState {
+    Known(JobState),
+    /// State of a later release. Its jobs wait in the table with this name, which this release does not read.
+    Unknown(String),
+}
+
 /// Record of a queue. Times are milliseconds since the Unix epoch.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -87,16 +98,40 @@ pub(crate) struct QueueRecord {
     /// Recent starts: the time until which they count against the rate, and their number.
     pub(crate) starts: VecDeque<(u64, usize)>,
     /// Numbers of jobs. Those that run count as ready.
-    pub(crate) counts: BTreeMap<JobState, u64>,
+    pub(crate) counts: BTreeMap<CountedState, u64>,
     pub(crate) done: u64,
     pub(crate) bytes: u64,
     pub(crate) ready_since_ms: Option<u64>,
     pub(crate) undecodable: Option<(u64, String)>,
+    /// First rows that an owner could not decode. They stay in the store, and in the counts, until a rebuild.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) undecodable_rows: BTreeSet<String>,
+    #[serde(skip)]
+    pub(crate) unknown: UnknownFields,
 }
 
 impl QueueRecord {
+    pub(crate) fn decode(state: &[u8]) -> Result<Self, Error> {
+        let mut record: Self = decode("the record", state)?;
+        record.unknown = UnknownFields::of(&record, state);
+        Ok(record)
+    }
+
+    pub(crate) fn count_of(&self, state: JobState) -> u64 {
+        self.counts.get(&CountedState::Known(state)).copied().unwrap_or(0)
+    }
+
+    /// Returns the rows that cannot be decoded, and the tables of unknown states that have jobs.
+    pub(crate) fn unreadable_rows(&self) -> Vec<String> {
+        let tables = self.counts.iter().filter_map(|(state, count)| match state {
+            CountedState::Unknown(name) if *count > 0 => Some(format!("{name}/")),
+            CountedState::Unknown(_) | CountedState::Known(_) => None,
+        });
+        tables.chain(self.undecodable_rows.iter().cloned()).collect()
+    }
+
     pub(crate) fn count(&mut self, state: JobState, change: i64) {
-        let count = self.counts.entry(state).or_default();
+        let count = self.counts.entry(CountedState::Known(state)).or_default();
         *count = count.saturating_add_signed(change);
     }
 
@@ -131,8 +166,8 @@ impl QueueRecord {
     }
 
     pub(crate) fn status(&self, name: String) -> QueueStatus {
-        let (count, running) =
-            (|state| self.counts.get(&state).copied().unwrap_or(0), self.running() as u64);
+        let count = |state| self.count_of(state);
+        let running = self.running() as u64;
         QueueStatus {
             name,
             is_paused: self.is_paused,
@@ -147,6 +182,8 @@ impl QueueRecord {
             ready_since_ms: self.ready_since_ms,
             undecodable: self.undecodable.clone(),
             schedules: self.schedules.clone(),
+            is_record_undecodable: false,
+            undecodable_rows: self.unreadable_rows(),
         }
     }
 }

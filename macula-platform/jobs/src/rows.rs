@@ -10,21 +10,35 @@
 //! | `key/KEY` | [`KeyTurns`] |
 //! | `unique/KEY` | number of the waiting job with this key |
 //! | `once/KEY` | number of the job that had this key, and the time at which the key expires |
-//! | `expiry/TIME-KEY` | empty: the index of these times |
+//! | `expiry/TIME-KEY` | the index of these times. The value is empty, or the [`JobDigest`] of the job |
+//!
+//! A later release may add fields to jobs, to keys and to the record. This release ignores them, and writes them back.
 
 use bytes::Bytes;
 use macula_core::wire;
 use macula_platform_entity::{EntityAddress, Error};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{ERROR_LEN_MAX, SUSPECT_LOSSES};
+use crate::status::JobState;
 
 pub(crate) const READY: &str = "ready/";
 pub(crate) const DELAYED: &str = "delayed/";
 pub(crate) const BLOCKED: &str = "blocked/";
 pub(crate) const DEAD: &str = "dead/";
 pub(crate) const EXPIRY: &str = "expiry/";
+pub(crate) const TURNS: &str = "key/";
+pub(crate) const UNIQUE: &str = "unique/";
+pub(crate) const ONCE: &str = "once/";
+
+/// Tables whose rows are lists of jobs.
+pub(crate) const JOB_TABLES: [(JobState, &str); 4] = [
+    (JobState::Ready, READY),
+    (JobState::Delayed, DELAYED),
+    (JobState::Blocked, BLOCKED),
+    (JobState::Dead, DEAD),
+];
 
 /// Bytes that a job counts beside its body and its key.
 const JOB_OVERHEAD: usize = 64;
@@ -53,6 +67,8 @@ pub(crate) struct JobEntry {
     /// True while the record has a claim to the job.
     #[serde(skip)]
     pub(crate) is_claimed: bool,
+    #[serde(skip)]
+    pub(crate) unknown: UnknownFields,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -71,13 +87,87 @@ pub(crate) struct JobFailures {
 }
 
 /// Jobs of one key.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct KeyTurns {
     /// Number of those that are ready, running or delayed.
     pub(crate) active: usize,
     /// Range of the numbers of the blocked ones. An operator may have deleted some.
     pub(crate) first: u64,
     pub(crate) end: u64,
+    #[serde(skip)]
+    pub(crate) unknown: UnknownFields,
+}
+
+/// Hashes that tell whether two jobs are equal.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct JobDigest {
+    /// Hash of the encoding, which is the same for all versions of a program that write these bytes.
+    body: u64,
+    /// Hash of the normal form, which is the same for all orders of a hash map.
+    normal: u64,
+}
+
+/// Stored bytes of a value, if they may have fields of a later release.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct UnknownFields(Option<Box<[u8]>>);
+
+impl JobDigest {
+    pub(crate) fn new(body: &[u8], normal_form: Option<&[u8]>) -> Self {
+        Self { body: fnv1a(body), normal: fnv1a(normal_form.unwrap_or(body)) }
+    }
+
+    /// Decodes a row of the index of expiries.
+    pub(crate) fn decode(row: &str, value: &[u8]) -> Result<Option<Self>, Error> {
+        if value.is_empty() { Ok(None) } else { decode(row, value).map(Some) }
+    }
+
+    pub(crate) const fn matches(self, other: Self) -> bool {
+        self.body == other.body || self.normal == other.normal
+    }
+}
+
+/// Hashes a job. A producer that forges a collision only gets its own job dropped, so the hash need not resist that.
+fn fnv1a(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+    })
+}
+
+impl UnknownFields {
+    /// Compares a decoded value with its stored bytes.
+    pub(crate) fn of(value: &impl Serialize, stored: &[u8]) -> Self {
+        if has_all_fields(value, stored) { Self(None) } else { Self(Some(stored.into())) }
+    }
+
+    /// Encodes the changed value together with these fields.
+    pub(crate) fn encode_with<T: Serialize + DeserializeOwned>(&self, value: &T) -> Bytes {
+        let Some(stored) = &self.0 else { return encode(value) };
+        wire::encode_over(value, stored)
+            .unwrap_or_else(|error| unreachable!("plain data has an encoding: {error}"))
+    }
+
+    /// Returns an upper bound of their length.
+    fn len(&self) -> usize {
+        self.0.as_ref().map_or(0, |stored| stored.len())
+    }
+}
+
+/// Returns true if decoding has skipped no field. Releases only add fields, so the length tells that without an allocation.
+fn has_all_fields(value: &impl Serialize, stored: &[u8]) -> bool {
+    wire::body_len(value).is_ok_and(|len| len == stored.len())
+}
+
+impl KeyTurns {
+    pub(crate) fn decode(row: &str, value: &[u8]) -> Result<Self, Error> {
+        let mut turns: Self = decode(row, value)?;
+        turns.unknown = UnknownFields::of(&turns, value);
+        Ok(turns)
+    }
+
+    /// Returns the value of the row. A key without jobs has no row.
+    pub(crate) fn to_row(&self) -> Option<Bytes> {
+        (self.active > 0).then(|| self.unknown.encode_with(self))
+    }
 }
 
 impl JobEntry {
@@ -93,6 +183,7 @@ impl JobEntry {
             + self.unique.as_ref().map_or(0, String::len)
             + report.map_or(0, |len| JOB_OVERHEAD + len)
             + self.failures.last_error.len()
+            + self.unknown.len()
     }
 
     pub(crate) const fn attempts(&self) -> u32 {
@@ -137,20 +228,35 @@ pub(crate) fn blocked(key: &str, number: u64) -> String {
     format!("{BLOCKED}{key}\t{number:016x}")
 }
 
+/// Returns the position of a blocked job among those of its key.
+pub(crate) fn blocked_number(row: &str) -> Option<u64> {
+    u64::from_str_radix(row.rsplit('\t').next()?, 16).ok()
+}
+
 pub(crate) fn turns(key: &str) -> String {
-    format!("key/{key}")
+    format!("{TURNS}{key}")
 }
 
 pub(crate) fn unique(key: &str) -> String {
-    format!("unique/{key}")
+    format!("{UNIQUE}{key}")
 }
 
 pub(crate) fn once(key: &str) -> String {
-    format!("once/{key}")
+    format!("{ONCE}{key}")
 }
 
 pub(crate) fn expiry(until_ms: u64, key: &str) -> String {
     format!("{EXPIRY}{until_ms:016x}-{key}")
+}
+
+/// Returns the row of `once` to which a row of the index of expiries belongs.
+pub(crate) fn once_of_expiry(row: &str) -> String {
+    once(row.split_once('-').unwrap_or_default().1)
+}
+
+/// Returns the first possible key after this one. No key has the character U+0000.
+pub(crate) fn after(key: &str) -> String {
+    format!("{key}\u{1}")
 }
 
 /// Returns the id of a job as programs see it. No job of another queue has it.
@@ -167,4 +273,43 @@ pub(crate) fn decode<T: DeserializeOwned>(what: &str, value: &[u8]) -> Result<T,
     wire::decode(value).map_err(|error| {
         Error::Undecodable(format!("{what} of a queue cannot be decoded: {error}"))
     })
+}
+
+/// Decodes a row of jobs. Each job keeps its own unknown fields, because jobs move between rows.
+pub(crate) fn decode_jobs(row: &str, value: &[u8]) -> Result<Vec<JobEntry>, Error> {
+    let mut jobs: Vec<JobEntry> = decode(row, value)?;
+    if has_all_fields(&jobs, value) {
+        return Ok(jobs);
+    }
+
+    // A list in MessagePack has one of three headers.
+    let mut rest = match value {
+        [0xdd, _, _, _, _, rest @ ..] | [0xdc, _, _, rest @ ..] | [_, rest @ ..] => rest,
+        [] => value,
+    };
+    for job in &mut jobs {
+        let start = rest;
+        wire::decode_next::<IgnoredAny>(&mut rest)
+            .map_err(|error| Error::Undecodable(format!("{row} is no list of jobs: {error}")))?;
+        job.unknown = UnknownFields::of(job, start.split_at(start.len() - rest.len()).0);
+    }
+    Ok(jobs)
+}
+
+/// Returns the value of a row of jobs. A row without jobs is deleted.
+pub(crate) fn encode_jobs(jobs: &[JobEntry]) -> Option<Bytes> {
+    if jobs.is_empty() {
+        return None;
+    }
+    if jobs.iter().all(|job| job.unknown.0.is_none()) {
+        return Some(encode(&jobs));
+    }
+
+    // A unit takes one byte, so this leaves the header of the list.
+    let mut value = Vec::from(encode(&vec![(); jobs.len()]));
+    value.truncate(value.len() - jobs.len());
+    for job in jobs {
+        value.extend_from_slice(&job.unknown.encode_with(job));
+    }
+    Some(value.into())
 }

@@ -54,6 +54,11 @@ pub struct QueueStatus {
     pub undecodable: Option<(u64, String)>,
     /// The schedules.
     pub schedules: Vec<ScheduleStatus>,
+    /// True if the stored record cannot be decoded. Then only the name is known, and the queue refuses all requests but a
+    /// [rebuild](crate::QueueRef::rebuild).
+    pub is_record_undecodable: bool,
+    /// Keys of the first stored rows that the owner could not decode. Their jobs still count, and do not run.
+    pub undecodable_rows: Vec<String>,
 }
 
 /// Schedule of a queue.

@@ -2,6 +2,7 @@
 
 mod audit;
 mod cluster;
+mod damage;
 mod defects;
 mod deploys;
 mod format;
@@ -10,5 +11,6 @@ mod input;
 mod limits;
 mod operators;
 mod program;
+mod refusals;
 mod reported;
 mod worlds;

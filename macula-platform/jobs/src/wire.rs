@@ -1,6 +1,6 @@
 //! Requests to a queue, and their replies. Messages of entities and the reminder make [`Request`] a stored format.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::cron::Cron;
 use crate::limits::{JOB_LEN_MAX, RUNNING_MAX, SCHEDULES_MAX};
 use crate::record::{JobClaim, QueueOptions};
-use crate::rows::{JobEntry, decode, encode};
+use crate::rows::{JobDigest, JobEntry, decode, encode};
 use crate::status::JobState;
 
 /// Default time limit of a request: enough for a takeover after a crash.
@@ -40,6 +40,8 @@ pub(crate) enum Request {
     Change(JobRepair, Vec<(String, u64)>),
     Pause(bool),
     Remove,
+    /// The reply is a [`RebuildReply`]. An owner of release 0.3.0 refuses this as unsupported.
+    Rebuild,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,15 +60,43 @@ pub(crate) struct NewJob {
     pub(crate) delay_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) once: Option<String>,
+    /// Digest with which the owner refuses another job that has the same key of `once`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) digest: Option<JobDigest>,
+    /// True if the job must not create its queue.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) requires_queue: bool,
 }
 
 /// Outcome of a batch. The reply is short, because the entity stores it.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct EnqueueReply {
     /// Number of the first job. The others follow it.
     pub(crate) first_id: u64,
-    /// Indices of the jobs that were not added: each with the job that it duplicates, or `None` if the queue is full.
+    /// Indices of the jobs that were not added: each with the job that it duplicates, or `None` if it was refused.
     pub(crate) skipped: Vec<(usize, Option<u64>)>,
+    /// Reasons of the refusals, by index. Release 0.3.0 does not know them, and refuses only in a full queue.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) refusals: BTreeMap<usize, EnqueueRefusal>,
+}
+
+/// Reason why one job of a batch was not added.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum EnqueueRefusal {
+    /// The queue has reached this `bytes_max`.
+    Full(u64),
+    Conflict,
+    UndecodableKey,
+    NoQueue,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct RebuildReply {
+    /// Number of undecodable rows that were deleted.
+    pub(crate) deleted: u64,
+    /// True if the commit was full, so that another request has to follow.
+    pub(crate) has_more: bool,
 }
 
 /// Options and schedules of one node, which it repeats while it runs.
@@ -115,6 +145,34 @@ pub(crate) enum AttemptEnd {
     Undecodable(String),
     /// The worker has cancelled the attempt, because it could not renew its lease.
     Lost,
+}
+
+impl EnqueueReply {
+    /// Returns the error for a job that was refused.
+    pub(crate) fn error(&self, queue: &str, index: usize) -> Error {
+        match self.refusals.get(&index) {
+            Some(refusal) => refusal.error(queue),
+            None => full(queue, "`bytes_max`"),
+        }
+    }
+}
+
+impl EnqueueRefusal {
+    pub(crate) fn error(self, queue: &str) -> Error {
+        match self {
+            Self::Full(bytes_max) => full(queue, &format!("`bytes_max` of {bytes_max} bytes")),
+            Self::Conflict => Error::Conflict(format!(
+                "the queue {queue:?} has got this idempotency key with another job: give each job its own key"
+            )),
+            Self::UndecodableKey => Error::Undecodable(format!(
+                "the job may be a duplicate, because the queue {queue:?} cannot decode the row of its key of `once` or `unique`: \
+                 see `macula job rebuild --help`"
+            )),
+            Self::NoQueue => Error::Invalid(format!(
+                "the cluster has no queue {queue:?}: the program has to spawn it first"
+            )),
+        }
+    }
 }
 
 impl JobRepair {
@@ -256,8 +314,8 @@ pub(crate) fn check_body(what: &str, body: &[u8]) -> Result<(), Error> {
 }
 
 /// Returns the error for a job that does not fit.
-pub(crate) fn full(queue: &str) -> Error {
+fn full(queue: &str, limit: &str) -> Error {
     Error::Full(format!(
-        "the queue {queue:?} has reached its `bytes_max`: add workers, or delete dead letters"
+        "the queue {queue:?} has reached its {limit}: add workers, or delete dead letters"
     ))
 }

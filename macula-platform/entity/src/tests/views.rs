@@ -353,7 +353,9 @@ async fn label_that_changes_its_type_is_found_by_both_types() {
 async fn damaged_record_hides_no_other_state() {
     let cluster = with_stored([0]).await;
     cluster.memory.rows.lock().insert("state/account/!".to_owned(), "damaged".into());
-    assert_eq!(cluster.caller.states(KIND, "", false).await.map(|all| all.len()), Ok(1));
+    let states = cluster.caller.states(KIND, "", false).await.unwrap();
+    let found = states.iter().map(|(id, state)| (id.as_str(), state.is_empty()));
+    assert_eq!(Vec::from_iter(found), [("!", true), ("0", false)]);
 }
 
 #[tokio::test(start_paused = true)]

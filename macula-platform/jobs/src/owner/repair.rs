@@ -7,7 +7,7 @@ use macula_platform_entity::Error;
 use super::claims::LOST;
 use super::lifecycle::{admit, release, report};
 use super::txn::QueueTxn;
-use crate::rows::{self, BLOCKED, DEAD, DELAYED, JobEntry, JobFailures, READY, decode};
+use crate::rows::{self, BLOCKED, JOB_TABLES, JobEntry, JobFailures, READY, decode_jobs};
 use crate::status::{JobPage, JobState, StoredJob};
 use crate::wire::JobRepair;
 
@@ -16,13 +16,6 @@ const PAGE_ROWS: usize = 256;
 
 const NO_TEXT: &str = "the error is empty, or had no space in the store: see the worker's log";
 
-const TABLES: [(JobState, &str); 4] = [
-    (JobState::Ready, READY),
-    (JobState::Delayed, DELAYED),
-    (JobState::Blocked, BLOCKED),
-    (JobState::Dead, DEAD),
-];
-
 /// Reads a page. A cursor is the number of a job, a dot, and the key of its row with a slash in place of a tab.
 pub(super) async fn list(
     txn: &mut QueueTxn,
@@ -30,16 +23,20 @@ pub(super) async fn list(
     after: &str,
     max: usize,
 ) -> Result<JobPage, Error> {
-    let table = TABLES.iter().find(|(of, _)| *of == state).map_or(READY, |(_, table)| table);
+    let table = JOB_TABLES.iter().find(|(of, _)| *of == state).map_or(READY, |(_, table)| table);
     let after = if after.is_empty() { (String::new(), 0) } else { parse_cursor(table, after)? };
     let read = txn.rows.range(table, &after.0, max.clamp(1, PAGE_ROWS) + 1).await?;
     let (mut jobs, mut last) = (Vec::new(), after.clone());
     let cursor = |(key, id): (String, u64)| format!("{id}.{}", key.replace('\t', "/"));
     for (key, value) in read.rows {
-        let (row, mut entries) = (rows::number_of(&key), decode::<Vec<JobEntry>>(&key, &value)?);
+        let row = rows::number_of(&key);
         if state == JobState::Running && Some(row) > txn.record.last_claimed_row() {
             return Ok(JobPage { jobs, next: None });
         }
+        let Some(mut entries) = txn.decode(&key, &value, decode_jobs) else {
+            last = (key, u64::MAX);
+            continue;
+        };
         entries.sort_by_key(|job| job.id);
         for job in entries.into_iter().filter(|job| (&key, job.id) > (&after.0, after.1)) {
             if jobs.len() >= max.max(1) {
@@ -95,7 +92,7 @@ pub(super) async fn change(
 ) -> Result<(usize, u64), Error> {
     let (mut seen, mut changed) = (0, 0);
     for (key, id) in jobs {
-        let table = TABLES.into_iter().find(|(_, table)| key.starts_with(table));
+        let table = JOB_TABLES.into_iter().find(|(_, table)| key.starts_with(table));
         let Some((state, _)) = table.filter(|_| txn.has_capacity()) else { break };
         seen += 1;
         let is_wanted =
@@ -122,6 +119,12 @@ pub(super) async fn change(
 }
 
 pub(super) fn remove(txn: &mut QueueTxn) -> Result<(), Error> {
+    if !txn.record.unreadable_rows().is_empty() {
+        return Err(Error::Conflict(format!(
+            "the queue {:?} has rows that cannot be decoded: see `macula job rebuild --help`",
+            txn.name
+        )));
+    }
     if txn.record.bytes > 0 || txn.record.next_expiry.is_some() {
         return Err(Error::Conflict(format!(
             "the queue {:?} still has jobs, or keys of `once`: delete the jobs, and wait for `once_ttl`",

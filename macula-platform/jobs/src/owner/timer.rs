@@ -8,7 +8,7 @@ use macula_platform_entity::Error;
 use super::claims::recover;
 use super::txn::QueueTxn;
 use crate::limits::{REQUEST_ROWS, ceil_ms};
-use crate::rows::{self, JobEntry, decode};
+use crate::rows::{self, decode_jobs};
 use crate::status::JobState;
 use crate::wire::Request;
 
@@ -46,28 +46,32 @@ pub(super) async fn fire(txn: &mut QueueTxn) -> Result<(), Error> {
     recover(txn).await?;
     let cursor = txn.record.next_delayed.take();
     txn.record.next_delayed = take_due(txn, rows::DELAYED, cursor, |txn, key, value| {
-        for job in decode::<Vec<JobEntry>>(key, value)? {
+        let Some(jobs) = txn.decode(key, value, decode_jobs) else { return };
+        txn.rows.set(key.to_owned(), None);
+        for job in jobs {
             txn.record.count(JobState::Delayed, -1);
             txn.place(job);
         }
-        Ok(())
     })
     .await?;
     let cursor = txn.record.next_expiry.take();
     txn.record.next_expiry = take_due(txn, rows::EXPIRY, cursor, |txn, key, _| {
-        txn.rows.set(rows::once(key.split_once('-').unwrap_or_default().1), None);
-        Ok(())
+        // An expired key has no further use, even if it cannot be decoded.
+        for row in [key.to_owned(), rows::once_of_expiry(key)] {
+            txn.record.undecodable_rows.remove(&row);
+            txn.rows.set(row, None);
+        }
     })
     .await?;
     Ok(())
 }
 
-/// Removes the first rows of a table whose time has come, and returns its new cursor.
+/// Handles the first rows of a table whose time has come, and returns its new cursor.
 async fn take_due(
     txn: &mut QueueTxn,
     table: &str,
     cursor: Option<String>,
-    handle: fn(&mut QueueTxn, &str, &Bytes) -> Result<(), Error>,
+    handle: fn(&mut QueueTxn, &str, &Bytes),
 ) -> Result<Option<String>, Error> {
     let is_next =
         |txn: &QueueTxn, key: &str| rows::number_of(key) <= txn.now_ms && txn.has_capacity();
@@ -77,10 +81,9 @@ async fn take_due(
         if !is_next(txn, key) {
             return Ok(Some(key.clone()));
         }
-        txn.rows.set(key.clone(), None);
-        handle(txn, key, value)?;
+        handle(txn, key, value);
     }
-    Ok(page.rows.pop().filter(|_| page.has_more).map(|(key, _)| key))
+    Ok(page.rows.pop().filter(|_| page.has_more).map(|(key, _)| rows::after(&key)))
 }
 
 /// Sets the reminder, unless it fires early enough.

@@ -1,21 +1,23 @@
 //! Changes of one request to a queue, and the ready rows that its owner has in memory.
+//!
+//! A row that cannot be decoded is named in the record, and is neither overwritten nor taken for an absent one. The request
+//! goes on without that row, because it also serves other jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use macula_platform_entity::{EntityRuntime, Error, JobActions, OwnRows};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use crate::limits::{BATCH_LEN, REQUEST_ROWS, RESULTS_LEN};
 use crate::record::{JobClaim, QueueRecord};
-use crate::rows::{self, JobEntry, READY, decode, encode};
+use crate::rows::{self, JobEntry, READY, decode_jobs, encode, encode_jobs};
 use crate::status::JobState;
 
 /// Length of a row from which it takes no further job, in bytes. The end of a job writes the rest of its row again.
 const ROW_LEN: usize = 16 << 10;
 
 /// Approximate length of the key of a row in the store, in bytes.
-const ROW_KEY_LEN: usize = 128;
+pub(super) const ROW_KEY_LEN: usize = 128;
 
 /// Maximum length of the only error in a row that jobs share in a full store, in bytes.
 const SHARED_ERROR_LEN_MAX: usize = 128;
@@ -25,6 +27,30 @@ const SHARED_STEP_MIN_MS: u64 = 1_024;
 
 /// Number of ready rows that the owner reads at a time, and holds beyond those with claims.
 const WINDOW_ROWS: usize = 64;
+
+/// Maximum number of undecodable rows that the record and the log name.
+const NAMED_ROWS_MAX: usize = 8;
+
+/// Function that decodes a row from its key and its value.
+type RowDecoder<T> = fn(&str, &[u8]) -> Result<T, Error>;
+
+/// Result of reading a row.
+pub(super) enum QueueRow<T> {
+    Found(T),
+    Absent,
+    Undecodable,
+}
+
+impl<T: Default> QueueRow<T> {
+    /// Returns the value that a request may change and write back; `None` if the row is undecodable.
+    pub(super) fn writable(self) -> Option<T> {
+        match self {
+            Self::Found(value) => Some(value),
+            Self::Absent => Some(T::default()),
+            Self::Undecodable => None,
+        }
+    }
+}
 
 /// First ready rows of a queue: all with claims, and at least one job without a claim if there is any.
 #[derive(Debug, Default)]
@@ -67,8 +93,10 @@ pub(super) struct QueueTxn {
     pub(super) actions: JobActions,
     /// Number and length of the reports.
     pub(super) reports: (usize, usize),
-    /// Bytes that the request adds beside jobs: errors, their rows, or the record of a new queue.
+    /// Bytes that the request adds beside jobs: errors, their rows, and keys of `once`.
     pub(super) added_len: usize,
+    /// True if the queue had a record before the request.
+    pub(super) is_stored: bool,
 }
 
 impl QueueTxn {
@@ -80,8 +108,36 @@ impl QueueTxn {
             && reports_len < RESULTS_LEN
     }
 
-    pub(super) async fn get<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<T>, Error> {
-        self.rows.get(key).await?.map(|value| decode(key, &value)).transpose()
+    pub(super) async fn get<T>(
+        &mut self,
+        key: &str,
+        decoder: RowDecoder<T>,
+    ) -> Result<QueueRow<T>, Error> {
+        let Some(value) = self.rows.get(key).await? else { return Ok(QueueRow::Absent) };
+        Ok(self.decode(key, &value, decoder).map_or(QueueRow::Undecodable, QueueRow::Found))
+    }
+
+    /// Decodes a row, or names it for the operator.
+    pub(super) fn decode<T>(
+        &mut self,
+        key: &str,
+        value: &[u8],
+        decoder: RowDecoder<T>,
+    ) -> Option<T> {
+        let error = match decoder(key, value) {
+            Ok(decoded) => return Some(decoded),
+            Err(error) => error,
+        };
+
+        let named = &mut self.record.undecodable_rows;
+        if named.len() < NAMED_ROWS_MAX && named.insert(key.to_owned()) {
+            tracing::warn!(queue = self.name, row = key, %error, "skipped an undecodable row of a queue");
+        }
+        None
+    }
+
+    pub(super) fn put_jobs(&mut self, key: String, jobs: &[JobEntry]) {
+        self.rows.set(key, encode_jobs(jobs));
     }
 
     pub(super) fn put(&mut self, key: String, value: &impl Serialize) {
@@ -90,21 +146,23 @@ impl QueueTxn {
 
     /// Reads as many ready rows as the window needs.
     pub(super) async fn load(&mut self) -> Result<(), Error> {
-        let Self { record, window, .. } = self;
-        window.end = window.end.max(record.first_row);
-        while window.end < record.end_row
-            && (record.last_claimed_row() >= Some(window.end)
-                || window.unclaimed().next().is_none())
+        self.window.end = self.window.end.max(self.record.first_row);
+        while self.window.end < self.record.end_row
+            && (self.record.last_claimed_row() >= Some(self.window.end)
+                || self.window.unclaimed().next().is_none())
         {
-            let page =
-                self.rows.range(READY, &rows::numbered(READY, window.end), WINDOW_ROWS).await?;
+            let from = rows::numbered(READY, self.window.end);
+            let page = self.rows.range(READY, &from, WINDOW_ROWS).await?;
             let last = page.rows.last().filter(|_| page.has_more);
-            window.end = last.map_or(record.end_row, |(key, _)| rows::number_of(key) + 1);
+            self.window.end = last.map_or(self.record.end_row, |(key, _)| rows::number_of(key) + 1);
+
             for (key, value) in page.rows {
-                window.rows.insert(rows::number_of(&key), decode(&key, &value)?);
+                if let Some(jobs) = self.decode(&key, &value, decode_jobs) {
+                    self.window.rows.insert(rows::number_of(&key), jobs);
+                }
             }
-            for claim in record.workers.values().flat_map(|worker| &worker.claims) {
-                window.set_claimed(*claim, true);
+            for claim in self.record.workers.values().flat_map(|worker| &worker.claims) {
+                self.window.set_claimed(*claim, true);
             }
         }
         Ok(())
@@ -122,7 +180,7 @@ impl QueueTxn {
         if let Some(due_ms) = job.due_ms.filter(|due_ms| *due_ms > self.now_ms) {
             let key = rows::aside(Some(due_ms), job.id);
             self.count_aside(&key);
-            return self.put(key, &[job]);
+            return self.put_jobs(key, &[job]);
         }
         (job.due_ms, job.is_claimed) = (Some(self.now_ms), false);
         let (mut jobs, len) =
@@ -146,8 +204,14 @@ impl QueueTxn {
         let (mut key, mut jobs) = (rows::aside(due_ms, job.id), Vec::new());
         if self.rows.is_store_full {
             let step_ms = (delay_ms.unwrap_or(0) / 8).next_power_of_two().max(SHARED_STEP_MIN_MS);
-            key = rows::aside(due_ms.map(|due_ms| due_ms | (step_ms - 1)), self.record.shared_row);
-            jobs = self.get(&key).await?.unwrap_or_default();
+            let shared_ms = due_ms.map(|due_ms| due_ms | (step_ms - 1));
+            jobs = loop {
+                key = rows::aside(shared_ms, self.record.shared_row);
+                match self.get(&key, decode_jobs).await?.writable() {
+                    Some(jobs) => break jobs,
+                    None => self.record.shared_row += 1,
+                }
+            };
             let len_max = if jobs.is_empty() { SHARED_ERROR_LEN_MAX } else { 0 };
             job.failures.last_error = rows::shortened(&job.failures.last_error, len_max);
             self.record.shared_row += u64::from(row_len(&jobs) + job.encoded_len() >= ROW_LEN);
@@ -156,7 +220,7 @@ impl QueueTxn {
         }
         jobs.push(JobEntry { due_ms: due_ms.or(Some(self.now_ms)), ..job });
         self.count_aside(&key);
-        self.put(key, &jobs);
+        self.put_jobs(key, &jobs);
         Ok(())
     }
 
@@ -189,11 +253,11 @@ impl QueueTxn {
             let found = self.window.unclaimed().find(|(at, job)| *at == row && is_wanted(job));
             return Ok(found.map(|(_, job)| job.id).and_then(|id| self.take_ready(row, id)));
         }
-        let mut jobs: Vec<JobEntry> = self.get(&key).await?.unwrap_or_default();
+        let QueueRow::Found(mut jobs) = self.get(&key, decode_jobs).await? else { return Ok(None) };
         let Some(job) = jobs.iter().position(is_wanted).map(|at| jobs.remove(at)) else {
             return Ok(None);
         };
-        self.rows.set(key, (!jobs.is_empty()).then(|| encode(&jobs)));
+        self.put_jobs(key, &jobs);
         self.record.count(state, -1);
         Ok(Some(job))
     }
@@ -202,12 +266,12 @@ impl QueueTxn {
     pub(super) async fn flush(&mut self) -> Result<(), Error> {
         for row in std::mem::take(&mut self.window.dirty) {
             let jobs = self.window.rows.remove(&row).filter(|jobs| !jobs.is_empty());
-            self.rows.set(rows::numbered(READY, row), jobs.as_ref().map(encode));
+            self.rows.set(rows::numbered(READY, row), jobs.as_deref().and_then(encode_jobs));
             self.window.rows.extend(jobs.map(|jobs| (row, jobs)));
         }
         for (jobs, _) in std::mem::take(&mut self.window.appended) {
             let row = self.record.end_row;
-            self.put(rows::numbered(READY, row), &jobs);
+            self.put_jobs(rows::numbered(READY, row), &jobs);
             self.record.end_row += 1;
             let first = self.window.unclaimed().next().map_or(row, |(first, _)| first);
             if self.window.end == row && row - first < WINDOW_ROWS as u64 {

@@ -79,16 +79,13 @@ impl Snapshot {
                         usize::from(state != JobState::Blocked);
                 }
             }
-            require!(
-                count == *record.counts.get(&state).unwrap_or(&0),
-                "{table} has {count} jobs: {record:?}"
-            );
+            require!(count == record.count_of(state), "{table} has {count} jobs: {record:?}");
         }
         require!(bytes == record.bytes, "the jobs have {bytes} bytes: {record:?}");
         for (key, count) in active {
             let turns = self.rows.get(&key).map(|row| decode::<KeyTurns>(&key, row).unwrap());
             require!(
-                count > 0 && turns.is_some_and(|it| it.active == count),
+                count > 0 && turns.as_ref().is_some_and(|it| it.active == count),
                 "{key} has {count} active jobs: {turns:?}"
             );
             needed.insert(key);

@@ -197,6 +197,7 @@ pub(super) struct Submission {
     pub(super) key: Option<String>,
     pub(super) once: Option<String>,
     pub(super) unique: Option<String>,
+    pub(super) omits_report: bool,
 }
 
 macro_rules! with_options {
@@ -256,7 +257,10 @@ impl EntityInstance for Orders {
             } else {
                 let new: Submission = decode("a submission", &job.message.body)?;
                 let enqueue = EntityEnqueue::new(&self.0, &job.address, &actions, &new.task)?;
-                with_options!(enqueue, new).report::<Order>();
+                let enqueue = with_options!(enqueue, new);
+                if !new.omits_report {
+                    enqueue.report::<Order>();
+                }
                 order.placed.push(new.task.token);
             }
             Ok(JobOutcome {

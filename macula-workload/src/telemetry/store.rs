@@ -1,7 +1,7 @@
 //! Store of the counters, gauges and histograms of this process.
 //!
 //! The labels `child` and `bucket` have values that programs choose, so their series end with the thing that the label
-//! names, as do the gauges of a queue. All other labels have a fixed set of values, and their series stay.
+//! names, as do the series of a queue. All other labels have a fixed set of values, and their series stay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -92,12 +92,13 @@ impl MetricStore {
     /// Returns the histogram of a key, or `None` if no buckets are known for its unit.
     pub(super) fn histogram(&self, key: &Key) -> Option<Histogram> {
         bounds_of(key)?;
+        self.note_record(key);
         Some(Histogram::from_arc(self.registry.get_or_create_histogram(key, Arc::clone)))
     }
 
     /// Keeps the series of a bucket or a queue from ending. A new one ends the idle ones, since no client may read the metrics.
     fn note_record(&self, key: &Key) {
-        if own_label(key, BUCKET).is_some() || key.name().starts_with("macula_job_queue_") {
+        if own_label(key, BUCKET).is_some() || key.name().starts_with("macula_job_") {
             let now = TokioClock.now();
             let is_new = self.recorded_at.lock().insert(key.clone(), now).is_none();
             if is_new {
@@ -115,19 +116,30 @@ impl MetricStore {
 
     /// Ends the series of buckets and queues that the process no longer holds.
     pub(super) fn end_idle(&self, now: Instant) {
-        // The registry has one reference to a value, and the lookup makes a second one.
-        let has_handle = |key: &Key| {
-            let value = self.registry.get_counter(key).or_else(|| self.registry.get_gauge(key));
-            value.is_some_and(|value| Arc::strong_count(&value) > 2)
-        };
         let has_ended = |key: &Key, at: &mut Instant| {
-            now.saturating_duration_since(*at) >= IDLE_MAX && !has_handle(key)
+            if now.saturating_duration_since(*at) < IDLE_MAX {
+                return false;
+            }
+            // A handle records without this store, so it counts as a record.
+            *at = now;
+            !self.has_handle(key)
         };
         let mut recorded_at = self.recorded_at.lock();
         for (key, _) in recorded_at.extract_if(.., has_ended) {
             self.registry.delete_counter(&key);
             self.registry.delete_gauge(&key);
+            self.registry.delete_histogram(&key);
         }
+    }
+
+    fn has_handle(&self, key: &Key) -> bool {
+        let number = self.registry.get_counter(key).or_else(|| self.registry.get_gauge(key));
+        let references = match number {
+            Some(number) => Arc::strong_count(&number),
+            None => self.registry.get_histogram(key).as_ref().map_or(0, Arc::strong_count),
+        };
+        // The registry has one reference to a value, and the lookup makes a second one.
+        references > 2
     }
 
     /// Ends the series of actors that no longer exist. Their counts go to [`OTHER_CHILDREN`], so no sum falls.
@@ -230,6 +242,20 @@ macula_restarts_total{child=\"workload/room-7\"} 2\n\n";
         let expected = "# TYPE macula_restarts_total counter
 macula_restarts_total{child=\"other\",path=\"workload\"} 2\n\n";
         assert_eq!(text(&store), expected);
+    }
+
+    #[test]
+    fn series_of_queue_end_after_their_last_worker() {
+        let store = MetricStore::new();
+        let attempts = store.counter(&key("macula_job_attempts_total", "queue", "a"));
+        let duration = store.histogram(&key("macula_job_duration_seconds", "queue", "a"));
+        let all = text(&store);
+        store.end_idle(TokioClock.now() + IDLE_MAX);
+        assert_eq!(text(&store), all);
+
+        drop((attempts, duration));
+        store.end_idle(TokioClock.now() + 2 * IDLE_MAX);
+        assert_eq!(text(&store), "");
     }
 
     #[tokio::test(start_paused = true)]

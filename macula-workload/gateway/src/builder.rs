@@ -191,18 +191,45 @@ impl Gateway {
 
     /// Lets clients add jobs to a queue. The rule gets the job, and so can check a field that names the user.
     ///
-    /// A resent call adds no second job, if the queue's `once_ttl` is at least three minutes.
+    /// A resent call adds no second job, if the queue's `once_ttl` is at least three minutes. An idempotency key that comes
+    /// with another job is a `conflict`.
+    ///
+    /// All users share this queue, and no quota applies. For customers, use [`enqueue_for_tenant`](Self::enqueue_for_tenant).
     pub fn enqueue<J: Job + JsonSchema>(
-        mut self,
+        self,
         rule: impl Fn(&User, &J) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.add_queue(move |user, job: &J| allow(rule(user, job)).map(|()| None))
+    }
+
+    /// Lets clients add jobs to the queue of a tenant, under its quota. The rule returns the tenant, or refuses with `None`.
+    ///
+    /// Clients use the same route as for [`enqueue`](Self::enqueue). The program spawns the queue of each tenant with
+    /// [`Queue::tenant`](macula_workload::job::Queue::tenant). A job for a tenant without a queue is `invalid`, because no
+    /// worker would run it.
+    pub fn enqueue_for_tenant<J: Job + JsonSchema>(
+        self,
+        rule: impl Fn(&User, &J) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        self.add_queue(move |user, job: &J| match rule(user, job) {
+            // An empty claim would name the shared queue, which has no quota.
+            Some(tenant) if !tenant.is_empty() => Ok(Some(tenant)),
+            _ => Err(ClientFailure::forbidden()),
+        })
+    }
+
+    /// Adds the route of a queue. The rule returns the tenant, or `None` for the shared queue.
+    fn add_queue<J: Job + JsonSchema>(
+        mut self,
+        rule: impl Fn(&User, &J) -> ClientResult<Option<String>> + Send + Sync + 'static,
     ) -> Self {
         let route = self.add(&["queues", J::QUEUE], Some(schema_of::<J>()), schema_of::<String>());
         self.listing.calls.insert(
             route,
             Box::new(move |cx, mut call| {
                 let job = call.take_body()?;
-                allow(rule(&call.user, &job))?;
-                call.enqueue(cx, &job)
+                let tenant = rule(&call.user, &job)?;
+                call.enqueue(cx, &job, tenant)
             }),
         );
         self
@@ -211,6 +238,7 @@ impl Gateway {
     /// Lets clients run the jobs of a queue. The rule gets the tenant of the queue, which is empty if it has none.
     ///
     /// Also call `spawn_queue` without a handler, so that the queue has its options, and takes jobs while no client works.
+    /// A client does not create the queue of a tenant: it waits until that queue has jobs.
     pub fn work<J>(mut self, rule: impl Fn(&User, &str) -> bool + Send + Sync + 'static) -> Self
     where
         J: Job<Output: JsonSchema> + JsonSchema,

@@ -140,15 +140,24 @@ impl ClientCall {
         }))
     }
 
-    pub(crate) fn enqueue<J: Job>(self, cx: &RouteContext, job: &J) -> ClientResult<AllowedCall> {
-        let of_serial =
-            || self.serial.map(|(session, id)| self.key("call", &format!("{session} {id}")));
-        let enqueue = cx.node.enqueue(job).timeout(self.time_left());
-        let enqueue = if let Some(key) = self.once()?.or_else(of_serial) {
-            enqueue.once(key)
-        } else {
-            enqueue
-        };
+    pub(crate) fn enqueue<J: Job>(
+        self,
+        cx: &RouteContext,
+        job: &J,
+        tenant: Option<String>,
+    ) -> ClientResult<AllowedCall> {
+        let mut enqueue = cx.node.enqueue(job).timeout(self.time_left());
+        if let Some(tenant) = tenant {
+            enqueue = enqueue.tenant(tenant).require_queue();
+        }
+
+        if let Some(key) = self.once()? {
+            enqueue = enqueue.once(key).refuse_conflict();
+        } else if let Some((session, id)) = self.serial {
+            // A resent call is the same job, even if another version of the program adds a field to it.
+            enqueue = enqueue.once(self.key("call", &format!("{session} {id}")));
+        }
+
         Ok(Box::pin(async move {
             json::encode(&enqueue.await.map_err(ClientFailure::internal)?.id, usize::MAX)
         }))

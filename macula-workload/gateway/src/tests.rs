@@ -18,6 +18,7 @@ mod machine;
 mod memory;
 mod patch;
 mod program;
+mod queues;
 mod tls;
 mod topics;
 mod views;

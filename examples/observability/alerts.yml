@@ -173,7 +173,7 @@ groups:
           summary: "{{ $labels.instance }} cannot store its entities"
           action: "The label `outcome` of macula_entity_commits_total says whether the store is full."
       - alert: MaculaQueuesNeedOperator
-        expr: max by (kind) (macula_node_finding{kind=~"dead_letters|job_backlog|queue_size_limit|jobs_undecodable"}) == 1
+        expr: max by (kind) (macula_node_finding{kind=~"dead_letters|job_backlog|queue_size_limit|jobs_undecodable|queue_undecodable|queue_rows_undecodable"}) == 1
         for: 5m
         labels: { severity: warning }
         annotations:

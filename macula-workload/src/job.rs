@@ -91,6 +91,8 @@ impl Node {
 
     /// Runs a further worker of a queue, for a process outside of the mesh that can come and go. Gateways use this.
     ///
+    /// The worker waits for the queue of a tenant, and creates it only if it has a schedule or an option for the cluster.
+    ///
     /// # Errors
     ///
     /// As [`spawn_queue`](Self::spawn_queue), but a node can have any number of such workers for one queue.

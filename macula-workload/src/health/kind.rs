@@ -188,6 +188,10 @@ kinds! {
         QueueUnreachable = "queue_unreachable", "jobs", "check the voters and the access rules; `macula entity list` must show a host of the kind macula-jobs";
         /// The node cannot complete the check of a kind's labels, so lists by label stay partial.
         LabelsPartial = "labels_partial", "entities", "deploy labels that are valid for all states, or change the named entity: `macula entity --help`";
+        /// The stored record of a queue that the node owns cannot be decoded.
+        QueueUndecodable = "queue_undecodable", "jobs", "deploy the release that has written the record, or replace it with `macula job rebuild QUEUE`";
+        /// A queue that the node owns has stored rows that cannot be decoded.
+        QueueRowsUndecodable = "queue_rows_undecodable", "jobs", "if a later release has written the rows, deploy it first; `macula job rebuild QUEUE` deletes the rows that stay undecodable";
     }
 }
 

@@ -28,6 +28,18 @@ pub(crate) fn age_s(since_ms: u64) -> u64 {
 pub(crate) fn findings(queue: &QueueStatus) -> Vec<NodeFinding> {
     let (QueueStatus { name, dead, bytes, bytes_max, .. }, mut all) = (queue, Vec::new());
     let mut add = |kind, is: &str| all.push(NodeFinding::new(kind, format!("queue {name:?} {is}")));
+    if queue.is_record_undecodable {
+        add(Kind::QueueUndecodable, "has a record that cannot be decoded, so its jobs are unknown");
+        return all;
+    }
+
+    if !queue.undecodable_rows.is_empty() {
+        // The rest of a row's key may name a customer.
+        let tables: BTreeSet<_> =
+            queue.undecodable_rows.iter().filter_map(|row| row.split('/').next()).collect();
+        let tables = Vec::from_iter(tables).join(", ");
+        add(Kind::QueueRowsUndecodable, &format!("has rows that cannot be decoded, in: {tables}"));
+    }
     if *dead > 0 {
         let letters = if *dead == 1 { "letter" } else { "letters" };
         add(Kind::DeadLetters, &format!("has {dead} dead {letters}"));
@@ -56,10 +68,28 @@ pub(crate) async fn watch(jobs: Jobs, reported: ReportedFindings) {
         let names = queues.iter().map(|queue| queue.name.clone()).collect();
         // The crate `metrics` cannot end a series, and zeros keep the sums over all nodes right.
         owned.difference(&names).for_each(|name| record_queue(name, &QueueStatus::default(), 0));
-        for queue in &queues {
+        // Zeros would show a queue as empty whose counts are unknown.
+        for queue in queues.iter().filter(|queue| !queue.is_record_undecodable) {
             record_queue(&queue.name, queue, queue.ready_since_ms.map_or(0, age_s));
         }
         reported.set("queues", queues.iter().flat_map(findings));
         owned = names;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Kind, QueueStatus, findings};
+
+    #[test]
+    fn findings_name_undecodable_data_without_its_keys() {
+        let mut queue = QueueStatus::default();
+        queue.is_record_undecodable = true;
+        assert!(findings(&queue).iter().map(|it| it.kind).eq([Kind::QueueUndecodable]));
+
+        queue.is_record_undecodable = false;
+        queue.bytes_max = 100;
+        queue.undecodable_rows = vec!["key/ada".into(), "key/bob".into(), "ready/1".into()];
+        assert!(findings(&queue)[0].reason.ends_with("in: key, ready"));
     }
 }

@@ -116,6 +116,7 @@ const CASES: &[(&str, &[&str], Answers)] = &[
     ("job delete", &["a", "b"], With(r#"{ "queue": "HOSTILE" }"#)),
     ("job pause", &["a"], With(r#"{ "queue": "HOSTILE" }"#)),
     ("job resume", &["a"], With(r#"{ "queue": "HOSTILE" }"#)),
+    ("job rebuild", &["a"], With(r#"{ "queue": "HOSTILE" }"#)),
     ("job remove", &["a"], With(r#"{ "queue": "HOSTILE" }"#)),
     ("dht get", &["a"], With(r#"{ "found": true }"#)),
     ("dht put", &["a", "b"], With(r#"{ "reached": true }"#)),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use macula_core::escape;
 use macula_workload::admin::op::job::{JobFields, STATES};
 use macula_workload::admin::op::{self, job_queue::QueueFields};
+use macula_workload::health::FindingKind;
 use serde_json::{Value, json};
 
 use super::client::{TargetArgs, millis, query};
@@ -105,6 +106,12 @@ pub(super) enum JobCommand {
     /// Remove an empty queue. A node that has spawned the queue creates it again.
     #[command(after_help = "Example:\n  macula job remove acme/mail")]
     Remove(QueueArgs),
+    /// Delete the rows of a queue that cannot be decoded, and count its jobs again.
+    ///
+    /// The jobs in deleted rows are lost. If a later release has written them, deploy that release first. A record that cannot be
+    /// decoded is replaced, and the queue is then paused.
+    #[command(after_help = "Example:\n  macula job rebuild mail")]
+    Rebuild(QueueArgs),
 }
 
 pub(super) fn run(command: JobCommand) -> Result<(), CommandFailure> {
@@ -143,7 +150,17 @@ pub(super) fn run(command: JobCommand) -> Result<(), CommandFailure> {
             let done = query(&target, op::QueueRemove { queue })?;
             done.print(&target, |done| format!("removed {}", done.queue))
         }
+        JobCommand::Rebuild(queue) => rebuild(queue),
     }
+}
+
+fn rebuild(args: QueueArgs) -> Result<(), CommandFailure> {
+    let done = query(&args.target, op::QueueRebuild { queue: args.queue })?;
+    done.print(&args.target, |done| {
+        let rows = count(done.deleted, "row", "rows");
+        let note = if done.paused { "; it is paused until `macula job resume`" } else { "" };
+        format!("rebuilt {} and deleted {rows}{note}", done.queue)
+    })
 }
 
 fn repair(selection: JobSelection, repair: &str, verb: &str) -> Result<(), CommandFailure> {
@@ -176,10 +193,17 @@ fn queues(all: &[QueueFields]) -> String {
         findings.extend(queue.findings.iter().map(|it| json!({ "warning": it.reason })));
     }
     let columns = [&["queue", "paused"], &STATES[..], &["done", "backlog_s", "bytes"]].concat();
-    let rows: Vec<_> = all.iter().map(|queue| json!(queue)).collect();
+    let rows: Vec<_> = all.iter().map(queue_row).collect();
     let text = report(&count(all.len(), "queue", "queues"), "", &table(&columns, &rows));
     let text = report(&text, "", &table(&["queue", "schedule", "cron", "next"], &ticks));
     report(&text, "", &table(&["warning"], &findings))
+}
+
+/// Returns the cells of a queue. Counts that are unknown stay empty.
+fn queue_row(queue: &QueueFields) -> Value {
+    let is_unknown =
+        queue.findings.iter().any(|it| it.kind == FindingKind::QueueUndecodable.name());
+    if is_unknown { json!({ "queue": queue.queue }) } else { json!(queue) }
 }
 
 fn jobs(jobs: &[JobFields], next: Option<&str>) -> String {

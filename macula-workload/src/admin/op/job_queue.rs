@@ -28,7 +28,7 @@ pub struct QueueListing {
     pub queues: Vec<QueueFields>,
 }
 
-/// Queue, with the number of its jobs in each state.
+/// Queue, with the number of its jobs in each state. With the finding `queue_undecodable`, the numbers are unknown.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct QueueFields {
     pub queue: String,
@@ -143,19 +143,58 @@ impl Handler for QueueRemove {
     }
 }
 
+/// Delete the rows of a queue that cannot be decoded, and count the others again. The jobs in deleted rows are lost.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct QueueRebuild {
+    /// The queue.
+    pub queue: String,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RebuiltQueue {
+    pub queue: String,
+    /// Number of rows that were deleted.
+    pub deleted: u64,
+    /// True if no job starts. A queue whose record was replaced is paused.
+    pub paused: bool,
+}
+
+impl Handler for QueueRebuild {
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let queue = hosted(call.node, &self.queue).await?;
+        let deleted = queue.rebuild().await.map_err(failure_of)?;
+        let status = queue.status().await.map_err(|error| {
+            Error::Unknown(format!("{deleted} rows were deleted, and then: {error}"))
+        })?;
+        Ok(RebuiltQueue { queue: self.queue, deleted, paused: status.is_paused })
+    }
+}
+
 /// Returns a queue that exists, with its status.
 pub(super) async fn open(
     node: &NodeContext,
     name: &str,
 ) -> Result<(QueueRef, QueueStatus), RequestFailure> {
+    let queue = hosted(node, name).await?;
+    let status = queue.status().await.map_err(failure_of)?;
+    Ok((queue, status))
+}
+
+/// Returns a queue, if its name is valid and some node can own it.
+async fn hosted(node: &NodeContext, name: &str) -> Result<QueueRef, RequestFailure> {
     check_name("the name of a queue", name)?;
     if !node.entities.has_host(QUEUE_KIND).await? {
         let reason = "no node hosts queues: start a program that spawns one. `macula job list` shows the stored queues";
         return Err(Error::Unavailable(reason.to_owned()).into());
     }
-    let queue = node.jobs.queue(name);
-    match queue.status().await {
-        Err(Error::Invalid(reason)) => Err(RequestFailure::new(ErrorCode::NotFound, reason)),
-        status => Ok((queue, status?)),
+    Ok(node.jobs.queue(name))
+}
+
+/// Converts the error of a request without arguments, which is invalid only if its queue does not exist.
+fn failure_of(error: Error) -> RequestFailure {
+    match error {
+        Error::Invalid(reason) => RequestFailure::new(ErrorCode::NotFound, reason),
+        error => error.into(),
     }
 }

@@ -143,3 +143,22 @@ fn operation_does_not_wait_for_a_host_of_queues() -> test::Result {
         Ok(())
     })
 }
+
+#[test]
+fn rebuild_keeps_a_healthy_queue_and_creates_none() -> test::Result {
+    LocalMesh::simulated(1).run(async |mesh| {
+        let node = mesh.node(0);
+        node.spawn_queue(Queue::<Mail>::new()).await?;
+        for _ in 0..3 {
+            node.enqueue(&Mail(String::new())).key("a").await?;
+        }
+
+        let before = node.jobs().queues("").await?;
+        let rebuilt = mail(&node, "queue_rebuild", json!({})).await.unwrap();
+        assert_eq!(rebuilt["deleted"], 0);
+        let absent = ask(&node, "queue_rebuild", json!({ "queue": "other" })).await;
+        assert_fails(absent, ErrorCode::NotFound, "no queue");
+        assert_eq!(node.jobs().queues("").await?, before);
+        Ok(())
+    })
+}

@@ -30,7 +30,8 @@ fn with_tenants(test: impl AsyncFnOnce(TestSite) + 'static) {
         test(site).await;
         Ok(())
     };
-    let mesh = LocalMesh::simulated(1).config(|_, config| config.entities.tenant_quota_kib = 64);
+    let mesh =
+        LocalMesh::simulated(1).config(|_, config| config.entities.settings.tenant_quota_kib = 64);
     mesh.run(run).unwrap();
 }
 

@@ -56,7 +56,7 @@ fn tenant_at_its_quota_holds_up_no_job_of_another() {
         let job = "x".repeat(40_000);
         let mut red = site.client("ada red").await;
         assert_has!(red.call(ENQUEUE, "", &*job).await, {"type": "reply"});
-        assert_has!(red.call(ENQUEUE, "blue", &*job).await, {"code": "full"});
+        assert_has!(red.call(ENQUEUE, "", &*job).await, {"code": "full"});
 
         let mut blue = site.client("bob blue").await;
         assert_has!(blue.call(ENQUEUE, "", job).await, {"type": "reply"});

@@ -9,6 +9,10 @@ const MICRO: u64 = 1_000_000;
 /// Time after which a peer may try again that a full table has refused.
 const FULL_TABLE_RETRY: Duration = Duration::from_secs(1);
 
+/// Minimum interval between the sweeps that new peers cause. A sweep visits the whole table, so with one for each new
+/// peer, a refusal would cost more than the work that it refuses.
+const FULL_TABLE_SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Fill rate and capacity of a token bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TokenRate {
@@ -74,9 +78,9 @@ impl TokenBucket {
 /// Treatment of a new peer while the table of a [`PeerRateLimiter`] is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FullTablePolicy {
-    /// Sweeps the table. If it stays full, the new peer replaces another one.
+    /// Sweeps the table, at most ten times a second. If it stays full, the new peer replaces another one.
     Evict,
-    /// Sweeps the table. If it stays full, the new peer is refused.
+    /// Sweeps the table, at most ten times a second. If it stays full, the new peer is refused.
     Refuse,
     /// Refuses the new peer until the next periodic sweep, so that forged keys cause no sweeps.
     RefuseUntilSweep,
@@ -131,9 +135,9 @@ impl<K: Ord> PeerRateLimiter<K> {
         let rate = self.rate;
         let needs_room = self.buckets.len() >= self.peers_max && !self.buckets.contains_key(&peer);
         let unswept_for = now.saturating_duration_since(*self.swept_at.get_or_insert(now));
-        if unswept_for >= self.sweep_interval
-            || (needs_room && self.policy != FullTablePolicy::RefuseUntilSweep)
-        {
+        let may_sweep_early = self.policy != FullTablePolicy::RefuseUntilSweep
+            && unswept_for >= FULL_TABLE_SWEEP_INTERVAL;
+        if unswept_for >= self.sweep_interval || (needs_room && may_sweep_early) {
             self.swept_at = Some(now);
             self.buckets.retain(|_, bucket| !bucket.is_full(now, rate));
         }
@@ -226,6 +230,22 @@ mod tests {
             assert_eq!(limiter.take(now + later, 3, 1), Ok(()));
             assert_eq!(limiter.peer_count(), 2);
             assert_eq!(limiter.take(now + later, 1, 5).is_ok(), is_evicted);
+        }
+    }
+
+    #[test]
+    fn full_table_is_not_swept_for_each_new_peer() {
+        for policy in [FullTablePolicy::Refuse, FullTablePolicy::Evict] {
+            let (mut limiter, start) = full_table(policy);
+            let mut sweeps = 0;
+
+            for peer in 3..=250 {
+                let now = start + Duration::from_millis(peer.into());
+                let _is_admitted = limiter.take(now, peer, 5).is_ok();
+                sweeps += usize::from(limiter.swept_at == Some(now));
+            }
+
+            assert_eq!(sweeps, 2, "{policy:?}");
         }
     }
 

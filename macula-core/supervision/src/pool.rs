@@ -1,6 +1,6 @@
 //! Pools: supervised workers that take calls from one bounded queue.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -245,7 +245,12 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
     pub fn split(self) -> (ChildSpec, PoolHandle<Q, R>) {
         let Self { supervisor, ids, backoff, queue_len_max, retry, run } = self;
         let shared = Arc::new(PoolShared {
-            queue: Mutex::new(JobQueue { jobs: VecDeque::new(), running: 0, is_open: false }),
+            queue: Mutex::new(JobQueue {
+                jobs: BTreeMap::new(),
+                next_serial: 0,
+                running: 0,
+                is_open: false,
+            }),
             change: Notify::new(),
             workers: ids.len(),
             queue_len_max,
@@ -329,20 +334,13 @@ struct PoolJob<Q, R> {
 }
 
 struct JobQueue<Q, R> {
-    jobs: VecDeque<PoolJob<Q, R>>,
+    /// Waiting calls by their serial numbers, so the oldest is the first.
+    jobs: BTreeMap<u64, PoolJob<Q, R>>,
+    next_serial: u64,
     /// Number of calls that workers run.
     running: usize,
     /// True while the supervisor of the workers runs.
     is_open: bool,
-}
-
-impl<Q, R> JobQueue<Q, R> {
-    fn remove_cancelled(&mut self) -> VecDeque<PoolJob<Q, R>> {
-        let jobs = std::mem::take(&mut self.jobs).into_iter();
-        let (cancelled, waiting) = jobs.partition(|job| job.reply.is_closed());
-        self.jobs = waiting;
-        cancelled
-    }
 }
 
 /// State that the workers and the handles of a pool share.
@@ -359,32 +357,33 @@ struct PoolShared<Q, R> {
 }
 
 impl<Q, R> PoolShared<Q, R> {
-    fn push(&self, job: PoolJob<Q, R>) -> Result<(), PoolError> {
-        // Dropped after the lock is released, as the job itself is.
-        let cancelled;
+    /// Queues a call. A cancelled call removes its own job, so a full queue refuses without a search.
+    fn push(&self, job: PoolJob<Q, R>) -> Result<PoolTicket<'_, Q, R>, PoolError> {
         let mut queue = self.queue.lock();
         if !queue.is_open {
             return Err(PoolError::Stopped);
         }
+
         // A free worker takes its job a moment later.
         let free = self.workers.saturating_sub(queue.running);
         if queue.jobs.len() >= self.queue_len_max.saturating_add(free) {
-            cancelled = queue.remove_cancelled();
-            if cancelled.is_empty() {
-                return Err(PoolError::Full { queue_len_max: self.queue_len_max });
-            }
+            return Err(PoolError::Full { queue_len_max: self.queue_len_max });
         }
-        queue.jobs.push_back(job);
+
+        let serial = queue.next_serial;
+        queue.next_serial += 1;
+        queue.jobs.insert(serial, job);
         drop(queue);
+
         self.change.notify_one();
-        Ok(())
+        Ok(PoolTicket { pool: self, serial })
     }
 
     /// Takes the next call whose caller still waits.
     fn take(&self) -> Option<(PoolJob<Q, R>, RunningJob<'_, Q, R>)> {
         loop {
             let mut queue = self.queue.lock();
-            let job = queue.jobs.pop_front()?;
+            let job = queue.jobs.first_entry()?.remove();
             let is_wanted = !job.reply.is_closed();
             queue.running += usize::from(is_wanted);
             // The job is dropped without the lock.
@@ -402,6 +401,20 @@ impl<Q, R> PoolShared<Q, R> {
         let jobs = std::mem::take(&mut queue.jobs);
         drop(queue);
         drop(jobs);
+    }
+}
+
+/// Guard that removes the job of a cancelled call from the queue, unless a worker has taken it.
+struct PoolTicket<'a, Q, R> {
+    pool: &'a PoolShared<Q, R>,
+    serial: u64,
+}
+
+impl<Q, R> Drop for PoolTicket<'_, Q, R> {
+    fn drop(&mut self) {
+        let job = self.pool.queue.lock().jobs.remove(&self.serial);
+        // The destructor of the input is code of the program, so it runs without the lock.
+        drop(job);
     }
 }
 
@@ -479,8 +492,12 @@ impl<Q: Send + 'static, R: Send + 'static> PoolHandle<Q, R> {
         let (reply, result) = oneshot::channel();
         // Dropped with this future.
         let (_caller, cancelled) = oneshot::channel();
-        self.shared.push(PoolJob { input, reply, cancelled, hold })?;
-        result.await.unwrap_or(Err(PoolError::Stopped))
+        let ticket = self.shared.push(PoolJob { input, reply, cancelled, hold })?;
+        let result = result.await.unwrap_or(Err(PoolError::Stopped));
+
+        // A job with a result has left the queue, so the ticket need not take the lock.
+        std::mem::forget(ticket);
+        result
     }
 }
 

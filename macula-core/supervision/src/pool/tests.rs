@@ -205,3 +205,21 @@ async fn pool_skips_queued_job_of_dropped_call() {
     assert_eq!((stage.begun.load(Ordering::Relaxed), stage.pool.waiting()), (1, 0));
     stage.root.stop().await;
 }
+
+#[tokio::test]
+async fn cancelled_call_leaves_queue_without_search_by_later_calls() {
+    let stage = start(|pool| pool.queue_len_max(3)).await;
+    let running = [stage.call(Job::Wait), stage.call(Job::Wait)];
+    stage.begun(2).await;
+    let first = stage.call(Job::Echo(1));
+    let cancelled = stage.call(Job::Echo(2));
+    let last = stage.call(Job::Echo(3));
+
+    drop(cancelled);
+    assert_eq!(stage.pool.waiting(), 2);
+
+    drop(running);
+    assert_eq!(first.await, Ok(1));
+    assert_eq!(last.await, Ok(3));
+    stage.root.stop().await;
+}

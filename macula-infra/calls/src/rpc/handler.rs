@@ -70,8 +70,8 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
         for task in ended {
             task.call().refuse(&task.call().timed_out());
         }
-        let overloaded = |task: &T, reason: &str| {
-            task.call().refuse(&CallError::Refused(CallRefusal::Overloaded(reason.to_owned())));
+        let overloaded = |task: &T, reason: String| {
+            task.call().refuse(&CallError::Refused(CallRefusal::Overloaded(reason)));
         };
         match decision {
             ConcurrencyDecision::Runs(task) => {
@@ -79,13 +79,17 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
             }
             ConcurrencyDecision::Waits => {}
             ConcurrencyDecision::Replaces(task) => {
-                overloaded(
-                    &task,
-                    "the queue is full, and the caller has more than its share of it",
+                let reason = format!(
+                    "the queue is full (queue_max = {queue_max}), and the caller has more than its share of it"
                 );
+                overloaded(&task, reason);
             }
             ConcurrencyDecision::Full(task) => {
-                overloaded(&task, "the limits of running and queued calls are reached");
+                let reason = format!(
+                    "the limits of running and queued calls are reached (concurrency_max = {}, queue_max = {queue_max})",
+                    self.0.concurrency_max
+                );
+                overloaded(&task, reason);
             }
         }
     }

@@ -108,10 +108,19 @@ impl NodeRoutes {
     }
 }
 
+/// Use of the routes to a node. Uses are ordered by their time.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RouteUse {
+    at: Instant,
+    node: NodeId,
+}
+
 /// Relays that lead to each node.
 #[derive(Debug, Default)]
 pub struct RouteTable {
     nodes: BTreeMap<NodeId, NodeRoutes>,
+    /// One use of each node, the oldest first. To keep datagrams cheap, only an eviction replaces it by the latest use.
+    by_use: BTreeSet<RouteUse>,
     #[cfg(any(test, feature = "turmoil"))]
     bug: Option<ForwardingDefect>,
 }
@@ -227,6 +236,7 @@ impl RouteTable {
         self.nodes.retain(|node, known| {
             is_known(*node) || now.saturating_duration_since(known.used) < IDLE_MAX
         });
+        self.by_use.retain(|used| self.nodes.contains_key(&used.node));
         self.nodes.len()
     }
 
@@ -246,19 +256,32 @@ impl RouteTable {
     /// are removed if there are too many.
     fn routes(&mut self, now: Instant, node: NodeId) -> &mut NodeRoutes {
         if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&node) {
-            self.nodes.retain(|_, known| now.saturating_duration_since(known.used) < IDLE_MAX);
-            if self.nodes.len() >= NODES_MAX {
-                let oldest = self.nodes.iter().min_by_key(|(_, known)| known.used);
-                let oldest = oldest.map(|(node, _)| *node);
-                oldest.and_then(|node| self.nodes.remove(&node));
+            self.evict(now);
+        }
+        self.nodes.entry(node).or_insert_with(|| {
+            self.by_use.insert(RouteUse { at: now, node });
+            NodeRoutes { relays: Vec::new(), silent_since: None, looked_up_at: None, used: now }
+        })
+    }
+
+    /// Removes the least recently used node of a full table, and all idle ones.
+    ///
+    /// Each datagram of a relay can name a new node, so this visits only the oldest entries.
+    fn evict(&mut self, now: Instant) {
+        while let Some(&RouteUse { at, node }) = self.by_use.first() {
+            let may_be_idle = now.saturating_duration_since(at) >= IDLE_MAX;
+            if self.nodes.len() < NODES_MAX && !may_be_idle {
+                return;
+            }
+
+            self.by_use.pop_first();
+            let used = self.nodes.get(&node).map_or(at, |known| known.used);
+            if used > at {
+                self.by_use.insert(RouteUse { at: used, node });
+            } else {
+                self.nodes.remove(&node);
             }
         }
-        self.nodes.entry(node).or_insert_with(|| NodeRoutes {
-            relays: Vec::new(),
-            silent_since: None,
-            looked_up_at: None,
-            used: now,
-        })
     }
 }
 

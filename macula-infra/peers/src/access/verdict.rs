@@ -6,7 +6,7 @@
 //! These decisions are about actions that earlier releases did not check. So that a node with older
 //! rules keeps working, the default does not apply to them, nor does a rule for all nodes and names.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -48,8 +48,36 @@ pub enum Verdict {
 #[derive(Debug, Default)]
 pub(super) struct NodeCache {
     roles: Mutex<BTreeMap<NodeId, Arc<[String]>>>,
-    /// Time of the last audit entry about each node.
-    reported: Mutex<BTreeMap<NodeId, Instant>>,
+    reported: Mutex<ReportedNodes>,
+}
+
+/// Nodes with a recent audit entry. Each refusal for lack of memory looks here, so no step visits all nodes.
+#[derive(Debug, Default)]
+struct ReportedNodes {
+    nodes: BTreeSet<NodeId>,
+    /// The same nodes, the oldest entry first.
+    by_age: VecDeque<ReportedNode>,
+}
+
+#[derive(Debug)]
+struct ReportedNode {
+    node: NodeId,
+    until: Instant,
+}
+
+impl ReportedNodes {
+    /// Adds a node. Returns false if the node has a recent entry, or if too many nodes have one.
+    fn insert(&mut self, now: Instant, node: NodeId) -> bool {
+        while let Some(expired) = self.by_age.pop_front_if(|oldest| oldest.until <= now) {
+            self.nodes.remove(&expired.node);
+        }
+
+        if self.nodes.len() >= REPORTED_MAX || !self.nodes.insert(node) {
+            return false;
+        }
+        self.by_age.push_back(ReportedNode { node, until: now + REPORT_INTERVAL });
+        true
+    }
 }
 
 #[doc(hidden)]
@@ -108,11 +136,8 @@ impl Authorizer {
 
     /// Adds a denial to the audit, unless there was an entry about the same node lately.
     pub fn report(&self, node: NodeId, action: Action, name: ProtectedResource<'_>, reason: &str) {
-        let (now, mut reported) = (TokioClock.now(), self.0.cache.reported.lock());
-        reported.retain(|_, at| now.saturating_duration_since(*at) < REPORT_INTERVAL);
-        if reported.len() < REPORTED_MAX && !reported.contains_key(&node) {
-            reported.insert(node, now);
-            drop(reported);
+        let is_due = self.0.cache.reported.lock().insert(TokioClock.now(), node);
+        if is_due {
             self.audit_denial(node, action, name.parts().0, reason);
         }
     }

@@ -1,8 +1,13 @@
 //! Concurrency limit with a bounded queue, both shared fairly by the callers.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
 
 use macula_core::fair_shares::{FairShares, SHARES};
+
+/// Maximum number of queued tasks that an arrival at a full queue checks for their end. Most arrivals are rejected
+/// during an overload, so the cost of a rejection must not grow with the queue.
+const CHECKS_MAX: usize = 8;
 
 /// Runs up to a maximum number of tasks, queues a maximum number, and rejects further ones.
 ///
@@ -17,6 +22,19 @@ pub(crate) struct ConcurrencyLimit<C, T> {
     waiting_max: usize,
     /// Callers with queued tasks, in the order of their turns.
     turns: VecDeque<C>,
+    /// Number of queued tasks to which each caller is entitled; at least one.
+    share: usize,
+    /// Callers with more queued tasks than `share`. The queue holds fewer than [`SHARES`] of them.
+    above_share: BTreeSet<C>,
+    /// Position that an arrival at the full queue has checked last.
+    checked: Option<WaitingPosition<C>>,
+}
+
+/// Position of a task in the queue of its caller.
+#[derive(Debug, Clone, Copy)]
+struct WaitingPosition<C> {
+    caller: C,
+    index: usize,
 }
 
 /// Decision about a new task.
@@ -41,6 +59,9 @@ impl<C: Ord + Copy, T> ConcurrencyLimit<C, T> {
             waiting_len: 0,
             waiting_max,
             turns: VecDeque::new(),
+            share: (waiting_max / SHARES).max(1),
+            above_share: BTreeSet::new(),
+            checked: None,
         }
     }
 
@@ -57,7 +78,7 @@ impl<C: Ord + Copy, T> ConcurrencyLimit<C, T> {
             return (ConcurrencyDecision::Runs(task), over);
         }
         if self.waiting_len >= self.waiting_max {
-            over.extend(self.remove(is_over));
+            over.extend(self.remove_next_over(&is_over));
         }
         if self.waiting_len < self.waiting_max {
             self.push(caller, task);
@@ -97,6 +118,9 @@ impl<C: Ord + Copy, T> ConcurrencyLimit<C, T> {
         }
         tasks.push_back(task);
         self.waiting_len += 1;
+        if tasks.len() == self.share + 1 {
+            self.above_share.insert(caller);
+        }
     }
 
     /// Removes one queued task of a caller. The turns are up to the user.
@@ -104,6 +128,9 @@ impl<C: Ord + Copy, T> ConcurrencyLimit<C, T> {
         let tasks = self.waiting.get_mut(&caller)?;
         let task = pop(tasks)?;
         self.waiting_len -= 1;
+        if tasks.len() == self.share {
+            self.above_share.remove(&caller);
+        }
         if tasks.is_empty() {
             self.waiting.remove(&caller);
         }
@@ -112,15 +139,13 @@ impl<C: Ord + Copy, T> ConcurrencyLimit<C, T> {
 
     /// Removes the newest task of the caller with the most queued tasks, if a task of `caller` may replace it.
     fn displace(&mut self, caller: C) -> Option<T> {
-        let len = |caller| self.waiting.get(&caller).map_or(0, VecDeque::len);
-        let share = (self.waiting_max / SHARES).max(1);
-        if len(caller) >= share {
+        if self.len_of(caller) >= self.share {
             return None;
         }
-        let greediest = self.turns.iter().copied().max_by_key(|other| len(*other))?;
-        // More than one task, so that the caller keeps its turn.
-        let is_above_share = len(greediest) > share;
-        is_above_share.then(|| self.pop(greediest, VecDeque::pop_back)).flatten()
+
+        // A caller above its share has more than one task, so it keeps its turn.
+        let greediest = self.above_share.iter().copied().max_by_key(|other| self.len_of(*other))?;
+        self.pop(greediest, VecDeque::pop_back)
     }
 
     /// Removes the oldest tasks of a caller that are over, so that they hold no memory.
@@ -129,30 +154,61 @@ impl<C: Ord + Copy, T> ConcurrencyLimit<C, T> {
         while let Some(task) = self.pop(caller, |tasks| tasks.pop_front_if(|task| is_over(task))) {
             removed.push(task);
         }
-        if !removed.is_empty() && !self.waiting.contains_key(&caller) {
-            self.turns.retain(|other| *other != caller);
+        if !removed.is_empty() {
+            self.end_turn_if_idle(caller);
         }
         removed
     }
 
-    /// Removes all queued tasks that are over.
-    fn remove(&mut self, is_over: impl Fn(&T) -> bool) -> Vec<T> {
-        let mut removed = Vec::new();
-        for tasks in self.waiting.values_mut() {
-            let (over, left) = std::mem::take(tasks).into_iter().partition(&is_over);
-            *tasks = left;
-            removed.extend(over);
+    /// Checks the next few queued tasks, and removes the first one that is over.
+    ///
+    /// Each search continues where the last one has ended, so repeated arrivals check the whole queue.
+    fn remove_next_over(&mut self, is_over: &impl Fn(&T) -> bool) -> Option<T> {
+        for _ in 0..self.waiting_len.min(CHECKS_MAX) {
+            self.checked = self.next_position();
+            let WaitingPosition { caller, index } = self.checked?;
+
+            if is_over(self.waiting.get(&caller)?.get(index)?) {
+                let task = self.pop(caller, |tasks| tasks.remove(index));
+                self.end_turn_if_idle(caller);
+                return task;
+            }
         }
-        self.waiting.retain(|_, tasks| !tasks.is_empty());
-        self.turns.retain(|caller| self.waiting.contains_key(caller));
-        self.waiting_len -= removed.len();
-        removed
+        None
+    }
+
+    /// Returns the position after the one that was checked last. The first position follows the last.
+    fn next_position(&self) -> Option<WaitingPosition<C>> {
+        let first_of = |(caller, _tasks): (&C, _)| WaitingPosition { caller: *caller, index: 0 };
+
+        if let Some(WaitingPosition { caller, index }) = self.checked {
+            if index + 1 < self.len_of(caller) {
+                return Some(WaitingPosition { caller, index: index + 1 });
+            }
+            if let Some(next) = self.waiting.range((Excluded(caller), Unbounded)).next() {
+                return Some(first_of(next));
+            }
+        }
+        self.waiting.first_key_value().map(first_of)
+    }
+
+    fn end_turn_if_idle(&mut self, caller: C) {
+        if !self.waiting.contains_key(&caller) {
+            self.turns.retain(|other| *other != caller);
+        }
+    }
+
+    /// Returns the number of queued tasks of a caller.
+    fn len_of(&self, caller: C) -> usize {
+        self.waiting.get(&caller).map_or(0, VecDeque::len)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ConcurrencyDecision, ConcurrencyLimit};
+    use std::cell::Cell;
+
+    use super::{CHECKS_MAX, ConcurrencyDecision, ConcurrencyLimit};
     use proptest::prelude::*;
 
     use ConcurrencyDecision::{Full, Replaces, Runs, Waits};
@@ -224,6 +280,43 @@ mod tests {
         }
         assert_eq!(limit.enter('a', 3, |task| *task == 1), (Waits, vec![1]));
         assert_eq!((limit.leave('c'), limit.leave('b')), (Some(('b', 2)), Some(('a', 3))));
+    }
+
+    /// Returns a limit that runs task 0, and whose queue is full with the tasks 1 to 1,024 of some callers.
+    fn full_queue(callers: u32) -> ConcurrencyLimit<u32, u32> {
+        let mut limit = ConcurrencyLimit::new(1, 1_024);
+        for task in 0..=1_024 {
+            limit.enter(task % callers, task, never);
+        }
+        limit
+    }
+
+    #[test]
+    fn rejection_checks_few_tasks_of_full_queue() {
+        for callers in [1, 16, 1_024] {
+            let checks = Cell::new(0);
+            let is_over = |_task: &u32| {
+                checks.set(checks.get() + 1);
+                false
+            };
+
+            assert_eq!(full_queue(callers).enter(0, 2_000, is_over).0, Full(2_000));
+            assert!(checks.get() < 16, "{} checks with {callers} callers", checks.get());
+        }
+    }
+
+    #[test]
+    fn repeated_arrivals_find_ended_task_anywhere_in_full_queue() {
+        for callers in [1, 16, 1_024] {
+            for ended in [1, 500, 1_023, 1_024] {
+                let mut limit = full_queue(callers);
+                let arrive = |_arrival| limit.enter(0, 2_000, |task| *task == ended).1;
+
+                let removed: Vec<u32> = (0..1_024 / CHECKS_MAX).flat_map(arrive).collect();
+                assert_eq!(removed, [ended], "{callers} callers");
+                assert_eq!(limit.turns.len(), limit.waiting.len());
+            }
+        }
     }
 
     proptest! {

@@ -148,6 +148,7 @@ fn route_table_limits_nodes_and_relays() {
         paths.on_received(now, node(number), node(1));
     }
     assert_eq!(paths.nodes.len(), NODES_MAX);
+    assert_eq!(paths.by_use.len(), NODES_MAX);
     assert!(!paths.nodes.contains_key(&node(0)));
     for number in 0..100 {
         paths.on_received(now, node(1), node(number));

@@ -44,8 +44,12 @@ async fn procedure_refuses_queued_call_of_greedy_caller_for_another_caller() {
     let older = [begin(&node, &node, WITHIN).await, begin(&node, &node, WITHIN).await];
     let newest = begin(&node, &node, WITHIN).await;
     let _queued = begin(&other, &node, WITHIN).await;
-    let why = "the queue is full, and the caller has more than its share of it";
+    let why = "the queue is full (queue_max = 2), and the caller has more than its share of it";
     assert_eq!(newest.await.unwrap(), overloaded(why));
+    let refused = begin(&node, &node, WITHIN).await;
+    let why =
+        "the limits of running and queued calls are reached (concurrency_max = 1, queue_max = 2)";
+    assert_eq!(refused.await.unwrap(), overloaded(why));
     older.iter().for_each(JoinHandle::abort);
     stop([other, node]).await;
 }

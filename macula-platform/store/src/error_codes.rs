@@ -42,7 +42,6 @@ macula_core::error_codes! {
     }
     fence::Stale { _ => Conflict }
     kv::Error + may_have_run {
-        Self::NoChange(reason) if contains(reason.as_bytes(), kv::wire::UNCHANGED.as_bytes()) => Conflict,
         Self::Unknown(_) | Self::NoChange(_) | Self::ClusterReplaced { may_be_done: true, .. }
         | Self::OtherCluster { may_be_done: true, .. } => Unknown,
         Self::Refused(rejection) => rejection.code(),
@@ -50,7 +49,7 @@ macula_core::error_codes! {
         Self::Forbidden(_) => Forbidden,
         Self::Overloaded(_) => Overloaded,
         Self::Changing | Self::ClusterReplaced { .. } | Self::Deposed { .. } | Self::NotEmpty { .. }
-        | Self::Restoring => Conflict,
+        | Self::Restoring | Self::ChangeRefused(_) => Conflict,
         Self::Unsupported(_) => Unsupported,
         Self::Encode(_) | Self::HasEntities => Invalid,
         Self::Decode { .. } => Undecodable,
@@ -64,21 +63,5 @@ macula_core::error_codes! {
     singleton::ElectedChildError {
         Self::Id(_) => Invalid,
         Self::Election(error) => error.code(),
-    }
-}
-
-/// Returns true if `text` has `part`. [`str::contains`] is not `const`.
-const fn contains(mut text: &[u8], part: &[u8]) -> bool {
-    while !starts_with(text, part) {
-        let [_, rest @ ..] = text else { return false };
-        text = rest;
-    }
-    true
-}
-
-const fn starts_with(text: &[u8], part: &[u8]) -> bool {
-    match (text, part) {
-        ([one, text @ ..], [other, part @ ..]) => *one == *other && starts_with(text, part),
-        _ => part.is_empty(),
     }
 }

@@ -348,12 +348,12 @@ impl StoreServer {
                 permissions::check_change(member, caller, None)?;
                 // After an error, the client must not retry: that would take as long.
                 let made = Box::pin(member.snapshot(SNAPSHOT_TIMEOUT)).await;
-                made.map_err(|error| KvErrorResponse::NoChange(error.to_string()))?;
+                made.map_err(KvErrorResponse::incomplete)?;
                 Ok(KvResponse::Changed)
             }
             // The caller handles watches.
             KvRequest::Events { .. } => {
-                Err(KvErrorResponse::NoChange("unexpected request for events".to_owned()))
+                Err(KvErrorResponse::incomplete("unexpected request for events"))
             }
         }
     }
@@ -494,7 +494,7 @@ impl RequestHandler for StoreServer {
             if request.is_admin() {
                 // The access rules of this service do not cover membership changes.
                 let reason = "membership changes have a service of their own".to_owned();
-                return encode_response(&KvResponse::Declined(KvErrorResponse::NoChange(reason)));
+                return encode_response(&KvResponse::Declined(KvErrorResponse::incomplete(reason)));
             }
             let response = service.respond(&caller, request).await;
             let declined = match service.reserve(caller.node(), len_of(&response)) {

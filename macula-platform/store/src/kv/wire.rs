@@ -1,5 +1,6 @@
 //! Requests of clients to a voter, and its responses.
 
+mod change_failure;
 mod raw_node_id;
 pub(crate) mod report;
 
@@ -17,6 +18,7 @@ use super::command::{Command, KeyValue, KvRejection, KvSessionRequest, LeaseId, 
 use super::limits::BATCH_COMMAND_LEN_MAX;
 use super::reserved_keys::RESERVED;
 use super::state::{Events, KeyPage};
+pub(super) use change_failure::ChangeFailure;
 pub(super) use macula_platform_raft::wire::{read, write};
 use macula_platform_raft::{ProposeError, round_trips, transfer_time};
 pub(super) use raw_node_id::RawNodeId;
@@ -60,10 +62,6 @@ fn record_denial(call: &dyn RequestClient, voter: NodeId, error: Option<&Request
         _ => conditions.clear(&voter),
     }
 }
-
-/// Part of the reason in [`KvErrorResponse::NoChange`] that marks a change that has not begun. Clients of earlier releases
-/// cannot decode another response.
-pub(crate) const UNCHANGED: &str = ". Nothing was changed";
 
 /// Consistency of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -467,7 +465,7 @@ pub(super) enum KvErrorResponse {
     /// Another membership change is in progress.
     Changing,
     /// The change cannot be made, or not completely.
-    NoChange(String),
+    NoChange(ChangeFailure),
     /// The command may have been applied. The current leader may know.
     Unknown {
         #[serde(rename = "why")]
@@ -485,6 +483,13 @@ pub(super) enum KvErrorResponse {
     Forbidden(String),
 }
 
+impl KvErrorResponse {
+    /// Returns the response for an operation that has failed, and may have had an effect.
+    pub(super) fn incomplete(reason: impl ToString) -> Self {
+        Self::NoChange(ChangeFailure::Incomplete(reason.to_string()))
+    }
+}
+
 impl From<KvRejection> for KvErrorResponse {
     fn from(rejection: KvRejection) -> Self {
         Self::Refused(rejection)
@@ -495,7 +500,7 @@ impl From<ProposeError> for KvErrorResponse {
     fn from(error: ProposeError) -> Self {
         match error {
             ProposeError::NotLeader { leader } => Self::NotLeader(leader.map(Into::into)),
-            ProposeError::Membership(reason) => Self::NoChange(reason),
+            ProposeError::Membership(reason) => Self::incomplete(reason),
             ProposeError::Failed(reason) => Self::Unavailable(reason),
             other => Self::Unavailable(other.to_string()),
         }

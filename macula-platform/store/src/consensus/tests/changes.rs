@@ -11,6 +11,11 @@ use crate::consensus::{Config, VoterProblem};
 use crate::kv::Error;
 
 fn assert_refused(result: Result<(), Error>, reason: &str) {
+    let is_refused = matches!(&result, Err(Error::ChangeRefused(why)) if why.contains(reason));
+    assert!(is_refused, "not refused because of {reason:?}: {result:?}");
+}
+
+fn assert_not_drained(result: Result<(), Error>, reason: &str) {
     let is_refused = matches!(&result, Err(Error::NoChange(why)) if why.contains(reason));
     assert!(is_refused, "not refused because of {reason:?}: {result:?}");
 }
@@ -33,14 +38,17 @@ async fn removal_or_drain_that_costs_quorum_is_refused_unless_forced() {
     realm.wires.isolated.lock().insert(node(down));
     for needed in [leader, healthy] {
         assert_refused(kv.operator().remove(node(needed)).await, "does not respond");
-        assert_refused(nodes[&needed].consensus.try_begin_drain().await, "would lose its quorum");
+        assert_not_drained(
+            nodes[&needed].consensus.try_begin_drain().await,
+            "would lose its quorum",
+        );
     }
     kv.put("a", "2").await.unwrap();
     assert_eq!(roles(&nodes, leader).await[0], leader, "a refused drain has moved the leadership");
     realm.wires.mend();
     formed(&nodes).await;
     nodes[&down].consensus.try_begin_drain().await.unwrap();
-    assert_refused(nodes[&healthy].consensus.try_begin_drain().await, "is drained");
+    assert_not_drained(nodes[&healthy].consensus.try_begin_drain().await, "is drained");
     assert_refused(kv.operator().remove(node(healthy)).await, "is drained");
     kv.operator().force().remove(node(healthy)).await.unwrap();
     until(|| problem(&nodes[&healthy]) == Some(VoterProblem::Removed)).await;

@@ -154,7 +154,7 @@ pub(super) fn classify_response(
         KvErrorResponse::Unavailable(reason) => retry(reason, None, false, None),
         KvErrorResponse::Refused(refusal) => KvAttemptResult::Failed(Error::Refused(refusal)),
         KvErrorResponse::Changing => KvAttemptResult::Failed(Error::Changing),
-        KvErrorResponse::NoChange(reason) => KvAttemptResult::Failed(Error::NoChange(reason)),
+        KvErrorResponse::NoChange(failure) => KvAttemptResult::Failed(Error::of_change(failure)),
         KvErrorResponse::OtherGroup(cluster) => KvAttemptResult::WrongCluster(cluster),
         KvErrorResponse::Forbidden(reason) => KvAttemptResult::Failed(Error::Forbidden(reason)),
     }

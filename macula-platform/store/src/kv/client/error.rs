@@ -3,7 +3,7 @@
 use macula_platform_raft::types::MemberId;
 
 use crate::kv::command::{KvRejection, Revision};
-use crate::kv::wire::UNCHANGED;
+use crate::kv::wire::ChangeFailure;
 
 /// Takes a value out of a response of the expected kind: `expected!(response, KvResponse::Page(page) => page)`.
 macro_rules! expected {
@@ -39,8 +39,10 @@ pub enum Error {
     /// Another membership change is in progress. Nothing was done.
     #[error("another membership change is in progress; try again later")]
     Changing,
-    /// The membership change was refused or has failed. After a refusal, the code is `conflict`, and nothing was done.
-    /// Otherwise a part of the change may have been made: try again.
+    /// The membership change was refused before it began. Nothing was done.
+    #[error("the cluster operation failed: {0}. Nothing was changed")]
+    ChangeRefused(String),
+    /// The cluster operation has failed. A part of a membership change may have been made: try again.
     #[error("the cluster operation failed: {0}")]
     NoChange(String),
     /// Another cluster has replaced the one that this client has used, for instance because its
@@ -124,9 +126,11 @@ impl Error {
         Self::Unknown(format!("unexpected response of a voter: {shown}"))
     }
 
-    /// Creates the error for a membership change that has not begun.
-    pub(super) fn refused_change(reason: &str) -> Self {
-        Self::NoChange(format!("{reason}{UNCHANGED}"))
+    pub(super) fn of_change(failure: ChangeFailure) -> Self {
+        match failure {
+            ChangeFailure::Refused(reason) => Self::ChangeRefused(reason),
+            ChangeFailure::Incomplete(reason) => Self::NoChange(reason),
+        }
     }
 
     pub(super) fn encode(error: impl ToString) -> Self {
@@ -140,7 +144,8 @@ impl Error {
                 Self::ClusterReplaced { used, found, may_be_done: true }
             }
             Self::Unknown(reason) => Self::Unknown(format!("{reason}; {state}")),
-            other => Self::Unknown(format!("{other}; {state}").replace(UNCHANGED, "")),
+            Self::ChangeRefused(reason) => Self::NoChange(reason).after_changes(state),
+            other => Self::Unknown(format!("{other}; {state}")),
         }
     }
 
@@ -211,6 +216,18 @@ mod tests {
     use macula_platform_storage::harness::node;
 
     use super::{Error, MemberId};
+
+    #[test]
+    fn outcome_of_change_follows_from_variant_and_not_from_text() {
+        assert!(Error::NoChange("a peer said: no. Nothing was changed".to_owned()).may_have_run());
+
+        let refused = Error::ChangeRefused("no".to_owned());
+        assert!(!refused.may_have_run());
+
+        let late = refused.after_changes("a voter was removed");
+        let reason = "the cluster operation failed: no; a voter was removed";
+        assert_eq!(late, Error::Unknown(reason.to_owned()));
+    }
 
     #[test]
     fn cluster_replacement_after_earlier_changes_may_be_done() {

@@ -54,7 +54,10 @@ impl ClusterAdmin {
                 let own = parts.local.as_ref().and_then(StoreServer::own_report);
                 let check = self.availability(leader.status.members.voters);
                 let check = AvailabilityCheck { own: own.as_ref(), ..check };
-                check.change(&change).await.map_err(|error| Error::NoChange(error.to_string()))?;
+                check
+                    .change(&change)
+                    .await
+                    .map_err(|error| Error::ChangeRefused(error.to_string()))?;
                 Ok(change)
             }
             (None, false) | (Some(_), true) => Ok(change),

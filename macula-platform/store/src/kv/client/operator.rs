@@ -226,11 +226,11 @@ impl ClusterAdmin {
     ///
     /// # Errors
     ///
-    /// [`Error`]; [`Error::NoChange`] if it votes.
+    /// [`Error`]; [`Error::ChangeRefused`] if it votes.
     pub async fn add_learner(&self, node: NodeId) -> Result<(), Error> {
         if has(&self.check_quorum().await?.voters, node) {
             let reason = "is a voter: to make the node a learner, remove the voter first";
-            return Err(no_change(node, reason));
+            return Err(refused_change(node, reason));
         }
         self.change(ClusterChange::AddLearner(node.into())).await
     }
@@ -249,7 +249,7 @@ impl ClusterAdmin {
     ///
     /// # Errors
     ///
-    /// [`Error`]; [`Error::NoChange`] if the node is not in the cluster.
+    /// [`Error`]; [`Error::ChangeRefused`] if the node is not in the cluster.
     pub async fn remove(&self, node: NodeId) -> Result<(), Error> {
         let members = self.check_quorum().await?;
         let is_member = has(&members.voters, node) || has(&members.learners, node);
@@ -259,7 +259,7 @@ impl ClusterAdmin {
         } else if self.forbid_return(node).await? {
             Ok(())
         } else {
-            Err(no_change(node, "is not in the cluster"))
+            Err(refused_change(node, "is not in the cluster"))
         }
     }
 
@@ -289,7 +289,7 @@ impl ClusterAdmin {
     ///
     /// # Errors
     ///
-    /// [`Error`]; [`Error::NoChange`] if `old` does not vote, or `new` votes already.
+    /// [`Error`]; [`Error::ChangeRefused`] if `old` does not vote, or `new` votes already.
     pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), Error> {
         let members = self.check_quorum().await?;
         if !has(&members.voters, old) && !members.is_changing {
@@ -299,11 +299,11 @@ impl ClusterAdmin {
                     error.after_changes("the old voter no longer returns by itself")
                 });
             }
-            return Err(no_change(old, "is not a voter, and cannot be replaced"));
+            return Err(refused_change(old, "is not a voter, and cannot be replaced"));
         }
         if new != old && !members.is_changing && has(&members.voters, new) {
             let reason = "is a voter already, and cannot replace another one: remove the other voter instead";
-            return Err(no_change(new, reason));
+            return Err(refused_change(new, reason));
         }
         let change = ClusterChange::Replace { old: old.into(), new: new.into() };
         if old != new {
@@ -367,9 +367,8 @@ impl ClusterAdmin {
         let response = response.map_err(|error| error.to_string())?;
         match wire::read(&response).map_err(|error| error.to_string())? {
             KvResponse::Changed => Ok(()),
-            KvResponse::Declined(
-                KvErrorResponse::NoChange(reason) | KvErrorResponse::Unavailable(reason),
-            ) => Err(reason),
+            KvResponse::Declined(KvErrorResponse::Unavailable(reason)) => Err(reason),
+            KvResponse::Declined(KvErrorResponse::NoChange(failure)) => Err(failure.into()),
             _ => Err("the leader is busy with another change".to_owned()),
         }
     }
@@ -411,15 +410,16 @@ impl ClusterAdmin {
                 let responding =
                     statuses.values().flatten().filter(|it| voters.contains(&it.member));
                 if let Some(reason) = no_majority(responding.clone().count(), voters.len()) {
-                    return Err(Error::refused_change(&reason));
+                    return Err(Error::ChangeRefused(reason));
                 }
                 if responding.into_iter().any(|voter| voter.is_in_touch) {
                     return Ok(status.members);
                 }
             }
             if is_late {
-                return Err(Error::refused_change(
-                    "the voters elect no leader: `macula status` on each of them shows why",
+                return Err(Error::ChangeRefused(
+                    "the voters elect no leader: `macula status` on each of them shows why"
+                        .to_owned(),
                 ));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -475,6 +475,6 @@ fn has(members: &BTreeSet<MemberId>, node: NodeId) -> bool {
     members.iter().any(|member| member.node() == Ok(node))
 }
 
-fn no_change(node: NodeId, reason: &str) -> Error {
-    Error::refused_change(&format!("{} {reason}", node.short()))
+fn refused_change(node: NodeId, reason: &str) -> Error {
+    Error::ChangeRefused(format!("{} {reason}", node.short()))
 }

@@ -20,7 +20,7 @@ use super::error::Error;
 use super::forwarder::Forwarder;
 use crate::kv::command::KvRejection;
 use crate::kv::voters::{NoVoter, most_advanced, no_majority};
-use crate::kv::wire::{KvRequest, KvResponse, UNCHANGED};
+use crate::kv::wire::{KvRequest, KvResponse};
 
 /// Delay before a retry: the first one, and the longest.
 const RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(200));
@@ -256,8 +256,8 @@ impl VoterRouter {
             KvAttemptResult::Failed(
                 error @ (Error::Forbidden(_) | Error::Refused(KvRejection::Full { .. })),
             ) if was_tried => return Err(Error::Unknown(error.to_string())),
-            KvAttemptResult::Failed(Error::NoChange(reason)) if was_tried => {
-                return Err(Error::NoChange(reason.replace(UNCHANGED, "")));
+            KvAttemptResult::Failed(Error::ChangeRefused(reason)) if was_tried => {
+                return Err(Error::NoChange(reason));
             }
             KvAttemptResult::Failed(error) => return Err(error),
             KvAttemptResult::WrongCluster(found) => {

@@ -111,9 +111,8 @@ fn outcome(response: &KvResponse) -> Option<Result<(), String>> {
         | KvErrorResponse::OtherGroup(_)
         // Voters that join at the same time ask again until it is their turn.
         | KvErrorResponse::Changing => return None,
-        KvErrorResponse::Busy(reason)
-        | KvErrorResponse::NoChange(reason)
-        | KvErrorResponse::Forbidden(reason) => reason.clone(),
+        KvErrorResponse::NoChange(failure) => failure.clone().into(),
+        KvErrorResponse::Busy(reason) | KvErrorResponse::Forbidden(reason) => reason.clone(),
         KvErrorResponse::RateLimited { .. } => "the node exceeds its rate limit".to_owned(),
         KvErrorResponse::Refused(rejection) => rejection.to_string(),
         KvErrorResponse::Unknown { reason, .. } => format!("unknown outcome: {reason}"),
@@ -134,7 +133,7 @@ mod tests {
     fn change_during_another_one_is_no_refusal() {
         let declined = |reason| outcome(&KvResponse::Declined(reason));
         assert_eq!(declined(KvErrorResponse::Changing), None);
-        let refused = KvErrorResponse::NoChange("is not a voter".to_owned());
+        let refused = KvErrorResponse::incomplete("is not a voter");
         assert_eq!(declined(refused), Some(Err("is not a voter".to_owned())));
     }
 

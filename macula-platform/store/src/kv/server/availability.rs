@@ -13,7 +13,7 @@ use macula_platform_raft::timer;
 use macula_platform_raft::types::MemberId;
 
 use crate::kv::wire::report::{VoterReport, report_of};
-use crate::kv::wire::{ClusterChange, RawNodeId, UNCHANGED};
+use crate::kv::wire::{ClusterChange, RawNodeId};
 
 /// Timeout of a voter's report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ pub(in crate::kv) enum AvailabilityError {
 
 /// Refusal of a change that was not forced.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}{UNCHANGED}. `--force` overrides this check")]
+#[error("{0}. `--force` overrides this check")]
 pub(in crate::kv) struct UnsafeChange(AvailabilityError);
 
 /// Asks the voters of a cluster whether they are available.

@@ -48,7 +48,7 @@ impl CallerRights for ForwardedRights {
 }
 
 fn check_kind(request: &KvRequest) -> Result<(), KvErrorResponse> {
-    let refusal = || KvErrorResponse::NoChange("such a request is not forwarded".to_owned());
+    let refusal = || KvErrorResponse::incomplete("such a request is not forwarded");
     request.can_be_forwarded().then_some(()).ok_or_else(refusal)
 }
 

@@ -13,7 +13,8 @@ use super::availability::AvailabilityCheck;
 use crate::kv::state::KvMember;
 use crate::kv::voters::{NO_MEMBER, status_of};
 use crate::kv::wire::{
-    self, ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId, UNCHANGED, VoterReport,
+    self, ChangeFailure, ClusterChange, KvErrorResponse, KvRequest, KvResponse, RawNodeId,
+    VoterReport,
 };
 
 /// Time limit of a membership change: a new member has to copy all data.
@@ -37,20 +38,16 @@ const LEARNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without such a status after which the member is not added.
 const LEARNER_SILENT_MAX: Duration = Duration::from_secs(15);
 
-fn no_change(reason: impl ToString) -> KvErrorResponse {
-    KvErrorResponse::NoChange(reason.to_string())
-}
-
 /// Returns the response for a change that has not begun.
 fn refusal(reason: impl Display) -> KvErrorResponse {
-    no_change(format!("{reason}{UNCHANGED}"))
+    KvErrorResponse::NoChange(ChangeFailure::Refused(reason.to_string()))
 }
 
 /// Corrects a refusal that follows the addition of a learner.
 fn after_learner(response: KvErrorResponse) -> KvErrorResponse {
     match response {
-        KvErrorResponse::NoChange(reason) => {
-            no_change(reason.replace(UNCHANGED, ". The new node stays a learner"))
+        KvErrorResponse::NoChange(ChangeFailure::Refused(reason)) => {
+            KvErrorResponse::incomplete(format!("{reason}. The new node stays a learner"))
         }
         other => other,
     }
@@ -96,8 +93,10 @@ impl ClusterChanger {
         match changed.await {
             Ok(Ok(Err(refused))) if has_learner => Err(after_learner(refused)),
             Ok(Ok(made)) => made.map(|()| KvResponse::Changed),
-            Ok(Err(_elapsed)) => Err(no_change("the change was not completed in time; try again")),
-            Err(ended) => Err(no_change(ended)),
+            Ok(Err(_elapsed)) => {
+                Err(KvErrorResponse::incomplete("the change was not completed in time; try again"))
+            }
+            Err(ended) => Err(KvErrorResponse::incomplete(ended)),
         }
     }
 
@@ -123,8 +122,7 @@ impl ClusterChanger {
         own: &VoterReport,
     ) -> Result<(), KvErrorResponse> {
         self.finish(member).await?;
-        let check =
-            async || self.voters(member, Some(own)).change(&change).await.map_err(no_change);
+        let check = async || self.voters(member, Some(own)).change(&change).await.map_err(refusal);
         check().await?;
         check_expected(member, &change, own.expected_voters)?;
         let unforced =
@@ -149,7 +147,9 @@ impl ClusterChanger {
                 check().await.map_err(after_learner)?;
                 self.replace(member, old, id).await.map_err(after_learner)
             }
-            ClusterChange::Forced(_) => Err(no_change("the change is forced twice")),
+            ClusterChange::Forced(_) => {
+                Err(KvErrorResponse::incomplete("the change is forced twice"))
+            }
             ClusterChange::Transfer(node) => {
                 let voters = member.members().voters;
                 let to = voters.into_iter().find(|voter| RawNodeId::from(*voter) == node);
@@ -209,7 +209,7 @@ impl ClusterChanger {
             biased;
             added = member.add_learner(id) => Ok(added.map(|()| id)?),
             // Otherwise no other change could be made until the time limit.
-            () = self.wait_lost(id, member.group()) => Err(no_change(format!("{id} was lost while it copied the data"))),
+            () = self.wait_lost(id, member.group()) => Err(KvErrorResponse::incomplete(format!("{id} was lost while it copied the data"))),
         }
     }
 

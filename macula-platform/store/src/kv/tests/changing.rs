@@ -116,7 +116,10 @@ async fn voter_with_lost_log_is_replaced_by_same_node() {
     world.group.disks.remove(&3);
     world.start(3).await.unwrap();
     let refused = kv.operator().add_voter(node(3)).await.unwrap_err();
-    assert!(matches!(&refused, Error::NoChange(why) if why.contains("replace")), "{refused:?}");
+    assert!(
+        matches!(&refused, Error::ChangeRefused(why) if why.contains("replace")),
+        "{refused:?}"
+    );
     kv.operator().replace(node(3), node(3)).await.unwrap();
     let status = kv.operator().status(None).await.unwrap();
     let id = world.group.members[&3].id();
@@ -130,13 +133,13 @@ async fn membership_changes_are_exclusive_and_keep_last_voter() {
     let kv = world.client();
     let operator = kv.operator();
     let alone = operator.remove(node(1)).await.unwrap_err();
-    assert!(matches!(alone, Error::NoChange(_)), "{alone:?}");
+    assert!(matches!(alone, Error::ChangeRefused(_)), "{alone:?}");
     let silent = operator.add_voter(node(9)).await.unwrap_err();
     assert!(
-        matches!(&silent, Error::NoChange(why) if why.contains("does not respond")),
+        matches!(&silent, Error::ChangeRefused(why) if why.contains("does not respond")),
         "{silent:?}"
     );
-    assert!(matches!(operator.transfer(node(9)).await, Err(Error::NoChange(_))));
+    assert!(matches!(operator.transfer(node(9)).await, Err(Error::ChangeRefused(_))));
     for number in 2..=3 {
         world.start(number).await.unwrap();
     }
@@ -182,7 +185,7 @@ async fn invalid_membership_changes_are_rejected_without_effect() {
         (operator.add_voter(node(8)).await, "does not respond"),
     ];
     for (told, why) in refused {
-        assert!(matches!(&told, Err(Error::NoChange(said)) if said.contains(why)), "{told:?}");
+        assert!(matches!(&told, Err(Error::ChangeRefused(said)) if said.contains(why)), "{told:?}");
         assert_eq!(told.unwrap_err().code(), macula_core::error_code::ErrorCode::Conflict, "{why}");
     }
     assert_eq!(operator.status(None).await.unwrap().members, before);
@@ -225,7 +228,7 @@ async fn status_shows_unreachable_voters_and_errors_report_missing_majority() {
         operator.replace(node(2), node(4)).await,
         operator.transfer(node(1)).await,
     ] {
-        assert_eq!(refused.unwrap_err(), Error::NoChange(format!("{why}. Nothing was changed")));
+        assert_eq!(refused.unwrap_err(), Error::ChangeRefused(why.to_owned()));
     }
     world.start_all(3).await.unwrap();
     assert_eq!(kv.get("a").await.unwrap().unwrap().value, "y");

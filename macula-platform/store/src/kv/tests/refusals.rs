@@ -17,7 +17,7 @@ use crate::kv::wire::report::{NoReport, RETIRED, VoterReport, report_of};
 use crate::kv::wire::{self, ClusterChange, KvErrorResponse, KvRequest, KvResponse};
 
 fn no_change(why: &str) -> KvResponse {
-    KvResponse::Declined(KvErrorResponse::NoChange(why.to_owned()))
+    KvResponse::Declined(KvErrorResponse::incomplete(why))
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! Ports: named request channels of the platform tier between nodes, with opaque bytes.
 //!
 //! The access rules treat the name of a port as that of an actor. Ports are not published: the
-//! caller knows which node to call.
+//! caller knows which node to call. So a node needs no right to serve a port.
 
 use std::sync::Arc;
 use std::time::Duration;

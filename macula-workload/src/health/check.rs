@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::supervision::{ChildKind, ChildState, ExitReason, Observer, TreeNode};
+use macula_infra::access::Action;
 use macula_infra::mesh::Mesh;
 use macula_platform::consensus::{Consensus, VoterHandles, VoterProblem};
 use macula_platform::entity::{EntityRuntime, HostObstacle};
@@ -66,6 +67,12 @@ impl HealthCheck {
             tokio::time::sleep(took.saturating_mul(PAUSE_RATIO).clamp(CHECK_INTERVAL, PAUSE_MAX))
                 .await;
         }
+    }
+
+    /// Returns false if the access rules keep this node from the store. The voters would deny and audit each poll.
+    pub(crate) fn may_poll_voters(&self) -> bool {
+        self.consensus.voter.is_some()
+            || self.mesh.access().allows_any(self.mesh.node(), Action::Call, "macula.kv")
     }
 
     fn findings(&self, tree: &TreeNode) -> Vec<NodeFinding> {

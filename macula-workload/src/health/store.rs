@@ -41,6 +41,13 @@ pub(super) async fn watch_voters(check: HealthCheck, sync_interval: Duration) {
             Ok(()) = peers.changed(), if has_found_cluster => true,
             () = tokio::time::sleep(pause.saturating_sub(pause_min)) => false,
         };
+
+        // A reload can change the rules, so the loop goes on.
+        if !check.may_poll_voters() {
+            check.reported.set("voters", None);
+            continue;
+        }
+
         let operator = check.consensus.kv.operator();
         let voters = tokio::time::timeout(RESPONSE_TIMEOUT, operator.health()).await.ok().flatten();
         has_found_cluster |= voters.is_some();

@@ -6,6 +6,7 @@ mod churn;
 mod examples;
 mod fuzz;
 mod jobs;
+mod one_right;
 mod otp;
 mod released_memory;
 mod signals;

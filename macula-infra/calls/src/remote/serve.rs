@@ -551,8 +551,13 @@ impl ServiceRegistry {
         if self.0.is_closed.load(Ordering::Relaxed) {
             return Err(ServeError::Bootstrap);
         }
-        let may = self.0.access.authorize_self(Action::Advertise, resource(&name));
-        may.map_err(|reason| ServeError::Forbidden(reason.to_string()))?;
+
+        // Every node has ports, whatever it may do, and advertises none of them. The rules for calls protect them.
+        if is_announced(&name) {
+            let may = self.0.access.authorize_self(Action::Advertise, resource(&name));
+            may.map_err(|reason| ServeError::Forbidden(reason.to_string()))?;
+        }
+
         match self.0.entries.entry(Arc::clone(&name)) {
             Entry::Occupied(_) => return Err(ServeError::Taken(name.to_string())),
             Entry::Vacant(vacant) => {

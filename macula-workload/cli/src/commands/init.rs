@@ -1,5 +1,7 @@
 //! `macula init`: the folder of a node, in a new realm or in an existing one.
 
+mod serve_only;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
@@ -18,6 +20,7 @@ use macula_workload::identity::{
 use macula_workload::{Config, NodeId};
 use zeroize::Zeroizing;
 
+use self::serve_only::ServeOnly;
 use super::passphrase::PassphraseArgs;
 use super::realm::{self, CONFIGURATION, issued};
 use super::report::listing;
@@ -83,6 +86,12 @@ pub(super) struct InitArgs {
     /// voters and nodes with the role `operator` may change the voters, and the elections of other nodes.
     #[arg(long = "role", value_name = "ROLE", value_parser = name)]
     roles: Vec<String>,
+    /// Let the node serve the names below one prefix, such as `tool.acme.**`, and nothing else.
+    ///
+    /// The node gets roles and access rules for that. Add the printed rules to your other nodes, because each node
+    /// enforces only its own.
+    #[arg(long, value_name = "PATTERN", requires = "join", conflicts_with_all = ["voter", "roles"])]
+    serve_only: Option<ServeOnly>,
     /// Print one JSON object.
     #[arg(long)]
     json: bool,
@@ -162,6 +171,9 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
         );
         print_stderr(&escape::line(&hint));
     }
+    if let Some(serve_only) = &args.serve_only {
+        print_stderr(serve_only.advice().trim_end());
+    }
     let folder = escape::shell_path(&args.directory);
     let mut hint = format!("start the node with: macula run {folder}");
     if Path::new("Cargo.toml").exists() {
@@ -189,6 +201,7 @@ pub(super) fn create_founder(folder: &Path, name: Option<&str>) -> anyhow::Resul
         listen: None,
         days: DAYS,
         roles: Vec::new(),
+        serve_only: None,
         json: false,
     };
     write(folder, &plan(&args)?, folder).map(drop)
@@ -256,6 +269,10 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
 
 /// Returns the roles of the new node: one that its task needs, and those of the arguments.
 fn roles(args: &InitArgs) -> Vec<&str> {
+    if let Some(serve_only) = &args.serve_only {
+        return serve_only.roles();
+    }
+
     let needed = if args.join.is_none() { Some(OPERATOR) } else { args.voter.then_some(VOTER) };
     let others = args.roles.iter().map(String::as_str).filter(|role| Some(*role) != needed);
     needed.into_iter().chain(others).collect()
@@ -351,6 +368,9 @@ fn configuration(
         text.push_str(
             "\n[consensus]\n# The node is a voter, and joins the Raft cluster at its first start.\nrole = \"voter\"\njoin = true\n",
         );
+    }
+    if let Some(serve_only) = &args.serve_only {
+        text.push_str(&serve_only.section());
     }
     text.push_str("\n[admin.anonymous]\n# Without a token, HTTP clients on this machine read only health, metrics and the node's own state.\nreads = \"node\"\n");
     text.push_str("\n# Addresses of other nodes: \"<node id>\" = [\"192.0.2.7:7000\"]\n[peers]\n");

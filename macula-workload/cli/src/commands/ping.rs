@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use macula_workload::access::Action;
 use macula_workload::admin::AnyValue;
-use macula_workload::remote::{ReplyTo, ServeError, ServiceRegistration};
-use macula_workload::rpc::Advertisement;
+use macula_workload::remote::ReplyTo;
 use macula_workload::supervision::{ChildSpec, Handle, Worker};
 use macula_workload::{Node, NodeId};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
@@ -64,27 +64,19 @@ pub(super) fn worker() -> anyhow::Result<(ChildSpec, Handle<Ping>)> {
     Ok(Worker::new("ping", make)?.split())
 }
 
-/// Serves the actor while the node runs. Logs a warning if the access rules do not allow that.
+/// Serves the actor while the node runs. Does nothing if the access rules do not allow that.
 pub(super) fn serve(node: &Node, handle: &Handle<Ping>) -> anyhow::Result<()> {
+    // The rules see the same name for the actor and the procedure. An attempt would be audited as a denial, although
+    // the operator has not asked for it.
+    if !node.mesh().access().allows_any(node.id(), Action::Advertise, PROCEDURE) {
+        tracing::debug!("access rules forbid this node to serve {PROCEDURE}");
+        return Ok(());
+    }
+
     let id = node.id();
     let ping = move |AnyValue(request), reply| Ping { node: id, request, reply };
 
-    let advertised = node.rpc().serve_actor(PROCEDURE, handle, ping).idempotent().scoped();
-    let is_refused = [
-        is_forbidden(node.register(NAME, handle, ping).scoped().map(ServiceRegistration::keep))?,
-        is_forbidden(advertised.map(Advertisement::keep))?,
-    ];
-    if is_refused.contains(&true) {
-        tracing::warn!("access rules forbid this node to serve {NAME} or {PROCEDURE}");
-    }
+    node.rpc().serve_actor(PROCEDURE, handle, ping).idempotent().scoped()?.keep();
+    node.register(NAME, handle, ping).scoped()?.keep();
     Ok(())
-}
-
-/// Returns true if the access rules refuse the service.
-fn is_forbidden(served: Result<(), ServeError>) -> anyhow::Result<bool> {
-    match served {
-        Ok(()) => Ok(false),
-        Err(ServeError::Forbidden(_)) => Ok(true),
-        Err(error) => Err(error.into()),
-    }
 }

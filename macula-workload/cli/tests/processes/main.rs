@@ -57,6 +57,7 @@ mod reload;
 mod restore;
 mod secrets;
 mod seed_names;
+mod serve_only;
 mod service;
 mod shop;
 mod soak;

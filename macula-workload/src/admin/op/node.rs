@@ -113,7 +113,8 @@ impl Handler for Status {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let NodeContext { mesh, consensus, health, endpoint, started_at, .. } = call.node;
         // The voters may take seconds, so the health is read after them.
-        let voters = voter_summary(&consensus.kv).await;
+        let voters =
+            if health.may_poll_voters() { voter_summary(&consensus.kv).await } else { None };
         let health = health.now().await;
         let voter = consensus.voter.as_ref().map(|voter| &voter.service);
         let leader = voter.and_then(|voter| voter.leader()).and_then(|leader| leader.node().ok());

@@ -2,6 +2,7 @@
 
 pub mod examples;
 pub mod fuzz;
+pub mod fuzz_peers;
 pub mod nodes;
 pub mod process;
 pub mod seeds;

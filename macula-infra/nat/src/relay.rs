@@ -21,6 +21,9 @@ mod actor;
 mod bug;
 pub mod client;
 mod config;
+#[cfg(feature = "test-util")]
+#[doc(hidden)]
+pub mod fuzz;
 mod handle;
 #[doc(hidden)]
 pub mod metrics;

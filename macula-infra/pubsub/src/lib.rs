@@ -101,6 +101,9 @@ mod client;
 mod compat;
 mod error;
 mod error_codes;
+#[cfg(feature = "test-util")]
+#[doc(hidden)]
+pub mod fuzz;
 mod handler;
 #[cfg(any(test, feature = "harness"))]
 mod harness;

@@ -12,6 +12,9 @@
 mod acceptor;
 mod credentials;
 mod expiry;
+#[cfg(feature = "test-util")]
+#[doc(hidden)]
+pub mod fuzz;
 mod join_token;
 mod lists;
 mod name;

@@ -28,6 +28,9 @@ mod buffer;
 mod consistency;
 mod delta_sync;
 mod fragments;
+#[cfg(feature = "test-util")]
+#[doc(hidden)]
+pub mod fuzz;
 mod gc;
 mod hand_over;
 mod journal;

@@ -23,7 +23,7 @@ pub(super) fn request(bucket: &str, frame: &[u8]) -> Bytes {
     [&len, bucket.as_bytes(), frame].concat().into()
 }
 
-fn parse_request(request: &Bytes) -> Option<(&str, Bytes)> {
+pub(super) fn parse_request(request: &Bytes) -> Option<(&str, Bytes)> {
     let (len, rest) = request.split_first_chunk()?;
     let (bucket, frame) = rest.split_at_checked(usize::from(u16::from_be_bytes(*len)))?;
     Some((std::str::from_utf8(bucket).ok()?, request.slice_ref(frame)))

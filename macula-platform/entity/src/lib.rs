@@ -29,6 +29,9 @@ mod directory;
 mod error;
 mod error_codes;
 mod follow;
+#[cfg(feature = "test-util")]
+#[doc(hidden)]
+pub mod fuzz;
 #[cfg(any(test, feature = "harness"))]
 #[doc(hidden)]
 pub mod harness;

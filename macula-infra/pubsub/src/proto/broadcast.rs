@@ -23,6 +23,8 @@ mod state;
 
 pub(crate) use message::TreeInvite;
 pub(crate) use message::{CONTACTS_MAX, LIST_LEN_MAX, PlumtreeMessage, TreeDecline, TreeId};
+#[cfg(feature = "test-util")]
+pub(crate) use signature::SignatureVerifier;
 pub(crate) use state::{
     BroadcastKey, BroadcastOutput, Broadcasts, ReceivedTreeMessage, TopicDeliveryMode,
 };

@@ -119,7 +119,7 @@ struct RouteUse {
 #[derive(Debug, Default)]
 pub struct RouteTable {
     nodes: BTreeMap<NodeId, NodeRoutes>,
-    /// One use of each node, the oldest first. To keep datagrams cheap, only an eviction replaces it by the latest use.
+    /// A use of each node, the oldest first. To keep datagrams cheap, only an eviction replaces it by the latest use.
     by_use: BTreeSet<RouteUse>,
     #[cfg(any(test, feature = "turmoil"))]
     bug: Option<ForwardingDefect>,

@@ -48,24 +48,24 @@ pub enum Verdict {
 #[derive(Debug, Default)]
 pub(super) struct NodeCache {
     roles: Mutex<BTreeMap<NodeId, Arc<[String]>>>,
-    reported: Mutex<ReportedNodes>,
+    reported: Mutex<AuditedNodes>,
 }
 
 /// Nodes with a recent audit entry. Each refusal for lack of memory looks here, so no step visits all nodes.
 #[derive(Debug, Default)]
-struct ReportedNodes {
+struct AuditedNodes {
     nodes: BTreeSet<NodeId>,
     /// The same nodes, the oldest entry first.
-    by_age: VecDeque<ReportedNode>,
+    by_age: VecDeque<AuditedNode>,
 }
 
 #[derive(Debug)]
-struct ReportedNode {
+struct AuditedNode {
     node: NodeId,
     until: Instant,
 }
 
-impl ReportedNodes {
+impl AuditedNodes {
     /// Adds a node. Returns false if the node has a recent entry, or if too many nodes have one.
     fn insert(&mut self, now: Instant, node: NodeId) -> bool {
         while let Some(expired) = self.by_age.pop_front_if(|oldest| oldest.until <= now) {
@@ -75,7 +75,7 @@ impl ReportedNodes {
         if self.nodes.len() >= REPORTED_MAX || !self.nodes.insert(node) {
             return false;
         }
-        self.by_age.push_back(ReportedNode { node, until: now + REPORT_INTERVAL });
+        self.by_age.push_back(AuditedNode { node, until: now + REPORT_INTERVAL });
         true
     }
 }

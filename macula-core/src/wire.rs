@@ -63,6 +63,7 @@ pub mod leb128;
 mod limits;
 mod map_key;
 mod scan;
+mod stack;
 mod value;
 
 pub use body::{

@@ -11,6 +11,7 @@ use super::exact::Exact;
 use super::frame::{FixedHeader, HEADER_LEN, HeaderFlags, MessageKind, VERSION};
 use super::limits::Limits;
 use super::scan::{DEPTH_CAP, check_single_value, split_first, validate};
+use super::stack::StackMeasurement;
 use crate::escape::is_hidden;
 
 /// Initial capacity of a buffer, in bytes. Most bodies fit without growing it.
@@ -258,6 +259,7 @@ pub fn decode_next<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, Bo
 /// Decodes bytes that the scan has accepted.
 #[expect(clippy::disallowed_methods, reason = "the scan has found the end of the value")]
 fn read<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, BodyError> {
+    let _stack = StackMeasurement::begin();
     let mut reader = rmp_serde::Deserializer::from_read_ref(bytes);
     T::deserialize(Exact(&mut reader)).map_err(|error| BodyError::Invalid(reason(&error)))
 }

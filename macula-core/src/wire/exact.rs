@@ -12,6 +12,7 @@ use serde::de::{
 use serde::forward_to_deserialize_any;
 
 use super::map_key::{CheckedKey, forward_values};
+use super::stack;
 
 /// Reader, visitor, seed or access that passes the checks on to all nested values.
 pub(super) struct Exact<T>(pub(super) T);
@@ -109,6 +110,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Exact<V> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<V::Value, A::Error> {
+        stack::check()?;
         let value = self.0.visit_seq(Exact(&mut elements))?;
         match elements.size_hint() {
             Some(left @ 1..) => Err(de::Error::custom(format_args!("{left} elements too many"))),
@@ -117,10 +119,12 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Exact<V> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<V::Value, A::Error> {
+        stack::check()?;
         self.0.visit_map(Exact(entries))
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, variant: A) -> Result<V::Value, A::Error> {
+        stack::check()?;
         self.0.visit_enum(Exact(variant))
     }
 }

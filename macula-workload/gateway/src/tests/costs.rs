@@ -45,7 +45,8 @@ const ENTRIES: &[(Entry, usize)] = &[
     #[cfg(feature = "jwt")]
     (Entry::Token, 192 << 10),
     (Entry::Admin, 8 << 20),
-    (Entry::Peer, 64 << 20),
+    // The body and the call together have 64 MiB of the memory for one peer.
+    (Entry::Peer, 63 << 20),
     (Entry::Message, 1 << 20),
 ];
 
@@ -171,7 +172,7 @@ impl Nodes {
                 let mut endpoint = self.site.clone();
                 endpoint.address = Some(self.admin);
                 let path = "api/v1/procedures/discard/call";
-                let body = [r#"{"question":"#, text, "}"].concat();
+                let body = [r#"{"question":"#, text, r#","within_ms":50000}"#].concat();
                 assert_has!(post(&endpoint, path, &self.admin_token, "", &body).await, {"status": 200});
             }
             Entry::Peer => {
@@ -179,7 +180,13 @@ impl Nodes {
                 call.timeout(10 * super::WAIT_MAX).await.unwrap();
             }
             Entry::Message => {
-                self.peer.pubsub().send("discard", value).at_least_once().await.unwrap();
+                self.peer
+                    .pubsub()
+                    .send("discard", value)
+                    .at_least_once()
+                    .timeout(super::WAIT_MAX)
+                    .await
+                    .unwrap();
             }
         }
     }
@@ -203,7 +210,7 @@ fn allocations_of_a_request_are_proportional_to_its_size() {
     std::fs::create_dir(&folder).unwrap();
     let token_file = folder.join("token");
     let token_path = DataPath::At(token_file.clone());
-    let mesh = LocalMesh::loopback(2).config(move |index, config| {
+    let mesh = LocalMesh::loopback(2).run_max(60 * super::WAIT_MAX).config(move |index, config| {
         if index == 0 {
             config.admin.listen = Listen::At(admin);
             config.admin.token_file = token_path.clone();

@@ -121,8 +121,12 @@ impl Shared {
     ) -> ClientResult<(JsonText, UsagePermit)> {
         let (began, deadline) = (TokioClock.now(), call.deadline);
         check_target(&call.frame.route, call.to())?;
+
+        // One body takes at most the whole limit of its user, so that a few users cannot use up that of the node.
         let len = call.frame.body.as_ref().map_or(0, |body| decoded_len(body.get().as_bytes()));
-        let permit = self.usage.calls.take_for(&call.user, 1 + len / CALL_UNIT_LEN)?;
+        let units = (1 + len / CALL_UNIT_LEN).min(self.cx.limits.user_calls_max);
+        let permit = self.usage.calls.take_for(&call.user, units)?;
+
         let route = route.ok_or_else(ClientFailure::forbidden)?;
         let allowed = (route.allow)(&self.cx, call)?;
         let busy = |_| {

@@ -139,6 +139,7 @@ async fn body_counts_by_its_decoded_size() {
     let mut client = site.client("ada").await;
     client.begin("call", json!({"route": WAIT, "body": vec![json!({"": 0}); 1_000]})).await;
     assert_error(&client.call("procedures/whoami", "", ()).await, "overloaded", "user_calls_max");
+    assert_eq!(site.shared.usage.calls.total(), 8, "the body takes the places of other users");
 }
 
 /// Returns the status of the close frame that follows an error.

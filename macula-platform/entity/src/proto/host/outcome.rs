@@ -180,7 +180,7 @@ impl ShardHost {
     ) {
         match source {
             JobSource::Call(call) => {
-                self.respond(address, call.responder, Response::Refused(error))
+                self.respond(address, call.responder, Response::Refused(error));
             }
             JobSource::Background(work) => {
                 self.fail_background(now, address, activation, work, error.to_string());

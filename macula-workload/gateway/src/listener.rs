@@ -67,7 +67,7 @@ impl Serve {
         Self { tls: Some((certificate.into(), key.into())), ..self }
     }
 
-    /// Limits the open connections of each IP address, WebSockets included. An IPv6 network of 56 bits counts as one address.
+    /// Limits the open connections of each IP address, upgraded ones included. An IPv6 network of 56 bits counts as one address.
     ///
     /// The default is 1,024 for a public address. Loopback and private addresses have no default, since they may belong to a proxy.
     pub fn address_connections_max(mut self, connections: usize) -> Self {

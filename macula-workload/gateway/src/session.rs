@@ -303,7 +303,7 @@ impl SocketSession {
         }
     }
 
-    /// Queues the last two frames: the error for clients of this protocol, and the status for any library of WebSockets.
+    /// Queues the last two frames: the error for clients of this protocol, and the status for any WebSocket library.
     fn end_with(&mut self, failure: ClientFailure) {
         metrics::counter!(CLOSED, "code" => failure.code.to_string()).increment(1);
 

@@ -156,7 +156,7 @@ impl Nodes {
     ) {
         match entry {
             Entry::Frame => {
-                assert_has!(client.call(WAIT, "", value.clone()).await, {"type": "reply"})
+                assert_has!(client.call(WAIT, "", value.clone()).await, {"type": "reply"});
             }
             Entry::Post => self.put(id, text).await,
             Entry::View => {

@@ -1,7 +1,6 @@
 //! Memory that one request allocates, for each way into a node: ten times the input may cost twelve times the bytes.
 
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
 
 use macula_workload::Node;
 use macula_workload::config::{DataPath, Listen};
@@ -11,6 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use test_needs::needs;
+use tokio::sync::Notify;
 
 use super::client::TestClient;
 use super::http::post;
@@ -19,6 +19,9 @@ use super::program::{TestSite, WAIT, gateway, hook};
 use super::{assert_has, until};
 
 const FACTOR_MAX: usize = 12;
+
+/// Notified when the subscriber has decoded a message. The publisher returns before that.
+static HANDLED: Notify = Notify::const_new();
 
 /// Length that is left for the fields around a value, in bytes.
 const ENVELOPE_LEN: usize = 1 << 10;
@@ -36,15 +39,14 @@ enum Entry {
     Message,
 }
 
-/// Each entry with the length of its largest input.
-const ENTRIES: &[(Entry, usize)] = &[
+/// Entries that a simulated node has, each with the length of its largest input.
+const SIMULATED_ENTRIES: &[(Entry, usize)] = &[
     (Entry::Frame, 256 << 10),
     (Entry::Post, 256 << 10),
     (Entry::View, 256 << 10),
     (Entry::Job, 100 << 10),
     #[cfg(feature = "jwt")]
     (Entry::Token, 192 << 10),
-    (Entry::Admin, 8 << 20),
     // The body and the call together have 64 MiB of the memory for one peer.
     (Entry::Peer, 63 << 20),
     (Entry::Message, 1 << 20),
@@ -92,16 +94,17 @@ impl Job for Import {
     type Output = ();
 }
 
-/// Node with a gateway and an admin endpoint, and its peer.
+/// Node under test, and its peer if the mesh has two nodes.
 struct Nodes {
     site: TestSite,
     peer: Node,
-    admin: SocketAddr,
+    /// Address and token of the admin endpoint, if the node has one.
+    admin: Option<SocketAddr>,
     admin_token: String,
 }
 
 impl Nodes {
-    async fn start(mesh: &LocalMesh, admin: SocketAddr, token_file: PathBuf) -> Self {
+    async fn start(mesh: &LocalMesh) -> Self {
         let start = async |node: Node| {
             let mut site = TestSite::on(node.clone(), |_| {}).await;
             let gateway = gateway().enqueue::<Import>(|_, _| true);
@@ -111,16 +114,41 @@ impl Nodes {
             node.spawn_queue(Queue::<Import>::new()).await.unwrap();
             node.rpc().serve("discard", async |_: Value| Ok::<_, String>(())).await.unwrap();
             let messages = node.pubsub().receive("discard");
-            messages.handle(async |_: Value| Ok::<_, String>(())).await.unwrap();
-            site.listen().await
+            let handler = async |_: Value| {
+                HANDLED.notify_one();
+                Ok::<_, String>(())
+            };
+            messages.handle(handler).await.unwrap();
+            site
         };
         let site = mesh.run_on(0, start).await.unwrap();
 
-        let peer = mesh.node(1);
+        let peer = mesh.node(mesh.len() - 1);
         until("the queue exists", async || peer.jobs().queue("import").status().await.is_ok())
             .await;
-        let admin_token = std::fs::read_to_string(token_file).unwrap().trim().to_owned();
-        Self { site, peer, admin, admin_token }
+        Self { site, peer, admin: None, admin_token: String::new() }
+    }
+
+    /// Returns the inputs that cost too much beside their tenth.
+    async fn excesses(&self, entries: &[(Entry, usize)]) -> Vec<(Entry, Shape)> {
+        let mut excesses = Vec::new();
+        for &(entry, len_max) in entries {
+            for shape in Shape::ALL {
+                let len_max =
+                    if shape == Shape::Text { len_max } else { len_max.min(STRUCTURE_LEN_MAX) };
+                let len = len_max - ENVELOPE_LEN;
+                let tenth = self.cost(entry, shape, len / 10).await;
+                let whole = self.cost(entry, shape, len).await;
+
+                println!(
+                    "{entry:?}, {shape:?}, {len} bytes: {whole} allocated, and {tenth} for a tenth"
+                );
+                if whole > FACTOR_MAX * tenth {
+                    excesses.push((entry, shape));
+                }
+            }
+        }
+        excesses
     }
 
     /// Returns the bytes that the process allocates for an input. Timers add to some samples, so the least one counts.
@@ -170,7 +198,7 @@ impl Nodes {
             Entry::Token => assert!(super::jwt::sign_in_with_metadata(text).await.is_some()),
             Entry::Admin => {
                 let mut endpoint = self.site.clone();
-                endpoint.address = Some(self.admin);
+                endpoint.address = self.admin;
                 let path = "api/v1/procedures/discard/call";
                 let body = [r#"{"question":"#, text, r#","within_ms":50000}"#].concat();
                 assert_has!(post(&endpoint, path, &self.admin_token, "", &body).await, {"status": 200});
@@ -180,13 +208,8 @@ impl Nodes {
                 call.timeout(10 * super::WAIT_MAX).await.unwrap();
             }
             Entry::Message => {
-                self.peer
-                    .pubsub()
-                    .send("discard", value)
-                    .at_least_once()
-                    .timeout(super::WAIT_MAX)
-                    .await
-                    .unwrap();
+                self.peer.pubsub().send("discard", value).at_least_once().await.unwrap();
+                HANDLED.notified().await;
             }
         }
     }
@@ -198,10 +221,22 @@ impl Nodes {
     }
 }
 
+/// The time is virtual, because a debug build on a busy machine decodes these inputs for longer than leases and connections last.
 #[needs(MACULA_SLOW)]
 #[test]
 fn allocations_of_a_request_are_proportional_to_its_size() {
-    if has_run_alone("tests::costs::") {
+    if has_run_alone("allocations_of_a_request") {
+        return;
+    }
+
+    let measure = async |mesh| Ok(Nodes::start(&mesh).await.excesses(SIMULATED_ENTRIES).await);
+    assert_eq!(LocalMesh::simulated(2).run(measure).unwrap(), []);
+}
+
+#[needs(MACULA_SLOW)]
+#[test]
+fn allocations_of_an_admin_request_are_proportional_to_its_size() {
+    if has_run_alone("allocations_of_an_admin_request") {
         return;
     }
 
@@ -210,33 +245,16 @@ fn allocations_of_a_request_are_proportional_to_its_size() {
     std::fs::create_dir(&folder).unwrap();
     let token_file = folder.join("token");
     let token_path = DataPath::At(token_file.clone());
-    let mesh = LocalMesh::loopback(2).run_max(60 * super::WAIT_MAX).config(move |index, config| {
-        if index == 0 {
-            config.admin.listen = Listen::At(admin);
-            config.admin.token_file = token_path.clone();
-        }
+    let mesh = LocalMesh::loopback(1).config(move |_, config| {
+        config.admin.listen = Listen::At(admin);
+        config.admin.token_file = token_path.clone();
     });
 
     let excesses = mesh.run(async move |mesh| {
-        let nodes = Nodes::start(&mesh, admin, token_file).await;
-        let mut excesses = Vec::new();
-        for &(entry, len_max) in ENTRIES {
-            for shape in Shape::ALL {
-                let len_max =
-                    if shape == Shape::Text { len_max } else { len_max.min(STRUCTURE_LEN_MAX) };
-                let len = len_max - ENVELOPE_LEN;
-                let tenth = nodes.cost(entry, shape, len / 10).await;
-                let whole = nodes.cost(entry, shape, len).await;
-
-                println!(
-                    "{entry:?}, {shape:?}, {len} bytes: {whole} allocated, and {tenth} for a tenth"
-                );
-                if whole > FACTOR_MAX * tenth {
-                    excesses.push((entry, shape));
-                }
-            }
-        }
-        Ok(excesses)
+        let mut nodes = Nodes::start(&mesh).await;
+        nodes.admin = Some(admin);
+        nodes.admin_token = std::fs::read_to_string(token_file)?.trim().to_owned();
+        Ok(nodes.excesses(&[(Entry::Admin, 8 << 20)]).await)
     });
     std::fs::remove_dir_all(folder).unwrap();
     assert_eq!(excesses.unwrap(), []);

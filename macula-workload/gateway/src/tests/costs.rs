@@ -229,7 +229,11 @@ fn allocations_of_a_request_are_proportional_to_its_size() {
         return;
     }
 
-    let measure = async |mesh| Ok(Nodes::start(&mesh).await.excesses(SIMULATED_ENTRIES).await);
+    let measure = async |mesh: LocalMesh| {
+        // Random latencies reorder packets, and the test would then count what is sent again.
+        mesh.slow(0, 1, super::SECOND / 1_000).await;
+        Ok(Nodes::start(&mesh).await.excesses(SIMULATED_ENTRIES).await)
+    };
     assert_eq!(LocalMesh::simulated(2).run(measure).unwrap(), []);
 }
 

@@ -11,7 +11,7 @@ use super::exact::Exact;
 use super::frame::{FixedHeader, HEADER_LEN, HeaderFlags, MessageKind, VERSION};
 use super::limits::Limits;
 use super::scan::{DEPTH_CAP, check_single_value, split_first, validate};
-use super::stack::StackMeasurement;
+use super::stack::{StackMeasurement, StackPosition, TOO_DEEP};
 use crate::escape::is_hidden;
 
 /// Initial capacity of a buffer, in bytes. Most bodies fit without growing it.
@@ -30,16 +30,26 @@ enum BodySink<'a> {
     Count(&'a mut usize),
 }
 
-impl Write for BodySink<'_> {
+/// Writer that fails before the stack overflows. Each level of a value writes its marker before its content.
+struct BodyWriter<'a> {
+    sink: BodySink<'a>,
+    stack: StackPosition,
+}
+
+impl Write for BodyWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         self.write_all(bytes).map(|()| bytes.len())
     }
 
     #[inline]
     fn write_all(&mut self, bytes: &[u8]) -> std::io::Result<()> {
-        match self {
-            Self::Buffer(out) => out.extend_from_slice(bytes),
-            Self::Count(len) => **len += bytes.len(),
+        if self.stack.is_exhausted() {
+            return Err(std::io::ErrorKind::OutOfMemory.into());
+        }
+
+        match &mut self.sink {
+            BodySink::Buffer(out) => out.extend_from_slice(bytes),
+            BodySink::Count(len) => **len += bytes.len(),
         }
         Ok(())
     }
@@ -51,9 +61,16 @@ impl Write for BodySink<'_> {
 
 /// Writes a value in MessagePack with named fields.
 fn append<T: Serialize + ?Sized>(sink: BodySink<'_>, value: &T) -> Result<(), SerializeError> {
-    value
-        .serialize(&mut Serializer::new(sink).with_struct_map())
-        .map_err(|error| SerializeError(error.to_string()))
+    let writer = BodyWriter { sink, stack: StackPosition::here() };
+    value.serialize(&mut Serializer::new(writer).with_struct_map()).map_err(serialize_error)
+}
+
+fn serialize_error(error: rmp_serde::encode::Error) -> SerializeError {
+    match error {
+        // The writer has no other failure.
+        rmp_serde::encode::Error::InvalidValueWrite(_) => SerializeError(TOO_DEEP.to_owned()),
+        error => SerializeError(error.to_string()),
+    }
 }
 
 /// Returns the length of a value in MessagePack with named fields, in bytes. No limit is checked.
@@ -275,15 +292,32 @@ fn reason(error: &rmp_serde::decode::Error) -> String {
 mod tests {
     use std::io::Write as _;
 
-    use super::{BodySink, BytesMut};
+    use super::{BodySink, BodyWriter, BytesMut, StackPosition, TOO_DEEP, body_len, encode};
 
     #[test]
     fn body_sink_takes_all_bytes_of_one_write() {
         let (mut out, mut len) = (BytesMut::from("a"), 1);
-        for mut sink in [BodySink::Buffer(&mut out), BodySink::Count(&mut len)] {
-            assert_eq!(sink.write(b"bcd").unwrap(), 3);
-            sink.flush().unwrap();
+        for sink in [BodySink::Buffer(&mut out), BodySink::Count(&mut len)] {
+            let mut writer = BodyWriter { sink, stack: StackPosition::here() };
+            assert_eq!(writer.write(b"bcd").unwrap(), 3);
+            writer.flush().unwrap();
         }
         assert_eq!((out, len), (BytesMut::from("abcd"), 4));
+    }
+
+    #[test]
+    fn encoding_of_deep_value_overflows_no_stack() {
+        /// List with this number of levels.
+        struct NestedList(u32);
+
+        impl serde::Serialize for NestedList {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.collect_seq(self.0.checked_sub(1).map(Self))
+            }
+        }
+
+        assert_eq!(body_len(&NestedList(100)).unwrap(), 101);
+        assert_eq!(body_len(&NestedList(1_000_000)).unwrap_err().0, TOO_DEEP);
+        assert!(encode(&NestedList(1_000_000)).is_err());
     }
 }

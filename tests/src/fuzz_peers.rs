@@ -25,7 +25,7 @@ use macula_platform::crdt::{Session, replication};
 use macula_platform::entity::{self, EntityAddress};
 use macula_platform::jobs::Cron;
 use macula_platform::kv::state::State;
-use macula_platform::raft::ReplicatedState as _;
+use macula_platform::raft::{self, ReplicatedState as _};
 
 /// Time since the epoch at which records and schedules are read.
 const NOW: Duration = Duration::from_secs(1_700_000_000);
@@ -62,6 +62,7 @@ pub const PLATFORM: &[FuzzedParser] = &[
     FuzzedParser { name: "kv_snapshot", recode: kv_snapshot },
     FuzzedParser { name: "entity_request", recode: entity::fuzz::request },
     FuzzedParser { name: "entity_response", recode: entity::fuzz::response },
+    FuzzedParser { name: "raft_command", recode: raft_command },
 ];
 
 /// Parsers of [`texts`].
@@ -205,6 +206,12 @@ fn kv_log(data: &[u8]) -> Option<Vec<u8>> {
 fn kv_snapshot(data: &[u8]) -> Option<Vec<u8>> {
     let state = State::restore(&mut split_parts(data)).ok()?;
     Some(join_parts(state.chunks()))
+}
+
+/// Recodes the one part of Raft's messages whose decoder is not derived.
+fn raft_command(data: &[u8]) -> Option<Vec<u8>> {
+    let command: raft::types::Command = raft::wire::read(data).ok()?;
+    Some(encode(&command).expect("cannot encode an accepted command").into())
 }
 
 fn as_text(data: &[u8], recode: fn(&str) -> Option<String>) -> Option<Vec<u8>> {

@@ -153,6 +153,9 @@ fn platform_inputs(parser: &str) -> Inputs {
         }
         "crdt_frames" => vec![replication::fuzz::frames_of("carts", &[7; 120])],
         "crdt_session" => vec![Session::default().to_bytes()],
+        "raft_command" => {
+            vec![b"\xc4\x01a".to_vec(), b"\x81\xa8extended\xc4\x03\xc1\x01a".to_vec()]
+        }
         "kv_log" => kv_logs(),
         "kv_snapshot" => kv_logs().iter().map(|log| snapshot_after(log)).collect(),
         "entity_request" => vec![

@@ -84,12 +84,12 @@ pub(super) fn unchecked_labels(
 /// Handlers of one entity, which may cache its decoded state.
 pub trait EntityInstance: Send {
     /// Handles a request. After an error, the next job has the same state again.
-    fn handle(&mut self, job: EntityJob) -> BoxedFuture<'_, Result<JobOutcome, Error>>;
+    fn handle(&mut self, job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>>;
 }
 
 /// Request, with the state to which it applies.
 #[derive(Debug, Clone)]
-pub struct EntityJob {
+pub struct EntityTurn {
     /// The entity.
     pub address: EntityAddress,
     /// The request.
@@ -110,7 +110,7 @@ pub struct EntityJob {
     pub(super) deadline: Option<Instant>,
 }
 
-impl EntityJob {
+impl EntityTurn {
     /// Returns true for a call, and false for a message or a reminder.
     #[must_use]
     pub const fn is_call(&self) -> bool {
@@ -141,7 +141,7 @@ impl CommitBarrier {
 
 /// Result of a handler that has succeeded.
 #[derive(Debug, Clone, Default)]
-pub struct JobOutcome {
+pub struct TurnOutcome {
     /// The encoded reply.
     pub reply: Bytes,
     /// The encoded state, if it has changed.

@@ -68,7 +68,7 @@ pub use condition::HostObstacle;
 pub use config::{Config, KindOptions};
 pub use error::{EntityStoreError, Error};
 pub use inspect::{EntityPage, EntityPlacement, HostShards, KindShards, KindStatus};
-pub use job::{CommitBarrier, EntityBehavior, EntityInstance, EntityJob, JobActions, JobOutcome};
+pub use job::{CommitBarrier, EntityBehavior, EntityInstance, EntityTurn, JobActions, TurnOutcome};
 pub use labels::query::LabelQuery;
 pub use labels::value::LabelValue;
 pub use repair::EntityRepair;

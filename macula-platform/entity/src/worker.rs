@@ -23,7 +23,7 @@ use super::batch::reports::ActorReports;
 use super::config::KindOptions;
 use super::error::Error;
 use super::job::{
-    CommitBarrier, EntityBehavior, EntityInstance, EntityJob, JobOutcome, labels_of,
+    CommitBarrier, EntityBehavior, EntityInstance, EntityTurn, TurnOutcome, labels_of,
     unchecked_labels,
 };
 use super::labels::value::{check_labels, valid_labels};
@@ -125,7 +125,7 @@ struct EntityActorState {
 }
 
 impl Actor for EntityActor {
-    type Msg = Box<EntityJob>;
+    type Msg = Box<EntityTurn>;
     type State = EntityActorState;
     type Arguments = ();
 
@@ -170,7 +170,7 @@ impl Actor for EntityActor {
 impl EntityActor {
     async fn run(
         &self,
-        mut job: Box<EntityJob>,
+        mut job: Box<EntityTurn>,
         instance: &mut dyn EntityInstance,
     ) -> Result<(), ActorProcessingErr> {
         let (number, began, limit) =
@@ -193,14 +193,14 @@ impl EntityActor {
     /// Runs the handler of a job, and derives the labels of a new state.
     async fn outcome(
         &self,
-        job: Box<EntityJob>,
+        job: Box<EntityTurn>,
         instance: &mut dyn EntityInstance,
-    ) -> Result<JobOutcome, Error> {
+    ) -> Result<TurnOutcome, Error> {
         let (behavior, address, before) =
             (&*self.kind.behavior, &self.id.address, job.state.clone());
         let labels = |state| labels_of(behavior, address, state);
         if job.message.name == RELABEL_REQUEST {
-            let (mut outcome, suspects) = (JobOutcome::default(), wire::decode(&job.message.body));
+            let (mut outcome, suspects) = (TurnOutcome::default(), wire::decode(&job.message.body));
             outcome.actions.suspect_labels = check_labels(suspects.unwrap_or_default())?;
             outcome.actions.labels = Some(labels(before)?);
             return Ok(outcome);
@@ -247,7 +247,7 @@ impl EntityActor {
     }
 
     /// Reports the starts and exits of the actor, until it is gone.
-    async fn follow(&self, handle: &Handle<Box<EntityJob>>) {
+    async fn follow(&self, handle: &Handle<Box<EntityTurn>>) {
         let mut last = 0;
         while let Some(incarnation) = handle.wait_restarted(last).await {
             self.report(ActorEvent::Started);
@@ -274,7 +274,7 @@ impl EntityActor {
 /// Actor of an entity in memory. When this is dropped, the actor leaves its supervisor.
 #[derive(Debug)]
 pub(super) struct EntityWorker {
-    handle: Handle<Box<EntityJob>>,
+    handle: Handle<Box<EntityTurn>>,
     _stop: oneshot::Sender<()>,
 }
 
@@ -304,7 +304,7 @@ impl EntityWorker {
     }
 
     /// Gives the actor a job. If the actor has ended, the report of that fails the job.
-    pub(super) fn run(&self, job: Box<EntityJob>) {
+    pub(super) fn run(&self, job: Box<EntityTurn>) {
         drop(self.handle.cast(job));
     }
 }

@@ -17,8 +17,8 @@ use macula_core::clock::{Clock as _, TokioClock, millis};
 use macula_core::network::BoxedFuture;
 use macula_core::supervision::Backoff;
 use macula_platform_entity::{
-    EntityBehavior, EntityInstance, EntityJob, EntityRuntime, Error, JobActions, JobOutcome,
-    OwnRows, RowActions,
+    EntityBehavior, EntityInstance, EntityRuntime, EntityTurn, Error, JobActions, OwnRows,
+    RowActions, TurnOutcome,
 };
 
 use crate::record::QueueRecord;
@@ -54,13 +54,13 @@ struct QueueOwner {
 }
 
 impl EntityInstance for QueueOwner {
-    fn handle(&mut self, job: EntityJob) -> BoxedFuture<'_, Result<JobOutcome, Error>> {
+    fn handle(&mut self, job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
         Box::pin(self.transact(job))
     }
 }
 
 impl QueueOwner {
-    async fn transact(&mut self, mut job: EntityJob) -> Result<JobOutcome, Error> {
+    async fn transact(&mut self, mut job: EntityTurn) -> Result<TurnOutcome, Error> {
         let (name, is_call) = (job.address.id().to_owned(), job.is_call());
         let request = decode::<Request>("", &job.message.body);
         let (Ok(mut request), Some(mut rows)) = (request, job.rows.take()) else {
@@ -115,7 +115,7 @@ impl QueueOwner {
         let growth = if can_grow { growth } else { growth.min(0) };
         actions.rows = Some(Box::new(RowActions { rows, growth, parks, wakes }));
         self.cached = Some((state.clone(), record, window));
-        Ok(JobOutcome { reply, state: has_changed.then_some(state), actions })
+        Ok(TurnOutcome { reply, state: has_changed.then_some(state), actions })
     }
 
     async fn execute(
@@ -152,7 +152,7 @@ impl QueueOwner {
 
 /// Returns the record with which a request begins. Only a rebuild replaces a record that is undecodable or lost.
 async fn read_record(
-    job: &EntityJob,
+    job: &EntityTurn,
     request: &Request,
     rows: &OwnRows,
 ) -> Result<QueueRecord, Error> {
@@ -192,7 +192,7 @@ async fn has_jobs(rows: &OwnRows) -> Result<bool, Error> {
 }
 
 /// Refuses the requests that need no look at the record.
-fn admit(request: &Request, job: &EntityJob, is_store_full: bool) -> Result<(), Error> {
+fn admit(request: &Request, job: &EntityTurn, is_store_full: bool) -> Result<(), Error> {
     use Request::Enqueue;
     let name = job.address.id();
     Err(match request {

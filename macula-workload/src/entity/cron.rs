@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
-use macula_platform::entity::{EntityJob, EntityMessage, Error, JobActions};
+use macula_platform::entity::{EntityMessage, EntityTurn, Error, JobActions};
 use macula_platform::jobs::Cron;
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +33,7 @@ impl CronReminder {
 }
 
 /// Replaces a tick by its request, and returns the actions with which the handler begins.
-pub(super) fn unwrap_tick(job: &mut EntityJob) -> Result<JobActions, Error> {
+pub(super) fn unwrap_tick(job: &mut EntityTurn) -> Result<JobActions, Error> {
     let mut actions = JobActions::default();
     if job.message.name == CRON_REQUEST && !job.is_call() {
         let tick = wire::decode::<CronReminder>(&job.message.body);

@@ -9,8 +9,8 @@ use futures_util::future::BoxFuture;
 use macula_core::supervision::Backoff;
 use macula_core::wire::{self, SerializeError};
 use macula_platform::entity::{
-    EntityAddress, EntityBehavior, EntityInstance, EntityJob, EntityMessage, EntityRuntime, Error,
-    JobOutcome, LabelValue, REPLY_LIMITS,
+    EntityAddress, EntityBehavior, EntityInstance, EntityMessage, EntityRuntime, EntityTurn, Error,
+    LabelValue, REPLY_LIMITS, TurnOutcome,
 };
 
 use super::context::{EntityContext, ProvidedValues};
@@ -67,7 +67,7 @@ pub(super) struct KindHandlers<E> {
 
 impl<E> KindHandlers<E> {
     /// Returns the handler of a job; `None` if the job reads the state.
-    fn handler_of(&self, job: &EntityJob) -> Result<Option<RequestFn<E>>, Error> {
+    fn handler_of(&self, job: &EntityTurn) -> Result<Option<RequestFn<E>>, Error> {
         let (address, name) = (&job.address, job.message.name.as_str());
         let is_refused = |name: &str| job.is_call() && self.private.contains(name);
         if is_refused(name) {
@@ -182,7 +182,7 @@ fn unencodable(address: &EntityAddress, error: &SerializeError) -> Error {
 }
 
 impl<E: Entity> EntityInstance for TypedInstance<E> {
-    fn handle(&mut self, mut job: EntityJob) -> BoxFuture<'_, Result<JobOutcome, Error>> {
+    fn handle(&mut self, mut job: EntityTurn) -> BoxFuture<'_, Result<TurnOutcome, Error>> {
         Box::pin(async move {
             let actions = unwrap_tick(&mut job)?;
             let (kind, address) = (&self.kind, &job.address);
@@ -195,7 +195,7 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
                 let reply =
                     state.stored.clone().map_or_else(|| wire::encode_readable(&state.value), Ok);
                 let reply = reply.map_err(|error| unencodable(address, &error))?;
-                return Ok(JobOutcome { reply, ..JobOutcome::default() });
+                return Ok(TurnOutcome { reply, ..TurnOutcome::default() });
             };
             let mut cx = EntityContext::new(
                 kind.runtime.clone(),
@@ -209,7 +209,7 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
             let reply = handler(job.message.body, &mut state.value, &mut cx).await?;
             let change = state.take_change().map_err(|error| unencodable(address, &error))?;
             self.decoded = Some(state);
-            Ok(JobOutcome { reply, state: change, actions: cx.actions.into_inner() })
+            Ok(TurnOutcome { reply, state: change, actions: cx.actions.into_inner() })
         })
     }
 }

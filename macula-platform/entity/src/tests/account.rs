@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    EntityAddress, EntityBehavior, EntityInstance, EntityJob, EntityMessage, EntityRequest,
-    EntityRuntime, Error, JobActions, JobOutcome,
+    EntityAddress, EntityBehavior, EntityInstance, EntityMessage, EntityRequest, EntityRuntime,
+    EntityTurn, Error, JobActions, TurnOutcome,
 };
 
 pub(super) const KIND: &str = "account";
@@ -139,7 +139,7 @@ impl EntityBehavior for Accounts {
 }
 
 impl EntityInstance for Accounts {
-    fn handle(&mut self, job: EntityJob) -> BoxedFuture<'_, Result<JobOutcome, Error>> {
+    fn handle(&mut self, job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
         Box::pin(async move {
             let is_overlap = !self.probe.lock().running.insert(job.address.clone());
             let _running = RunningHandler(&self.probe, &job.address);
@@ -173,7 +173,7 @@ impl EntityInstance for Accounts {
             };
             let actions = account.apply(job.address.id(), op)?;
             let reply = wire::encode(&(account.log.len(), account.log.last())).unwrap();
-            Ok(JobOutcome {
+            Ok(TurnOutcome {
                 reply: long_reply.unwrap_or(reply),
                 state: (account != before).then(|| wire::encode(&account).unwrap()),
                 actions,

@@ -20,8 +20,8 @@ use crate::harness::{HostProgram, SimulatedCluster};
 use crate::record::{EntityRecord, encode};
 use crate::store::rows;
 use crate::{
-    EntityAddress, EntityBehavior, EntityInstance, EntityJob, EntityRepair, EntityRuntime, Error,
-    HostObstacle, JobOutcome, LabelValue,
+    EntityAddress, EntityBehavior, EntityInstance, EntityRepair, EntityRuntime, EntityTurn, Error,
+    HostObstacle, LabelValue, TurnOutcome,
 };
 
 const FATAL_STATE: &str = "ends the decoder";
@@ -75,9 +75,9 @@ impl EntityBehavior for FragileProgram {
 }
 
 impl EntityInstance for FragileProgram {
-    fn handle(&mut self, job: EntityJob) -> BoxedFuture<'_, Result<JobOutcome, Error>> {
+    fn handle(&mut self, job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
         let checked = self.check_state(&job.address, job.state.unwrap_or_default());
-        Box::pin(async { checked.map(|()| JobOutcome::default()) })
+        Box::pin(async { checked.map(|()| TurnOutcome::default()) })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use macula_core::network::BoxedFuture;
 use macula_core::supervision::Backoff;
-use macula_platform_entity::{EntityBehavior, EntityInstance, EntityJob, Error, JobOutcome};
+use macula_platform_entity::{EntityBehavior, EntityInstance, EntityTurn, Error, TurnOutcome};
 
 use super::program::{Probe, wall_ms};
 use crate::QueueBehavior;
@@ -83,7 +83,7 @@ struct WatchedOwner {
 }
 
 impl EntityInstance for WatchedOwner {
-    fn handle(&mut self, mut job: EntityJob) -> BoxedFuture<'_, Result<JobOutcome, Error>> {
+    fn handle(&mut self, mut job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
         Box::pin(async move {
             let defect = self.probe.lock().defect;
             if let Some(defect) = defect {

@@ -9,8 +9,8 @@ use macula_core::clock::{Clock as _, TokioClock, millis};
 use macula_core::network::BoxedFuture;
 use macula_platform_entity::harness::HostProgram;
 use macula_platform_entity::{
-    EntityAddress, EntityBehavior, EntityInstance, EntityJob, EntityMessage, EntityRequest,
-    EntityRuntime, Error, JobOutcome, QUEUE_KIND,
+    EntityAddress, EntityBehavior, EntityInstance, EntityMessage, EntityRequest, EntityRuntime,
+    EntityTurn, Error, QUEUE_KIND, TurnOutcome,
 };
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -247,7 +247,7 @@ impl EntityBehavior for Orders {
 }
 
 impl EntityInstance for Orders {
-    fn handle(&mut self, job: EntityJob) -> BoxedFuture<'_, Result<JobOutcome, Error>> {
+    fn handle(&mut self, job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
         Box::pin(async move {
             let order = job.state.map(|state| decode::<Order>("an order", &state)).transpose()?;
             let (mut order, actions) = (order.unwrap_or_default(), Mutex::default());
@@ -263,7 +263,7 @@ impl EntityInstance for Orders {
                 }
                 order.placed.push(new.task.token);
             }
-            Ok(JobOutcome {
+            Ok(TurnOutcome {
                 reply: encode(&()),
                 state: Some(encode(&order)),
                 actions: actions.into_inner(),

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use macula_platform::entity::{EntityBehavior, EntityInstance, EntityJob, JobOutcome, KindOptions};
+use macula_platform::entity::{
+    EntityBehavior, EntityInstance, EntityTurn, KindOptions, TurnOutcome,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::entity::{Entity, EntityContext, Error, Request};
@@ -98,7 +100,7 @@ impl EntityBehavior for EarlierRelease {
 }
 
 impl EntityInstance for EarlierRelease {
-    fn handle(&mut self, job: EntityJob) -> BoxFuture<'_, Result<JobOutcome, Error>> {
+    fn handle(&mut self, job: EntityTurn) -> BoxFuture<'_, Result<TurnOutcome, Error>> {
         // An earlier host does not unwrap a followed request, as this one has done.
         let name =
             if job.message.name == "macula.state" { "macula.state" } else { "macula.follow" };

@@ -6,7 +6,7 @@ use super::activation::{Activation, JobSource};
 use super::overflow::COMMIT_DATA_LEN_MAX;
 use crate::address::EntityAddress;
 use crate::error::Error;
-use crate::job::JobOutcome;
+use crate::job::TurnOutcome;
 use crate::limits::{RECORD_LEN_MAX, REMINDERS_MAX};
 use crate::record::failures::EntityWork;
 use crate::record::{ReminderEntry, advance_reminder, data_len};
@@ -14,7 +14,7 @@ use crate::store::{rows, usage};
 
 #[derive(Debug)]
 pub(super) struct JobChanges {
-    pub(super) outcome: JobOutcome,
+    pub(super) outcome: TurnOutcome,
     /// Reminders after the job, if they differ from those before.
     reminders: Option<BTreeMap<String, ReminderEntry>>,
     is_volatile: bool,
@@ -35,7 +35,7 @@ impl JobChanges {
         address: &EntityAddress,
         activation: &Activation,
         source: &JobSource,
-        outcome: JobOutcome,
+        outcome: TurnOutcome,
         is_volatile: bool,
         wall_ms: u64,
     ) -> Result<Self, Error> {
@@ -90,7 +90,7 @@ impl JobChanges {
     }
 
     fn check(&self, address: &EntityAddress, source: &JobSource) -> Result<(), Error> {
-        let JobOutcome { state, actions, .. } = &self.outcome;
+        let TurnOutcome { state, actions, .. } = &self.outcome;
         if let Some(call) = source.call().filter(|call| call.attempt.follower.is_some())
             && (self.has_rows || state.is_some() || !actions.publications.is_empty())
         {
@@ -126,7 +126,7 @@ impl JobChanges {
         wall_ms: u64,
     ) -> Vec<(String, bytes::Bytes)> {
         let Activation { record, pending, volatile_state, .. } = activation;
-        let JobOutcome { state, actions, .. } = self.outcome;
+        let TurnOutcome { state, actions, .. } = self.outcome;
         for (to, message) in actions.messages {
             let (stamp, value) = record.next_message(message, wall_ms);
             pending.rows.push((rows::message(&to, stamp, address), Some(value)));
@@ -164,7 +164,7 @@ fn handled_len(to: &EntityAddress, activation: &Activation, source: &JobSource) 
 fn changed_reminders(
     activation: &Activation,
     source: &JobSource,
-    outcome: &JobOutcome,
+    outcome: &TurnOutcome,
     wall_ms: u64,
 ) -> Option<BTreeMap<String, ReminderEntry>> {
     let fired = match source {

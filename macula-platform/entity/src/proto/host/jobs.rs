@@ -10,7 +10,7 @@ use super::messages::{ActivationId, Output};
 use super::{ShardHost, overflow};
 use crate::address::EntityAddress;
 use crate::error::Error;
-use crate::job::{CommitBarrier, EntityJob};
+use crate::job::{CommitBarrier, EntityTurn};
 use crate::own_rows::OwnRows;
 use crate::record::failures::EntityWork;
 use crate::store::{rows, usage};
@@ -166,7 +166,7 @@ impl ShardHost {
         let is_volatile = self.options(address.kind()).is_volatile;
         let state = if is_volatile { &activation.volatile_state } else { &activation.record.state };
         let (number, call) = (self.next_number(), source.call());
-        let job = EntityJob {
+        let job = EntityTurn {
             address: address.clone(),
             message,
             state: state.clone(),

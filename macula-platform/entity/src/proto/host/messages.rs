@@ -10,7 +10,7 @@ use macula_core::supervision::Backoff;
 use crate::address::{EntityAddress, ShardId};
 use crate::config::KindOptions;
 use crate::error::{EntityStoreError, Error};
-use crate::job::{EntityJob, JobOutcome};
+use crate::job::{EntityTurn, TurnOutcome};
 use crate::proto::placement::ShardOrder;
 use crate::store::usage::TenantMeasurement;
 use crate::store::{RowPage, StoreCommit, rows};
@@ -36,7 +36,7 @@ pub(crate) enum ActorEvent {
     /// The handler waits for the commit of earlier jobs. If that fails, the responder is dropped.
     AwaitsCommit(CallResponder),
     /// The job with this number has ended.
-    Finished(u64, Result<Box<JobOutcome>, Error>),
+    Finished(u64, Result<Box<TurnOutcome>, Error>),
     /// The actor has ended for this reason, and its supervisor may restart it.
     Exited(String),
     /// The supervisor will not restart the actor.
@@ -105,7 +105,7 @@ pub(crate) enum Output {
     Measure(String),
     StartActor(ActivationId),
     /// Gives a job to the actor of the activation with this number.
-    Run(u64, Box<EntityJob>),
+    Run(u64, Box<EntityTurn>),
     StopActor(u64),
     /// Tells the owners of these entities that they have messages or expired replies.
     Notify(Vec<EntityAddress>),

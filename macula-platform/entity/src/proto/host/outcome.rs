@@ -14,7 +14,7 @@ use super::quota::QuotaLimit;
 use super::reply_quota::ReplyCharge;
 use crate::address::EntityAddress;
 use crate::error::Error;
-use crate::job::JobOutcome;
+use crate::job::TurnOutcome;
 use crate::limits::millis;
 use crate::record::EntityRecord;
 use crate::record::failures::EntityWork;
@@ -65,7 +65,7 @@ impl ShardHost {
         now: Instant,
         address: &EntityAddress,
         activation: &mut Activation,
-        result: Result<JobOutcome, Error>,
+        result: Result<TurnOutcome, Error>,
     ) {
         let Some(job) = activation.running.take() else { return };
         let (is_volatile, wall_ms) = (self.options(address.kind()).is_volatile, self.wall_ms(now));

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::ShardHost;
 use super::activation::{Activation, CurrentJob, HeldReply, JobSource, WaitingCall};
 use crate::address::EntityAddress;
-use crate::job::JobOutcome;
+use crate::job::TurnOutcome;
 use crate::record::encode;
 use crate::repair::{DROPS_MAX, EntityRepair};
 use crate::store::rows;
@@ -20,7 +20,7 @@ impl ShardHost {
         activation: &mut Activation,
         call: WaitingCall,
     ) -> bool {
-        let mut outcome = JobOutcome::default();
+        let mut outcome = TurnOutcome::default();
         let count = match EntityRepair::decode(&call.attempt.message) {
             Err(error) => {
                 self.respond(address, call.responder, Response::Refused(error));
@@ -66,7 +66,7 @@ impl ShardHost {
             now,
             address,
             activation,
-            Ok(JobOutcome { reply: encode(&count), ..outcome }),
+            Ok(TurnOutcome { reply: encode(&count), ..outcome }),
         );
         self.finish_job(now, address, activation);
         true

@@ -5,10 +5,10 @@ use bytes::Bytes;
 use super::driver::{HostDriver, address, message, record, write};
 use crate::limits::{COMMIT_LEN_MAX, REQUEST_LEN_MAX};
 use crate::proto::host::commits::{COMMITS_MAX, LARGE_COMMIT_ENTITIES};
-use crate::{EntityMessage, EntityStoreError, JobOutcome, StoreCommit};
+use crate::{EntityMessage, EntityStoreError, StoreCommit, TurnOutcome};
 
 /// Returns an outcome with one row for the state, and one for each message.
-fn send(count: usize, body_len: usize) -> JobOutcome {
+fn send(count: usize, body_len: usize) -> TurnOutcome {
     let mut outcome = write(1);
     for _ in 0..count {
         let message = EntityMessage { body: vec![0; body_len].into(), ..message("message") };
@@ -18,7 +18,7 @@ fn send(count: usize, body_len: usize) -> JobOutcome {
 }
 
 /// Returns a host with two commits in flight, behind which an entity waits with each outcome.
-fn congested(outcomes: Vec<JobOutcome>) -> HostDriver {
+fn congested(outcomes: Vec<TurnOutcome>) -> HostDriver {
     let mut host = HostDriver::new();
     for id in ["a", "b"] {
         host.running(id, &record(1));
@@ -31,7 +31,7 @@ fn congested(outcomes: Vec<JobOutcome>) -> HostDriver {
     host
 }
 
-fn first_group(outcomes: Vec<JobOutcome>) -> StoreCommit {
+fn first_group(outcomes: Vec<TurnOutcome>) -> StoreCommit {
     let mut host = congested(outcomes);
     assert_eq!(host.committed(Ok(())), "done, commit");
     host.last_commit().clone()

@@ -20,8 +20,8 @@ use crate::record::{EntityRecord, ReminderEntry};
 use crate::store::rows;
 use crate::wire::{CallAttempt, EntityCallId, Response};
 use crate::{
-    Config, EntityAddress, EntityJob, EntityMessage, EntityStoreError, Error, JobActions,
-    JobOutcome, KindOptions, RowPage, StoreCommit,
+    Config, EntityAddress, EntityMessage, EntityStoreError, EntityTurn, Error, JobActions,
+    KindOptions, RowPage, StoreCommit, TurnOutcome,
 };
 
 pub(super) const KIND: &str = "account";
@@ -63,16 +63,16 @@ pub(super) fn reminder(due_ms: u64) -> EntityRecord {
 }
 
 /// Returns an outcome without changes.
-pub(super) fn read() -> JobOutcome {
-    JobOutcome::default()
+pub(super) fn read() -> TurnOutcome {
+    TurnOutcome::default()
 }
 
 /// Returns an outcome with a new state of `len` bytes.
-pub(super) fn write(len: usize) -> JobOutcome {
-    JobOutcome { state: Some(vec![0; len].into()), ..read() }
+pub(super) fn write(len: usize) -> TurnOutcome {
+    TurnOutcome { state: Some(vec![0; len].into()), ..read() }
 }
 
-pub(super) fn with(mut outcome: JobOutcome, act: impl FnOnce(&mut JobActions)) -> JobOutcome {
+pub(super) fn with(mut outcome: TurnOutcome, act: impl FnOnce(&mut JobActions)) -> TurnOutcome {
     act(&mut outcome.actions);
     outcome
 }
@@ -88,7 +88,7 @@ pub(super) struct HostDriver {
     shards: BTreeMap<ShardId, String>,
     pub(super) activations: BTreeMap<String, ActivationId>,
     /// Last job of each entity.
-    pub(super) jobs: BTreeMap<String, EntityJob>,
+    pub(super) jobs: BTreeMap<String, EntityTurn>,
     /// Commits in flight, the oldest first.
     pub(super) commits: VecDeque<(u64, StoreCommit)>,
     pub(super) last_error: String,
@@ -250,7 +250,7 @@ impl HostDriver {
         self.handle(Input::Actor(self.activations[id].clone(), event))
     }
 
-    pub(super) fn finish(&mut self, id: &str, outcome: JobOutcome) -> String {
+    pub(super) fn finish(&mut self, id: &str, outcome: TurnOutcome) -> String {
         self.actor(id, ActorEvent::Finished(self.jobs[id].number, Ok(Box::new(outcome))))
     }
 

@@ -9,9 +9,9 @@ use crate::limits::{COMMIT_LEN_MAX, RECORD_LEN_MAX, REMINDERS_MAX};
 use crate::proto::host::{ActorEvent, Input, RangePurpose};
 use crate::record::ENTRY_OVERHEAD;
 use crate::wire::Response;
-use crate::{JobOutcome, KindOptions, RowPage};
+use crate::{KindOptions, RowPage, TurnOutcome};
 
-fn with_reminders(mut outcome: JobOutcome, count: usize) -> JobOutcome {
+fn with_reminders(mut outcome: TurnOutcome, count: usize) -> TurnOutcome {
     for name in 0..count {
         outcome.actions.remind(&name.to_string(), ms(START_MS + 1), None, message("tick")).unwrap();
     }
@@ -86,7 +86,7 @@ fn record_limit_counts_state_and_reminders_and_no_reply() {
         let mut host = HostDriver::new();
         host.idle("a", &record(1));
         host.call_with("a", once, false);
-        let mut outcome = JobOutcome { reply: vec![0; reply_len].into(), ..write(state_len) };
+        let mut outcome = TurnOutcome { reply: vec![0; reply_len].into(), ..write(state_len) };
         let long = crate::EntityMessage { body: vec![0; 250_000].into(), ..message("message") };
         outcome.actions.tell(address("b"), long).unwrap();
         assert_eq!(host.finish("a", with_reminders(outcome, 1)), expected, "{state_len}");
@@ -145,7 +145,7 @@ fn large_replies_to_many_callers_refuse_no_call() {
             let purpose = RangePurpose::Reply(host.activations["a"].clone(), String::new());
             host.handle(Input::Range(purpose, Ok(RowPage::default())));
         }
-        host.finish("a", JobOutcome { reply: half.clone().into(), ..write(1) });
+        host.finish("a", TurnOutcome { reply: half.clone().into(), ..write(1) });
         assert_eq!(host.committed(Ok(())), "done");
     }
 }

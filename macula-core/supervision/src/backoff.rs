@@ -12,7 +12,8 @@ pub fn exponential_delay(initial: Duration, max: Duration, failures: u32) -> Dur
     if failures == 0 {
         return Duration::ZERO;
     }
-    initial.saturating_mul(1 << (failures - 1).min(DOUBLINGS_MAX)).min(max)
+    let doublings = (failures - 1).min(DOUBLINGS_MAX);
+    initial.saturating_mul(1 << doublings).min(max)
 }
 
 #[cfg(test)]

@@ -56,16 +56,20 @@ impl BlockingDetector {
         if let Some(token) = detectors.upgrade() {
             return Ok(Self { _token: token });
         }
+
         let token = Arc::new(());
         let weak_token = Arc::downgrade(&token);
         std::thread::Builder::new().name("blocking-check".to_owned()).spawn(move || {
             std::thread::sleep(SAMPLE_INTERVAL);
             while weak_token.strong_count() > 0 {
                 let threads: Vec<_> = THREADS.lock().iter().filter_map(Weak::upgrade).collect();
-                threads.into_iter().for_each(|thread| thread.sample());
+                for thread in threads {
+                    thread.sample();
+                }
                 std::thread::sleep(SAMPLE_INTERVAL);
             }
         })?;
+
         *detectors = Arc::downgrade(&token);
         Ok(Self { _token: token })
     }
@@ -190,6 +194,7 @@ impl ThreadActivity {
             may_block: AtomicBool::new(false),
             sampled: Mutex::default(),
         });
+
         let mut threads = THREADS.lock();
         threads.retain(|thread| thread.strong_count() > 0);
         threads.push(Arc::downgrade(&activity));
@@ -222,17 +227,24 @@ impl ThreadActivity {
 
     /// Compares the activity with the last sample, and logs a poll that lasts too long, and its end.
     fn sample(&self) {
-        let (number, actor) = (self.polls.load(Relaxed), self.actor.load(Relaxed));
+        let number = self.polls.load(Relaxed);
+        let actor = self.actor.load(Relaxed);
         let job = self.job.lock().clone();
         let is_polling = self.is_polling() && !self.may_block.load(Relaxed);
+
         let mut sampled = self.sampled.lock();
-        if let Some(poll) = sampled.as_mut().filter(|poll| is_polling && poll.number == number) {
+        if is_polling
+            && let Some(poll) = sampled.as_mut()
+            && poll.number == number
+        {
             poll.intervals = poll.intervals.saturating_add(1);
             if poll.intervals % REPEAT_AFTER == REPORT_AFTER {
                 poll.log_blocking();
             }
             return;
         }
+
+        // The poll of the last sample, if there was one, has ended.
         if let Some(poll) = sampled.take().filter(|poll| poll.intervals >= REPORT_AFTER) {
             poll.log_end();
         }

@@ -200,7 +200,9 @@ impl RunningChild {
     /// Kills the child. Without a `reason`, the exit reason is the kill.
     pub(super) fn kill(&self, reason: Option<ExitReason>) {
         if let Some(guard) = self.guard.upgrade() {
-            reason.into_iter().for_each(|reason| guard.end.record(reason));
+            if let Some(reason) = reason {
+                guard.end.record(reason);
+            }
             guard.note_last_links();
         }
         self.cell.kill();
@@ -253,13 +255,17 @@ fn start_on(
     launcher: &Launcher,
     request: StartRequest,
 ) -> StartFuture {
-    let (launcher, runtime, listener) = (Arc::clone(launcher), target.clone(), request.listener);
+    let launcher = Arc::clone(launcher);
+    let runtime = target.clone();
+    let listener = request.listener;
     let listener: ExitListener = Box::new(move |reason, started| {
         // A runtime that ends cancels each new task at once.
-        if !matches!(runtime.spawn(async {}).now_or_never(), Some(Err(_))) {
+        let is_runtime_ending = matches!(runtime.spawn(async {}).now_or_never(), Some(Err(_)));
+        if !is_runtime_ending {
             listener(reason, started);
         }
     });
+
     let request = StartRequest { listener, ..request };
     let start = target.spawn(async move { launcher.start(request).await });
     Box::pin(async move {

@@ -120,6 +120,7 @@ impl SharedTreeContext {
         if self.environment.workload.is_some() && !self.is_workload(path) {
             return;
         }
+
         match reason {
             DeadLetterReason::Overflow => tracing::warn!(
                 %path,
@@ -188,7 +189,9 @@ impl SharedTreeContext {
                 print_without_log(format_args!("{report}"));
             }
         }
-        let (path, incarnation) = (report.offender.path.clone(), report.offender.incarnation);
+
+        let path = report.offender.path.clone();
+        let incarnation = report.offender.incarnation;
         self.publish(path, incarnation, TreeEventKind::Report(report));
     }
 
@@ -196,8 +199,11 @@ impl SharedTreeContext {
     pub(super) fn close(&self) {
         self.stop_reasons.stop();
         *self.events.write() = None;
+
         let supervisors = std::mem::take(&mut *self.supervisors.lock());
-        supervisors.values().for_each(|supervisor| supervisor.release());
+        for supervisor in supervisors.values() {
+            supervisor.release();
+        }
         // Dropped without the lock, because a supervisor's record may hold the last reference to
         // the tree.
         drop(supervisors);

@@ -110,6 +110,8 @@ where
     fn turn(&mut self) {
         // A new machine may already have outputs.
         self.apply_outputs(self.clock.now());
+
+        // Inputs come before deadlines: a timer fires only when no input is left to take.
         for _ in 0..TURN_STEPS_MAX {
             let now = self.clock.now();
             if let Some(input) = self.inbox.pop() {
@@ -122,12 +124,16 @@ where
                 let deadline = self.machine.poll_timeout().map(|(at, _reason)| at);
                 if deadline.is_none_or(|at| at > now) {
                     self.set_timer(now, deadline);
-                    return self.effects.observe(&self.machine);
+                    self.effects.observe(&self.machine);
+                    return;
                 }
                 self.machine.handle_timeout(now);
             }
             self.apply_outputs(now);
         }
+
+        // The turn has reached its limit, and work may be left. `wake` sends nothing while a
+        // wake-up counts as pending, so that flag is cleared first.
         self.effects.observe(&self.machine);
         self.inbox.take_wake_pending();
         self.inbox.wake();
@@ -143,9 +149,12 @@ where
     /// no new task.
     fn set_timer(&mut self, now: Instant, deadline: Option<Instant>) {
         let Some(at) = deadline else { return };
-        if self.timer.as_ref().is_some_and(|timer| timer.at <= at && timer.at > now) {
+        let fires_in_time =
+            self.timer.as_ref().is_some_and(|timer| now < timer.at && timer.at <= at);
+        if fires_in_time {
             return;
         }
+
         let inbox = self.inbox.clone();
         let sleep = tokio::time::sleep_until(at.into());
         let task = tokio::spawn(async move {
@@ -203,6 +212,9 @@ where
             return Ok(());
         };
         driver.inbox.push_unbounded(input);
+
+        // ractor delivers no messages during `post_stop`, so the wake-ups come from the queue
+        // itself.
         while !driver.effects.finished() {
             let inbox = driver.inbox.clone();
             inbox.woken().await;

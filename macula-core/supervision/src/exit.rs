@@ -160,6 +160,7 @@ impl ExitReason {
         if let Some(reason) = error.downcast_ref::<Self>() {
             return reason.clone();
         }
+
         let causes = std::iter::successors(error.source(), |&cause| cause.source());
         Self::Error {
             message: truncate(error.to_string()),

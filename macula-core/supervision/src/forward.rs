@@ -113,7 +113,8 @@ fn deliver<M: Send + 'static>(
     mut messages: BoxStream<'static, M>,
 ) -> AbortHandle {
     let guard = ExitGuard::of(actor.get_id().pid());
-    let (receiver, record) = (actor.clone(), guard.as_ref().map(|guard| guard.end.child()));
+    let receiver = actor.clone();
+    let record = guard.as_ref().map(|guard| guard.end.child());
     let sending = async move {
         while let Some(message) = messages.next().await {
             if !send_and_wait(record.as_deref(), &receiver, message).await {
@@ -121,6 +122,8 @@ fn deliver<M: Send + 'static>(
             }
         }
     };
+
+    // An actor without a guard may be linked below a supervised one, whose end waits for this task.
     let _linked = guard.is_none().then(|| LinkedTaskGuard::new(actor.get_id()));
     spawn_for(actor.get_cell(), ActorTask { work: Box::pin(sending), guard, _linked })
 }
@@ -140,6 +143,7 @@ fn spawn_for(actor: ActorCell, mut task: ActorTask) -> AbortHandle {
             _ = actor.wait(None) => Ok(()),
             ended = watched(as_actor(actor.get_id().pid(), work)) => ended,
         };
+
         if let Err(panic) = ended {
             if let Some(guard) = guard {
                 guard.end.record(panic);
@@ -149,6 +153,7 @@ fn spawn_for(actor: ActorCell, mut task: ActorTask) -> AbortHandle {
         }
         drop(task);
     };
+
     tokio::spawn(IN_ACTOR_TASK.scope((), run)).abort_handle()
 }
 
@@ -176,8 +181,10 @@ impl<T: Clone + Send + 'static> IntoStream for broadcast::Receiver<T> {
 
     fn into_stream(self) -> BoxStream<'static, Self::Item> {
         let next = |mut receiver: Self| async move {
-            let item = receiver.recv().await;
-            (!matches!(item, Err(RecvError::Closed))).then_some((item, receiver))
+            match receiver.recv().await {
+                Err(RecvError::Closed) => None,
+                item => Some((item, receiver)),
+            }
         };
         stream::unfold(self, next).fuse().boxed()
     }

@@ -38,6 +38,7 @@ pub(super) fn add_hook(
 ) -> ExitHook {
     let Some(earlier) = earlier else { return Arc::new(hook) };
     Arc::new(move |reason| {
+        // A panic of the earlier hook must not keep this one from running.
         let first = catch_unwind(AssertUnwindSafe(|| earlier(reason)));
         hook(reason);
         first.unwrap_or_else(|panic| resume_unwind(panic));
@@ -123,16 +124,21 @@ impl ExitState {
         if !exit.ended || exit.text_pending {
             return;
         }
-        let (listener, parent) = (exit.listener.take(), exit.parent.take());
+
+        let listener = exit.listener.take();
+        let parent = exit.parent.take();
         let reason = exit.reason.clone().unwrap_or(ExitReason::Cancelled);
         let started = exit.started;
         drop(exit);
+        // Only the first notification finds the listener.
         let Some(listener) = listener else { return };
+
         if let Some(hook) = &self.hook
             && catch_unwind(AssertUnwindSafe(|| hook(&reason))).is_err()
         {
             tracing::error!(path = %self.path, "exit hook panicked and did not finish");
         }
+
         self.record.close(self.incarnation);
         listener(reason.clone(), started);
         self.record.store_exit(self.incarnation, &reason);
@@ -243,7 +249,9 @@ impl ExitGuard {
     }
 
     pub(super) fn stop_actor(&self) {
-        self.cell.get().inspect(|actor| actor.stop(None));
+        if let Some(actor) = self.cell.get() {
+            actor.stop(None);
+        }
     }
 
     /// Returns the exit reason of an actor that recorded none, as seen from the drop of its state.
@@ -263,14 +271,17 @@ impl Drop for ExitGuard {
         if let Some(cell) = self.cell.get() {
             ACTORS.write().remove(&cell.get_id().pid());
         }
-        let end = EndOnDrop(Arc::clone(&self.end), self.presumed_reason());
+
+        // The end is recorded when this function returns, unless a task has to wait for linked
+        // actors.
+        let end = EndOnDrop { state: Arc::clone(&self.end), presumed: self.presumed_reason() };
         let linked = self.linked.get_mut().take_running();
         if !linked.is_empty()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             self.end.record.close(self.end.incarnation);
             runtime.spawn(async move {
-                links::wait_for_end(&end.0.path, linked).await;
+                links::wait_for_end(&end.state.path, linked).await;
                 drop(end);
             });
         }
@@ -278,11 +289,14 @@ impl Drop for ExitGuard {
 }
 
 /// End of an incarnation with its presumed reason. The end is also recorded if a runtime drops the task that waits.
-struct EndOnDrop(Arc<ExitState>, ExitReason);
+struct EndOnDrop {
+    state: Arc<ExitState>,
+    presumed: ExitReason,
+}
 
 impl Drop for EndOnDrop {
     fn drop(&mut self) {
-        self.0.record_end(self.1.clone());
+        self.state.record_end(self.presumed.clone());
     }
 }
 
@@ -324,9 +338,11 @@ impl StopReasonMonitor {
             end.record(ExitReason::Shutdown);
             return;
         };
+
         end.exit.lock().text_pending = true;
         exits.insert(actor.get_id(), Arc::clone(end));
         drop(pending);
+
         self.cell.monitor(actor.clone());
     }
 
@@ -341,7 +357,7 @@ struct StopReasonMonitorState(Arc<PendingExits>);
 impl Drop for StopReasonMonitorState {
     fn drop(&mut self) {
         let exits = self.0.lock().take();
-        for end in exits.into_iter().flatten().map(|(_, end)| end) {
+        for end in exits.unwrap_or_default().into_values() {
             end.record_text(Some("actor_task_cancelled"));
         }
     }
@@ -376,6 +392,7 @@ impl Actor for StopReasonMonitorActor {
                 return Ok(());
             }
         };
+
         let end = state.0.lock().as_mut().and_then(|exits| exits.remove(&actor.get_id()));
         if let Some(end) = end {
             end.record_text(text);

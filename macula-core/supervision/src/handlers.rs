@@ -58,7 +58,10 @@ impl Debug for OwnerIncarnation {
 
 /// Permit to start one handler.
 #[derive(Debug)]
-pub struct HandlerPermit(Arc<OwnerIncarnation>, Arc<Shared>);
+pub struct HandlerPermit {
+    owner: Arc<OwnerIncarnation>,
+    shared: Arc<Shared>,
+}
 
 impl HandlerTasks {
     /// Returns the supervisor of the owner, and the means to start at most `tasks_max` handlers at a time.
@@ -71,6 +74,7 @@ impl HandlerTasks {
         let current = Arc::clone(&owner);
         let worker = Worker::new("tasks", move || (HandlerOwner, Arc::clone(&current)))?;
         let (spec, supervisor) = Supervisor::new(id)?.child(worker).split();
+
         let shared = Shared { owner, supervisor, tasks_max, panics: AtomicU64::new(0) };
         Ok((spec, Self(Arc::new(shared))))
     }
@@ -82,7 +86,10 @@ impl HandlerTasks {
     /// [`AdminError::ChildrenMax`] at the limit, and [`AdminError::Unavailable`] while the owner does not run.
     pub fn reserve(&self) -> Result<HandlerPermit, AdminError> {
         let permit = self.reserve_successor()?;
-        if Arc::strong_count(&permit.0) - 1 > self.0.tasks_max {
+
+        // Each permit holds one reference to the incarnation, and `Shared::owner` holds one more.
+        let permits = Arc::strong_count(&permit.owner) - 1;
+        if permits > self.0.tasks_max {
             return Err(AdminError::ChildrenMax(self.0.tasks_max));
         }
         Ok(permit)
@@ -95,14 +102,14 @@ impl HandlerTasks {
     /// [`AdminError::Unavailable`] while the owner does not run.
     pub fn reserve_successor(&self) -> Result<HandlerPermit, AdminError> {
         let owner = self.0.owner.read().clone().ok_or(AdminError::Unavailable)?;
-        Ok(HandlerPermit(owner, Arc::clone(&self.0)))
+        Ok(HandlerPermit { owner, shared: Arc::clone(&self.0) })
     }
 }
 
 impl HandlerPermit {
     /// Starts a handler without a result, together with the others of a [batch](wake_batch).
     pub fn spawn_in_batch(self, handler: BoxFuture<'static, ()>) {
-        wake_batch::defer(&self.0.runtime.clone(), move || drop(self.spawn(handler)));
+        wake_batch::defer(&self.owner.runtime.clone(), move || drop(self.spawn(handler)));
     }
 
     /// Runs a handler to its result, its panic, or the end of the owner.
@@ -110,13 +117,14 @@ impl HandlerPermit {
         self,
         mut handler: BoxFuture<'static, T>,
     ) -> JoinHandle<Result<T, ExitReason>> {
-        self.0.runtime.clone().spawn(async move {
-            let Self(owner, shared) = &self;
+        self.owner.runtime.clone().spawn(async move {
+            let Self { owner, shared } = &self;
             let has_ended = || owner.has_ended.load(Ordering::Acquire);
             // A handler that is cancelled does not run up to its next await.
             let handler = poll_fn(move |context| {
                 if has_ended() { Poll::Pending } else { handler.as_mut().poll(context) }
             });
+
             // A handler that does not wait needs no entry in the list of waiters.
             tokio::select! {
                 biased;
@@ -136,10 +144,17 @@ impl Shared {
         let Some((supervisor, tree)) = self.supervisor.position() else { return };
         let number = self.panics.fetch_add(1, Ordering::Relaxed) + 1;
         let Ok(path) = Path::parse(&format!("{supervisor}/#{number}")) else { return };
+
         let exited = LifecycleChange::Exited { reason: reason.clone() };
         tree.publish(path.clone(), 1, TreeEventKind::Life(exited));
-        let (kind, restart) = (ChildKind::Worker, Restart::Temporary);
-        let offender = Offender { path, kind, restart, incarnation: 1, restarts: 0 };
+
+        let offender = Offender {
+            path,
+            kind: ChildKind::Worker,
+            restart: Restart::Temporary,
+            incarnation: 1,
+            restarts: 0,
+        };
         let context = ReportContext::ChildTerminated;
         tree.report(CrashReport { supervisor, context, reason, offender });
     }

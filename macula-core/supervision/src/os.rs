@@ -8,20 +8,26 @@ use tokio::signal::unix::{Signal as Interrupt, Signal as Terminate, SignalKind, 
 use tokio::signal::windows::{CtrlC as Interrupt, CtrlClose as Terminate, ctrl_c, ctrl_close};
 
 /// Receiver of SIGINT and SIGTERM. On Windows, these are Ctrl-C and the closing of the console.
-pub(crate) struct StopSignals(Interrupt, Terminate);
+pub(crate) struct StopSignals {
+    interrupt: Interrupt,
+    terminate: Terminate,
+}
 
 impl StopSignals {
     pub(crate) fn new() -> io::Result<Self> {
         #[cfg(unix)]
-        return Ok(Self(signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?));
+        return Ok(Self {
+            interrupt: signal(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+        });
         #[cfg(windows)]
-        return Ok(Self(ctrl_c()?, ctrl_close()?));
+        return Ok(Self { interrupt: ctrl_c()?, terminate: ctrl_close()? });
     }
 
     pub(crate) async fn next(&mut self) {
         tokio::select! {
-            _ = self.0.recv() => {}
-            _ = self.1.recv() => {}
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
         }
     }
 }

@@ -156,12 +156,15 @@ impl Overrides {
 
     /// Applies all overrides of a path to the policy of the child there.
     #[must_use]
-    pub fn apply(&self, path: &Path, policy: ChildPolicy) -> ChildPolicy {
-        self.matching_keys(path).into_iter().fold(policy, |policy, key| {
-            let policy = self.policies.get(key).map_or(policy, |overrides| overrides.apply(policy));
-            let backoff = self.backoffs.get(key).copied().unwrap_or_default().apply(policy.backoff);
-            ChildPolicy { backoff, ..policy }
-        })
+    pub fn apply(&self, path: &Path, mut policy: ChildPolicy) -> ChildPolicy {
+        for key in self.matching_keys(path) {
+            if let Some(overrides) = self.policies.get(key) {
+                policy = overrides.apply(policy);
+            }
+            let values = self.backoffs.get(key).copied().unwrap_or_default();
+            policy.backoff = values.apply(policy.backoff);
+        }
+        policy
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -177,12 +180,19 @@ impl Overrides {
         path: &Path,
         declared: Option<Intensity>,
     ) -> Option<Intensity> {
-        let own = self.policies.get(path).and_then(|own| own.intensity);
-        let period = SupervisorFlags::default().period;
-        let declared = declared.or_else(|| Some(Intensity { restarts: own?, period }))?;
-        let Override { intensity, period, .. } = self.get(path);
-        let restarts = intensity.unwrap_or(declared.restarts);
-        Some(Intensity { restarts, period: period.unwrap_or(declared.period) })
+        let base = match declared {
+            Some(declared) => declared,
+            None => Intensity {
+                restarts: self.policies.get(path)?.intensity?,
+                period: SupervisorFlags::default().period,
+            },
+        };
+
+        let overrides = self.get(path);
+        Some(Intensity {
+            restarts: overrides.intensity.unwrap_or(base.restarts),
+            period: overrides.period.unwrap_or(base.period),
+        })
     }
 
     /// Returns the keys that fit a path, the most general first, and the path itself last.
@@ -207,10 +217,10 @@ impl Overrides {
     /// Returns `true` if this very path or pattern has a key that only children have.
     pub(super) fn sets_policy(&self, path: &Path) -> bool {
         let own = self.policies.get(path).copied().unwrap_or_default();
-        let own =
+        let without_flags =
             Override { strategy: None, intensity: None, period: None, auto_shutdown: None, ..own };
-        own != Override::default()
-            || self.backoffs.get(path).is_some_and(|it| *it != BackoffOverride::default())
+        without_flags != Override::default()
+            || self.backoffs.get(path).is_some_and(|values| *values != BackoffOverride::default())
     }
 
     /// Returns all paths and patterns that have overrides.

@@ -121,6 +121,7 @@ impl<A: Actor> PartitionSupervisor<A> {
             supervisor = supervisor.child(spec);
             handles.push(handle);
         }
+
         let (spec, supervisor) = supervisor.split();
         let shared = Shared {
             supervisor,
@@ -192,6 +193,7 @@ impl<A: Actor> Partitions<A> {
     pub fn route<K: Hash + ?Sized>(&self, key: &K) -> Handle<A::Msg> {
         let mut hasher = DefaultHasher::new();
         key.hash(&mut hasher);
+
         let handles = self.0.handles.read();
         let index = jump(hasher.finish(), handles.len());
         #[expect(
@@ -229,6 +231,7 @@ impl<A: Actor> Partitions<A> {
     pub async fn resize(&self, count: usize) -> Result<(), PartitionError> {
         check(count)?;
         let _resizing = self.0.resizing.lock().await;
+
         while self.len() < count {
             let index = self.len();
             let (spec, handle) = partition(&*self.0.make, index);
@@ -243,7 +246,9 @@ impl<A: Actor> Partitions<A> {
             started.map_err(|source| PartitionError::Partition { index, source })?;
             self.0.handles.write().push(handle);
         }
+
         while self.len() > count {
+            // The handle is removed first, so that no further key is routed to the partition.
             let popped = self.0.handles.write().pop();
             drop(popped);
             let index = self.len();
@@ -268,7 +273,8 @@ impl<A: Actor> Partitions<A> {
 /// Jump consistent hash (Lamping and Veach, "A Fast, Minimal Memory, Consistent Hash Algorithm",
 /// 2014): few keys move when the number of buckets changes.
 fn jump(mut key: u64, buckets: usize) -> usize {
-    let (mut bucket, mut next) = (0_u64, 0_u64);
+    let mut bucket = 0_u64;
+    let mut next = 0_u64;
     while next < buckets as u64 {
         bucket = next;
         key = key.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);

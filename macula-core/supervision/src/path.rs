@@ -149,6 +149,7 @@ impl Path {
         if text.is_empty() || text == "root" {
             return Ok(Self::root());
         }
+
         let text = text.strip_prefix("root/").unwrap_or(text);
         for part in text.split('/').filter(|part| !is_wildcard(part)) {
             ChildId::new(part)?;
@@ -166,10 +167,15 @@ impl Path {
     #[doc(hidden)]
     pub fn matches(&self, path: &Self) -> bool {
         let mut ids = path.0.split('/');
-        self.0
-            .split('/')
-            .all(|part| ids.next().is_some_and(|id| id == part || (part == ANY && !id.is_empty())))
-            && ids.next().is_none()
+        for part in self.0.split('/') {
+            let Some(id) = ids.next() else { return false };
+            // The root splits into one empty id, for which `*` does not stand.
+            let fits = id == part || (part == ANY && !id.is_empty());
+            if !fits {
+                return false;
+            }
+        }
+        ids.next().is_none()
     }
 
     /// Returns the path of a child.
@@ -197,11 +203,11 @@ impl Path {
     /// Returns `true` if `other` is the same path or below it.
     #[doc(hidden)]
     pub fn contains(&self, other: &Self) -> bool {
-        self.0.is_empty()
-            || other
-                .0
-                .strip_prefix(&*self.0)
-                .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        if self.0.is_empty() {
+            return true;
+        }
+        let Some(rest) = other.0.strip_prefix(&*self.0) else { return false };
+        rest.is_empty() || rest.starts_with('/')
     }
 
     /// Returns the last id, or `root`.

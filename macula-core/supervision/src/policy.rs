@@ -134,7 +134,9 @@ impl Backoff {
         if plain.is_zero() {
             return plain;
         }
-        let spread = 1.0 + self.jitter.clamp(0.0, 1.0) * (entropy.gen_f64() * 2.0 - 1.0);
+
+        let deviation = entropy.gen_f64() * 2.0 - 1.0;
+        let spread = 1.0 + self.jitter.clamp(0.0, 1.0) * deviation;
         Duration::try_from_secs_f64(plain.as_secs_f64() * spread).unwrap_or(self.max)
     }
 }
@@ -238,6 +240,7 @@ impl ChildPolicy {
         if self.liveness.is_some_and(|bound| bound < LIVENESS_MIN) {
             return Err(IllegalPolicy::LivenessTooShort);
         }
+
         if !(0.0..=1.0).contains(&self.backoff.jitter) {
             return Err(IllegalPolicy::Jitter(self.backoff.jitter));
         }

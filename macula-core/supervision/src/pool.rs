@@ -194,9 +194,12 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
         run: impl Fn(Q) -> R + Send + Sync + 'static,
     ) -> Result<Self, InvalidId> {
         let id = id.into();
-        let (run, name) = (Arc::new(run), Arc::<str>::from(format!("a job of the pool {id}")));
+        let run = Arc::new(run);
+        let name = Arc::<str>::from(format!("a job of the pool {id}"));
+
         let start = move |job| -> BoxFuture<'static, _> {
-            let (run, name) = (Arc::clone(&run), Arc::clone(&name));
+            let run = Arc::clone(&run);
+            let name = Arc::clone(&name);
             let run = move || as_blocking_job(&name, || catch_panic(|| run(job)));
             Box::pin(run_on_thread(run))
         };
@@ -257,13 +260,16 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
             retry,
             run,
         });
-        let (opened, closed) = (Arc::clone(&shared), Arc::clone(&shared));
+
+        let opened = Arc::clone(&shared);
+        let closed = Arc::clone(&shared);
         let supervisor = supervisor
             .init(move |_context| {
                 opened.queue.lock().is_open = true;
                 Ok(Init::Run)
             })
             .on_exit(move |_reason| closed.close());
+
         let workers = ids.into_iter().map(|id| worker(id, &shared).backoff(backoff));
         let (spec, supervisor) = workers.fold(supervisor, Supervisor::child).split();
         (spec, PoolHandle { shared, supervisor })
@@ -280,10 +286,14 @@ async fn run_on_thread<R: Send + 'static>(
         let job = queued.lock().take();
         job.map_or(Err(ExitReason::Cancelled), |job| job())
     };
+
     match catch_panic(|| crate::threads::spawn_job(run)) {
         Ok(ended) => ended.await.unwrap_or(Err(ExitReason::Cancelled)),
         // Tokio panics if it gets no thread, and leaves the task in its queue. A failed job must not run later.
-        Err(panic) => Err(job.lock().take().map_or(panic, |_job| ExitReason::error(NO_THREAD))),
+        Err(panic) => match job.lock().take() {
+            Some(_job) => Err(ExitReason::error(NO_THREAD)),
+            None => Err(panic),
+        },
     }
 }
 
@@ -292,7 +302,8 @@ fn worker<Q: Send + 'static, R: Send + 'static>(
     id: ChildId,
     pool: &Arc<PoolShared<Q, R>>,
 ) -> Worker<TaskWorker> {
-    let (pool, reply) = (Arc::clone(pool), Promise::new(None));
+    let pool = Arc::clone(pool);
+    let reply = Promise::new(None);
     let current = reply.clone();
     Worker::task_with_id(id, move || run_jobs(Arc::clone(&pool), current.clone()))
         .restart(Restart::Permanent)
@@ -308,6 +319,7 @@ async fn run_jobs<Q, R>(
         let (job, _running) = wait_for(&pool.change, || pool.take()).await;
         let PoolJob { input, reply, cancelled, hold } = job;
         current.set(reply);
+
         match &pool.run {
             JobFn::Async(run) => tokio::select! {
                 biased;
@@ -383,14 +395,14 @@ impl<Q, R> PoolShared<Q, R> {
     fn take(&self) -> Option<(PoolJob<Q, R>, RunningJob<'_, Q, R>)> {
         loop {
             let mut queue = self.queue.lock();
-            let job = queue.jobs.first_entry()?.remove();
-            let is_wanted = !job.reply.is_closed();
-            queue.running += usize::from(is_wanted);
-            // The job is dropped without the lock.
-            drop(queue);
-            if is_wanted {
+            let (_serial, job) = queue.jobs.pop_first()?;
+            if !job.reply.is_closed() {
+                queue.running += 1;
                 return Some((job, RunningJob(self)));
             }
+
+            // The job is dropped without the lock.
+            drop(queue);
         }
     }
 
@@ -479,12 +491,14 @@ impl<Q: Send + 'static, R: Send + 'static> PoolHandle<Q, R> {
         let Some(JobRetry { max, copy }) = &self.shared.retry else {
             return self.run(job, hold).await;
         };
+
         for _ in 0..*max {
             let result = self.run(copy(&job), hold.clone()).await;
             if !matches!(result, Err(PoolError::WorkerExited(_))) {
                 return result;
             }
         }
+        // The last attempt needs no copy.
         self.run(job, hold).await
     }
 

@@ -8,6 +8,16 @@
 //! `rest_for_one`, or the first start. It stops its members one by one from the last, then starts
 //! them one by one from the first. The *shutdown* stops all children: in reverse order, or all at
 //! once in a dynamic supervisor. Exits that arrive meanwhile are stored and handled afterwards.
+//!
+//! # Invariants
+//!
+//! - `live` is the number of children that are neither down nor waiting. Only the `become_*`
+//!   methods of a child move it into or out of these two states.
+//! - A child starts only when it is not live, so two of its incarnations never overlap. Each start
+//!   increases the incarnation, and inputs about any other incarnation have no effect.
+//! - A child has at most one timer, which both `Child::timer` and `timers` hold.
+//! - Keys and ranks come from `next_key`, which only grows. So no key is used twice.
+//! - A group waits for the start or the stop of at most one member.
 
 mod admin;
 mod child;
@@ -35,7 +45,7 @@ use super::exit::ExitReason;
 use super::policy::{Backoff, Restart, Strategy, SupervisorFlags};
 
 use child::{Child, StartCause, State};
-use group::RestartSequence;
+use group::{DeferredExit, RestartSequence};
 use restart_intensity::RestartWindow;
 use timer::{ChildDeadline, Timers};
 
@@ -98,7 +108,8 @@ pub struct SupervisorMachine<P> {
     phase: Phase,
     group: Option<RestartSequence>,
     /// Exits that are handled once the active group has finished.
-    deferred: VecDeque<(ChildKey, u64, ExitReason)>,
+    deferred: VecDeque<DeferredExit>,
+    /// Requests that wait for the end of the first start.
     held: VecDeque<(AdminRequestId, Request<P>)>,
     /// First child of the next batch of stops.
     wave: Option<ChildKey>,
@@ -154,6 +165,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let dynamic = children_max.is_some();
         let flags = settings.flags_with(&settings.overrides);
         flags.check(dynamic)?;
+
         // Half of the range, so that no count of children runs over.
         let key_base = entropy.next_u64() >> 1;
         let mut machine = Self {
@@ -179,6 +191,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             outputs: VecDeque::new(),
             entropy,
         };
+
         for spec in specs {
             machine.add_child(spec)?;
         }
@@ -202,6 +215,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     fn finish_boot(&mut self, now: Instant) {
         self.phase = Phase::Running;
         self.outputs.push_back(Output::Booted);
+
         while let Some((ticket, request)) = self.held.pop_front() {
             self.request(now, ticket, request);
         }
@@ -211,7 +225,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     fn start(&mut self, now: Instant, key: ChildKey, cause: StartCause) {
         let Some(child) = self.children.get_mut(&key) else { return };
         child.incarnation += 1;
-        (child.start_began, child.extended) = (Some(now), None);
+        child.start_began = Some(now);
+        child.extended = None;
+
         let backoff = child.backoff(self.child_backoff);
         child.failures.take_if(|row| row.is_over(now, &backoff));
         if let Some(failures) = child.failures.as_mut().filter(|row| row.retry_at > now) {
@@ -219,22 +235,28 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             failures.retry_at = now;
             self.outputs.push_back(Output::KeepFailures { key, failures: *failures });
         }
-        if !matches!(cause, StartCause::Boot | StartCause::Admin { fresh: true, .. }) {
+
+        let is_first_start =
+            matches!(cause, StartCause::Boot | StartCause::Admin { fresh: true, .. });
+        if !is_first_start {
             child.restarts += 1;
         }
         child.become_live(State::Starting { cause, early_exit: None }, &mut self.live);
+
         // A temporary child is started once, so its payload is not kept.
         let payload = match child.policy.restart {
             Restart::Temporary => child.payload.take(),
             Restart::Permanent | Restart::Transient => child.payload.clone(),
         };
-        let (incarnation, id, liveness) =
-            (child.incarnation, child.id.clone(), child.policy.liveness);
-        if let Some(bound) = liveness {
+        let incarnation = child.incarnation;
+        let id = child.id.clone();
+
+        if let Some(bound) = child.policy.liveness {
             self.timers.set(key, child, deadline_after(now, bound), ChildDeadline::StartBound);
         } else {
             self.timers.clear(key, child);
         }
+
         match payload {
             Some(payload) => {
                 self.outputs.push_back(Output::Start { key, incarnation, id, payload });
@@ -248,8 +270,11 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
     fn event(&mut self, key: ChildKey, change: LifecycleChange) {
         if let Some(child) = self.children.get(&key) {
-            let (id, incarnation) = (Some(child.id.clone()), child.incarnation);
-            self.outputs.push_back(Output::Event { id, incarnation, change });
+            self.outputs.push_back(Output::Event {
+                id: Some(child.id.clone()),
+                incarnation: child.incarnation,
+                change,
+            });
         }
     }
 
@@ -305,10 +330,12 @@ impl<P: Clone + Debug> Machine for SupervisorMachine<P> {
             }
             return;
         }
+
         match input {
             Input::Boot => self.boot(now),
             Input::Request { ticket, request } => self.request(now, ticket, request),
             Input::Stop(reason) => self.end(now, reason),
+            // The result belongs to a removed child, or to an earlier incarnation.
             Input::Started { key, incarnation, .. }
             | Input::Ignored { key, incarnation }
             | Input::StartFailed { key, incarnation, .. }

@@ -39,15 +39,17 @@ impl SeededRng {
 
     /// Returns a number in `0..bound`, without modulo bias; 0 if `bound` is 0.
     pub fn gen_range(&mut self, bound: u64) -> u64 {
-        // Lemire's multiplication: the high word of a 128-bit product is uniform if the few biased
-        // low words are drawn again.
         if bound == 0 {
             return 0;
         }
+
+        // Lemire's multiplication: the high word of a 128-bit product is uniform if the few biased
+        // low words are drawn again.
         let threshold = bound.wrapping_neg() % bound;
         loop {
             let wide = u128::from(self.next_u64()) * u128::from(bound);
-            let [low, high] = [wide & u128::from(u64::MAX), wide >> 64];
+            let low = wide & u128::from(u64::MAX);
+            let high = wide >> 64;
             if low >= u128::from(threshold) {
                 return u64::try_from(high).unwrap_or(0);
             }

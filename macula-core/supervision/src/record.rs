@@ -51,8 +51,12 @@ pub(super) struct ChildStatus {
 
 impl ChildStatus {
     pub(super) const fn new() -> Self {
-        let presence = Availability::Unborn;
-        Self { presence, incarnation: 0, failures: None, removed_at_exit: false }
+        Self {
+            presence: Availability::Unborn,
+            incarnation: 0,
+            failures: None,
+            removed_at_exit: false,
+        }
     }
 
     /// Marks the start of an incarnation.
@@ -78,6 +82,7 @@ impl ChildStatus {
             self.removed_at_exit = next == ChildFate::Gone;
             return false;
         }
+
         self.presence = match next {
             ChildFate::Restarting => Availability::Restarting,
             ChildFate::Down => Availability::Down,
@@ -122,6 +127,7 @@ pub(crate) trait ChildRecord: Any + Send + Sync {
 /// Waits until `check` returns a value. It is called at once, and again after each change.
 pub(super) async fn wait_for<T>(change: &Notify, mut check: impl FnMut() -> Option<T>) -> T {
     loop {
+        // The waiter registers before the check, so that no change after the check is missed.
         let mut changed = pin!(change.notified());
         changed.as_mut().enable();
         if let Some(value) = check() {

@@ -270,7 +270,11 @@ impl Supervisor {
         if overrides.sets_policy(&Path::root()) {
             return Err(UnusedPolicy::RootPolicy);
         }
-        for path in overrides.paths().filter(|_| self.dynamic.is_none()) {
+        if self.dynamic.is_some() {
+            return Ok(());
+        }
+
+        for path in overrides.paths() {
             let ids: Vec<&str> = path.as_str().split_terminator('/').collect();
             if !fits_child(&ids, &self.list, false) {
                 return Err(UnusedPolicy::UnknownPath(path.clone()));
@@ -300,9 +304,9 @@ fn fits_child(ids: &[&str], children: &[ChildSpec], needs_supervisor: bool) -> b
     let Some((first, rest)) = ids.split_first() else { return true };
     children.iter().any(|child| {
         let is_dynamic = child.supervisor().is_some_and(|(_flags, is_dynamic)| is_dynamic);
-        child.id().is_some_and(|id| [id.as_str(), ANY].contains(first))
-            && (child.supervisor().is_some() || !needs_supervisor)
-            && (is_dynamic || fits_child(rest, child.children(), needs_supervisor))
+        let id_fits = child.id().is_some_and(|id| *first == id.as_str() || *first == ANY);
+        let kind_fits = child.supervisor().is_some() || !needs_supervisor;
+        id_fits && kind_fits && (is_dynamic || fits_child(rest, child.children(), needs_supervisor))
     })
 }
 

@@ -121,6 +121,7 @@ impl Tasks {
         let (sender, result) = oneshot::channel();
         let promise = Promise::new(Some(sender));
         let on_exit = promise.clone();
+
         let hold = self.0.hold_drain();
         let worker = Worker::one_off(Box::pin(async move {
             promise.resolve(Ok(future.await));
@@ -128,6 +129,7 @@ impl Tasks {
             Ok(())
         }));
         let worker = worker.on_exit(move |reason| on_exit.resolve(Err(reason.clone())));
+
         let (spec, handle) = worker.split();
         self.0.start_child(spec).await?;
         Ok(Task { result, handle, linked })
@@ -155,6 +157,7 @@ impl<T> Task<T> {
     /// If the future is dropped, a task that was started with [`Tasks::spawn`] is killed.
     pub async fn join(mut self) -> Result<T, ExitReason> {
         let result = (&mut self.result).await.unwrap_or(Err(ExitReason::Cancelled));
+        // A task is temporary, so its only incarnation is the first.
         self.handle.wait_exit(1).await;
         result
     }
@@ -207,6 +210,7 @@ where
             let task = self.tasks.spawn((self.work)(item)).await;
             self.started.push_back(task.map_err(|error| ExitReason::from_error(&error)));
         }
+
         Some(match self.started.pop_front()? {
             Ok(task) => task.join().await,
             Err(reason) => Err(reason),

@@ -30,12 +30,17 @@ pub fn spawn_job<R: Send + 'static>(job: impl FnOnce() -> R + Send + 'static) ->
     if !cfg!(feature = "test-util") || !IS_SIMULATED.get() {
         return tokio::task::spawn_blocking(job);
     }
+
     // A thread of Tokio would wake the runtime at a moment that no seed repeats.
-    let (runtime, (running, ended)) = (Handle::current(), sync_channel::<()>(0));
+    let runtime = Handle::current();
+    // Nothing is sent: the channel closes when the job returns or panics.
+    let (running, ended) = sync_channel::<()>(0);
     let thread = std::thread::spawn(move || {
-        let _guards = (runtime.enter(), running);
+        let _running = running;
+        let _runtime = runtime.enter();
         job()
     });
+
     let join = move || thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     match ended.recv_timeout(JOB_TIMEOUT) {
         Err(RecvTimeoutError::Timeout) => tokio::task::spawn_blocking(join),

@@ -22,7 +22,8 @@ thread_local! {
 
 /// Runs a future, and collects the wake-ups that it [defers](defer) in each poll.
 pub async fn collecting<F: Future>(future: F) -> F::Output {
-    let (mut future, own) = (pin!(future), Handle::current().id());
+    let mut future = pin!(future);
+    let own = Handle::current().id();
     poll_fn(|context| {
         let _poll = CollectingPoll(BATCH.replace(Some(CollectedWakes::new(own))));
         future.as_mut().poll(context)
@@ -32,6 +33,8 @@ pub async fn collecting<F: Future>(future: F) -> F::Output {
 
 /// Runs a short function that wakes or starts a task of `runtime`: at once, unless another runtime is [collecting].
 pub fn defer(runtime: &Handle, wake: impl FnOnce() + Send + 'static) {
+    // The function stays here unless a batch takes it. Both the function and `flush` run after the
+    // batch's borrow has ended.
     let mut wake = Some(wake);
     let len = BATCH.try_with(|batch| {
         let mut batch = batch.borrow_mut();
@@ -40,6 +43,7 @@ pub fn defer(runtime: &Handle, wake: impl FnOnce() + Send + 'static) {
         batch.wakes.push(Box::new(wake.take()?));
         Some(batch.wakes.len())
     });
+
     match wake {
         Some(wake) => wake(),
         None if len == Ok(Some(WAKES_MAX)) => flush(),
@@ -50,7 +54,9 @@ pub fn defer(runtime: &Handle, wake: impl FnOnce() + Send + 'static) {
 /// Runs the wake-ups that this thread has collected, in their order.
 pub fn flush() {
     let Some(CollectedWakes { own, other, wakes }) = BATCH.take() else { return };
-    if let Some(other) = other.filter(|_| wakes.len() > 1) {
+    if wakes.len() > 1
+        && let Some(other) = other
+    {
         let wakes = Arc::new(Mutex::new(wakes));
         let shared = Arc::clone(&wakes);
         other.spawn(async move {
@@ -63,6 +69,7 @@ pub fn flush() {
     } else {
         wakes.into_iter().for_each(|wake| wake());
     }
+
     BATCH.set(Some(CollectedWakes::new(own)));
 }
 

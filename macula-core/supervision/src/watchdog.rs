@@ -28,10 +28,12 @@ impl StopWatchdog {
         let (stopping, stopped) = sync_channel(0);
         let watch = move || {
             let began = TokioClock.now();
+            // Nothing is sent: the wait ends at the drop of the watchdog, or at the limit.
             stopped.recv_timeout(limit).ok();
             let left = limit.saturating_sub(TokioClock.now().saturating_duration_since(began));
             exit_if_blocked(&RunningCode::all(), left);
         };
+
         if let Err(error) =
             std::thread::Builder::new().name("stop-watchdog".to_owned()).spawn(watch)
         {
@@ -46,6 +48,7 @@ fn exit_if_blocked(running: &[RunningCode], left: Duration) {
     if running.is_empty() {
         return;
     }
+
     std::thread::sleep(left.saturating_add(EXIT_DELAY));
     let blocked: Vec<&str> =
         running.iter().filter(|code| code.still_runs()).map(RunningCode::name).collect();

@@ -196,9 +196,16 @@ impl<A: Actor> Worker<A> {
         make: impl Fn(&StartContext) -> Result<Start<A>, ExitReason> + Send + Sync + 'static,
         launcher: LauncherFn<A>,
     ) -> Self {
-        let (policy, mailbox) = (ChildPolicy::worker(), Mailbox::default());
-        let (intensity, name, make) = (None, None, Arc::new(make));
-        Self { id, policy, intensity, name, mailbox, hook: None, make, launcher }
+        Self {
+            id,
+            policy: ChildPolicy::worker(),
+            intensity: None,
+            name: None,
+            mailbox: Mailbox::default(),
+            hook: None,
+            make: Arc::new(make),
+            launcher,
+        }
     }
 
     /// Sets the id.
@@ -288,7 +295,8 @@ impl<A: Actor> Worker<A> {
         let Self { intensity, name, hook, make, .. } = self;
         let launch = WorkerLaunch { make, intensity, name, hook, record: Arc::clone(&record) };
         let launcher = (self.launcher)(launch);
-        (ChildSpec { id: self.id, policy: self.policy, launcher }, Handle(record, None))
+        let spec = ChildSpec { id: self.id, policy: self.policy, launcher };
+        (spec, Handle { record, call_timeout: None })
     }
 }
 
@@ -313,8 +321,11 @@ struct WorkerLaunch<A: Actor> {
 impl<A: Actor> StartChild for WorkerLaunch<A> {
     fn start(&self, request: StartRequest) -> StartFuture {
         let StartRequest { path, incarnation, listener, parent, tree, cancel } = request;
-        let (make, name, hook) = (Arc::clone(&self.make), self.name.clone(), self.hook.clone());
+        let make = Arc::clone(&self.make);
+        let name = self.name.clone();
+        let hook = self.hook.clone();
         let record = Arc::clone(&self.record);
+
         Box::pin(async move {
             record.prepare(&path, &tree);
             let context = StartContext { path, incarnation };
@@ -324,10 +335,13 @@ impl<A: Actor> StartChild for WorkerLaunch<A> {
                 Start::Ignore => return Ok(None),
             };
             drop(make);
+
             let child = Arc::clone(&record) as Arc<dyn ChildRecord>;
             let guard = ExitGuard::new(context.path, incarnation, child, hook, listener, parent);
-            let (end, weak_guard) = (Arc::clone(&guard.end), Arc::downgrade(&guard));
+            let end = Arc::clone(&guard.end);
+            let weak_guard = Arc::downgrade(&guard);
             let stop_reasons = tree.stop_reasons.clone();
+
             // The incarnation must not end before the reason of a failed start is recorded.
             let starting = Arc::clone(&guard);
             let actor = Supervised { actor, stop_reasons, incarnation, record, guard };
@@ -344,10 +358,12 @@ impl<A: Actor> StartChild for WorkerLaunch<A> {
                 },
                 reason = cancel => Err(reason.unwrap_or(ExitReason::Cancelled)),
             };
+
             if let Err(reason) = &failure {
                 end.record(reason.clone());
             }
             drop(starting);
+
             // The start has failed only when everything that it started has ended.
             end.wait().await;
             failure

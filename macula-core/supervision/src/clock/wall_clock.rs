@@ -31,7 +31,8 @@ impl RuntimeClock {
     ///
     /// Outside of a tokio runtime.
     pub fn set(read: impl Fn(Duration) -> Duration + Send + Sync + 'static) -> Self {
-        let (runtime, read): (_, Arc<ReadClock>) = (Handle::current().id(), Arc::new(read));
+        let runtime = Handle::current().id();
+        let read: Arc<ReadClock> = Arc::new(read);
         CLOCKS.lock().push((runtime, Arc::clone(&read)));
         COUNT.fetch_add(1, Ordering::Release);
         Self(read)
@@ -57,6 +58,7 @@ pub(super) fn of_runtime(system: Duration) -> Duration {
         return system;
     }
     let Ok(runtime) = Handle::try_current().map(|handle| handle.id()) else { return system };
+
     let clocks = CLOCKS.lock();
     // An earlier runtime may have had the same id.
     let found = clocks.iter().rev().find(|(of, _)| *of == runtime);

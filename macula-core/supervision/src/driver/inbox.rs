@@ -174,7 +174,8 @@ impl<I> InputQueue<I> {
 
     pub(super) fn pop(&self) -> Option<I> {
         let mut queue = self.0.queue.lock();
-        (queue.len() > self.0.waker.held.load(Ordering::Relaxed)).then(|| queue.pop_front())?
+        let held = self.0.waker.held.load(Ordering::Relaxed);
+        if queue.len() > held { queue.pop_front() } else { None }
     }
 
     /// Makes the next input send a wake-up again. Returns `true` if inputs may have come since the
@@ -192,6 +193,8 @@ impl InboxWaker {
     fn wake(&self) {
         self.held.store(0, Ordering::Relaxed);
         if !self.wake_pending.swap(true, Ordering::AcqRel) {
+            // Pairs with the fence in `connect`: either this thread sees the actor, or `connect`
+            // sees the flag.
             fence(Ordering::SeqCst);
             if let Some(actor) = self.actor.get() {
                 // A stopped actor needs no wake-up. In `post_stop`, it waits for `stop_wake`
@@ -204,9 +207,12 @@ impl InboxWaker {
 
     /// Returns the runtime of the actor, if the current task wakes the actor late.
     fn late_runtime(&self) -> Option<&Handle> {
+        let own = self.runtime.as_ref()?;
         // Code outside of a task does not yield to other tasks.
-        let own = self.runtime.as_ref().filter(|_| tokio::task::try_id().is_some());
-        own.filter(|own| Handle::try_current().is_ok_and(|other| other.id() != own.id()))
+        let is_in_task = tokio::task::try_id().is_some();
+        let is_foreign_task =
+            is_in_task && Handle::try_current().is_ok_and(|current| current.id() != own.id());
+        is_foreign_task.then_some(own)
     }
 
     fn wake_for_input<I>(self: &Arc<Self>, queue: MutexGuard<'_, VecDeque<I>>) {
@@ -214,11 +220,16 @@ impl InboxWaker {
             drop(queue);
             return self.wake();
         };
+
+        // The timer runs as long as each of its intervals has a sender, so it indicates load. The
+        // input is counted as held while the queue is still locked, so `pop` cannot take it first.
         let mut late = self.late.lock();
         let is_loaded = std::mem::replace(&mut late.has_timer, true);
         let is_first = self.held.fetch_add(1, Ordering::Relaxed) == 0;
         late.is_used = is_loaded;
-        drop((late, queue));
+        drop(late);
+        drop(queue);
+
         if !is_loaded {
             self.begin_late_wakes(own);
         } else if is_first {
@@ -239,6 +250,7 @@ impl InboxWaker {
             while goes_on {
                 let Err(_elapsed) =
                     tokio::time::timeout(DELAY_MAX, waker.wake_after_yields()).await;
+
                 let mut late = waker.late.lock();
                 goes_on = std::mem::take(&mut late.is_used);
                 late.has_timer = goes_on;

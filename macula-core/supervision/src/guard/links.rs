@@ -54,13 +54,17 @@ impl LinkedActors {
     pub(super) fn read(&mut self, owner: &ActorCell) {
         // ractor removes the links when it kills the owner, whose status shows that only later.
         let is_ending = self.is_final || owner.get_status() >= ActorStatus::Stopped;
-        self.actors.retain(|_| is_ending);
+        if !is_ending {
+            self.actors.clear();
+        }
+
         self.add(owner.get_children());
         self.read_len = self.actors.len();
     }
 
     /// Notes an actor that has started, if it is linked to `owner` and not only monitored.
     pub(super) fn note_started(&mut self, owner: &ActorCell, actor: &ActorCell) {
+        // Ended actors leave the list only by a read. One read for each doubling keeps that cheap.
         if self.actors.len() >= PRUNE_LEN_MIN.max(self.read_len * 2) {
             self.read(owner);
         } else if actor.try_get_supervisor().as_ref() == Some(owner) {
@@ -101,6 +105,7 @@ pub(super) async fn wait_for_end(path: &Path, actors: Vec<ActorCell>) {
             left = rest;
         }
     };
+
     if tokio::time::timeout(KILL_GRACE, ended).await.is_err() {
         tracing::warn!(
             %path,

@@ -63,12 +63,15 @@ impl RunningTree {
                 MetricKind::Histogram => metrics::describe_histogram!(name, help.trim()),
             }
         }
-        let (observer, mut events) = (self.observer(), self.events());
+
+        let observer = self.observer();
+        let mut events = self.events();
         async move {
-            let (mut counter, mut samples) =
-                (EventCounter::default(), tokio::time::interval(SAMPLE_INTERVAL));
+            let mut counter = EventCounter::default();
+            let mut samples = tokio::time::interval(SAMPLE_INTERVAL);
             samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
             let label = |path: &Path| static_part(&observer, path).to_string();
+
             loop {
                 tokio::select! {
                     event = events.recv() => match event {
@@ -156,6 +159,7 @@ impl EventCounter {
                 if self.failed.len() < FAILED_MAX {
                     self.failed.entry(path.clone()).or_insert(*at_ms);
                 }
+
                 metrics::counter!(RESTARTS, "path" => path_label(path), CHILD => child())
                     .increment(1);
             }

@@ -24,22 +24,20 @@ impl<'de> Deserialize<'de> for Overrides {
             if overrides.policies.contains_key(&path) {
                 return Err(de::Error::custom(format!("the path {path} has two tables")));
             }
-            let BackoffSetting(backoff, values) = table.backoff;
-            let PolicyTable { restart, shutdown, significant, liveness, .. } = table;
-            let PolicyTable { strategy, intensity, period, auto_shutdown, .. } = table;
+
             let policy = Override {
-                restart,
-                shutdown,
-                significant,
-                backoff,
-                liveness,
-                strategy,
-                intensity,
-                period,
-                auto_shutdown,
+                restart: table.restart,
+                shutdown: table.shutdown,
+                significant: table.significant,
+                backoff: table.backoff.whole,
+                liveness: table.liveness,
+                strategy: table.strategy,
+                intensity: table.intensity,
+                period: table.period,
+                auto_shutdown: table.auto_shutdown,
             };
             overrides.set(path.clone(), policy);
-            overrides.set_backoff(path, values);
+            overrides.set_backoff(path, table.backoff.values);
         }
         Ok(overrides)
     }
@@ -80,7 +78,10 @@ struct BackoffTable {
 
 /// Value of `backoff`: a replacement of the whole back-off, or of single values.
 #[derive(Default, Clone, Copy)]
-struct BackoffSetting(Option<Backoff>, BackoffOverride);
+struct BackoffSetting {
+    whole: Option<Backoff>,
+    values: BackoffOverride,
+}
 
 struct BackoffVisitor;
 
@@ -93,7 +94,7 @@ impl<'de> Visitor<'de> for BackoffVisitor {
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<BackoffSetting, E> {
         match text {
-            "none" => Ok(BackoffSetting(Some(Backoff::NONE), BackoffOverride::default())),
+            "none" => Ok(BackoffSetting { whole: Some(Backoff::NONE), ..Default::default() }),
             _ => Err(E::invalid_value(Unexpected::Str(text), &self)),
         }
     }
@@ -101,7 +102,8 @@ impl<'de> Visitor<'de> for BackoffVisitor {
     fn visit_map<M: MapAccess<'de>>(self, map: M) -> Result<BackoffSetting, M::Error> {
         let BackoffTable { initial, max, jitter, reset_after } =
             BackoffTable::deserialize(MapAccessDeserializer::new(map))?;
-        Ok(BackoffSetting(None, BackoffOverride { initial, max, jitter, reset_after }))
+        let values = BackoffOverride { initial, max, jitter, reset_after };
+        Ok(BackoffSetting { whole: None, values })
     }
 }
 

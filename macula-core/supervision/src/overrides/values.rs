@@ -55,13 +55,16 @@ impl<'a> PolicyValues<'a> {
     }
 
     pub(crate) fn with_prefix(mut self, prefix: &str) -> Vec<PolicyValue> {
-        self.values.iter_mut().for_each(|value| value.key.insert_str(0, prefix));
+        for value in &mut self.values {
+            value.key.insert_str(0, prefix);
+        }
         self.values
     }
 
     fn add(mut self, key: &str, value: impl ToString, is_default: bool, sets: Sets) -> Self {
         let Overrides { policies, backoffs, .. } = self.overrides;
         let paths = self.path.map(|path| self.overrides.matching_keys(path)).unwrap_or_default();
+        // The most specific path comes last, and wins.
         let setting = paths.into_iter().rfind(|path| {
             let policy = policies.get(*path).copied().unwrap_or_default();
             sets(&policy, &backoffs.get(*path).copied().unwrap_or_default())
@@ -71,6 +74,7 @@ impl<'a> PolicyValues<'a> {
             None if is_default => PolicySource::Default,
             None => PolicySource::Code,
         };
+
         self.values.push(PolicyValue { key: key.to_owned(), value: value.to_string(), source });
         self
     }
@@ -91,28 +95,31 @@ impl<'a> PolicyValues<'a> {
             Shutdown::Infinity => "infinity".to_owned(),
         };
         let liveness = policy.liveness.map_or_else(|| "none".to_owned(), duration);
-        self.add("restart", restart, declared.restart == default.restart, |it, _| {
-            it.restart.is_some()
+
+        self.add("restart", restart, declared.restart == default.restart, |table, _| {
+            table.restart.is_some()
         })
-        .add("shutdown", shutdown, declared.shutdown == default.shutdown, |it, _| {
-            it.shutdown.is_some()
+        .add("shutdown", shutdown, declared.shutdown == default.shutdown, |table, _| {
+            table.shutdown.is_some()
         })
-        .add("significant", policy.significant, !declared.significant, |it, _| {
-            it.significant.is_some()
+        .add("significant", policy.significant, !declared.significant, |table, _| {
+            table.significant.is_some()
         })
-        .add("liveness", liveness, declared.liveness.is_none(), |it, _| it.liveness.is_some())
+        .add("liveness", liveness, declared.liveness.is_none(), |table, _| table.liveness.is_some())
         .backoff(policy.backoff, declared.backoff)
     }
 
     pub(crate) fn backoff(self, backoff: Backoff, declared: Backoff) -> Self {
         let is_default = declared.is_none();
-        let initial: Sets = |all, it| all.backoff.is_some() || it.initial.is_some();
+        let initial: Sets = |table, values| table.backoff.is_some() || values.initial.is_some();
         if backoff.is_none() {
             return self.add("backoff", "none", is_default, initial);
         }
-        let max: Sets = |all, it| all.backoff.is_some() || it.max.is_some();
-        let jitter: Sets = |all, it| all.backoff.is_some() || it.jitter.is_some();
-        let reset_after: Sets = |all, it| all.backoff.is_some() || it.reset_after.is_some();
+
+        let max: Sets = |table, values| table.backoff.is_some() || values.max.is_some();
+        let jitter: Sets = |table, values| table.backoff.is_some() || values.jitter.is_some();
+        let reset_after: Sets =
+            |table, values| table.backoff.is_some() || values.reset_after.is_some();
         self.add("backoff.initial", duration(backoff.initial), is_default, initial)
             .add("backoff.max", duration(backoff.max), is_default, max)
             .add("backoff.jitter", backoff.jitter, is_default, jitter)
@@ -120,12 +127,16 @@ impl<'a> PolicyValues<'a> {
     }
 
     pub(crate) fn intensity(self, intensity: Intensity, declared: Option<Intensity>) -> Self {
-        self.restarts(intensity, [declared.is_none(); 2])
+        let is_default = declared.is_none();
+        self.restarts(intensity.restarts, is_default).period(intensity.period, is_default)
     }
 
-    fn restarts(self, intensity: Intensity, are_default: [bool; 2]) -> Self {
-        self.add("intensity", intensity.restarts, are_default[0], |it, _| it.intensity.is_some())
-            .add("period", duration(intensity.period), are_default[1], |it, _| it.period.is_some())
+    fn restarts(self, restarts: u32, is_default: bool) -> Self {
+        self.add("intensity", restarts, is_default, |table, _| table.intensity.is_some())
+    }
+
+    fn period(self, period: Duration, is_default: bool) -> Self {
+        self.add("period", duration(period), is_default, |table, _| table.period.is_some())
     }
 
     pub(crate) fn flags(self, flags: SupervisorFlags, declared: SupervisorFlags) -> Self {
@@ -140,16 +151,14 @@ impl<'a> PolicyValues<'a> {
             AutoShutdown::AnySignificant => "any_significant",
             AutoShutdown::AllSignificant => "all_significant",
         };
-        let intensity = Intensity { restarts: flags.intensity, period: flags.period };
         let is_never = declared.auto_shutdown == default.auto_shutdown;
-        self.add("strategy", strategy, declared.strategy == default.strategy, |it, _| {
-            it.strategy.is_some()
+
+        self.add("strategy", strategy, declared.strategy == default.strategy, |table, _| {
+            table.strategy.is_some()
         })
-        .restarts(
-            intensity,
-            [declared.intensity == default.intensity, declared.period == default.period],
-        )
-        .add("auto_shutdown", auto_shutdown, is_never, |it, _| it.auto_shutdown.is_some())
+        .restarts(flags.intensity, declared.intensity == default.intensity)
+        .period(flags.period, declared.period == default.period)
+        .add("auto_shutdown", auto_shutdown, is_never, |table, _| table.auto_shutdown.is_some())
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use crate::error::AdminError;
 use crate::path::ChildId;
-use crate::policy::{ChildPolicy, Intensity, SupervisorFlags};
+use crate::policy::{ChildPolicy, SupervisorFlags};
 
 use super::child::{Child, StartCause, State};
 use super::{
@@ -34,10 +34,13 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 }
                 self.reply(ticket, AdminReply::Counts(counts));
             }
-            change if self.holds(&change) => match self.held.len() < HELD_MAX {
-                true => self.held.push_back((ticket, change)),
-                false => self.refuse(ticket, AdminError::Busy),
-            },
+            change if self.holds(&change) => {
+                if self.held.len() < HELD_MAX {
+                    self.held.push_back((ticket, change));
+                } else {
+                    self.refuse(ticket, AdminError::Busy);
+                }
+            }
             _ if matches!(self.phase, Phase::Ending(_) | Phase::Ended) => {
                 self.refuse(ticket, AdminError::ShuttingDown);
             }
@@ -67,14 +70,20 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     ) -> Result<(), AdminError> {
         match request {
             Request::Start(spec) => {
-                let listed =
-                    spec.id.as_ref().and_then(|id| self.key_of(id)).filter(|_| self.dynamic);
-                if let Some(key) = listed.filter(|key| {
-                    self.children.get(key).is_some_and(|it| it.is_given_up && !it.is_live())
-                }) {
+                // A dynamic supervisor refuses `Restart` and `Delete`, so a new child replaces one
+                // that was given up. The check comes first, so that an invalid spec removes
+                // nothing.
+                if self.dynamic
+                    && let Some(id) = &spec.id
+                    && let Some(key) = self.key_of(id)
+                    && let Some(child) = self.children.get(&key)
+                    && child.is_given_up
+                    && !child.is_live()
+                {
                     self.check_policy(&spec)?;
                     self.remove(key);
                 }
+
                 let key = self.add_child(spec)?;
                 self.start(now, key, StartCause::Admin { ticket, fresh: true });
             }
@@ -107,6 +116,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.reconfigure(now, flags, specs)?;
                 self.reply(ticket, AdminReply::Done);
             }
+            // `request` answers these.
             Request::Which | Request::WhichOne(_) | Request::Count => {}
         }
         Ok(())
@@ -115,6 +125,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Returns the children in start order, or for a dynamic supervisor in the order of their
     /// addition.
     fn listed(&self) -> impl Iterator<Item = (ChildKey, &Child<P>)> {
+        // At most one of the two has items, because `order` is empty in a dynamic supervisor.
         let ordered = self.order.values().filter_map(|&key| Some((key, self.children.get(&key)?)));
         let dynamic = self.dynamic.then(|| self.children.iter().map(|(&key, child)| (key, child)));
         ordered.chain(dynamic.into_iter().flatten())
@@ -122,10 +133,14 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
     /// Returns the key of the child with this id.
     pub(super) fn key_of(&self, id: &ChildId) -> Option<ChildKey> {
-        self.ids.get(id).copied().or_else(|| {
-            let key = ChildKey(self.key_base.checked_add(id.number()?)?);
-            self.children.get(&key).filter(|child| child.id == *id).map(|_child| key)
-        })
+        if let Some(&key) = self.ids.get(id) {
+            return Some(key);
+        }
+
+        // A numbered child is not in `ids`. Its number is the offset of its key.
+        let key = ChildKey(self.key_base.checked_add(id.number()?)?);
+        let child = self.children.get(&key)?;
+        (child.id == *id).then_some(key)
     }
 
     fn find(&self, target: &Target) -> Result<(ChildKey, &Child<P>), AdminError> {
@@ -151,15 +166,16 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         if self.dynamic {
             return Err(AdminError::Dynamic);
         }
+
         let (key, child) = self.find(target)?;
         if child.state == State::Down && child.payload.is_none() {
             // A temporary child has one incarnation, and leaves the list as soon as its end is
             // decided.
             return Err(AdminError::NotFound(child.id.to_string()));
         }
-        let due = self.will_start(key);
+
         match child.shown_state() {
-            ChildState::Down if !due => Ok(key),
+            ChildState::Down if !self.will_start(key) => Ok(key),
             ChildState::Down | ChildState::Starting | ChildState::Restarting => {
                 Err(AdminError::Restarting(child.id.clone()))
             }
@@ -174,16 +190,21 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let settings = &self.settings;
         let policy = settings.policy_with(&settings.overrides, spec.id.as_ref(), spec.policy);
         policy.check(self.flags.auto_shutdown)?;
+
         let declared = (settings.intensity_of)(&spec.payload);
         let intensity =
             settings.intensity_with(&settings.overrides, spec.id.as_ref(), policy, declared);
-        intensity.map(Intensity::check).transpose()?;
+        if let Some(intensity) = intensity {
+            intensity.check()?;
+        }
         Ok(policy)
     }
 
     /// Checks a spec and puts it at the end of the list, down.
     pub(super) fn add_child(&mut self, spec: Spec<P>) -> Result<ChildKey, AdminError> {
-        let (declared, policy) = (spec.policy, self.check_policy(&spec)?);
+        let declared = spec.policy;
+        let policy = self.check_policy(&spec)?;
+
         if let Some(id) = &spec.id
             && let Some(child) = self.key_of(id).and_then(|key| self.children.get(&key))
         {
@@ -196,9 +217,11 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 | State::Stopping { .. } => AdminError::AlreadyStarted(id.clone()),
             });
         }
+
         if self.children.len() >= self.children_max {
             return Err(AdminError::ChildrenMax(self.children_max));
         }
+
         let mut number = self.next_key;
         let named = spec.id.clone();
         let id = match &named {
@@ -215,12 +238,14 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         };
         self.next_key = number + 1;
         let key = ChildKey(self.key_base + number);
+
         if !self.dynamic {
             self.order.insert(number, key);
         }
         if let Some(id) = named {
             self.ids.insert(id, key);
         }
+
         let mut child = Child::new(id, number, spec);
         child.set_policy(declared, policy);
         self.children.insert(key, child);
@@ -234,12 +259,14 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         declared: SupervisorFlags,
         specs: Vec<Spec<P>>,
     ) -> Result<(), AdminError> {
-        let (settings, overrides) = (&self.settings, &self.settings.overrides);
+        let settings = &self.settings;
+        let overrides = &settings.overrides;
         let flags = overrides.get(&settings.path).apply_flags(declared);
         flags.check(self.dynamic)?;
         if self.dynamic && !specs.is_empty() {
             return Err(AdminError::Dynamic);
         }
+
         let mut seen = std::collections::BTreeSet::new();
         for spec in &specs {
             let id = spec.id.clone().ok_or(AdminError::MissingId)?;
@@ -251,7 +278,11 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         for child in self.children.values().filter(|child| !seen.contains(&child.id)) {
             child.policy.check(flags.auto_shutdown)?;
         }
-        (self.flags, self.settings.flags) = (flags, declared);
+
+        self.flags = flags;
+        self.settings.flags = declared;
+
+        // Children that the new list omits stay, and come first in the start order.
         let mut ranked: Vec<ChildKey> = self
             .order
             .values()
@@ -272,6 +303,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             };
             ranked.push(key);
         }
+
         self.rank(ranked);
         Ok(())
     }
@@ -281,6 +313,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         if self.dynamic {
             return;
         }
+
         self.order.clear();
         for key in keys {
             let rank = self.next_key;

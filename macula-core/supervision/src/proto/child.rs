@@ -50,6 +50,15 @@ pub(super) enum State {
     },
 }
 
+/// Handler that was running at the last probe.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RunningHandler {
+    /// Odd liveness count, which identifies the call of the handler.
+    pub(super) liveness_count: u64,
+    /// Time of the first probe that saw this count.
+    pub(super) since: Instant,
+}
+
 #[derive(Debug)]
 pub(super) struct Child<P> {
     pub(super) id: ChildId,
@@ -67,8 +76,7 @@ pub(super) struct Child<P> {
     pub(super) failures: Option<FailureRow>,
     pub(super) last_exit: Option<SharedReason>,
     pub(super) timer: Option<(Instant, ChildDeadline)>,
-    /// Last odd liveness count, and the time when it was first seen.
-    pub(super) busy: Option<(u64, Instant)>,
+    pub(super) busy: Option<RunningHandler>,
     /// Liveness bound that the child has exceeded. Its exit then counts as a hang, whatever the
     /// reason.
     pub(super) hung: Option<Duration>,
@@ -168,7 +176,7 @@ impl<P> Child<P> {
     /// Returns the child's own back-off, or else the supervisor's for children without one.
     pub(super) fn backoff(&self, default: Option<Backoff>) -> Backoff {
         let own = self.policy.backoff;
-        default.filter(|_| own.is_none()).unwrap_or(own)
+        if own.is_none() { default.unwrap_or(own) } else { own }
     }
 
     /// Resets the consecutive failures if the child has been up for long enough.

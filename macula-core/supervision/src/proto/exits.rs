@@ -16,11 +16,21 @@ use super::{
     Output, Phase, ReportContext, SupervisorMachine,
 };
 
+/// Kind of failure that leads to a restart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RestartAfter {
+    /// The child has ended, or its failure was deferred. No group is starting the child.
+    Exit,
+    /// A start of the child has just failed.
+    FailedStart,
+}
+
 impl<P: Clone + Debug> SupervisorMachine<P> {
     pub(super) fn on_started(&mut self, now: Instant, key: ChildKey, info: Option<String>) {
         let Some(child) = self.children.get_mut(&key) else { return };
         let id = child.id.clone();
         child.is_given_up = false;
+
         let (cause, early_exit) =
             match std::mem::replace(&mut child.state, State::Up { since: now }) {
                 State::Starting { cause, early_exit } => (cause, early_exit),
@@ -45,11 +55,14 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                     return;
                 }
             };
+
         self.timers.clear(key, child);
         self.schedule_probe(now, key);
         self.event(key, LifecycleChange::Started);
         self.reply_to_start(key, cause, AdminReply::Started { key, id, info });
         self.group_member_done(now, key);
+
+        // An exit that arrived before the result of the start is handled after it.
         if let Some(reason) = early_exit {
             self.on_exited(now, key, reason);
         }
@@ -61,10 +74,12 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             return;
         };
         child.become_down(key, &mut self.timers, &mut self.live);
+
         self.event(key, LifecycleChange::Ignored);
         self.reply_to_start(key, cause, AdminReply::Ignored);
         self.reply_to_waiters(key);
         self.release_child(key, ChildFate::Down);
+
         self.group_member_done(now, key);
         self.advance_shutdown(now);
     }
@@ -80,15 +95,19 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             State::Down | State::Waiting | State::Up { .. } | State::Stopping { .. } => return,
         };
         let reason = child.hung.map_or(reason, |bound| ExitReason::Hung { bound });
+
+        // A child that was given up keeps that as its last exit.
         child.become_down(key, &mut self.timers, &mut self.live);
         let stays_listed = child.is_given_up;
         if !stays_listed {
             child.last_exit = Some(Arc::new(reason.clone()));
         }
+
         if aborted {
             self.on_start_cancelled(now, key, cause, &reason);
             return;
         }
+
         self.event(key, LifecycleChange::StartFailed { reason: reason.clone() });
         self.report(now, key, ReportContext::StartError, reason.clone());
         match cause {
@@ -109,7 +128,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.advance_shutdown(now);
             }
             StartCause::Restart | StartCause::Group => {
-                let temporary = self.children.get(&key).is_some_and(|c| !c.may_start());
+                let temporary = self.children.get(&key).is_some_and(|child| !child.may_start());
                 if matches!(self.phase, Phase::Ending(_)) {
                     self.advance_shutdown(now);
                 } else if temporary {
@@ -117,7 +136,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                     self.release_child(key, ChildFate::Down);
                     self.group_member_done(now, key);
                 } else if self.leave_group(key) {
-                    self.restart(now, key, false);
+                    self.restart(now, key, RestartAfter::FailedStart);
                 } else {
                     self.defer(now, key, reason);
                 }
@@ -144,10 +163,12 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             self.on_stopped(now, key, reason, true);
             return;
         }
+
         // The caller has just received the refusal, so the child must not be listed.
         if let Some(group) = &mut self.group {
             group.cancel_start(key);
         }
+
         self.event(key, LifecycleChange::Stopped { reason: reason.clone() });
         self.reply_to_waiters(key);
         self.remove(key);
@@ -159,29 +180,33 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     pub(super) fn on_exited(&mut self, now: Instant, key: ChildKey, reason: ExitReason) {
         let Some(child) = self.children.get_mut(&key) else { return };
         let reason = child.hung.map_or(reason, |bound| ExitReason::Hung { bound });
+
         match &mut child.state {
             State::Starting { early_exit, .. } | State::Aborting { early_exit, .. } => {
                 *early_exit = Some(reason);
             }
             State::Down | State::Waiting => {}
             State::Stopping { killed } => {
-                let (killed, shutdown) = (*killed, child.policy.shutdown);
+                let killed = *killed;
+                let shutdown = child.policy.shutdown;
                 child.become_down(key, &mut self.timers, &mut self.live);
                 child.last_exit = Some(Arc::new(reason.clone()));
                 let restart_requested = std::mem::take(&mut child.restart_requested);
                 let permanent = child.policy.restart == Restart::Permanent;
-                let is_due = self.will_start(key);
-                if restart_requested && !is_due && self.phase == Phase::Running {
+
+                // A group that will start the child also fulfills a requested restart.
+                if restart_requested && !self.will_start(key) && self.phase == Phase::Running {
                     self.start_again(now, key, &reason);
                     return;
                 }
-                let requested = match shutdown {
+
+                let as_requested = match shutdown {
                     Shutdown::Brutal => reason == ExitReason::Killed,
                     Shutdown::Timeout(_) | Shutdown::Infinity => {
                         !killed && !is_shutdown_error(&reason, permanent)
                     }
                 };
-                self.on_stopped(now, key, &reason, requested);
+                self.on_stopped(now, key, &reason, as_requested);
             }
             State::Up { .. } => {
                 child.reset_failures_if_stable(now, self.child_backoff);
@@ -225,23 +250,23 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
     /// Returns `true` if a child's end neither restarts it nor ends the supervisor.
     fn ends_alone(&self, key: ChildKey, reason: &ExitReason) -> bool {
-        let due = self.will_start(key);
-        self.children.get(&key).is_some_and(|child| {
-            !due && !child.policy.significant && !child.is_restarted_after(reason)
-        })
+        let Some(child) = self.children.get(&key) else { return false };
+        !self.will_start(key) && !child.policy.significant && !child.is_restarted_after(reason)
     }
 
     /// Handles the end of a child that was requested to stop.
-    fn on_stopped(&mut self, now: Instant, key: ChildKey, reason: &ExitReason, requested: bool) {
+    fn on_stopped(&mut self, now: Instant, key: ChildKey, reason: &ExitReason, as_requested: bool) {
         self.event(key, LifecycleChange::Stopped { reason: reason.clone() });
-        if !requested {
+        if !as_requested {
             self.report(now, key, ReportContext::ShutdownError, reason.clone());
         }
+
         let in_group = self.will_start(key);
         let waiters = self.take_waiters(key);
         self.release_child(key, if in_group { ChildFate::Restarting } else { ChildFate::Down });
         // Replies come last, so that callers find the final status of the child.
         self.reply_done(waiters);
+
         self.group_member_done(now, key);
         self.advance_shutdown(now);
     }
@@ -249,15 +274,18 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// OTP's `do_restart`: what the end of a child means to its supervisor.
     pub(super) fn decide(&mut self, now: Instant, key: ChildKey, reason: ExitReason) {
         let Some(child) = self.children.get(&key) else { return };
-        let (restart, significant) = (child.policy.restart, child.policy.significant);
+        let significant = child.policy.significant;
         let is_restarted = child.is_restarted_after(&reason);
-        if restart == Restart::Permanent || reason.is_abnormal() {
+
+        if child.policy.restart == Restart::Permanent || reason.is_abnormal() {
             self.report(now, key, ReportContext::ChildTerminated, reason);
         }
+
         if is_restarted {
-            self.restart(now, key, true);
+            self.restart(now, key, RestartAfter::Exit);
             return;
         }
+
         self.release_child(key, ChildFate::Down);
         if significant && self.ends_with_significant() {
             self.own_event(LifecycleChange::AutoShutdown);
@@ -283,26 +311,36 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     ///
     /// Without a back-off, the first attempt follows a failure at once. Later attempts always go
     /// through the timers, so that a start that keeps failing does not block other inputs.
-    pub(super) fn restart(&mut self, now: Instant, key: ChildKey, first: bool) {
-        let own = self.children.get(&key).and_then(|child| self.intensity_of(child));
-        if let Some(own) = own
-            && !self.child_restart_windows.entry(key).or_default().record(
-                now,
-                own.restarts,
-                own.period,
-            )
-        {
-            self.give_up(now, key, own, first);
-            return;
+    pub(super) fn restart(&mut self, now: Instant, key: ChildKey, after: RestartAfter) {
+        let own_intensity = self.children.get(&key).and_then(|child| self.intensity_of(child));
+        if let Some(intensity) = own_intensity {
+            let window = self.child_restart_windows.entry(key).or_default();
+            if !window.record(now, intensity.restarts, intensity.period) {
+                self.give_up(now, key, intensity, after);
+                return;
+            }
         }
-        let is_within_intensity = own.is_none() && self.is_within_intensity_per_child(now, key);
+
+        // A child's own intensity replaces both the intensity and the back-off of the supervisor.
+        let has_own_intensity = own_intensity.is_some();
+        let is_within_intensity =
+            !has_own_intensity && self.is_within_intensity_per_child(now, key);
         let Some(child) = self.children.get_mut(&key) else { return };
+        let backoff = if has_own_intensity {
+            child.policy.backoff
+        } else if is_within_intensity {
+            Backoff::NONE
+        } else {
+            child.backoff(self.child_backoff)
+        };
         let count = child.failures.map_or(0, |row| row.count).saturating_add(1);
-        let default = self.child_backoff.filter(|_| own.is_none());
-        let backoff = if is_within_intensity { Backoff::NONE } else { child.backoff(default) };
         let delay = backoff.delay(count, &mut self.entropy);
-        let counts = delay.is_zero() && self.child_backoff.is_none() && own.is_none();
-        if counts && !self.restart_window.record(now, self.flags.intensity, self.flags.period) {
+
+        let counts_for_supervisor =
+            delay.is_zero() && self.child_backoff.is_none() && !has_own_intensity;
+        if counts_for_supervisor
+            && !self.restart_window.record(now, self.flags.intensity, self.flags.period)
+        {
             let SupervisorFlags { intensity, period, .. } = self.flags;
             let reason = ExitReason::Meltdown { intensity, period };
             self.own_event(LifecycleChange::Meltdown);
@@ -310,22 +348,26 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             self.end(now, reason);
             return;
         }
+
         if !delay.is_zero() {
             let failures = FailureRow { count, retry_at: deadline_after(now, delay) };
             child.failures = Some(failures);
             self.outputs.push_back(Output::KeepFailures { key, failures });
         }
+
         self.event(key, LifecycleChange::Restarting { delay_ms: millis(delay) });
         self.set_next_state(key, ChildFate::Restarting);
         if self.join_group(key) {
             return;
         }
+
         let alone = self.restarts_alone();
-        if alone && first && delay.is_zero() {
+        let is_immediate = after == RestartAfter::Exit && delay.is_zero();
+        if alone && is_immediate {
             self.start(now, key, StartCause::Restart);
             return;
         }
-        if !first || !delay.is_zero() {
+        if !is_immediate {
             self.wait_until(key, deadline_after(now, delay));
         }
         if !alone {
@@ -333,17 +375,20 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
     }
 
-    /// Leaves a child down that has exceeded its own intensity. Unless the failure is the `first`, a start has failed,
-    /// and the group that was starting the child continues.
-    fn give_up(&mut self, now: Instant, key: ChildKey, intensity: Intensity, first: bool) {
+    /// Leaves a child down that has exceeded its own intensity. After a failed start, the group
+    /// that was starting the child continues.
+    fn give_up(&mut self, now: Instant, key: ChildKey, intensity: Intensity, after: RestartAfter) {
         let Some(child) = self.children.get_mut(&key) else { return };
         let reason =
             ExitReason::Meltdown { intensity: intensity.restarts, period: intensity.period };
-        (child.is_given_up, child.last_exit) = (true, Some(Arc::new(reason.clone())));
+        child.is_given_up = true;
+        child.last_exit = Some(Arc::new(reason.clone()));
         let significant = child.policy.significant;
         self.child_restart_windows.remove(&key);
+
         self.event(key, LifecycleChange::GivenUp);
         self.report(now, key, ReportContext::Meltdown, reason.clone());
+
         if let Some(group) = &mut self.group {
             group.cancel_start(key);
         }
@@ -352,13 +397,17 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             GiveUpAction::Keep => self.set_next_state(key, ChildFate::Down),
             GiveUpAction::Escalate => return self.end(now, reason),
         }
+
         if significant && self.ends_with_significant() {
             self.own_event(LifecycleChange::AutoShutdown);
             self.end(now, ExitReason::Shutdown);
-        } else if !first && self.group.is_none() && self.phase == Phase::Booting {
-            self.form_group(now, key);
-        } else if !first {
-            self.continue_group_without(now, key);
+        } else if after == RestartAfter::FailedStart {
+            if self.group.is_none() && self.phase == Phase::Booting {
+                // `boot_without` has dropped the group of the first start.
+                self.form_group(now, key);
+            } else {
+                self.continue_group_without(now, key);
+            }
         }
     }
 
@@ -369,6 +418,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         if self.child_backoff.is_none() || !child.policy.backoff.is_none() {
             return false;
         }
+
         let restart_window = self.child_restart_windows.entry(key).or_default();
         restart_window.record(now, self.flags.intensity, self.flags.period)
             && child.failures.is_none()
@@ -388,6 +438,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             self.advance_shutdown(now);
             return;
         }
+
         let Some(child) = self.children.get_mut(&key) else { return };
         child.timer = None;
         match due {
@@ -416,6 +467,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         if child.state != State::Waiting {
             return;
         }
+
         child.become_down(key, &mut self.timers, &mut self.live);
         if self.will_start(key) {
             self.advance_group(now);

@@ -9,7 +9,16 @@ use crate::exit::ExitReason;
 use crate::policy::{Restart, Strategy};
 
 use super::child::{Child, StartCause, State};
+use super::exits::RestartAfter;
 use super::{ChildFate, ChildKey, Output, Phase, SupervisorMachine};
+
+/// Exit that waits until the active group has finished.
+#[derive(Debug)]
+pub(super) struct DeferredExit {
+    pub(super) key: ChildKey,
+    incarnation: u64,
+    reason: ExitReason,
+}
 
 /// Children that are still to be stopped and started, one at a time.
 #[derive(Debug)]
@@ -53,21 +62,26 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         for &(key, at) in &waiting {
             self.wait_until(key, at);
         }
+
         for (&key, child) in &self.children {
-            if let Some(payload) = &child.payload
-                && !waiting.is_empty()
-                && (!alone || child.state == State::Waiting)
-            {
-                let (id, payload) = (child.id.clone(), payload.clone());
-                self.outputs.push_back(Output::Postpone { key, id, payload });
+            let is_postponed = !waiting.is_empty() && (!alone || child.state == State::Waiting);
+            if is_postponed && let Some(payload) = &child.payload {
+                self.outputs.push_back(Output::Postpone {
+                    key,
+                    id: child.id.clone(),
+                    payload: payload.clone(),
+                });
             }
         }
+
         let starting = self
             .children
             .iter()
             .filter(|(_, child)| !alone || child.state != State::Waiting)
             .map(|(&key, _)| key)
             .collect();
+        // Under `one_for_all`, all children wait for the back-off. Under `rest_for_one`,
+        // `advance_group` sets the cause when it reaches the waiting child.
         let cause = match self.flags.strategy {
             Strategy::OneForAll => waiting.first().map(|&(key, _)| key),
             Strategy::OneForOne | Strategy::RestForOne => None,
@@ -90,13 +104,14 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     pub(super) fn boot_without(&mut self, now: Instant, key: ChildKey) {
         if !self.restarts_alone() {
             self.group = None;
-            self.restart(now, key, false);
+            self.restart(now, key, RestartAfter::FailedStart);
             return;
         }
+
         if let Some(group) = &mut self.group {
             group.current = None;
         }
-        self.restart(now, key, false);
+        self.restart(now, key, RestartAfter::FailedStart);
         self.advance_group(now);
     }
 
@@ -111,6 +126,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             Strategy::OneForOne | Strategy::RestForOne => rank,
         };
         let members: Vec<ChildKey> = self.order.range(from..).map(|(_, &key)| key).collect();
+
         let pending: BTreeSet<ChildKey> =
             self.group.take().into_iter().flat_map(|group| group.starting).collect();
         let earlier = self.order.range(..from).map(|(_, key)| key);
@@ -121,6 +137,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             .filter(|key| self.children.get(key).is_some_and(Child::may_start))
             .collect();
         let stopping = members.into_iter().filter(|&key| key != cause).collect();
+
         self.group =
             Some(RestartSequence { stopping, starting, current: None, cause: Some(cause) });
         self.advance_group(now);
@@ -145,16 +162,21 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// before its own. A failure of an earlier child makes a greater group instead.
     pub(super) fn join_group(&mut self, key: ChildKey) -> bool {
         let cause = self.group.as_ref().and_then(|group| group.cause);
-        let Some(cause) = cause.filter(|_| self.is_group_idle()) else { return false };
-        let rank = |key| self.children.get(&key).map(|child| child.rank);
-        if cause == key
-            || self.flags.strategy == Strategy::OneForOne
-            || (self.flags.strategy == Strategy::RestForOne && rank(key) < rank(cause))
-        {
+        let Some(cause) = cause else { return false };
+        if cause == key || !self.is_group_idle() {
             return false;
         }
-        self.add_start(key);
-        true
+
+        let rank = |key| self.children.get(&key).map(|child| child.rank);
+        let is_member = match self.flags.strategy {
+            Strategy::OneForOne => false,
+            Strategy::OneForAll => true,
+            Strategy::RestForOne => rank(key) >= rank(cause),
+        };
+        if is_member {
+            self.add_start(key);
+        }
+        is_member
     }
 
     /// Adds a child to those that the group will start, at its position in the start order.
@@ -192,7 +214,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
     /// Continues the group that was halted for a child that is now given up.
     pub(super) fn continue_group_without(&mut self, now: Instant, failed: ChildKey) {
-        if let Some(group) = self.group.as_mut().filter(|_| self.phase == Phase::Running) {
+        if self.phase == Phase::Running
+            && let Some(group) = &mut self.group
+        {
             // A group without a cause would be the first start.
             group.cause.get_or_insert(failed);
         }
@@ -205,7 +229,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         if let Some(child) = self.children.get(&key)
             && !self.will_start(key)
         {
-            self.deferred.push_back((key, child.incarnation, reason));
+            self.deferred.push_back(DeferredExit { key, incarnation: child.incarnation, reason });
         }
         self.set_next_state(key, ChildFate::Restarting);
         self.group_member_done(now, key);
@@ -226,12 +250,15 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             if group.current.is_some() {
                 return;
             }
+
+            // All stops come before the first start.
             if let Some(key) = group.stopping.pop() {
                 if self.stop_member(now, key) {
                     return;
                 }
                 continue;
             }
+
             let Some(&key) = group.starting.front() else {
                 self.group_done(now);
                 return;
@@ -244,30 +271,27 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 }
                 continue;
             }
-            match self.children.get(&key).map(|child| &child.state) {
-                // The group starts after the back-off of its failed child.
-                _ if cause.is_some_and(|cause| self.is_waiting(cause)) => {
-                    if self.phase == Phase::Booting {
-                        self.finish_boot(now);
-                    }
-                    self.decide_deferred(now);
-                    return;
+
+            // The group starts after the back-off of its failed child.
+            if cause.is_some_and(|cause| self.is_waiting(cause)) {
+                if self.phase == Phase::Booting {
+                    self.finish_boot(now);
                 }
-                Some(State::Down) => {
-                    if let Some(group) = &mut self.group {
-                        group.starting.pop_front();
-                        group.current = Some(key);
-                    }
-                    let cause = if cause.is_none() { StartCause::Boot } else { StartCause::Group };
-                    self.start(now, key, cause);
-                    // An immediate failure has made a new group, or ended the supervisor.
-                    return;
-                }
-                _ => {
-                    if let Some(group) = &mut self.group {
-                        group.starting.pop_front();
-                    }
-                }
+                self.decide_deferred(now);
+                return;
+            }
+
+            // A member that is not down, or no longer listed, is skipped.
+            if let Some(group) = &mut self.group {
+                group.starting.pop_front();
+            }
+            if self.children.get(&key).is_some_and(|child| child.state == State::Down) {
+                self.make_current(key);
+                let cause = if cause.is_none() { StartCause::Boot } else { StartCause::Group };
+                self.start(now, key, cause);
+                // The result of the start continues the group. An immediate failure has made a new
+                // group, or ended the supervisor.
+                return;
             }
         }
     }
@@ -281,6 +305,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let Some(child) = self.children.get_mut(&key) else { return false };
         match child.state {
             State::Down => {
+                // The child is temporary, and has had its only start.
                 if !child.may_start() && !child.is_given_up {
                     self.remove(key);
                 }
@@ -334,12 +359,15 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Handles the stored exits, unless a group is stopping or starting children.
     fn decide_deferred(&mut self, now: Instant) {
         while self.phase == Phase::Running && self.is_group_idle() {
-            let Some((key, incarnation, reason)) = self.deferred.pop_front() else { return };
+            let Some(DeferredExit { key, incarnation, reason }) = self.deferred.pop_front() else {
+                return;
+            };
+
+            // The exit is outdated if the child has started again, or is about to.
             let is_down = self.children.get(&key).is_some_and(|child| {
                 child.incarnation == incarnation && child.state == State::Down
             });
-            let due = self.will_start(key);
-            if is_down && !due {
+            if is_down && !self.will_start(key) {
                 self.decide(now, key, reason);
             }
         }

@@ -6,15 +6,18 @@ use std::time::{Duration, Instant};
 use crate::clock::{deadline_after, millis};
 use crate::policy::Shutdown;
 
-use super::child::State;
+use super::child::{RunningHandler, State};
 use super::timer::ChildDeadline;
 use super::{ChildKey, KILL_GRACE, LifecycleChange, Output, SupervisorMachine};
 
 /// A liveness bound is probed this many times, so that a hang is seen in 1.25 of it.
 const PROBES_PER_BOUND: u32 = 4;
 
-/// Lateness of a timer that never counts as a pause, and lateness that always does.
-const PAUSE_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// Lateness of a timer up to which it never counts as a pause.
+const PAUSE_THRESHOLD_MIN: Duration = Duration::from_millis(50);
+
+/// Lateness of a timer beyond which it always counts as a pause.
+const PAUSE_THRESHOLD_MAX: Duration = Duration::from_secs(1);
 
 impl<P: Clone + Debug> SupervisorMachine<P> {
     pub(super) fn schedule_probe(&mut self, now: Instant, key: ChildKey) {
@@ -31,12 +34,15 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     pub(super) fn on_pulse(&mut self, now: Instant, key: ChildKey, liveness_count: u64) {
         let Some(child) = self.children.get_mut(&key) else { return };
         let (State::Up { .. }, Some(bound)) = (&child.state, child.policy.liveness) else { return };
+
         let since = match child.busy {
-            Some((seen, since)) if seen == liveness_count => since,
+            Some(handler) if handler.liveness_count == liveness_count => handler.since,
             Some(_) | None => now,
         };
-        child.busy = (liveness_count % 2 == 1).then_some((liveness_count, since));
-        if child.busy.is_some() && now.saturating_duration_since(since) >= bound {
+        let is_in_handler = liveness_count % 2 == 1;
+        child.busy = is_in_handler.then_some(RunningHandler { liveness_count, since });
+
+        if is_in_handler && now.saturating_duration_since(since) >= bound {
             child.hung = Some(bound);
             self.timers.set(key, child, now + KILL_GRACE, ChildDeadline::Stuck);
             self.event(key, LifecycleChange::Hung { bound_ms: millis(bound) });
@@ -58,19 +64,23 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             _ => None,
         };
         let Some(limit) = limit else { return false };
-        let pause_min = (limit / PROBES_PER_BOUND).clamp(PAUSE_RANGE.0, PAUSE_RANGE.1);
+
+        let pause_min = (limit / PROBES_PER_BOUND).clamp(PAUSE_THRESHOLD_MIN, PAUSE_THRESHOLD_MAX);
         let lateness = now.saturating_duration_since(at);
         if lateness <= pause_min {
             return false;
         }
-        if let Some((_, since)) = &mut child.busy {
+
+        if let Some(handler) = &mut child.busy {
             // The pause may have begun at any time since the last probe. A small part counts, so that a hang is found
             // even if each probe is late.
-            *since += lateness + limit / PROBES_PER_BOUND * 3 / 4;
+            handler.since += lateness + limit / PROBES_PER_BOUND * 3 / 4;
         }
-        if due == ChildDeadline::Probe || child.extended.replace(due) == Some(due) {
+
+        if due == ChildDeadline::Probe || child.extended == Some(due) {
             return false;
         }
+        child.extended = Some(due);
         self.timers.set(key, child, deadline_after(now, limit), due);
         true
     }

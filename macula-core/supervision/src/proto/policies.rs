@@ -26,16 +26,19 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         flags
             .check(self.dynamic)
             .map_err(|error| refused(self.settings.path.clone(), error.into()))?;
+
         for child in self.children.values() {
             let policy = self.settings.policy_with(overrides, self.own_id(child), child.declared());
             let refused = |reason| refused(self.settings.path.join(&child.id), reason);
             policy.check(flags.auto_shutdown).map_err(|error| refused(error.into()))?;
-            let intensity = self.intensity_with(overrides, child);
-            intensity.map(Intensity::check).transpose().map_err(|error| refused(error.into()))?;
+            if let Some(intensity) = self.intensity_with(overrides, child) {
+                intensity.check().map_err(|error| refused(error.into()))?;
+            }
+
             // The supervisor has dropped the spec of a temporary child, and keeps those of others for its own restart.
-            if (policy.restart == Restart::Temporary)
-                != (child.policy.restart == Restart::Temporary)
-            {
+            let was_temporary = child.policy.restart == Restart::Temporary;
+            let is_temporary = policy.restart == Restart::Temporary;
+            if is_temporary != was_temporary {
                 let reason = "`restart` cannot change to or from \"temporary\" while the child is listed: restart the program";
                 return Err(refused(AdminError::Refused(reason)));
             }
@@ -48,6 +51,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         self.flags = self.settings.flags_with(&overrides);
         self.settings.overrides = overrides;
         self.child_backoff = self.settings.child_backoff_in_effect();
+
+        // Only named children can have overrides.
         for key in self.ids.values().copied().collect::<Vec<_>>() {
             if let Some(declared) = self.children.get(&key).map(Child::declared) {
                 self.set_policy(now, key, declared);
@@ -62,6 +67,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let Some(child) = self.children.get_mut(&key) else { return };
         let has_other_bound = child.policy.liveness != policy.liveness;
         child.set_policy(declared, policy);
+
+        // The timer of a running child is its next probe, unless the child was killed for a hang.
         if has_other_bound && child.is_up() && child.hung.is_none() {
             self.timers.clear(key, child);
             self.schedule_probe(now, key);
@@ -103,24 +110,22 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let child = self.children.get(&self.key_of(id)?)?;
         let SupervisorSettings { path, overrides, flags, child_backoff, .. } = &self.settings;
         let child_path = self.own_id(child).map(|id| path.join(id));
-        let own = PolicyValues::new(overrides, child_path.as_ref())
+
+        let mut own = PolicyValues::new(overrides, child_path.as_ref())
             .policy(child.policy, child.declared());
-        let inherited = PolicyValues::new(overrides, Some(path));
-        let (own, inherited) = match self.intensity_of(child) {
-            Some(intensity) => {
-                (own.intensity(intensity, self.declared_intensity(child)), inherited)
-            }
-            None => match self
-                .child_backoff
-                .zip(*child_backoff)
-                .filter(|_| child.policy.backoff.is_none())
+        let mut inherited = PolicyValues::new(overrides, Some(path));
+        if let Some(intensity) = self.intensity_of(child) {
+            own = own.intensity(intensity, self.declared_intensity(child));
+        } else {
+            inherited = inherited.flags(self.flags, *flags);
+            if child.policy.backoff.is_none()
+                && let Some(backoff) = self.child_backoff
+                && let Some(declared) = *child_backoff
             {
-                Some((backoff, declared)) => {
-                    (own, inherited.flags(self.flags, *flags).backoff(backoff, declared))
-                }
-                None => (own, inherited.flags(self.flags, *flags)),
-            },
-        };
+                inherited = inherited.backoff(backoff, declared);
+            }
+        }
+
         Some([own.into_vec(), inherited.with_prefix("supervisor.")])
     }
 }

@@ -16,6 +16,7 @@ impl RestartWindow {
         while self.0.front().is_some_and(|&at| now.duration_since(at) > period) {
             self.0.pop_front();
         }
+
         let allowed = usize::try_from(intensity).unwrap_or(usize::MAX);
         // A supervisor that delays its children, and does not give up, records further restarts.
         self.0.drain(..self.0.len().saturating_sub(allowed));

@@ -34,14 +34,12 @@ pub(crate) enum GiveUpAction {
 impl<P> SupervisorSettings<P> {
     /// Returns the settings of a root without overrides.
     pub(crate) fn new(flags: SupervisorFlags) -> Self {
-        let (path, overrides) = (Path::root(), Arc::default());
-        let intensity_of = |_: &P| None;
         Self {
-            path,
-            overrides,
+            path: Path::root(),
+            overrides: Arc::default(),
             flags,
             child_backoff: None,
-            intensity_of,
+            intensity_of: |_| None,
             give_up: GiveUpAction::Release,
         }
     }
@@ -52,7 +50,8 @@ impl<P> SupervisorSettings<P> {
 
     pub(super) fn child_backoff_in_effect(&self) -> Option<Backoff> {
         let policy = ChildPolicy { backoff: self.child_backoff?, ..ChildPolicy::supervisor() };
-        Some(self.overrides.apply(&self.path, policy).backoff).filter(|backoff| !backoff.is_none())
+        let backoff = self.overrides.apply(&self.path, policy).backoff;
+        if backoff.is_none() { None } else { Some(backoff) }
     }
 
     /// Returns the intensity after which a worker is given up.
@@ -63,8 +62,11 @@ impl<P> SupervisorSettings<P> {
         policy: ChildPolicy,
         declared: Option<Intensity>,
     ) -> Option<Intensity> {
-        let id = id.filter(|_| !overrides.is_empty() && policy.kind != ChildKind::Supervisor);
-        id.map_or(declared, |id| overrides.worker_intensity(&self.path.join(id), declared))
+        let Some(id) = id else { return declared };
+        if overrides.is_empty() || policy.kind == ChildKind::Supervisor {
+            return declared;
+        }
+        overrides.worker_intensity(&self.path.join(id), declared)
     }
 
     /// Returns the policy of a child. A child that the supervisor numbers has no overrides.
@@ -74,7 +76,9 @@ impl<P> SupervisorSettings<P> {
         id: Option<&ChildId>,
         declared: ChildPolicy,
     ) -> ChildPolicy {
-        let id = id.filter(|_| !overrides.is_empty());
-        id.map_or(declared, |id| overrides.apply(&self.path.join(id), declared))
+        match id {
+            Some(id) if !overrides.is_empty() => overrides.apply(&self.path.join(id), declared),
+            _ => declared,
+        }
     }
 }

@@ -66,6 +66,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     pub(super) fn on_stuck(&mut self, now: Instant, key: ChildKey) {
         self.event(key, LifecycleChange::Stuck);
         self.report(now, key, ReportContext::Stuck, ExitReason::Killed);
+
         if matches!(self.phase, Phase::Ending(_))
             && let Some(child) = self.children.get_mut(&key)
         {
@@ -85,14 +86,18 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         if matches!(self.phase, Phase::Ending(_) | Phase::Ended) {
             return;
         }
+
         self.phase = Phase::Ending(reason);
         self.outputs.push_back(Output::Ending);
+
+        // No child starts from now on.
         self.group = None;
         self.deferred.clear();
         while let Some((ticket, _)) = self.held.pop_front() {
             self.refuse(ticket, AdminError::ShuttingDown);
         }
         self.cancel_waits();
+
         if self.dynamic {
             self.wave = self.children.keys().next().copied();
             self.stop_wave(now);
@@ -111,11 +116,14 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Stops the next children of a dynamic supervisor, all at the same time.
     pub(super) fn stop_wave(&mut self, now: Instant) {
         let Some(from) = self.wave.take() else { return };
+
+        // The key beyond this wave is the first of the next one.
         let keys: Vec<ChildKey> =
             self.children.range(from..).map(|(&key, _)| key).take(STOP_WAVE_MAX + 1).collect();
         for &key in keys.iter().take(STOP_WAVE_MAX) {
             self.stop(now, key);
         }
+
         self.wave = keys.get(STOP_WAVE_MAX).copied();
         if self.wave.is_some() {
             self.timers.set_wave(now);
@@ -132,6 +140,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         if self.live > 0 || self.wave.is_some() {
             return;
         }
+
         self.phase = Phase::Ended;
         for key in self.children.keys().copied().collect::<Vec<_>>() {
             let next = if self.dynamic { ChildFate::Gone } else { ChildFate::Down };
@@ -143,6 +152,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
     /// Stops the last child in start order that is not down. Returns `false` if all are.
     fn stop_last(&mut self, now: Instant) -> bool {
+        // Children that are down leave the order, so that the next call does not pass them again.
         while let Some((&rank, &key)) = self.order.last_key_value() {
             let Some(child) = self.children.get_mut(&key) else {
                 self.order.remove(&rank);
@@ -173,7 +183,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             group.cancel_start(key);
         }
         // The request replaces what would have followed from the last exit.
-        self.deferred.retain(|&(other, _, _)| other != key);
+        self.deferred.retain(|exit| exit.key != key);
+
         let Some(child) = self.children.get_mut(&key) else { return };
         match child.state {
             State::Down | State::Waiting => {
@@ -205,10 +216,12 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         ticket: AdminRequestId,
         key: ChildKey,
     ) -> Result<(), AdminError> {
+        let is_due = self.will_start(key);
         let Some(child) = self.children.get_mut(&key) else { return Ok(()) };
         if child.policy.restart == Restart::Temporary {
             return Err(AdminError::Temporary(child.id.clone()));
         }
+
         match child.state {
             State::Up { .. } => {
                 child.restart_requested = true;
@@ -219,7 +232,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.retry(now, key);
                 self.reply(ticket, AdminReply::Done);
             }
-            State::Down if !self.group.as_ref().is_some_and(|group| group.will_start(key)) => {
+            State::Down if !is_due => {
                 self.start(now, key, StartCause::Admin { ticket, fresh: false });
             }
             State::Down
@@ -237,6 +250,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         self.event(key, LifecycleChange::Stopped { reason: reason.clone() });
         self.set_next_state(key, ChildFate::Restarting);
         self.reply_to_waiters(key);
+
         if self.restarts_alone() || !self.is_group_idle() {
             self.start(now, key, StartCause::Restart);
         } else if !self.join_group(key) {

@@ -70,10 +70,12 @@ impl SupervisorEffects {
             inputs.push_unbounded(Input::StartFailed { key, incarnation, reason });
             return;
         }
+
         let (cancel, cancelled) = oneshot::channel();
         let listener: ExitListener = {
             let inputs = inputs.clone();
             Box::new(move |reason, started| {
+                // The result of the start reports a child that ends before it has started.
                 if started {
                     inputs.push_unbounded(Input::Exited { key, incarnation, reason });
                 }
@@ -87,28 +89,35 @@ impl SupervisorEffects {
             tree: Arc::clone(&self.tree),
             cancel: cancelled,
         };
+
         let span = tracing::debug_span!("start", path = %request.path, incarnation);
         let start = span.in_scope(|| launcher.start(request));
         let mut start = start.instrument(span);
         drop(launcher);
+
         let running = Arc::new(OnceLock::new());
         // Most starts never wait, and are done at once. The others continue in a task.
         let cancel = if let Some(result) = (&mut start).now_or_never() {
             inputs.push_unbounded(start_input(result, &running, key, incarnation));
             None
         } else {
-            let (running, inputs) = (Arc::clone(&running), inputs.clone());
-            let (requests, path) = (Arc::clone(&self.requests), self.path.join(&id));
+            let running = Arc::clone(&running);
+            let inputs = inputs.clone();
+            let requests = Arc::clone(&self.requests);
+            let path = self.path.join(&id);
             drop(tokio::spawn(async move {
                 let result = report_slow_start(&path, start).await;
                 inputs.push_unbounded(start_input(result, &running, key, incarnation));
                 // A supervisor that was killed meanwhile may have missed the child.
-                if let Some(child) = running.get().filter(|_| requests.is_closed()) {
+                if let Some(child) = running.get()
+                    && requests.is_closed()
+                {
                     child.kill(None);
                 }
             }));
             Some(cancel)
         };
+
         self.children.insert(key, ChildEntry { id, record, running, cancel });
     }
 
@@ -131,6 +140,7 @@ impl SupervisorEffects {
             next => next,
         };
         child.record.set_next_state(next);
+
         if next == ChildFate::Gone
             && let Some(child) = self.children.remove(&key)
         {
@@ -152,6 +162,7 @@ impl SupervisorEffects {
         if let (Some(child), AdminReply::Started { id, .. }) = (request.new_child, &reply) {
             self.record.children.add(ChildSpec { id: Some(id.clone()), ..child });
         }
+
         // The caller may have stopped waiting.
         drop(request.reply.send(reply));
     }
@@ -201,6 +212,7 @@ async fn report_slow_start(
     if let Ok(result) = tokio::time::timeout(START_SLOW, &mut start).await {
         return result;
     }
+
     tracing::warn!(
         %path,
         waited = %format_duration(START_SLOW),
@@ -238,8 +250,13 @@ impl Effects<SharedMachine> for SupervisorEffects {
                 self.start(inputs, key, incarnation, id, payload);
             }
             Output::Postpone { key, id, payload } => {
-                let (record, running) = (payload.record(), Arc::default());
-                self.children.insert(key, ChildEntry { id, record, running, cancel: None });
+                let entry = ChildEntry {
+                    id,
+                    record: payload.record(),
+                    running: Arc::default(),
+                    cancel: None,
+                };
+                self.children.insert(key, entry);
             }
             Output::KeepFailures { key, failures } => {
                 if let Some(child) = self.children.get(&key) {
@@ -248,7 +265,9 @@ impl Effects<SharedMachine> for SupervisorEffects {
             }
             Output::AbortStart { key } => {
                 let reason = self.hang_of(key).unwrap_or(ExitReason::Cancelled);
-                if let Some(cancel) = self.children.get_mut(&key).and_then(|it| it.cancel.take()) {
+                if let Some(child) = self.children.get_mut(&key)
+                    && let Some(cancel) = child.cancel.take()
+                {
                     // The start may have ended meanwhile.
                     drop(cancel.send(reason));
                 }
@@ -297,6 +316,7 @@ impl Drop for SupervisorEffects {
         self.requests.close();
         // The guard is dropped only with the last child, when a kill can no longer be recognized.
         self.guard.end.record(self.guard.presumed_reason());
+
         for child in self.children.values() {
             child.record.set_next_state(self.state_after_end(child));
             if let Some(running) = child.running.get() {

@@ -108,6 +108,7 @@ impl SupervisorHandle {
         wait_for(&self.0.change, || {
             let state = self.0.state.lock();
             match state.status.presence {
+                // The supervisor has ended and started again since the wait began.
                 Availability::Up if began_in > 0 && state.status.incarnation > began_in => {
                     Some(Availability::Restarting)
                 }
@@ -151,6 +152,7 @@ impl SupervisorHandle {
                 "the supervisor takes this request after its children have started, and the caller is part of that start: send the request from `post_start`",
             ));
         }
+
         let reply = running.request(request, new_child)?;
         drop(running);
         match reply.await {
@@ -162,12 +164,16 @@ impl SupervisorHandle {
 
     /// Returns true if a request waits for the start of the supervisor, and that start waits for the calling actor.
     fn would_wait_for_caller(&self, request: &Request<Launcher>) -> bool {
-        let caller = current_actor().filter(|_| !is_in_actor_task());
-        let caller = caller.and_then(ExitGuard::of).filter(|it| !it.end.has_started());
-        caller.is_some_and(|caller| {
-            self.path().is_some_and(|path| path.contains(caller.end.path()))
-                && self.0.machine().is_some_and(|machine| machine.lock().holds(request))
-        })
+        // A start does not wait for the tasks that run beside the actor.
+        if is_in_actor_task() {
+            return false;
+        }
+        let Some(caller) = current_actor().and_then(ExitGuard::of) else { return false };
+
+        let is_starting_descendant = !caller.end.has_started()
+            && self.path().is_some_and(|path| path.contains(caller.end.path()));
+        is_starting_descendant
+            && self.0.machine().is_some_and(|machine| machine.lock().holds(request))
     }
 
     /// OTP's `start_child`: puts a child on the list and starts it.
@@ -185,12 +191,14 @@ impl SupervisorHandle {
     ) -> Result<StartedChild, AdminError> {
         let child = child.into();
         let (path, tree) = self.0.position.with_tree().ok_or(AdminError::Unavailable)?;
-        let restart =
+        let restart_override =
             child.id.as_ref().and_then(|id| tree.overrides.read().get(&path.join(id)).restart);
         drop(tree);
+
         let spec = child.for_machine();
-        let new_child =
-            (restart.unwrap_or(spec.policy.restart) != Restart::Temporary).then_some(child);
+        let restart = restart_override.unwrap_or(spec.policy.restart);
+        // A temporary child starts only once, so no later incarnation of the supervisor needs it.
+        let new_child = (restart != Restart::Temporary).then_some(child);
         self.request_with_child(Request::Start(spec), new_child).await.map(started_child)
     }
 

@@ -36,7 +36,8 @@ impl Supervisor {
     /// Returns the spec for another supervisor's list, and the handle to this one.
     #[must_use]
     pub fn split(self) -> (ChildSpec, SupervisorHandle) {
-        let (id, policy) = (Some(self.id.clone()), self.policy);
+        let id = Some(self.id.clone());
+        let policy = self.policy;
         let launch = self.launch();
         let handle = SupervisorHandle(Arc::clone(&launch.record));
         (ChildSpec { id, policy, launcher: Arc::new(launch) }, handle)
@@ -80,13 +81,16 @@ impl Supervisor {
         environment: TreeEnvironment,
     ) -> Result<RunningTree, StartError> {
         self.check().map_err(|source| StartError::Illegal { supervisor: "root".into(), source })?;
+
         let tree =
             SharedTreeContext::new(options, environment).await.map_err(StartError::Failed)?;
         let launch = self.launch();
         let record = Arc::clone(&launch.record);
+
         let (sender, ended) = watch::channel(None);
         let listener: ExitListener = {
-            let (record, tree) = (Arc::clone(&record), Arc::clone(&tree));
+            let record = Arc::clone(&record);
+            let tree = Arc::clone(&tree);
             Box::new(move |reason, _started| {
                 // A root has no supervisor that would restart it.
                 record.set_next_state(ChildFate::Down);
@@ -94,7 +98,9 @@ impl Supervisor {
                 sender.send_replace(Some(reason));
             })
         };
-        let (never, cancel) = oneshot::channel();
+
+        // Dropping the sender would cancel the start, so it is kept until the start has ended.
+        let (cancel_sender, cancel) = oneshot::channel();
         let request = StartRequest {
             path: Path::root(),
             incarnation: 1,
@@ -104,7 +110,8 @@ impl Supervisor {
             cancel,
         };
         let started = launch.start(request).await;
-        drop(never);
+        drop(cancel_sender);
+
         let error = match started {
             Ok(Some(_)) => {
                 tree.set_started();
@@ -144,6 +151,7 @@ impl SupervisorLaunch {
         {
             return Ok(None);
         }
+
         // A reload either precedes this start, or finds the machine.
         let overrides = tree.overrides.read();
         let settings = SupervisorSettings {
@@ -158,6 +166,7 @@ impl SupervisorLaunch {
         let machine = self.supervisor.machine(settings, specs, tree.split_entropy());
         let machine =
             Arc::new(Mutex::new(machine.map_err(|error| ExitReason::from_error(&error))?));
+
         self.record.state.lock().machine = Arc::downgrade(&machine);
         self.record.position.set(&context.path, tree);
         tree.add_supervisor(context.path.clone(), Arc::clone(&self.record));
@@ -171,13 +180,17 @@ impl StartChild for SupervisorLaunch {
         let context = StartContext { path, incarnation };
         let machine = match self.machine(&context, &tree) {
             Ok(Some(machine)) => machine,
-            not_started => return Box::pin(ready(not_started.map(|_none| None))),
+            Ok(None) => return Box::pin(ready(Ok(None))),
+            Err(reason) => return Box::pin(ready(Err(reason))),
         };
+
         let path = context.path;
         let record = Arc::clone(&self.record);
-        let (hook, has_parent) = (self.supervisor.hook.clone(), parent.is_some());
+        let hook = self.supervisor.hook.clone();
+        let has_parent = parent.is_some();
         let guard =
             ExitGuard::new(path.clone(), incarnation, self.record(), hook, listener, parent);
+
         let inputs = InputQueue::new(REQUESTS_LEN_MAX);
         inputs.push_unbounded(Input::Boot);
         let requests = Arc::new(PendingAdminRequests::new());
@@ -195,6 +208,7 @@ impl StartChild for SupervisorLaunch {
             finished: false,
         };
         let parts = MachineParts::new(machine, effects, TokioClock, inputs.clone());
+
         Box::pin(async move {
             let (actor, task) = Actor::spawn(None, SupervisorActor::default(), parts)
                 .await
@@ -202,13 +216,17 @@ impl StartChild for SupervisorLaunch {
             drop(task);
             let cell = actor.get_cell();
             guard.watch(cell.clone());
+
             let running =
                 RunningSupervisor { inputs: inputs.clone(), requests, cell: cell.clone() };
             let mut unfinished = StopOnDrop(Some(inputs.clone()));
             record.open(&Arc::new(running), incarnation);
-            let (end, weak_guard) = (Arc::clone(&guard.end), Arc::downgrade(&guard));
+
+            let end = Arc::clone(&guard.end);
+            let weak_guard = Arc::downgrade(&guard);
             // The guard would keep the supervisor from ending, and so its record from being closed.
             drop(guard);
+
             let result = tokio::select! {
                 biased;
                 result = &mut boot => result,
@@ -219,17 +237,17 @@ impl StartChild for SupervisorLaunch {
                     boot.await
                 }
             };
-            unfinished.0 = None;
+            unfinished.disarm();
+
             let reason = match result {
                 Ok(Ok(())) => {
-                    return Ok(Some((
-                        RunningChild { cell, guard: weak_guard, inputs: Some(inputs) },
-                        None,
-                    )));
+                    let child = RunningChild { cell, guard: weak_guard, inputs: Some(inputs) };
+                    return Ok(Some((child, None)));
                 }
                 Ok(Err(reason)) => reason,
                 Err(_killed) => ExitReason::Killed,
             };
+
             // The start has failed only when everything that it started has ended. The creator of a
             // tree does not wait for that.
             if has_parent {
@@ -254,6 +272,12 @@ impl StartChild for SupervisorLaunch {
 
 /// Stops a supervisor if the future of its start is dropped.
 struct StopOnDrop(Option<InputQueue<Input<Launcher>>>);
+
+impl StopOnDrop {
+    fn disarm(&mut self) {
+        self.0 = None;
+    }
+}
 
 impl Drop for StopOnDrop {
     fn drop(&mut self) {

@@ -47,20 +47,32 @@ pub(super) fn set_overrides(
 ) -> Result<(), AdminError> {
     // No supervisor starts meanwhile.
     let mut current = tree.overrides.write();
-    let (overrides, mut records) = (Arc::new(overrides), tree.supervisors());
-    // A spec that was started at another path before is listed twice.
+    let overrides = Arc::new(overrides);
+
+    let mut records = tree.supervisors();
+    // A spec that was started at another path before is listed twice, and must be locked once.
     records.sort_by_key(Arc::as_ptr);
     records.dedup_by_key(|record| Arc::as_ptr(record));
     let running: Vec<_> =
         records.iter().filter_map(|record| Some((record, record.machine()?))).collect();
+
+    // All machines stay locked from the check to the change, so that none lists a new child in
+    // between.
     let mut machines: Vec<_> = running.iter().map(|(_, machine)| machine.lock()).collect();
-    machines.iter().try_for_each(|machine| machine.check_overrides(&overrides))?;
+    for machine in &machines {
+        machine.check_overrides(&overrides)?;
+    }
     let now = TokioClock.now();
-    machines.iter_mut().for_each(|machine| machine.set_overrides(now, Arc::clone(&overrides)));
+    for machine in &mut machines {
+        machine.set_overrides(now, Arc::clone(&overrides));
+    }
     drop(machines);
     *current = overrides;
+
     // The next deadline may have changed.
-    running.iter().for_each(|(record, _)| record.wake());
+    for (record, _) in &running {
+        record.wake();
+    }
     Ok(())
 }
 
@@ -69,6 +81,7 @@ pub(super) fn policy(tree: &SharedTreeContext, path: &Path) -> Option<Vec<Policy
     let machine = |path: &Path| tree.supervisor(path)?.machine();
     let flags = machine(path).map(|machine| machine.lock().flag_values());
     let Some(parent) = path.parent() else { return flags };
+
     let [own, inherited] =
         machine(&parent)?.lock().child_values(&ChildId::unchecked(path.name()))?;
     Some([own, flags.unwrap_or_default(), inherited].concat())

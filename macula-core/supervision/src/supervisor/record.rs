@@ -61,7 +61,9 @@ impl SupervisorRecord {
     /// Makes the running incarnation look at its state machine.
     pub(super) fn wake(&self) {
         let running = self.state.lock().running.clone();
-        running.inspect(|running| running.inputs.wake());
+        if let Some(running) = running {
+            running.inputs.wake();
+        }
     }
 
     /// Marks the supervisor as ready for requests.
@@ -104,6 +106,8 @@ impl ChildRecord for SupervisorRecord {
         state.decided = true;
         state.status.set_next_state(next);
         drop(state);
+
+        // The children have ended with this supervisor, and count as restarting until now.
         if next != ChildFate::Restarting {
             for child in self.children.in_order() {
                 child.launcher.record().set_next_state(next);
@@ -114,6 +118,7 @@ impl ChildRecord for SupervisorRecord {
         {
             tree.remove_supervisor(&path);
         }
+
         self.change.notify_waiters();
     }
 }
@@ -137,7 +142,9 @@ struct DynamicChildren {
 impl ChildSpecs {
     pub(super) fn new(listed: Vec<ChildSpec>, restarts_dynamic: bool) -> Self {
         let specs = Self { listed, dynamic: restarts_dynamic.then(Mutex::default) };
-        specs.listed.iter().for_each(|child| specs.add(child.clone()));
+        for child in &specs.listed {
+            specs.add(child.clone());
+        }
         specs
     }
 
@@ -190,7 +197,7 @@ pub(super) struct RunningSupervisor {
 }
 
 impl RunningSupervisor {
-    /// Sends a request. `newcomer` is the child that is restarted with the supervisor if the
+    /// Sends a request. `new_child` is the child that is restarted with the supervisor if the
     /// request starts it.
     pub(super) fn request(
         &self,
@@ -199,10 +206,10 @@ impl RunningSupervisor {
     ) -> Result<oneshot::Receiver<AdminReply>, AdminError> {
         let (sender, reply) = oneshot::channel();
         let ticket = self.requests.add(PendingAdminRequest { reply: sender, new_child })?;
-        self.inputs.try_push(Input::Request { ticket, request }).map_err(|_full| {
+        if let Err(_full) = self.inputs.try_push(Input::Request { ticket, request }) {
             drop(self.requests.take(ticket));
-            AdminError::Busy
-        })?;
+            return Err(AdminError::Busy);
+        }
         Ok(reply)
     }
 }
@@ -238,6 +245,8 @@ impl PendingAdminRequests {
     /// Fails all pending and later requests.
     pub(super) fn close(&self) {
         let pending = self.pending.lock().take();
+        // Dropped without the lock, because a request may own a spec, whose drop runs code of the
+        // program.
         drop(pending);
     }
 

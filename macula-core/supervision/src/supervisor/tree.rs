@@ -127,6 +127,7 @@ impl RunningTree {
                 reason = self.wait() => Ok(reason),
                 () = signals.next() => self.stop_unless_signalled(signals).await,
             };
+
             drop(StopWatchdog::start(BLOCKED_EXIT_DELAY));
             match ended? {
                 ExitReason::Normal | ExitReason::Shutdown | ExitReason::ShutdownWith { .. } => {
@@ -142,19 +143,26 @@ impl RunningTree {
         mut signals: StopSignals,
     ) -> Result<ExitReason, TreeRunError> {
         let first = TokioClock.now();
+        // Completes at the first signal that is no repetition of the first one.
         let second = async {
             while TokioClock.now() < first + SIGNAL_REPEAT_INTERVAL {
                 signals.next().await;
             }
         };
+
         // A child that outlives its kill keeps the tree from ending.
         let mut events = self.events();
         let stuck = async {
-            while let Ok(_) | Err(RecvError::Lagged(_)) =
-                events.recv().await.inspect(watch_if_stuck)
-            {}
+            loop {
+                match events.recv().await {
+                    Ok(event) => watch_if_stuck(&event),
+                    Err(RecvError::Lagged(_)) => {}
+                    Err(RecvError::Closed) => break,
+                }
+            }
             std::future::pending().await
         };
+
         tokio::select! {
             reason = self.stop() => Ok(reason),
             never = stuck => never,
@@ -173,6 +181,7 @@ impl RunningTree {
     pub async fn flush_mailboxes(&self) {
         self.tree.set_stopping();
         let Some(workload) = &self.tree.environment.workload else { return };
+
         for _ in 0..FLUSH_ROUNDS_MAX {
             let mut queued: Vec<_> = records_below(workload)
                 .into_iter()
@@ -181,6 +190,7 @@ impl RunningTree {
             if queued.is_empty() {
                 return;
             }
+
             while !queued.is_empty() {
                 tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
                 queued.retain(|(last, record)| !record.has_handled(*last));
@@ -231,7 +241,8 @@ impl Observer {
     /// Returns `None` if no running supervisor lists such a child.
     #[must_use]
     pub fn policy(&self, path: &Path) -> Option<Vec<PolicyValue>> {
-        machine::policy(&*self.0.upgrade()?, path)
+        let tree = self.0.upgrade()?;
+        machine::policy(&tree, path)
     }
 
     /// Returns true if a running supervisor lists a child that a path or a pattern fits.
@@ -239,7 +250,10 @@ impl Observer {
     #[must_use]
     pub fn lists(&self, pattern: &Path) -> bool {
         let supervisors = self.0.upgrade().map(|tree| tree.supervisors()).unwrap_or_default();
-        supervisors.iter().filter_map(|it| it.machine()).any(|it| it.lock().lists(pattern))
+        supervisors
+            .iter()
+            .filter_map(|record| record.machine())
+            .any(|machine| machine.lock().lists(pattern))
     }
 
     /// Replaces the overrides of the tree. Running children continue under their new policies, without a restart.
@@ -251,7 +265,8 @@ impl Observer {
     /// [`AdminError::Policy`] with the first child that the overrides do not fit, or an error after the end of the tree.
     /// Nothing changed.
     pub fn set_overrides(&self, overrides: Overrides) -> Result<(), AdminError> {
-        machine::set_overrides(&*self.0.upgrade().ok_or(AdminError::ShuttingDown)?, overrides)
+        let tree = self.0.upgrade().ok_or(AdminError::ShuttingDown)?;
+        machine::set_overrides(&tree, overrides)
     }
 
     /// Returns the state of all actors, or `None` after the end of the tree.
@@ -350,9 +365,11 @@ impl TreeNode {
             let Some(supervisor) = tree.supervisor(&self.path).map(SupervisorHandle) else {
                 return self;
             };
+
             let flags = supervisor.flags();
             let listed = tokio::time::timeout(SNAPSHOT_TIMEOUT, supervisor.which_children()).await;
             let listed = listed.unwrap_or(Err(AdminError::Unavailable)).unwrap_or_default();
+
             let mut children = Vec::with_capacity(listed.len());
             for info in listed {
                 let child = Self {
@@ -373,6 +390,7 @@ impl TreeNode {
                     ChildKind::Worker => child,
                 });
             }
+
             let strategy = (!supervisor.is_dynamic()).then_some(flags.strategy);
             Self { strategy, dynamic: supervisor.is_dynamic(), children, ..self }
         })

@@ -71,16 +71,19 @@ impl<A: Actor, F: Future<Output = Result<T, ActorProcessingErr>>, T> Future
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
         let Supervised { record, guard, incarnation, .. } = *this.wrapper;
+
         let failure = match catch_panic(|| as_actor(guard.pid(), this.code).poll_unpin(context)) {
             Ok(Poll::Pending) => return Poll::Pending,
             Ok(Poll::Ready(Ok(output))) => {
                 record.tick_liveness();
+                // The actor keeps its links after a success, so the guard has nothing to do.
                 std::mem::forget(this.unfinished.take());
                 return Poll::Ready(Ok(output));
             }
-            Ok(Poll::Ready(Err(error))) => Ok(error),
-            Err(panic) => Err(panic),
+            Ok(Poll::Ready(Err(error))) => ActorFailure::Error(error),
+            Err(panic) => ActorFailure::Panic(panic),
         };
+
         record.tick_liveness();
         let error = record_failure(guard, failure);
         record.close(*incarnation);
@@ -109,8 +112,12 @@ impl<A: Actor, F: Future<Output = Result<(), ActorProcessingErr>>> Future
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
         let Supervised { record, guard, .. } = this.code.wrapper;
+
+        // `poll_continue_turn` can be pending after the code has succeeded, and a future that has
+        // completed must not be polled again.
         let has_succeeded = this.code.unfinished.is_none();
-        match if has_succeeded { Ok(()) } else { ready!(this.code.poll(context)) } {
+        let result = if has_succeeded { Ok(()) } else { ready!(this.code.poll(context)) };
+        match result {
             Ok(()) if record.mailbox.takes_back() => ready!(record.poll_continue_turn(context)),
             Ok(()) => {}
             // An actor that ends itself in good order gets its `post_stop`.
@@ -119,7 +126,11 @@ impl<A: Actor, F: Future<Output = Result<(), ActorProcessingErr>>> Future
             }
             Err(error) => return Poll::Ready(Err(error)),
         }
-        this.sequence.take().map(|handled| handled.send(()));
+
+        if let Some(handled) = this.sequence.take() {
+            // The sequence may have ended meanwhile.
+            handled.send(()).ok();
+        }
         Poll::Ready(Ok(()))
     }
 }
@@ -135,18 +146,21 @@ impl<A: Actor> Supervised<A> {
     }
 }
 
+/// Way in which the code of an actor has failed.
+enum ActorFailure {
+    Error(ActorProcessingErr),
+    Panic(ExitReason),
+}
+
 /// Records an error or a panic as the exit reason. Returns the error that ractor would report for it.
 #[cold]
-fn record_failure(
-    guard: &ExitGuard,
-    failure: Result<ActorProcessingErr, ExitReason>,
-) -> ActorProcessingErr {
+fn record_failure(guard: &ExitGuard, failure: ActorFailure) -> ActorProcessingErr {
     let (reason, error) = match failure {
-        Ok(error) if error.is::<Ignore>() && !guard.end.has_started() => {
+        ActorFailure::Error(error) if error.is::<Ignore>() && !guard.end.has_started() => {
             (ExitReason::Normal, error)
         }
-        Ok(error) => (ExitReason::from_error(&*error), error),
-        Err(panic) => match &panic {
+        ActorFailure::Error(error) => (ExitReason::from_error(&*error), error),
+        ActorFailure::Panic(panic) => match &panic {
             ExitReason::Panic { message, .. } => (panic.clone(), message.as_str().into()),
             _ => (panic.clone(), panic.into()),
         },
@@ -167,6 +181,7 @@ impl<A: Actor> Actor for Supervised<A> {
     ) -> Result<Self::State, ActorProcessingErr> {
         self.guard.watch(myself.get_cell());
         let state = self.run(self.actor.pre_start(myself.clone(), arguments)).await?;
+
         self.guard.note_links();
         self.guard.end.mark_started();
         self.record.open(&myself, self.incarnation);
@@ -207,6 +222,7 @@ impl<A: Actor> Actor for Supervised<A> {
             };
             return self.run_handler(self.actor.handle(myself, message, &mut guarded.state)).await;
         }
+
         if let SupervisionEvent::ActorStarted(child) = &event {
             self.guard.note_started(child);
         }
@@ -224,6 +240,7 @@ impl<A: Actor> Actor for Supervised<A> {
         if self.guard.end.reason().is_none() {
             self.stop_reasons.await_text(&myself.get_cell(), &self.guard.end);
         }
+
         self.run(self.actor.post_stop(myself, &mut guarded.state)).await?;
         self.guard.note_links();
         Ok(())

@@ -40,8 +40,11 @@ pub fn stoppable<F: Future<Output = ()> + Send + 'static>(
     make: impl Fn(watch::Receiver<bool>) -> Result<F, ExitReason> + Send + Sync + 'static,
 ) -> Result<Worker<TaskWorker>, InvalidId> {
     let start = move |_: &_| {
-        let (mut tasks, stop) = (JoinSet::new(), watch::Sender::new(false));
-        tasks.spawn(Box::pin(make(stop.subscribe())?) as BoxFuture<'static, ()>);
+        let mut tasks = JoinSet::new();
+        let stop = watch::Sender::new(false);
+        let future: BoxFuture<'static, ()> = Box::pin(make(stop.subscribe())?);
+        tasks.spawn(future);
+
         let task = BackgroundTask { reason, tasks: Mutex::new(tasks), stop, timeout };
         Ok(Start::Run(TaskWorker(TaskMode::Background(task)), ()))
     };
@@ -73,6 +76,7 @@ pub(super) struct BackgroundTask {
 impl BackgroundTask {
     /// Sends the actor a message when the task ends or panics.
     pub(super) fn report_end_to(&self, actor: ActorRef<RunTask>) {
+        // The reporting task owns the running one, so an abort of the first aborts both.
         let mut tasks = self.tasks.lock();
         let mut running = std::mem::take(&mut *tasks);
         tasks.spawn(async move {

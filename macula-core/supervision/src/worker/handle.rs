@@ -107,15 +107,15 @@ pub enum ActorCallError {
 /// # }
 /// ```
 #[doc(alias("pid", "ActorRef"))]
-pub struct Handle<M>(
-    pub(super) Arc<WorkerRecord<M>>,
+pub struct Handle<M> {
+    pub(super) record: Arc<WorkerRecord<M>>,
     /// Time limit of calls, in place of that of the mailbox.
-    pub(super) Option<Duration>,
-);
+    pub(super) call_timeout: Option<Duration>,
+}
 
 impl<M> Clone for Handle<M> {
     fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0), self.1)
+        Self { record: Arc::clone(&self.record), call_timeout: self.call_timeout }
     }
 }
 
@@ -137,7 +137,7 @@ impl<M: Send + 'static> Handle<M> {
     /// [`SendError`], with the message, if the mailbox is full or the actor is not running.
     #[doc(alias = "tell")]
     pub fn cast(&self, message: M) -> Result<(), SendError<M>> {
-        self.0.send(message)
+        self.record.send(message)
     }
 
     /// Sends a message. If the mailbox is configured so, waits for capacity or for the end of a
@@ -159,16 +159,17 @@ impl<M: Send + 'static> Handle<M> {
 
     /// Retries a send that was not accepted at once. One timeout covers all restarts meanwhile.
     async fn retry(&self, mut error: SendError<M>) -> Result<(), SendError<M>> {
-        let bound = match self.0.mailbox.absence {
+        let bound = match self.record.mailbox.absence {
             WhileRestarting::Wait(bound) => bound,
             WhileRestarting::FailFast | WhileRestarting::Stash(_) => Duration::ZERO,
         };
         let timeout = tokio::time::sleep(bound);
         tokio::pin!(timeout);
+
         loop {
             match &error {
-                SendError::Full { .. } if self.0.mailbox.overflow == Overflow::Wait => {
-                    self.0.wait_capacity().await;
+                SendError::Full { .. } if self.record.mailbox.overflow == Overflow::Wait => {
+                    self.record.wait_capacity().await;
                 }
                 SendError::Unavailable {
                     presence: Availability::Restarting | Availability::Unborn,
@@ -176,12 +177,13 @@ impl<M: Send + 'static> Handle<M> {
                 } if !bound.is_zero() => {
                     tokio::select! {
                         biased;
-                        _ = self.0.wait_started(0) => {}
+                        _ = self.record.wait_started(0) => {}
                         () = &mut timeout => return Err(error),
                     }
                 }
                 SendError::Full { .. } | SendError::Unavailable { .. } => return Err(error),
             }
+
             error = match self.cast(error.into_message()) {
                 Ok(()) => return Ok(()),
                 Err(error) => error,
@@ -206,9 +208,10 @@ impl<M: Send + 'static> Handle<M> {
         &self,
         request: impl FnOnce(RpcReplyPort<R>) -> M,
     ) -> Result<R, ActorCallError> {
-        let timeout = self.1.unwrap_or(self.0.mailbox.call_timeout);
+        let timeout = self.call_timeout.unwrap_or(self.record.mailbox.call_timeout);
         let (port, response) = tokio::sync::oneshot::channel();
         let message = request(RpcReplyPort::from((port, timeout)));
+
         let call = async {
             self.send(message).await.map_err(|error| match error {
                 SendError::Full { capacity, .. } => ActorCallError::Full { capacity },
@@ -222,7 +225,7 @@ impl<M: Send + 'static> Handle<M> {
     /// Returns a handle whose calls have another time limit than that of the [`Mailbox`](crate::Mailbox).
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
-        Self(Arc::clone(&self.0), Some(timeout))
+        Self { record: Arc::clone(&self.record), call_timeout: Some(timeout) }
     }
 
     /// Waits until the mailbox has capacity, or the actor has started or stopped.
@@ -231,12 +234,12 @@ impl<M: Send + 'static> Handle<M> {
     ///
     /// If the future is dropped, nothing happens.
     pub async fn wait_capacity(&self) {
-        self.0.wait_capacity().await;
+        self.record.wait_capacity().await;
     }
 
     /// Waits until the actor runs, and returns its incarnation, or `None` if it will not run.
     pub async fn ready(&self) -> Option<u64> {
-        self.0.wait_started(0).await
+        self.record.wait_started(0).await
     }
 
     /// Waits until the actor runs in a later incarnation, and returns that one, or `None` if it
@@ -244,7 +247,7 @@ impl<M: Send + 'static> Handle<M> {
     ///
     /// Read [`incarnation`](Self::incarnation) first, then end the actor, then wait here.
     pub async fn wait_restarted(&self, incarnation: u64) -> Option<u64> {
-        self.0.wait_started(incarnation).await
+        self.record.wait_started(incarnation).await
     }
 
     /// Waits until an incarnation has ended with everything that it owned, and returns the exit
@@ -258,7 +261,7 @@ impl<M: Send + 'static> Handle<M> {
     /// If the future is dropped, the reason can be requested again.
     #[doc(alias("monitor", "DeathWatch"))]
     pub async fn wait_exit(&self, incarnation: u64) -> Option<ExitReason> {
-        self.0.wait_exit(incarnation).await
+        self.record.wait_exit(incarnation).await
     }
 
     /// Returns the actor of the current incarnation, for code that needs a plain ractor reference.
@@ -266,7 +269,7 @@ impl<M: Send + 'static> Handle<M> {
     /// Messages sent to it directly bypass the capacity and the statistics of the mailbox.
     #[must_use]
     pub fn actor_ref(&self) -> Option<ActorRef<M>> {
-        self.0.cell().map(ActorRef::from)
+        self.record.cell().map(ActorRef::from)
     }
 }
 
@@ -282,6 +285,7 @@ async fn with_timeout<F: Future>(limit: Duration, future: F) -> Option<F::Output
         output = &mut future => return Some(output),
         () = tokio::task::yield_now() => {}
     }
+
     let rest = limit.saturating_sub(TokioClock.now().saturating_duration_since(begin));
     tokio::time::timeout(rest, future).await.ok()
 }
@@ -290,25 +294,25 @@ impl<M> Handle<M> {
     /// Returns the actor's path in the tree, or `None` before its first start.
     #[must_use]
     pub fn path(&self) -> Option<Path> {
-        self.0.position.path()
+        self.record.position.path()
     }
 
     /// Returns the availability of the actor.
     #[must_use]
     #[doc(alias = "availability")]
     pub fn presence(&self) -> Availability {
-        self.0.status().presence
+        self.record.status().presence
     }
 
     /// Returns the actor's current or last incarnation, or 0 before its first.
     #[must_use]
     pub fn incarnation(&self) -> u64 {
-        self.0.status().incarnation
+        self.record.status().incarnation
     }
 
     /// Returns the statistics of the mailbox.
     #[must_use]
     pub fn stats(&self) -> MailboxStats {
-        self.0.stats()
+        self.record.stats()
     }
 }

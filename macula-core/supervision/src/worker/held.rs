@@ -48,21 +48,31 @@ pub(super) struct HeldQueue<M> {
 
 impl<M> HeldQueue<M> {
     pub(super) const fn new() -> Self {
-        let (delivery, position) = (Delivery::Idle, TurnPosition(0));
-        Self { queue: VecDeque::new(), late: 0, delivery, position, source: None }
+        Self {
+            queue: VecDeque::new(),
+            late: 0,
+            delivery: Delivery::Idle,
+            position: TurnPosition(0),
+            source: None,
+        }
     }
 
     /// Begins the delivery to an incarnation.
     pub(super) fn open(&mut self, actor: &ActorCell) {
-        self.source = wake_up_source().inspect(|source| actor.monitor(source.clone()));
+        self.source = wake_up_source();
+        if let Some(source) = &self.source {
+            actor.monitor(source.clone());
+        }
         assert!(self.source.is_some(), "the first poll of a start reaches `pre_start`");
+
         self.late = 0;
         self.wake(0);
     }
 
     /// Ends the delivery, and removes all but the oldest `kept` messages.
     pub(super) fn close(&mut self, kept: usize) -> VecDeque<M> {
-        (self.source, self.delivery) = (None, Delivery::Idle);
+        self.source = None;
+        self.delivery = Delivery::Idle;
         self.queue.split_off(kept.min(self.queue.len()))
     }
 
@@ -84,6 +94,7 @@ impl<M> HeldQueue<M> {
             self.delivery = Delivery::Turn { batch_len: self.queue.len(), taken: 0, items };
             return None;
         }
+
         let message = self.queue.pop_front();
         self.wake(len.saturating_sub(1));
         message
@@ -92,8 +103,12 @@ impl<M> HeldQueue<M> {
     /// Notes that the actor has taken a message from ractor's mailbox.
     pub(super) const fn note_direct_message(&mut self, is_item: bool) {
         if let Delivery::Turn { taken, items, .. } = &mut self.delivery {
-            *taken += if is_item && *items == 0 { TURN_LEN_MAX } else { 1 };
-            *items = items.saturating_sub(is_item as usize);
+            // An item that a sequence has sent during the turn uses up the whole turn.
+            let is_new_item = is_item && *items == 0;
+            *taken += if is_new_item { TURN_LEN_MAX } else { 1 };
+            if is_item {
+                *items = items.saturating_sub(1);
+            }
             self.position.0 += 1;
         }
     }
@@ -104,6 +119,7 @@ impl<M> HeldQueue<M> {
         if taken < TURN_LEN_MAX && !is_draining {
             return Some(self.position);
         }
+
         self.end_turn(self.position);
         None
     }
@@ -119,7 +135,8 @@ impl<M> HeldQueue<M> {
 
     fn wake(&mut self, batch_len: usize) {
         self.delivery = Delivery::Idle;
-        if let Some(source) = self.source.as_ref().filter(|_| self.queue.len() > self.late) {
+        let has_deliverable = self.queue.len() > self.late;
+        if has_deliverable && let Some(source) = &self.source {
             self.delivery = Delivery::Batch(batch_len);
             let change = GroupChangeMessage::Join(String::new(), String::new(), Vec::new());
             source.notify_supervisor(SupervisionEvent::ProcessGroupChanged(change));

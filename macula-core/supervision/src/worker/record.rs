@@ -5,6 +5,7 @@
 //! them itself.
 
 use std::any::Any;
+use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -100,11 +101,12 @@ impl<M> WorkerRecord<M> {
 
     /// Returns the number of messages of handles that the actor has not taken.
     fn waiting(&self, state: &WorkerRecordState<M>) -> usize {
-        let sent = || state.stats.accepted.saturating_sub(self.counts.taken.load(Ordering::SeqCst));
-        state
-            .held
-            .as_ref()
-            .map_or_else(|| usize::try_from(sent()).unwrap_or(usize::MAX), |held| held.queue.len())
+        if let Some(held) = &state.held {
+            return held.queue.len();
+        }
+
+        let taken = self.counts.taken.load(Ordering::SeqCst);
+        usize::try_from(state.stats.accepted.saturating_sub(taken)).unwrap_or(usize::MAX)
     }
 
     pub(super) fn stats(&self) -> MailboxStats {
@@ -119,9 +121,8 @@ impl<M> WorkerRecord<M> {
     /// Marks the begin or the end of a handler: the count is odd while one runs.
     pub(super) fn tick_liveness(&self) {
         // Only one actor writes, so a plain addition loses nothing.
-        self.counts
-            .liveness
-            .store(self.counts.liveness.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
+        let count = self.counts.liveness.load(Ordering::Relaxed);
+        self.counts.liveness.store(count.wrapping_add(1), Ordering::Relaxed);
     }
 
     /// Prepares the record for a start at a position in a tree.
@@ -154,9 +155,13 @@ impl<M> WorkerRecord<M> {
         let mut locked = self.state.lock();
         let state = &mut *locked;
         let is_direct = state.held.is_none() && state.status.presence == Availability::Up;
-        let Some(actor) = state.cell.as_ref().filter(|_| is_direct) else {
-            return self.hold_or_refuse(locked, message);
+        let actor = match &state.cell {
+            Some(actor) if is_direct => actor,
+            _ => return self.hold_or_refuse(locked, message),
         };
+
+        // The count of taken messages only grows, so an old value can only make the mailbox look
+        // fuller. The actor's cache line is read only in that case.
         let is_full =
             |taken| state.stats.accepted.saturating_sub(taken) >= self.mailbox.capacity as u64;
         if is_full(state.taken_seen) {
@@ -165,6 +170,7 @@ impl<M> WorkerRecord<M> {
                 return self.hold_or_refuse(locked, message);
             }
         }
+
         if let Err(message) = state.sent.send(actor, message, CountedSender::Handle) {
             state.status.close(state.status.incarnation);
             return Err(state.refuse_as_unavailable(message));
@@ -186,16 +192,23 @@ impl<M> WorkerRecord<M> {
         let Some((capacity, overflow)) = self.capacity(state.status.presence) else {
             return Err(state.refuse_as_unavailable(message));
         };
+
         let is_running = state.status.presence == Availability::Up;
         let admitted = match &mut state.held {
-            Some(held) => admit(&mut held.queue, message, capacity, overflow)
-                .inspect(|_| held.deliver(is_running)),
+            Some(held) => admit(&mut held.queue, message, capacity, overflow),
             None => Err(message),
         };
-        let displaced = admitted.map_err(|message| {
-            state.stats.refused += 1;
-            SendError::Full { message, capacity }
-        })?;
+        let displaced = match admitted {
+            Ok(displaced) => displaced,
+            Err(message) => {
+                state.stats.refused += 1;
+                return Err(SendError::Full { message, capacity });
+            }
+        };
+
+        if let Some(held) = &mut state.held {
+            held.deliver(is_running);
+        }
         state.stats.accepted += 1;
         state.stats.dead_letters += u64::from(displaced.is_some());
         drop(state);
@@ -205,11 +218,15 @@ impl<M> WorkerRecord<M> {
 
     /// Waits until a message is taken out, or the child starts or stops.
     pub(super) async fn wait_capacity(&self) {
+        // The sender registers before it checks the capacity. So a message that the actor takes
+        // either shows in the check, or causes a notification.
         let _waiting = WaitingSender::new(self);
-        let (change, space) = (self.change.notified(), self.space.notified());
+        let change = self.change.notified();
+        let space = self.space.notified();
         tokio::pin!(change, space);
         change.as_mut().enable();
         space.as_mut().enable();
+
         if !self.has_capacity() {
             tokio::select! {
                 () = change => {}
@@ -250,6 +267,7 @@ impl<M> WorkerRecord<M> {
                 Some((last, _)) if *last > incarnation => return Some(None),
                 Some(_) | None => {}
             }
+
             let ChildStatus { presence, incarnation: last, .. } = state.status;
             (presence == Availability::Gone && last < incarnation).then_some(None)
         })
@@ -273,12 +291,13 @@ impl<M> WorkerRecord<M> {
                 tracing::error!("a message panicked while it was dropped");
             }
         }
+
         if count > 0
             && let Some((path, tree)) = self.position.with_tree()
         {
-            let is_first = reason != DeadLetterReason::Overflow
-                || !std::mem::replace(&mut self.state.lock().has_overflowed, true);
-            if is_first {
+            let is_repeated_overflow = reason == DeadLetterReason::Overflow
+                && std::mem::replace(&mut self.state.lock().has_overflowed, true);
+            if !is_repeated_overflow {
                 tree.log_dead_letters(&path, count, reason);
             }
             tree.publish(path, 0, TreeEventKind::DeadLetters { count, reason });
@@ -308,11 +327,13 @@ impl<M> WorkerRecord<M> {
         if batch.len() == 0 {
             std::mem::swap(batch, &mut self.state.lock().sent);
         }
+
         let origin = batch.remove(message);
         self.note_direct_message(origin.is_some());
         if let CountedSender::Sequence(handled) = origin? {
             return Some(handled);
         }
+
         self.counts.taken.fetch_add(1, Ordering::SeqCst);
         self.wake_sender();
         None
@@ -336,7 +357,8 @@ impl<M> WorkerRecord<M> {
     /// Returns the held message for a wake-up, if one is due.
     pub(super) fn take_held(&self, batch: &SentMessages<M>) -> Option<M> {
         let mut state = self.state.lock();
-        let (is_draining, items) = (state.is_ending(), batch.len() + state.sent.len());
+        let is_draining = state.is_ending();
+        let items = batch.len() + state.sent.len();
         let message = state.held.as_mut()?.take(is_draining, items)?;
         self.wake_sender();
         Some(message)
@@ -349,10 +371,12 @@ impl<M> WorkerRecord<M> {
     {
         // Without a budget, the task would not look into the mailbox.
         drop(ready!(tokio::task::coop::poll_proceed(context)));
+
         let mut state = self.state.lock();
         let is_draining = state.is_ending();
         let position = state.held.as_mut().and_then(|held| held.continue_turn(is_draining));
         drop(state);
+
         if let Some(position) = position {
             let record = Arc::clone(self);
             after_poll(move || {
@@ -372,13 +396,16 @@ pub(crate) async fn send_and_wait<M: Send + 'static>(
     actor: &ActorRef<M>,
     message: M,
 ) -> bool {
-    let Some(record) = record.and_then(|it| (it as &dyn Any).downcast_ref::<WorkerRecord<M>>())
+    let Some(record) =
+        record.and_then(|record| (record as &dyn Any).downcast_ref::<WorkerRecord<M>>())
     else {
         tokio::task::coop::consume_budget().await;
         return actor.send_message(message).is_ok();
     };
+
     let (sender, handled) = oneshot::channel();
     let refused = record.state.lock().sent.send(actor, message, CountedSender::Sequence(sender));
+    // A refused message is dropped without the lock. Its channel is closed, which ends the wait.
     drop(refused);
     handled.await.is_ok()
 }
@@ -410,20 +437,26 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
 
     fn close(&self, incarnation: u64) {
         let mut state = self.state.lock();
-        if state.status.incarnation != incarnation || state.cell.take().is_none() {
+        if state.status.incarnation != incarnation || state.cell.is_none() {
             return;
         }
+        state.cell = None;
         state.status.close(incarnation);
+
         let kept = match self.mailbox.absence {
             WhileRestarting::Stash(max) if state.status.presence == Availability::Restarting => max,
             WhileRestarting::Stash(_) | WhileRestarting::FailFast | WhileRestarting::Wait(_) => 0,
         };
         let dead = state.held.as_mut().map(|held| held.close(kept)).unwrap_or_default();
+
+        // ractor drops the messages in its mailbox. They count as taken, so that the next
+        // incarnation has the whole capacity.
         let lost = if state.held.is_some() { 0 } else { self.waiting(&state) };
         state.sent = SentMessages::default();
         self.counts.taken.store(state.stats.accepted, Ordering::SeqCst);
         state.stats.dead_letters += (dead.len() + lost) as u64;
         drop(state);
+
         self.discard(dead, lost, DeadLetterReason::Ended);
         self.change.notify_waiters();
     }
@@ -443,10 +476,14 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
         if !state.status.set_next_state(next) {
             return;
         }
-        let held = state.held.as_mut().filter(|_| next != ChildFate::Restarting);
-        let dead = held.map(|held| held.close(0)).unwrap_or_default();
+
+        let dead = match &mut state.held {
+            Some(held) if next != ChildFate::Restarting => held.close(0),
+            _ => VecDeque::new(),
+        };
         state.stats.dead_letters += dead.len() as u64;
         drop(state);
+
         self.discard(dead, 0, DeadLetterReason::Ended);
         self.change.notify_waiters();
     }
@@ -464,6 +501,7 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
     fn has_handled(&self, number: u64) -> bool {
         let state = self.state.lock();
         let taken = state.stats.accepted - self.waiting(&state) as u64;
+        // The last message that the actor has taken may still be in its handler.
         let is_busy = state.cell.is_some() && self.liveness_count() % 2 == 1;
         taken > number || (taken == number && !is_busy)
     }

@@ -55,6 +55,7 @@ impl<M> SentMessages<M> {
         if let Err(MessagingErr::SendErr(message)) = actor.send_message(message) {
             return Err(message);
         }
+
         match (self.0.back_mut(), sender) {
             (Some(last @ SentRun { sender: CountedSender::Handle, .. }), CountedSender::Handle)
                 if last.variant == variant =>

@@ -41,9 +41,11 @@ fn install_hook() {
 /// [`ExitReason::Panic`].
 pub fn catch_panic<T>(function: impl FnOnce() -> T) -> Result<T, ExitReason> {
     install_hook();
+
     let outer = WATCHING.replace(true);
     let result = catch_unwind(AssertUnwindSafe(function));
     WATCHING.set(outer);
+
     result.map_err(|payload| {
         ExitReason::panic(message(payload.as_ref()), LOCATION.with_borrow_mut(Option::take))
     })

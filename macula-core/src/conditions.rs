@@ -92,6 +92,7 @@ impl ConditionSet {
     ) -> ConditionGuard {
         let condition =
             Arc::new(NodeCondition::new(ConditionKind::Degraded { subsystem, remedy }, reason));
+
         let held = &mut self.0.lock().held;
         held.retain(|held| held.strong_count() > 0);
         held.push(Arc::downgrade(&condition));
@@ -100,14 +101,24 @@ impl ConditionSet {
 
     /// Reports the failure of an attempt that is repeated. Replaces the last report about the subject, such as an address.
     pub fn report(&self, subject: String, kind: ConditionKind, reason: String) {
-        let (reports, mut count) = (&mut self.0.lock().reports, 0);
+        let reports = &mut self.0.lock().reports;
         reports.retain(|report| report.subject != subject);
+
+        // The latest reports come first, so the oldest one of this kind gives way to the new one.
+        let mut count = 0;
         reports.retain(|report| {
-            count += usize::from(report.condition.kind == kind);
-            report.condition.kind != kind || count < PER_KIND_MAX
+            if report.condition.kind != kind {
+                return true;
+            }
+            count += 1;
+            count < PER_KIND_MAX
         });
-        let (condition, until) = (NodeCondition::new(kind, reason), TokioClock.now() + REPORT_TTL);
-        reports.push_front(ConditionReport { subject, condition, until });
+
+        reports.push_front(ConditionReport {
+            subject,
+            condition: NodeCondition::new(kind, reason),
+            until: TokioClock.now() + REPORT_TTL,
+        });
     }
 
     /// Ends the report about a subject, after a successful attempt.
@@ -128,6 +139,7 @@ impl ConditionSet {
         let mut all: Vec<_> =
             held.chain(state.reports.iter().map(|report| report.condition.clone())).collect();
         drop(state);
+
         all.sort_by(|one, other| one.reason.cmp(&other.reason));
         all.dedup();
         all

@@ -114,6 +114,7 @@ impl Counters {
             }
             (counter.last, is_stored)
         };
+
         if !is_stored {
             self.save();
         }
@@ -158,6 +159,7 @@ impl Counters {
         let Some(path) = &self.0.path else { return };
         let mut file = self.0.file.lock();
         let is_current = !file.has_failed && !file.is_displaced(path);
+
         let numbers: BTreeMap<String, u64> = {
             let counters = self.0.counters.lock();
             let is_stored = counters.values().all(|counter| counter.to_store() <= counter.stored);
@@ -166,6 +168,7 @@ impl Counters {
             }
             counters.iter().map(|(name, counter)| (name.clone(), counter.to_store())).collect()
         };
+
         let written = serde_json::to_vec(&numbers).map_err(|error| error.to_string());
         let written =
             written.and_then(|bytes| write_public(path, &bytes).map_err(|error| error.to_string()));
@@ -179,6 +182,9 @@ impl Counters {
         }
         file.has_failed = written.is_err();
         file.version = FileVersion::of(path).ok().or(file.version);
+
+        // The numbers count as stored after a failure too, so that reserved ones cause no further
+        // write. `has_failed` makes the next save try again.
         let mut counters = self.0.counters.lock();
         for (name, number) in numbers {
             let counter = counters.entry(name).or_default();
@@ -197,6 +203,7 @@ fn read(path: &Path) -> BTreeMap<String, Counter> {
     if path.symlink_metadata().is_err() {
         return BTreeMap::new();
     }
+
     let text = read_public(path).map_err(|error| error.to_string());
     let numbers = text.and_then(|text| {
         serde_json::from_str::<BTreeMap<String, u64>>(&text)
@@ -209,6 +216,7 @@ fn read(path: &Path) -> BTreeMap<String, Counter> {
         );
         BTreeMap::new()
     });
+
     let counter = |last| Counter { last, reserved: last, stored: last };
     numbers.into_iter().map(|(name, last)| (name, counter(last))).collect()
 }

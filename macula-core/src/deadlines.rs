@@ -53,7 +53,8 @@ impl<T: Ord + Clone> TimerQueue<T> {
 
     /// Removes and returns the timer that has been due for longest.
     pub fn due(&mut self, now: Instant) -> Option<T> {
-        if self.order.first()?.0 > now {
+        let (at, _timer) = self.order.first()?;
+        if *at > now {
             return None;
         }
         let (_, timer) = self.order.pop_first()?;

@@ -86,6 +86,7 @@ pub fn shell_argument(text: &str) -> String {
     if !text.contains(is_hidden) {
         return format!("'{}'", text.replace('\'', "'\\''"));
     }
+
     let is_escaped = |c| matches!(c, '\'' | '\\') || is_hidden(c);
     let escaped = replace(text, is_escaped, |c, all| match c {
         '\'' | '\\' => all.extend(['\\', c]),
@@ -110,6 +111,7 @@ fn replace(
     if !text.contains(&is_escaped) {
         return Cow::Borrowed(text);
     }
+
     let mut all = String::with_capacity(text.len() * 2);
     for c in text.chars() {
         if is_escaped(c) { escape(c, &mut all) } else { all.push(c) }

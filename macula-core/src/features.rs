@@ -55,6 +55,7 @@ impl Feature {
         if !own.contains(self) {
             return Rollout::Held;
         }
+
         let lacking = others.into_iter().filter(|(_, features)| !features.contains(self));
         let lacking: Vec<NodeId> = lacking.map(|(node, _)| node).collect();
         if lacking.is_empty() { Rollout::Active } else { Rollout::Waiting(lacking) }

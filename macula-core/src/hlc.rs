@@ -149,9 +149,9 @@ impl Hlc {
         // A timestamp that is not ahead of the clock cannot advance it, even if the wall clock
         // stepped back.
         if remote > self.last && ahead_ms > self.skew_ms_max {
-            let skew_ms_max = self.skew_ms_max;
-            return Err(Skewed { remote, now_ms, ahead_ms, skew_ms_max });
+            return Err(Skewed { remote, now_ms, ahead_ms, skew_ms_max: self.skew_ms_max });
         }
+
         self.last = self.last.max(remote);
         Ok(self.tick(now))
     }

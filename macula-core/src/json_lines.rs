@@ -87,12 +87,14 @@ impl OpenFile {
         let options = options.read(true).append(true).create(true);
         let mut file = os::create_file(options, path, PRIVATE_MODE)?;
         os::set_mode(&file, path, PRIVATE_MODE)?;
+
         let mut len = file.metadata()?.len();
         let mut last = *b"\n";
         if let Some(at) = len.checked_sub(1) {
             file.seek(SeekFrom::Start(at))?;
             file.read_exact(&mut last)?;
         }
+
         // A full disk or the end of the process may have cut off the last line.
         if last != *b"\n" {
             file.write_all(b"\n")?;
@@ -105,14 +107,19 @@ impl OpenFile {
 impl Writer {
     /// Writes a line. After a failure, returns false and logs the first error.
     fn write(&mut self, line: &Line) -> bool {
-        let (written, folder) = (self.append(line), self.folder.display());
-        match (&written, std::mem::replace(&mut self.has_failed, written.is_err())) {
-            (Ok(()), true) => tracing::info!(%folder, "writing entries to the folder again"),
-            (Err(error), false) => {
+        let written = self.append(line);
+
+        let folder = self.folder.display();
+        match &written {
+            Ok(()) if self.has_failed => {
+                tracing::info!(%folder, "writing entries to the folder again")
+            }
+            Err(error) if !self.has_failed => {
                 tracing::warn!(%folder, %error, "cannot write entries to the folder, and drops them until that works: free disk space, or check the permissions");
             }
             _ => {}
         }
+        self.has_failed = written.is_err();
         written.is_ok()
     }
 
@@ -128,11 +135,13 @@ impl Writer {
                 OpenFile::open(&path)?
             }
         };
+
         let len = u64::try_from(text.len()).unwrap_or(u64::MAX);
         if open.len > 0 && open.len.saturating_add(len) > self.file_len_max {
             std::fs::rename(&path, self.folder.join(format!("{file}.1")))?;
             open = OpenFile::open(&path)?;
         }
+
         open.file.write_all(text.as_bytes())?;
         open.len += len;
         // After an error the file is opened again.

@@ -54,11 +54,15 @@ pub fn decoded_len(json: &[u8]) -> usize {
 ///
 /// [`JsonNestingError`]. Malformed JSON is left to the parser.
 pub fn check_nesting(json: &[u8], depth_max: usize) -> Result<(), JsonNestingError> {
+    // An escape can spell the reserved prefix, so a key that begins with `$` or an escape is
+    // decoded.
     let is_reserved = |key: &[u8]| {
         matches!(key, [b'"', b'$' | b'\\', ..])
             && serde_json::from_slice(key).is_ok_and(|key: String| key.starts_with(RESERVED_KEY))
     };
-    let (mut depth, mut last) = (0_usize, [].as_slice());
+
+    let mut depth = 0_usize;
+    let mut last: &[u8] = &[];
     for token in tokens(json) {
         match token {
             b":" if is_reserved(last) => return Err(JsonNestingError::ReservedKey),
@@ -91,7 +95,9 @@ fn tokens(mut json: &[u8]) -> impl Iterator<Item = &[u8]> {
             is_escaped = *byte == b'\\' && !is_escaped;
             is_end
         };
+
         let len = match json.split_first()? {
+            // The length of a text includes both quotes.
             (b'"', rest) => rest.iter().position(ends_text)? + 2,
             _ => json.iter().take_while(|byte| is_in_word(byte)).count().max(1),
         };

@@ -64,6 +64,7 @@ impl TokenBucket {
         let gained = u64::try_from(micros).unwrap_or(u64::MAX).saturating_mul(per_s);
         self.tokens = self.tokens.saturating_add(gained).min(u64::from(rate.burst) * MICRO);
         self.filled_at = self.filled_at.max(now);
+
         let cost = u64::from(cost.min(rate.burst)) * MICRO;
         match self.tokens.checked_sub(cost) {
             Some(left) => {
@@ -133,20 +134,25 @@ impl<K: Ord> PeerRateLimiter<K> {
     /// The time until the peer has enough tokens, or one second if the full table refuses the peer.
     pub fn take(&mut self, now: Instant, peer: K, cost: u32) -> Result<(), Duration> {
         let rate = self.rate;
-        let needs_room = self.buckets.len() >= self.peers_max && !self.buckets.contains_key(&peer);
-        let unswept_for = now.saturating_duration_since(*self.swept_at.get_or_insert(now));
+        let lacks_capacity =
+            self.buckets.len() >= self.peers_max && !self.buckets.contains_key(&peer);
+
+        let swept_at = *self.swept_at.get_or_insert(now);
+        let unswept_for = now.saturating_duration_since(swept_at);
         let may_sweep_early = self.policy != FullTablePolicy::RefuseUntilSweep
             && unswept_for >= FULL_TABLE_SWEEP_INTERVAL;
-        if unswept_for >= self.sweep_interval || (needs_room && may_sweep_early) {
+        if unswept_for >= self.sweep_interval || (lacks_capacity && may_sweep_early) {
             self.swept_at = Some(now);
             self.buckets.retain(|_, bucket| !bucket.is_full(now, rate));
         }
-        if needs_room && self.buckets.len() >= self.peers_max {
+
+        if lacks_capacity && self.buckets.len() >= self.peers_max {
             if self.policy != FullTablePolicy::Evict {
                 return Err(FULL_TABLE_RETRY);
             }
             self.buckets.pop_first();
         }
+
         self.buckets
             .entry(peer)
             .or_insert_with(|| TokenBucket::full(now, rate))

@@ -161,13 +161,20 @@ impl<M> Event<M> {
     }
 }
 
+/// Position of an event in the queue. Events of one moment keep the order of their scheduling.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ScheduleKey {
+    at: Duration,
+    sequence: u64,
+}
+
 struct MachineSlot<M> {
     machine: Option<M>,
     previous: Option<M>,
     incarnation: u64,
     ahead: Duration,
     /// Key of the machine's deadline in the queue.
-    timer: Option<(Duration, u64)>,
+    timer: Option<ScheduleKey>,
 }
 
 /// Function that creates the machines.
@@ -179,7 +186,7 @@ pub struct Sim<N: MachineAdapter> {
     now: Duration,
     sequence: u64,
     events_now: u64,
-    queue: BTreeMap<(Duration, u64), Event<N::Message>>,
+    queue: BTreeMap<ScheduleKey, Event<N::Message>>,
     slots: Vec<MachineSlot<N::Machine>>,
     network: SimulatedLinks,
     faults: Faults,
@@ -235,6 +242,7 @@ impl<N: MachineAdapter> Sim<N> {
             violation: None,
             sent: Sent::default(),
         };
+
         for address in sim.addresses() {
             sim.start(address);
         }
@@ -349,6 +357,7 @@ impl<N: MachineAdapter> Sim<N> {
         if self.machine(address).is_some() {
             return;
         }
+
         self.trace.event(self.now, "start", address);
         let ahead = up_to(&mut self.entropy, self.faults.skew_max);
         let entropy = self.entropy.split();
@@ -357,8 +366,10 @@ impl<N: MachineAdapter> Sim<N> {
         };
         slot.ahead = ahead;
         slot.incarnation += 1;
-        let (incarnation, previous) = (slot.incarnation, slot.previous.take());
+        let incarnation = slot.incarnation;
+        let previous = slot.previous.take();
         let moment = self.moment(address);
+
         let machine = (self.make)(NodeStart {
             address,
             life: incarnation,
@@ -369,6 +380,8 @@ impl<N: MachineAdapter> Sim<N> {
         if let Some(slot) = self.slot_mut(address) {
             slot.machine = Some(machine);
         }
+
+        // A new machine may already have outputs and a deadline.
         self.drive(address, |_, _| {});
     }
 
@@ -445,12 +458,13 @@ impl<N: MachineAdapter> Sim<N> {
         if self.violation.is_some() {
             return false;
         }
-        let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= end) else {
+        let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().at <= end) else {
             return false;
         };
-        let ((at, _), event) = entry.remove_entry();
-        self.advance(at);
+        let (key, event) = entry.remove_entry();
+        self.advance(key.at);
         self.events_now += 1;
+
         match event {
             Event::Deliver { from, to, message } => self.deliver(from, to, message),
             Event::Wake(address) => self.wake(address),
@@ -479,6 +493,7 @@ impl<N: MachineAdapter> Sim<N> {
         if self.entropy.gen_bool(self.faults.early_wake) {
             self.wake_early(to);
         }
+
         self.trace.event(self.now, "deliver", (from, to, &message));
         let input = N::received(from, message, self.moment(to));
         self.drive(to, |machine, now| machine.handle(now, input));
@@ -493,6 +508,7 @@ impl<N: MachineAdapter> Sim<N> {
             self.report_violation(address, "keeps an expired deadline");
             return;
         }
+
         self.drive(address, Machine::handle_timeout);
     }
 
@@ -531,19 +547,23 @@ impl<N: MachineAdapter> Sim<N> {
         let Some(machine) = slot.machine.as_mut() else {
             return;
         };
+
         action(machine, now);
         let outputs: Vec<_> =
             std::iter::from_fn(|| machine.poll_output()).take(OUTPUTS_MAX).collect();
         let due = machine.poll_timeout().map(|(at, _reason)| at);
+
         if let Some(timer) = slot.timer.take() {
             self.queue.remove(&timer);
         }
         if outputs.len() == OUTPUTS_MAX {
             self.report_violation(address, "produces outputs without end");
         }
+
         for output in outputs {
             self.apply_effect(address, N::effect(output));
         }
+
         if let Some(due) = due {
             let wait = due.saturating_duration_since(now);
             let timer = Some(self.schedule(wait, Event::Wake(address)));
@@ -581,9 +601,9 @@ impl<N: MachineAdapter> Sim<N> {
         }
     }
 
-    fn schedule(&mut self, wait: Duration, event: Event<N::Message>) -> (Duration, u64) {
+    fn schedule(&mut self, wait: Duration, event: Event<N::Message>) -> ScheduleKey {
         self.sequence += 1;
-        let key = (self.now + wait, self.sequence);
+        let key = ScheduleKey { at: self.now + wait, sequence: self.sequence };
         self.queue.insert(key, event);
         key
     }

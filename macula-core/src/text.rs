@@ -74,7 +74,8 @@ pub(crate) fn decode_pem(bytes: &[u8]) -> Zeroizing<String> {
 
 pub(crate) fn read_bytes(file: File) -> Result<Zeroizing<Vec<u8>>> {
     let mut bytes = Zeroizing::new(Vec::with_capacity(BUFFER_LEN));
-    if file.take(FILE_LEN_MAX as u64 + 1).read_to_end(&mut bytes)? > FILE_LEN_MAX {
+    let len = file.take(FILE_LEN_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    if len > FILE_LEN_MAX {
         let reason = format!("the file is longer than {FILE_LEN_MAX} bytes");
         return Err(Error::new(ErrorKind::FileTooLarge, reason));
     }
@@ -90,6 +91,9 @@ fn from_utf16(bytes: &[u8]) -> Option<Zeroizing<String>> {
         [[0xfe, 0xff], ..] => u16::from_be_bytes,
         _ => return None,
     };
+
+    // A unit takes at most three bytes in UTF-8, so the buffer never grows, and leaves no copy
+    // behind.
     let mut text = Zeroizing::new(String::with_capacity(3 * units.len()));
     for character in char::decode_utf16(units.iter().copied().map(unit)) {
         text.push(character.ok()?);

@@ -177,6 +177,7 @@ impl Pattern {
     #[doc(hidden)]
     pub fn prefix(&self) -> &str {
         match self.0.find('*') {
+            // The prefix ends before the separator that precedes the wildcard.
             Some(at) => self.0.get(..at.saturating_sub(1)).unwrap_or_default(),
             None => &self.0,
         }
@@ -249,6 +250,7 @@ fn check(text: &str, has_wildcards: bool) -> Result<(), InvalidTopic> {
     if count > SEGMENTS_MAX {
         return Err(InvalidTopic::TooDeep(owned(), count));
     }
+
     let legal = |c: char| c.is_alphanumeric() || "_-:#@/".contains(c);
     for (index, segment) in text.split(SEPARATOR).enumerate() {
         match Segment::from(segment) {
@@ -330,6 +332,10 @@ pub fn pattern_here(text: &str) -> Option<String> {
     let is_partial = |segment: &str| segment.contains("/*") || segment.contains("*/");
     let is_foreign = segments().any(|segment| ["#", ">", "+"].contains(&segment))
         || text.split('.').any(is_partial);
+    if !is_foreign {
+        return None;
+    }
+
     let translated = |segment| match segment {
         "#" | ">" => "**",
         "+" => "*",
@@ -339,7 +345,7 @@ pub fn pattern_here(text: &str) -> Option<String> {
     if let Some(any) = pattern.iter().position(|segment| *segment == "**") {
         pattern.truncate(any + 1);
     }
-    is_foreign.then(|| pattern.join("."))
+    Some(pattern.join("."))
 }
 
 #[cfg(test)]

@@ -136,6 +136,7 @@ impl Authority {
         }
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+
         let certificate = params.self_signed(&Signer::new(&key))?;
         let certificate = Certificate::from_der(certificate.der().to_vec())?;
         Ok(Self { realm, key, certificate })
@@ -159,6 +160,7 @@ impl Authority {
         let certificate = Certificate::read_pem_bundle(certificate)?;
         let certificate = certificate.into_iter().next().ok_or(MalformedCertificate::Empty)?;
         let fields = certificate.parse()?;
+
         if fields.node_id != key.node_id() || !fields.is_ca {
             return Err(IssueError::NoAuthority);
         }
@@ -196,7 +198,8 @@ impl Authority {
     ///
     /// [`MalformedCertificate`].
     pub fn has_issued(&self, certificate: &Certificate) -> Result<bool, MalformedCertificate> {
-        let (own, fields) = (self.certificate.parse()?, certificate.parse()?);
+        let own = self.certificate.parse()?;
+        let fields = certificate.parse()?;
         Ok(!fields.is_ca
             && fields.issuer == own.subject
             && certificate.is_signed_by(self.key.node_id()))
@@ -235,13 +238,15 @@ impl Authority {
         let (this_update, next_update) = dates(valid)?;
         let entry = |revocation: &Revocation| {
             let at = Validity { not_before: revocation.at, not_after: valid.not_after };
+            let (revocation_time, _end) = dates(at)?;
             Ok(RevokedCertParams {
                 serial_number: SerialNumber::from(revocation.serial.clone()),
-                revocation_time: dates(at)?.0,
+                revocation_time,
                 reason_code: None,
                 invalidity_date: None,
             })
         };
+
         let list = CertificateRevocationListParams {
             this_update,
             next_update,
@@ -260,8 +265,10 @@ impl Authority {
         let Ok((_, own)) = X509Certificate::from_der(self.certificate.der()) else { return 0 };
         let numbers = lists.iter().filter_map(|der| {
             let (_, list) = CertificateRevocationList::from_der(der).ok()?;
-            let number = list.crl_number().filter(|_| list.issuer() == own.subject())?;
-            u64::try_from(number).ok()
+            if list.issuer() != own.subject() {
+                return None;
+            }
+            u64::try_from(list.crl_number()?).ok()
         });
         numbers.max().unwrap_or(0)
     }
@@ -334,6 +341,7 @@ fn leaf(node: NodeId, valid: Validity, roles: &[&str]) -> Result<CertificatePara
         let role = check_name(role)?;
         params.subject_alt_names.push(SanType::URI(text(format!("{ROLE}{role}"))?));
     }
+
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages =
@@ -347,6 +355,7 @@ fn params(common_name: &str, valid: Validity) -> Result<CertificateParams, Issue
     getrandom::fill(&mut serial).map_err(|error| NoEntropy(error.to_string()))?;
     // Every serial number is positive, and has the same length.
     serial[0] = 0x40 | (serial[0] & 0x3f);
+
     let mut subject = DistinguishedName::new();
     subject.push(DnType::CommonName, common_name);
     let mut params = CertificateParams::default();
@@ -357,12 +366,14 @@ fn params(common_name: &str, valid: Validity) -> Result<CertificateParams, Issue
 }
 
 fn dates(valid: Validity) -> Result<(OffsetDateTime, OffsetDateTime), IssueError> {
-    let (from, to) = (valid.not_before.as_secs(), valid.not_after.as_secs());
+    let from = valid.not_before.as_secs();
+    let to = valid.not_after.as_secs();
     let wrong = IssueError::Validity { not_before: from, not_after: to };
     let date = |seconds: u64| {
         let seconds = i64::try_from(seconds).ok()?;
         OffsetDateTime::from_unix_timestamp(seconds).ok().filter(|date| date.year() <= 9999)
     };
+
     match (date(from), date(to)) {
         (Some(from), Some(to)) if from < to => Ok((from, to)),
         _ => Err(wrong),

@@ -21,6 +21,9 @@ pub(super) const BUNDLE_LEN_MAX: usize = 64;
 /// PEM label of a certificate.
 const LABEL: &str = "CERTIFICATE";
 
+/// Object identifier of the algorithm Ed25519.
+const ED25519_OID: &str = "1.3.101.112";
+
 /// URI prefix of roles in certificates.
 pub(super) const ROLE: &str = "macula:role:";
 
@@ -168,8 +171,11 @@ impl Certificate {
     pub fn read_pem_bundle(text: &str) -> Result<Vec<Self>, MalformedCertificate> {
         let parts = read_pem(text, LABEL, "certificate")?;
         if parts.len() > BUNDLE_LEN_MAX {
-            let (len, max) = (parts.len(), BUNDLE_LEN_MAX);
-            return Err(MalformedCertificate::TooLong { len, unit: "certificates", max });
+            return Err(MalformedCertificate::TooLong {
+                len: parts.len(),
+                unit: "certificates",
+                max: BUNDLE_LEN_MAX,
+            });
         }
         parts.into_iter().map(Self::from_der).collect()
     }
@@ -213,16 +219,19 @@ impl Certificate {
     /// [`MalformedCertificate`].
     pub fn parse(&self) -> Result<X509Fields, MalformedCertificate> {
         let parsed = self.parsed()?;
+
         let spki = parsed.public_key();
         let found = spki.algorithm.algorithm.to_id_string();
         let wrong = || MalformedCertificate::WrongKeyType { found: found.clone() };
-        if found != "1.3.101.112" {
+        if found != ED25519_OID {
             return Err(wrong());
         }
         let key = <[u8; 32]>::try_from(&*spki.subject_public_key.data).map_err(|_len| wrong())?;
         let node_id = NodeId::from_bytes(key).map_err(|_key| wrong())?;
-        let common_name = parsed.subject().iter_common_name().next();
-        let (mut roles, mut may_sign) = (Vec::new(), true);
+
+        let mut roles = Vec::new();
+        // Only the extension for key usage restricts a key.
+        let mut may_sign = true;
         for extension in parsed.extensions() {
             match extension.parsed_extension() {
                 ParsedExtension::SubjectAlternativeName(names) => {
@@ -235,6 +244,8 @@ impl Certificate {
                 _ => {}
             }
         }
+
+        let common_name = parsed.subject().iter_common_name().next();
         Ok(X509Fields {
             node_id,
             serial: parsed.raw_serial().to_vec(),
@@ -273,13 +284,17 @@ pub(super) fn read_pem(
 ) -> Result<Vec<Vec<u8>>, MalformedCertificate> {
     let parts = pem::parse_many(without_blanks(text))
         .map_err(|error| MalformedCertificate::Pem(error.to_string()))?;
-    let (begun, whole) = (text.matches("-----BEGIN").count(), parts.len());
+
+    // The parser skips incomplete sections, so only a count of their beginnings shows them.
+    let begun = text.matches("-----BEGIN").count();
+    let whole = parts.len();
     if begun != whole {
         return Err(MalformedCertificate::Damaged { what, begun, whole });
     }
     if parts.is_empty() {
         return Err(MalformedCertificate::Nothing(what));
     }
+
     let read = |part: pem::Pem| match part.tag() {
         tag if tag == label => Ok(part.into_contents()),
         other => Err(MalformedCertificate::Pem(format!("found a {other}, expected a {what}"))),

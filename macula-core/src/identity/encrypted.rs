@@ -61,13 +61,16 @@ impl Keypair {
         if len < PASSPHRASE_LEN_MIN {
             return Err(EncryptKeyError::ShortPassphrase { len });
         }
-        let (mut salt, mut iv) = ([0_u8; 16], [0_u8; 16]);
+
+        let mut salt = [0_u8; 16];
+        let mut iv = [0_u8; 16];
         for random in [&mut salt, &mut iv] {
             getrandom::fill(random).map_err(|error| NoEntropy(error.to_string()))?;
         }
         let cost = scrypt::Params::new(SCRYPT_LOG_N, SCRYPT_R, SCRYPT_P, 32)
             .map_err(|error| EncryptKeyError::Library(error.to_string()))?;
         let scheme = Parameters::scrypt_aes256cbc(cost, &salt, &iv).map_err(pkcs8::Error::from)?;
+
         let der = self.to_pkcs8_der();
         let key = PrivateKeyInfo::try_from(der.as_slice())?;
         let encrypted = key.encrypt_with_params(scheme, passphrase)?;

@@ -128,6 +128,7 @@ pub fn write_key(path: &Path, key: &Keypair) -> Result<(), FileError> {
 pub fn write_secret(path: &Path, text: &str) -> Result<(), FileError> {
     let bytes = text.as_bytes();
     let temporary = write_temporary(path, bytes, KEY_MODE)?;
+
     // Unlike a rename, a link never replaces an existing file.
     let linked = std::fs::hard_link(&temporary.0, path);
     match linked {
@@ -148,11 +149,12 @@ fn create(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
         ErrorKind::AlreadyExists => FileError::Exists { path: path.to_owned() },
         _ => write_error(path, "create the file")(error),
     })?;
+
     let written = file.write_all(bytes).and_then(|()| file.sync_all());
-    if written.is_err() {
+    if let Err(error) = written {
         drop(std::fs::remove_file(path));
+        return Err(write_error(path, "write the file")(error));
     }
-    written.map_err(write_error(path, "write the file"))?;
     sync_parent_dir(path)
 }
 
@@ -201,10 +203,11 @@ pub fn create_private_folder(path: &Path) -> Result<bool, FileError> {
     if path.is_dir() {
         return Ok(false);
     }
-    let parent = path.parent().map_or(Ok(()), os::create_public_dir_all);
-    parent
-        .and_then(|()| os::create_private_dir(path))
-        .map_err(io_error(path, "create the folder"))?;
+
+    if let Some(parent) = path.parent() {
+        os::create_public_dir_all(parent).map_err(io_error(path, "create the folder"))?;
+    }
+    os::create_private_dir(path).map_err(io_error(path, "create the folder"))?;
     Ok(true)
 }
 
@@ -233,6 +236,7 @@ fn write_temporary(path: &Path, bytes: &[u8], mode: u32) -> Result<Temporary, Fi
     let number = TEMPORARY_COUNT.fetch_add(1, Ordering::Relaxed);
     name.push(format!(".{}.{number}.new", std::process::id()));
     let temporary_path = path.with_file_name(name);
+
     let opened = create_new(&temporary_path, mode).or_else(|error| match error.kind() {
         // The file was left by a killed process with the same id.
         ErrorKind::AlreadyExists => {
@@ -242,6 +246,7 @@ fn write_temporary(path: &Path, bytes: &[u8], mode: u32) -> Result<Temporary, Fi
     });
     let mut file = opened.map_err(write_error(path, "write a temporary file"))?;
     let temporary = Temporary(temporary_path);
+
     // The umask may have removed permissions from the mode.
     os::set_mode(&file, &temporary.0, mode)
         .and_then(|()| file.write_all(bytes))
@@ -261,7 +266,9 @@ pub fn remove_temporary_files(path: &Path) {
         let numbers = numbers.and_then(|rest| rest.strip_suffix(".new"));
         numbers.is_some_and(|numbers| numbers.split('.').all(is_number))
     };
-    for entry in std::fs::read_dir(parent_dir(path)).into_iter().flatten().flatten() {
+
+    let Ok(entries) = std::fs::read_dir(parent_dir(path)) else { return };
+    for entry in entries.flatten() {
         if entry.file_name().to_str().is_some_and(is_temporary) {
             drop(std::fs::remove_file(entry.path()));
         }
@@ -330,6 +337,9 @@ fn open_limited(path: &Path, max: u64) -> Result<(File, std::fs::Metadata), File
 
 fn read_text(path: &Path, file: File) -> Result<Zeroizing<String>, FileError> {
     let bytes = text::read_bytes(file).map_err(io_error(path, "read it"))?;
+
+    // The text around the blocks of a PEM file may have any encoding. Other files must be valid
+    // text.
     let pem = text::decode_pem(&bytes);
     if pem.contains("-----BEGIN ") {
         return Ok(pem);

@@ -143,6 +143,7 @@ impl Keypair {
 pub(super) fn pem_section(text: &str, label: &str) -> Option<Zeroizing<Vec<u8>>> {
     let (_, rest) = text.split_once(&format!("-----BEGIN {label}-----"))?;
     let (body, _) = rest.split_once(&format!("-----END {label}-----"))?;
+
     let mut base64 = Zeroizing::new(Vec::with_capacity(body.len()));
     base64.extend(body.bytes().filter(|byte| !byte.is_ascii_whitespace()));
     let mut contents = Zeroizing::new(vec![0; BASE64.decode_len(base64.len()).ok()?]);

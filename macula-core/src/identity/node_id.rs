@@ -94,6 +94,7 @@ impl NodeId {
         if VALID_KEYS.with_borrow(|cache| cache.contains(&bytes)) {
             return Ok(Self(bytes));
         }
+
         match VerifyingKey::from_bytes(&bytes) {
             Ok(key) if !key.is_weak() => {
                 VALID_KEYS.with_borrow_mut(|cache| cache.insert(bytes));

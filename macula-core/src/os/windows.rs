@@ -84,7 +84,8 @@ pub fn mode(path: &Path, metadata: &Metadata) -> io::Result<u32> {
 pub fn restrict_command(path: &Path) -> String {
     let user = current_process_sid()
         .map_or_else(|_unknown| "%USERNAME%".to_owned(), |user| format!("*{user}"));
-    let (path, groups) = (path.display(), PUBLIC_GROUPS.join(" *"));
+    let path = path.display();
+    let groups = PUBLIC_GROUPS.join(" *");
     format!("icacls \"{path}\" /inheritance:r /grant:r {user}:F /remove:g *{groups}")
 }
 
@@ -156,7 +157,8 @@ fn private_descriptor(flags: &str) -> io::Result<LocalBox<SecurityDescriptor>> {
 
 fn restrict(path: &Path, flags: &str) -> io::Result<()> {
     // Only the canonical form may be longer than `MAX_PATH`.
-    let (path, private) = (path.canonicalize()?, private_descriptor(flags)?);
+    let path = path.canonicalize()?;
+    let private = private_descriptor(flags)?;
     let parts = SecurityInformation::Dacl | SecurityInformation::ProtectedDacl;
     SetNamedSecurityInfo(&path, SE_FILE_OBJECT, parts, None, None, private.dacl(), None)
 }

@@ -52,10 +52,11 @@ impl SimulatedLinks {
         link: (Address, Address),
         faults: &Faults,
     ) -> Vec<Duration> {
-        if !self.connects(link.0, link.1) || self.entropy.gen_bool(faults.loss) {
+        let (from, to) = link;
+        if !self.connects(from, to) || self.entropy.gen_bool(faults.loss) {
             return Vec::new();
         }
-        let copies = 1 + usize::from(self.entropy.gen_bool(faults.duplication));
+        let copies = if self.entropy.gen_bool(faults.duplication) { 2 } else { 1 };
         (0..copies).map(|_| self.arrival(now, link, faults)).collect()
     }
 
@@ -65,6 +66,8 @@ impl SimulatedLinks {
         if self.entropy.gen_bool(faults.reordering) {
             return at + up_to(&mut self.entropy, faults.reordering_max);
         }
+
+        // The message does not overtake earlier ones of its link.
         let last = self.links.entry(link).or_default();
         *last = at.max(*last);
         *last

@@ -20,7 +20,11 @@ pub fn seeds(count: u64) -> Range<u64> {
 }
 
 fn chosen(first: Option<u64>, count: Option<u64>, default_count: u64) -> Range<u64> {
-    let count = count.or_else(|| first.and(Some(1))).unwrap_or(default_count);
+    let count = match count {
+        Some(count) => count,
+        None if first.is_some() => 1,
+        None => default_count,
+    };
     let first = first.unwrap_or(0);
     first..first.saturating_add(count)
 }

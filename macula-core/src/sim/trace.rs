@@ -107,6 +107,7 @@ impl Trace {
         at.hash(&mut self.hash);
         what.hash(&mut self.hash);
         details.hash(&mut self.hash);
+
         if self.lines_max > 0 {
             if self.lines.len() >= self.lines_max {
                 self.lines.pop_front();

@@ -21,6 +21,7 @@ pub(super) struct SortingSerializer {
 
 /// Appends the beginning of a map or an array with this number of entries.
 pub(super) fn put_header(out: &mut Vec<u8>, is_map: bool, len: usize) {
+    // MessagePack's markers for a length of 4, 16 and 32 bits.
     let [short, medium, long] = if is_map { [0x80, 0xde, 0xdf] } else { [0x90, 0xdc, 0xdd] };
     match u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes() {
         [0, 0, 0, low @ 0..16] => out.push(short | low),
@@ -37,8 +38,13 @@ fn is_hashed<I>() -> bool {
 
 impl SortingSerializer {
     fn collection(self, is_map: bool) -> EncodedCollection {
-        let (out, entries) = (Vec::new(), Vec::new());
-        EncodedCollection { serializer: self, is_map, is_sorted: false, out, entries }
+        EncodedCollection {
+            serializer: self,
+            is_map,
+            is_sorted: false,
+            out: Vec::new(),
+            entries: Vec::new(),
+        }
     }
 
     fn variant(self, name: &str, is_map: bool) -> Result<EncodedCollection, Error> {
@@ -166,7 +172,9 @@ impl Serializer for SortingSerializer {
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Encoded {
         let mut all = EncodedCollection { is_sorted: is_hashed::<I>(), ..self.collection(false) };
-        elements.into_iter().try_for_each(|element| all.push(&element))?;
+        for element in elements {
+            all.push(&element)?;
+        }
         Ok(all.finish())
     }
 
@@ -214,7 +222,9 @@ impl EncodedCollection {
             self.entries.sort_unstable();
         }
         put_header(&mut self.out, self.is_map, self.entries.len());
-        self.entries.iter().for_each(|entry| self.out.extend_from_slice(entry));
+        for entry in &self.entries {
+            self.out.extend_from_slice(entry);
+        }
         self.out
     }
 }

@@ -74,11 +74,13 @@ impl FrameDecoder {
         if !self.partial.is_empty() {
             return None;
         }
+
         let header = FixedHeader::decode(self.chunk.first_chunk::<HEADER_LEN>()?);
         let is_like = (header.kind, header.flags, header.id) == other;
         if !is_like || self.chunk.len() < frame_len(&header) {
             return None;
         }
+
         // An error is returned again by the next call of `next_frame`.
         self.next_frame().ok().flatten()
     }
@@ -97,9 +99,13 @@ impl FrameDecoder {
         if held == 0 {
             return Ok(());
         }
+
+        // The header may begin in the buffer and continue in the chunk.
         let mut start = [0_u8; HEADER_LEN];
         let bytes = self.partial.iter().chain(&self.chunk);
-        start.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
+        for (to, from) in start.iter_mut().zip(bytes) {
+            *to = *from;
+        }
         let whole =
             if held < HEADER_LEN { HEADER_LEN } else { frame_len(&FixedHeader::decode(&start)) };
         Err(MalformedFrame::Truncated { missing: whole.saturating_sub(held) })
@@ -121,10 +127,13 @@ impl FrameDecoder {
                 self.partial.reserve(len);
             }
         }
+
+        // Any other frame is assembled in the buffer: first the header, which has the length.
         self.fill(HEADER_LEN);
         let Some(bytes) = self.partial.first_chunk::<HEADER_LEN>() else {
             return Ok(None);
         };
+
         let header = self.decode_header(bytes)?;
         let len = frame_len(&header);
         self.fill(len);
@@ -150,11 +159,13 @@ impl FrameDecoder {
         if header.version != VERSION {
             return Err(MalformedFrame::Version { found: header.version });
         }
+
         let max = self.limits.frame_len_max;
-        match usize::try_from(header.body_len).unwrap_or(usize::MAX) {
-            len if len > max => Err(MalformedFrame::TooLong { len, max }),
-            _ => Ok(header),
+        let len = usize::try_from(header.body_len).unwrap_or(usize::MAX);
+        if len > max {
+            return Err(MalformedFrame::TooLong { len, max });
         }
+        Ok(header)
     }
 }
 

@@ -277,6 +277,8 @@ impl NumberWidth {
             Self::Float64 => f64::MANTISSA_DIGITS,
             Self::Integer8 | Self::Integer16 | Self::Integer32 => return false,
         };
+
+        // The mantissa has to hold all bits from the highest set one to the lowest set one.
         magnitude.leading_zeros() + magnitude.trailing_zeros() + digits < u64::BITS
     }
 }
@@ -351,7 +353,7 @@ impl Visitor<'_> for WideInteger {
 
     fn visit_i64<E: de::Error>(self, number: i64) -> Result<i128, E> {
         let fits = self.is_signed || number >= 0;
-        fits.then_some(number.into()).ok_or_else(|| misread(number, "a u128"))
+        if fits { Ok(number.into()) } else { Err(misread(number, "a u128")) }
     }
 
     fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<i128, E> {

@@ -21,6 +21,7 @@ pub fn read(bytes: &mut &[u8], bytes_max: usize) -> Option<u64> {
     let mut number = 0;
     for shift in (0..u64::BITS).step_by(7).take(bytes_max) {
         let byte = bytes.split_off_first()?;
+        // Unlike a shift, the multiplication detects bits beyond the 64th.
         number |= u64::from(byte & !MORE).checked_mul(1 << shift)?;
         if byte & MORE == 0 {
             return Some(number);

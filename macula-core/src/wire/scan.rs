@@ -22,6 +22,7 @@ pub fn validate(body: &[u8], limits: &Limits) -> Result<(), BodyError> {
     if body.len() > limits.frame_len_max {
         return Err(BodyError::TooLong { len: body.len(), max: limits.frame_len_max });
     }
+
     let mut walk = Walk { rest: body, len: body.len() };
     walk.limited_value::<DEPTH_CAP>(limits.depth_max, limits.count_max)?;
     walk.finish()
@@ -29,7 +30,8 @@ pub fn validate(body: &[u8], limits: &Limits) -> Result<(), BodyError> {
 
 /// Checks that bytes are exactly one MessagePack value, with any number of elements.
 pub(super) fn check_single_value(bytes: &[u8]) -> Result<(), BodyError> {
-    Walk { rest: split_first(bytes)?.1, len: bytes.len() }.finish()
+    let (_value, rest) = split_first(bytes)?;
+    Walk { rest, len: bytes.len() }.finish()
 }
 
 /// Returns the first MessagePack value of some bytes, and the rest.
@@ -63,21 +65,27 @@ pub(super) fn elements(bytes: &[u8]) -> Option<Vec<&[u8]>> {
 #[must_use]
 pub fn count_allocations(body: &[u8]) -> usize {
     let mut walk = Walk { rest: body, len: body.len() };
-    let (mut left, mut count, mut keys) = (1_usize, 0_usize, 0_usize);
+    let mut left = 1_usize;
+    let mut count = 0_usize;
+    let mut keys = 0_usize;
+
     while left > 0 {
         left -= 1;
         let first = walk.rest.first().copied().unwrap_or_default();
         let Ok(values) = walk.value() else { break };
         left = left.saturating_add(values.unwrap_or(0));
         match first {
+            // Maps.
             0x80..=0x8f | 0xde | 0xdf => {
                 count += 1;
                 keys = keys.saturating_add(values.unwrap_or(0) / 2);
             }
+            // Arrays, texts, blobs and extensions.
             0x90..=0xbf | 0xc4..=0xc9 | 0xd4..=0xdd => count += 1,
             _ => {}
         }
     }
+
     count.saturating_sub(keys)
 }
 
@@ -137,11 +145,16 @@ impl Walk<'_> {
             return Ok(());
         }
         self.rest = start;
+
         let max = depth_max.min(LEVELS);
         // Number of values that each open level still lacks, except the innermost, which is `left`.
         let mut open = [0_usize; LEVELS];
-        let (mut depth, mut count, mut left) = (0_usize, 0_usize, 1_usize);
+        let mut left = 1_usize;
+        let mut depth = 0_usize;
+        let mut count = 0_usize;
+
         loop {
+            // Complete levels are closed. The value ends with the outermost one.
             while left == 0 {
                 let Some(outer) = depth.checked_sub(1) else {
                     return Ok(());
@@ -150,6 +163,7 @@ impl Walk<'_> {
                 left = open.get(depth).copied().unwrap_or_default();
             }
             left -= 1;
+
             let offset = self.offset();
             let Some(values) = self.value()? else { continue };
             count = count.saturating_add(values);
@@ -161,6 +175,7 @@ impl Walk<'_> {
             }
             // Each value has one byte at least.
             self.check_remaining(values)?;
+
             if let Some(level) = open.get_mut(depth) {
                 *level = left;
             }
@@ -191,10 +206,13 @@ impl Walk<'_> {
         let offset = self.offset();
         let first = self.number::<1>()?;
         let len = match first {
+            // Small integers, nil and booleans.
             0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => 0,
+            // Short maps, arrays and texts have their length in the first byte.
             0x80..=0x8f => return Ok(Some((first & 0x0f) * 2)),
             0x90..=0x9f => return Ok(Some(first & 0x0f)),
             0xa0..=0xbf => first & 0x1f,
+            // Blobs and texts.
             0xc4 | 0xd9 => self.number::<1>()?,
             0xc5 | 0xda => self.number::<2>()?,
             0xc6 | 0xdb => self.number::<4>()?,
@@ -202,6 +220,7 @@ impl Walk<'_> {
             0xc7 => self.number::<1>()?.saturating_add(1),
             0xc8 => self.number::<2>()?.saturating_add(1),
             0xc9 => self.number::<4>()?.saturating_add(1),
+            // Numbers and extensions of fixed lengths.
             0xcc | 0xd0 => 1,
             0xcd | 0xd1 | 0xd4 => 2,
             0xd5 => 3,
@@ -210,6 +229,7 @@ impl Walk<'_> {
             0xcb | 0xcf | 0xd3 => 8,
             0xd7 => 9,
             0xd8 => 17,
+            // Long arrays and maps.
             0xdc => return Ok(Some(self.number::<2>()?)),
             0xdd => return Ok(Some(self.number::<4>()?)),
             0xde => return Ok(Some(self.number::<2>()?.saturating_mul(2))),

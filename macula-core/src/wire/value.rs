@@ -50,10 +50,12 @@ pub fn encode_over<T: Serialize + DeserializeOwned>(
     value: &T,
     stored: &[u8],
 ) -> Result<Bytes, SerializeError> {
+    // A merge is needed only if `T` reads the stored bytes, and would write them differently.
     let read = decode::<T>(stored).ok().filter(|read| !is_all_of(read, stored));
     let Some(known) = read.and_then(|read| encode_sorted(&read).ok()) else {
         return encode_readable(value);
     };
+
     let new = encode_sorted(value)?;
     Ok(merge::keep_unknown(stored, &known, &new, normalize::<T>).map_or(new, Bytes::from))
 }
@@ -89,9 +91,13 @@ fn readable<T: Serialize + DeserializeOwned>(
     bytes: Bytes,
 ) -> Result<Bytes, SerializeError> {
     let Some(error) = decode::<T>(&bytes).err() else { return Ok(bytes) };
-    let text = sorted(value, SortingSerializer { prefers_text: true, ..STORED }).ok();
-    let text = text.filter(|text| decode::<T>(text).is_ok()).map(Bytes::from);
-    text.ok_or_else(|| SerializeError(format!("its type could not read it back: {error}")))
+
+    if let Ok(text) = sorted(value, SortingSerializer { prefers_text: true, ..STORED })
+        && decode::<T>(&text).is_ok()
+    {
+        return Ok(text.into());
+    }
+    Err(SerializeError(format!("its type could not read it back: {error}")))
 }
 
 #[cfg(test)]

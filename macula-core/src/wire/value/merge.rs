@@ -28,15 +28,18 @@ pub(super) fn keep_unknown(
         merge.value([stored, known, new], DEPTH_CAP);
         merge
     };
+
     let all = run(None);
     if all.out == new {
         return None;
     }
+
     let expected = normalize(new)?;
     let is_right = |bytes: &[u8]| normalize(bytes).is_some_and(|read| read == expected);
     if is_right(&all.out) {
         return Some(all.out);
     }
+
     // The type does read some of the fields, for example under an alias.
     let mut harmless = BTreeSet::new();
     for name in all.names.into_iter().take(NAMES_MAX) {
@@ -45,7 +48,8 @@ pub(super) fn keep_unknown(
             harmless.remove(name);
         }
     }
-    Some(run(Some(harmless)).out).filter(|out| is_right(out))
+    let out = run(Some(harmless)).out;
+    is_right(&out).then_some(out)
 }
 
 /// Stored, known and new bytes of a value.
@@ -82,10 +86,13 @@ impl<'a> FieldMerge<'a> {
         new: &[(&'a [u8], &'a [u8])],
         depth: usize,
     ) {
+        // A stored field that the new value lacks is kept only if the type does not know it.
+        // Otherwise the program has removed it.
         let mut rest: BTreeMap<_, _> = stored.iter().copied().collect();
         let origins: Vec<_> = new.iter().map(|(key, _)| rest.remove(key)).collect();
         let is_allowed = |key| self.allowed.as_ref().is_none_or(|allowed| allowed.contains(key));
         rest.retain(|key, _| is_text(key) && !known.contains_key(key) && is_allowed(*key));
+
         put_header(&mut self.out, true, new.len() + rest.len());
         for (&(key, new), stored) in new.iter().zip(origins) {
             self.out.extend_from_slice(key);
@@ -102,6 +109,7 @@ impl<'a> FieldMerge<'a> {
 
     /// Merges a list. An unchanged element is recognized anywhere, and a changed one at its position.
     fn list(&mut self, stored: &[&'a [u8]], known: &[&'a [u8]], new: &[&'a [u8]], depth: usize) {
+        // Each known element is the origin of at most one new element. Equal ones pair up in order.
         let mut unused: BTreeMap<&[u8], VecDeque<usize>> = BTreeMap::new();
         for (index, element) in known.iter().enumerate() {
             unused.entry(element).or_default().push_back(index);
@@ -109,12 +117,18 @@ impl<'a> FieldMerge<'a> {
         let unchanged: Vec<Option<usize>> =
             new.iter().map(|element| unused.get_mut(element)?.pop_front()).collect();
         let unused: BTreeSet<usize> = unused.into_values().flatten().collect();
+
         put_header(&mut self.out, false, new.len());
         for (position, (&new, unchanged)) in new.iter().zip(unchanged).enumerate() {
-            let is_changed = |index: &usize| {
-                unused.contains(index) && known.get(*index).is_some_and(|old| resembles(old, new))
+            let is_changed_in_place = || {
+                unused.contains(&position)
+                    && known.get(position).is_some_and(|old| resembles(old, new))
             };
-            let index = unchanged.or_else(|| Some(position).filter(is_changed));
+            let index = match unchanged {
+                Some(index) => Some(index),
+                None if is_changed_in_place() => Some(position),
+                None => None,
+            };
             match index.and_then(|index| origin(stored, known, index)) {
                 Some((stored, known)) => self.value([stored, known, new], depth),
                 None => self.out.extend_from_slice(new),
@@ -130,8 +144,10 @@ fn origin<'a>(
     index: usize,
 ) -> Option<(&'a [u8], &'a [u8])> {
     let element = *known.get(index)?;
-    let beside = stored.get(index).filter(|_| stored.len() == known.len());
-    let others = stored.iter().take(if stored.len() <= SEARCH_LEN_MAX { stored.len() } else { 0 });
+    let beside = if stored.len() == known.len() { stored.get(index) } else { None };
+    let others = if stored.len() <= SEARCH_LEN_MAX { stored } else { &[] };
+
+    // The element at the same position is tried first, and is also the choice if none agrees.
     let found = beside.into_iter().chain(others).find(|stored| agrees(stored, element, DEPTH_CAP));
     Some((*found.or(beside)?, element))
 }
@@ -163,11 +179,15 @@ const fn is_text(value: &[u8]) -> bool {
 /// Returns the keys and values of a map, or `None` for another value.
 fn entries(value: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     let is_map = matches!(value.first(), Some(0x80..=0x8f | 0xde | 0xdf));
-    let all = is_map.then(|| elements(value))??;
+    if !is_map {
+        return None;
+    }
+    let all = elements(value)?;
     Some(all.as_chunks().0.iter().map(|&[key, value]| (key, value)).collect())
 }
 
 /// Returns the elements of an array, or `None` for another value.
 fn list(value: &[u8]) -> Option<Vec<&[u8]>> {
-    matches!(value.first(), Some(0x90..=0x9f | 0xdc | 0xdd)).then(|| elements(value))?
+    let is_array = matches!(value.first(), Some(0x90..=0x9f | 0xdc | 0xdd));
+    if is_array { elements(value) } else { None }
 }

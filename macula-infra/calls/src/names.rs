@@ -43,7 +43,7 @@ use crate::remote::{
     is_peer_draining,
 };
 use caller::{ProviderSearch, ProviderShortage, candidate};
-use found::{CachedNodes, FoundNodes, FoundReceiver, Freshness, NameLookup, ResolverCache};
+use found::{CachedNodes, FoundNodes, Freshness, LookupWait, NameLookup, ResolverCache};
 use proto::load_balancer::{CandidateProvider, LoadBalancer};
 
 /// Maximum age of a result on which all callers should agree.
@@ -79,12 +79,20 @@ impl Resolver {
         membership: Membership,
         rng: SeededRng,
     ) -> Self {
-        let (served, registry) = (calling.served.clone(), calling.served.clone());
+        let served = calling.served.clone();
         let current = move || served.names();
-        let metadata = move |name: &str| registry.metadata(name).unwrap_or_default();
-        let (publisher, gauge) = (Arc::new(directory.clone()), metrics::UNANNOUNCED);
-        let announced = RegisteredNames::new(publisher, directory_name, gauge, current, metadata);
+        let served = calling.served.clone();
+        let metadata = move |name: &str| served.metadata(name).unwrap_or_default();
+        let publisher = Arc::new(directory.clone());
+        let announced = RegisteredNames::new(
+            publisher,
+            directory_name,
+            metrics::UNANNOUNCED,
+            current,
+            metadata,
+        );
         calling.served.listen(announced.listener());
+
         Self(Arc::new(Shared {
             announced,
             balancer: Mutex::new(LoadBalancer::new(calling.node(), rng)),
@@ -126,6 +134,7 @@ impl Resolver {
         if is_stalled {
             return;
         }
+
         let published = announced.announced_name(&name);
         if tokio::time::timeout(PUBLICATION_WAIT_MAX, published).await.is_err() {
             *stalled.lock() = Some((name, TokioClock.now()));
@@ -152,11 +161,13 @@ impl Resolver {
             if self.0.calling.served.metadata(name).is_some() {
                 return Ok(self.0.calling.node());
             }
+
             let mut search = ProviderSearch::new(self, name, TokioClock.now() + DEFAULT_TIMEOUT);
-            let mut providers = self.listed(name, Freshness::Within(RECENT)).await.0;
+            let (mut providers, _) = self.listed(name, Freshness::Within(RECENT)).await;
             while providers.is_empty() && search.again(ProviderShortage::Missing).await.is_some() {
-                providers = self.listed(name, Freshness::Within(RECENT)).await.0;
+                (providers, _) = self.listed(name, Freshness::Within(RECENT)).await;
             }
+
             let none = || search.failure().unwrap_or_else(|| LocateError::Nobody(name.to_owned()));
             let nodes = providers.iter().map(|provider| provider.node);
             nodes.min_by_key(|node| self.preference(*node)).ok_or_else(none)
@@ -177,7 +188,10 @@ impl Resolver {
         Box::pin(async move {
             let began = TokioClock.now();
             let (providers, lookup_error) = self.listed(name, Freshness::Within(RECENT)).await;
-            let has_other = providers.iter().any(|of| of.node != self.0.calling.node());
+
+            // The cached result may be older than the providers, so only a new lookup shows that
+            // there are none.
+            let has_other = providers.iter().any(|provider| provider.node != self.0.calling.node());
             if providers.is_empty() || (lookup_error.is_some() && !has_other) {
                 return self.listed(name, Freshness::Since(began)).await;
             }
@@ -200,13 +214,15 @@ impl Resolver {
     ) -> (Vec<AnnouncedProvider>, Option<LocateError>) {
         let began = TokioClock.now();
         let FoundNodes { nodes, checked_at, lookup_error } = self.lookup(name, needed, None).await;
+
+        let is_outdated = checked_at.is_none_or(|at| at + RECENT < began);
         let (nodes, lookup_error) = match lookup_error {
-            _ if checked_at.is_none_or(|at| at + RECENT < began) => {
-                (&*nodes, Some(slow_directory()))
-            }
+            _ if is_outdated => (&*nodes, Some(slow_directory())),
+            // The cache keeps the nodes of an earlier lookup, which the directory no longer lists.
             Some(LocateError::Nobody(_)) => (&[][..], None),
             lookup_error => (&*nodes, lookup_error),
         };
+
         let mut providers = self.with_own(name, nodes);
         providers.retain(|provider| !self.has_gone(provider.node));
         (providers, lookup_error)
@@ -233,14 +249,16 @@ impl Resolver {
 
     /// Returns the other nodes that are known to serve a name, without waiting for a lookup.
     pub fn cached_providers(&self, name: &str) -> Arc<[AnnouncedProvider]> {
-        self.cached(name, Freshness::Within(found::TTL)).0.nodes
+        let (known, _wait) = self.cached(name, Freshness::Within(found::TTL));
+        known.nodes
     }
 
     /// Returns the other nodes that serve a name. After `deadline`, the result may be older than needed.
     async fn lookup(&self, name: &str, needed: Freshness, deadline: Option<Instant>) -> FoundNodes {
         let (known, wait) = self.cached(name, needed);
-        let Some((mut result, until)) = wait else { return known };
+        let Some(LookupWait { mut result, until }) = wait else { return known };
         let until = until.into_iter().chain(deadline).min();
+
         // Boxed, since most calls need no wait.
         let found = Box::pin(async move {
             let found = async { result.wait_for(Option::is_some).await.ok()?.clone() };
@@ -253,14 +271,11 @@ impl Resolver {
     }
 
     /// Reads the cache, and starts the lookup that it demands.
-    fn cached(
-        &self,
-        name: &str,
-        needed: Freshness,
-    ) -> (FoundNodes, Option<(FoundReceiver, Option<Instant>)>) {
+    fn cached(&self, name: &str, needed: Freshness) -> (FoundNodes, Option<LookupWait>) {
         let mut cache = self.0.found.lock();
         let CachedNodes { known, start, wait } = cache.get(TokioClock.now(), name, needed);
         drop(cache);
+
         if let Some(lookup) = start {
             drop(tokio::spawn(self.clone().find(lookup)));
         }
@@ -272,6 +287,7 @@ impl Resolver {
         if lookup.begins_at > TokioClock.now() {
             tokio::time::sleep_until(lookup.begins_at.into()).await;
         }
+
         // This node may be among them, and a further one shows that the list is incomplete.
         let name = directory_name(&lookup.name);
         let (mut found, failure) = self.0.directory.find_some(&name, NODES_MAX + 2).await;
@@ -279,6 +295,7 @@ impl Resolver {
         if let Some(error) = &failure {
             tracing::debug!(name, %error, "failed to look up a name");
         }
+
         self.0.found.lock().finish(&lookup, found, failure);
     }
 
@@ -292,6 +309,7 @@ impl Resolver {
     ) -> Result<Bytes, CallError> {
         let invalidate = |error: &CallError| self.invalidate_on(&target.name, node, error);
         let guard = self.connected(node, left, target).await.inspect_err(invalidate)?;
+
         let now = TokioClock.now();
         let timeout = target.deadline.saturating_duration_since(now);
         let mut call = OutboundCall::new(&self.0.calling, node, &target.name, timeout);
@@ -311,11 +329,13 @@ impl Resolver {
         if node == calling.node() {
             return Ok(None);
         }
+
         let connected = match calling.pool.try_acquire(node) {
             Some(connected) => connected,
             // Boxed, since most calls find a connection.
             None => Box::pin(self.dial(node, left, target.deadline)).await?,
         };
+
         calling.served.may_serve(connected.link().peer(), &target.name)?;
         if is_peer_draining(connected.link()) {
             return Err(CallError::Unavailable(Unavailability::NotServed(target.name.to_string())));

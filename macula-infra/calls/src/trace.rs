@@ -25,6 +25,8 @@ pub fn outgoing(span: &Span, parent: Option<&str>) -> Option<String> {
         span.record("trace", id(&context));
         return Some(context);
     }
+
+    // An id of only zeros is invalid, so the lowest bit of each is set.
     let mut entropy = SeededRng::from_process();
     let trace = parent.and_then(id).map_or_else(
         || format!("{:016x}{:016x}", entropy.next_u64(), entropy.next_u64() | 1),
@@ -50,9 +52,15 @@ pub fn id(traceparent: &str) -> Option<&str> {
         part.len() == len && part.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
     };
     let is_id = |part: &str, len| is_hex(part, len) && part.bytes().any(|b| b != b'0');
+
     let mut parts = traceparent.split('-');
     let mut part = || parts.next().unwrap_or_default();
-    let (version, trace, parent, flags) = (part(), part(), part(), part());
+    let version = part();
+    let trace = part();
+    let parent = part();
+    let flags = part();
+
+    // Only versions after 00 may have further parts.
     let is_traceparent = is_hex(version, 2)
         && version != "ff"
         && is_id(trace, 32)

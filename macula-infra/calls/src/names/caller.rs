@@ -64,10 +64,12 @@ impl<'a> NamedCall<'a> {
     /// Returns the providers that have not left the mesh, or all of them if all have left. The
     /// directory names a node for some minutes after it has left, and the node may be back.
     fn candidates(&self, mut candidates: Vec<CandidateProvider>) -> Vec<CandidateProvider> {
-        let gone: Vec<_> = candidates.extract_if(.., |one| self.names.has_gone(one.node)).collect();
+        let gone: Vec<_> =
+            candidates.extract_if(.., |candidate| self.names.has_gone(candidate.node)).collect();
         if candidates.is_empty() {
             candidates = gone;
         }
+
         if self.policy.balance == Balance::First {
             candidates.sort_by_cached_key(|candidate| self.names.preference(candidate.node));
         }
@@ -97,12 +99,16 @@ impl<'a> NamedCall<'a> {
             attempts_max: policy.attempts_max.max(1),
             hedges: policy.hedges,
         };
+
         let balancer = &self.names.0.balancer;
         let mut call = CallAttemptsGuard { balancer, attempts: CallAttempts::new(plan) };
         let first = pin!(None);
         let mut pending = PendingAttempts { first, first_node: None, hedged: Vec::new() };
         let mut step = call.step(CallAttempts::start);
-        let (mut failure, mut reason) = (None, None);
+        let mut failure = None;
+        // Label of the next attempt in the metrics. The first attempt is not counted.
+        let mut reason = None;
+
         loop {
             match step {
                 CallStep::Ask(node) => {
@@ -115,6 +121,7 @@ impl<'a> NamedCall<'a> {
                 }
                 CallStep::Wait => {}
                 CallStep::Refuse(_) | CallStep::Return => {
+                    // The call has run out of providers. Only a further lookup can find others.
                     failure = failure.or_else(|| circuit_open(step));
                     let shortage = ProviderShortage::after(failure.as_ref());
                     if call.attempts.may_resume()
@@ -127,6 +134,7 @@ impl<'a> NamedCall<'a> {
                     return Err(failure.unwrap_or_else(|| search.unavailable(target.no_provider())));
                 }
             }
+
             let hedge_at = call.attempts.poll_timeout();
             tokio::select! {
                 biased;
@@ -168,7 +176,8 @@ struct PendingAttempts<'a, F> {
 impl<F: Future> PendingAttempts<'_, F> {
     fn push(&mut self, node: NodeId, attempt: impl FnOnce() -> F) {
         if self.first.is_some() {
-            return self.hedged.push((node, Box::pin(attempt())));
+            self.hedged.push((node, Box::pin(attempt())));
+            return;
         }
         self.first_node = Some(node);
         self.first.set(Some(attempt()));
@@ -177,9 +186,11 @@ impl<F: Future> PendingAttempts<'_, F> {
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<(NodeId, F::Output)> {
         for (index, (_, attempt)) in self.hedged.iter_mut().enumerate() {
             if let Poll::Ready(result) = attempt.as_mut().poll(context) {
-                return Poll::Ready((self.hedged.remove(index).0, result));
+                let (node, _attempt) = self.hedged.remove(index);
+                return Poll::Ready((node, result));
             }
         }
+
         let Some((node, first)) = self.first_node.zip(self.first.as_mut().as_pin_mut()) else {
             return Poll::Pending;
         };
@@ -352,6 +363,7 @@ impl<'a> ProviderSearch<'a> {
                 return own;
             }
         }
+
         // All callers should have the same providers for a key.
         self.known(matches!(balance, Balance::Sticky(_))).await
     }
@@ -365,12 +377,18 @@ impl<'a> ProviderSearch<'a> {
             let needed = Freshness::Since(self.since);
             found = self.names.lookup(self.name, needed, Some(self.until)).await;
         }
+
         let mut providers = self.names.candidates(self.name, &found.nodes);
+
         // Any member can announce made-up providers, whose dials would use up the time of the call.
-        let is_member = |of: &CandidateProvider| self.names.0.membership.is_member(of.node);
+        let is_member =
+            |provider: &CandidateProvider| self.names.0.membership.is_member(provider.node);
         if !is_recent && found.nodes.len() > 1 && providers.iter().any(is_member) {
-            providers.retain(|of| is_member(of) || of.node == self.names.calling().node());
+            providers.retain(|provider| {
+                is_member(provider) || provider.node == self.names.calling().node()
+            });
         }
+
         if providers.len() > 1 && self.names.calling().served.is_draining() {
             providers.retain(|provider| provider.node != self.names.calling().node());
         }
@@ -382,12 +400,14 @@ impl<'a> ProviderSearch<'a> {
         &mut self,
         shortage: ProviderShortage,
     ) -> Option<Vec<CandidateProvider>> {
+        // The call has tried only this node, so the cache may know others without a lookup.
         if std::mem::take(&mut self.is_local) {
             return Some(self.known(false).await);
         }
         if self.is_over || TokioClock.now() >= self.until {
             return None;
         }
+
         let needed = match shortage {
             ProviderShortage::Missing | ProviderShortage::Unsupported => {
                 Freshness::Since(self.since)
@@ -395,10 +415,13 @@ impl<'a> ProviderSearch<'a> {
             ProviderShortage::Failing => Freshness::Within(REFUSED_AGE_MAX),
         };
         let found = self.names.lookup(self.name, needed, Some(self.until)).await;
+
         let published_at =
             *self.published_at.get_or_insert_with(|| TokioClock.now() + PUBLICATION_TIMEOUT);
         match found.checked_at.filter(|began| *began >= self.since) {
             Some(began) => {
+                // Only a missing provider is worth further lookups, and only until its publication
+                // has had time.
                 self.is_over = shortage != ProviderShortage::Missing || began >= published_at;
                 self.since = began + Duration::from_nanos(1);
                 let error = found
@@ -406,8 +429,10 @@ impl<'a> ProviderSearch<'a> {
                     .filter(|lookup_error| matches!(lookup_error, LocateError::Directory(_)));
                 self.outcome = Some(error.map_or(Ok(()), Err));
             }
+            // No lookup that is new to this call has ended.
             None => self.is_over = true,
         }
+
         Some(self.names.candidates(self.name, &found.nodes))
     }
 
@@ -424,7 +449,11 @@ impl<'a> ProviderSearch<'a> {
 
     /// Returns the reason why the search could not find out whether the name has providers.
     pub(super) fn failure(&self) -> Option<LocateError> {
-        self.outcome.clone().map_or_else(|| Some(slow_directory()), Result::err)
+        match &self.outcome {
+            Some(Ok(())) => None,
+            Some(Err(error)) => Some(error.clone()),
+            None => Some(slow_directory()),
+        }
     }
 }
 

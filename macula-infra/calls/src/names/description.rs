@@ -31,6 +31,7 @@ impl Description {
     /// Returns whether an encoded description is idempotent. Each call asks that of each provider, so the usual
     /// encoding, which begins with that field, is not decoded.
     pub(crate) fn is_idempotent(bytes: &[u8]) -> bool {
+        // In MessagePack: a map of two entries, and a key of ten bytes. 0xc3 is `true`.
         match bytes.strip_prefix(b"\x82\xaaidempotent") {
             Some(value) => value.starts_with(b"\xc3"),
             None => !bytes.is_empty() && Self::decode(bytes).idempotent,

@@ -59,7 +59,15 @@ pub(super) struct FoundNodes {
 }
 
 /// Receiver of the result of a lookup.
-pub(super) type FoundReceiver = watch::Receiver<Option<FoundNodes>>;
+type FoundReceiver = watch::Receiver<Option<FoundNodes>>;
+
+/// Wait of a caller for a lookup.
+#[derive(Debug)]
+pub(super) struct LookupWait {
+    pub(super) result: FoundReceiver,
+    /// Time at which the caller continues with the known nodes. `None` if these cannot serve it.
+    pub(super) until: Option<Instant>,
+}
 
 /// Lookup that the resolver has to execute, and to [finish](ResolverCache::finish).
 #[derive(Debug)]
@@ -76,8 +84,8 @@ pub(super) struct CachedNodes {
     pub(super) known: FoundNodes,
     /// Lookup to start.
     pub(super) start: Option<NameLookup>,
-    /// Result to wait for if the known one is too old, and the end of that wait.
-    pub(super) wait: Option<(FoundReceiver, Option<Instant>)>,
+    /// Lookup to wait for if the known result is too old.
+    pub(super) wait: Option<LookupWait>,
 }
 
 #[derive(Debug)]
@@ -113,6 +121,7 @@ impl ResolverCache {
         if let Some(entry) = self.names.get_mut(name) {
             return entry.get(now, name, needed, &mut self.follow_budget);
         }
+
         if self.names.len() >= NAMES_MAX {
             let oldest = self.names.iter().min_by_key(|(_, entry)| entry.latest_at());
             if let Some(oldest) = oldest.map(|(name, _)| Arc::clone(name)) {
@@ -146,7 +155,9 @@ impl ResolverCache {
 
     /// Removes a node that has left the mesh.
     pub(super) fn gone(&mut self, node: NodeId) {
-        self.names.values_mut().for_each(|entry| entry.forget(node));
+        for entry in self.names.values_mut() {
+            entry.forget(node);
+        }
     }
 
     /// Removes the names that are no longer in use.
@@ -178,6 +189,7 @@ impl CachedName {
         if now >= self.found_at + TTL && !self.found.nodes.is_empty() {
             self.found.nodes = Arc::default();
         }
+
         let suffices = |began: Instant| match needed {
             Freshness::Within(age_max) => now.saturating_duration_since(began) < age_max,
             Freshness::Since(since) => began >= since,
@@ -186,19 +198,25 @@ impl CachedName {
             let age = now.saturating_duration_since(began);
             let may_follow =
                 age >= FOLLOW_AFTER && self.busy_since.is_none() && as_procedure(name).is_some();
+            // The budget comes last, so that only a refresh without another reason takes a token.
             !suffices(began)
                 || age >= REFRESH_AFTER
                 || (may_follow && follow_budget.take(now, FOLLOW_RATE, 1).is_ok())
         });
         let start = is_due.then(|| self.schedule(now, name));
+
         let is_enough = self.found.checked_at.is_some_and(suffices);
-        let wait = self.latest.as_ref().filter(|_| !is_enough).map(|(_, result)| {
-            let until = match needed {
-                Freshness::Within(_) => Some(self.busy_since.unwrap_or(now) + SLOW_AFTER),
-                Freshness::Since(_) => None,
-            };
-            (result.clone(), until)
-        });
+        let wait = match &self.latest {
+            Some((_, result)) if !is_enough => {
+                let until = match needed {
+                    Freshness::Within(_) => Some(self.busy_since.unwrap_or(now) + SLOW_AFTER),
+                    Freshness::Since(_) => None,
+                };
+                Some(LookupWait { result: result.clone(), until })
+            }
+            _ => None,
+        };
+
         CachedNodes { known: self.found.clone(), start, wait }
     }
 
@@ -207,6 +225,7 @@ impl CachedName {
         self.repetitions = if last.is_some() { self.repetitions.saturating_add(1) } else { 0 };
         let pause = exponential_delay(PAUSE_INITIAL, PAUSE_MAX, self.repetitions);
         let begins_at = last.map_or(now, |last| now.max(last + pause));
+
         let (result, receiver) = watch::channel(None);
         self.latest = Some((begins_at, receiver));
         self.busy_since.get_or_insert(begins_at);
@@ -219,14 +238,17 @@ impl CachedName {
         mut nodes: Vec<AnnouncedProvider>,
         failure: Option<NameStoreError>,
     ) {
-        let began = Some(lookup.begins_at);
-        if self.latest_at() == began {
+        let began = lookup.begins_at;
+        if self.latest_at() == Some(began) {
             self.busy_since = None;
         }
-        if self.found.checked_at > began {
+
+        // Lookups of one name can overlap, and a later one may have ended first.
+        if self.found.checked_at.is_some_and(|checked_at| checked_at > began) {
             return;
         }
-        self.found.checked_at = began;
+        self.found.checked_at = Some(began);
+
         let name = || as_procedure(&lookup.name).unwrap_or(&lookup.name).to_owned();
         let is_partial = failure.is_some();
         self.found.lookup_error = match failure {
@@ -234,16 +256,21 @@ impl CachedName {
             None if nodes.is_empty() => Some(LocateError::Nobody(name())),
             None => (nodes.len() > NODES_MAX).then(|| LocateError::TooMany(name())),
         };
+
         if nodes.is_empty() {
             return;
         }
-        for known in self.found.nodes.iter().filter(|_| is_partial) {
-            if nodes.iter().all(|found| found.node != known.node) {
-                nodes.push(known.clone());
+        if is_partial {
+            // A lookup that has failed in part does not show that the known nodes are gone.
+            for known in self.found.nodes.iter() {
+                if nodes.iter().all(|found| found.node != known.node) {
+                    nodes.push(known.clone());
+                }
             }
         }
         nodes.truncate(NODES_MAX);
-        (self.found.nodes, self.found_at) = (nodes.into(), lookup.begins_at);
+        self.found.nodes = nodes.into();
+        self.found_at = began;
     }
 
     fn forget(&mut self, node: NodeId) {

@@ -119,6 +119,7 @@ impl<Q: Serialize, R: DeserializeOwned> NamedHandle<Q, R> {
         // No actor is idempotent, so only attempts that were not handled are followed by others.
         let policy =
             CallPolicy { balance: self.balance.clone(), attempts_max: usize::MAX, hedges: false };
+
         let len_max = self.names.calling().body_len_max();
         let body = encode(request, len_max)?;
         let call = NamedCall { names: &self.names, target: &target, policy: &policy };

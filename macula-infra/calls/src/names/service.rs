@@ -150,10 +150,14 @@ impl<M: Send + 'static> ActorService<M> {
                 let name: String = name.chars().take(SHOWN_MAX).collect();
                 CallError::Unsupported(format!("the service takes no request {name:?}"))
             };
-            requests.get(name.as_str()).ok_or_else(unknown)?(request)
+            let to_message = requests.get(name.as_str()).ok_or_else(unknown)?;
+            to_message(request)
         });
-        let (registry, name, registration) =
-            (self.registry.clone(), Arc::clone(&self.name), OnceLock::new());
+
+        // The spec owns the registration, so the name is served until the spec is dropped.
+        let registry = self.registry.clone();
+        let name = Arc::clone(&self.name);
+        let registration = OnceLock::new();
         child.start_if(move || {
             if registration.get().is_none() {
                 let served = registry.serve_actor(&name, Arc::clone(&handler));
@@ -167,10 +171,12 @@ impl<M: Send + 'static> ActorService<M> {
 /// Decodes the name and the body of a request.
 fn only_entry<Q: DeserializeOwned>(request: &InboundRequest) -> Result<(String, Q), CallError> {
     let mut entries: BTreeMap<String, Q> = request.decode()?;
-    let entry = entries.pop_first().filter(|_| entries.is_empty());
-    entry.ok_or_else(|| {
-        CallError::Unsupported("malformed request: expected a map with one entry".to_owned())
-    })
+    match entries.pop_first() {
+        Some(entry) if entries.is_empty() => Ok(entry),
+        _ => Err(CallError::Unsupported(
+            "malformed request: expected a map with one entry".to_owned(),
+        )),
+    }
 }
 
 /// Client of an [`ActorService`] on any node. Valid before the service exists, and after it has moved.

@@ -71,8 +71,13 @@ impl<Q, R> RemoteHandle<Q, R> {
 
 impl<Q, R> Clone for RemoteHandle<Q, R> {
     fn clone(&self) -> Self {
-        let (remote, name) = (self.remote.clone(), Arc::clone(&self.name));
-        Self { remote, name, waits: self.waits, timeout: self.timeout, _types: PhantomData }
+        Self {
+            remote: self.remote.clone(),
+            name: Arc::clone(&self.name),
+            waits: self.waits,
+            timeout: self.timeout,
+            _types: PhantomData,
+        }
     }
 }
 
@@ -109,6 +114,7 @@ impl<Q: Serialize, R: DeserializeOwned> RemoteHandle<Q, R> {
     async fn send_request(&self, waits_for_capacity: bool, request: &Q) -> Result<R, CallError> {
         let len_max = self.remote.calling.body_len_max();
         let body = encode(request, len_max)?;
+
         let call =
             OutboundCall::new(&self.remote.calling, self.remote.node, &self.name, self.timeout);
         let call = OutboundCall { waits_for_capacity, waits: self.waits, ..call };

@@ -47,8 +47,9 @@ pub(super) struct ServiceState {
 
 impl PartialEq for Context {
     fn eq(&self, other: &Self) -> bool {
-        (self.caller, self.deadline, &self.headers)
-            == (other.caller, other.deadline, &other.headers)
+        self.caller == other.caller
+            && self.deadline == other.deadline
+            && self.headers == other.headers
     }
 }
 

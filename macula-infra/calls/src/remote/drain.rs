@@ -35,6 +35,7 @@ impl CallContext {
     pub fn drain(&self) {
         let hold = self.served.drain_signal().hold(HOLD);
         self.served.set_draining(true);
+
         // Without a runtime, the node is stopping.
         let Ok(runtime) = Handle::try_current() else { return };
         let context = self.clone();
@@ -63,10 +64,13 @@ impl CallContext {
         if handlers.is_empty() && self.served.open_calls() == 0 {
             return;
         }
+
+        // After this notice, peers send no further requests for names.
         self.notify_peers().await;
         while self.served.open_calls() > 0 {
             tokio::time::sleep(COUNT_INTERVAL).await;
         }
+
         // A mailbox that was empty once has no cast of another node any more.
         loop {
             handlers.retain(|handler| handler.has_queued_casts());
@@ -75,6 +79,8 @@ impl CallContext {
             }
             tokio::time::sleep(COUNT_INTERVAL).await;
         }
+
+        // This notice follows all responses, so its confirmation shows that the peer has them.
         self.notify_peers().await;
     }
 
@@ -86,8 +92,14 @@ impl CallContext {
 /// Sends a drain notice, and waits for its confirmation. Earlier releases confirm it as an unsupported frame.
 async fn notify_peer(link: &Arc<PeerConnection>) {
     let Some(calls) = link.session::<Calls>(FIRST_KIND) else { return };
-    let (id, (sender, confirmed)) = (calls.next_id(), oneshot::channel());
-    let expected = ExpectedResponse::Reply(sender, CONFIRMATION_WAIT_MAX, Handle::current());
+    let id = calls.next_id();
+    let (caller, confirmed) = oneshot::channel();
+    let expected = ExpectedResponse::Reply {
+        caller,
+        timeout: CONFIRMATION_WAIT_MAX,
+        runtime: Handle::current(),
+    };
+
     if calls.expect(link, id, expected).is_ok() {
         calls.send_drain_notice(link, id);
         drop(tokio::time::timeout(CONFIRMATION_WAIT_MAX, confirmed).await);

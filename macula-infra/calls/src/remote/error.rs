@@ -176,6 +176,8 @@ impl CallError {
             | Self::Failed(_)
             | Self::RemotePanic
             | Self::NotUnderstood(_) => true,
+            // Only a response shows that the handler has run. A constant function cannot compare
+            // texts, and "question" and "item" have other lengths.
             Self::TooLarge { what, .. } => what.len() == "answer".len(),
             Self::Refused(_)
             | Self::Unavailable(_)
@@ -206,7 +208,10 @@ impl CallError {
     /// been handled, and a missing provider does not hide why another one refused the request.
     pub(crate) fn or_earlier(self, earlier: Option<Self>) -> Self {
         let rank = |error: &Self| (error.may_have_run(), !matches!(error, Self::Unavailable(_)));
-        earlier.filter(|earlier| rank(earlier) > rank(&self)).unwrap_or(self)
+        match earlier {
+            Some(earlier) if rank(&earlier) > rank(&self) => earlier,
+            _ => self,
+        }
     }
 
     #[doc(hidden)]

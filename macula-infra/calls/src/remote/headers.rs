@@ -90,6 +90,8 @@ impl Headers {
         if self.get(TRACEPARENT).is_some() {
             return self;
         }
+
+        // A header for which the limits leave no space is left out.
         let traced = self.clone().with(TRACEPARENT, parent);
         let Ok(traced) = traced else { return self };
         match outer.get(TRACESTATE) {

@@ -73,6 +73,7 @@ impl InboundCalls {
     /// Handles a request.
     pub(super) fn called(&self, link: &Arc<PeerConnection>, frame: &Frame) {
         let Some((request, call)) = self.open(link, frame) else { return };
+
         let purpose = if is_port(request.to) { MemoryPurpose::Port } else { MemoryPurpose::Call };
         match link.memory().try_take(purpose, CALL_LEN + decoded_len(request.body)) {
             Ok(permit) => {
@@ -99,6 +100,7 @@ impl InboundCalls {
         body: BodyReader,
     ) {
         let Some((request, call)) = self.open(&link, &about) else { return };
+
         let len_max = link.body_len_max();
         let len = (request.bulk_len.unwrap_or_default(), len_max);
         let purpose = if is_port(request.to) { MemoryPurpose::Port } else { MemoryPurpose::Body };
@@ -109,6 +111,7 @@ impl InboundCalls {
             () = call.over() => return call.refuse(&call.timed_out()),
             body = body.read(len, link.memory(), (purpose, wait)) => body,
         };
+
         match body {
             Ok((body, permit)) => match hold_decoded(&call, permit, &body) {
                 Ok(()) => {
@@ -145,7 +148,13 @@ impl InboundCalls {
             let call = self.try_open(link, frame.id, &request, arrived)?;
             Ok((request, call))
         });
-        opened.map_err(|error| self.refuse(link, frame.id, &error)).ok()
+        match opened {
+            Ok(opened) => Some(opened),
+            Err(error) => {
+                self.refuse(link, frame.id, &error);
+                None
+            }
+        }
     }
 
     fn try_open(
@@ -157,6 +166,7 @@ impl InboundCalls {
     ) -> Result<Arc<InboundCall>, CallError> {
         self.served.authorize_call(link.peer(), request.to)?;
         let sink = self.me.upgrade().ok_or(CallError::Interrupted(Interruption::Dropped))?;
+
         let busy = |reason| Err(CallError::Refused(CallRefusal::Busy(reason)));
         let cancelled = CancellationToken::new();
         {
@@ -172,6 +182,7 @@ impl InboundCalls {
             let guard = link.acquire_for_peer();
             open.insert(id, InboundCallEntry { cancelled: cancelled.clone(), _guard: guard });
         }
+
         let timeout = Duration::from_millis(request.within_ms).min(WAIT_MAX);
         Ok(Arc::new(InboundCall::new(InboundCallParts {
             id,
@@ -196,7 +207,9 @@ impl InboundCalls {
     /// Cancels all requests, since the connection has ended.
     pub(super) fn close(&self) {
         let open = std::mem::take(&mut *self.open.lock());
-        open.into_values().for_each(|call| call.cancelled.cancel());
+        for call in open.into_values() {
+            call.cancelled.cancel();
+        }
     }
 
     fn cancelled(&self, id: u64) -> Option<CancellationToken> {
@@ -223,15 +236,18 @@ impl InboundCalls {
         body: &T,
         ends: bool,
     ) {
+        let (_kind, _flags, id) = head;
+        // A frame must not overtake queued ones.
         if self.queue.is_empty() {
             let sent = link.lane(Lane::Rpc).send(head, body);
             if !matches!(sent, Err(SendFrameError::Full { .. })) {
-                return self.sent(head.2, ends);
+                return self.sent(id, ends);
             }
         }
+
         match to_body(body, link.limits().frame_len_max) {
             Ok(body) => self.enqueue(link, QueuedFrame { head, body, ends }),
-            Err(_too_long) => self.sent(head.2, ends),
+            Err(_too_long) => self.sent(id, ends),
         }
     }
 
@@ -251,7 +267,8 @@ impl InboundCalls {
     async fn send_queue(self: Arc<Self>, link: Arc<PeerConnection>) {
         let lane = link.lane(Lane::Rpc);
         while let Some(QueuedFrame { head, body, ends }) = self.queue.first() {
-            let is_unwanted = ends && self.is_cancelled(head.2);
+            let (_kind, _flags, id) = head;
+            let is_unwanted = ends && self.is_cancelled(id);
             if !is_unwanted && let Err(SendFrameError::Full { .. }) = lane.send_raw(head, &body) {
                 if tokio::time::timeout(UNREAD_TIMEOUT, lane.room()).await.is_err() {
                     let node = link.node().short();
@@ -263,8 +280,9 @@ impl InboundCalls {
                 }
                 continue;
             }
+
             self.queue.pop();
-            self.sent(head.2, ends);
+            self.sent(id, ends);
         }
     }
 
@@ -279,10 +297,13 @@ impl InboundCalls {
 
     /// Sends a response that is too long for a frame, for as long as its caller waits.
     fn send_long(&self, link: Arc<PeerConnection>, id: u64, body: Bytes) {
-        let Some((cancelled, me)) = self.cancelled(id).zip(self.me.upgrade()) else { return };
+        let Some(cancelled) = self.cancelled(id) else { return };
+        let Some(me) = self.me.upgrade() else { return };
+
         let len = body.len();
         self.queue.reserve(len);
         let open = self.served.count_open();
+
         drop(tokio::spawn(async move {
             let about = BulkReply { bulk_len: u64::try_from(len).unwrap_or(u64::MAX) };
             let sending = async {
@@ -307,6 +328,8 @@ impl CallResponseSink for InboundCalls {
         let gone = || CallError::Interrupted(Interruption::Dropped);
         let link = self.link.upgrade().ok_or_else(gone)?;
         let head = (REPLY, HeaderFlags::default(), id);
+
+        // A response must not overtake queued frames.
         if self.queue.is_empty() {
             match response.send(link.lane(Lane::Rpc), head) {
                 Ok(()) => {
@@ -324,6 +347,7 @@ impl CallResponseSink for InboundCalls {
                 }
             }
         }
+
         let body = encode_response(response, link.body_len_max())?;
         let unsent = || CallError::Interrupted(Interruption::Unsent);
         if !self.queue.has_capacity(body.len()) {
@@ -333,6 +357,7 @@ impl CallResponseSink for InboundCalls {
         let permit =
             link.memory().try_take(MemoryPurpose::Reply, body.len()).map_err(|_over| unsent())?;
         let body = permit.attach(body);
+
         if body.len() <= link.limits().frame_len_max {
             self.enqueue(&link, QueuedFrame { head, body, ends: true });
         } else {

@@ -112,14 +112,22 @@ impl Monitor {
         let first = tokio::time::timeout(timeout, RemoteWatch::start(&remote, &name, None)).await;
         let watch = first.unwrap_or(Err(CallError::TimedOut { within: timeout }))?;
         let incarnation = watch.incarnation;
+
         let (sender, down) = oneshot::channel();
         let task = tokio::spawn(async move {
-            let (node, reason) = (remote.node, watch.until_down(&remote, &name).await);
+            let reason = watch.until_down(&remote, &name).await;
             // The receiver may be gone.
-            drop(sender.send(Down { node, name, incarnation, reason }));
+            drop(sender.send(Down { node: remote.node, name, incarnation, reason }));
         });
         Ok(Self { incarnation, down: Some(down), task: task.abort_handle() })
     }
+}
+
+/// Incarnations that a monitor keeps when it moves to another connection.
+#[derive(Clone, Copy)]
+struct WatchedIncarnations {
+    actor: u64,
+    node: u64,
 }
 
 /// Monitor registered on one connection, until this is dropped.
@@ -147,7 +155,8 @@ impl Drop for RemoteWatch {
 impl RemoteWatch {
     /// Waits until the incarnation is down, over one connection after the other.
     async fn until_down(mut self, remote: &Remote, name: &Arc<str>) -> DownReason {
-        let incarnations = (self.incarnation, self.node_incarnation);
+        let incarnations =
+            WatchedIncarnations { actor: self.incarnation, node: self.node_incarnation };
         let gone = remote.calling.membership.departure(remote.node, self.node_incarnation);
         loop {
             let link = self.request.as_ref().map(|(guard, _)| Arc::clone(guard.link()));
@@ -171,11 +180,13 @@ impl RemoteWatch {
                     return DownReason::NodeGone("the node has failed or left the mesh".to_owned());
                 }
             }
+
             if let Some(link) = link
                 && link.ended().is_some_and(|closed| !closed.is_orderly())
             {
                 return DownReason::NodeGone(lost(&link).to_string());
             }
+
             // The next connection is made before the last one is released.
             let next = Self::start(remote, name, Some(incarnations));
             self = match tokio::time::timeout(MOVE_TIMEOUT, next).await {
@@ -196,11 +207,12 @@ impl RemoteWatch {
     async fn start(
         remote: &Remote,
         name: &Arc<str>,
-        before: Option<(u64, u64)>,
+        before: Option<WatchedIncarnations>,
     ) -> Result<Self, CallError> {
-        let incarnation = before.map(|(incarnation, _node)| incarnation);
+        let incarnation = before.map(|before| before.actor);
         let context = &remote.calling;
         let (mut last, ended) = oneshot::channel();
+
         if remote.node == context.node() {
             let (incarnation, end) = context.served.watch(name, incarnation)?;
             drop(tokio::spawn(async move {
@@ -214,17 +226,27 @@ impl RemoteWatch {
             }));
             return Ok(Self { incarnation, node_incarnation: 0, ended, request: None });
         }
+
         let guard = context.link(remote.node).await?;
         let link = Arc::clone(guard.link());
         let node_incarnation = link.peer().incarnation;
-        if before.is_some_and(|(_actor, node)| node != node_incarnation) {
+        if before.is_some_and(|before| before.node != node_incarnation) {
             let reason = "the node was restarted".to_owned();
             return Err(CallError::Interrupted(Interruption::ConnectionLost(reason)));
         }
+
         let unsupported = || CallError::Unsupported("monitors".to_owned());
         let calls = link.session::<Calls>(FIRST_KIND).ok_or_else(unsupported)?;
-        let (id, (first, confirmed)) = (calls.next_id(), oneshot::channel());
-        calls.expect(&link, id, ExpectedResponse::Monitor(Some(first), last))?;
+        let id = calls.next_id();
+        let (first, confirmed) = oneshot::channel();
+        calls.expect(
+            &link,
+            id,
+            ExpectedResponse::Monitor { confirmation: Some(first), notification: last },
+        )?;
+
+        // The watch exists before the request is sent, so that its drop removes the monitor after
+        // an error or a cancellation. The confirmation has the incarnation.
         let request = Some((guard, id));
         let mut watch = Self { incarnation: 0, node_incarnation, ended, request };
         let request = MonitorRequest { to: name.to_string(), incarnation };

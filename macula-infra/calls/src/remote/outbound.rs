@@ -134,8 +134,10 @@ impl<'a> OutboundCall<'a> {
                 self.headers = traced;
             }
         }
+
         let response =
             pin!(self.call(guard, body, began + self.timeout)).instrument(span.clone()).await;
+
         let took = TokioClock.now().saturating_duration_since(began);
         let outcome = self.calling.metrics.record(took, &response);
         span.in_scope(|| tracing::debug!(outcome, ?took, "called"));
@@ -153,15 +155,27 @@ impl<'a> OutboundCall<'a> {
             let response = tokio::time::timeout_at(deadline.into(), response);
             return response.await.unwrap_or(Err(CallError::TimedOut { within: self.timeout }));
         }
+
         let guard = match guard.or_else(|| self.calling.pool.try_acquire(self.node)) {
             Some(guard) => guard,
             None => Box::pin(self.connect(deadline)).await?,
         };
+
         let link = guard.link();
         let unsupported = || CallError::Unsupported("calls".to_owned());
         let calls = link.session::<Calls>(FIRST_KIND).ok_or_else(unsupported)?;
-        let (id, (sender, response)) = (calls.next_id(), oneshot::channel());
-        calls.expect(link, id, ExpectedResponse::Reply(sender, self.timeout, Handle::current()))?;
+        let id = calls.next_id();
+        let (sender, response) = oneshot::channel();
+        calls.expect(
+            link,
+            id,
+            ExpectedResponse::Reply {
+                caller: sender,
+                timeout: self.timeout,
+                runtime: Handle::current(),
+            },
+        )?;
+
         let mut request = PendingRemoteRequest {
             call: self,
             guard,
@@ -200,6 +214,7 @@ impl<'a> OutboundCall<'a> {
                 }
             }
         };
+
         let connected = tokio::time::timeout_at(deadline.into(), connecting).await;
         connected.unwrap_or_else(|_elapsed| Err(self.unreachable(last)))
     }
@@ -222,8 +237,10 @@ impl<'a> OutboundCall<'a> {
     async fn call_local(&self, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
         let context = self.calling;
         context.served.authorize_own_call(self.name)?;
+
         let (sender, response) = oneshot::channel();
-        let (cancelled, len_max) = (CancellationToken::new(), context.body_len_max());
+        let cancelled = CancellationToken::new();
+        let len_max = context.body_len_max();
         let call = Arc::new(InboundCall::new(InboundCallParts {
             id: 0,
             caller: context.node(),
@@ -235,6 +252,7 @@ impl<'a> OutboundCall<'a> {
             cancelled: cancelled.clone(),
             sink: Arc::new(LocalCaller { response: Mutex::new(Some(sender)), len_max }),
         }));
+
         // Notifies the handler when the caller has gone.
         let _guard = cancelled.drop_guard();
         context.served.dispatch(self.name, InboundRequest::new(call, body, len_max));
@@ -268,11 +286,14 @@ impl PendingRemoteRequest<'_> {
             let sent = tokio::time::timeout_at(deadline, Box::pin(self.send(body))).await;
             sent.map_err(|_elapsed| CallError::queue_full(self.guard.link().node()))??
         };
+
         self.is_open = true;
         let response =
             tokio::time::timeout_at(deadline, pin!(self.receive(body, stream, response))).await;
         let timed_out = Err(CallError::TimedOut { within: self.call.timeout });
         let response = response.unwrap_or(timed_out);
+
+        // Only after a timeout does the drop send a cancellation.
         self.is_answered = response.is_ok();
         self.is_open = matches!(response, Err(CallError::TimedOut { .. }));
         response
@@ -281,7 +302,8 @@ impl PendingRemoteRequest<'_> {
     /// Sends the request in a frame, if the lane has capacity now.
     fn try_send(&self, body: &[u8]) -> Result<(), SendFrameError> {
         let link = self.guard.link();
-        let (len, max) = (body.len(), link.limits().frame_len_max);
+        let len = body.len();
+        let max = link.limits().frame_len_max;
         if len > max {
             return Err(EncodeError::TooLong { len, max }.into());
         }
@@ -292,7 +314,8 @@ impl PendingRemoteRequest<'_> {
     /// Sends a request that fits in a frame. For a longer one, returns the stream for its body, on
     /// which nothing was sent.
     async fn send(&self, body: &[u8]) -> Result<Option<BulkSender>, CallError> {
-        let (link, waits_for_capacity) = (self.guard.link(), self.call.waits_for_capacity);
+        let link = self.guard.link();
+        let waits_for_capacity = self.call.waits_for_capacity;
         loop {
             match self.try_send(body) {
                 Ok(()) => return Ok(None),
@@ -304,6 +327,8 @@ impl PendingRemoteRequest<'_> {
                 Err(error) => return Err(error.into()),
             }
         }
+
+        // The request is too long for a frame.
         if !waits_for_capacity && !link.bulks().is_free() {
             return Err(CallError::queue_full(link.node()));
         }
@@ -314,10 +339,15 @@ impl PendingRemoteRequest<'_> {
         let left = self.deadline.saturating_duration_since(TokioClock.now());
         let within_ms = u64::try_from(left.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
         let headers = &self.call.headers;
-        let headers = (!headers.is_empty()).then_some(Cow::Borrowed(headers));
-        let body = serde_bytes::Bytes::new(body);
-        let depth = Some(self.call.depth()).filter(|depth| *depth > 0);
-        CallRequest { to: self.call.name, within_ms, body, bulk_len, headers, depth }
+        let depth = self.call.depth();
+        CallRequest {
+            to: self.call.name,
+            within_ms,
+            body: serde_bytes::Bytes::new(body),
+            bulk_len,
+            headers: (!headers.is_empty()).then_some(Cow::Borrowed(headers)),
+            depth: (depth > 0).then_some(depth),
+        }
     }
 
     /// Sends the body of a long request and waits for the response. The response may come first: a
@@ -346,6 +376,7 @@ impl PendingRemoteRequest<'_> {
                 },
             }
         }
+
         response.await.unwrap_or_else(|_closed| Err(lost(link)))
     }
 }
@@ -355,6 +386,7 @@ impl Drop for PendingRemoteRequest<'_> {
         if self.is_answered {
             return;
         }
+
         let link = self.guard.link();
         let was_expected =
             link.session::<Calls>(FIRST_KIND).is_some_and(|calls| calls.forget(self.id));

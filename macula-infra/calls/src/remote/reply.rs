@@ -78,6 +78,33 @@ pub(super) fn accepted_requests() -> Counter {
     ::metrics::counter!(metrics::QUESTIONS, "outcome" => "taken")
 }
 
+/// Number of the open calls of a node, for which a drain waits. Each guard holds one reference.
+#[derive(Default)]
+pub(super) struct OpenCallCounter(Arc<()>);
+
+impl OpenCallCounter {
+    pub(super) fn open(&self) -> OpenCallGuard {
+        OpenCallGuard { _reference: Arc::clone(&self.0) }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        // The counter holds a reference too.
+        Arc::strong_count(&self.0) - 1
+    }
+}
+
+/// Guard that counts a call as open until it is dropped.
+pub(super) struct OpenCallGuard {
+    _reference: Arc<()>,
+}
+
+/// Call of an actor or a procedure that counts as open.
+struct CountedCall {
+    _open: OpenCallGuard,
+    /// State of the called name.
+    service: Arc<ServiceState>,
+}
+
 /// Inbound request, until its response.
 #[expect(missing_debug_implementations, reason = "only the crates of this tier use it")]
 pub struct InboundCall {
@@ -85,8 +112,8 @@ pub struct InboundCall {
     has_response: AtomicBool,
     /// Memory of the request.
     memory: OnceLock<MemoryPermit>,
-    /// Counter of open calls, and the state of the called name. See [`count`](Self::count).
-    open: OnceLock<(Arc<()>, Arc<ServiceState>)>,
+    /// Set by [`count`](Self::count). Calls of ports are not counted.
+    open: OnceLock<CountedCall>,
     /// Lasts from the arrival of the request to its response.
     _span: Span,
 }
@@ -123,6 +150,7 @@ impl InboundCall {
         if let Some(trace) = trace::outgoing(&span, parent) {
             parts.headers = parts.headers.clone().with(TRACEPARENT, trace).unwrap_or(parts.headers);
         }
+
         Self {
             parts,
             has_response: AtomicBool::new(false),
@@ -138,15 +166,14 @@ impl InboundCall {
         drop(self.memory.set(permit));
     }
 
-    /// Holds a clone of a counter, as long as the handler or its response are not done.
-    pub(super) fn count(&self, open: Arc<()>, service: Arc<ServiceState>) {
-        drop(self.open.set((open, service)));
+    /// Counts the call as open, as long as the handler or its response are not done.
+    pub(super) fn count(&self, open: OpenCallGuard, service: Arc<ServiceState>) {
+        drop(self.open.set(CountedCall { _open: open, service }));
     }
 
     /// Returns the depth of the call if handlers of its name make calls, and so may be waiting for it. Otherwise 0.
     pub(crate) fn nesting_level(&self) -> u8 {
-        let makes_calls =
-            |(_, service): &(_, Arc<ServiceState>)| service.makes_calls.load(Ordering::SeqCst);
+        let makes_calls = |call: &CountedCall| call.service.makes_calls.load(Ordering::SeqCst);
         if self.parts.depth > 0 && self.open.get().is_some_and(makes_calls) {
             self.parts.depth
         } else {
@@ -180,7 +207,7 @@ impl InboundCall {
     }
 
     pub fn context(&self) -> Context {
-        let service = self.open.get().map(|(_, service)| Arc::clone(service));
+        let service = self.open.get().map(|call| Arc::clone(&call.service));
         Context::new(self.parts.caller, self.parts.deadline, self.parts.headers.clone())
             .in_service(self.parts.depth, service)
     }
@@ -209,10 +236,12 @@ impl InboundCall {
         if !self.begin_response() {
             return Err(CallError::Interrupted(Interruption::Dropped));
         }
+
         tracing::debug!(trace = self.parts.headers.trace(), "answered");
         let mut encoding = EncodePanicGuard(Some(self));
         let sent = self.parts.sink.reply(self.parts.id, reply);
-        encoding.0 = None;
+        encoding.disarm();
+
         if let Err(error) = &sent {
             self.parts.sink.fail(self.parts.id, error);
         }
@@ -221,13 +250,14 @@ impl InboundCall {
 
     /// Fails the call unless it has a response, because its [`ReplyTo`] was dropped.
     fn abandon(&self) {
-        self.fail(&if std::thread::panicking() {
+        let error = if std::thread::panicking() {
             CallError::RemotePanic
         } else if self.is_over() {
             self.timed_out()
         } else {
             CallError::Interrupted(Interruption::Dropped)
-        });
+        };
+        self.fail(&error);
     }
 
     /// Refuses the request, which no handler has accepted.
@@ -249,6 +279,12 @@ impl InboundCall {
 
 /// Guard while a response is encoded. If the encoding panics, the caller is notified.
 struct EncodePanicGuard<'a>(Option<&'a InboundCall>);
+
+impl EncodePanicGuard<'_> {
+    const fn disarm(&mut self) {
+        self.0 = None;
+    }
+}
 
 impl Drop for EncodePanicGuard<'_> {
     fn drop(&mut self) {
@@ -363,7 +399,8 @@ impl<R> ReplyTo<R> {
     pub fn fail(mut self, reason: impl Into<String>) {
         if let ResponseTarget::Remote(call) = std::mem::replace(&mut self.0, ResponseTarget::Done) {
             let failed = CallError::Failed(reason.into());
-            call.fail(&if call.is_over() { call.timed_out() } else { failed });
+            let error = if call.is_over() { call.timed_out() } else { failed };
+            call.fail(&error);
         }
     }
 }
@@ -406,6 +443,7 @@ where
     let reply = ReplyTo::<R>::remote(Arc::clone(call));
     let context = call.context();
     let mut handling = pin!(context.clone().scope(async { handler(context).await }));
+
     // A handler that does not wait needs no timer.
     let mut over = pin!(call.over());
     let result = poll_fn(|context| {
@@ -417,6 +455,7 @@ where
             Poll::Pending => over.as_mut().poll(context).map(|()| None),
         }
     });
+
     match result.await {
         // A caller that no longer waits is not notified.
         Some(Ok(response)) => drop(reply.send(response)),

@@ -36,8 +36,10 @@ pub(super) enum ReplyEnqueueResult {
 pub(super) struct ReplyQueue {
     /// Length of queued frames and long bodies from which on requests are refused, in bytes.
     len_max: usize,
+    /// Length of queued frames and long bodies, in bytes.
     len: AtomicUsize,
     frames: Mutex<Frames>,
+    /// Number of queued frames, which can be read without the lock.
     count: AtomicUsize,
 }
 
@@ -50,8 +52,12 @@ struct Frames {
 
 impl ReplyQueue {
     pub(super) fn new(len_max: usize) -> Self {
-        let (len, count) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        Self { len_max, len, frames: Mutex::default(), count }
+        Self {
+            len_max,
+            len: AtomicUsize::new(0),
+            frames: Mutex::default(),
+            count: AtomicUsize::new(0),
+        }
     }
 
     /// Returns true if no frame is queued, so that a new one overtakes none.
@@ -86,9 +92,11 @@ impl ReplyQueue {
         if frames.queue.len() >= FRAMES_MAX {
             return ReplyEnqueueResult::Full;
         }
+
         self.len.fetch_add(frame.body.len(), Ordering::Relaxed);
         self.count.fetch_add(1, Ordering::Release);
         frames.queue.push_back(frame);
+
         if std::mem::replace(&mut frames.is_sending, true) {
             ReplyEnqueueResult::Waits
         } else {

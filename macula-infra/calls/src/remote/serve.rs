@@ -25,7 +25,7 @@ use serde::de::DeserializeOwned;
 
 use super::context::ServiceState;
 use super::error::{CallError, CallRefusal, Unavailability};
-use super::reply::{InboundCall, ReplyTo};
+use super::reply::{InboundCall, OpenCallCounter, OpenCallGuard, ReplyTo};
 
 /// Reason why an actor cannot be served under a name. Nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -195,8 +195,11 @@ pub(crate) fn converting_actor<M: Send + 'static>(
     handle: &Handle<M>,
     to_message: impl Fn(InboundRequest) -> Result<M, CallError> + Send + Sync + 'static,
 ) -> Arc<dyn CallHandler> {
-    let (handle, takes_casts) = (handle.clone(), AtomicBool::new(false));
-    Arc::new(ActorCallHandler { handle, takes_casts, to_message: Box::new(to_message) })
+    Arc::new(ActorCallHandler {
+        handle: handle.clone(),
+        takes_casts: AtomicBool::new(false),
+        to_message: Box::new(to_message),
+    })
 }
 
 struct ActorCallHandler<M> {
@@ -215,21 +218,28 @@ impl<M: Send + 'static> CallHandler for ActorCallHandler<M> {
                 Ok(message) => message,
                 Err(error) => return call.refuse(&error),
             };
-            if Arc::strong_count(&call) == 1 {
+
+            // A `ReplyTo` holds the only other reference to the call. Without one, the message will
+            // wait in the mailbox while no call is open.
+            let is_cast = Arc::strong_count(&call) == 1;
+            if is_cast {
                 self.takes_casts.store(true, Ordering::SeqCst);
             }
+
             let Err(error) = self.handle.cast(message) else { return call.accepted() };
-            // Reported before the message is dropped. The drop would report that a handler dropped
-            // the request.
-            call.refuse(&match &error {
+            let refusal = match &error {
                 SendError::Full { capacity, .. } => {
                     let reason = format!("the actor's queue of {capacity} messages is full");
                     CallError::Refused(CallRefusal::Overloaded(reason))
                 }
                 SendError::Unavailable { presence, .. } => absent(*presence),
                 _ => CallError::Unavailable(Unavailability::Absent(error.to_string())),
-            });
+            };
+            // Reported before the message is dropped. The drop would report that a handler dropped
+            // the request.
+            call.refuse(&refusal);
         }));
+
         if result.is_err() {
             call.refuse(&CallError::RemotePanic);
         }
@@ -296,8 +306,8 @@ struct ServiceTable {
     is_closed: AtomicBool,
     /// Actors and procedures take no new calls during a drain.
     drain: DrainSignal,
-    /// Counter of open calls of actors and procedures, each of which holds a clone.
-    open: Arc<()>,
+    /// Open calls of actors and procedures.
+    open: OpenCallCounter,
     /// Number of calls of other nodes that were refused for lack of capacity.
     overloaded: AtomicU64,
     /// Callback for changes of the served names.
@@ -307,7 +317,9 @@ struct ServiceTable {
 impl ServiceTable {
     fn notify(&self, change: RegistrationChange) {
         let (RegistrationChange::Served(name) | RegistrationChange::Ended(name)) = &change;
-        if let Some(listener) = self.listener.get().filter(|_| is_announced(name)) {
+        if let Some(listener) = self.listener.get()
+            && is_announced(name)
+        {
             listener(change);
         }
     }
@@ -355,7 +367,7 @@ impl ServiceRegistry {
             quota,
             is_closed: AtomicBool::new(false),
             drain: DrainSignal::default(),
-            open: Arc::default(),
+            open: OpenCallCounter::default(),
             overloaded: AtomicU64::new(0),
             listener: OnceLock::new(),
         }))
@@ -363,7 +375,9 @@ impl ServiceRegistry {
 
     /// Removes all names. A handler may hold this registry, and both would outlive their node.
     pub fn clear(&self) {
-        self.sorted_names().iter().for_each(|name| drop(self.0.entries.remove(name)));
+        for name in self.sorted_names() {
+            self.0.entries.remove(&name);
+        }
     }
 
     /// Returns all names. The order of the table differs between runs.
@@ -445,8 +459,8 @@ impl ServiceRegistry {
     }
 
     /// Counts an open call until the returned value is dropped.
-    pub(super) fn count_open(&self) -> Arc<()> {
-        Arc::clone(&self.0.open)
+    pub(super) fn count_open(&self) -> OpenCallGuard {
+        self.0.open.open()
     }
 
     /// Returns true while actors and procedures take no new calls.
@@ -461,7 +475,7 @@ impl ServiceRegistry {
 
     /// Returns the number of open calls and streams of actors and procedures.
     pub fn open_calls(&self) -> u64 {
-        u64::try_from(Arc::strong_count(&self.0.open) - 1).unwrap_or(u64::MAX)
+        u64::try_from(self.0.open.count()).unwrap_or(u64::MAX)
     }
 
     /// Counts the failure of another node's call, if a lack of capacity is its reason.
@@ -561,10 +575,15 @@ impl ServiceRegistry {
         match self.0.entries.entry(Arc::clone(&name)) {
             Entry::Occupied(_) => return Err(ServeError::Taken(name.to_string())),
             Entry::Vacant(vacant) => {
-                let take = || self.0.quota.take().ok_or(ServeError::Full);
-                let permit = is_announced(&name).then(take).transpose()?;
-                let (drain, makes_calls) = (self.0.drain.clone(), AtomicBool::new(false));
-                let state = Arc::new(ServiceState { drain, makes_calls });
+                let permit = if is_announced(&name) {
+                    Some(self.0.quota.take().ok_or(ServeError::Full)?)
+                } else {
+                    None
+                };
+                let state = Arc::new(ServiceState {
+                    drain: self.0.drain.clone(),
+                    makes_calls: AtomicBool::new(false),
+                });
                 let entry = ServiceEntry {
                     handler,
                     metadata,
@@ -572,6 +591,8 @@ impl ServiceRegistry {
                     state,
                     _permit: permit,
                 };
+
+                // Changes of one name are reported in order, while its entry is locked.
                 let _locked = vacant.insert(entry);
                 if !self.is_draining() {
                     self.0.notify(RegistrationChange::Served(Arc::clone(&name)));
@@ -610,6 +631,7 @@ impl ServiceRegistry {
                 return Err(not_served(name));
             }
         }
+
         entry.calls.fetch_add(1, Ordering::Relaxed);
         Ok(Arc::clone(&entry.handler))
     }

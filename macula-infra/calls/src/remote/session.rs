@@ -71,10 +71,19 @@ impl ProtocolHandler for RemoteService {
 
 /// Response that an outbound request waits for.
 pub(super) enum ExpectedResponse {
-    /// The body of the response, or an error. The call has this timeout, and waits on this runtime.
-    Reply(oneshot::Sender<Result<Bytes, CallError>>, Duration, Handle),
+    /// The body of the response, or an error.
+    Reply {
+        caller: oneshot::Sender<Result<Bytes, CallError>>,
+        timeout: Duration,
+        /// Runtime on which the caller waits.
+        runtime: Handle,
+    },
     /// First the monitored incarnation, then its end.
-    Monitor(Option<oneshot::Sender<Result<u64, CallError>>>, oneshot::Sender<MonitorNotification>),
+    Monitor {
+        /// `None` once the peer has confirmed the monitor.
+        confirmation: Option<oneshot::Sender<Result<u64, CallError>>>,
+        notification: oneshot::Sender<MonitorNotification>,
+    },
 }
 
 /// Calls and monitors of one connection.
@@ -128,22 +137,22 @@ impl Calls {
     fn on_response(&self, id: u64, response: Result<Bytes, CallError>) {
         match self.take(id) {
             // The caller may no longer wait.
-            Some(ExpectedResponse::Reply(caller, _, runtime)) => {
+            Some(ExpectedResponse::Reply { caller, runtime, .. }) => {
                 wake_batch::defer(&runtime, move || drop(caller.send(response)));
             }
-            Some(ExpectedResponse::Monitor(Some(first), _)) => {
+            Some(ExpectedResponse::Monitor { confirmation: Some(confirmation), .. }) => {
                 let dropped = CallError::Interrupted(Interruption::Dropped);
-                drop(first.send(Err(response.err().unwrap_or(dropped))));
+                drop(confirmation.send(Err(response.err().unwrap_or(dropped))));
             }
-            Some(ExpectedResponse::Monitor(None, _)) | None => {}
+            Some(ExpectedResponse::Monitor { confirmation: None, .. }) | None => {}
         }
     }
 
     fn failed(&self, link: &PeerConnection, frame: &Frame) {
         let failure: Result<CallFailure, _> = from_body(&frame.body, link.limits());
         let timeout = match self.outbound.lock().get(&frame.id) {
-            Some(ExpectedResponse::Reply(_, timeout, _)) => *timeout,
-            Some(ExpectedResponse::Monitor(..)) | None => Duration::ZERO,
+            Some(ExpectedResponse::Reply { timeout, .. }) => *timeout,
+            Some(ExpectedResponse::Monitor { .. }) | None => Duration::ZERO,
         };
         let error = match failure {
             Ok(failure) => CallError::from_wire(failure, timeout),
@@ -154,9 +163,10 @@ impl Calls {
 
     /// Reads a response on a stream of its own, for as long as its caller waits.
     async fn on_bulk_response(&self, link: &PeerConnection, about: &Frame, body: BodyReader) {
-        let Some(ExpectedResponse::Reply(mut caller, timeout, _)) = self.take(about.id) else {
+        let Some(ExpectedResponse::Reply { mut caller, timeout, .. }) = self.take(about.id) else {
             return;
         };
+
         let response = match from_body::<BulkReply>(&about.body, link.limits()) {
             Ok(BulkReply { bulk_len }) => tokio::select! {
                 body = body.read(
@@ -168,13 +178,15 @@ impl Calls {
             },
             Err(_error) => Err(ReadError::Truncated),
         };
-        // The caller may no longer wait.
-        drop(caller.send(response.map_err(|error| match error {
+
+        let response = response.map_err(|error| match error {
             ReadError::TooLong { len, max } => CallError::TooLarge { what: "answer", len, max },
             ReadError::Closed(closed) => CallError::lost(&closed),
             ReadError::Overloaded(_) => CallError::Interrupted(Interruption::NoMemory),
             _ => CallError::Interrupted(Interruption::Dropped),
-        })));
+        });
+        // The caller may no longer wait.
+        drop(caller.send(response));
     }
 
     pub(super) fn is_peer_draining(&self) -> bool {
@@ -204,11 +216,16 @@ impl Calls {
             Ok(watched) => watched,
             Err(error) => return self.inbound.refuse(link, id, &error),
         };
+
         let confirmation = MonitorConfirmation { incarnation };
         self.inbound.put(link, (MONITORING, HeaderFlags::default(), id), &confirmation, false);
+
         let Some(me) = self.me.upgrade() else { return };
+        // The lock is held from before the spawn, so the task cannot remove its entry before the
+        // entry exists.
         let mut monitors = self.monitors.lock();
-        let (peer, guard) = (Arc::clone(link), link.acquire_for_peer());
+        let peer = Arc::clone(link);
+        let guard = link.acquire_for_peer();
         let task = tokio::spawn(async move {
             let notification = MonitorNotification::new(incarnation, ended.await.as_ref());
             me.inbound.put(&peer, (DOWN, HeaderFlags::default(), id), &notification, false);
@@ -231,6 +248,7 @@ impl Calls {
             let reason = format!("the maximum of {MONITORS_MAX} monitors of one node is reached");
             return Err(CallError::Refused(CallRefusal::Busy(reason)));
         }
+
         self.served.authorize_call(link.peer(), &request.to)?;
         self.served.watch(&request.to, request.incarnation)
     }
@@ -239,23 +257,24 @@ impl Calls {
     fn monitoring(&self, link: &PeerConnection, frame: &Frame) {
         let confirmation: Result<MonitorConfirmation, _> = from_body(&frame.body, link.limits());
         let mut outbound = self.outbound.lock();
-        if let Some(ExpectedResponse::Monitor(first, _)) = outbound.get_mut(&frame.id)
-            && let Some(first) = first.take()
+        if let Some(ExpectedResponse::Monitor { confirmation: sender, .. }) =
+            outbound.get_mut(&frame.id)
+            && let Some(sender) = sender.take()
         {
             let incarnation = confirmation.map(|confirmation| confirmation.incarnation);
             let not_understood = |error: BodyError| CallError::NotUnderstood(error.to_string());
-            drop(first.send(incarnation.map_err(not_understood)));
+            drop(sender.send(incarnation.map_err(not_understood)));
         }
     }
 
     /// Handles the end of an actor that this node monitors.
     fn down(&self, link: &PeerConnection, frame: &Frame) {
-        if let Some(ExpectedResponse::Monitor(_, last)) = self.take(frame.id)
+        if let Some(ExpectedResponse::Monitor { notification, .. }) = self.take(frame.id)
             && let Ok(ended) = from_body::<MonitorNotification>(&frame.body, link.limits())
         {
             // The last responses of the actor come first.
             wake_batch::flush();
-            drop(last.send(ended));
+            drop(notification.send(ended));
         }
     }
 }
@@ -314,15 +333,20 @@ impl ConnectionHandler for Calls {
         let outbound = std::mem::take(&mut *self.outbound.lock());
         for response in outbound.into_values() {
             match response {
-                ExpectedResponse::Reply(caller, ..) => drop(caller.send(Err(lost(link)))),
+                ExpectedResponse::Reply { caller, .. } => drop(caller.send(Err(lost(link)))),
                 // A monitor sees from its dropped sender that no notification will come.
-                ExpectedResponse::Monitor(first, _) => {
-                    drop(first.map(|first| first.send(Err(lost(link)))));
+                ExpectedResponse::Monitor { confirmation, .. } => {
+                    if let Some(confirmation) = confirmation {
+                        drop(confirmation.send(Err(lost(link))));
+                    }
                 }
             }
         }
+
         self.inbound.close();
         let monitors = std::mem::take(&mut *self.monitors.lock());
-        monitors.into_values().for_each(|(task, _)| task.abort());
+        for (task, _guard) in monitors.into_values() {
+            task.abort();
+        }
     }
 }

@@ -37,12 +37,20 @@ impl<R> Broadcast<R> {
             let not_found = lookup_error.map(|error| Unavailability::NotFound(error.to_string()));
             return Err(CallError::Unavailable(not_found.unwrap_or_else(|| target.no_provider())));
         }
+
         let call = |node: NodeId| -> BoxFuture<'static, _> {
-            let (names, target, body) = (names.clone(), target.clone(), body.clone());
+            let names = names.clone();
+            let target = target.clone();
+            let body = body.clone();
             Box::pin(async move { (node, names.call_node(node, 1, &target, &body).await) })
         };
         let responses = providers.into_iter().map(|provider| call(provider.node)).collect();
-        let lookup_error = lookup_error.filter(|_| !names.is_alone());
+
+        // A node without a mesh needs no directory to know all providers.
+        let lookup_error = match lookup_error {
+            Some(_) if names.is_alone() => None,
+            error => error,
+        };
         let len_max = names.calling().body_len_max();
         Ok(Self { responses, lookup_error, len_max, _response: PhantomData })
     }

@@ -119,10 +119,14 @@ impl Rpc {
     ) -> Result<Advertisement, ServeError> {
         let Options { idempotent, metadata, .. } = options;
         let too_long = ServeError::MetadataTooLong { len: metadata.len(), max: METADATA_LEN_MAX };
+        if metadata.len() > METADATA_LEN_MAX {
+            return Err(too_long);
+        }
         let description = Description { idempotent: *idempotent, metadata: metadata.clone() };
-        let encoded = description.encode().filter(|_| metadata.len() <= METADATA_LEN_MAX);
+        let encoded = description.encode().ok_or(too_long)?;
+
         let served = &self.0.names.calling().served;
-        Ok(Advertisement(served.put(procedure(topic), handler, encoded.ok_or(too_long)?)?))
+        served.put(procedure(topic), handler, encoded).map(Advertisement)
     }
 
     /// Waits until the directory has all current advertisements of this node, which may never happen.
@@ -203,6 +207,7 @@ impl Rpc {
         };
         let response = call.request(body).await;
         let took = TokioClock.now().saturating_duration_since(began);
+
         let response = response.and_then(|response| decode(&response, self.body_len_max()));
         self.0.metrics.record(took, &response);
         response

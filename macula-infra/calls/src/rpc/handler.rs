@@ -64,12 +64,14 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
         let level_max = if self.0.concurrency_max == 1 { 0 } else { NESTING_LEVEL_MAX };
         let level = task.call().nesting_level().min(level_max);
         let queue_max = if level < NESTING_LEVEL_MAX { self.0.queue_max } else { 0 };
+
         let new = || ConcurrencyLimit::new(self.0.concurrency_max, queue_max);
         let (decision, ended) =
             self.0.limits.lock().entry(level).or_insert_with(new).enter(caller, task, is_over);
         for task in ended {
             task.call().refuse(&task.call().timed_out());
         }
+
         let overloaded = |task: &T, reason: String| {
             task.call().refuse(&CallError::Refused(CallRefusal::Overloaded(reason)));
         };
@@ -111,9 +113,14 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
     }
 
     fn handle(&self, caller: NodeId, level: u8, task: T) -> BoxFuture<'static, ()> {
-        let (pool, call) = (Self(Arc::clone(&self.0)), Arc::clone(task.call()));
-        let mut permit =
-            ProcedurePermit { pool, caller, level, call, phase: HandlerPhase::Spawned };
+        let mut permit = ProcedurePermit {
+            pool: Self(Arc::clone(&self.0)),
+            caller,
+            level,
+            call: Arc::clone(task.call()),
+            phase: HandlerPhase::Spawned,
+        };
+
         Box::pin(async move {
             permit.phase = HandlerPhase::Running;
             if permit.call.is_over() {
@@ -164,12 +171,14 @@ impl<T: ProcedureTask> Drop for ProcedurePermit<T> {
             HandlerPhase::Running => self.call.fail(&CallError::Interrupted(Interruption::Dropped)),
             HandlerPhase::Finished => {}
         }
+
         // A runtime that ends drops each new task at once, so further starts would recurse through the whole queue.
         let reserve = match self.phase {
             HandlerPhase::Spawned => |_: &HandlerTasks| Err(AdminError::Unavailable),
             HandlerPhase::Running | HandlerPhase::Finished => HandlerTasks::reserve_successor,
         };
-        self.pool.run(self.level, self.pool.leave(self.caller, self.level), reserve);
+        let next = self.pool.leave(self.caller, self.level);
+        self.pool.run(self.level, next, reserve);
     }
 }
 

@@ -184,7 +184,8 @@ impl ProcedureBuilder<'_> {
     #[doc(hidden)]
     pub fn options(mut self, options: Options) -> Self {
         let Options { idempotent, concurrency_max, queue_max, metadata } = options;
-        let (set, default) = (&mut self.options, Options::default());
+        let set = &mut self.options;
+        let default = Options::default();
         set_unless_default(&mut set.idempotent, idempotent, &default.idempotent);
         set_unless_default(&mut set.concurrency_max, concurrency_max, &default.concurrency_max);
         set_unless_default(&mut set.queue_max, queue_max, &default.queue_max);

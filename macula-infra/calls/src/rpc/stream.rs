@@ -169,6 +169,7 @@ impl<T: Serialize + Sync> StreamSender<T> {
     pub async fn send(&mut self, item: &T) -> Result<(), CallError> {
         let endpoint = &self.half.endpoint;
         let result = match endpoint.encode(item, &mut self.buffer) {
+            // Most items need no wait, and so no boxed future.
             Ok(()) => match endpoint.try_send(&self.buffer) {
                 Ok(()) => Ok(()),
                 Err(ItemSendError::Ended(reason)) => Err(reason),
@@ -178,6 +179,7 @@ impl<T: Serialize + Sync> StreamSender<T> {
             },
             Err(error) => Err(error),
         };
+
         if self.buffer.capacity() > BUFFER_LEN_MAX {
             self.buffer = BytesMut::new();
         }
@@ -273,9 +275,11 @@ async fn open_at(
         let requesting = request(names, target, node, left);
         let requested = tokio::time::timeout_at(target.deadline.into(), requesting).await;
         let (sender, receiver) = requested.map_err(|_elapsed| CallError::queue_full(node))??;
+
         let endpoint = &sender.half.endpoint;
         let accepted = tokio::time::timeout_at(target.deadline.into(), endpoint.accepted()).await;
         accepted.unwrap_or(Err(CallError::TimedOut { within: target.timeout }))?;
+
         drop(tokio::spawn(Arc::clone(endpoint).enforce_limits()));
         Ok((sender, receiver))
     };
@@ -289,11 +293,14 @@ async fn request(
     node: NodeId,
     left: usize,
 ) -> Result<UntypedHalves, CallError> {
+    // The timeout of the call limits only idle time. The whole stream ends with the outer call, if
+    // there is one.
     let deadline =
         Context::current().map_or_else(|| TokioClock.now() + WAIT_MAX, |outer| outer.deadline());
     let timeouts = StreamTimeouts { deadline, idle: target.timeout };
     let context = names.calling();
     let depth = nested_depth();
+
     if node == context.node() {
         context.served.authorize_own_call(&target.name)?;
         let [opener, acceptor] = StreamEndpoint::pair(timeouts);
@@ -301,14 +308,18 @@ async fn request(
             .submit(&context.served, &target.name);
         return Ok(halves(&opener, None));
     }
+
     names.connected(node, left, target).await?;
     let guard = context.link(node).await?;
     let link = Arc::clone(guard.link());
+
     let unsupported = || CallError::Unsupported("streams".to_owned());
     let streams = link.session::<ConnectionStreams>(FIRST_KIND).ok_or_else(unsupported)?;
-    let (id, transport) = (streams.next_id(), StreamTransport::Link(guard));
+    let id = streams.next_id();
+    let transport = StreamTransport::Link(guard);
     let endpoint = StreamEndpoint::new(id, None, transport, timeouts);
     let halves = halves(&endpoint, Some(streams.add(&link, &endpoint)?));
+
     let request = StreamOpenRequest {
         to: &target.name,
         within_ms: millis(deadline.saturating_duration_since(TokioClock.now())),

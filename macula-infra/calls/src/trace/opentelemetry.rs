@@ -14,6 +14,7 @@ pub(super) fn outgoing(span: &Span, parent: Option<&str>) -> Option<String> {
     if let Some(parent) = parent.and_then(read).filter(|parent| parent.trace_id() != around) {
         set_parent(span, parent);
     }
+
     let context = span.context();
     let context = context.span().span_context().clone();
     context.is_valid().then(|| {

@@ -38,7 +38,7 @@ fn ask(
     if let Some(lookup) = &cached.start {
         cache.finish(lookup, truth.to_vec(), None);
     }
-    let found = cached.wait.map_or(cached.known, |(result, _)| result.borrow().clone().unwrap());
+    let found = cached.wait.map_or(cached.known, |wait| wait.result.borrow().clone().unwrap());
     (found.nodes.to_vec(), cached.start.is_some())
 }
 
@@ -83,7 +83,7 @@ fn callers_share_a_lookup_unless_it_began_before_their_call() {
     // The newer lookup ends first, and the older one does not replace its result.
     cache.finish(&later.start.unwrap(), vec![node(2)], None);
     cache.finish(&first, vec![node(1)], None);
-    for (result, _) in [joined.wait.unwrap(), later.wait.unwrap()] {
+    for result in [joined.wait.unwrap().result, later.wait.unwrap().result] {
         assert_eq!(*result.borrow().clone().unwrap().nodes, [node(2)]);
     }
 }
@@ -146,7 +146,7 @@ fn slow_or_failed_lookup_leaves_known_nodes_to_callers() {
     let (recent, now) = (Freshness::Within(ms(1_500)), start + ms(5_000));
     let first = cache.get(now, "!a", recent);
     let second = cache.get(now + ms(2_000), "!a", recent);
-    assert_eq!(second.wait.unwrap().1, Some(now + SLOW_AFTER), "a later caller waits again");
+    assert_eq!(second.wait.unwrap().until, Some(now + SLOW_AFTER), "a later caller waits again");
     cache.finish(
         &first.start.unwrap(),
         Vec::new(),

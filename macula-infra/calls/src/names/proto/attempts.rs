@@ -1,4 +1,13 @@
 //! State machine of one call: its attempts, and the end.
+//!
+//! # Invariants
+//!
+//! - Each attempt is in `in_flight` until the load balancer learns its end, which happens once.
+//! - `attempts` never exceeds the maximum. An attempt that was skipped, or that has not reached its
+//!   provider, is subtracted again.
+//! - A provider gets the request a second time only if it was missing, and so has not taken it.
+//! - While an attempt is under way, and once one may have run, only idempotent providers get the
+//!   request.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -120,20 +129,21 @@ impl CallAttempts {
     /// Starts the call.
     pub(crate) fn start(&mut self, now: Instant, balancer: &mut LoadBalancer) -> CallStep {
         let reason = self.next_reason.unwrap_or(AttemptReason::First);
-        match self.start_attempt(now, balancer, reason, self.may_have_run) {
-            Ok(node) => {
-                let is_idempotent = self.plan.candidates.iter().all(|one| one.is_idempotent);
-                self.may_hedge = self.plan.hedges && is_idempotent;
-                // A call with a fixed provider moves only if that provider is silent.
-                self.is_hedged |= matches!(self.plan.balance, Balance::Sticky(_) | Balance::First);
-                if self.may_hedge && self.attempts < self.plan.attempts_max {
-                    let after = balancer.slow_after(&self.plan.procedure);
-                    self.hedge_at = Some(now + after.unwrap_or(SILENT_AFTER));
-                }
-                CallStep::Ask(node)
-            }
-            Err(error) => CallStep::Refuse(error),
+        let node = match self.start_attempt(now, balancer, reason, self.may_have_run) {
+            Ok(node) => node,
+            Err(error) => return CallStep::Refuse(error),
+        };
+
+        let is_idempotent = self.plan.candidates.iter().all(|one| one.is_idempotent);
+        self.may_hedge = self.plan.hedges && is_idempotent;
+        // A call with a fixed provider moves only if that provider is silent.
+        self.is_hedged |= matches!(self.plan.balance, Balance::Sticky(_) | Balance::First);
+        if self.may_hedge && self.attempts < self.plan.attempts_max {
+            let after = balancer.slow_after(&self.plan.procedure);
+            self.hedge_at = Some(now + after.unwrap_or(SILENT_AFTER));
         }
+
+        CallStep::Ask(node)
     }
 
     /// Returns true if a call that has run out of providers may go on with further ones.
@@ -174,6 +184,7 @@ impl CallAttempts {
     ) -> CallStep {
         let ended = self.in_flight.extract_if(.., |pick| pick.node == node).next();
         let Some(pick) = ended else { return CallStep::Wait };
+
         let (mut outcome, may_have_run) = result.outcome();
         let is_unreached = result == AttemptResult::Lost { may_have_run: false };
         let is_missing = is_unreached || result == AttemptResult::Skipped { is_temporary: true };
@@ -183,38 +194,53 @@ impl CallAttempts {
             // A call counts against a provider once.
             outcome = CallOutcome::Unknown;
         }
+
         if is_unreached || matches!(result, AttemptResult::Skipped { .. }) {
+            // The provider has had no work. If no other has had any, the next attempt is a first
+            // one again.
             self.attempts -= 1;
-            self.next_reason = self.next_reason.and(Some(AttemptReason::Move));
+            if self.next_reason.is_some() {
+                self.next_reason = Some(AttemptReason::Move);
+            }
         } else if matches!(result, AttemptResult::Lost { .. }) {
             self.next_reason = Some(AttemptReason::Move);
         } else {
             self.next_reason = Some(AttemptReason::Retry);
         }
+
         balancer.ended(now, &self.plan.procedure, &pick, outcome);
         if result == AttemptResult::Answered {
             self.end_all(now, balancer, CallOutcome::Overtaken);
             self.is_final = true;
             return CallStep::Return;
         }
+
         self.may_have_run |= may_have_run;
         let is_refused = matches!(result, AttemptResult::Failed { is_fault: false, .. });
-        self.is_final |=
-            result == AttemptResult::Final || (is_refused && self.plan.balance == Balance::First);
+        // The providers of `Balance::First` have a state, so a refusal moves no call to another one.
+        let must_stay = is_refused && self.plan.balance == Balance::First;
+        self.is_final |= result == AttemptResult::Final || must_stay;
+
         if !self.in_flight.is_empty() {
-            self.hedge_at.take_if(|_| self.is_final);
+            if self.is_final {
+                self.hedge_at = None;
+            }
             return CallStep::Wait;
         }
         self.hedge_at = None;
         if self.is_final {
             return CallStep::Return;
         }
+
+        // A request that may have run is repeated only if both providers are idempotent: this one
+        // and the next.
         let repeats_all = planted!(balancer.bug, super::bug::BalancerDefect::RepeatsAll);
         let only_idempotent = self.may_have_run && !repeats_all;
         if may_have_run && only_idempotent && !self.is_idempotent(node) {
             self.is_final = true;
             return CallStep::Return;
         }
+
         let Some(reason) = self.next_reason else { return self.start(now, balancer) };
         let next = self.start_attempt(now, balancer, reason, only_idempotent);
         self.schedule_check(now, balancer);
@@ -227,25 +253,29 @@ impl CallAttempts {
         if self.hedge_at.is_none_or(|at| now < at) {
             return CallStep::Wait;
         }
-        let hedge = match std::mem::replace(&mut self.is_hedged, true) {
-            false => self.start_attempt(now, balancer, AttemptReason::Hedge, true),
-            true => Err(SelectError::NoProvider),
+
+        let hedge = if self.is_hedged {
+            Err(SelectError::NoProvider)
+        } else {
+            self.is_hedged = true;
+            self.start_attempt(now, balancer, AttemptReason::Hedge, true)
         };
         let is_silent = self.silent_at(balancer).is_none_or(|at| at <= now);
         let asked = match hedge {
             Err(_none) if is_silent => self.start_attempt(now, balancer, AttemptReason::Move, true),
             hedge => hedge,
         };
+
         self.schedule_check(now, balancer);
         asked.map_or(CallStep::Wait, CallStep::Ask)
     }
 
     /// Schedules the next check for silent providers, if another one may be tried.
     fn schedule_check(&mut self, now: Instant, balancer: &LoadBalancer) {
-        let is_another = !self.in_flight.is_empty() && self.attempts < self.plan.attempts_max;
+        let may_try_another = !self.in_flight.is_empty() && self.attempts < self.plan.attempts_max;
         let silent_at = self.silent_at(balancer).filter(|at| *at > now);
         self.hedge_at =
-            (self.may_hedge && is_another).then(|| silent_at.unwrap_or(now + RETRY_DELAY));
+            (self.may_hedge && may_try_another).then(|| silent_at.unwrap_or(now + RETRY_DELAY));
     }
 
     /// Returns the time of the next check whether to try another provider.
@@ -299,15 +329,19 @@ impl CallAttempts {
         if self.attempts >= self.plan.attempts_max {
             return Err(SelectError::NoProvider);
         }
-        let may = |one: &CandidateProvider| {
+
+        let is_eligible = |one: &CandidateProvider| {
             !self.tried.contains(&one.node) && (one.is_idempotent || !only_idempotent)
         };
         let CallPlan { procedure, balance, candidates, .. } = &self.plan;
-        let untried = match candidates.iter().all(may) {
-            true => candidates,
-            false => &candidates.iter().copied().filter(may).collect(),
+        // A first attempt usually may go to all candidates, and then needs no copy of them.
+        let untried = if candidates.iter().all(is_eligible) {
+            candidates
+        } else {
+            &candidates.iter().copied().filter(is_eligible).collect()
         };
         let pick = balancer.choose(now, procedure, balance, untried, reason)?;
+
         self.tried.push(pick.node);
         self.attempts += 1;
         self.in_flight.push(pick);

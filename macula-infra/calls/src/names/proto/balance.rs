@@ -92,9 +92,10 @@ fn better_of_two(choices: &[Choice], entropy: &mut SeededRng) -> Option<Choice> 
     // Another one, each with the same chance.
     let second = usize::try_from(entropy.gen_range(count.saturating_sub(1))).unwrap_or_default();
     let second = if second >= first { second + 1 } else { second };
-    let (first, second) = (choices.get(first).copied(), choices.get(second).copied());
-    match (first, second) {
-        (Some(one), Some(other)) if other.is_cheaper_than(&one) => Some(other),
-        (one, _) => one,
+
+    let first = *choices.get(first)?;
+    match choices.get(second) {
+        Some(second) if second.is_cheaper_than(&first) => Some(*second),
+        _ => Some(first),
     }
 }

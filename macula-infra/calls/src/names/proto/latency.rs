@@ -24,8 +24,11 @@ const SAMPLES_MIN: usize = 16;
 /// The latency of one provider: what it is now, and the shortest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Latency {
+    /// Smoothed latency, and the time of its last change.
     smoothed: Option<(Duration, Instant)>,
+    /// Shortest latency of the current period, and the beginning of that period.
     floor: Option<(Duration, Instant)>,
+    /// Shortest latency of the previous period.
     floor_before: Option<Duration>,
 }
 
@@ -37,6 +40,7 @@ impl Latency {
             _ => latency,
         };
         self.smoothed = Some((smoothed, now));
+
         self.floor = match self.floor {
             Some((floor, since)) if now < since + FLOOR_TTL => Some((floor.min(latency), since)),
             before => {
@@ -56,7 +60,8 @@ impl Latency {
     pub(crate) fn current(&self, now: Instant) -> Option<Duration> {
         let (smoothed, at) = self.smoothed?;
         let age_max = smoothed.saturating_mul(OUTDATED_AFTER_FACTOR).max(OUTDATED_AFTER_MIN);
-        self.smoothed(now).filter(|_| now.saturating_duration_since(at) < age_max)
+        let is_outdated = now.saturating_duration_since(at) >= age_max;
+        if is_outdated { None } else { self.smoothed(now) }
     }
 
     /// Returns the last latency. The value decays, so that a slow provider is tried again.
@@ -90,11 +95,13 @@ impl Latencies {
             self.samples.pop_front();
         }
         self.samples.push_back(latency);
+
         self.since += 1;
         if self.samples.len() >= SAMPLES_MIN && self.since >= SAMPLES_MIN {
             let mut samples = Vec::from(self.samples.clone());
             let (_, slow, _) = samples.select_nth_unstable(self.samples.len() * 95 / 100);
-            (self.slow, self.since) = (Some(*slow), 0);
+            self.slow = Some(*slow);
+            self.since = 0;
         }
     }
 

@@ -193,6 +193,7 @@ impl LoadBalancer {
     ) -> Result<Pick, SelectError> {
         let ignores_open_circuit = planted!(self.bug, super::bug::BalancerDefect::AsksTheOpen);
         let is_free = planted!(self.bug, super::bug::BalancerDefect::SpendsNothing);
+
         self.sweep(now);
         evict_if_full(&mut self.procedures, PROCEDURES_MAX, procedure, |entry| entry.used);
         let entry = self.procedures.entry(Arc::clone(procedure)).or_insert_with(|| Procedure {
@@ -202,9 +203,11 @@ impl LoadBalancer {
             used: now,
         });
         entry.used = now;
+
         let silent_after = entry.silent_after();
-        let (mut choices, mut crashing, mut error) =
-            (Vec::new(), Vec::new(), SelectError::NoProvider);
+        let mut choices = Vec::new();
+        let mut crashing = Vec::new();
+        let mut error = SelectError::NoProvider;
         for candidate in candidates {
             let provider = entry.provider(now, candidate.node);
             let is_probe = match provider.breaker.admission(now) {
@@ -221,6 +224,7 @@ impl LoadBalancer {
                 error = SelectError::NoBudget;
                 continue;
             }
+
             let is_local = candidate.node == self.node;
             let floor = if is_local { Some(Duration::ZERO) } else { provider.latency.floor() };
             // Other callers have not seen the crashes, and all have to agree on the provider.
@@ -228,15 +232,21 @@ impl LoadBalancer {
                 Balance::Sticky(_) | Balance::First => CircuitDecision::Free,
                 _ => provider.crashes.admission(now),
             };
-            let is_crashing = matches!(crashes, CircuitDecision::Closed(_));
-            (if is_crashing { &mut crashing } else { &mut choices }).push(Choice {
+            let choice = Choice {
                 node: candidate.node,
                 outstanding: provider.outstanding,
                 latency: provider.latency.current(now),
                 floor,
                 is_probe: is_probe || crashes == CircuitDecision::Probe,
-            });
+            };
+            if matches!(crashes, CircuitDecision::Closed(_)) {
+                crashing.push(choice);
+            } else {
+                choices.push(choice);
+            }
         }
+
+        // The requests may cause the crashes, so a crashing provider is better than none.
         let choices = if choices.is_empty() { crashing } else { choices };
         let choice = pick(balance, &choices, entry.last, &mut self.entropy).ok_or(error)?;
         entry.last = Some(choice.node);
@@ -256,9 +266,11 @@ impl LoadBalancer {
         {
             return;
         }
+
         let Some(entry) = self.procedures.get_mut(procedure) else { return };
         let silent_after = entry.silent_after();
         let Some(provider) = entry.providers.get_mut(&pick.node) else { return };
+
         provider.outstanding = provider.outstanding.saturating_sub(1);
         let is_silent = provider.is_silent(now, silent_after);
         provider.record_crash(now, pick, outcome);
@@ -268,14 +280,18 @@ impl LoadBalancer {
             // No request is left that the provider could answer.
             provider.unanswered_since = None;
         }
+
         let took = now.saturating_duration_since(pick.started_at);
         let is_fault = match outcome {
             CallOutcome::Succeeded => {
-                if std::mem::replace(&mut provider.has_responded, true) {
+                // The first latency may include a dial.
+                if provider.has_responded {
                     provider.latency.sample(now, took);
                 }
+                provider.has_responded = true;
                 entry.latencies.sample(took);
-                return provider.breaker.succeeded(pick.is_probe);
+                provider.breaker.succeeded(pick.is_probe);
+                return;
             }
             CallOutcome::Failed | CallOutcome::Lost => true,
             // An earlier timeout says nothing about the provider.
@@ -290,6 +306,7 @@ impl LoadBalancer {
             }
             CallOutcome::Crashed | CallOutcome::Skipped | CallOutcome::Unknown => false,
         };
+
         if is_fault {
             provider.breaker.failed(now, pick.is_probe);
         } else {
@@ -360,7 +377,9 @@ fn evict_if_full<K: Ord + Clone, V>(
 ) {
     if table.len() >= len_max && !table.contains_key(key) {
         let oldest = table.iter().min_by_key(|(_, entry)| used(entry)).map(|(key, _)| key.clone());
-        oldest.and_then(|key| table.remove(&key));
+        if let Some(oldest) = oldest {
+            table.remove(&oldest);
+        }
     }
 }
 
@@ -404,7 +423,9 @@ impl ProviderHealth {
     ) -> Pick {
         let is_silent = self.is_silent(now, silent_after);
         self.unanswered_since.get_or_insert(now);
-        (self.used, self.outstanding) = (now, self.outstanding.saturating_add(1));
+        self.used = now;
+        self.outstanding = self.outstanding.saturating_add(1);
+
         match reason {
             AttemptReason::First => self.budget.deposit(),
             AttemptReason::Move if !is_silent => {}
@@ -412,13 +433,16 @@ impl ProviderHealth {
                 self.budget.withdraw();
             }
         }
-        let [is_probe, is_crash_probe] = [&mut self.breaker, &mut self.crashes].map(|circuit| {
+
+        let begin_probe = |circuit: &mut Breaker| {
             let is_probe = circuit.admission(now) == CircuitDecision::Probe;
             if is_probe {
                 circuit.probe();
             }
             is_probe
-        });
+        };
+        let is_probe = begin_probe(&mut self.breaker);
+        let is_crash_probe = begin_probe(&mut self.crashes);
         Pick { node, is_probe, is_crash_probe, started_at: now }
     }
 }

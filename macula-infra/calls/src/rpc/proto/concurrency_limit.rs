@@ -1,4 +1,10 @@
 //! Concurrency limit with a bounded queue, both shared fairly by the callers.
+//!
+//! # Invariants
+//!
+//! - `waiting` has no empty queue, and each of its callers is in `turns` exactly once.
+//! - `waiting_len` is the length of all queues together, and at most `waiting_max`.
+//! - The tasks of one caller start in the order of their arrival.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -77,13 +83,17 @@ impl<C: Ord + Copy, T> ConcurrencyLimit<C, T> {
         if !self.waiting.contains_key(&caller) && self.running.take(caller, 1) {
             return (ConcurrencyDecision::Runs(task), over);
         }
-        if self.waiting_len >= self.waiting_max {
-            over.extend(self.remove_next_over(&is_over));
+
+        if self.waiting_len >= self.waiting_max
+            && let Some(task) = self.remove_next_over(&is_over)
+        {
+            over.push(task);
         }
         if self.waiting_len < self.waiting_max {
             self.push(caller, task);
             return (ConcurrencyDecision::Waits, over);
         }
+
         let decision = match self.displace(caller) {
             Some(displaced) => {
                 self.push(caller, task);
@@ -97,11 +107,13 @@ impl<C: Ord + Copy, T> ConcurrencyLimit<C, T> {
     /// Ends a task of a caller. Returns the next one from the queue, which then runs.
     pub(crate) fn leave(&mut self, caller: C) -> Option<(C, T)> {
         self.running.release(caller, 1);
+
         let Self { running, turns, .. } = self;
         // Few callers can be at their share, so the search is short.
         let below_share = turns.iter().position(|next| running.is_fair(*next, 1));
         let any = || turns.iter().position(|next| running.has_capacity(*next, 1));
         let turn = below_share.or_else(any)?;
+
         let next = turns.remove(turn)?;
         running.take(next, 1);
         let task = self.pop(next, VecDeque::pop_front)?;

@@ -121,7 +121,7 @@ pub(crate) struct StreamSide<E> {
     /// Length of the items in the inbox, in bytes.
     inbox_len: usize,
     /// True after the other side has finished sending.
-    is_finished: bool,
+    has_peer_finished: bool,
     /// True after the other side has accepted the stream.
     is_accepted: bool,
     end: Option<Result<(), E>>,
@@ -137,7 +137,7 @@ impl<E: Clone> StreamSide<E> {
             read: CreditGrant::default(),
             inbox: VecDeque::new(),
             inbox_len: 0,
-            is_finished: false,
+            has_peer_finished: false,
             is_accepted: false,
             end: None,
         };
@@ -187,7 +187,9 @@ impl<E: Clone> StreamSide<E> {
     /// Finishes sending. Returns true if this side had not finished before and the stream is still
     /// open.
     pub(crate) const fn finish(&mut self) -> bool {
-        !std::mem::replace(&mut self.has_finished, true) && self.end.is_none()
+        let was_sending = !self.has_finished;
+        self.has_finished = true;
+        was_sending && self.end.is_none()
     }
 
     /// Adds an item from the other side.
@@ -199,9 +201,10 @@ impl<E: Clone> StreamSide<E> {
         if self.end.is_some() {
             return Ok(());
         }
-        if self.is_finished || !self.receiving.spend(item.len()) {
+        if self.has_peer_finished || !self.receiving.spend(item.len()) {
             return Err(Overrun);
         }
+
         self.inbox_len += item.len();
         let is_copied = self.inbox.len() >= COPY_AT && item.len() <= COPY_LEN_MAX;
         self.inbox.push_back(if is_copied { Bytes::copy_from_slice(&item) } else { item });
@@ -213,22 +216,26 @@ impl<E: Clone> StreamSide<E> {
         let Some(item) = self.inbox.pop_front() else {
             return match &self.end {
                 Some(end) => StreamReadResult::Over(end.clone()),
-                None if self.is_finished => StreamReadResult::Over(Ok(())),
+                None if self.has_peer_finished => StreamReadResult::Over(Ok(())),
                 None => StreamReadResult::Nothing,
             };
         };
+
         self.inbox_len -= item.len();
         self.read.items += 1;
         let len = u32::try_from(item.len()).unwrap_or(u32::MAX);
         self.read.bytes = self.read.bytes.saturating_add(len);
+
         let is_due =
             self.read.items >= WINDOW.items / GRANTS || self.read.bytes >= WINDOW.bytes / GRANTS;
-        let grant = (is_due && self.end.is_none() && !self.is_finished).then(|| {
-            let grant = std::mem::take(&mut self.read);
-            self.receiving.grant(grant);
-            grant
-        });
-        StreamReadResult::Item(item, grant)
+        let expects_items = self.end.is_none() && !self.has_peer_finished;
+        if !is_due || !expects_items {
+            return StreamReadResult::Item(item, None);
+        }
+
+        let grant = std::mem::take(&mut self.read);
+        self.receiving.grant(grant);
+        StreamReadResult::Item(item, Some(grant))
     }
 
     /// Returns the memory that the unread items take, in bytes.
@@ -238,7 +245,7 @@ impl<E: Clone> StreamSide<E> {
 
     /// Notes that the other side has finished sending.
     pub(crate) const fn finished(&mut self) {
-        self.is_finished = true;
+        self.has_peer_finished = true;
     }
 
     /// Ends the stream. Returns false if it had ended before: the first end counts.

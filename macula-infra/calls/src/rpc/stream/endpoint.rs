@@ -95,14 +95,15 @@ impl StreamEndpoint {
         transport: StreamTransport,
         timeouts: StreamTimeouts,
     ) -> Arc<Self> {
-        let purpose = if credit.is_none() { MemoryPurpose::Response } else { MemoryPurpose::Call };
+        let is_opener = credit.is_none();
+        let purpose = if is_opener { MemoryPurpose::Response } else { MemoryPurpose::Call };
         let memory = match &transport {
             StreamTransport::Link(guard) => Some(guard.link().memory().empty_permit(purpose)),
             StreamTransport::Local(_) => None,
         };
         Arc::new(Self {
             id,
-            is_opener: credit.is_none(),
+            is_opener,
             side: Mutex::new(StreamSide::new(credit)),
             changed: Notify::new(),
             transport,
@@ -116,14 +117,16 @@ impl StreamEndpoint {
 
     /// Creates both endpoints of a stream on this node: first that of the opener.
     pub(super) fn pair(timeouts: StreamTimeouts) -> [Arc<Self>; 2] {
-        let ends = [None, Some(WINDOW)]
-            .map(|credit| Self::new(0, credit, StreamTransport::Local(OnceLock::new()), timeouts));
-        for (from, to) in ends.iter().zip(ends.iter().rev()) {
+        let opener = Self::new(0, None, StreamTransport::Local(OnceLock::new()), timeouts);
+        let acceptor =
+            Self::new(0, Some(WINDOW), StreamTransport::Local(OnceLock::new()), timeouts);
+
+        for (from, to) in [(&opener, &acceptor), (&acceptor, &opener)] {
             if let StreamTransport::Local(other) = &from.transport {
                 drop(other.set(Arc::downgrade(to)));
             }
         }
-        ends
+        [opener, acceptor]
     }
 
     /// Changes the memory of the stream to that for `unread_len` bytes of unread items.
@@ -150,6 +153,7 @@ impl StreamEndpoint {
         if self.is_opener {
             return self.cancel(reason);
         }
+
         let failure = Some(reason.to_wire());
         if self.end(Err(reason)) {
             self.send_frame(END, &StreamEnd { failure });
@@ -216,12 +220,14 @@ impl StreamEndpoint {
         let arrived = items.try_for_each(|item| side.arrived(item));
         let resized = self.count_memory(before, side.unread_len());
         drop(side);
+
         if let Err(over) = resized {
             self.end_over_budget(over);
         }
         if arrived.is_err() {
             self.close_overrun();
         }
+
         // The reader waits only while there is no item.
         if before == 0 {
             self.changed.notify_waiters();
@@ -242,16 +248,15 @@ impl StreamEndpoint {
     /// Handles a frame without items from the other endpoint.
     pub(super) fn frame(self: &Arc<Self>, kind: MessageKind, body: &[u8]) {
         let limits = Limits::for_body(CONTROL_LEN_MAX);
-        let is_legal = match kind {
+        match kind {
             CREDIT => {
                 self.record_progress();
-                let credit = from_body::<CreditGrant>(body, &limits);
-                credit.map(|credit| self.side.lock().granted(credit)).is_ok()
+                match from_body::<CreditGrant>(body, &limits) {
+                    Ok(credit) => self.side.lock().granted(credit),
+                    Err(_malformed) => self.close_overrun(),
+                }
             }
-            FINISH => {
-                self.side.lock().finished();
-                true
-            }
+            FINISH => self.side.lock().finished(),
             END => {
                 let end = match from_body::<StreamEnd>(body, &limits) {
                     Ok(StreamEnd { failure: None }) => Ok(()),
@@ -261,18 +266,14 @@ impl StreamEndpoint {
                     Err(error) => Err(CallError::NotUnderstood(error.to_string())),
                 };
                 self.end(end);
-                true
             }
             RESET => {
                 self.end(Err(CallError::TimedOut { within: self.timeouts.idle }));
                 self.cancelled.cancel();
-                true
             }
-            _ => true,
-        };
-        if !is_legal {
-            self.close_overrun();
+            _ => {}
         }
+
         self.changed.notify_waiters();
     }
 
@@ -326,6 +327,7 @@ impl StreamEndpoint {
                 idle_checks = if self.check_progress().await { 0 } else { idle_checks + 1 };
             }
         };
+
         let limit = tokio::time::timeout_at(self.timeouts.deadline.into(), idle);
         if self.ended.run_until_cancelled(limit).await.is_some() {
             self.cancel(CallError::TimedOut { within: self.timeouts.idle });
@@ -364,6 +366,7 @@ impl StreamEndpoint {
                 ItemSendError::Ended(CallError::Interrupted(Interruption::Ended))
             }
         })?;
+
         self.record_progress();
         self.try_send_frame(ITEM, item).map_err(|error| match error {
             SendFrameError::Full { .. } => {
@@ -407,6 +410,7 @@ impl StreamEndpoint {
             self.record_progress();
             return Ok(Some(item));
         }
+
         let next = self.wait_for(|side| {
             let before = side.unread_len();
             let (item, mut granted) = match side.next() {
@@ -414,6 +418,7 @@ impl StreamEndpoint {
                 StreamReadResult::Over(end) => return Some(end.map(|()| None)),
                 StreamReadResult::Nothing => return None,
             };
+
             let mut len = item.len();
             while ahead.len() < AHEAD_MAX
                 && len < MEMORY_STEP
@@ -423,10 +428,12 @@ impl StreamEndpoint {
                 ahead.push_back(item);
                 granted.add(grant.unwrap_or_default());
             }
+
             // Less memory is always granted.
             drop(self.count_memory(before, side.unread_len()));
             Some(Ok(Some((item, granted))))
         });
+
         let Some((item, granted)) = next.await? else { return Ok(None) };
         self.record_progress();
         if granted != CreditGrant::default() {
@@ -445,7 +452,9 @@ impl StreamEndpoint {
         if let Some(result) = result {
             return result;
         }
+
         loop {
+            // The future exists before the check, so that no change after the check is missed.
             let changed = self.changed.notified();
             let result = poll(&mut self.side.lock());
             if let Some(result) = result {

@@ -146,6 +146,7 @@ impl StreamResponder {
         let failure = end.as_ref().err().map(CallError::to_wire);
         self.endpoint.end(end);
         self.endpoint.send_frame(END, &StreamEnd { failure });
+
         if let Some(streams) = self.streams.as_ref().and_then(Weak::upgrade) {
             let endpoint = streams.accepted.lock().remove(&self.endpoint.id);
             drop(endpoint);
@@ -216,6 +217,7 @@ impl ConnectionStreams {
                 CallError::Unsupported(format!("malformed stream request: {error}"))
             })?;
         self.served.authorize_call(link.peer(), request.to)?;
+
         let timeout = Duration::from_millis(request.within_ms).min(WAIT_MAX);
         let transport = StreamTransport::Link(link.acquire_for_peer());
         let idle = request.idle_ms.map_or(timeout, Duration::from_millis).min(timeout);
@@ -225,6 +227,7 @@ impl ConnectionStreams {
         endpoint
             .resize_memory(0)
             .map_err(|over| CallError::Refused(CallRefusal::Overloaded(over.to_string())))?;
+
         {
             let mut accepted = self.accepted.lock();
             if accepted.len() >= STREAMS_MAX || accepted.contains_key(&frame.id) {
@@ -234,8 +237,10 @@ impl ConnectionStreams {
             }
             accepted.insert(frame.id, Arc::clone(&endpoint));
         }
+
         let headers = request.headers.as_deref().cloned().unwrap_or_default();
-        let (depth, peer) = (request.depth.unwrap_or(0), Some((&**link, self.me.clone())));
+        let depth = request.depth.unwrap_or(0);
+        let peer = Some((&**link, self.me.clone()));
         InboundStreamRequest::new(endpoint, link.node(), headers, depth, peer)
             .submit(&self.served, request.to);
         Ok(())
@@ -264,6 +269,7 @@ impl ConnectionHandler for ConnectionStreams {
             }
             return;
         }
+
         let endpoint = if frame.flags.contains(BACK) {
             self.opened.lock().get(&frame.id).and_then(Weak::upgrade)
         } else {
@@ -291,7 +297,9 @@ impl ConnectionHandler for ConnectionStreams {
 
     fn unsupported(&self, _link: &Arc<PeerConnection>, kind: MessageKind, id: u64) {
         let endpoint = self.opened.lock().get(&id).and_then(Weak::upgrade);
-        if let Some(endpoint) = endpoint.filter(|_| kind == OPEN) {
+        if kind == OPEN
+            && let Some(endpoint) = endpoint
+        {
             endpoint.end(Err(CallError::Unsupported("streams".to_owned())));
         }
     }
@@ -300,6 +308,8 @@ impl ConnectionHandler for ConnectionStreams {
         let opened = std::mem::take(&mut *self.opened.lock());
         let opened = opened.into_values().filter_map(|endpoint| endpoint.upgrade());
         let accepted = std::mem::take(&mut *self.accepted.lock());
-        opened.chain(accepted.into_values()).for_each(|endpoint| endpoint.lost(link));
+        for endpoint in opened.chain(accepted.into_values()) {
+            endpoint.lost(link);
+        }
     }
 }

@@ -290,10 +290,10 @@ async fn run_on_thread<R: Send + 'static>(
     match catch_panic(|| crate::threads::spawn_job(run)) {
         Ok(ended) => ended.await.unwrap_or(Err(ExitReason::Cancelled)),
         // Tokio panics if it gets no thread, and leaves the task in its queue. A failed job must not run later.
-        Err(panic) => match job.lock().take() {
-            Some(_job) => Err(ExitReason::error(NO_THREAD)),
-            None => Err(panic),
-        },
+        Err(panic) => {
+            let is_withdrawn = job.lock().take().is_some();
+            if is_withdrawn { Err(ExitReason::error(NO_THREAD)) } else { Err(panic) }
+        }
     }
 }
 

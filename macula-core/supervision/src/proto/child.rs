@@ -52,7 +52,7 @@ pub(super) enum State {
 
 /// Handler that was running at the last probe.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RunningHandler {
+pub(super) struct ProbedHandler {
     /// Odd liveness count, which identifies the call of the handler.
     pub(super) liveness_count: u64,
     /// Time of the first probe that saw this count.
@@ -76,7 +76,7 @@ pub(super) struct Child<P> {
     pub(super) failures: Option<FailureRow>,
     pub(super) last_exit: Option<SharedReason>,
     pub(super) timer: Option<(Instant, ChildDeadline)>,
-    pub(super) busy: Option<RunningHandler>,
+    pub(super) busy: Option<ProbedHandler>,
     /// Liveness bound that the child has exceeded. Its exit then counts as a hang, whatever the
     /// reason.
     pub(super) hung: Option<Duration>,

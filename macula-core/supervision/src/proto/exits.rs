@@ -95,9 +95,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             State::Down | State::Waiting | State::Up { .. } | State::Stopping { .. } => return,
         };
         let reason = child.hung.map_or(reason, |bound| ExitReason::Hung { bound });
+        child.become_down(key, &mut self.timers, &mut self.live);
 
         // A child that was given up keeps that as its last exit.
-        child.become_down(key, &mut self.timers, &mut self.live);
         let stays_listed = child.is_given_up;
         if !stays_listed {
             child.last_exit = Some(Arc::new(reason.clone()));

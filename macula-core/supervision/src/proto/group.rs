@@ -251,7 +251,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 return;
             }
 
-            // All stops come before the first start.
+            // No member starts before all have stopped.
             if let Some(key) = group.stopping.pop() {
                 if self.stop_member(now, key) {
                     return;
@@ -305,8 +305,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let Some(child) = self.children.get_mut(&key) else { return false };
         match child.state {
             State::Down => {
-                // The child is temporary, and has had its only start.
                 if !child.may_start() && !child.is_given_up {
+                    // The child is temporary, and has had its only start.
                     self.remove(key);
                 }
                 false

@@ -112,7 +112,7 @@ impl Writer {
         let folder = self.folder.display();
         match &written {
             Ok(()) if self.has_failed => {
-                tracing::info!(%folder, "writing entries to the folder again")
+                tracing::info!(%folder, "writing entries to the folder again");
             }
             Err(error) if !self.has_failed => {
                 tracing::warn!(%folder, %error, "cannot write entries to the folder, and drops them until that works: free disk space, or check the permissions");

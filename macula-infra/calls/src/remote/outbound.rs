@@ -293,7 +293,7 @@ impl PendingRemoteRequest<'_> {
         let timed_out = Err(CallError::TimedOut { within: self.call.timeout });
         let response = response.unwrap_or(timed_out);
 
-        // Only after a timeout does the drop send a cancellation.
+        // After a timeout the other node may still work on the request, so the drop cancels it.
         self.is_answered = response.is_ok();
         self.is_open = matches!(response, Err(CallError::TimedOut { .. }));
         response

@@ -293,8 +293,8 @@ async fn request(
     node: NodeId,
     left: usize,
 ) -> Result<UntypedHalves, CallError> {
-    // The timeout of the call limits only idle time. The whole stream ends with the outer call, if
-    // there is one.
+    // An open stream may be idle for the timeout of the call. The whole stream has a deadline only
+    // within an outer call.
     let deadline =
         Context::current().map_or_else(|| TokioClock.now() + WAIT_MAX, |outer| outer.deadline());
     let timeouts = StreamTimeouts { deadline, idle: target.timeout };

@@ -164,6 +164,57 @@ impl ProviderHealth {
     fn is_silent(&self, now: Instant, after: Duration) -> bool {
         self.unanswered_since.is_some_and(|since| now >= since + after)
     }
+
+    fn has_budget(&self, now: Instant, reason: AttemptReason, silent_after: Duration) -> bool {
+        match reason {
+            AttemptReason::First => true,
+            AttemptReason::Retry => self.budget.has_one(),
+            // A call can do without a hedge, and leaves the rest of the budget to retries.
+            AttemptReason::Hedge => self.budget.has(HEDGE_RESERVE + 1),
+            AttemptReason::Move => !self.is_silent(now, silent_after) || self.budget.has_one(),
+        }
+    }
+
+    /// Updates the circuit for crashes. A single response closes it.
+    fn record_crash(&mut self, now: Instant, pick: &Pick, outcome: CallOutcome) {
+        match outcome {
+            CallOutcome::Succeeded => self.crashes = Breaker::default(),
+            CallOutcome::Crashed => self.crashes.failed(now, pick.is_crash_probe),
+            _ => self.crashes.passed(pick.is_crash_probe),
+        }
+    }
+
+    fn begin(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        reason: AttemptReason,
+        silent_after: Duration,
+    ) -> Pick {
+        let is_silent = self.is_silent(now, silent_after);
+        self.unanswered_since.get_or_insert(now);
+        self.used = now;
+        self.outstanding = self.outstanding.saturating_add(1);
+
+        match reason {
+            AttemptReason::First => self.budget.deposit(),
+            AttemptReason::Move if !is_silent => {}
+            AttemptReason::Retry | AttemptReason::Hedge | AttemptReason::Move => {
+                self.budget.withdraw();
+            }
+        }
+
+        let begin_probe = |circuit: &mut Breaker| {
+            let is_probe = circuit.admission(now) == CircuitDecision::Probe;
+            if is_probe {
+                circuit.probe();
+            }
+            is_probe
+        };
+        let is_probe = begin_probe(&mut self.breaker);
+        let is_crash_probe = begin_probe(&mut self.crashes);
+        Pick { node, is_probe, is_crash_probe, started_at: now }
+    }
 }
 
 impl LoadBalancer {
@@ -391,59 +442,6 @@ impl Procedure {
     fn provider(&mut self, now: Instant, node: NodeId) -> &mut ProviderHealth {
         evict_if_full(&mut self.providers, PROVIDERS_MAX, &node, |provider| provider.used);
         self.providers.entry(node).or_insert_with(|| ProviderHealth::new(now))
-    }
-}
-
-impl ProviderHealth {
-    fn has_budget(&self, now: Instant, reason: AttemptReason, silent_after: Duration) -> bool {
-        match reason {
-            AttemptReason::First => true,
-            AttemptReason::Retry => self.budget.has_one(),
-            // A call can do without a hedge, and leaves the rest of the budget to retries.
-            AttemptReason::Hedge => self.budget.has(HEDGE_RESERVE + 1),
-            AttemptReason::Move => !self.is_silent(now, silent_after) || self.budget.has_one(),
-        }
-    }
-
-    /// Updates the circuit for crashes. A single response closes it.
-    fn record_crash(&mut self, now: Instant, pick: &Pick, outcome: CallOutcome) {
-        match outcome {
-            CallOutcome::Succeeded => self.crashes = Breaker::default(),
-            CallOutcome::Crashed => self.crashes.failed(now, pick.is_crash_probe),
-            _ => self.crashes.passed(pick.is_crash_probe),
-        }
-    }
-
-    fn begin(
-        &mut self,
-        now: Instant,
-        node: NodeId,
-        reason: AttemptReason,
-        silent_after: Duration,
-    ) -> Pick {
-        let is_silent = self.is_silent(now, silent_after);
-        self.unanswered_since.get_or_insert(now);
-        self.used = now;
-        self.outstanding = self.outstanding.saturating_add(1);
-
-        match reason {
-            AttemptReason::First => self.budget.deposit(),
-            AttemptReason::Move if !is_silent => {}
-            AttemptReason::Retry | AttemptReason::Hedge | AttemptReason::Move => {
-                self.budget.withdraw();
-            }
-        }
-
-        let begin_probe = |circuit: &mut Breaker| {
-            let is_probe = circuit.admission(now) == CircuitDecision::Probe;
-            if is_probe {
-                circuit.probe();
-            }
-            is_probe
-        };
-        let is_probe = begin_probe(&mut self.breaker);
-        let is_crash_probe = begin_probe(&mut self.crashes);
-        Pick { node, is_probe, is_crash_probe, started_at: now }
     }
 }
 

@@ -49,9 +49,11 @@ impl BenchConnections {
             let listen = vec![(Ipv4Addr::LOCALHOST, 0).into()];
             let access = Authorizer::new(acceptor.clone(), [0; 32], RuleSet::default());
             let config = Config { listen, admission, ..Config::default() };
+
             let (acceptor, arrivals) = endpoint(config.clone(), acceptor).await?;
             let address = *acceptor.listening().first().ok_or("the acceptor does not listen")?;
             let (dialler, _none) = endpoint(config, dialler).await?;
+
             let root =
                 Supervisor::dynamic("peers", 1_000_000)?.start(TreeOptions::default()).await?;
             Ok(Self {

@@ -57,6 +57,7 @@ impl Mesh {
             return Err(invalid(InvalidId::Empty));
         }
         Path::parse(name).map_err(invalid)?;
+
         let access = self.calling.served.access().clone();
         let handler = RemotePortHandler { serve, path: name.into(), access };
         self.calling.served.put(port(name), Arc::new(handler), Bytes::new())
@@ -139,9 +140,12 @@ impl CallHandler for RemotePortHandler {
             Ok(body) => body,
             Err(error) => return call.refuse(&error),
         };
-        let (serve, peer) = (Arc::clone(&self.serve), call.peer().cloned());
+
+        let serve = Arc::clone(&self.serve);
+        let peer = call.peer().cloned();
         let rights = ServiceRights::new(self.access.clone(), Arc::clone(&self.path), peer);
         let caller = Caller::new(call.context().caller(), Arc::new(rights));
+
         // Without a runtime, the node is stopping. A task that ends early has reported the reason.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         drop(runtime.spawn(async move {

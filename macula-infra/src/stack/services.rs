@@ -55,6 +55,7 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
             } else {
                 pubsub.left(*node);
             }
+
             // After a quick restart, a later incarnation can be connected already.
             let links = pool.links();
             let has_restarted = links
@@ -82,14 +83,14 @@ pub(super) fn build(
 ) -> Result<MeshServices, Error> {
     let Mesh { calling: CallContext { pool, .. }, membership, dht, names, pubsub, .. } = mesh;
     let frames = FrameSender::new(pool.clone());
+
     let is_remote = mesh.sockets.reach_other_machines();
     let may_reserve = mesh.relay.reservations_wanted() > 0
-        || is_remote && discovery.relay.uses != ClientMode::Never;
+        || (is_remote && discovery.relay.uses != ClientMode::Never);
     let relay =
         (may_reserve || mesh.relay.serves()).then(|| relay::worker(mesh.relay.clone(), entropy));
     let nat = is_remote.then(|| nat::worker(nat_parts(mesh, &own, nat, &discovery), entropy));
-    let is_first = discovery.bootstrap.seeds.is_empty() && discovery.saved.entries.is_empty();
-    let members = membership.clone();
+
     let publisher = pubsub.clone();
     let exceeded = move |incarnation| {
         counters.observe(INCARNATION, incarnation);
@@ -106,12 +107,16 @@ pub(super) fn build(
         config: discovery.membership,
         listener: on_members(mesh),
     };
+
+    let is_first = discovery.bootstrap.seeds.is_empty() && discovery.saved.entries.is_empty();
+    let members = membership.clone();
     let pubsub_parts = pubsub::PubSubParts {
         pubsub: pubsub.clone(),
         frames,
         incarnation,
         is_alone: Arc::new(move || is_first && members.members().is_empty()),
     };
+
     let is_client = discovery.role == MemberRole::Client;
     let dht_parts = dht::DhtParts {
         dht: dht.clone(),
@@ -121,24 +126,31 @@ pub(super) fn build(
         config: discovery.dht,
         members: contacts_of(membership.clone()),
     };
+
     let bootstrap_parts = bootstrap::BootstrapParts {
         config: discovery.bootstrap,
         pool: pool.clone(),
         membership: membership.clone(),
         own: mesh.listening(),
     };
+
     let (membership, membership_handle) = membership::worker(membership_parts, entropy)?.split();
     let (dht, dht_handle) = dht::worker(dht_parts, entropy)?.split();
     let (pubsub_worker, pubsub_handle) = pubsub::worker(pubsub_parts, entropy)?.split();
     let (relay, relay_handle) = relay.transpose()?.map(Worker::split).unzip();
-    let services = with_restart_limits(Supervisor::new("services")?)
+
+    let mut services = with_restart_limits(Supervisor::new("services")?)
         .child(membership)
         .child(dht)
         .child(registration::worker("names", names.announced_names().clone())?)
         .child(registration::worker("topics", pubsub.announced_prefixes().clone())?)
         .child(pubsub_worker);
-    let services = relay.into_iter().fold(services, Supervisor::child);
-    let services = nat.transpose()?.into_iter().fold(services, Supervisor::child);
+    if let Some(relay) = relay {
+        services = services.child(relay);
+    }
+    if let Some(nat) = nat {
+        services = services.child(nat?);
+    }
     Ok(MeshServices {
         services: services.child(bootstrap::worker(bootstrap_parts, entropy)?),
         membership: membership_handle,

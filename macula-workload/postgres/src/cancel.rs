@@ -40,6 +40,8 @@ impl StatementCanceller {
     ) -> Result<Self, Error> {
         let mut sent = Vec::new();
         client.cancel_token().cancel_query_raw(RecordingStream(&mut sent), NoHandshake).await?;
+
+        // For a session with TLS, the driver has asked for TLS first. `send` does that itself.
         Ok(Self {
             request: sent.strip_prefix(&TLS_REQUEST).unwrap_or(&sent).to_vec(),
             host: host.clone(),
@@ -59,16 +61,21 @@ impl StatementCanceller {
         let Some(address) = address else {
             return exchange(os::connect_local(&name, port).await?, &self.request).await;
         };
+
         let mut stream = TcpStream::connect((address, port)).await?;
         let Some(mut tls) = self.tls else { return exchange(stream, &self.request).await };
+
         if self.negotiation != SslNegotiation::Direct {
             stream.write_all(&TLS_REQUEST).await?;
             if stream.read_u8().await? != TLS_ACCEPTED {
                 return Err(io::ErrorKind::Unsupported.into());
             }
         }
-        let handshake = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls, &name);
-        exchange(handshake.map_err(io::Error::other)?.connect(stream).await?, &self.request).await
+
+        let handshake = MakeTlsConnect::<TcpStream>::make_tls_connect(&mut tls, &name)
+            .map_err(io::Error::other)?;
+        let stream = handshake.connect(stream).await?;
+        exchange(stream, &self.request).await
     }
 }
 

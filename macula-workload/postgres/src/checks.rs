@@ -91,14 +91,18 @@ const RULES: [DatabaseRule; 8] = [
 pub(crate) async fn check_usable(connection: &DatabaseConnection) -> Result<bool, Error> {
     let server = connection.query(SERVER, &[]).await?;
     check_primary(server.first())?;
-    if column(server.first(), 2)? {
+
+    let commits_asynchronously: bool = column(server.first(), 2)?;
+    if commits_asynchronously {
         return Err(Error::Unusable(
             "with `synchronous_commit = off`, the server can lose commits: set it to `on` for this role".to_owned(),
         ));
     }
-    if !column::<bool>(server.first(), 3)? {
+    let has_tables: bool = column(server.first(), 3)?;
+    if !has_tables {
         return Ok(false);
     }
+
     let missing = connection.query(MISSING_RIGHTS, &[]).await?;
     let missing = missing.iter().map(|row| row.try_get(0)).collect::<Result<Vec<&str>, _>>()?;
     if missing.is_empty() { Ok(true) } else { Err(Error::Unusable(missing.join("; "))) }
@@ -114,6 +118,7 @@ pub(crate) async fn diagnose(pool: &Arc<DatabasePool>) -> Vec<StoreFinding> {
                     findings.push(StoreFinding::new(rule.is_error, rule.found, rule.advice));
                 }
                 Ok(_) => {}
+                // Only after a rollback does the session continue, so that the other rules can be checked.
                 Err(error) if error.rollback_code().is_none() => return Err(error),
                 Err(error) => findings.push(StoreFinding::new(
                     false,
@@ -124,6 +129,7 @@ pub(crate) async fn diagnose(pool: &Arc<DatabasePool>) -> Vec<StoreFinding> {
         }
         check_usable(connection).await
     });
+
     if let Err(error) = checked.await {
         let advice = "correct the database, or the file of `entities.postgres_url_file`";
         findings.push(StoreFinding::new(true, &error.to_string(), advice));

@@ -84,11 +84,13 @@ pub(crate) fn check_primary(row: Option<&Row>) -> Result<(), Error> {
     }
 }
 
+/// Starts the task that has the socket of a connection.
 fn drive<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     (client, mut connection): (Client, Connection<Socket, T>),
     warning: &ReplicationWarning,
 ) -> (Client, JoinSet<bool>) {
-    let (mut driver, warning) = (JoinSet::new(), Arc::clone(warning));
+    let mut driver = JoinSet::new();
+    let warning = Arc::clone(warning);
     driver.spawn(async move {
         while let Some(message) = poll_fn(|cx| connection.poll_message(cx)).await {
             match message {
@@ -104,6 +106,7 @@ fn drive<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         }
         true
     });
+
     (client, driver)
 }
 
@@ -113,23 +116,34 @@ impl DatabaseConnection {
         host: &DatabaseHost,
         settings: &DatabaseSettings,
     ) -> Result<Self, Error> {
-        let (mut config, warning) = (settings.driver.clone(), ReplicationWarning::default());
+        let mut config = settings.driver.clone();
         config.host(&host.name).port(host.port);
         if let Some(address) = host.address {
             config.hostaddr(address);
         }
-        let (client, driver) = match settings.tls.clone().filter(|_| !host.is_socket()) {
+
+        let tls = if host.is_socket() { None } else { settings.tls.clone() };
+        let warning = ReplicationWarning::default();
+        let (client, driver) = match tls {
             Some(tls) => drive(config.ssl_mode(SslMode::Require).connect(tls).await?, &warning),
             None => drive(config.ssl_mode(SslMode::Disable).connect(NoTls).await?, &warning),
         };
+
         let canceller = StatementCanceller::new(&client, host, settings).await?;
         let greeting = client.query_typed(GREETING, &[]).await?;
         check_primary(greeting.first())?;
         let schema: String = column(greeting.first(), 4)?;
-        let (server, mut process) = (column::<String>(greeting.first(), 3)? + &schema, None);
-        if canceller.names_process(column(greeting.first(), 2)?) {
-            process = Some(column(client.query_typed(BEGIN_SESSION, &[]).await?.first(), 0)?);
-        }
+        let started_at: String = column(greeting.first(), 3)?;
+        let server = started_at + &schema;
+
+        let process_id = column(greeting.first(), 2)?;
+        let process = if canceller.names_process(process_id) {
+            let session = client.query_typed(BEGIN_SESSION, &[]).await?;
+            Some(column(session.first(), 0)?)
+        } else {
+            None
+        };
+
         Ok(Self {
             client,
             driver,
@@ -152,9 +166,11 @@ impl DatabaseConnection {
         sql: &'static str,
         values: &SqlValues<'_>,
     ) -> Result<Vec<Row>, Error> {
+        // A prepared statement belongs to one process of the server, and a pooler may choose another one each time.
         if self.process.is_none() {
             return self.confirmed(self.client.query_typed(sql, values).await);
         }
+
         let known = self.prepared.lock().get(sql).cloned();
         let statement = match known {
             Some(statement) => statement,
@@ -165,6 +181,7 @@ impl DatabaseConnection {
                 statement
             }
         };
+
         let values: Vec<_> = values.iter().map(|(value, _)| *value).collect();
         self.confirmed(self.client.query(&statement, &values).await)
     }
@@ -186,9 +203,13 @@ impl DatabaseConnection {
         self.confirmed(self.client.batch_execute(sql).await)
     }
 
+    /// Returns the result of a statement, unless the server has warned that no standby has the commit.
     fn confirmed<T>(&self, result: Result<T, tokio_postgres::Error>) -> Result<T, Error> {
         let warning = self.warning.lock().take();
-        warning.map_or_else(|| Ok(result?), |warning| Err(Error::Unreplicated(warning)))
+        match warning {
+            Some(warning) => Err(Error::Unreplicated(warning)),
+            None => Ok(result?),
+        }
     }
 
     /// Tells the processes of lost connections to end, and returns those that the server has.
@@ -212,12 +233,14 @@ impl DatabaseConnection {
     pub(crate) async fn close(self, is_busy: bool) -> Option<String> {
         let Self { client, mut driver, canceller, process, .. } = self;
         drop(client);
+
         for _ in 0..CANCELS_MAX {
             if is_busy {
                 cancel(&canceller);
             }
             if let Ok(ended) = timeout(CANCEL_INTERVAL, driver.join_next()).await {
-                return process.filter(|_| !matches!(ended, Some(Ok(true))));
+                let has_ended_cleanly = matches!(ended, Some(Ok(true)));
+                return if has_ended_cleanly { None } else { process };
             }
         }
         process

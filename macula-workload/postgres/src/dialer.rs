@@ -33,6 +33,7 @@ impl PrimaryDialer {
                  certificate has the name"
             );
         }
+
         Ok(Self { files, settings, ignored: None, primary: None })
     }
 
@@ -47,6 +48,7 @@ impl PrimaryDialer {
         else {
             return;
         };
+
         let ignored = match read {
             Ok(settings)
                 if self.primary.is_none() || settings.has_same_database(&self.settings) =>
@@ -60,7 +62,10 @@ impl PrimaryDialer {
             }
             Err(error) => Some(error.to_string()),
         };
-        if let Some(reason) = ignored.as_ref().filter(|_| ignored != self.ignored) {
+
+        if let Some(reason) = &ignored
+            && ignored != self.ignored
+        {
             tracing::warn!(why = %reason, "kept the earlier content of entities.postgres_url_file");
         }
         self.ignored = ignored;
@@ -69,23 +74,26 @@ impl PrimaryDialer {
     /// Connects to the first server that takes writes. The error has the cause for each of them.
     pub(crate) async fn dial(&mut self) -> Result<DatabaseConnection, Error> {
         self.reload().await;
-        let (mut hosts, mut failures) = (self.settings.hosts.clone(), Vec::new());
+
+        // The last primary comes first, since `false` sorts before `true`. The others keep their order.
+        let mut hosts = self.settings.hosts.clone();
         let last = self.primary.clone();
         hosts.sort_by_key(|host| {
             last.as_ref().map(|last| last.name != host.name || last.port != host.port)
         });
+
+        let mut failures = Vec::new();
         for host in &hosts {
             let mut addresses = resolve(host).await.unwrap_or_else(|error| {
                 failures.push(format!("{host}: {error}"));
                 Vec::new()
             });
             addresses.sort_by_key(|address| Some(address) != last.as_ref());
-            let default = if hosts.len().max(addresses.len()) > 1 {
-                ADDRESS_TIMEOUT
-            } else {
-                CONNECT_TIMEOUT
-            };
+
+            let has_alternatives = hosts.len() > 1 || addresses.len() > 1;
+            let default = if has_alternatives { ADDRESS_TIMEOUT } else { CONNECT_TIMEOUT };
             let limit = self.settings.driver.get_connect_timeout().copied().unwrap_or(default);
+
             for address in addresses {
                 let opened =
                     timeout(limit, Box::pin(DatabaseConnection::open(&address, &self.settings)));
@@ -98,10 +106,11 @@ impl PrimaryDialer {
                 }
             }
         }
+
         failures.dedup();
-        failures.extend(
-            self.ignored.iter().map(|reason| format!("the node uses its earlier URL: {reason}")),
-        );
+        if let Some(reason) = &self.ignored {
+            failures.push(format!("the node uses its earlier URL: {reason}"));
+        }
         Err(Error::Unusable(failures.join("; ")))
     }
 }

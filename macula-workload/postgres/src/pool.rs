@@ -48,15 +48,23 @@ struct State {
     server: Option<String>,
     /// Processes of connections that were lost, which the server may still have.
     orphans: Vec<String>,
-    /// Time and text of the last attempt to connect, if that has failed.
-    failure: Option<(Instant, String)>,
+    /// Last attempt to connect, if that has failed.
+    failure: Option<FailedSearch>,
+}
+
+#[derive(Clone)]
+struct FailedSearch {
+    at: Instant,
+    reason: String,
 }
 
 impl State {
     fn set_server(&mut self, server: Option<String>) {
         if self.server != server {
             self.server = server;
-            std::mem::take(&mut self.idle).into_iter().for_each(|idle| self.discard(idle.process));
+            for idle in std::mem::take(&mut self.idle) {
+                self.discard(idle.process);
+            }
         }
     }
 
@@ -94,15 +102,22 @@ struct BorrowedConnection {
 impl Drop for BorrowedConnection {
     fn drop(&mut self) {
         let Some((connection, permit)) = self.held.take() else { return };
+
         let mut state = self.pool.state.lock();
-        if self.after == AfterUse::Reuse && state.server.as_ref() == Some(&connection.server) {
-            return state.idle.push(connection);
+        let is_current_server = state.server.as_ref() == Some(&connection.server);
+        if self.after == AfterUse::Reuse && is_current_server {
+            state.idle.push(connection);
+            return;
         }
+
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
-            return state.discard(connection.process);
+            state.discard(connection.process);
+            return;
         };
         drop(state);
-        let (pool, is_busy) = (Arc::clone(&self.pool), self.after == AfterUse::Cancel);
+
+        let pool = Arc::clone(&self.pool);
+        let is_busy = self.after == AfterUse::Cancel;
         runtime.spawn(async move {
             let orphan = connection.close(is_busy).await;
             pool.state.lock().discard(orphan);
@@ -138,18 +153,19 @@ impl DatabasePool {
             .await
             .map_err(|_elapsed| self.no_connection())??;
         let (connection, _) = borrowed.held.as_ref().ok_or_else(|| self.no_connection())?;
+
+        // The future can be dropped at each await below, while the statement runs.
         borrowed.after = AfterUse::Cancel;
         let mut work = std::pin::pin!(work(connection));
         let (result, is_late) = match timeout_at(deadline, &mut work).await {
             Ok(result) => (result, false),
             Err(_elapsed) => {
                 connection.cancel();
-                (
-                    timeout(CANCEL_GRACE, work).await.unwrap_or(Err(Error::Silent(self.timeout))),
-                    true,
-                )
+                let response = timeout(CANCEL_GRACE, work).await;
+                (response.unwrap_or(Err(Error::Silent(self.timeout))), true)
             }
         };
+
         if result.as_ref().is_err_and(may_be_failover) {
             // Each idle connection to a server that is gone would cost another operation.
             let mut state = self.state.lock();
@@ -158,8 +174,10 @@ impl DatabasePool {
             }
             return result;
         }
-        let ends = is_late || result.as_ref().is_err_and(may_need_new_session);
-        borrowed.after = if ends { AfterUse::Close } else { AfterUse::Reuse };
+
+        // A request to cancel may arrive late, and would then hit the next statement of the session.
+        let ends_session = is_late || result.as_ref().is_err_and(may_need_new_session);
+        borrowed.after = if ends_session { AfterUse::Close } else { AfterUse::Reuse };
         match result {
             Err(error) if is_late && error.rollback_code() == Some(&SqlState::QUERY_CANCELED) => {
                 Err(Error::Unusable(format!(
@@ -172,9 +190,10 @@ impl DatabasePool {
     }
 
     fn no_connection(&self) -> Error {
-        let (state, silent) = (self.state.lock(), Error::Silent(self.timeout));
+        let state = self.state.lock();
+        let silent = Error::Silent(self.timeout);
         match &state.failure {
-            Some((_, failure)) => Error::Unusable(failure.clone()),
+            Some(failure) => Error::Unusable(failure.reason.clone()),
             None if state.open < self.connections_max => silent,
             None => Error::Unusable(format!(
                 "{silent}, and all {} connections of entities.postgres_connections_max are busy",
@@ -209,25 +228,33 @@ impl DatabasePool {
         let ended = |error: &dyn std::error::Error| Error::Unusable(error.to_string());
         let permit =
             Arc::clone(&self.permits).acquire_owned().await.map_err(|error| ended(&error))?;
+
         let take_idle = || self.state.lock().take_idle();
         if let Some(connection) = take_idle() {
             return Ok(self.lend(connection, permit));
         }
+
+        // Another operation may return its connection while this one waits for the dialer.
         let mut dialer = Arc::clone(&self.dialer).lock_owned().await;
         if let Some(connection) = take_idle() {
             return Ok(self.lend(connection, permit));
         }
+
         let failure = self.state.lock().failure.clone();
-        if let Some((_, failure)) = failure.filter(|(at, _)| TokioClock.now() < *at + REDIAL_DELAY)
+        if let Some(failure) = failure
+            && TokioClock.now() < failure.at + REDIAL_DELAY
         {
-            return Err(Error::Unusable(failure));
+            return Err(Error::Unusable(failure.reason));
         }
-        let pool = Arc::clone(self);
+
         // The search may outlast its caller. A later operation then gets the connection.
+        let pool = Arc::clone(self);
         let search = tokio::spawn(async move {
             let connected = Box::pin(pool.connect(&mut dialer)).await;
-            pool.state.lock().failure =
-                connected.as_ref().err().map(|error| (TokioClock.now(), error.to_string()));
+            pool.state.lock().failure = connected
+                .as_ref()
+                .err()
+                .map(|error| FailedSearch { at: TokioClock.now(), reason: error.to_string() });
             Ok(pool.lend(connected?, permit))
         });
         search.await.map_err(|error| ended(&error))?
@@ -242,15 +269,18 @@ impl DatabasePool {
                 connection.schema
             )));
         }
+
         let orphans = self.state.lock().orphans.clone();
         if !orphans.is_empty() {
             let found = timeout(self.timeout, connection.terminate(&orphans)).await;
             let found = found.unwrap_or(Err(Error::Silent(self.timeout)))?;
+            // An orphan that was added during the query was not looked for, so it stays.
             self.state
                 .lock()
                 .orphans
                 .retain(|orphan| found.contains(orphan) || !orphans.contains(orphan));
         }
+
         let mut state = self.state.lock();
         if state.open + state.orphans.len() >= self.connections_max {
             return Err(Error::Unusable(format!(
@@ -259,6 +289,7 @@ impl DatabasePool {
                 state.orphans.len()
             )));
         }
+
         state.set_server(Some(connection.server.clone()));
         state.open += 1;
         Ok(connection)
@@ -280,5 +311,5 @@ fn may_be_failover(error: &Error) -> bool {
 fn may_need_new_session(error: &Error) -> bool {
     let codes = [SqlState::INSUFFICIENT_PRIVILEGE, SqlState::INVALID_SCHEMA_NAME];
     matches!(error, Error::Unusable(_))
-        || error.rollback_code().is_some_and(|it| codes.contains(it))
+        || error.rollback_code().is_some_and(|code| codes.contains(code))
 }

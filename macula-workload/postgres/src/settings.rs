@@ -62,8 +62,10 @@ impl DatabaseSettings {
 
     pub(crate) fn parse(text: &str, files: &DatabaseFiles) -> Result<Self, InvalidDatabaseUrl> {
         let mut options = url::parse(text)?;
-        let (hosts, tls) = (take_hosts(&mut options)?, take_tls(&mut options, files)?);
+        let hosts = take_hosts(&mut options)?;
+        let tls = take_tls(&mut options, files)?;
         let driver = driver_config(options)?;
+
         let is_direct = driver.get_ssl_negotiation() == SslNegotiation::Direct;
         let accepts_any_name = tls.as_ref().is_some_and(|tls| tls.accepts_any_name);
         let tls = tls.map(|tls| PostgresTrust { is_direct, ..tls }.connector()).transpose();
@@ -91,18 +93,24 @@ fn take_hosts(options: &mut UrlOptions) -> Result<Vec<DatabaseHost>, InvalidData
         let list = take(options, key);
         list.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect::<Vec<_>>()
     });
+
     let count = names.len().max(addresses.len()).max(1);
     let fits = |list: &[String]| list.is_empty() || list.len() == count;
-    if !(fits(&names) && fits(&addresses) && (fits(&ports) || ports.len() == 1)) {
+    // A single port applies to all hosts.
+    let ports_fit = fits(&ports) || ports.len() == 1;
+    if !(fits(&names) && fits(&addresses) && ports_fit) {
         return Err(invalid("write as many values for `hostaddr` and `port` as for `host`"));
     }
     if names.iter().any(|name| name.contains('@') && !name.starts_with('/')) {
         return Err(invalid_value("host"));
     }
+
     let host = |index: usize| {
-        let [name, address, port] =
-            [names.get(index), addresses.get(index), ports.get(index).or_else(|| ports.first())]
-                .map(|value| value.filter(|value| !value.is_empty()));
+        let is_set = |value: &&String| !value.is_empty();
+        let name = names.get(index).filter(is_set);
+        let address = addresses.get(index).filter(is_set);
+        let port = ports.get(index).or_else(|| ports.first()).filter(is_set);
+
         let port = port.map_or(Ok(DEFAULT_PORT), |port| port.parse());
         let parsed = address.map(|address| address.parse()).transpose();
         Ok(DatabaseHost {
@@ -118,14 +126,18 @@ fn take_tls(
     options: &mut UrlOptions,
     files: &DatabaseFiles,
 ) -> Result<Option<PostgresTrust>, InvalidDatabaseUrl> {
-    let [mode, root, certificate, key] =
-        ["sslmode", "sslrootcert", "sslcert", "sslkey"].map(|key| take(options, key));
+    let mode = take(options, "sslmode");
+    let root = take(options, "sslrootcert");
+    let certificate = take(options, "sslcert");
+    let key = take(options, "sslkey");
+
     let path = |name: &str| files.url.parent().unwrap_or_else(|| Path::new("")).join(name);
     let authorities = match root.as_deref() {
         Some("system") => None,
         Some(name) => Some(path(name)),
         None => files.authorities.clone(),
     };
+
     let accepts_any_name = match mode.as_deref() {
         Some("disable") => return Ok(None),
         // The authorities of the system give anyone a certificate for some name.
@@ -138,6 +150,7 @@ fn take_tls(
             ));
         }
     };
+
     if certificate.is_some() != key.is_some() {
         return Err(invalid("write both `sslcert` and `sslkey`"));
     }
@@ -149,14 +162,17 @@ fn driver_config(mut options: UrlOptions) -> Result<Config, InvalidDatabaseUrl> 
     let password = options.remove("password");
     let name = options.remove("fallback_application_name").unwrap_or_else(|| b"macula".to_vec());
     options.entry("application_name".to_owned()).or_insert(name);
+
     let mut pairs = String::new();
     for (key, value) in &options {
         let value = String::from_utf8_lossy(value);
         let Some(name) = driver_option(key, &value)? else { continue };
         let pair = format!("{name}='{}' ", value.replace('\\', r"\\").replace('\'', r"\'"));
+        // Each pair is also parsed alone, so that the error can name its option.
         pair.parse::<Config>().map_err(|_quoting| invalid_value(key))?;
         pairs.push_str(&pair);
     }
+
     let mut config: Config = pairs.parse().map_err(|_quoting| wrong_syntax())?;
     if let Some(password) = password {
         config.password(password);

@@ -143,6 +143,7 @@ impl EntityStore for PostgresStore {
 
     fn range(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
         Box::pin(async move {
+            // One row more than wanted tells whether another page follows.
             let limit = i64::try_from(max).unwrap_or(i64::MAX).saturating_add(1);
             let values: &SqlValues<'_> = &[
                 (&from.as_bytes(), Type::BYTEA),
@@ -151,11 +152,16 @@ impl EntityStore for PostgresStore {
                 (&PAGE_LEN_MAX, Type::INT8),
             ];
             let found = self.read(RANGE, values).await?;
+
             let mut page = RowPage::default();
             for (row, number) in found.iter().take(max).zip(1..) {
                 let key = String::from_utf8_lossy(column(Some(row), 0)?).into_owned();
-                page.rows.push((key, Bytes::copy_from_slice(column(Some(row), 1)?)));
-                page.has_more = column::<i64>(Some(row), 2)? > number;
+                let value = Bytes::copy_from_slice(column(Some(row), 1)?);
+                page.rows.push((key, value));
+
+                // The count includes the rows that `PAGE_LEN_MAX` has cut off.
+                let row_count: i64 = column(Some(row), 2)?;
+                page.has_more = row_count > number;
             }
             Ok(page)
         })
@@ -166,6 +172,7 @@ impl EntityStore for PostgresStore {
             let fences =
                 commit.fences.iter().map(|(name, epoch)| (name.as_bytes(), epoch.cast_signed()));
             let (names, epochs): (Vec<_>, Vec<_>) = fences.unzip();
+
             let puts = commit
                 .writes
                 .iter()
@@ -173,6 +180,7 @@ impl EntityStore for PostgresStore {
             let (keys, values): (Vec<_>, Vec<_>) = puts.unzip();
             let deletions = commit.writes.iter().filter(|(_, value)| value.is_none());
             let deletions: Vec<_> = deletions.map(|(key, _)| key.as_bytes()).collect();
+
             let values: &SqlValues<'_> = &[
                 (&names, Type::BYTEA_ARRAY),
                 (&epochs, Type::INT8_ARRAY),
@@ -181,7 +189,8 @@ impl EntityStore for PostgresStore {
                 (&deletions, Type::BYTEA_ARRAY),
             ];
             let rows = self.write(COMMIT, values).await?;
-            column::<bool>(rows.first(), 0)?.then_some(()).ok_or(EntityStoreError::Fenced)
+            let holds_fences: bool = column(rows.first(), 0)?;
+            if holds_fences { Ok(()) } else { Err(EntityStoreError::Fenced) }
         })
     }
 
@@ -192,7 +201,9 @@ impl EntityStore for PostgresStore {
 
 impl SharedEntityStore for PostgresStore {
     fn exists(&self) -> StoreFuture<'_, bool> {
-        Box::pin(async move { Ok(self.0.run(async |it| check_usable(it).await).await?) })
+        Box::pin(
+            async move { Ok(self.0.run(async |connection| check_usable(connection).await).await?) },
+        )
     }
 
     fn is_used(&self) -> StoreFuture<'_, bool> {

@@ -29,16 +29,22 @@ pub(crate) fn wrong_syntax() -> InvalidDatabaseUrl {
 pub(crate) fn parse(text: &str) -> Result<UrlOptions, InvalidDatabaseUrl> {
     let text = text.trim();
     let url = text.strip_prefix("postgresql://").or_else(|| text.strip_prefix("postgres://"));
-    let mut options = url.map_or_else(|| parse_pairs(text).ok_or_else(wrong_syntax), parse_url)?;
+    let mut options = match url {
+        Some(url) => parse_url(url)?,
+        None => parse_pairs(text).ok_or_else(wrong_syntax)?,
+    };
     options.retain(|_, value| !value.is_empty());
     Ok(options)
 }
 
 /// Sets an option. Hosts and ports that are repeated form a list.
 fn add(options: &mut UrlOptions, key: &str, value: Vec<u8>) {
-    match options.get_mut(key).filter(|_| ["host", "hostaddr", "port"].contains(&key)) {
-        Some(list) => list.extend([b','].into_iter().chain(value)),
-        None => drop(options.insert(key.to_owned(), value)),
+    let is_list = ["host", "hostaddr", "port"].contains(&key);
+    if is_list && let Some(list) = options.get_mut(key) {
+        list.push(b',');
+        list.extend(value);
+    } else {
+        options.insert(key.to_owned(), value);
     }
 }
 
@@ -48,19 +54,25 @@ fn split(text: &str, at: char) -> (&str, &str) {
 
 fn parse_url(url: &str) -> Result<UrlOptions, InvalidDatabaseUrl> {
     let decode = |text| percent_decode_str(text).collect();
+
+    // An `@` in a value of the query, as in `host/db?user=a@b`, does not end a login.
     let reaches_query = |text| split(split(text, '/').1, '?').1.contains('=');
     let (login, rest) =
         url.split_once('@').filter(|(login, _)| !reaches_query(*login)).unwrap_or(("", url));
-    let ((user, password), (rest, query)) = (split(login, ':'), split(rest, '?'));
+    let (user, password) = split(login, ':');
+    let (rest, query) = split(rest, '?');
     let (hosts, database) = split(rest, '/');
+
     // A part of the password would go to a name server.
     if hosts.contains('@') || split(database, '@').1.contains(['/', ':', '.']) {
         return Err(malformed("more than one `@`"));
     }
-    let (mut options, mut overrides) = (UrlOptions::new(), UrlOptions::new());
+
+    let mut options = UrlOptions::new();
     for (key, value) in [("user", user), ("password", password), ("dbname", database)] {
         add(&mut options, key, decode(value));
     }
+
     for host in hosts.split(',') {
         let (host, port) = match host.strip_prefix('[') {
             Some(rest) => {
@@ -72,6 +84,9 @@ fn parse_url(url: &str) -> Result<UrlOptions, InvalidDatabaseUrl> {
         add(&mut options, "host", decode(host));
         add(&mut options, "port", decode(port));
     }
+
+    // An option of the query replaces the host or port from above, and does not extend its list.
+    let mut overrides = UrlOptions::new();
     for pair in query.split_terminator('&') {
         let (key, value) = pair.split_once('=').ok_or_else(wrong_syntax)?;
         let (key, value) = if pair == "ssl=true" { ("sslmode", "require") } else { (key, value) };
@@ -87,7 +102,8 @@ fn parse_pairs(mut text: &str) -> Option<UrlOptions> {
         let (key, rest) = text.split_once('=')?;
         let rest = rest.trim_start();
         let quoted = rest.strip_prefix('\'');
-        let (mut characters, mut value) = (quoted.unwrap_or(rest).chars(), String::new());
+        let mut characters = quoted.unwrap_or(rest).chars();
+        let mut value = String::new();
         loop {
             match characters.next() {
                 Some('\\') => value.extend(characters.next()),
@@ -96,6 +112,7 @@ fn parse_pairs(mut text: &str) -> Option<UrlOptions> {
                 next => value.push(next?),
             }
         }
+
         add(&mut options, key.trim_end(), value.into_bytes());
         text = characters.as_str().trim_start();
     }

@@ -10,6 +10,7 @@ pub mod mesh;
 pub mod metrics;
 pub mod port;
 pub mod stack;
+pub mod transport;
 pub mod validate;
 
 pub use macula_infra_calls::{names, remote, rpc};
@@ -17,5 +18,5 @@ pub use macula_infra_discovery::{bootstrap, dht, membership};
 pub use macula_infra_nat::{nat, relay};
 pub use macula_infra_peers::{access, link, pool};
 pub use macula_infra_pubsub as pubsub;
-pub use macula_infra_transport as transport;
+pub use macula_infra_tcp_tls as tcp_tls;
 pub use macula_infra_transport::contact;

@@ -5,8 +5,8 @@
 //! the layers above see it. A connection carries long-lived [`lane`]s, each a QUIC stream of
 //! length-prefixed frames. A body that is too long for a frame gets a stream of its own.
 //!
-//! Only this crate depends on the QUIC library (RFC 9000) and the TLS library (RFC 8446, RFC
-//! 9001). The layers above see one `Endpoint`, whatever its network.
+//! Only this crate depends on the QUIC library (RFC 9000, RFC 9001). The layers above see one `Endpoint`,
+//! whatever its network.
 
 mod actor;
 mod admission;

@@ -9,7 +9,6 @@
 //! With [`Enforcement::Report`] a refusal is counted and logged, and the connection continues: for
 //! a gradual roll-out. Verification cannot be turned off.
 
-mod acceptor;
 mod credentials;
 mod expiry;
 #[cfg(feature = "test-util")]
@@ -18,22 +17,17 @@ pub mod fuzz;
 mod join_token;
 mod lists;
 mod name;
-#[cfg(feature = "postgres")]
-mod postgres;
 mod refusal;
 mod revocation;
 mod rustls_glue;
 mod trust;
 mod verify;
 
-pub use acceptor::TcpAcceptor;
 pub use credentials::{
     CertificateChain, Credentials, IncompleteCredentials, KeyAndChain, TrustStatus,
 };
 pub use join_token::{InvalidJoinToken, JoinToken};
 pub use lists::UnusableList;
-#[cfg(feature = "postgres")]
-pub use postgres::{PostgresConnector, PostgresTrust};
 pub use refusal::PeerVerifyError;
 pub use trust::{Enforcement, RealmAuthorities, Trust};
 pub use verify::{VerifiedPeer, verify_peer};

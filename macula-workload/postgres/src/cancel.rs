@@ -8,7 +8,6 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use macula_infra_transport::tls::PostgresConnector;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_postgres::Client;
@@ -18,6 +17,7 @@ use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream}
 use crate::error::Error;
 use crate::os;
 use crate::settings::{DatabaseHost, DatabaseSettings};
+use crate::tls::PostgresConnector;
 
 /// Message that asks for TLS, and the byte with which a server agrees.
 const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];

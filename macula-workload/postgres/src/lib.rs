@@ -7,6 +7,7 @@
 //! | one session, and the end of its statements | `connection`, `cancel` |
 //! | the search for the primary | `dialer` |
 //! | the URL and its options | `url`, `settings` |
+//! | the verification of the server | `tls` |
 
 mod cancel;
 mod checks;
@@ -22,6 +23,7 @@ mod settings;
 mod store;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod url;
 
 pub use error::InvalidDatabaseUrl;

@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use macula_infra_transport::tls::{PostgresConnector, PostgresTrust};
 use tokio_postgres::Config;
 use tokio_postgres::config::SslNegotiation;
 
 use crate::error::{InvalidDatabaseUrl, with_advice};
+use crate::tls::{PostgresConnector, PostgresTrust};
 use crate::url::{self, UrlOptions, invalid, malformed, wrong_syntax};
 
 const DEFAULT_PORT: u16 = 5432;

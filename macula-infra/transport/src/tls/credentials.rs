@@ -424,7 +424,7 @@ impl Credentials {
 }
 
 /// Returns the earliest end of some certificates, as the time since the Unix epoch. Malformed ones do not count.
-pub(super) fn earliest_end(certificates: impl Iterator<Item = impl AsRef<[u8]>>) -> Duration {
+fn earliest_end(certificates: impl Iterator<Item = impl AsRef<[u8]>>) -> Duration {
     let ends = certificates.filter_map(|der| {
         let (_rest, parsed) = X509Certificate::from_der(der.as_ref()).ok()?;
         Some(u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0))

@@ -9,7 +9,7 @@ use macula_core::settings::{DAY, HOUR};
 use super::expiry::expiring;
 use super::{
     Credentials, Enforcement, IncompleteCredentials, JoinToken, KeyAndChain, PeerVerifyError,
-    RealmAuthorities, TcpAcceptor, Trust,
+    RealmAuthorities, Trust,
 };
 use crate::harness::{authority, credentials, node_id};
 
@@ -103,29 +103,4 @@ fn expiry_reminder_tells_issuing_authority_from_realm_authority() {
         let message = found[index].message(now);
         assert!(message.contains(part), "{message}");
     }
-}
-
-#[test]
-fn pem_file_without_expected_item_is_rejected() {
-    let directory = std::env::temp_dir().join(format!("macula-pem-{}", std::process::id()));
-    std::fs::create_dir_all(&directory).unwrap();
-    let (certificate, key) = (directory.join("certificate.pem"), directory.join("key.pem"));
-    std::fs::write(&certificate, authority().certificate().to_pem()).unwrap();
-    std::fs::write(&key, authority().key_pem().as_bytes()).unwrap();
-    let acceptor = TcpAcceptor::open(&certificate, &key).unwrap();
-    assert_eq!(format!("{acceptor:?}"), "TcpAcceptor { .. }");
-    for path in [&certificate, &key] {
-        let expected = format!("{}: the file has no certificate or key in PEM", path.display());
-        assert_eq!(TcpAcceptor::open(path, path).unwrap_err().to_string(), expected);
-    }
-    #[cfg(feature = "postgres")]
-    assert_eq!(
-        super::PostgresTrust { authorities: Some(key.clone()), ..Default::default() }
-            .connector()
-            .map(drop)
-            .unwrap_err()
-            .to_string(),
-        format!("{}: the file has no certificate in PEM", key.display())
-    );
-    std::fs::remove_dir_all(directory).unwrap();
 }

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use macula_infra_tcp_tls::pem;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -12,21 +13,19 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-pub use tokio_postgres_rustls::MakeRustlsConnect as PostgresConnector;
-
-use super::acceptor::read;
+pub(crate) use tokio_postgres_rustls::MakeRustlsConnect as PostgresConnector;
 
 /// Settings of TLS towards a database server. All files are in PEM.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PostgresTrust {
+pub(crate) struct PostgresTrust {
     /// File with the trusted authorities, or with the server's own certificate. `None`: the authorities of the system.
-    pub authorities: Option<PathBuf>,
+    pub(crate) authorities: Option<PathBuf>,
     /// True if the certificate need not have the name of the server.
-    pub accepts_any_name: bool,
+    pub(crate) accepts_any_name: bool,
     /// Files with the certificate and the key of the client.
-    pub identity: Option<(PathBuf, PathBuf)>,
+    pub(crate) identity: Option<(PathBuf, PathBuf)>,
     /// True if the connection begins with the handshake, which then has to name the protocol.
-    pub is_direct: bool,
+    pub(crate) is_direct: bool,
 }
 
 impl PostgresTrust {
@@ -35,8 +34,9 @@ impl PostgresTrust {
     /// # Errors
     ///
     /// [`io::Error`] with the name of a file that cannot be read, or is not valid.
-    pub fn connector(&self) -> io::Result<PostgresConnector> {
-        let (mut roots, mut trusted) = (RootCertStore::empty(), Vec::new());
+    pub(crate) fn connector(&self) -> io::Result<PostgresConnector> {
+        let mut roots = RootCertStore::empty();
+        let mut trusted = Vec::new();
         if let Some(path) = &self.authorities {
             trusted = certificates(path)?;
             for certificate in &trusted {
@@ -45,6 +45,7 @@ impl PostgresTrust {
         } else {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
+
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let verifier = DatabaseVerifier {
             roots,
@@ -52,6 +53,7 @@ impl PostgresTrust {
             accepts_any_name: self.accepts_any_name,
             algorithms: provider.signature_verification_algorithms,
         };
+
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(io::Error::other)?
@@ -63,7 +65,9 @@ impl PostgresTrust {
                 .with_client_auth_cert(certificates(certificate)?, private_key(key)?)
                 .map_err(|error| in_file(certificate, &error))?,
         };
-        config.alpn_protocols.extend(self.is_direct.then(|| b"postgresql".to_vec()));
+        if self.is_direct {
+            config.alpn_protocols.push(b"postgresql".to_vec());
+        }
         Ok(PostgresConnector::new(config))
     }
 }
@@ -73,7 +77,7 @@ fn in_file(path: &Path, error: &dyn std::fmt::Display) -> io::Error {
 }
 
 fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let found = read(path)?;
+    let found = pem::read(path)?;
     if found.is_empty() {
         return Err(in_file(path, &"the file has no certificate in PEM"));
     }
@@ -81,7 +85,7 @@ fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
 }
 
 fn private_key(path: &Path) -> io::Result<PrivateKeyDer<'static>> {
-    read(path)?.into_iter().next().ok_or_else(|| {
+    pem::read(path)?.into_iter().next().ok_or_else(|| {
         in_file(path, &"the file has no unencrypted key in PEM: convert it with `openssl pkey`")
     })
 }
@@ -99,16 +103,20 @@ struct DatabaseVerifier {
 fn check_trusted(der: &[u8], name: &str, now: UnixTime) -> Result<bool, CertificateError> {
     let (_, certificate) =
         x509_parser::parse_x509_certificate(der).or(Err(CertificateError::BadEncoding))?;
-    let (validity, now) = (certificate.validity(), now.as_secs().cast_signed());
+
+    let validity = certificate.validity();
+    let now = now.as_secs().cast_signed();
     if now < validity.not_before.timestamp() {
         return Err(CertificateError::NotValidYet);
     }
     if now > validity.not_after.timestamp() {
         return Err(CertificateError::Expired);
     }
-    let common = certificate.subject().iter_common_name().next().and_then(|it| it.as_str().ok());
-    Ok(matches!(certificate.subject_alternative_name(), Ok(None))
-        && common.is_some_and(|common| common.eq_ignore_ascii_case(name)))
+
+    let common =
+        certificate.subject().iter_common_name().next().and_then(|common| common.as_str().ok());
+    let has_no_other_name = matches!(certificate.subject_alternative_name(), Ok(None));
+    Ok(has_no_other_name && common.is_some_and(|common| common.eq_ignore_ascii_case(name)))
 }
 
 impl ServerCertVerifier for DatabaseVerifier {
@@ -128,6 +136,7 @@ impl ServerCertVerifier for DatabaseVerifier {
             verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, issuers, now, all)?;
             false
         };
+
         if !has_common_name && !self.accepts_any_name {
             verify_server_name(&parsed, name)?;
         }
@@ -154,5 +163,23 @@ impl ServerCertVerifier for DatabaseVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PostgresTrust;
+
+    #[test]
+    fn file_of_authorities_without_certificate_is_rejected() {
+        let key = std::env::temp_dir().join(format!("macula-key-{}.pem", std::process::id()));
+        std::fs::write(&key, rcgen::KeyPair::generate().unwrap().serialize_pem()).unwrap();
+
+        let trust = PostgresTrust { authorities: Some(key.clone()), ..Default::default() };
+        assert_eq!(
+            trust.connector().map(drop).unwrap_err().to_string(),
+            format!("{}: the file has no certificate in PEM", key.display())
+        );
+        std::fs::remove_file(key).unwrap();
     }
 }

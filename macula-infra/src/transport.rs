@@ -1,0 +1,10 @@
+//! Verified QUIC between nodes: the items of [`macula_infra_transport`].
+
+pub use macula_infra_transport::*;
+
+/// Certificates, trust, and the verification of peers.
+pub mod tls {
+    // The path of the acceptor in earlier releases.
+    pub use macula_infra_tcp_tls::TcpAcceptor;
+    pub use macula_infra_transport::tls::*;
+}

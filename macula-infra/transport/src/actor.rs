@@ -64,6 +64,7 @@ impl EndpointSlot {
     /// Registers a connection, whose peer is verified again whenever trust changes or its certificate expires.
     pub fn watch(&self, peer: &Arc<PeerHandle>) {
         let mut watched = self.0.watched.lock();
+        // Ended connections are removed only when the list would have to grow.
         if watched.all.len() == watched.all.capacity() {
             watched.all.retain(|peer| peer.strong_count() > 0);
         }
@@ -159,6 +160,7 @@ impl Actor for EndpointActor {
         let credentials = me.credentials.clone();
         let (endpoint, mut incoming) = Endpoint::start(config, sockets, me).await?;
         let gone = CancellationToken::new();
+
         // Each of these tasks runs as long as the endpoint.
         let mut tasks = JoinSet::new();
         let token = gone.clone();
@@ -178,6 +180,7 @@ impl Actor for EndpointActor {
             ended.cancelled().await;
             "a listener"
         });
+
         slot.0.live.store(Some(Arc::new(LiveEndpoint { endpoint, gone: gone.clone() })));
         let mut watch = JoinSet::new();
         watch.spawn(report_first_end(tasks, myself));
@@ -203,9 +206,12 @@ impl Actor for EndpointActor {
         if let Some((endpoint, _gone)) = slot.get() {
             endpoint.refuse();
         }
+
         // Connections that ended a moment ago count as well.
         let had_peers = !slot.0.watched.lock().all.is_empty();
-        slot.watched().iter().for_each(|peer| peer.close(CloseCode::Stopping));
+        for peer in &slot.watched() {
+            peer.close(CloseCode::Stopping);
+        }
         if had_peers {
             // The library cannot report whether the last packets were sent.
             tokio::time::sleep(CLOSE_DELAY).await;
@@ -233,6 +239,8 @@ async fn watch_trust(slot: EndpointSlot, credentials: Credentials) {
     loop {
         let mut next = reverify(&slot.watched(), true, &credentials);
         credentials.log_expiring();
+
+        // Until the next check of all peers, only new ones are checked. Their certificates can make it due earlier.
         loop {
             let wait = next.saturating_sub(credentials.now()).min(CHECK_INTERVAL_MAX);
             tokio::select! {
@@ -256,12 +264,12 @@ fn reverify(peers: &[Arc<PeerHandle>], all: bool, credentials: &Credentials) -> 
     let now = credentials.now();
     let mut next = now.saturating_add(CHECK_INTERVAL_MAX);
     for peer in peers {
-        if (all || peer.generation != credentials.generation())
-            && peer.reverify(credentials).is_err()
-        {
+        let is_due = all || peer.generation != credentials.generation();
+        if is_due && peer.reverify(credentials).is_err() {
             peer.close(CloseCode::Distrusted);
             continue;
         }
+
         // A certificate is valid through the second at which it ends.
         let expired_at = peer.not_after.saturating_add(Duration::from_secs(1));
         if expired_at > now {

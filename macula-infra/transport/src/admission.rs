@@ -72,15 +72,24 @@ struct ConnectionCountersInner {
 
 /// Guard that counts one connection until it is dropped.
 #[derive(Debug)]
-pub(super) struct ConnectionPermit(ConnectionCounters, IpAddr);
+pub(super) struct ConnectionPermit {
+    counters: ConnectionCounters,
+    address: IpAddr,
+}
 
 /// Guard that counts one unfinished handshake until it is dropped.
 #[derive(Debug)]
-pub(super) struct HandshakeGuard(ConnectionCounters, Option<HandshakeAttempt>);
+pub(super) struct HandshakeGuard {
+    counters: ConnectionCounters,
+    attempt: Option<HandshakeAttempt>,
+}
 
 /// Guard that counts one client without a hello until it is dropped.
 #[derive(Debug)]
-pub(super) struct HelloGuard(ConnectionCounters, HandshakeAttempt);
+pub(super) struct HelloGuard {
+    counters: ConnectionCounters,
+    attempt: HandshakeAttempt,
+}
 
 /// Admission of one listener.
 ///
@@ -141,34 +150,34 @@ impl ConnectionCounters {
     /// Counts a handshake that begins.
     fn begin_handshake(&self, attempt: Option<HandshakeAttempt>) -> HandshakeGuard {
         self.0.handshakes.lock().add(attempt);
-        HandshakeGuard(self.clone(), attempt)
+        HandshakeGuard { counters: self.clone(), attempt }
     }
 
     /// Counts an authenticated client whose hello is due. Returns `None` above a limit.
     pub(super) fn begin_hello(&self, address: IpAddr) -> Option<HelloGuard> {
-        let (attempt, mut hellos) =
-            (HandshakeAttempt { address, is_validated: true }, self.0.hellos.lock());
+        let attempt = HandshakeAttempt { address, is_validated: true };
+        let mut hellos = self.0.hellos.lock();
         if hellos.is_full() || hellos.is_at_share(attempt) {
             return None;
         }
         hellos.add(Some(attempt));
-        Some(HelloGuard(self.clone(), attempt))
+        Some(HelloGuard { counters: self.clone(), attempt })
     }
 
     /// Counts a connection whose handshake is complete. Returns `None` above a limit.
     pub(super) fn add_connection(&self, address: IpAddr) -> Option<ConnectionPermit> {
         let ConnectionCountersInner { limits, connections, .. } = &*self.0;
-        let (order, max) = (Ordering::Relaxed, limits.connections_max);
-        let one_more = |count: usize| (count < max).then_some(count + 1);
-        connections.fetch_update(order, order, one_more).ok()?;
+        let one_more = |count: usize| (count < limits.connections_max).then_some(count + 1);
+        connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+
         let mut count = self.0.connections_by_address.entry(address).or_default();
         if *count >= limits.connections_per_address_max {
-            connections.fetch_sub(1, order);
+            connections.fetch_sub(1, Ordering::Relaxed);
             return None;
         }
         *count += 1;
         drop(count);
-        Some(ConnectionPermit(self.clone(), address))
+        Some(ConnectionPermit { counters: self.clone(), address })
     }
 
     /// Returns true if a limit forbids another handshake with this address, also if it is validated.
@@ -180,6 +189,7 @@ impl ConnectionCounters {
         {
             return true;
         }
+
         let handshakes = self.0.handshakes.lock();
         handshakes.is_full()
             || handshakes.is_at_share(HandshakeAttempt { address, is_validated: true })
@@ -190,6 +200,7 @@ impl ConnectionCounters {
         if self.is_full(address) {
             return InitialPacketDecision::Close;
         }
+
         let is_within_rate = self.0.unvalidated.lock().take(now, Network::of(address), 1).is_ok();
         let handshakes = self.0.handshakes.lock();
         if is_within_rate
@@ -216,22 +227,22 @@ impl ConnectionCounters {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let ConnectionCountersInner { connections, connections_by_address, .. } = &*self.0.0;
+        let ConnectionCountersInner { connections, connections_by_address, .. } = &*self.counters.0;
         connections.fetch_sub(1, Ordering::Relaxed);
-        connections_by_address.alter(&self.1, |_, count| count.saturating_sub(1));
-        connections_by_address.remove_if(&self.1, |_, count| *count == 0);
+        connections_by_address.alter(&self.address, |_, count| count.saturating_sub(1));
+        connections_by_address.remove_if(&self.address, |_, count| *count == 0);
     }
 }
 
 impl Drop for HandshakeGuard {
     fn drop(&mut self) {
-        self.0.0.handshakes.lock().remove(self.1);
+        self.counters.0.handshakes.lock().remove(self.attempt);
     }
 }
 
 impl Drop for HelloGuard {
     fn drop(&mut self) {
-        self.0.0.hellos.lock().remove(Some(self.1));
+        self.counters.0.hellos.lock().remove(Some(self.attempt));
     }
 }
 
@@ -264,6 +275,7 @@ impl Limiter for ConnectionLimiter {
             count_rejected("drop");
             return Outcome::drop();
         }
+
         let address = ip(&attempt.remote_address);
         match self.admission.counters.decide(TokioClock.now(), address) {
             InitialPacketDecision::Allow => {
@@ -326,12 +338,14 @@ impl Format for Tokens {
     }
 
     fn validate_token(&mut self, context: &mut Context<'_>, token: &[u8]) -> Option<InitialId> {
-        let (now, address) = (TokioClock.now(), ip(&context.remote_address));
+        let now = TokioClock.now();
+        let address = ip(&context.remote_address);
         // Validation uses up the token, so a token above the limits is not validated.
         if !self.admission.counters.admits_validated(now, address) {
             count_rejected("drop");
             return None;
         }
+
         let valid = self.inner.validate_token(context, token)?;
         self.admission.counters.count_validated(now, address);
         self.admission.admit(address, true);

@@ -81,18 +81,22 @@ struct AuditEntries {
 impl Default for Audit {
     fn default() -> Self {
         let now = TokioClock.now();
-        let (denials, handshakes) = (AuditRing::new(now), AuditRing::new(now));
-        let entries = AuditEntries { denials, handshakes, changes: AuditRing::new(now) };
+        let entries = AuditEntries {
+            denials: AuditRing::new(now),
+            handshakes: AuditRing::new(now),
+            changes: AuditRing::new(now),
+        };
         Self(Arc::new(Shared { entries: Mutex::new(entries), files: OnceLock::new() }))
     }
 }
 
 impl Debug for Audit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (denials, changes) = {
-            let entries = self.0.entries.lock();
-            (entries.denials.len() + entries.handshakes.len(), entries.changes.len())
-        };
+        let entries = self.0.entries.lock();
+        let denials = entries.denials.len() + entries.handshakes.len();
+        let changes = entries.changes.len();
+        drop(entries);
+
         f.debug_struct("Audit").field("denials", &denials).field("changes", &changes).finish()
     }
 }
@@ -168,7 +172,9 @@ impl Audit {
         ::metrics::counter!(metrics::REFUSED, "action" => entry.action).increment(1);
         shorten(&mut entry.name);
         shorten(&mut entry.why);
-        let (now, stored) = (TokioClock.now(), entry.clone());
+
+        let now = TokioClock.now();
+        let stored = entry.clone();
         let (is_logged, file) = {
             let mut entries = self.0.entries.lock();
             match entry.node {
@@ -185,6 +191,7 @@ impl Audit {
         if !is_logged {
             return;
         }
+
         let DenialRecord { at, node, action, name, why: reason } = entry;
         let line = AuditLine {
             at: time(at),
@@ -196,6 +203,7 @@ impl Audit {
             reason: Some(&reason),
         };
         self.write(file, &line);
+
         let node = node.map(|node| node.to_string()).unwrap_or_default();
         tracing::warn!(target: TARGET, node, action, name, why = reason, "denied a request");
     }
@@ -204,28 +212,36 @@ impl Audit {
 impl ChangeRecorder for Audit {
     fn record(&self, mut change: RequestedChange) {
         shorten(&mut change.name);
-        change.refusal.iter_mut().for_each(shorten);
+        if let Some(refusal) = &mut change.refusal {
+            shorten(refusal);
+        }
+
         let outcome = if change.refusal.is_none() { "made" } else { "refused" };
         let action = change.action;
         ::metrics::counter!(metrics::CHANGES, "action" => action, "outcome" => outcome)
             .increment(1);
+
         let source = match &change.origin {
             RequestOrigin::Node(node) => EntrySource::Node(*node),
             RequestOrigin::Operator(_) => EntrySource::Other,
         };
         let at = TokioClock.since_epoch();
         let entry = ChangeRecord { at, change: change.clone() };
-        if !self.0.entries.lock().changes.push(TokioClock.now(), source, entry) {
+        let is_logged = self.0.entries.lock().changes.push(TokioClock.now(), source, entry);
+        if !is_logged {
             return;
         }
+
         let RequestedChange { origin, name, refusal, .. } = change;
         let (node, operator, by) = match &origin {
             RequestOrigin::Node(node) => (Some(*node), None, node.to_string()),
             RequestOrigin::Operator(operator) => (None, Some(operator.as_str()), operator.clone()),
         };
-        let (allowed, reason) = (refusal.is_none(), refusal.as_deref());
+        let allowed = refusal.is_none();
+        let reason = refusal.as_deref();
         let line = AuditLine { at: time(at), node, operator, action, name: &name, allowed, reason };
         self.write("changes.jsonl", &line);
+
         match reason {
             None => tracing::info!(target: TARGET, by, action, name, "carried out a change"),
             Some(reason) => {

@@ -52,6 +52,7 @@ impl Timer for TaskTimer {
                 self.target = None;
                 return Poll::Ready(());
             }
+            // The target has moved to a later time, for which `update` does not reset the sleep.
             self.sleep.as_mut().reset(target);
         }
     }
@@ -59,7 +60,8 @@ impl Timer for TaskTimer {
     /// A timer that is too early stays. Each packet moves the time back and forth, and each move back can wake a thread.
     fn update(&mut self, at: Timestamp) {
         let target = self.base + at.saturating_duration_since(epoch());
-        if self.target.replace(target).is_none() || target < self.sleep.deadline() {
+        let was_unset = self.target.replace(target).is_none();
+        if was_unset || target < self.sleep.deadline() {
             self.sleep.as_mut().reset(target);
         }
     }

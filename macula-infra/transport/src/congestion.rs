@@ -133,8 +133,15 @@ impl CongestionController for PathCongestion {
                 state.on_packet_lost(bytes, (), is_persistent, is_new_burst, random, at, publisher);
             }
             (Self::Bbr(state), Some(packet)) => {
-                let (first, second) = (is_persistent, is_new_burst);
-                state.on_packet_lost(bytes, packet, first, second, random, at, publisher);
+                state.on_packet_lost(
+                    bytes,
+                    packet,
+                    is_persistent,
+                    is_new_burst,
+                    random,
+                    at,
+                    publisher,
+                );
             }
             (Self::Bbr(_), None) => {}
         }

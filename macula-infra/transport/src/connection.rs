@@ -112,6 +112,7 @@ impl UntypedStream {
                 break chunk;
             }
         };
+
         let first = chunk.split_to(1).first().copied().unwrap_or_default();
         if first == BULK {
             return Ok(TypedStream::Bulk(BulkReader::new(self.0, chunk, limits)));

@@ -31,6 +31,7 @@ impl IdKey {
     pub(super) fn tagged(&self, mut id: [u8; ID_LEN], side: Side) -> [u8; ID_LEN] {
         let (random, tag) = id.split_at_mut(ID_LEN - TAG_LEN);
         let hash = keyed_digest(&self.0, random);
+        // Each side takes its tag from another part of the hash.
         let skipped = if side == Side::Dialler { 0 } else { TAG_LEN };
         tag.iter_mut().zip(hash.into_iter().skip(skipped)).for_each(|(to, from)| *to = from);
         id

@@ -65,10 +65,12 @@ impl DatagramQueue {
             buffer.shrink_to(IDLE_CAPACITY.max(buffer.capacity() / 2));
         }
         buffer.clear();
+
         let mut queued = self.queued.lock();
         std::mem::swap(&mut queued.bytes, buffer);
         let envelopes = std::mem::take(&mut queued.envelopes);
         drop(queued);
+
         let mut rest = buffer.as_mut_slice();
         for (envelope, len) in &envelopes {
             let (payload, more) = rest.split_at_mut(*len);

@@ -73,6 +73,7 @@ impl Endpoint {
         me: LocalNode,
     ) -> Result<(Self, mpsc::Receiver<IncomingConnection>), EndpointStartError> {
         config.check()?;
+
         let (incoming, connections) = mpsc::channel(INCOMING_MAX);
         let shared = Arc::new(Shared {
             limits: config.limits(),
@@ -88,6 +89,7 @@ impl Endpoint {
             ended: CancellationToken::new(),
             has_warned: AtomicBool::new(false),
         });
+
         let bindings = Bindings::start(shared).await;
         let bindings = bindings.map_err(|error| EndpointStartError::Quic(error.to_string()))?;
         Ok((Self(Arc::new(bindings)), connections))
@@ -129,10 +131,8 @@ impl Endpoint {
         expected: Option<NodeId>,
     ) -> Result<Connection, DialError> {
         let address = canonical(address);
-        let binding = match is_overlay(address) {
-            true => self.0.overlay.as_ref(),
-            false => self.0.udp_for(address),
-        };
+        let binding =
+            if is_overlay(address) { self.0.overlay.as_ref() } else { self.0.udp_for(address) };
         let binding = binding.ok_or(DialError::NoSocket { address })?;
         let dial = dial::OutgoingDial { binding, to: address, expected, aborted };
         dial.run(binding.path_to(address)).await
@@ -200,10 +200,12 @@ impl Bindings {
         for (socket, role) in shared.sockets.open().await? {
             udp.push(Binding::udp(&shared, socket, role)?);
         }
+
         let overlay = shared.sockets.overlay();
         let overlay = overlay.map(|(overlay, accepts)| Binding::overlay(&shared, overlay, accepts));
         let tcp = shared.sockets.tunnels().map(|config| tcp::start(&shared, config));
-        let (overlay, tcp) = (overlay.transpose()?, tcp.transpose()?);
+        let overlay = overlay.transpose()?;
+        let tcp = tcp.transpose()?;
         Ok(Self { shared, udp, temporary: Mutex::default(), overlay, tcp })
     }
 

@@ -150,6 +150,7 @@ impl Subscriber for EventSubscriber {
         properties.unfinished = None;
         properties.dial = None;
         properties.chain = Some(event.session.peer_cert_chain_der().unwrap_or_default().into());
+
         let mut binding = ChannelBinding::default();
         let exported = event.session.tls_exporter(CHANNEL_BINDING, b"", &mut binding);
         properties.binding = exported.is_ok().then_some(binding);
@@ -205,7 +206,7 @@ impl Subscriber for EventSubscriber {
 
     fn on_packet_lost(
         &mut self,
-        _facts: &mut ConnectionProperties,
+        _properties: &mut ConnectionProperties,
         _meta: &ConnectionMeta,
         _event: &PacketLost<'_>,
     ) {
@@ -219,6 +220,7 @@ impl Subscriber for EventSubscriber {
         event: &ConnectionClosed,
     ) {
         properties.send_windows.on_connection_closed();
+
         // The verifiers have already counted the refusals that they decided.
         let is_dialler = matches!(meta.endpoint_type, EndpointType::Client { .. });
         if let Some(refusal) = refused_by_library(&event.error, is_dialler) {
@@ -226,6 +228,7 @@ impl Subscriber for EventSubscriber {
                 properties.address.map_or_else(|| "unknown".to_owned(), |at| at.to_string());
             self.credentials.refuse_always(&refusal, address);
         }
+
         if let Some(DialCloseSender(dial)) = properties.dial.take() {
             // The dial may have been aborted.
             dial.try_send(event.error).ok();

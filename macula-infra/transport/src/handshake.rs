@@ -110,6 +110,7 @@ pub(super) async fn dial(
 ) -> Result<Connection, HelloError> {
     let mut handshake =
         Handshake::begin(quic, path, &me.credentials, limits, Side::Dialler, expected)?;
+
     let JoinCredential { proof, token, is_withheld } = handshake.join_credential();
     let mut hello = Hello {
         node: me.credentials.node(),
@@ -120,8 +121,10 @@ pub(super) async fn dial(
         realm: me.realm.into(),
     };
     let sent = send(&handshake.handle, kind::HELLO, &hello, &limits).await;
+    // The token is wiped before an error can end the function.
     hello.token.zeroize();
     let control_out = sent?;
+
     let (control, frame) = handshake.receive().await?;
     if frame.kind == kind::TURNED_AWAY {
         let mut rejected: HandshakeRejected = decode(&frame, &limits)?;
@@ -130,6 +133,7 @@ pub(super) async fn dial(
         }
         return Err(HelloError::Rejected(rejected));
     }
+
     expect(&frame, kind::WELCOME, "a welcome")?;
     let Welcome { node, incarnation, listen, realm } = decode(&frame, &limits)?;
     handshake.check_claim(node)?;
@@ -150,6 +154,7 @@ pub(super) async fn accept(
     let (control, frame) = handshake.receive().await?;
     expect(&frame, kind::HELLO, "a hello")?;
     let mut hello: Hello = decode(&frame, &limits)?;
+
     let checked = handshake.check_token(&hello);
     hello.token.zeroize();
     let join_token = match checked {
@@ -164,6 +169,7 @@ pub(super) async fn accept(
         }
     };
     handshake.check_claim(hello.node)?;
+
     let welcome = Welcome {
         node: me.credentials.node(),
         incarnation: me.incarnation,
@@ -207,6 +213,7 @@ impl<'a> Handshake<'a> {
         let chain = chain.unwrap_or_default();
         let (mut handle, acceptor) = quic.split();
         handle.keep_alive(true).map_err(|error| Closed::from_quic(&error))?;
+
         let peer = match credentials.judge(side, expected, &chain) {
             Ok(peer) => Some(peer),
             // The TLS handshake has counted all refusals of a certificate.
@@ -217,6 +224,7 @@ impl<'a> Handshake<'a> {
             Err(refusal) if credentials.enforces() => return Err(refusal.into()),
             Err(_reported) => None,
         };
+
         let streams = IncomingStreams { acceptor, connection: handle.clone() };
         let proved = proved_node(&chain);
         Ok(Self {
@@ -254,7 +262,7 @@ impl<'a> Handshake<'a> {
         let protocol = self.handle.application_protocol();
         let verifies_proofs = protocol.is_ok_and(|name| name == ALPN_JOIN_PROOF);
         self.credentials.join_credential(&JoinContext {
-            binding: self.binding.filter(|_binding| verifies_proofs),
+            binding: if verifies_proofs { self.binding } else { None },
             dialler: self.credentials.node(),
             acceptor: peer.node,
         })
@@ -264,8 +272,9 @@ impl<'a> Handshake<'a> {
     /// the peer. `None` if the peer needs no token, or if its refusal is only reported.
     fn check_token(&self, hello: &Hello) -> Result<Option<JoinToken>, PeerVerifyError> {
         let Some(VerifiedPeer { node, token_due: true, .. }) = self.peer else { return Ok(None) };
-        let (binding, acceptor) = (self.binding, self.credentials.node());
-        let connection = JoinContext { binding, dialler: node, acceptor };
+
+        let connection =
+            JoinContext { binding: self.binding, dialler: node, acceptor: self.credentials.node() };
         let has_token = |expected: &JoinToken| match (&hello.proof, &hello.token) {
             (Some(proof), _) => expected.verify(proof, &connection),
             (None, Some(token)) => expected.matches(token),
@@ -274,11 +283,15 @@ impl<'a> Handshake<'a> {
         if let Some(expected) = self.credentials.join_token().filter(has_token) {
             return Ok(Some(expected));
         }
-        let refusal = match hello.proof.is_some() || hello.token.is_some() {
-            true => PeerVerifyError::WrongToken(node),
-            false => PeerVerifyError::NotAllowed(node),
+
+        let has_presented_token = hello.proof.is_some() || hello.token.is_some();
+        let refusal = if has_presented_token {
+            PeerVerifyError::WrongToken(node)
+        } else {
+            PeerVerifyError::NotAllowed(node)
         };
-        self.credentials.refuse(refusal, self.label(node)).map(|()| None)
+        self.credentials.refuse(refusal, self.label(node))?;
+        Ok(None)
     }
 
     /// Checks that the peer is the node that it claims to be, and not this node itself.
@@ -289,6 +302,7 @@ impl<'a> Handshake<'a> {
             self.credentials.refuse_always(&PeerVerifyError::Myself, self.label(proved));
             return Err(PeerVerifyError::Myself);
         }
+
         if proved == claimed {
             return Ok(());
         }
@@ -316,6 +330,7 @@ impl<'a> Handshake<'a> {
             hello.incarnation = 0;
             hello.listen.clear();
         }
+
         let trusted = self.peer.is_some();
         let (roles, realm, not_after) = match self.peer {
             Some(peer) => (peer.roles, peer.realm, peer.not_after),
@@ -340,6 +355,7 @@ impl<'a> Handshake<'a> {
             chain: self.chain,
             _permit: permit,
         };
+
         ::metrics::counter!(super::metrics::OPENED, "side" => self.side.as_str()).increment(1);
         Connection::new(peer, self.streams, control, control_out)
     }
@@ -355,6 +371,7 @@ async fn send<T: Serialize>(
     let mut bytes = BytesMut::from(&[Lane::Control.number()][..]);
     encode_frame(&mut bytes, kind, HeaderFlags::default(), 0, body, limits)
         .map_err(|error| HelloError::Protocol(error.to_string()))?;
+
     let stream = handle.clone().open_send_stream().await;
     let mut stream = stream.map_err(|error| Closed::from_quic(&error))?;
     stream.send(bytes.freeze()).await.map_err(|error| ReadError::from_quic(&error))?;

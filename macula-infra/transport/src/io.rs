@@ -59,11 +59,11 @@ impl quic_io::Provider for DatagramIo {
         mut endpoint: E,
     ) -> io::Result<SocketAddress> {
         endpoint.set_mtu_config(self.mtu);
-        let (socket, local) = (Arc::clone(&self.socket), self.socket.local()?);
+        let local = self.socket.local()?;
         let event_loop = QuicEventLoop {
             endpoint: shared_loop::YieldingEndpoint(endpoint),
             clock: TaskClock::default(),
-            rx: Receiving { socket, local, buffer: Vec::new() },
+            rx: Receiving { socket: Arc::clone(&self.socket), local, buffer: Vec::new() },
             tx: Sending::new(self.socket, self.mtu.max_mtu().into()),
             cooldown: s2n_quic_core::task::cooldown::Cooldown::default(),
             stats: NoStats,
@@ -89,6 +89,7 @@ impl rx::Rx for Receiving {
         if shared_loop::is_polled_by_sender() {
             return Poll::Pending;
         }
+
         // Without the budget, a steady flow of datagrams would keep the other tasks of the thread waiting.
         let budget = ready!(tokio::task::coop::poll_proceed(cx));
         let readable = ready!(self.socket.poll_readable(cx));
@@ -156,7 +157,8 @@ impl Sending {
         let Some(Batch { envelope, segment_len, len, .. }) = self.batch else { return };
         let bytes = self.buffer.get(..len).unwrap_or_default();
         if self.socket.send(Segments { envelope, bytes, segment_len }) {
-            (self.batch, self.writable) = (None, None);
+            self.batch = None;
+            self.writable = None;
         } else {
             let socket = Arc::clone(&self.socket);
             self.writable = Some(Box::pin(async move { socket.writable().await }));
@@ -178,9 +180,11 @@ impl tx::Tx for Sending {
     type Error = Infallible;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        // `Ready` means that capacity has come back. Without a lack of it, the event loop needs no wake-up.
         if self.writable.is_none() && self.sent < SENT_AT_ONCE_MAX {
             return Poll::Pending;
         }
+
         while let Some(writable) = &mut self.writable {
             ready!(writable.as_mut().poll(cx));
             self.send();
@@ -215,6 +219,7 @@ impl tx::Queue for Sending {
             local: Some(local).filter(|ip| !ip.is_unspecified()),
             ecn: message.ecn() as u8,
         };
+
         let continues = |batch: Batch| {
             batch.envelope == envelope && message.can_gso(batch.segment_len, batch.count)
         };
@@ -224,6 +229,7 @@ impl tx::Queue for Sending {
         if self.capacity() == 0 {
             return Err(tx::Error::AtCapacity);
         }
+
         let is_alone = self.batch.is_none() && !message.can_gso(self.mtu, 0);
         let empty = Batch { envelope, segment_len: self.mtu, count: 0, len: 0 };
         let mut batch = self.batch.unwrap_or(empty);
@@ -231,14 +237,20 @@ impl tx::Queue for Sending {
         if len == 0 {
             return Err(tx::Error::EmptyPayload);
         }
+
         if batch.count == 0 {
             batch.segment_len = len;
         }
-        (batch.count, batch.len, self.sent) = (batch.count + 1, batch.len + len, self.sent + 1);
+        batch.count += 1;
+        batch.len += len;
+        self.sent += 1;
         self.batch = Some(batch);
+
         let is_full = batch.count >= self.socket.segments_max()
             || batch.len + batch.segment_len > SEGMENTS_LEN_MAX;
-        if is_alone || is_full || len < batch.segment_len {
+        // Only the last datagram of a batch may be shorter than the others.
+        let is_short = len < batch.segment_len;
+        if is_alone || is_full || is_short {
             self.send();
         }
         Ok(tx::Outcome { len, index: 0 })

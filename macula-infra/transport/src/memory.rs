@@ -18,6 +18,7 @@ mod machine;
 
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -64,8 +65,17 @@ struct ConnectionMemory {
     peer: Peer,
     /// Notified when this connection releases memory.
     released: Notify,
-    /// Each body that is received holds a clone.
-    receiving: Arc<()>,
+    /// Number of long bodies that are being received.
+    bodies_in_progress: AtomicUsize,
+}
+
+/// Guard that counts a body as being received until it is dropped.
+pub(crate) struct BodyInProgress<'a>(&'a AtomicUsize);
+
+impl Drop for BodyInProgress<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// Permit for some memory, which is released on drop.
@@ -96,8 +106,12 @@ impl MemoryBudget {
 
     /// Returns the budget for the peer of a new connection.
     pub fn of_peer(&self, peer: Option<NodeId>) -> PeerMemory {
-        let (budget, released) = (self.clone(), Notify::new());
-        PeerMemory(Arc::new(ConnectionMemory { budget, peer, released, receiving: Arc::default() }))
+        PeerMemory(Arc::new(ConnectionMemory {
+            budget: self.clone(),
+            peer,
+            released: Notify::new(),
+            bodies_in_progress: AtomicUsize::new(0),
+        }))
     }
 }
 
@@ -129,7 +143,8 @@ impl PeerMemory {
         wait: Duration,
     ) -> Result<MemoryPermit, OverBudget> {
         let mut idle_since = TokioClock.now();
-        let (until, mut has_waited) = (idle_since + wait, false);
+        let until = idle_since + wait;
+        let mut has_waited = false;
         loop {
             let taken = self.try_take(purpose, len);
             let now = TokioClock.now();
@@ -137,13 +152,15 @@ impl PeerMemory {
                 // What was released may be enough for the next request as well.
                 self.0.released.notify_one();
             }
-            if Arc::strong_count(&self.0.receiving) > 1 {
+
+            if self.0.bodies_in_progress.load(Ordering::Relaxed) > 0 {
                 idle_since = now;
             }
             let refused_at = until.min(idle_since + IDLE_WAIT_MAX);
             if taken.is_ok() || now >= refused_at {
                 return taken;
             }
+
             has_waited = true;
             let retry_at = refused_at.min(now + RETRY_INTERVAL);
             drop(tokio::time::timeout_at(retry_at.into(), self.0.released.notified()).await);
@@ -151,8 +168,9 @@ impl PeerMemory {
     }
 
     /// Returns a guard for the time in which a body is received.
-    pub(crate) fn receive(&self) -> Arc<()> {
-        Arc::clone(&self.0.receiving)
+    pub(crate) fn receive(&self) -> BodyInProgress<'_> {
+        self.0.bodies_in_progress.fetch_add(1, Ordering::Relaxed);
+        BodyInProgress(&self.0.bodies_in_progress)
     }
 
     /// Returns a permit for no memory yet.

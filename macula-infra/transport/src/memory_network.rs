@@ -62,8 +62,12 @@ impl DatagramSocket for MemorySocket {
         let queues = self.network.0.lock();
         let is_plugged =
             queues.get(&self.address).is_some_and(|own| own.as_ptr() == Arc::as_ptr(&self.queue));
-        let receiver = queues.get(&envelope.remote).and_then(Weak::upgrade).filter(|_| is_plugged);
+        if !is_plugged {
+            return true;
+        }
+        let receiver = queues.get(&envelope.remote).and_then(Weak::upgrade);
         drop(queues);
+
         if let Some(receiver) = receiver {
             receiver.push(DatagramAddresses::of(self.address), bytes);
             receiver.wake();

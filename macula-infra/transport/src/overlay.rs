@@ -98,7 +98,8 @@ impl Overlay {
 
     /// Adds a node to which datagrams may be sent.
     pub fn know(&self, node: NodeId) {
-        let (nodes, ip) = (&self.0.nodes, ip_of(node));
+        let nodes = &self.0.nodes;
+        let ip = ip_of(node);
         if nodes.len() >= NODES_MAX && !nodes.contains_key(&ip) {
             // Nodes in contact are soon added again.
             nodes.clear();
@@ -124,6 +125,7 @@ impl Overlay {
             DIAL => &self.0.dial,
             _ => return,
         };
+
         self.know(datagram.node);
         let from = SocketAddr::new(ip_of(datagram.node).into(), datagram.from);
         queue.push(DatagramAddresses::of(from), &datagram.payload);

@@ -71,7 +71,8 @@ impl PathStallDetector {
     /// Records a retransmission. Returns true if the path is stalled.
     pub(super) fn on_retransmission(&mut self, now: Instant, received_at: Option<Instant>) -> bool {
         let since = *self.since.get_or_insert(now);
-        let limit = if received_at > Some(since) { ONE_WAY_MAX } else { SILENT_MAX };
+        let still_receives = received_at.is_some_and(|at| at > since);
+        let limit = if still_receives { ONE_WAY_MAX } else { SILENT_MAX };
         now.saturating_duration_since(since) >= limit
     }
 }

@@ -54,7 +54,8 @@ const STREAMS_MAX: u64 = 1_000;
 
 /// Returns the limits of the endpoint, with bidirectional streams and more of them.
 fn limits(config: &Config) -> Result<Limits, RawError> {
-    let (streams, window) = (STREAMS_MAX, config.stream_window.into());
+    let streams = STREAMS_MAX;
+    let window = config.stream_window.into();
     quic_limits(config)
         .map_err(raw_error)?
         .with_max_open_local_bidirectional_streams(streams)
@@ -65,7 +66,10 @@ fn limits(config: &Config) -> Result<Limits, RawError> {
 }
 
 /// The library's own IO provider on a loopback socket, with the handle of its event loop.
-struct LibraryIo(quic_io::tokio::Provider, EventLoopHandle);
+struct LibraryIo {
+    provider: quic_io::tokio::Provider,
+    event_loop: EventLoopHandle,
+}
 
 impl LibraryIo {
     fn bind(config: &Config) -> Result<(Self, EventLoop), RawError> {
@@ -73,7 +77,8 @@ impl LibraryIo {
         let builder = quic_io::tokio::Provider::builder().with_rx_socket(socket);
         let provider = builder.and_then(|builder| builder.with_max_mtu(config.mtu_max)?.build());
         let event_loop = EventLoopHandle::default();
-        Ok((Self(provider.map_err(raw_error)?, event_loop.clone()), event_loop.owner()))
+        let io = Self { provider: provider.map_err(raw_error)?, event_loop: event_loop.clone() };
+        Ok((io, event_loop.owner()))
     }
 }
 
@@ -85,8 +90,8 @@ impl quic_io::Provider for LibraryIo {
         self,
         endpoint: E,
     ) -> std::io::Result<SocketAddress> {
-        let (task, address) = self.0.start(endpoint)?;
-        self.1.attach(task);
+        let (task, address) = self.provider.start(endpoint)?;
+        self.event_loop.attach(task);
         Ok(address)
     }
 }
@@ -110,6 +115,7 @@ impl QuicBaseline {
             let server = server.with_limits(limits(&config)?).map_err(raw_error)?;
             let mut server = server.with_io(io).map_err(raw_error)?.start().map_err(raw_error)?;
             let address = server.local_addr().map_err(raw_error)?;
+
             let mut serving = JoinSet::new();
             serving.spawn(async move {
                 let mut connections = JoinSet::new();
@@ -117,12 +123,14 @@ impl QuicBaseline {
                     connections.spawn(echo(connection));
                 }
             });
+
             let (io, client_loop) = LibraryIo::bind(&config)?;
             let tls = client_config(client).map_err(raw_error)?;
             let client =
                 Client::builder().with_tls(quic_tls::Client::from(tls)).map_err(raw_error)?;
             let client = client.with_limits(limits(&config)?).map_err(raw_error)?;
             let client = client.with_io(io).map_err(raw_error)?.start().map_err(raw_error)?;
+
             let mut connection = dial(&client, address).await?;
             connection.keep_alive(true).map_err(raw_error)?;
             let _event_loops = [server_loop, client_loop];
@@ -210,9 +218,9 @@ impl QuicBaseline {
                     let bytes = Bytes::from(vec![7_u8; piece]);
                     let mut left = len;
                     while left > 0 {
-                        let now = piece.min(left);
+                        let part_len = piece.min(left);
                         stream.send(bytes.slice(..now)).await.map_err(raw_error)?;
-                        left -= now;
+                        left -= part_len;
                     }
                     stream.close().await.map_err(raw_error)
                 });
@@ -237,7 +245,8 @@ impl QuicBaseline {
             let begin = TokioClock.now();
             let mut handle: Handle = self.connection.handle();
             let mut stream = handle.open_send_stream().await.map_err(raw_error)?;
-            let (body, limits) = (vec![7_u8; body_len], WireLimits::default());
+            let body = vec![7_u8; body_len];
+            let limits = WireLimits::default();
             for id in (0..).take(count) {
                 let mut frame = BytesMut::with_capacity(HEADER_LEN + body_len);
                 encode_raw(&mut frame, MessageKind(0), HeaderFlags::default(), id, &body, &limits)

@@ -45,8 +45,11 @@ struct SharedLoop {
 
 /// Runs an event loop in a task, whose end drops the loop.
 pub(crate) fn spawn(future: BoxFuture<'static, ()>) -> JoinHandle<()> {
-    let (future, task) = (Mutex::new(Some(future)), AtomicWaker::new());
-    let owner = LoopOwner(Arc::new(SharedLoop { future, task, runtime: Handle::current() }));
+    let owner = LoopOwner(Arc::new(SharedLoop {
+        future: Mutex::new(Some(future)),
+        task: AtomicWaker::new(),
+        runtime: Handle::current(),
+    }));
     tokio::spawn(poll_fn(move |context| {
         let LoopOwner(shared) = &owner;
         shared.task.register(context.waker());
@@ -60,9 +63,12 @@ pub(crate) fn send_here<T>(write: impl FnOnce() -> T) -> T {
     if WOKEN.try_with(|_| ()).is_err() {
         return write();
     }
+
+    // During the write, a wake-up of a loop is kept in `WOKEN`, and does not reach the task.
     let _turn = SenderTurn;
     ROLE.set(SenderRole::Writing);
     let written = write();
+
     ROLE.set(SenderRole::Polling(TURNS_MAX));
     if let Some(shared) = WOKEN.with_borrow(Clone::clone)
         && let Some(mut future) = shared.future.try_lock()
@@ -71,6 +77,7 @@ pub(crate) fn send_here<T>(write: impl FnOnce() -> T) -> T {
         // Beyond the budget of the sender's task, a wake-up would wait for this thread, which may block next.
         let polled = tokio::task::unconstrained(async { shared.poll(&mut future) });
         if polled.now_or_never() == Some(Poll::Pending) {
+            // The wake-up is served. After `Ready` it stays, because the task has to learn that the loop has ended.
             WOKEN.set(None);
         }
     }
@@ -87,7 +94,9 @@ impl SharedLoop {
         // After a panic, the slot stays empty.
         let Some(mut future) = slot.take() else { return Poll::Ready(()) };
         let polled = future.poll_unpin(&mut Context::from_waker(&Waker::from(Arc::clone(self))));
-        *slot = polled.is_pending().then_some(future);
+        if polled.is_pending() {
+            *slot = Some(future);
+        }
         polled
     }
 }
@@ -95,10 +104,13 @@ impl SharedLoop {
 impl Wake for SharedLoop {
     fn wake(self: Arc<Self>) {
         let woken = match ROLE.get() {
+            // The sender polls only one loop, so one that was woken before goes to its task.
             SenderRole::Writing => WOKEN.replace(Some(self)),
             SenderRole::None | SenderRole::Polling(_) => Some(self),
         };
-        woken.inspect(|shared| shared.task.wake());
+        if let Some(shared) = woken {
+            shared.task.wake();
+        }
     }
 }
 
@@ -117,7 +129,9 @@ struct SenderTurn;
 impl Drop for SenderTurn {
     fn drop(&mut self) {
         ROLE.set(SenderRole::None);
-        WOKEN.take().inspect(|shared| shared.task.wake());
+        if let Some(shared) = WOKEN.take() {
+            shared.task.wake();
+        }
     }
 }
 

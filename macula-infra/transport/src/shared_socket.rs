@@ -73,8 +73,14 @@ struct SideQueue {
 
 impl SharedSocket {
     pub(super) fn new(socket: Box<dyn DatagramSocket>, key: IdKey, is_listener: bool) -> Arc<Self> {
-        let (dialler, acceptor) = Default::default();
-        Arc::new(Self { socket, key, is_listener, invited: Mutex::default(), dialler, acceptor })
+        Arc::new(Self {
+            socket,
+            key,
+            is_listener,
+            invited: Mutex::default(),
+            dialler: SideQueue::default(),
+            acceptor: SideQueue::default(),
+        })
     }
 
     /// Returns the socket itself, to send probes.
@@ -90,7 +96,8 @@ impl SharedSocket {
 
     /// Lets an address dial this socket for a while.
     pub(super) fn invite(&self, address: SocketAddr) {
-        let (now, mut invited) = (TokioClock.now(), self.invited.lock());
+        let now = TokioClock.now();
+        let mut invited = self.invited.lock();
         invited.retain(|_, until| *until > now);
         if invited.len() < INVITED_MAX {
             invited.insert(address, now + INVITATION_TTL);
@@ -125,11 +132,13 @@ impl SharedSocket {
                     }
                 }
             };
+
             for _ in 0..RECEIVES_MAX {
                 if !self.socket.receive(&mut buffer, &mut on_datagram) {
                     break;
                 }
             }
+
             self.dialler.queue.wake();
             self.acceptor.queue.wake();
             tokio::task::coop::consume_budget().await;
@@ -141,6 +150,7 @@ impl SharedSocket {
         if side == Side::Dialler {
             envelope.local = None;
         }
+
         let SideQueue { queue, is_read } = self.queue(side);
         if is_read.load(Ordering::Relaxed) {
             queue.push(envelope, payload);
@@ -171,8 +181,12 @@ fn classify(
         _ => (None, DatagramClass::Initial),
     };
     let Some(id) = id else { return untagged };
-    let known = last.filter(|(last, _)| last == id);
-    let (_, side) = *last.insert(known.unwrap_or_else(|| (*id, key.side_of(id))));
+
+    let side = match *last {
+        Some((last_id, side)) if last_id == *id => side,
+        _ => key.side_of(id),
+    };
+    *last = Some((*id, side));
     side.map_or(untagged, DatagramClass::Packet)
 }
 
@@ -196,7 +210,11 @@ impl DatagramSocket for SideSocket {
     }
 
     fn send(&self, segments: Segments<'_>) -> bool {
-        segments.envelope.remote == UNSPECIFIED_ADDRESS || self.shared.socket.send(segments)
+        if segments.envelope.remote == UNSPECIFIED_ADDRESS {
+            // The response to a datagram of the class `Unknown` is lost on purpose.
+            return true;
+        }
+        self.shared.socket.send(segments)
     }
 
     fn segments_max(&self) -> usize {

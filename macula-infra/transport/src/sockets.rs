@@ -72,23 +72,28 @@ impl SocketRole {
     /// Returns true if the socket receives what is sent to its port at an address of this machine.
     pub(super) fn receives_at(&self, ip: IpAddr) -> bool {
         let own = self.address.ip();
-        own == ip || own.is_unspecified() && (own.is_ipv4() == ip.is_ipv4() || self.is_dual_stack)
+        let has_family = own.is_ipv4() == ip.is_ipv4() || self.is_dual_stack;
+        own == ip || (own.is_unspecified() && has_family)
     }
 
     /// Returns true if the node may dial an address from this socket.
     pub(super) fn reaches(&self, to: SocketAddr) -> bool {
-        let own = self.address.ip();
-        if self.is_simulated || own.is_unspecified() {
-            return self.is_simulated || self.receives_at(to.ip());
+        if self.is_simulated {
+            return true;
         }
-        own.is_ipv4() == to.is_ipv4()
-            && match own.is_loopback() {
-                // A socket that only dials is the last choice.
-                true => to.ip().is_loopback() || !self.listens,
-                false => {
-                    !to.ip().is_loopback() && source_address(to).is_ok_and(|source| source == own)
-                }
-            }
+
+        let own = self.address.ip();
+        if own.is_unspecified() {
+            return self.receives_at(to.ip());
+        }
+        if own.is_ipv4() != to.is_ipv4() {
+            return false;
+        }
+        if own.is_loopback() {
+            // A socket that only dials is the last choice.
+            return to.ip().is_loopback() || !self.listens;
+        }
+        !to.ip().is_loopback() && source_address(to).is_ok_and(|source| source == own)
     }
 }
 
@@ -99,7 +104,8 @@ impl Sockets {
     ///
     /// [`EndpointStartError::Bind`] for the first address that cannot be bound.
     pub fn bind(config: &Config) -> Result<Self, EndpointStartError> {
-        let (mut sockets, mut open) = (Self::default(), Vec::new());
+        let mut sockets = Self::default();
+        let mut open = Vec::new();
         for address in &config.listen {
             let (socket, is_dual_stack) = listener(*address, config)?;
             let unbound = |source| EndpointStartError::Bind { address: *address, source };
@@ -110,16 +116,20 @@ impl Sockets {
             sockets.listeners.push(role);
             open.push((socket, role));
         }
+
         // A node that listens on the loopback interface only also dials from there.
-        let ips: [IpAddr; 2] = match sockets.is_loopback() {
-            true => [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
-            false => [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
+        let ips: [IpAddr; 2] = if sockets.is_loopback() {
+            [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]
+        } else {
+            [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()]
         };
         // The machine may lack one of the families.
         for socket in ips.into_iter().filter_map(|ip| bind((ip, 0).into(), false).ok()) {
-            let address = socket.local_addr();
-            open.extend(address.map(|address| (socket, SocketRole::new(address, false))));
+            if let Ok(address) = socket.local_addr() {
+                open.push((socket, SocketRole::new(address, false)));
+            }
         }
+
         sockets.open = Mutex::new(open);
         Ok(sockets)
     }
@@ -137,7 +147,7 @@ impl Sockets {
     #[doc(hidden)]
     pub fn in_memory(network: super::memory_network::MemoryNetwork, address: SocketAddr) -> Self {
         let listeners =
-            Vec::from_iter((address.port() != 0).then_some(SocketRole::new(address, true)));
+            if address.port() == 0 { Vec::new() } else { vec![SocketRole::new(address, true)] };
         Self { listeners, simulated: Some(address), network: Some(network), ..Self::default() }
     }
 
@@ -227,6 +237,7 @@ impl Sockets {
         if self.is_simulated() {
             return;
         }
+
         let free = async {
             for role in &self.listeners {
                 while bind(role.address, role.is_dual_stack).is_err() {
@@ -246,7 +257,8 @@ impl Sockets {
     pub fn send_datagram(&self, index: usize, to: SocketAddr, bytes: &[u8]) -> io::Result<usize> {
         let open = self.open.lock();
         let listener = open.get(index).filter(|(_, role)| role.listens);
-        listener.ok_or(io::ErrorKind::NotFound)?.0.send_to(bytes, to)
+        let (socket, _role) = listener.ok_or(io::ErrorKind::NotFound)?;
+        socket.send_to(bytes, to)
     }
 
     /// Returns the sockets for an incarnation of the endpoint, the listening ones first.
@@ -260,6 +272,7 @@ impl Sockets {
             let role = SocketRole::new(address, !self.listeners.is_empty());
             return Ok(vec![(socket, SocketRole { is_simulated: true, ..role })]);
         }
+
         let register = |(socket, role): &(UdpSocket, SocketRole)| {
             let socket: Box<dyn DatagramSocket> = Box::new(SystemSocket::new(socket.try_clone()?)?);
             Ok((socket, *role))
@@ -295,10 +308,11 @@ pub(super) fn temporary(to: SocketAddr) -> io::Result<(Box<dyn DatagramSocket>, 
 /// whether the socket accepts IPv4 too.
 fn listener(address: SocketAddr, config: &Config) -> Result<(UdpSocket, bool), EndpointStartError> {
     let is_all = address.is_ipv6() && address.ip().is_unspecified();
-    let is_same = |other: &SocketAddr| other.is_ipv4() && other.port() == address.port();
-    if !is_all || config.listen.iter().any(is_same) || config.ipv6_only {
+    let has_port_on_ipv4 = |other: &SocketAddr| other.is_ipv4() && other.port() == address.port();
+    if !is_all || config.listen.iter().any(has_port_on_ipv4) || config.ipv6_only {
         return Ok((bind(address, false)?, false));
     }
+
     bind(address, true).map(|socket| (socket, true)).or_else(|error| {
         let socket = bind(address, false).map_err(|_own| error)?;
         tracing::warn!(

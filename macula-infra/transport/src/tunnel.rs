@@ -102,7 +102,8 @@ impl Tunnel {
     /// Carries packets until the stream ends, or delivers nothing for `idle_timeout`.
     pub(super) async fn run(mut self, stream: impl AsyncRead + AsyncWrite, idle_timeout: Duration) {
         let (reader, writer) = tokio::io::split(stream);
-        let (received, envelope) = (&self.tunnels.0.received, DatagramAddresses::of(self.address));
+        let received = &self.tunnels.0.received;
+        let envelope = DatagramAddresses::of(self.address);
         let ended = tokio::select! {
             ended = read(reader, received, envelope, idle_timeout) => ended,
             ended = write(writer, &mut self.unsent) => ended,
@@ -114,7 +115,9 @@ impl Tunnel {
 impl Drop for Tunnel {
     fn drop(&mut self) {
         let entry = self.tunnels.0.open.lock().remove(&self.address);
-        entry.iter().for_each(|entry| entry.ended.cancel());
+        if let Some(entry) = entry {
+            entry.ended.cancel();
+        }
     }
 }
 
@@ -142,7 +145,9 @@ async fn write(
     unsent: &mut mpsc::Receiver<(Instant, Vec<u8>)>,
 ) -> io::Result<()> {
     while let Some((queued_at, frame)) = unsent.recv().await {
-        if TokioClock.now() < queued_at + UNSENT_TTL || unsent.is_empty() {
+        // The newest packet is sent at any age, since no other waits behind it.
+        let is_fresh = TokioClock.now() < queued_at + UNSENT_TTL;
+        if is_fresh || unsent.is_empty() {
             writer.write_all(&frame).await?;
             writer.flush().await?;
         }

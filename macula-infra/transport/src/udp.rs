@@ -26,8 +26,8 @@ pub(super) struct SystemSocket {
 
 impl SystemSocket {
     pub(super) fn new(socket: std::net::UdpSocket) -> io::Result<Self> {
-        let (state, address) =
-            (ArcSwap::from_pointee(UdpSocketState::new((&socket).into())?), socket.local_addr()?);
+        let state = ArcSwap::from_pointee(UdpSocketState::new((&socket).into())?);
+        let address = socket.local_addr()?;
         Ok(Self {
             socket: AsyncUdpSocket::from_std(socket)?,
             state,
@@ -53,8 +53,9 @@ impl SystemSocket {
             io::ErrorKind::WouldBlock => self.socket.try_io(Interest::WRITABLE, send),
             _ => Err(error),
         });
+
         // The library stops using offload after an invalid send. Without offload in it, an address was the cause.
-        let is_single = transmit.segment_size >= Some(transmit.contents.len());
+        let is_single = transmit.segment_size.is_some_and(|len| len >= transmit.contents.len());
         if sent.is_err()
             && is_single
             && state.max_gso_segments() < segments_max
@@ -87,11 +88,13 @@ impl DatagramSocket for SystemSocket {
         });
         // Windows reports the closed port of an earlier receiver here. The socket stays readable after such an error.
         let ([meta], Ok(1..)) = (received, result) else { return false };
+
         let envelope = DatagramAddresses {
             remote: canonical(meta.addr),
             local: meta.dst_ip.map(|ip| ip.to_canonical()),
             ecn: meta.ecn.map_or(0, |ecn| ecn as u8),
         };
+
         // The system joins consecutive datagrams of one sender (GRO).
         let segments =
             buffer.get_mut(..meta.len).unwrap_or_default().chunks_mut(meta.stride.max(1));
@@ -105,7 +108,9 @@ impl DatagramSocket for SystemSocket {
         if remote.port() == 0 || (self.address.ip().is_loopback() && !remote.ip().is_loopback()) {
             return true;
         }
-        let source = local.filter(|_| self.address.ip().is_unspecified());
+
+        // Only a socket on all addresses has a choice of its source.
+        let source = if self.address.ip().is_unspecified() { local } else { None };
         let mut transmit = Transmit {
             destination: SocketAddr::new(self.mapped(remote.ip()), remote.port()),
             ecn: EcnCodepoint::from_bits(ecn),
@@ -113,11 +118,13 @@ impl DatagramSocket for SystemSocket {
             segment_size: Some(segment_len),
             src_ip: source.map(|ip| self.mapped(ip)),
         };
+
         let is_blocked = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
         let mut sent = self.transmit(&transmit);
         // The machine may have lost the address at which the peer reached it.
-        if sent.as_ref().is_err_and(|error| !is_blocked(error)) && transmit.src_ip.take().is_some()
-        {
+        let has_failed = sent.as_ref().is_err_and(|error| !is_blocked(error));
+        if has_failed && transmit.src_ip.is_some() {
+            transmit.src_ip = None;
             sent = self.transmit(&transmit);
         }
         !sent.as_ref().is_err_and(is_blocked)
@@ -135,12 +142,17 @@ impl DatagramSocket for SystemSocket {
     /// Lowers the limit of the whole socket for one system call, since no portable call limits one datagram. A QUIC
     /// packet of that moment is lost, and sent again.
     fn send_with_hop_limit(&self, envelope: DatagramAddresses, payload: &[u8], hops: u8) {
-        let (socket, _lowered) = (SockRef::from(&self.socket), self.hop_limit.lock());
-        let is_v4 =
-            if DUAL_STACK_NEEDS_IPV6_OPTIONS { self.address } else { envelope.remote }.is_ipv4();
+        let socket = SockRef::from(&self.socket);
+        let _lowered = self.hop_limit.lock();
+        let is_v4 = if DUAL_STACK_NEEDS_IPV6_OPTIONS {
+            self.address.is_ipv4()
+        } else {
+            envelope.remote.is_ipv4()
+        };
         let usual = if is_v4 { socket.ttl_v4() } else { socket.unicast_hops_v6() };
         let set =
             |hops| if is_v4 { socket.set_ttl_v4(hops) } else { socket.set_unicast_hops_v6(hops) };
+
         if let Ok(usual) = usual
             && set(hops.into()).is_ok()
         {

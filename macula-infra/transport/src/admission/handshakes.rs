@@ -62,6 +62,7 @@ pub(super) struct HandshakeTable {
     /// Part of `max` that one network may have.
     share: usize,
     count: usize,
+    /// Number of handshakes, by network and by [`HandshakeAttempt::is_validated`].
     networks: BTreeMap<(Network, bool), usize>,
 }
 

@@ -78,6 +78,7 @@ impl<T> AuditRing<T> {
             self.drop_one();
         }
         self.entries.push_back((source, entry));
+
         let new =
             || SourceState { entries: 0, log_limit: TokenBucket::full(now, LOGGED_OF_SOURCE) };
         let state = self.sources.entry(source).or_insert_with(new);
@@ -94,6 +95,7 @@ impl<T> AuditRing<T> {
         let at = largest
             .and_then(|(largest, _)| self.entries.iter().position(|(source, _)| source == largest));
         let Some((source, _)) = self.entries.remove(at.unwrap_or(0)) else { return };
+
         if let Some(state) = self.sources.get_mut(&source) {
             state.entries -= 1;
             if state.entries == 0 {

@@ -43,21 +43,26 @@ impl Acceptor {
             Ok(admitted) => admitted,
             Err(code) => return quic.close(code.to_quic()),
         };
+
         let Some(binding) = self.binding.upgrade() else { return };
 
         let is_punched = binding.udp_socket().is_some_and(|socket| socket.is_invited(address));
         let mut path = ConnectionPath { is_punched, ..binding.path_to(address) };
         close_with_tunnel(&binding, address, &quic, &mut path);
-        let (shared, incoming) = (Arc::clone(&self.shared), self.shared.incoming.clone());
+
+        let shared = Arc::clone(&self.shared);
+        let incoming = self.shared.incoming.clone();
         handshakes.spawn(async move {
             let _hello = hello;
-            let (handle, timeout) = (quic.handle(), shared.config.handshake_timeout);
+            let handle = quic.handle();
+            let timeout = shared.config.handshake_timeout;
             if incoming.capacity() == 0 {
                 let reason = "too many connections wait to be accepted";
                 let rejected = handshake::reject_busy(quic, reason, &shared.limits);
                 drop(tokio::time::timeout(timeout, rejected).await);
                 return handle.close(CloseCode::Overloaded.to_quic());
             }
+
             let accepted = handshake::accept(quic, path, &shared.me, shared.limits, permit);
             let code = match tokio::time::timeout(timeout, accepted).await {
                 Ok(Ok(connection)) => {
@@ -100,7 +105,9 @@ pub(super) fn close_with_tunnel(
     path: &mut ConnectionPath,
 ) {
     if let BoundNetwork::Tcp(_, tunnels) = &binding.network {
-        let (tunnels, handle, dropped) = (tunnels.clone(), quic.handle(), CancellationToken::new());
+        let tunnels = tunnels.clone();
+        let handle = quic.handle();
+        let dropped = CancellationToken::new();
         path.guards.push(dropped.clone().drop_guard());
         binding.spawn(async move {
             if dropped.run_until_cancelled(tunnels.ended(address)).await.is_some() {

@@ -82,10 +82,16 @@ impl Binding {
         role: SocketRole,
     ) -> Result<Arc<Self>, quic::QuicStartError> {
         let id = SocketId(shared.last_socket.fetch_add(1, Ordering::Relaxed));
-        let (dialler, acceptor, tasks) = Default::default();
-        let binding =
-            Self { shared: Arc::clone(shared), id, role, network, dialler, acceptor, tasks };
-        let binding = Arc::new(binding);
+        let binding = Arc::new(Self {
+            shared: Arc::clone(shared),
+            id,
+            role,
+            network,
+            dialler: Mutex::default(),
+            acceptor: Mutex::default(),
+            tasks: Mutex::default(),
+        });
+
         binding.receive();
         if role.listens {
             binding.accept()?;
@@ -100,7 +106,9 @@ impl Binding {
             BoundNetwork::Tcp(socket, _) => (Arc::clone(socket), false),
             BoundNetwork::Overlay(_) => return,
         };
-        let (id, sockets) = (self.id, Arc::clone(&self.shared.sockets));
+
+        let id = self.id;
+        let sockets = Arc::clone(&self.shared.sockets);
         self.spawn_essential(async move {
             let on_probe = |envelope, payload: &[u8]| {
                 if takes_probes {
@@ -125,6 +133,7 @@ impl Binding {
     /// Starts a task that ends with the binding at the latest.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks.lock();
+        // A finished task stays in the set until it is joined.
         while tasks.try_join_next().is_some() {}
         tasks.spawn(task);
     }
@@ -135,10 +144,12 @@ impl Binding {
         if acceptor.is_some() {
             return Ok(());
         }
+
         let Shared { direct, relayed, .. } = &*self.shared;
         let counters = if self.carrier() == Carrier::Overlay { relayed } else { direct };
         let (server, event_loop) = quic::server(self, counters)?;
         let loop_ended = acceptor.insert(event_loop).ended().clone();
+
         let binding: Weak<Self> = Arc::downgrade(self);
         let acceptor =
             Acceptor { shared: Arc::clone(&self.shared), counters: counters.clone(), binding };
@@ -155,6 +166,7 @@ impl Binding {
         if let Some(dialler) = slot.as_ref().filter(is_alive) {
             return Ok(Arc::clone(dialler));
         }
+
         let (client, event_loop) = quic::client(self)?;
         Ok(Arc::clone(slot.insert(Arc::new(Dialler { client, event_loop }))))
     }
@@ -190,11 +202,10 @@ impl Binding {
 
     /// Returns the path of a connection between this socket and an address.
     pub(super) fn path_to(&self, remote: SocketAddr) -> ConnectionPath {
-        let (carrier, socket) = (self.carrier(), self.id);
         let listening_port = self.role.listens.then_some(self.role.address.port());
         ConnectionPath {
-            carrier,
-            socket,
+            carrier: self.carrier(),
+            socket: self.id,
             listening_port,
             remote,
             is_punched: false,

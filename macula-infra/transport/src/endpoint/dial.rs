@@ -39,16 +39,18 @@ pub(super) struct OutgoingDial<'a> {
 impl OutgoingDial<'_> {
     /// Makes a connection within the handshake timeout.
     pub(super) async fn run(self, path: ConnectionPath) -> Result<Connection, DialError> {
-        let (address, timeout) = (path.remote, self.binding.shared.config.handshake_timeout);
+        let address = path.remote;
+        let timeout = self.binding.shared.config.handshake_timeout;
         let is_punched = path.is_punched;
         let result = tokio::time::timeout(timeout, Box::pin(self.connect(path))).await;
         let result = result.unwrap_or(Err(DialError::TimedOut { address, within: timeout }));
+
         let conditions = self.binding.shared.me.credentials.conditions();
         match &result {
             Ok(_connection) => conditions.clear(&address),
             Err(error) => {
                 // Most attempts of hole punching fail.
-                if let Some(kind) = condition_of(error).filter(|_| !is_punched) {
+                if !is_punched && let Some(kind) = condition_of(error) {
                     conditions.report(address.to_string(), kind, error.to_string());
                 }
             }
@@ -57,16 +59,20 @@ impl OutgoingDial<'_> {
     }
 
     async fn connect(&self, mut path: ConnectionPath) -> Result<Connection, DialError> {
-        let (shared, address, expected) = (&self.binding.shared, path.remote, self.expected);
+        let shared = &self.binding.shared;
+        let address = path.remote;
+        let expected = self.expected;
         if let (BoundNetwork::Overlay(overlay), Some(node)) = (&self.binding.network, expected) {
             overlay.know(node);
         }
+
         let number = shared.me.credentials.next_dial();
         let name = DialName { number, expected }.encode();
         let dialler = self.binding.dialler().map_err(|error| {
             let closed = Closed::Other(format!("cannot start QUIC: {error}"));
             DialError::Unreachable { address, closed }
         })?;
+
         let mut attempt =
             dialler.client.connect(Connect::new(self.to).with_server_name(name.as_str()));
         let (close_sender, mut closed) = mpsc::channel(1);
@@ -83,6 +89,7 @@ impl OutgoingDial<'_> {
             Some(error) = closed.recv() => Err(error),
         };
         let quic = connected.map_err(|error| self.connect_error(&error, number, address))?;
+
         let handle = quic.handle();
         close_with_tunnel(self.binding, self.to, &quic, &mut path);
         let connection = handshake::dial(quic, path, &shared.me, expected, shared.limits).await;

@@ -48,6 +48,7 @@ impl ProbeSockets<'_> {
         let binding = self.binding(socket);
         let Some(socket) = binding.as_deref().and_then(Binding::udp_socket) else { return };
         let envelope = DatagramAddresses { local, ..DatagramAddresses::of(remote) };
+
         match hops {
             Some(hops) => socket.inner().send_with_hop_limit(envelope, payload, hops),
             None => socket.inner().send_one(envelope, payload),
@@ -57,7 +58,9 @@ impl ProbeSockets<'_> {
     /// Lets an address dial a socket for a while, even if the node does not listen there.
     pub fn invite(self, socket: SocketId, address: SocketAddr) {
         let Some(binding) = self.binding(socket) else { return };
-        binding.udp_socket().iter().for_each(|socket| socket.invite(address));
+        if let Some(socket) = binding.udp_socket() {
+            socket.invite(address);
+        }
         if let Err(error) = binding.accept() {
             tracing::warn!(%error, "failed to accept connections on a socket for hole punching");
         }
@@ -75,6 +78,7 @@ impl ProbeSockets<'_> {
 
     /// Closes a socket of [`open`](Self::open), unless a connection uses it.
     pub fn close(self, socket: SocketId) {
+        // The binding is dropped after the lock is released.
         let closed = self.0.0.temporary.lock().remove(&socket);
         drop(closed);
     }
@@ -92,8 +96,11 @@ impl ProbeSockets<'_> {
         node: NodeId,
     ) -> impl Future<Output = Result<Connection, DialError>> + use<> {
         let binding = self.binding(socket);
+
+        // A task takes a temporary socket over, and keeps it open until the connection has dropped the lease.
         let lease = self.0.0.temporary.lock().remove(&socket).map(|binding| {
-            let (released, ended) = (CancellationToken::new(), self.0.ended());
+            let released = CancellationToken::new();
+            let ended = self.0.ended();
             let lease = released.clone().drop_guard();
             drop(tokio::spawn(async move {
                 ended.run_until_cancelled(released.cancelled()).await;
@@ -102,6 +109,7 @@ impl ProbeSockets<'_> {
             }));
             lease
         });
+
         async move {
             let binding = &binding.ok_or(DialError::NoSocket { address: to })?;
             let path = ConnectionPath {

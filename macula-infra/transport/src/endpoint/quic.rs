@@ -46,11 +46,15 @@ pub(crate) fn quic_limits(config: &Config) -> Result<QuicLimits, ValidationError
 /// transport are chosen at run time, by values of the same types.
 macro_rules! start {
     ($builder:expr, $binding:expr, $side:expr, $admission:expr) => {{
-        let (binding, side): (&Binding, Side) = ($binding, $side);
-        let (shared, io) = (&binding.shared, binding.io(side)?);
-        let (credentials, event_loop) = (&shared.me.credentials, io.event_loop());
+        let binding: &Binding = $binding;
+        let side: Side = $side;
+        let shared = &binding.shared;
+        let io = binding.io(side)?;
+        let credentials = &shared.me.credentials;
+        let event_loop = io.event_loop();
         let role = if side == Side::Acceptor { "listener" } else { "dialler" };
         let name = format!("{role} {}", binding.role.address);
+
         let builder = $builder
             .with_event(EventSubscriber::new(credentials.clone(), $admission))?
             .with_limits(quic_limits(&shared.config)?)?

@@ -64,11 +64,13 @@ pub(super) fn start(
 ) -> Result<(Tunnels, Arc<Binding>), quic::QuicStartError> {
     let tunnels = Tunnels::default();
     let binding = Binding::tcp(shared, tunnels.clone(), config.accepts)?;
+
     let limits = &shared.config.admission;
     let counters = ConnectionCounters::new(AdmissionLimits {
         handshakes_max: limits.handshakes_max.min(HANDSHAKES_MAX),
         ..limits.clone()
     });
+
     let listeners = shared
         .sockets
         .listeners()
@@ -78,8 +80,11 @@ pub(super) fn start(
         let ports = config.ports.iter().copied().chain([role.address.port()]);
         ports.map(|port| (SocketAddr::new(role.address.ip(), port), role.is_dual_stack))
     });
+
     for (address, is_dual_stack) in addresses.collect::<BTreeSet<_>>() {
-        let (shared, tunnels, counters) = (Arc::clone(shared), tunnels.clone(), counters.clone());
+        let shared = Arc::clone(shared);
+        let tunnels = tunnels.clone();
+        let counters = counters.clone();
         binding.spawn_essential(async move {
             let listener = listen(address, is_dual_stack, shared.me.credentials.conditions()).await;
             accept(listener, shared, tunnels, counters).await;
@@ -94,10 +99,13 @@ async fn listen(
     is_dual_stack: bool,
     conditions: &ConditionSet,
 ) -> TcpListener {
-    let (mut failures, mut degraded) = (0_u32, None);
+    let mut failures = 0_u32;
+    // Guard of the condition, which ends when this function returns.
+    let mut degraded = None;
     loop {
         match tunnel::listen(address, is_dual_stack) {
             Ok(listener) => return listener,
+            // Only the second failure is reported, because the first may be due to that incarnation.
             Err(error) if failures == 1 => {
                 let reason = format!(
                     "cannot listen on TCP, so nodes without UDP do not reach this relay at {address}: {error}"
@@ -126,10 +134,14 @@ async fn accept(
             tokio::time::sleep(ACCEPT_BACKOFF).await;
             continue;
         };
+
         while tasks.try_join_next().is_some() {}
         let address = canonical(address);
         let Some(handshake) = counters.begin_hello(address.ip()) else { continue };
-        let (shared, tunnels, counters) = (Arc::clone(&shared), tunnels.clone(), counters.clone());
+
+        let shared = Arc::clone(&shared);
+        let tunnels = tunnels.clone();
+        let counters = counters.clone();
         tasks.spawn(async move {
             let verified = tunnel::accept(stream, &shared.me.credentials);
             let verified = tokio::time::timeout(shared.config.handshake_timeout, verified).await;
@@ -152,30 +164,35 @@ pub(super) async fn race(
     address: SocketAddr,
     expected: Option<NodeId>,
 ) -> Result<Connection, DialError> {
-    let (shared, udp_aborted) = (&endpoint.0.shared, aborted.child_token());
+    let shared = &endpoint.0.shared;
+    let udp_aborted = aborted.child_token();
     let udp = endpoint.dial_until(&udp_aborted, address, expected);
     let is_remote = !is_overlay(address) && !address.ip().is_loopback();
-    let Some((tunnels, binding)) =
-        endpoint.0.tcp.as_ref().filter(|_| is_remote && fallback != TcpFallback::None)
-    else {
+    if !is_remote || fallback == TcpFallback::None {
         return udp.await;
-    };
+    }
+    let Some((tunnels, binding)) = &endpoint.0.tcp else { return udp.await };
+
     let mut udp = std::pin::pin!(udp);
     let stream = tokio::select! {
         biased;
         dialled = &mut udp => return dialled,
         Some(stream) = Box::pin(connect(shared, fallback, address, expected)) => stream,
     };
+
     // A handshake over UDP that the peer may have accepted completes.
     udp_aborted.cancel();
     let failed = match udp.await {
         Err(failed @ DialError::GivenUp) if !aborted.is_cancelled() => failed,
         dialled => return dialled,
     };
-    let (alias, released) = (tunnels.alias(), CancellationToken::new());
+
+    let alias = tunnels.alias();
+    let released = CancellationToken::new();
     let tunnel = tunnels.add(alias).ok_or(failed)?;
     let path =
         ConnectionPath { guards: vec![released.clone().drop_guard()], ..binding.path_to(address) };
+
     let idle_timeout = shared.config.idle_timeout;
     binding.spawn(async move {
         let lingering = async {
@@ -187,6 +204,7 @@ pub(super) async fn race(
             () = lingering => {}
         }
     });
+
     OutgoingDial { binding, to: alias, expected, aborted }.run(path).await
 }
 
@@ -199,17 +217,21 @@ async fn connect(
 ) -> Option<Box<TlsStream<TcpStream>>> {
     let further = [OPEN_PORT].into_iter().chain(shared.sockets.tunnels()?.ports.iter().copied());
     let mut ports = vec![address.port()];
-    for port in further.filter(|_| fallback == TcpFallback::AllPorts) {
-        if !ports.contains(&port) {
-            ports.push(port);
+    if fallback == TcpFallback::AllPorts {
+        for port in further {
+            if !ports.contains(&port) {
+                ports.push(port);
+            }
         }
     }
+
     let credentials = &shared.me.credentials;
     let attempt = |(before, port): (u32, u16)| async move {
         tokio::time::sleep(FALLBACK_DELAY + PORT_DELAY * before).await;
         let name = DialName { number: credentials.next_dial(), expected }.encode();
         tunnel::connect(SocketAddr::new(address.ip(), port), name, credentials).await
     };
+
     let mut attempts: FuturesUnordered<_> = (0..).zip(ports).map(attempt).collect();
     while let Some(connected) = attempts.next().await {
         match connected {

@@ -149,6 +149,7 @@ impl BulkSender {
         let Some(stream) = &mut self.stream.0 else { return Ok(()) };
         let mut head = BytesMut::from(&[BULK][..]);
         encode_frame(&mut head, kind, flags, id, about, limits)?;
+
         for mut bytes in [head.freeze(), body] {
             while !bytes.is_empty() {
                 let send_part = async {
@@ -160,6 +161,7 @@ impl BulkSender {
                 sent.map_err(|error| BulkError::from_quic(&error))?;
             }
         }
+
         stream.finish().map_err(|error| BulkError::from_quic(&error))?;
         self.stream.0 = None;
         Ok(())
@@ -191,6 +193,7 @@ impl BulkReader {
         let header = self.read_exact(HEADER_LEN).await?;
         let len = header.first_chunk().map_or(0, |header| FixedHeader::decode(header).body_len);
         decoder.push(header);
+
         let frame = match decoder.next_frame()? {
             Some(frame) => frame,
             // The decoder has accepted the length.
@@ -244,6 +247,7 @@ impl BodyReader {
         let max = u64::try_from(len_max).unwrap_or(u64::MAX);
         let expected = usize::try_from(len).ok().filter(|expected| *expected <= len_max);
         let expected = expected.ok_or(ReadError::TooLong { len, max })?;
+
         let permit = memory.take(purpose, expected, wait).await;
         let permit = permit.map_err(|over| ReadError::Overloaded(over.to_string()))?;
         let _receiving = memory.receive();
@@ -254,6 +258,7 @@ impl BodyReader {
         let max = u64::try_from(expected).unwrap_or(u64::MAX);
         let mut body = BytesMut::with_capacity(expected.min(RESERVED_MAX));
         body.extend_from_slice(&self.chunk);
+
         let mut chunks = [const { Bytes::new() }; CHUNKS_MAX];
         loop {
             let (count, is_open) =
@@ -263,7 +268,9 @@ impl BodyReader {
                     return Err(ReadError::TooLong { len: max.saturating_add(1), max });
                 }
                 if body.len() + chunk.len() > body.capacity() {
-                    body.reserve((expected - body.len()).min(body.len().max(RESERVED_MAX)));
+                    // The buffer doubles, but not beyond the announced length.
+                    let missing = expected - body.len();
+                    body.reserve(missing.min(body.len().max(RESERVED_MAX)));
                 }
                 body.extend_from_slice(&chunk);
             }
@@ -271,6 +278,7 @@ impl BodyReader {
                 break;
             }
         }
+
         if body.len() != expected {
             return Err(ReadError::Truncated);
         }

@@ -1,4 +1,11 @@
 //! The sending end of a lane.
+//!
+//! # Invariants
+//!
+//! - The stream has one writer at a time: the holder of the lock while it is idle, or one task while it is busy.
+//! - That task gives the stream back only under the lock, when nothing is pending. So a sender that finds the stream busy
+//!   just appends its frame.
+//! - A closed lane stays closed, and has no pending frames.
 
 mod program;
 
@@ -108,10 +115,20 @@ impl FrameWriter {
         stream: Option<SendStream>,
     ) -> Self {
         let stream = stream.map_or(State::Unopened, State::Idle);
-        let (pending, batch) = Default::default();
-        let queue = Mutex::new(LaneQueue { pending, stream, last_write: None, batch });
-        let (capacity, runtime) = (Notify::new(), Handle::current());
-        Self(Arc::new(Shared { lane, peer, limits, queue, capacity, runtime }))
+        let queue = LaneQueue {
+            pending: BytesMut::new(),
+            stream,
+            last_write: None,
+            batch: ProgramBatch::default(),
+        };
+        Self(Arc::new(Shared {
+            lane,
+            peer,
+            limits,
+            queue: Mutex::new(queue),
+            capacity: Notify::new(),
+            runtime: Handle::current(),
+        }))
     }
 
     /// Returns the runtime for tasks on which other senders of the lane depend.
@@ -160,6 +177,7 @@ impl FrameWriter {
     /// Dropping the future changes nothing.
     pub async fn room(&self) {
         loop {
+            // The wait is registered before the check, so that no notification between the two is lost.
             let capacity = self.0.capacity.notified();
             tokio::pin!(capacity);
             capacity.as_mut().enable();
@@ -192,10 +210,12 @@ impl FrameWriter {
                 max: shared.limits.lane_len_max,
             });
         }
+
         if queue.pending.capacity() == 0 {
             queue.pending.reserve(BUFFER_LEN);
         }
         encode(&mut queue.pending, &shared.limits.limits)?;
+
         match shared.sending_runtime(&queue) {
             Some(program) => shared.flush_on(&program, queue),
             None => shared.flush(queue, true),
@@ -214,10 +234,12 @@ impl Shared {
                 let is_loaded = may_wait && queue.is_loaded();
                 queue.last_write = Some(TokioClock.now());
                 drop(own_clock);
+
                 let written =
                     if is_loaded { Ok(false) } else { write(&mut stream, &mut queue.pending) };
                 match written {
                     Ok(true) => queue.stream = State::Idle(stream),
+                    // The frames are still pending: they wait for further ones, or the stream lacks capacity.
                     Ok(false) => {
                         drop(queue);
                         self.spawn_writer(Some(stream));
@@ -258,6 +280,7 @@ impl Shared {
             Some(stream) => stream,
             None => Box::pin(self.open()).await?,
         };
+
         loop {
             let batch = {
                 let mut queue = self.queue.lock();
@@ -266,11 +289,13 @@ impl Shared {
                     queue.stream = State::Idle(stream);
                     return Ok(());
                 }
-                match self.limits.writes_apart {
-                    true => first_frame(&mut queue.pending),
-                    false => queue.pending.split().freeze(),
+                if self.limits.writes_apart {
+                    first_frame(&mut queue.pending)
+                } else {
+                    queue.pending.split().freeze()
                 }
             };
+
             self.capacity.notify_waiters();
             let ready = poll_fn(|context| stream.poll_send_ready(context)).await;
             ready.map_err(|error| closed(&error))?;

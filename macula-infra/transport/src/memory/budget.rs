@@ -110,14 +110,17 @@ impl<N: Ord + Copy> Budget<N> {
         if len == 0 {
             return Ok(());
         }
+
         let before = self.purposes.get(&(node, purpose)).copied().unwrap_or(0);
-        let (after, max) = (before.saturating_add(len), self.node_max / PARTS * purpose.parts());
+        let after = before.saturating_add(len);
+        let max = self.node_max / PARTS * purpose.parts();
         if before > 0 && after > max {
             return Err(OverBudget::Node);
         }
         if !self.all.take(node, len) {
             return Err(OverBudget::All);
         }
+
         self.purposes.insert((node, purpose), after);
         Ok(())
     }

@@ -20,7 +20,9 @@ pub(super) fn default_len_max() -> usize {
 }
 
 fn budget(memory_len: u64) -> usize {
-    usize::try_from((memory_len / PART).max(LEN_MIN.min(memory_len / 2))).unwrap_or(usize::MAX)
+    let floor = LEN_MIN.min(memory_len / 2);
+    let len = (memory_len / PART).max(floor);
+    usize::try_from(len).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]

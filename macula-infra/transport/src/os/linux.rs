@@ -21,6 +21,7 @@ fn total(meminfo: &str) -> Option<u64> {
 /// Returns the least memory limit of some control groups and their ancestors. `groups` has the format of `/proc/self/cgroup`.
 fn control_group_max(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
+        // A line is `id:controllers:/path`. Version 2 of control groups lists no controllers.
         let (controllers, own) = line.split_once(':')?.1.split_once(":/")?;
         let (mount, names) = match controllers {
             "" => ("", ["memory.max", "memory.high"]),
@@ -29,6 +30,7 @@ fn control_group_max(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Op
                 ["memory.limit_in_bytes", "memory.stat"],
             ),
         };
+
         let files = Path::new(own)
             .ancestors()
             .flat_map(|group| names.map(|name| Path::new(mount).join(group).join(name)));

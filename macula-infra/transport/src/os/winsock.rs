@@ -52,7 +52,8 @@ impl UdpSocketState {
         match self {
             Self::Full(state) => state.recv((&*socket).into(), buffers, received),
             Self::Plain(plain) => {
-                let ([buffer], [meta]) = (buffers, received);
+                let [buffer] = buffers;
+                let [meta] = received;
                 (meta.len, meta.addr) = plain.recv_from(buffer)?;
                 meta.stride = meta.len;
                 Ok(1)

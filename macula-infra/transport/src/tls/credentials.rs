@@ -105,10 +105,16 @@ impl State {
         if fields.node_id != node {
             return Err(IncompleteCredentials::OtherKey { certified: fields.node_id, node });
         }
+
         let roles = if trust.realm().is_some() { fields.roles } else { Vec::new() };
         let certified_key = Arc::new(certified_key(own)?);
-        let (roles, reserves_operations) = (roles.into(), reserves_operations(&trust));
-        Ok(Self { certified_key, roles, reserves_operations, trust, enforcement })
+        Ok(Self {
+            certified_key,
+            roles: roles.into(),
+            reserves_operations: reserves_operations(&trust),
+            trust,
+            enforcement,
+        })
     }
 }
 
@@ -197,23 +203,37 @@ impl Credentials {
         enforcement: Enforcement,
     ) -> Result<(), IncompleteCredentials> {
         check_trust(&trust)?;
-        let (certified_key, roles) = (self.certified_key(), self.own_roles());
-        let reserves_operations = reserves_operations(&trust);
-        self.set_state(State { certified_key, roles, reserves_operations, trust, enforcement })
+        self.set_state(State {
+            certified_key: self.certified_key(),
+            roles: self.own_roles(),
+            reserves_operations: reserves_operations(&trust),
+            trust,
+            enforcement,
+        })
     }
 
     fn set_state(&self, state: State) -> Result<(), IncompleteCredentials> {
         if let (Some(old), Some(new)) = (self.0.state.load().trust.realm(), state.trust.realm()) {
             lists::check_replacement(old, new)?;
         }
+
         let State { roles, trust, enforcement, .. } = &state;
-        let (roles, trust) = (roles.join(" "), trust.mode());
+        let roles = roles.join(" ");
+        let trust = trust.mode();
         let name = format!("trust {trust}, refusals {enforcement:?}, own roles [{roles}]");
+
+        // The state comes first, so that a handshake which has read the new generation also verifies with the new
+        // trust.
         self.0.state.store(Arc::new(state));
         self.log_problems();
         self.0.changes.send_modify(|generation| *generation += 1);
-        let (origin, action) = (RequestOrigin::Node(self.0.node), "credentials");
-        self.0.audit.record(RequestedChange { origin, action, name, refusal: None });
+
+        self.0.audit.record(RequestedChange {
+            origin: RequestOrigin::Node(self.0.node),
+            action: "credentials",
+            name,
+            refusal: None,
+        });
         Ok(())
     }
 
@@ -230,10 +250,12 @@ impl Credentials {
         let state = self.0.state.load();
         let authorities = state.trust.realm().map(|realm| &realm.authorities[..]);
         // Peers accept an authority of the realm beyond its end, also if the chain repeats it.
-        let is_needed =
-            |der: &[u8]| authorities.is_some_and(|all| all.iter().all(|of| of.der() != der));
-        let chain = state.certified_key.cert.iter().enumerate();
-        earliest_end(chain.filter(|(at, der)| *at == 0 || is_needed(der)).map(|(_, der)| der))
+        let is_needed = |der: &[u8]| {
+            authorities.is_some_and(|all| all.iter().all(|authority| authority.der() != der))
+        };
+        let chain = &state.certified_key.cert;
+        let issuers = chain.iter().skip(1).filter(|der| is_needed(der));
+        earliest_end(chain.iter().take(1).chain(issuers))
     }
 
     /// Returns the earliest end of the certificates of the realm's authorities, or `None` without a realm.
@@ -249,6 +271,7 @@ impl Credentials {
             let here = self.0.node.short();
             tracing::warn!(%here, "the realm's nodes will refuse this node: {refusal}");
         }
+
         let state = self.0.state.load();
         let lists = state.trust.realm().map(lists::of_issuing_authorities).unwrap_or_default();
         for (issuer, _key) in lists.into_keys() {
@@ -261,11 +284,13 @@ impl Credentials {
 
     /// Logs the certificates that expire within a month, or have expired, once a day.
     pub(crate) fn log_expiring(&self) {
-        let (state, now) = (self.0.state.load(), self.now());
+        let state = self.0.state.load();
+        let now = self.now();
         let authorities =
             state.trust.realm().map(|realm| &realm.authorities[..]).unwrap_or_default();
         let authorities: Vec<&[u8]> = authorities.iter().map(Certificate::der).collect();
         let expiring = expiry::expiring(&state.certified_key.cert, &authorities, now);
+
         let here = self.0.node.short();
         let due = self.0.reminder.lock().due(now, expiring);
         for certificate in due {
@@ -376,8 +401,10 @@ impl Credentials {
             self.refuse_always(&refusal, peer);
             return Err(refusal);
         }
+
         self.0.refusals.add(&refusal, false);
-        let (kind, here) = (refusal.kind(), self.0.node.short());
+        let kind = refusal.kind();
+        let here = self.0.node.short();
         tracing::warn!(%here, %peer, kind, "accepted a peer that enforcement would refuse: {refusal}");
         Ok(())
     }
@@ -397,8 +424,13 @@ impl Credentials {
         name: &str,
         reason: &str,
     ) {
-        let (name, why) = (name.to_owned(), reason.to_owned());
-        self.0.audit.record_denial(DenialRecord { at: self.now(), node, action, name, why });
+        self.0.audit.record_denial(DenialRecord {
+            at: self.now(),
+            node,
+            action,
+            name: name.to_owned(),
+            why: reason.to_owned(),
+        });
     }
 
     pub(crate) fn next_dial(&self) -> u64 {

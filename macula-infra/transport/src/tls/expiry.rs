@@ -61,12 +61,17 @@ pub(super) fn expiring(
         std::iter::once(CertificateRole::Node).chain(std::iter::repeat(CertificateRole::Issuing));
     let chain = roles.zip(chain.iter().map(AsRef::as_ref));
     let authorities = authorities.iter().map(|der| (CertificateRole::Realm, der.as_ref()));
+
     let read = |(role, der): (CertificateRole, &[u8])| {
         let (_rest, parsed) = X509Certificate::from_der(der).ok()?;
         let not_after = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0);
-        let (subject, not_after) = (parsed.subject().to_string(), Duration::from_secs(not_after));
-        Some(Expiring { role, subject, not_after })
+        Some(Expiring {
+            role,
+            subject: parsed.subject().to_string(),
+            not_after: Duration::from_secs(not_after),
+        })
     };
+
     let all = chain.chain(authorities).filter_map(read);
     all.filter(|found| found.not_after < now.saturating_add(NOTICE)).collect()
 }
@@ -87,6 +92,7 @@ impl Expiring {
             Some(left) => format!("expires in {} days, on {date}", left.as_secs() / DAY.as_secs()),
             None => format!("expired on {date}"),
         };
+
         let consequence = match (role, *not_after < now) {
             (CertificateRole::Node, false) => "other nodes will then refuse this node",
             (CertificateRole::Node, true) => {
@@ -105,6 +111,7 @@ impl Expiring {
                 "nodes still trust each other, and the authority still issues certificates; other tools, such as `openssl verify`, refuse them"
             }
         };
+
         let advice = match role {
             CertificateRole::Node => {
                 "Renew the certificate with `macula identity rotate --dir DIR --authority REALM_DIR` and send the node SIGHUP"

@@ -73,24 +73,28 @@ pub(super) fn check_replacement(
     old: &RealmAuthorities,
     new: &RealmAuthorities,
 ) -> Result<(), UnusableList> {
-    let is_newer = |issuer: String, number: BigUint, found: Option<&BigUint>| match found {
+    let check_not_older = |issuer: String, number: BigUint, found: Option<&BigUint>| match found {
         Some(found) if *found >= number => Ok(()),
-        found => {
-            let (in_use, found) = (number.to_string(), found.map(BigUint::to_string));
-            Err(UnusableList::Older { issuer, in_use, found })
-        }
+        found => Err(UnusableList::Older {
+            issuer,
+            in_use: number.to_string(),
+            found: found.map(BigUint::to_string),
+        }),
     };
+
     for authority in &new.authorities {
         let Some((number, issuer)) = newest(old, authority.der()) else { continue };
         let found = newest(new, authority.der()).map(|(number, _)| number);
-        is_newer(issuer, number, found.as_ref())?;
+        check_not_older(issuer, number, found.as_ref())?;
     }
+
     // The authority above an issuing one is not known here, so any that stays trusted counts.
     if new.authorities.iter().any(|authority| old.authorities.contains(authority)) {
         let found = of_issuing_authorities(new);
         for (issuing, number) in of_issuing_authorities(old) {
             let found = found.get(&issuing);
-            is_newer(issuing.0, number, found)?;
+            let (issuer, _key) = issuing;
+            check_not_older(issuer, number, found)?;
         }
     }
     Ok(())
@@ -105,8 +109,11 @@ pub(super) fn of_issuing_authorities(realm: &RealmAuthorities) -> BTreeMap<Issui
     for der in realm.revocation_lists.iter().filter(|der| !is_of_authority(realm, der)) {
         let Ok((_, list)) = CertificateRevocationList::from_der(der) else { continue };
         let issuer = (list.issuer().to_string(), key_identifier(&list).map(<[u8]>::to_vec));
-        let number = newest.entry(issuer).or_default();
-        *number = list.crl_number().cloned().unwrap_or_default().max(std::mem::take(number));
+        let number = list.crl_number().cloned().unwrap_or_default();
+        let highest = newest.entry(issuer).or_default();
+        if number > *highest {
+            *highest = number;
+        }
     }
     newest
 }

@@ -34,10 +34,12 @@ impl<'a> Revocations<'a> {
                 .map_err(|error| PeerVerifyError::RevocationList(error.to_string()))
         };
         let lists = lists.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+
         // Without lists, the authorities are not needed.
-        let authorities = authorities.iter().filter(|_| !lists.is_empty());
-        let authorities =
-            authorities.filter_map(|der| Some((der, X509Certificate::from_der(der).ok()?.1)));
+        if lists.is_empty() {
+            return Ok(Self { lists, authorities: Vec::new() });
+        }
+        let authorities = authorities.iter().filter_map(|der| Some((der, parsed(der).ok()?)));
         Ok(Self { authorities: authorities.collect(), lists })
     }
 
@@ -51,12 +53,14 @@ impl<'a> Revocations<'a> {
         if self.lists.is_empty() {
             return Ok(());
         }
+
         let intermediates: Vec<CertificateDer<'_>> =
             path.intermediate_certificates().map(webpki::Cert::der).collect();
         let mut chain = vec![parsed(leaf)?];
         for der in &intermediates {
             chain.push(parsed(der)?);
         }
+
         let is_anchor = |der: &CertificateDer<'_>| {
             webpki::anchor_from_trusted_cert(der).is_ok_and(|anchor| anchor == *path.anchor())
         };
@@ -66,11 +70,13 @@ impl<'a> Revocations<'a> {
             .filter(|(der, _)| is_anchor(der))
             .map(|(_, authority)| authority)
             .collect();
+
+        // The issuer of each certificate is the next one of the chain, and that of the last is the anchor.
         let issuers = chain.iter().skip(1).chain(anchors.first().copied());
-        chain
-            .iter()
-            .zip(issuers)
-            .try_for_each(|(certificate, issuer)| self.check_one(certificate, issuer))?;
+        for (certificate, issuer) in chain.iter().zip(issuers) {
+            self.check_one(certificate, issuer)?;
+        }
+
         // A key with several certificates is valid as long as one of them is.
         let mut result = Ok(());
         for anchor in anchors {
@@ -85,7 +91,7 @@ impl<'a> Revocations<'a> {
     /// Checks an authority of the realm that other authorities of the realm have issued, and those.
     fn check_authority(&self, authority: &X509Certificate<'_>) -> Result<(), Error> {
         let mut certificate = authority;
-        // Certificates that have issued each other make a circle.
+        // The walk upwards is bounded, because certificates that have issued each other make a circle.
         for _ in &self.authorities {
             let is_issuer = |authority: &&X509Certificate<'_>| {
                 authority.subject() == certificate.issuer()
@@ -112,6 +118,7 @@ impl<'a> Revocations<'a> {
                 }
                 continue;
             }
+
             let serial = certificate.raw_serial();
             if list.iter_revoked_certificates().any(|revoked| revoked.raw_serial() == serial) {
                 return Err(Error::CertRevoked);
@@ -132,9 +139,12 @@ pub(super) fn signed_by(
     list: &CertificateRevocationList<'_>,
 ) -> bool {
     let key = &authority.public_key().subject_public_key.data;
-    let (message, signature) = (list.tbs_cert_list.as_ref(), &list.signature_value.data);
+    let message = list.tbs_cert_list.as_ref();
+    let signature = &list.signature_value.data;
     authority.subject() == list.issuer()
-        && algorithms().iter().any(|by| by.verify_signature(key, message, signature).is_ok())
+        && algorithms()
+            .iter()
+            .any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
 /// Returns the identifier of the key that has signed a list, as the list names it (RFC 5280,

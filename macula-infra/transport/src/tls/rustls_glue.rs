@@ -82,11 +82,12 @@ impl Verifier {
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         let Some(node) = certified_node(leaf) else {
             // The refusal of the certificate is already counted.
-            return match self.credentials.enforces() {
-                true => Err(tls_error(PeerVerifyError::NoProof)),
-                false => Ok(HandshakeSignatureValid::assertion()),
-            };
+            if self.credentials.enforces() {
+                return Err(tls_error(PeerVerifyError::NoProof));
+            }
+            return Ok(HandshakeSignatureValid::assertion());
         };
+
         let signature = <[u8; 64]>::try_from(signed.signature()).map(Signature::from_bytes);
         let proved = signed.scheme == SignatureScheme::ED25519
             && signature.is_ok_and(|signature| node.verify(message, &signature).is_ok());

@@ -53,12 +53,14 @@ pub fn verify_peer(
     check_len(chain.len(), "certificates", CHAIN_LEN_MAX)?;
     let bytes = chain.iter().map(|der| der.as_ref().len()).sum();
     check_len(bytes, "bytes", CHAIN_BYTES_MAX)?;
+
     let certificate = Certificate::from_der(leaf.as_ref().to_vec())
         .map_err(|error| PeerVerifyError::Malformed(error.to_string()))?;
     let fields = certificate.parse().map_err(|error| match error {
         MalformedCertificate::WrongKeyType { .. } => PeerVerifyError::WrongKeyType,
         error => PeerVerifyError::Malformed(error.to_string()),
     })?;
+
     if fields.is_ca {
         return Err(PeerVerifyError::Authority);
     }
@@ -66,12 +68,14 @@ pub fn verify_peer(
     if !fields.may_sign {
         return Err(PeerVerifyError::WrongKeyUsage("digital signatures"));
     }
+
     let mut token_due = false;
     match trust {
         Trust::Realm(_) => {}
         Trust::Pin { pins, .. } => {
-            let pin =
-                certificate.spki_sha256().map_err(|e| PeerVerifyError::Malformed(e.to_string()))?;
+            let pin = certificate
+                .spki_sha256()
+                .map_err(|error| PeerVerifyError::Malformed(error.to_string()))?;
             if !pins.contains(&pin) {
                 return Err(PeerVerifyError::NotPinned);
             }
@@ -84,9 +88,11 @@ pub fn verify_peer(
             Side::Acceptor => return Err(PeerVerifyError::NotAllowed(fields.node_id)),
         },
     }
+
     if let Some(realm) = trust.realm() {
         check_issuer(realm, side, leaf.as_ref(), intermediates, &fields, now)?;
     }
+
     let found = fields.node_id;
     match expected {
         Some(expected) if expected != found => Err(PeerVerifyError::WrongNode { expected, found }),
@@ -120,7 +126,8 @@ const fn check_len(len: usize, unit: &'static str, max: usize) -> Result<(), Pee
 }
 
 fn check_validity(fields: &X509Fields, now: Duration) -> Result<(), PeerVerifyError> {
-    let (begin, end) = (fields.validity.not_before, fields.validity.not_after);
+    let begin = fields.validity.not_before;
+    let end = fields.validity.not_after;
     if now < begin {
         return Err(PeerVerifyError::NotYetValid {
             not_before: begin.as_secs(),
@@ -155,6 +162,7 @@ fn check_issuer(
         Side::Acceptor => KeyUsage::client_auth(),
     };
     let revocations = Revocations::parse(&realm.revocation_lists, &authorities)?;
+
     let parsed = EndEntityCert::try_from(&leaf).map_err(|error| refusal(&error, fields))?;
     let verified = parsed.verify_for_usage(
         algorithms(),
@@ -169,6 +177,7 @@ fn check_issuer(
         }),
     );
     verified.map_err(|error| refusal(&error, fields))?;
+
     if fields.common_name != fields.node_id.to_string() {
         return Err(PeerVerifyError::NameMismatch);
     }
@@ -185,19 +194,22 @@ fn check_path_len(
     if intermediates == 0 {
         return Ok(());
     }
+
     let anchor = path.anchor();
     let allows = |der: &CertificateDer<'_>| {
         let is_anchor = webpki::anchor_from_trusted_cert(der).is_ok_and(|found| found == *anchor);
-        let parsed = X509Certificate::from_der(der).ok().filter(|_parsed| is_anchor);
-        parsed.is_some_and(|(_rest, parsed)| {
-            let constraints = parsed.basic_constraints().ok().flatten();
-            let max = constraints.and_then(|found| found.value.path_len_constraint);
-            max.is_none_or(|max| u32::try_from(intermediates).is_ok_and(|len| len <= max))
-        })
+        if !is_anchor {
+            return false;
+        }
+        let Ok((_rest, parsed)) = X509Certificate::from_der(der) else { return false };
+        let constraints = parsed.basic_constraints().ok().flatten();
+        let max = constraints.and_then(|found| found.value.path_len_constraint);
+        max.is_none_or(|max| u32::try_from(intermediates).is_ok_and(|len| len <= max))
     };
-    match authorities.iter().any(allows) {
-        true => Ok(()),
-        false => Err(webpki::Error::PathLenConstraintViolated),
+    if authorities.iter().any(allows) {
+        Ok(())
+    } else {
+        Err(webpki::Error::PathLenConstraintViolated)
     }
 }
 

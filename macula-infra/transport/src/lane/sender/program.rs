@@ -22,8 +22,11 @@ const SINGLES_MAX: u8 = 8;
 /// Frames that wait for those of other tasks.
 #[derive(Default)]
 pub(super) struct ProgramBatch {
+    /// True while a task of the program is about to send the pending frames.
     pub(super) is_open: bool,
+    /// Number of batches that are still opened without load. A second frame in a batch renews it.
     singles_left: u8,
+    /// True while the task of `send_late_frames` runs.
     has_timer: bool,
 }
 
@@ -34,7 +37,10 @@ impl Shared {
         let applies = matches!(queue.stream, State::Idle(_))
             && queue.pending.len() < WRITE_LEN
             && self.runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
-        applies.then(Handle::try_current)?.ok().filter(|own| own.id() != self.runtime.id())
+        if !applies {
+            return None;
+        }
+        Handle::try_current().ok().filter(|own| own.id() != self.runtime.id())
     }
 
     /// Sends the pending frames from the program: at once, or with those of its other ready tasks.
@@ -50,10 +56,12 @@ impl Shared {
         if queue.batch.singles_left == 0 && !queue.is_loaded() {
             return self.send_here(queue);
         }
-        let singles_left = queue.batch.singles_left.saturating_sub(1);
-        let batch = ProgramBatch { is_open: true, singles_left, has_timer: true };
-        let had_timer = std::mem::replace(&mut queue.batch, batch).has_timer;
+
+        queue.batch.is_open = true;
+        queue.batch.singles_left = queue.batch.singles_left.saturating_sub(1);
+        let had_timer = std::mem::replace(&mut queue.batch.has_timer, true);
         drop(queue);
+
         if !had_timer {
             self.runtime.spawn(Arc::clone(self).send_late_frames());
         }
@@ -79,8 +87,10 @@ impl Shared {
         loop {
             let before = self.queue.lock().last_write;
             tokio::time::sleep(DELAY_MAX).await;
+
             let mut queue = self.queue.lock();
-            if std::mem::take(&mut queue.batch.is_open) && !queue.pending.is_empty() {
+            let was_open = std::mem::take(&mut queue.batch.is_open);
+            if was_open && !queue.pending.is_empty() {
                 self.flush(queue, false);
             } else if queue.last_write == before {
                 queue.batch = ProgramBatch::default();

@@ -42,6 +42,7 @@ impl Credentials {
         if !self.enforces() {
             return TrustStatus::Proven;
         }
+
         let is_proven = match &self.0.state.load().trust {
             Trust::Pin { pins, .. } if !pins.contains(&SpkiPin::from(node)) => {
                 return TrustStatus::Unlisted;

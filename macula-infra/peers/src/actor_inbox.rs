@@ -88,7 +88,8 @@ impl<I: Send + 'static> ActorSender<I> {
         &self,
         holds: impl Fn() -> bool + Send + 'static,
     ) -> std::thread::JoinHandle<bool> {
-        let (sender, (locked, is_locked)) = (self.clone(), std::sync::mpsc::sync_channel(1));
+        let sender = self.clone();
+        let (locked, is_locked) = std::sync::mpsc::sync_channel(1);
         let thread = std::thread::spawn(move || {
             let _inbox = sender.0.write();
             locked.send(()).unwrap();

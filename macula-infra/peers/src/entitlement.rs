@@ -35,6 +35,7 @@ pub async fn may_provide(
         access.remember(link.link().peer());
         verdict = access.verdict(node, Action::Advertise, name);
     }
+
     if let Verdict::Denied(reason) = &verdict {
         access.report(node, Action::Advertise, name, reason);
     }

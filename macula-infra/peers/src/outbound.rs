@@ -91,6 +91,7 @@ impl OutgoingFrame {
             }
             return;
         }
+
         let Ok(permit) = Arc::clone(bodies).try_acquire_owned() else { return (self.unsent)() };
         drop(tokio::spawn(async move {
             let header = BulkHeader { len: u64::try_from(self.body.len()).unwrap_or(u64::MAX) };
@@ -143,9 +144,11 @@ impl FrameSender {
         if let Some(in_flight) = self.pool.try_acquire(to.node) {
             return frame.send_on(in_flight, &self.long_bodies);
         }
+
         self.pool.add_hint(to.node, &to.addresses);
         let is_unverified = self.pool.book().is_unverified(to.node);
         let dials_max = if is_unverified { UNVERIFIED_DIALS_MAX } else { DIALS_MAX };
+
         let mut waiting = self.waiting.lock();
         let dials = waiting.len();
         let refused = match waiting.entry(to.node) {
@@ -161,6 +164,7 @@ impl FrameSender {
             Entry::Occupied(_) | Entry::Vacant(_) => Some(frame),
         };
         drop(waiting);
+
         if let Some(frame) = refused {
             (frame.unsent)();
         }
@@ -177,6 +181,7 @@ impl FrameSender {
             self.pool.link(peer).await
         };
         let linked = tokio::time::timeout(SEND_TIMEOUT, linking).await;
+
         let frames = queue.take();
         match linked {
             Ok(Ok(in_flight)) => {

@@ -29,9 +29,12 @@ impl DialPacer {
     /// Waits until the next dial may begin.
     pub(crate) async fn admit(&self) {
         let mut open_until = self.open_until.lock().await;
-        if *open_until > Some(TokioClock.now()) {
+        let now = TokioClock.now();
+        if open_until.is_some_and(|until| until > now) {
             return;
         }
+
+        // The lock is held through the measurement and the pause, so that the dials begin one after the other.
         let due = TokioClock.now() + Duration::from_millis(1);
         tokio::time::sleep_until(due.into()).await;
         let delay = TokioClock.now().saturating_duration_since(due);

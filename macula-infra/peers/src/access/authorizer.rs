@@ -45,8 +45,13 @@ impl Authorizer {
     #[doc(hidden)]
     pub fn new(credentials: Credentials, realm: [u8; 32], rules: RuleSet) -> Self {
         let part_patterns = ArcSwap::from_pointee(rules.part_patterns());
-        let (rules, cache) = (ArcSwap::from_pointee(rules), NodeCache::default());
-        Self(Arc::new(Shared { credentials, realm, rules, part_patterns, cache }))
+        Self(Arc::new(Shared {
+            credentials,
+            realm,
+            rules: ArcSwap::from_pointee(rules),
+            part_patterns,
+            cache: NodeCache::default(),
+        }))
     }
 
     /// Returns the current rules.
@@ -64,8 +69,12 @@ impl Authorizer {
         if old != rules {
             let origin = RequestOrigin::Node(self.node());
             let name = format!("{} rules, default {:?}", rules.rules.len(), rules.default);
-            let (action, name) = ("access_rules", name.to_lowercase());
-            self.audit().record(RequestedChange { origin, action, name, refusal: None });
+            self.audit().record(RequestedChange {
+                origin,
+                action: "access_rules",
+                name: name.to_lowercase(),
+                refusal: None,
+            });
         }
     }
 
@@ -150,11 +159,12 @@ impl Authorizer {
         } else {
             self.0.rules.load().decide(Some(principal.node), principal.roles, action, name)
         };
+
         decided.map_err(|reason| {
-            let (node, reason, name) =
-                (principal.node, reason.to_string(), name.parts().0.to_owned());
-            self.audit_denial(node, action, &name, &reason);
-            Forbidden { node, action, name, reason }
+            let reason = reason.to_string();
+            let (name, _separator) = name.parts();
+            self.audit_denial(principal.node, action, name, &reason);
+            Forbidden { node: principal.node, action, name: name.to_owned(), reason }
         })
     }
 
@@ -162,8 +172,10 @@ impl Authorizer {
     /// matches. A peer whose roles are unknown may not, unless the rules deny nothing. Denials are not audited.
     #[doc(hidden)]
     pub fn allows_any(&self, node: NodeId, action: Action, pattern: &str) -> bool {
-        let (rules, name) = (self.0.rules.load(), ProtectedResource::Dotted(pattern));
+        let rules = self.0.rules.load();
+        let name = ProtectedResource::Dotted(pattern);
         let decides = |rule: &PermissionRule| {
+            // One allowed topic is enough, so a denial decides only if it covers the whole pattern.
             let matches_name = |of_rule: &Pattern| match rule.effect {
                 RuleEffect::Allow => of_rule.meets(name.segments()),
                 RuleEffect::Deny => of_rule.covers_all(name.segments()),
@@ -171,6 +183,7 @@ impl Authorizer {
             (rule.actions.is_empty() || rule.actions.contains(&action))
                 && (rule.names.is_empty() || rule.names.iter().any(matches_name))
         };
+
         rules.allows_all()
             || self
                 .roles_of(node)

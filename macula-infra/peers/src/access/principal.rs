@@ -24,8 +24,7 @@ impl<'a> Principal<'a> {
     /// Returns the principal of a connected peer.
     pub fn peer(peer: &'a PeerHandle) -> Self {
         let roles = if peer.trusted { peer.roles.as_slice() } else { &[] };
-        let (node, realm, is_trusted) = (peer.node, peer.uses_realm, peer.trusted);
-        Self { node, roles, realm, is_trusted }
+        Self { node: peer.node, roles, realm: peer.uses_realm, is_trusted: peer.trusted }
     }
 }
 

@@ -135,6 +135,7 @@ fn splits_level(pattern: &Pattern, first: usize, path: PartPath<'_>) -> bool {
         PartPath::One(_) => bytes.iter().rposition(|byte| *byte == b'/').unwrap_or(0),
         PartPath::Prefix(_) => bytes.len(),
     };
+
     let separators = bytes.iter().take(levels_end).filter(|byte| b"./".contains(byte));
     let mut after_separators = separators.zip(pattern.segments().skip(first + 1));
     after_separators.any(|(byte, segment)| *byte == b'.' && !matches!(segment, Segment::Exact(_)))
@@ -174,6 +175,7 @@ impl PermissionRule {
                 (RuleEffect::Deny, None) => pattern.meets(segments()),
             }
         };
+
         self.matches_calls() && (self.names.is_empty() || self.names.iter().any(matches_name))
     }
 
@@ -187,7 +189,8 @@ impl PermissionRule {
 
     /// Returns true if the rule applies to a node with these roles, or to a client that has only roles.
     pub(super) fn matches_node(&self, node: Option<NodeId>, roles: &[String]) -> bool {
-        self.nodes.is_empty() && self.roles.is_empty()
+        let applies_to_all = self.nodes.is_empty() && self.roles.is_empty();
+        applies_to_all
             || node.is_some_and(|node| self.nodes.contains(&node))
             || self.roles.iter().any(|role| roles.contains(role))
     }
@@ -212,10 +215,15 @@ impl RuleSet {
                     Some((service, name.as_str().strip_prefix(service)?.strip_suffix(".**")?))
                 })?;
             let path = prefix.replace('.', "/");
-            (!prefix.contains('*') && path.split('/').next() != Some("macula")).then(|| {
-                format!("access rule {number}: {name:?} also covers names that begin with \"{prefix}.\": write \"{service}{path}/**\" for only those below \"{path}/\"")
-            })
+            let is_internal = path.split('/').next() == Some("macula");
+            if prefix.contains('*') || is_internal {
+                return None;
+            }
+            Some(format!(
+                "access rule {number}: {name:?} also covers names that begin with \"{prefix}.\": write \"{service}{path}/**\" for only those below \"{path}/\""
+            ))
         };
+
         let of_calls = (1..).zip(&self.rules).filter(|(_, rule)| rule.matches_calls());
         of_calls
             .flat_map(|(number, rule)| rule.names.iter().map(move |name| (number, name)))

@@ -62,7 +62,8 @@ impl ServiceRights {
 
     /// Checks the call of a name by the rules that match it. A denial is audited.
     fn check(&self, name: &str, matches: impl Fn(&PermissionRule) -> bool) -> Result<(), String> {
-        let (rules, node) = (self.access.rules(), self.node());
+        let rules = self.access.rules();
+        let node = self.node();
         self.with_roles(|roles| rules.decide_among(node, roles, matches)).map_err(|reason| {
             self.report(name, &reason.to_string());
             let holder =
@@ -105,6 +106,7 @@ impl CallerRights for ServiceRights {
                 || self.access.rules().first_decision(self.node(), roles, names_data)
                     == Some(Ok(()))
         });
+
         if is_exempt {
             Ok(())
         } else if self.access.names_part_of(ProtectedResource::Dotted(service)) {
@@ -115,9 +117,11 @@ impl CallerRights for ServiceRights {
     }
 
     fn is_separated_from(&self, other: NodeId) -> bool {
-        let (rules, theirs) = (self.access.rules(), self.access.roles_of(other));
+        let rules = self.access.rules();
+        let theirs = self.access.roles_of(other);
         let service = ProtectedResource::Path(&self.service);
         let dotted = self.service.replace('/', ".");
+
         let names_parts = |rule: &&PermissionRule| {
             rule.matches_calls()
                 && (rule.mentions(&dotted)
@@ -125,9 +129,11 @@ impl CallerRights for ServiceRights {
         };
         let differs = |rule: &PermissionRule| {
             let applies = self.with_roles(|roles| rule.matches_node(self.node(), roles));
-            (theirs.is_none() && !rule.roles.is_empty())
+            let depends_on_unknown_roles = theirs.is_none() && !rule.roles.is_empty();
+            depends_on_unknown_roles
                 || applies != rule.matches_node(Some(other), theirs.as_deref().unwrap_or_default())
         };
+
         self.has_part_rules() && rules.rules.iter().filter(names_parts).any(differs)
     }
 
@@ -159,14 +165,15 @@ impl Authorizer {
         if let Some(decided) = self.rules().first_decision(node, roles, matches) {
             return decided.err().map(|reason| reason.to_string());
         }
+
         let is_allowed = !self.0.credentials.reserves_operations()
             || operation.is_exempt
             || has_role(roles, operation.roles);
-        (!is_allowed).then(|| {
-            let roles: Vec<String> =
-                operation.roles.iter().map(|role| format!("{role:?}")).collect();
-            format!("the realm reserves this for nodes with the role {}", roles.join(" or "))
-        })
+        if is_allowed {
+            return None;
+        }
+        let roles: Vec<String> = operation.roles.iter().map(|role| format!("{role:?}")).collect();
+        Some(format!("the realm reserves this for nodes with the role {}", roles.join(" or ")))
     }
 }
 

@@ -119,11 +119,13 @@ impl Authorizer {
 
     /// Returns the right of a node to be a voter, or `None` if that depends on its roles, which are unknown.
     pub fn voting_right(&self, node: NodeId) -> Option<VotingRight> {
-        let (rules, roles) = (self.rules(), self.roles_of(node));
+        let rules = self.rules();
+        let roles = self.roles_of(node);
         let name = ProtectedResource::Dotted(VOTERS);
         if let Verdict::Denied(_) = rules.verdict(node, roles.as_deref(), Action::Advertise, name) {
             return Some(VotingRight::Denied);
         }
+
         let roles = roles?;
         let names_voters = |rule: &PermissionRule| {
             rule.mentions(VOTERS) && rule.matches_request(Action::Advertise, name)
@@ -152,7 +154,6 @@ impl RuleSet {
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Verdict {
-        let (mut may_allow, mut may_deny) = (false, false);
         let applies = |rule: &PermissionRule| {
             let is_specific = match action {
                 // No rule of an earlier release has meant this action.
@@ -161,6 +162,11 @@ impl RuleSet {
             };
             is_specific && rule.matches_request(action, name)
         };
+
+        // The first matching rule decides. While the roles are unknown, each earlier rule that names roles may be that
+        // one. So a verdict is certain only if none of them has the opposite effect.
+        let mut may_allow = false;
+        let mut may_deny = false;
         for (index, rule) in self.rules.iter().enumerate().filter(|(_, rule)| applies(rule)) {
             if rule.matches_node(Some(node), roles.unwrap_or_default()) {
                 return match rule.effect {

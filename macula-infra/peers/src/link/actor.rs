@@ -58,6 +58,7 @@ impl Drop for ConnectionActorState {
         if let Closed::Here(code) = closed {
             self.link.close(code);
         }
+
         let closed = self.link.finish(&closed);
         if let Some(on_end) = self.on_end.take() {
             on_end(&self.link, closed);

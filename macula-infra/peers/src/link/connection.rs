@@ -112,6 +112,7 @@ impl PeerConnection {
         let mut control_out = Some(control_out);
         let lanes = Lane::ALL
             .map(|lane| FrameWriter::new(Arc::clone(&peer), lane, limits, control_out.take()));
+
         let link = Arc::new(Self {
             id,
             body_streams: BodyStreams::new(Arc::clone(&peer)),
@@ -212,12 +213,14 @@ impl PeerConnection {
     /// Acquires the link for an operation. Returns `None` if the link is draining or has ended.
     #[must_use]
     pub fn acquire(self: &Arc<Self>) -> Option<ConnectionGuard> {
+        // A refused operation is counted too, so it needs the guard, whose drop releases it.
         let is_acquired = self.in_flight.acquire();
         let guard = ConnectionGuard(Arc::clone(self));
-        if is_acquired {
-            self.mark_used();
+        if !is_acquired {
+            return None;
         }
-        is_acquired.then_some(guard)
+        self.mark_used();
+        Some(guard)
     }
 
     /// Acquires the link for an operation that the peer began, which is allowed while it drains.
@@ -271,7 +274,8 @@ impl PeerConnection {
 
     /// Refuses new operations. The link is closed when it is quiet on both sides.
     pub fn drain(&self, reason: &str) {
-        if !self.in_flight.drain() {
+        let was_draining = self.in_flight.drain();
+        if !was_draining {
             self.send_goodbye(reason);
         }
     }
@@ -290,6 +294,7 @@ impl PeerConnection {
         {
             return;
         }
+
         let PeerHandle { node, address, .. } = twin;
         if self.may_log() {
             tracing::warn!(node = node.short(), %address, "two processes use the identity of this peer: {TWIN_HINT}");
@@ -299,7 +304,8 @@ impl PeerConnection {
 
     /// Handles the peer's goodbye: begins to drain, and reports when the link is quiet.
     pub(super) fn on_goodbye(&self) {
-        if !self.in_flight.drain() {
+        let was_draining = self.in_flight.drain();
+        if !was_draining {
             self.draining.send_replace(true);
             (self.on_peer_drain)();
         }

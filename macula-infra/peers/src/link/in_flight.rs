@@ -35,6 +35,8 @@ impl InFlightCounter {
         if idle.is_err() {
             return false;
         }
+
+        // Meanwhile other threads may still count operations and set `DRAINING`, so the update keeps all other bits.
         let flag = if unused() { DRAINING } else { 0 };
         let next = |state: u64| Some((state & !CHECKING) | flag);
         let before = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);

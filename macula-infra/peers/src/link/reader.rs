@@ -51,6 +51,7 @@ impl ConnectionReader {
                     self.streams.spawn(read_stream(Arc::clone(&self.link), stream?));
                 }
                 Some(read) = self.streams.join_next() => match read {
+                    // A reset or a silence ends only its stream. The control lane reports the end of the connection.
                     Ok(Ok(()) | Err(ReadError::Reset | ReadError::Silent | ReadError::Closed(_))) => {}
                     Ok(Err(error)) => return Err(self.on_read_error(error)),
                     Err(panicked) => return Err(Closed::Other(panicked.to_string())),
@@ -70,6 +71,7 @@ impl ConnectionReader {
         if let ReadError::Closed(closed) = error {
             return closed;
         }
+
         if self.link.may_log() {
             tracing::warn!(node = self.link.node().short(), "peer violated the protocol: {error}");
         }

@@ -169,13 +169,15 @@ impl ConnectionHandlers {
         for service in &services.services {
             let index = service.first_kind() >> 4;
             let Some(slot) = self.0.get(usize::from(index)) else { continue };
-            let (mut declared, mut allowed) = (0, 0);
+            let mut declared = 0;
+            let mut allowed = 0;
             for (kind, right) in service.kinds().iter().filter(|(kind, _)| kind.0 >> 4 == index) {
                 declared |= bit(*kind);
                 if right.admits(link.peer(), services.realm) {
                     allowed |= bit(*kind);
                 }
             }
+
             drop(slot.set(GuardedHandler {
                 handler: service.open(link),
                 declared,

@@ -89,11 +89,13 @@ impl Effects<Policy> for PoolEffects {
             }
             Output::Retire { conn, unused_since } => {
                 if let Some(link) = shared.registry.get(conn) {
-                    inbox.push_unbounded(if link.drain_if_idle(unused_since) {
+                    let has_retired = link.drain_if_idle(unused_since);
+                    let response = if has_retired {
                         Input::Retired { conn }
                     } else {
                         Input::Busy { conn, last_used: link.last_used() }
-                    });
+                    };
+                    inbox.push_unbounded(response);
                 }
             }
             Output::Drain { conn, reason } => {
@@ -107,7 +109,8 @@ impl Effects<Policy> for PoolEffects {
 
     fn observe(&mut self, policy: &Policy) {
         *self.pool.0.stats.lock() = policy.stats();
-        if std::mem::replace(&mut self.peers, policy.peers_len()) != self.peers {
+        if self.peers != policy.peers_len() {
+            self.peers = policy.peers_len();
             remembered("pool", self.peers);
         }
     }
@@ -121,10 +124,12 @@ impl PoolEffects {
         address: SocketAddr,
         inbox: &InputQueue<Input>,
     ) {
-        let (pool, inbox) = (self.pool.clone(), inbox.clone());
+        let pool = self.pool.clone();
+        let inbox = inbox.clone();
         let aborted = CancellationToken::new();
         self.dials.retain(|_, dial| !dial.is_cancelled());
         self.dials.insert(attempt, aborted.clone());
+
         drop(tokio::spawn(async move {
             // An attempt that has ended can no longer be aborted.
             let ended = aborted.clone().drop_guard();
@@ -148,6 +153,7 @@ impl PoolEffects {
             if let (CloseReason::Stale, Some(current)) = (reason, used.get(&link.node())) {
                 current.warn_of_twin(link.peer());
             }
+
             link.close(match reason {
                 CloseReason::Duplicate | CloseReason::Stale => CloseCode::Duplicate,
                 CloseReason::Overloaded | CloseReason::Surplus => CloseCode::Overloaded,

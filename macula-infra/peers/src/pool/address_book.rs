@@ -52,10 +52,18 @@ struct KnownAddress {
     is_taken: bool,
 }
 
+/// Position of a peer in the order of removal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+struct RemovalRank {
+    /// Best source that knows the peer.
+    source: AddressSource,
+    /// Position in the order in which peers became known.
+    number: u64,
+}
+
 #[derive(Debug, Default)]
 struct PeerAddresses {
-    /// Best source that knows the peer, and the position in the order in which peers became known.
-    rank: (AddressSource, u64),
+    rank: RemovalRank,
     /// True if the entry was read or written since unknown peers were last removed.
     is_used: bool,
     list: Vec<KnownAddress>,
@@ -69,9 +77,12 @@ impl PeerAddresses {
     /// Returns true for a public address that a member with a relay has not verified: probably a closed port of its
     /// NAT. Some routers remember a dial to that port, and then give the pings of hole punching another one.
     fn is_closed(&self, known: &KnownAddress) -> bool {
-        !(self.cannot_punch || known.is_verified || known.source == Configured)
-            && is_public(known.address)
-            && self.list.iter().any(|other| other.is_verified && is_overlay(other.address))
+        if self.cannot_punch || known.is_verified || known.source == Configured {
+            return false;
+        }
+        let is_verified_relay =
+            |other: &KnownAddress| other.is_verified && is_overlay(other.address);
+        is_public(known.address) && self.list.iter().any(is_verified_relay)
     }
 
     /// Adds an address, or gives it a better source. A source that has too many addresses loses one.
@@ -81,18 +92,36 @@ impl PeerAddresses {
         let mut known = at.map_or(new, |at| self.list.remove(at));
         known.source = known.source.max(source);
         known.is_verified |= is_verified;
-        known.is_taken &= source != Announced;
+        if source == Announced {
+            known.is_taken = false;
+        }
+
+        // The latest announcement of the peer comes first. Any other address keeps its position, or comes last.
         let is_first = source == Announced && known.source == Announced;
-        self.list.insert(if is_first { 0 } else { at.unwrap_or(self.list.len()) }, known);
+        let position = if is_first { 0 } else { at.unwrap_or(self.list.len()) };
+        self.list.insert(position, known);
+
+        self.limit_source(source, known);
+    }
+
+    /// Removes the last addresses of a source that has too many after an addition.
+    fn limit_source(&mut self, source: AddressSource, added: KnownAddress) {
         let max = if source == Reported { REPORTED_MAX } else { ADDRESSES_MAX };
-        let counts = |of: &KnownAddress| {
-            of.source == source
-                && (source != Reported || !(of.is_verified || is_overlay(of.address)))
+        let counts = |known: &KnownAddress| {
+            let is_exempt = source == Reported && (known.is_verified || is_overlay(known.address));
+            known.source == source && !is_exempt
         };
+
         // The addition stays, so that it can be tried. But configured addresses are permanent.
-        let stays = (counts(&known) && source != Configured).then_some(address);
-        let mut places = usize::from(stays.is_some())..max;
-        self.list.retain(|of| !counts(of) || Some(of.address) == stays || places.next().is_some());
+        let keeps_added = counts(&added) && source != Configured;
+        let mut count = usize::from(keeps_added);
+        self.list.retain(|known| {
+            if !counts(known) || (keeps_added && known.address == added.address) {
+                return true;
+            }
+            count += 1;
+            count <= max
+        });
     }
 }
 
@@ -100,7 +129,7 @@ impl PeerAddresses {
 struct AddressEntries {
     peers: BTreeMap<NodeId, PeerAddresses>,
     /// The peers that can be removed, the first to remove first.
-    removable: BTreeMap<(AddressSource, u64), NodeId>,
+    removable: BTreeMap<RemovalRank, NodeId>,
     peers_max: usize,
     next_number: u64,
     /// True if this node or a peer of it has a loopback address.
@@ -117,15 +146,21 @@ impl AddressEntries {
     fn entry(&mut self, peer: NodeId, source: AddressSource) -> Option<&mut PeerAddresses> {
         let is_full = self.removable.len() >= self.peers_max && source != Configured;
         if is_full && !self.peers.contains_key(&peer) {
-            let first = self.removable.first_entry().filter(|first| first.key().0 <= source)?;
+            let first =
+                self.removable.first_entry().filter(|first| first.key().source <= source)?;
             self.peers.remove(&first.remove());
         }
+
         self.next_number += 1;
-        let new = PeerAddresses { rank: (source, self.next_number), ..PeerAddresses::default() };
+        let rank = RemovalRank { source, number: self.next_number };
+        let new = PeerAddresses { rank, ..PeerAddresses::default() };
         let entry = self.peers.entry(peer).or_insert(new);
+
+        // The rank is the key in `removable`, so the peer is entered there again.
         self.removable.remove(&entry.rank);
-        (entry.rank.0, entry.is_used) = (entry.rank.0.max(source), true);
-        if entry.rank.0 != Configured {
+        entry.rank.source = entry.rank.source.max(source);
+        entry.is_used = true;
+        if entry.rank.source != Configured {
             self.removable.insert(entry.rank, peer);
         }
         Some(entry)
@@ -164,7 +199,9 @@ impl AddressEntries {
             return;
         }
         if let Some(entry) = self.entry(peer, by) {
-            usable.into_iter().for_each(|address| entry.add(address, Reported, verified));
+            for address in usable {
+                entry.add(address, Reported, verified);
+            }
         }
     }
 }
@@ -188,13 +225,17 @@ impl AddressBook {
     pub fn add(&self, peer: NodeId, addresses: impl IntoIterator<Item = SocketAddr>) {
         let mut entries = self.0.lock();
         let Some(entry) = entries.entry(peer, Configured) else { return };
-        addresses.into_iter().for_each(|address| entry.add(address, Configured, false));
+        for address in addresses {
+            entry.add(address, Configured, false);
+        }
     }
 
     /// Records the addresses of this node.
     pub fn set_own(&self, addresses: &[SocketAddr]) {
         let mut entries = self.0.lock();
-        addresses.iter().for_each(|address| entries.use_scope_of(*address));
+        for address in addresses {
+            entries.use_scope_of(*address);
+        }
         entries.former.retain(|address| !addresses.contains(address));
     }
 
@@ -218,6 +259,8 @@ impl AddressBook {
         entries.use_scope_of(observed);
         let Some(entry) = entries.entry(peer, Announced) else { return };
         entry.has_route = true;
+
+        // Each announced address goes to the front of the list, so the reverse order keeps the peer's own.
         for announced in listen.iter().rev().filter(|announced| announced.port() != 0) {
             let is_specified = !announced.ip().is_unspecified();
             if !is_specified && is_overlay(observed) {
@@ -228,6 +271,7 @@ impl AddressBook {
             if ip.is_loopback() && !observed.ip().is_loopback() {
                 continue;
             }
+
             let address = SocketAddr::new(ip, announced.port());
             if !is_overlay(address) || address == Overlay::address_of(peer) {
                 entry.add(address, Announced, false);
@@ -254,17 +298,27 @@ impl AddressBook {
         }
         let verified = addresses.unwrap_or_default();
         entries.report(peer, verified, Announced, true);
+
         let Some(entry) = entries.peers.get_mut(&peer) else { return };
-        entry.list.iter_mut().for_each(|of| of.is_verified = verified.contains(&of.address));
-        entry.has_route |= addresses != Some(&[]);
+        for known in &mut entry.list {
+            known.is_verified = verified.contains(&known.address);
+        }
+        // Only a member that verifies addresses, and has none yet, leaves its route open.
+        if addresses.is_none() || !verified.is_empty() {
+            entry.has_route = true;
+        }
     }
 
     /// Returns true if only the peer's record can tell whether a reported address is a closed port. The DHT can report
     /// the public address of a new node before that node has found its NAT.
     pub(super) fn needs_record(&self, peer: NodeId) -> bool {
         self.0.lock().peers.get(&peer).is_some_and(|entry| {
-            let is_open = entry.has_route || entry.rank.0 == Configured;
-            !is_open && entry.list.iter().any(|of| of.address.is_ipv4() && is_public(of.address))
+            let is_open = entry.has_route || entry.rank.source == Configured;
+            !is_open
+                && entry
+                    .list
+                    .iter()
+                    .any(|known| known.address.is_ipv4() && is_public(known.address))
         })
     }
 
@@ -280,8 +334,9 @@ impl AddressBook {
     pub fn add_seed(&self, peer: NodeId, addresses: &[SocketAddr]) {
         let mut entries = self.0.lock();
         if let Some(entry) = entries.entry(peer, Seed) {
-            let usable = addresses.iter().filter(|address| address.port() != 0);
-            usable.for_each(|address| entry.add(*address, Seed, false));
+            for address in addresses.iter().filter(|address| address.port() != 0) {
+                entry.add(*address, Seed, false);
+            }
             entry.has_route = true;
         }
     }
@@ -295,15 +350,23 @@ impl AddressBook {
         let mut list = entry.list.clone();
         if list.len() > ADDRESSES_MAX {
             // Earlier addresses of a peer that moves often must not displace the current ones.
-            let stays = |of: &KnownAddress| of.is_verified || is_overlay(of.address);
-            list.sort_by_key(|of| Reverse((of.source == Configured, stays(of), of.source)));
+            let stays = |known: &KnownAddress| known.is_verified || is_overlay(known.address);
+            list.sort_by_key(|known| {
+                Reverse((known.source == Configured, stays(known), known.source))
+            });
             list.truncate(ADDRESSES_MAX);
         }
+
         // Only addresses that are probably closed come after the relayed one.
-        list.sort_by_key(|of| {
-            (entry.is_closed(of), is_overlay(of.address), of.is_taken, Reverse(of.source))
+        list.sort_by_key(|known| {
+            (
+                entry.is_closed(known),
+                is_overlay(known.address),
+                known.is_taken,
+                Reverse(known.source),
+            )
         });
-        list.iter().map(|of| of.address).collect()
+        list.iter().map(|known| known.address).collect()
     }
 
     /// Returns the addresses at which a dial may replace a relayed connection.
@@ -331,8 +394,10 @@ impl AddressBook {
     /// Records that another node has responded at an address of a peer. Returns true for a configured address.
     pub(super) fn set_taken(&self, peer: NodeId, address: SocketAddr) -> bool {
         let mut entries = self.0.lock();
-        let mut list = entries.peers.get_mut(&peer).into_iter().flat_map(|entry| &mut entry.list);
-        let Some(known) = list.find(|known| known.address == address) else { return false };
+        let Some(entry) = entries.peers.get_mut(&peer) else { return false };
+        let Some(known) = entry.list.iter_mut().find(|known| known.address == address) else {
+            return false;
+        };
         known.is_taken = true;
         known.source == Configured
     }
@@ -351,7 +416,7 @@ impl AddressBook {
 
     /// Returns true if a peer is known only from reports of third nodes, or not at all.
     pub(crate) fn is_unverified(&self, peer: NodeId) -> bool {
-        self.0.lock().peers.get(&peer).is_none_or(|entry| entry.rank.0 == Reported)
+        self.0.lock().peers.get(&peer).is_none_or(|entry| entry.rank.source == Reported)
     }
 
     /// Returns the peers with a known address.

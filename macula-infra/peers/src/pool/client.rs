@@ -177,6 +177,7 @@ impl Pool {
         let is_known = |node| connected.contains(&node) || is_remembered(node);
         // The series is released. Errors are kept only during their dials.
         remembered("dial_errors", 0);
+
         remembered("addresses", self.0.book.retain(&is_known));
         self.0.services.for_each(|service| service.retain_nodes(&is_known));
     }
@@ -197,6 +198,7 @@ impl Pool {
                 return Ok(acquired);
             }
         }
+
         let reason = "connections to the node close as soon as they open".to_owned();
         Err(ConnectError::Failed { why: reason })
     }
@@ -222,6 +224,7 @@ impl Pool {
         input: impl FnOnce(AcquireId) -> Input,
     ) -> Result<Option<Arc<PeerConnection>>, ConnectError> {
         let id = AcquireId(self.0.next_request.fetch_add(1, Ordering::Relaxed));
+        // Waits until the policy was notified of each connection that is being added now.
         drop(self.0.opening.write());
         let granted = self.0.registry.request(id, input(id)).await?;
         let _pending = PendingAcquire { pool: self, id };
@@ -273,15 +276,18 @@ impl Pool {
         let id = shared.registry.next_id();
         let pool = self.clone();
         let draining = Box::new(move || pool.0.registry.send(Input::Draining { conn: id }));
+
         let peer = &connection.opener;
         // The handlers look the peer up when they are created.
         shared.book.learn(peer.node, peer.address, &peer.listen);
+
         let opening = shared.opening.read();
         let (link, ends) =
             PeerConnection::new(id, connection, shared.limits, &shared.services, draining);
         shared.endpoint.watch(link.opener());
         shared.registry.add(&link, attempt);
         drop(opening);
+
         let unread = UnstartedConnection { pool: self.clone(), link: Some(Arc::clone(&link)) };
         let ended = Box::new(move |_: &Arc<PeerConnection>, closed| unread.ended(&closed));
         let worker = crate::link::child(&link, ends, endpoint_gone, ended);

@@ -71,6 +71,7 @@ impl Pool {
         if has_no_route && is_unconnected() {
             self.0.services.for_each(|service| service.dial_is_late(peer));
         }
+
         let dialled = match early {
             Ok(dialled) => dialled,
             Err(_late) => dial.await,
@@ -94,7 +95,8 @@ impl Pool {
         tracing::debug!(peer = link.node().short(), "left a path that carries no data");
         link.drain("stalled");
         self.0.registry.send(Input::Draining { conn: link.id });
-        let (pool, peer) = (self.clone(), link.node());
+        let pool = self.clone();
+        let peer = link.node();
         drop(tokio::spawn(async move { drop(pool.link(peer).await) }));
     }
 

@@ -1,6 +1,14 @@
 //! The pool's policy as a pure state machine: when to dial, and which connections to retain or
 //! close.
 //!
+//! # Invariants
+//!
+//! - Each connection is in the list of its peer. A peer with a connection, a dial, a request or a protection is never
+//!   forgotten.
+//! - The connection in use to a peer accepts new operations. A step that ends this state selects the connection again.
+//! - An attempt is either queued or running. Each input and each timeout ends by starting the queued ones that fit.
+//! - A connection that the policy closes stays in its table until [`Input::Closed`], and takes no capacity meanwhile.
+//!
 //! # Dialling
 //!
 //! There is at most one dial for each peer, however many callers wait. A dial races the peer's

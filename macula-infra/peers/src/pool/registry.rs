@@ -110,6 +110,7 @@ impl ConnectionRegistry {
         for link in inner.links.values() {
             inbox.push_unbounded(opened_input(link, ADOPTED));
         }
+
         inner.inbox = Some(inbox.clone());
         let waiting = std::mem::take(&mut inner.waiting);
         drop(inner);
@@ -136,6 +137,7 @@ impl ConnectionRegistry {
         let requesting = async {
             let mut input = Some(input);
             loop {
+                // Created before the attempt, so that it sees a policy which attaches in between.
                 let attached = self.attached.notified();
                 if let Some(requested) = self.try_request(id, &mut input) {
                     return requested;
@@ -158,6 +160,7 @@ impl ConnectionRegistry {
         if inner.waiting.len() >= WAITING_MAX {
             return Some(Err(ConnectError::NotReady("too many callers wait for connections")));
         }
+
         // The policy cannot respond before the lock is released.
         if inbox.try_push(input.take()?).is_err() {
             return Some(Err(ConnectError::NotReady("the queue of the connection pool is full")));
@@ -187,7 +190,9 @@ impl ConnectionRegistry {
 /// Returns the input that announces a live connection to the policy. `attempt` is the dial that made
 /// the connection, if this node has dialled it.
 fn opened_input(link: &PeerConnection, attempt: AttemptId) -> Input {
-    let (conn, peer, incarnation) = (link.id, link.node(), link.peer().incarnation);
+    let conn = link.id;
+    let peer = link.node();
+    let incarnation = link.peer().incarnation;
     let relayed = link.peer().path.carrier == Carrier::Overlay;
     let tunnel = (link.peer().path.carrier == Carrier::Tcp).then_some(link.peer().address);
     match link.peer().side {

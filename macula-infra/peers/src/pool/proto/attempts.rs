@@ -23,14 +23,18 @@ impl Policy {
 
     /// Starts queued attempts, as far as the limit allows. No other function starts one.
     pub(super) fn start_attempts(&mut self, now: Instant) {
+        // After the stop, the limit does not apply: the queue is emptied, and its requests are refused.
         while (self.attempts.len() < self.config.dials_max || self.is_stopping)
             && let Some((attempt, dial)) = self.dequeue()
         {
             let DialAttempt { address, target, request } = dial;
             if self.is_stopping {
-                request.into_iter().for_each(|request| self.deny(request, STOPPING));
+                if let Some(request) = request {
+                    self.deny(request, STOPPING);
+                }
                 continue;
             }
+
             match target {
                 DialTarget::Listed(peer) => self.schedule_race(now, peer, &[address]),
                 _ => self.timers.set(Timer::Attempt(attempt), now + DIAL_MAX),
@@ -58,6 +62,7 @@ impl Policy {
         use DialError::{Refused, RefusedByPeer, Twin};
         let Some(dial) = self.end_attempt(attempt) else { return };
         self.stats.dial_failures += 1;
+
         if let DialTarget::Listed(peer) = dial.target {
             if let Refused { refusal: PeerVerifyError::WrongNode { found, .. }, .. } = error {
                 self.on_other_node(now, peer, dial.address, *found);
@@ -71,13 +76,14 @@ impl Policy {
 
     /// Handles the certificate of another node at an address of a peer. Only a further handshake proves its key.
     fn on_other_node(&mut self, now: Instant, peer: NodeId, address: SocketAddr, found: NodeId) {
-        let (is_configured, is_known) =
-            (self.book.set_taken(peer, address), self.book.contains(found));
+        let is_configured = self.book.set_taken(peer, address);
+        let is_known = self.book.contains(found);
         if found == self.local {
             self.book.add_former(peer, address);
             self.extend_dial(now, peer);
         } else if (is_known || is_configured) && !self.is_connected(found) {
-            self.book.add_hint(found, is_known.then_some(address).as_slice());
+            let hint: &[SocketAddr] = if is_known { &[address] } else { &[] };
+            self.book.add_hint(found, hint);
             let target = if is_known { DialTarget::Moved(found) } else { DialTarget::Anyone };
             self.dial_once(DialAttempt { address, target, request: None });
         }

@@ -75,9 +75,11 @@ impl Policy {
         if self.is_stopping || self.waiting.is_empty() {
             return;
         }
+
         let mut free = self.config.live_high.saturating_sub(self.live());
         let mut unverified_left = self.unverified_left();
-        let (mut rest, mut unverified) = (VecDeque::new(), VecDeque::new());
+        let mut rest = VecDeque::new();
+        let mut unverified = VecDeque::new();
         while let Some(waiter) = self.waiting.pop_front() {
             let is_exempt = self.is_exempt(waiter);
             if self.is_unverified(waiter) {
@@ -87,11 +89,14 @@ impl Policy {
                 }
                 unverified_left -= 1;
             }
-            if !is_exempt && free == 0 {
-                rest.push_back(waiter);
-                continue;
+            if !is_exempt {
+                if free == 0 {
+                    rest.push_back(waiter);
+                    continue;
+                }
+                free -= 1;
             }
-            free -= usize::from(!is_exempt);
+
             match waiter {
                 CapacityWaiter::Dial(id) => self.start_dial(now, id),
                 CapacityWaiter::Conn(conn) => {
@@ -100,6 +105,7 @@ impl Policy {
                 }
             }
         }
+
         // An admission may have added new entries to the queue.
         rest.append(&mut self.waiting);
         let is_full = !rest.is_empty();
@@ -132,6 +138,7 @@ impl Policy {
         // At least one, and at most as many as are above the low watermark.
         let surplus = self.live().saturating_sub(self.config.live_low).max(1);
         let wanted = surplus.saturating_sub(leaving).min(RETIRING_MAX.saturating_sub(retiring));
+
         let evicts_used = planted!(self.config.bug, super::bug::PoolDefect::EvictsTheBusy);
         let candidates = self.conns.iter().filter(|(_, conn)| {
             conn.state == State::Up
@@ -145,9 +152,12 @@ impl Policy {
                 (is_healthy, conn.last_used, *id)
             })
             .collect();
+
         if candidates.is_empty() && retiring == 0 && leaving == 0 {
             return self.refuse_waiting(now);
         }
+
+        // `false` sorts first, so unhealthy peers come before the least recently used ones.
         candidates.sort_unstable();
         for (_is_healthy, last_used, conn) in candidates.into_iter().take(wanted) {
             self.retire(conn, last_used, true);
@@ -180,9 +190,15 @@ impl Policy {
     pub(super) fn refuse_dial(&mut self, now: Instant, id: NodeId) {
         let is_unverified = self.is_unverified(CapacityWaiter::Dial(id));
         self.end_dial(id);
-        let (live, high) = (self.live(), self.config.live_high);
-        let full = ConnectError::Full { live, high };
-        self.deny_all(id, &if is_unverified && live < high { TOO_MANY_UNVERIFIED } else { full });
+        let live = self.live();
+        let high = self.config.live_high;
+        let error = if is_unverified && live < high {
+            TOO_MANY_UNVERIFIED
+        } else {
+            ConnectError::Full { live, high }
+        };
+        self.deny_all(id, &error);
+
         // A peer that became protected meanwhile needs no capacity, and was admitted.
         self.dial_if_wanted(now, id);
     }

@@ -38,7 +38,9 @@ impl Policy {
     fn close_surplus(&mut self, peer: NodeId) {
         let open = self.conns_of(peer).filter(|(_, conn)| conn.state != State::Closing);
         let open: Vec<(bool, ConnId)> = open.map(|(id, conn)| (conn.is_up(), id)).collect();
-        if let Some((_, oldest)) = open.iter().min().filter(|_| open.len() >= PEER_CONNS_MAX) {
+        if open.len() >= PEER_CONNS_MAX
+            && let Some((_is_up, oldest)) = open.iter().min()
+        {
             self.stats.surplus += 1;
             self.close(*oldest, CloseReason::Surplus);
         }
@@ -49,12 +51,16 @@ impl Policy {
         if self.conns.contains_key(&id) {
             return;
         }
-        self.stats.accepted += u64::from(!conn.dialled);
+
+        if !conn.dialled {
+            self.stats.accepted += 1;
+        }
         conn.is_exempt = self.peer(now, conn.peer).is_protected();
         self.insert(now, id, conn);
         if self.close_unwanted(id) {
             return;
         }
+
         self.supersede(now, id);
         self.waiting.push_back(CapacityWaiter::Conn(id));
         self.timers.set(Timer::ConnCapacity(id), now + self.config.room_wait);
@@ -64,16 +70,18 @@ impl Policy {
     /// Closes a new connection if the node is stopping, or if the peer was restarted after the
     /// connection was made. Returns true in this case.
     fn close_unwanted(&mut self, id: ConnId) -> bool {
-        let incarnation = self.conns.get(&id).map_or(0, |conn| conn.incarnation);
         if self.is_stopping {
             self.close(id, CloseReason::Stopping);
-        } else if self.others(id).any(|(_, other)| other.incarnation > incarnation) {
+            return true;
+        }
+
+        let incarnation = self.conns.get(&id).map_or(0, |conn| conn.incarnation);
+        let is_stale = self.others(id).any(|(_, other)| other.incarnation > incarnation);
+        if is_stale {
             self.stats.stale += 1;
             self.close(id, CloseReason::Stale);
-        } else {
-            return false;
         }
-        true
+        is_stale
     }
 
     /// Returns the other connections to the same peer that are not closing.
@@ -94,18 +102,23 @@ impl Policy {
             let is_same_dial = conn.relayed && other.is_young_and_direct(now);
             conn.dialled || other.dialled || is_draining || is_same_dial
         };
+
         let others = self.others(id);
         let obsolete = others.filter(|(_, other)| is_stale(other) || !is_retained(other));
         let is_upgrade = |other: &Conn| other.relayed && !conn.relayed;
         let obsolete: Vec<_> =
             obsolete.map(|(id, other)| (id, is_stale(other), is_upgrade(other))).collect();
+
         for (other, is_stale, is_upgrade) in obsolete {
             if is_stale {
                 self.stats.stale += 1;
                 self.close(other, CloseReason::Stale);
             } else {
-                self.stats.upgraded += u64::from(is_upgrade);
-                self.stats.duplicates += u64::from(!is_upgrade);
+                if is_upgrade {
+                    self.stats.upgraded += 1;
+                } else {
+                    self.stats.duplicates += 1;
+                }
                 self.on_peer_drain(now, other);
                 self.out.push_back(Output::Drain { conn: other, reason: CloseReason::Duplicate });
             }
@@ -118,22 +131,26 @@ impl Policy {
             return;
         }
         self.supersede(now, id);
+
         let is_dialled = self.conns.get(&id).is_some_and(|conn| conn.dialled);
         let factor = if is_dialled { 1.0 } else { ACCEPTED_LIFETIME };
         let lifetime = self.config.lifetime.mul_f64(factor);
         let lifetime = self.entropy.jitter(lifetime, LIFETIME_JITTER);
+
         let Some(conn) = self.conns.get_mut(&id) else { return };
         if !matches!(conn.state, State::Pending | State::Up) {
             return;
         }
         conn.state = State::Up;
         let peer = conn.peer;
+
         self.timers.set(Timer::Idle(id), now + self.config.idle_ttl);
         self.timers.set(Timer::Expire(id), now + lifetime);
         self.timers.clear(Timer::Redial(peer));
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.reset_backoff();
         }
+
         self.replace_own(now, id);
         self.drain_duplicates(now, peer);
         self.select_conn(peer);
@@ -144,12 +161,15 @@ impl Policy {
     /// Drains the earlier connections that this node dialled, after it has dialled a new one.
     fn replace_own(&mut self, now: Instant, id: ConnId) {
         let Some(conn) = self.conns.get(&id).filter(|conn| conn.dialled) else { return };
+        // A relayed connection replaces no direct one.
         let older = self.others(id).filter(|(_, other)| {
             other.dialled && other.is_up() && (other.relayed || !conn.relayed)
         });
         let older: Vec<_> = older.map(|(id, other)| (id, other.relayed && !conn.relayed)).collect();
         for (other, is_upgrade) in older {
-            self.stats.upgraded += u64::from(is_upgrade);
+            if is_upgrade {
+                self.stats.upgraded += 1;
+            }
             self.drain(now, other, CloseReason::Lifetime);
         }
     }
@@ -159,6 +179,7 @@ impl Policy {
     /// its own.
     fn drain_duplicates(&mut self, now: Instant, peer: NodeId) {
         self.drain_relayed(now, peer);
+
         let is_relayed = !self.is_direct(peer);
         let up = self.conns_of(peer).filter(|(_, conn)| conn.is_up() && conn.relayed == is_relayed);
         let (own, theirs): (Vec<_>, Vec<_>) =
@@ -166,6 +187,7 @@ impl Policy {
         if theirs.is_empty() || !self.drains_own(peer) {
             return;
         }
+
         for (id, _) in own {
             self.stats.duplicates += 1;
             self.drain(now, id, CloseReason::Duplicate);
@@ -187,6 +209,7 @@ impl Policy {
             (!conn.relayed, conn.dialled == smaller_dials, conn.since, *number)
         });
         let best = best.map(|(conn, _)| conn);
+
         let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.used != best) else { return };
         if let Some(conn) = std::mem::replace(&mut peer.used, best) {
             self.out.push_back(Output::Unuse { peer: id, conn });
@@ -211,9 +234,11 @@ impl Policy {
         let slow = State::Draining { is_urgent: false };
         let others = self.others(id).filter(|(_, other)| other.state == slow).count();
         let is_urgent = is_urgent || others >= SLOW_DRAINS_MAX;
+
         let Some(conn) = self.conns.get_mut(&id) else { return };
         conn.state = State::Draining { is_urgent };
         let peer = conn.peer;
+
         self.timers.clear(Timer::Idle(id));
         self.timers.clear(Timer::Expire(id));
         let Config { drain_timeout, lifetime, .. } = self.config;
@@ -244,16 +269,20 @@ impl Policy {
 
     fn clear_timers(&mut self, id: ConnId) {
         self.waiting.retain(|waiter| *waiter != CapacityWaiter::Conn(id));
-        let timers = [Timer::ConnCapacity, Timer::Idle, Timer::Expire, Timer::Drain];
-        timers.into_iter().for_each(|timer| self.timers.clear(timer(id)));
+        for timer in [Timer::ConnCapacity, Timer::Idle, Timer::Expire, Timer::Drain] {
+            self.timers.clear(timer(id));
+        }
     }
 
     pub(super) fn on_closed(&mut self, now: Instant, id: ConnId, is_clean: bool) {
         let Some(conn) = self.conns.remove(&id) else { return };
         self.clear_timers(id);
+
         let was_lost = conn.is_up() && !is_clean;
         let was_lasting = now.saturating_duration_since(conn.since) >= self.config.backoff_reset;
-        self.stats.lost += u64::from(was_lost);
+        if was_lost {
+            self.stats.lost += 1;
+        }
         self.peer(now, conn.peer).conns.retain(|other| *other != id);
         if let Some(peer) = self.peers.get_mut(&conn.peer) {
             if was_lasting {
@@ -267,6 +296,7 @@ impl Policy {
                 }
             }
         }
+
         self.select_conn(conn.peer);
         self.dial_if_wanted(now, conn.peer);
         self.schedule_upgrade(now, conn.peer);
@@ -275,22 +305,28 @@ impl Policy {
 
     pub(super) fn on_retired(&mut self, now: Instant, id: ConnId) {
         let retiring = self.conns.get(&id).filter(|conn| conn.state == State::Retiring);
-        let Some(is_evicted) = retiring.map(|conn| conn.is_evicted) else { return };
-        let counter = if is_evicted { &mut self.stats.evicted } else { &mut self.stats.idle };
-        *counter += 1;
+        let Some(&Conn { is_evicted, .. }) = retiring else { return };
+        if is_evicted {
+            self.stats.evicted += 1;
+        } else {
+            self.stats.idle += 1;
+        }
         self.set_draining(now, id, is_evicted);
     }
 
     pub(super) fn on_busy(&mut self, now: Instant, id: ConnId, last_used: Instant) {
         let retiring = self.conns.get_mut(&id).filter(|conn| conn.state == State::Retiring);
         let Some(conn) = retiring else { return };
+
         conn.state = State::Up;
         conn.last_used = conn.last_used.max(last_used.min(now));
         conn.grace_until = now + BUSY_GRACE;
+
         let idle_at = (conn.last_used + self.config.idle_ttl).max(now + BUSY_GRACE);
         let is_evicted = std::mem::take(&mut conn.is_evicted);
         self.timers.set(Timer::Idle(id), idle_at);
         if is_evicted {
+            // The eviction has freed no capacity, so another connection has to be asked.
             self.admit(now);
         }
     }
@@ -319,13 +355,18 @@ impl Policy {
     pub(super) fn on_expired(&mut self, now: Instant, id: ConnId) {
         let Some(conn) = self.conns.get(&id).filter(|conn| conn.is_up()) else { return };
         let Some(peer) = self.peers.get(&conn.peer) else { return };
-        let (node, is_dialled) = (conn.peer, peer.dial.is_some());
+        let node = conn.peer;
+        let has_dial = peer.dial.is_some();
         self.stats.aged += 1;
-        if !peer.is_protected() || !conn.dialled || self.book.addresses(node).is_empty() {
+
+        let is_replaced_first =
+            peer.is_protected() && conn.dialled && !self.book.addresses(node).is_empty();
+        if !is_replaced_first {
             return self.drain(now, id, CloseReason::Lifetime);
         }
+
         // The connection stays until there is another one.
-        if !is_dialled {
+        if !has_dial {
             self.dial(now, node, false);
         }
         let lifetime = self.entropy.jitter(self.config.lifetime, LIFETIME_JITTER);

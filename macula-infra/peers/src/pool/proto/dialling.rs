@@ -30,6 +30,7 @@ pub(super) const DIAL_MAX: Duration = Duration::from_secs(150);
 impl Policy {
     /// Dials a peer without a connection if it is protected or requested: now, or after its backoff or its record.
     pub(super) fn dial_if_wanted(&mut self, now: Instant, id: NodeId) {
+        // A single attempt has made a connection already, which only waits for capacity.
         if self.conns_of(id).any(|(_, conn)| conn.dialled && conn.state == State::Pending) {
             return;
         }
@@ -37,9 +38,15 @@ impl Policy {
         if self.is_stopping || !peer.is_wanted() || peer.used.is_some() || peer.dial.is_some() {
             return self.timers.clear(Timer::Redial(id));
         }
-        let waits = !peer.is_protected() && self.book.needs_record(id);
-        let record = waits.then(|| *peer.record_deadline.get_or_insert(now + RECORD_TIMEOUT));
-        match peer.retry_at.max(record).filter(|until| *until > now) {
+
+        let waits_for_record = !peer.is_protected() && self.book.needs_record(id);
+        let record_deadline = if waits_for_record {
+            Some(*peer.record_deadline.get_or_insert(now + RECORD_TIMEOUT))
+        } else {
+            None
+        };
+        let latest = [peer.retry_at, record_deadline].into_iter().flatten().max();
+        match latest.filter(|until| *until > now) {
             Some(until) => self.timers.set(Timer::Redial(id), until),
             None => self.dial(now, id, false),
         }
@@ -53,9 +60,16 @@ impl Policy {
         if addresses.is_empty() {
             return self.deny_all(id, &ConnectError::NoAddress);
         }
+
         let peer = self.peer(now, id);
-        let (untried, is_exempt) = (addresses.clone().into(), peer.is_protected());
-        peer.dial = Some(Dial { addresses, untried, is_exempt, is_upgrade, ..Dial::default() });
+        peer.dial = Some(Dial {
+            untried: addresses.clone().into(),
+            addresses,
+            is_exempt: peer.is_protected(),
+            is_upgrade,
+            ..Dial::default()
+        });
+
         self.waiting.push_back(CapacityWaiter::Dial(id));
         self.timers.set(Timer::DialCapacity(id), now + self.config.room_wait);
         self.admit(now);
@@ -65,13 +79,16 @@ impl Policy {
     pub(super) fn extend_dial(&mut self, now: Instant, id: NodeId) {
         let dial = self.peers.get_mut(&id).and_then(|peer| peer.dial.as_mut());
         let Some(dial) = dial.filter(|dial| !dial.is_upgrade) else { return };
-        let (was_exhausted, addresses) = (dial.untried.is_empty(), self.book.addresses(id));
+        let was_exhausted = dial.untried.is_empty();
+        let addresses = self.book.addresses(id);
         for address in &addresses {
             if dial.addresses.len() < ADDRESSES_MAX && !dial.addresses.contains(address) {
                 dial.addresses.push(*address);
                 dial.untried.push_back(*address);
             }
         }
+
+        // No race is scheduled for a dial without untried addresses, so it needs one now.
         if was_exhausted && let Some(&next) = dial.untried.front() {
             let before = addresses.split(|address| *address == next).next();
             self.schedule_race(now, id, before.unwrap_or_default());
@@ -112,6 +129,7 @@ impl Policy {
             // The next address is dialled as soon as an attempt has failed.
             return;
         }
+
         let Some(address) = dial.untried.pop_front() else { return };
         self.last_attempt.0 += 1;
         dial.attempts.insert(self.last_attempt);
@@ -125,8 +143,11 @@ impl Policy {
         let Some(dial) = self.peers.get_mut(&id).and_then(|peer| peer.dial.take()) else { return };
         for attempt in dial.attempts {
             self.queued.remove(&attempt);
-            self.out.extend(self.attempts.remove(&attempt).map(|_| Output::Abort { attempt }));
+            if self.attempts.remove(&attempt).is_some() {
+                self.out.push_back(Output::Abort { attempt });
+            }
         }
+
         for timer in [Timer::Race, Timer::DialCapacity, Timer::Dial] {
             self.timers.clear(timer(id));
         }
@@ -143,8 +164,10 @@ impl Policy {
         if self.conns.contains_key(&id) {
             return;
         }
+
         let node = conn.peer;
         let is_expected = match self.end_attempt(attempt) {
+            // The attempt was aborted, or belongs to an earlier incarnation of the policy.
             None => false,
             Some(dial) if dial.target == DialTarget::Listed(node) => true,
             Some(DialAttempt { target: DialTarget::Listed(other), address, .. }) => {
@@ -155,11 +178,16 @@ impl Policy {
                 false
             }
             Some(DialAttempt { request, .. }) => {
+                // A single attempt has reserved no capacity, so its connection waits as an incoming one does.
                 self.peer(now, node).reset_backoff();
                 self.on_accepted(now, id, Conn { state: State::Pending, ..conn });
-                return request.into_iter().for_each(|request| self.acquire(now, request, node));
+                if let Some(request) = request {
+                    self.acquire(now, request, node);
+                }
+                return;
             }
         };
+
         let peer = self.peer(now, node);
         peer.record(true);
         let is_dial_exempt = peer.dial.as_ref().is_some_and(|dial| dial.is_exempt);
@@ -169,10 +197,12 @@ impl Policy {
             // The connection takes over the capacity of the dial.
             self.end_dial(node);
         }
+
         self.insert(now, id, conn);
-        if !is_expected && attempt != ADOPTED && self.is_surplus(now, id, node) {
+        if !is_expected && attempt != ADOPTED && self.drain_if_surplus(now, id, node) {
             return;
         }
+
         self.establish(now, id);
         if !self.is_connected(node) && self.dial_of(node).is_none() {
             // The peer was restarted meanwhile, and the connection is already dead.
@@ -186,7 +216,7 @@ impl Policy {
     /// Returns true if an aborted dial has still made a connection, and it is not needed. The
     /// connection is drained, since the peer may have begun to use it, and needs no capacity for
     /// that.
-    fn is_surplus(&mut self, now: Instant, id: ConnId, peer: NodeId) -> bool {
+    fn drain_if_surplus(&mut self, now: Instant, id: ConnId, peer: NodeId) -> bool {
         let reason = if self.is_connected(peer) {
             self.stats.duplicates += 1;
             CloseReason::Duplicate
@@ -196,6 +226,7 @@ impl Policy {
         } else {
             return false;
         };
+
         if let Some(conn) = self.conns.get_mut(&id) {
             conn.is_exempt = true;
         }
@@ -220,6 +251,7 @@ impl Policy {
         if is_refusal {
             dial.refusal = Some(why.clone());
         }
+
         if !dial.untried.is_empty() {
             self.timers.clear(Timer::Race(id));
             self.dial_next(now, id);

@@ -89,7 +89,8 @@ impl PooledNode {
 
     /// Updates the health with a result.
     pub(super) fn record(&mut self, is_success: bool) {
-        self.health += HEALTH_STEP * (f64::from(u8::from(is_success)) - self.health);
+        let result = if is_success { 1.0 } else { 0.0 };
+        self.health += HEALTH_STEP * (result - self.health);
     }
 
     /// Ends the backoff after a successful dial.

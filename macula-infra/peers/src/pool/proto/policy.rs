@@ -171,8 +171,11 @@ impl Policy {
         if !self.peers.contains_key(&id) && self.peers.len() >= self.config.peers_max {
             let idle = self.peers.iter().filter(|(_, peer)| peer.is_idle());
             let oldest = idle.min_by_key(|(_, peer)| peer.active_at).map(|(id, _)| *id);
-            oldest.and_then(|oldest| self.peers.remove(&oldest));
+            if let Some(oldest) = oldest {
+                self.peers.remove(&oldest);
+            }
         }
+
         let peer = self.peers.entry(id).or_insert_with(|| PooledNode::new(now));
         peer.active_at = now;
         peer
@@ -197,14 +200,18 @@ impl Policy {
     pub(super) fn deny(&mut self, request: AcquireId, reason: ConnectError) {
         self.requests.remove(&request);
         self.stats.denied += 1;
-        self.stats.denied_full += u64::from(matches!(reason, ConnectError::Full { .. }));
+        if matches!(reason, ConnectError::Full { .. }) {
+            self.stats.denied_full += 1;
+        }
         self.out.push_back(Output::Deny { request, reason });
     }
 
     /// Refuses all requests that wait for a peer.
     pub(super) fn deny_all(&mut self, peer: NodeId, reason: &ConnectError) {
-        let requests = self.peers.get_mut(&peer).map(|peer| std::mem::take(&mut peer.requests));
-        requests.into_iter().flatten().for_each(|request| self.deny(request, reason.clone()));
+        let Some(peer) = self.peers.get_mut(&peer) else { return };
+        for request in std::mem::take(&mut peer.requests) {
+            self.deny(request, reason.clone());
+        }
     }
 
     /// Grants the connection to a peer to all requests that wait for it.
@@ -228,19 +235,25 @@ impl Policy {
         if self.is_stopping {
             return self.deny(request, STOPPING);
         }
+
         self.extend_dial(now, id);
         let is_unverified = self.book.is_unverified(id);
         let peer = self.peer(now, id);
         peer.is_unverified = is_unverified;
         let needs_dial = peer.used.is_none() && peer.dial.is_none();
-        if let Some(until) = peer.retry_at.filter(|until| needs_dial && *until > now) {
+        if needs_dial
+            && let Some(until) = peer.retry_at
+            && until > now
+        {
             return self.deny(request, ConnectError::BackingOff { retry_in: until - now });
         }
+
         peer.requests.push(request);
         self.requests.insert(request, id);
         if self.is_connected(id) {
             return self.grant_all(now, id);
         }
+
         if self.dial_of(id).is_some_and(|dial| dial.is_upgrade) {
             // The relayed connection is lost, and another may do as well as a direct one.
             self.end_dial(id);
@@ -262,11 +275,15 @@ impl Policy {
     fn cancel(&mut self, request: AcquireId) {
         let Some(id) = self.requests.remove(&request) else {
             // A single attempt that runs already may still serve other callers.
-            self.attempts
-                .values_mut()
-                .for_each(|dial| _ = dial.request.take_if(|of| *of == request));
-            return self.queued.retain(|_, dial| dial.request != Some(request));
+            for dial in self.attempts.values_mut() {
+                if dial.request == Some(request) {
+                    dial.request = None;
+                }
+            }
+            self.queued.retain(|_, dial| dial.request != Some(request));
+            return;
         };
+
         let Some(peer) = self.peers.get_mut(&id) else { return };
         peer.requests.retain(|waiting| *waiting != request);
         if !peer.is_wanted() && peer.dial.as_ref().is_some_and(|dial| !dial.has_begun) {
@@ -284,6 +301,7 @@ impl Policy {
         for conn in self.conns.values_mut().filter(|conn| conn.peer == id) {
             conn.is_exempt = true;
         }
+
         self.admit(now);
         self.dial_if_wanted(now, id);
     }
@@ -324,6 +342,7 @@ impl Policy {
     fn stop(&mut self, now: Instant) {
         self.is_stopping = true;
         self.waiting.clear();
+
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
         for peer in peers {
             self.deny_all(peer, &STOPPING);
@@ -331,6 +350,7 @@ impl Policy {
             self.timers.clear(Timer::Redial(peer));
             self.timers.clear(Timer::Upgrade(peer));
         }
+
         let conns: Vec<(ConnId, State)> =
             self.conns.iter().map(|(id, conn)| (*id, conn.state)).collect();
         for (conn, state) in conns {

@@ -43,13 +43,17 @@ impl Policy {
         let timer = Timer::Upgrade(id);
         let is_relayed = self.upgradable(id).map(|conn| conn.relayed);
         let Some(peer) = self.peers.get_mut(&id) else { return self.timers.clear(timer) };
-        if is_relayed.is_none() {
+        let Some(is_relayed) = is_relayed else {
+            // The peer has no connection, or the best kind. Only the latter ends the series of failures.
             self.timers.clear(timer);
             if peer.used.is_some() {
                 peer.upgrades = 0;
             }
-        } else if self.timers.get(timer).is_none() {
-            let min = if is_relayed == Some(true) { UPGRADE_MIN } else { TUNNEL_UPGRADE_MIN };
+            return;
+        };
+
+        if self.timers.get(timer).is_none() {
+            let min = if is_relayed { UPGRADE_MIN } else { TUNNEL_UPGRADE_MIN };
             let wait = exponential_delay(min, UPGRADE_MAX, peer.upgrades.saturating_add(1));
             self.timers.set(timer, now + self.entropy.jitter(wait, self.config.jitter));
         }
@@ -62,6 +66,7 @@ impl Policy {
         } else if self.dial_of(id).is_none() {
             self.dial(now, id, true);
         }
+
         let peer = self.peer(now, id);
         peer.upgrades = peer.upgrades.saturating_add(1);
         self.schedule_upgrade(now, id);

@@ -72,8 +72,8 @@ pub fn worker(
     parts: NatParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<impl Actor<Msg = Wake>>, InvalidId> {
-    let (actor, limit) =
-        (parts.nat.0.actor.clone(), Mutex::new(TokenBucket::full(TokioClock.now(), PROBES)));
+    let actor = parts.nat.0.actor.clone();
+    let limit = Mutex::new(TokenBucket::full(TokioClock.now(), PROBES));
     parts.sockets.on_probe(Box::new(move |socket, local, remote, datagram| {
         if let Some(probe) = Probe::decode(datagram)
             && limit.lock().take(TokioClock.now(), PROBES, 1).is_ok()
@@ -84,6 +84,7 @@ pub fn worker(
             });
         }
     }));
+
     let parts = Arc::new(parts);
     Worker::with("nat", move |_: &_| {
         let inbox = InputQueue::new(INBOX_LEN_MAX);
@@ -94,6 +95,7 @@ pub fn worker(
             entropy(),
         );
         machine.resume(TokioClock.now(), parts.nat.reachability());
+
         let mut effects = NatEffects {
             parts: Arc::clone(&parts),
             tasks: JoinSet::new(),
@@ -101,6 +103,7 @@ pub fn worker(
             is_active: false,
             _attached: parts.nat.attach(&inbox),
         };
+
         effects.tasks.spawn(announce(Arc::clone(&parts)));
         #[cfg(feature = "port-mapping")]
         if parts.config.port_mapping {
@@ -166,18 +169,26 @@ impl Effects<Traversal> for NatEffects {
                 inbox.push_unbounded(Input::SocketsOpened { token, sockets });
             }
             Output::CloseSockets(sockets) => self.close_sockets(sockets),
-            Output::Ping(conn) => nat.connection(conn).iter().for_each(|link| link.peer().ping()),
+            Output::Ping(conn) => {
+                if let Some(link) = nat.connection(conn) {
+                    link.peer().ping();
+                }
+            }
             Output::Redial(conn) => {
-                nat.connection(conn)
-                    .iter()
-                    .for_each(|link| pool.redial(link.node(), link.peer().address));
+                if let Some(link) = nat.connection(conn) {
+                    pool.redial(link.node(), link.peer().address);
+                }
             }
             Output::UseIpv4 => {
-                nat.relay_over_ipv6().into_iter().for_each(|(relay, at)| pool.redial(relay, at));
+                if let Some((relay, address)) = nat.relay_over_ipv6() {
+                    pool.redial(relay, address);
+                }
             }
             Output::Leave(conn) => {
                 ::metrics::counter!(metrics::STALLED).increment(1);
-                nat.connection(conn).iter().for_each(|link| pool.abandon(link));
+                if let Some(link) = nat.connection(conn) {
+                    pool.abandon(&link);
+                }
             }
             Output::NetworkChanged => {
                 tracing::info!("the network of this node has changed");
@@ -200,7 +211,8 @@ impl Effects<Traversal> for NatEffects {
     }
 
     fn observe(&mut self, machine: &Traversal) {
-        if machine.is_active() && !std::mem::replace(&mut self.is_active, true) {
+        if machine.is_active() && !self.is_active {
+            self.is_active = true;
             self.tasks.spawn(watch_interfaces(Arc::clone(&self.parts)));
         }
     }
@@ -224,15 +236,19 @@ impl NatEffects {
         let Some(endpoint) = self.endpoint() else { return };
         let mut port = endpoint.probes().second_port(to);
         if to.port() != 0 {
-            let socket = endpoint.probes().open(to);
-            port = socket.and(port);
-            if let Some(socket) = socket {
+            if let Some(socket) = endpoint.probes().open(to) {
                 let path = UdpPath { socket: Some(socket), ..UdpPath::to(to) };
                 let probe = Probe { kind: ProbeKind::DialBack, token, nonce: 0 };
-                (0..DIAL_BACKS).for_each(|_| self.send_probe(path, probe, None));
+                for _ in 0..DIAL_BACKS {
+                    self.send_probe(path, probe, None);
+                }
                 endpoint.probes().close(socket);
+            } else {
+                // No probe was sent. With a port, the peer would conclude that it cannot be reached.
+                port = None;
             }
         }
+
         send(self.parts.nat.connection(conn), REPORT, &Report::Checked { token, port });
     }
 
@@ -241,8 +257,10 @@ impl NatEffects {
         let (Some(endpoint), Some(socket)) = (self.endpoint(), path.socket) else {
             return inbox.push_unbounded(Input::DialFailed(token));
         };
+
         self.sockets.remove(&socket);
-        let (pool, inbox) = (self.parts.pool.clone(), inbox.clone());
+        let pool = self.parts.pool.clone();
+        let inbox = inbox.clone();
         drop(tokio::spawn(async move {
             if pool.dial(path.remote, DialTarget::Punched(peer, socket)).await.is_err() {
                 endpoint.probes().close(socket);
@@ -263,8 +281,12 @@ impl NatEffects {
 
     fn close_sockets(&mut self, sockets: impl IntoIterator<Item = SocketId>) {
         let endpoint = self.endpoint();
-        for socket in sockets.into_iter().filter(|socket| self.sockets.remove(socket)) {
-            endpoint.iter().for_each(|endpoint| endpoint.probes().close(socket));
+        for socket in sockets {
+            // The socket of a dial has left the set, and stays open.
+            let was_ours = self.sockets.remove(&socket);
+            if was_ours && let Some(endpoint) = &endpoint {
+                endpoint.probes().close(socket);
+            }
         }
     }
 }
@@ -278,14 +300,21 @@ fn send<T: Serialize>(link: Option<Arc<PeerConnection>>, kind: MessageKind, body
 
 /// Reports the addresses of this node's sockets whenever they change, and each suspend.
 async fn watch_interfaces(parts: Arc<NatParts>) {
-    let (shared, mut reported) = (&parts.nat.0, None);
+    let shared = &parts.nat.0;
+    let mut reported = None;
     let watching = interfaces::watch(|interfaces, has_resumed| {
         let addresses =
             interfaces.iter().filter_map(|interface| parts.sockets.address_at(interface.ip));
         let addresses: Vec<SocketAddr> = addresses.collect();
-        shared.interfaces.send_if_modified(|known| std::mem::replace(known, interfaces) != *known);
+        shared.interfaces.send_if_modified(|known| {
+            let has_changed = *known != interfaces;
+            *known = interfaces;
+            has_changed
+        });
+
         if reported.as_ref() != Some(&addresses) {
-            shared.actor.send_unbounded(Input::Interfaces(reported.insert(addresses).clone()));
+            reported = Some(addresses.clone());
+            shared.actor.send_unbounded(Input::Interfaces(addresses));
         } else if has_resumed {
             shared.actor.send_unbounded(Input::Resumed);
         }
@@ -297,23 +326,27 @@ async fn watch_interfaces(parts: Arc<NatParts>) {
 ///
 /// The relayed address follows the first reservation: a dial before that would lose its first packet.
 async fn announce(parts: Arc<NatParts>) {
-    let (shared, own) = (&parts.nat.0, &parts.contact);
-    let (mut reachability, mut reserved) =
-        (shared.reachability.subscribe(), shared.relay.has_reservation());
+    let shared = &parts.nat.0;
+    let own = &parts.contact;
+    let mut reachability = shared.reachability.subscribe();
+    let mut reserved = shared.relay.has_reservation();
     let mut is_relayed = false;
+
     loop {
         let found = reachability.borrow_and_update().clone();
         shared.relay.set_needed(found.needs_relay);
-        is_relayed = *reserved.borrow_and_update() || is_relayed && found.needs_relay;
+        // Once announced, the relayed address stays between two reservations, as long as relays are needed.
+        is_relayed = *reserved.borrow_and_update() || (is_relayed && found.needs_relay);
+
         let mut addresses = own.addresses.clone();
-        for address in
-            is_relayed.then(|| Overlay::address_of(own.node)).into_iter().chain(found.verified)
-        {
+        let relayed = is_relayed.then(|| Overlay::address_of(own.node));
+        for address in relayed.into_iter().chain(found.verified) {
             if !addresses.contains(&address) {
                 addresses.push(address);
             }
         }
         shared.membership.set_addresses(addresses);
+
         tokio::select! {
             Ok(()) = reachability.changed() => {}
             Ok(()) = reserved.changed() => {}

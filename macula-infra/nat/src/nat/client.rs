@@ -94,7 +94,8 @@ impl Nat {
     /// Returns the members that this node has failed to connect to, directly and through relays.
     #[must_use]
     pub fn unreachable(&self) -> Vec<NodeId> {
-        let (now, failed) = (TokioClock.now(), self.0.failed.lock());
+        let now = TokioClock.now();
+        let failed = self.0.failed.lock();
         let lasting = failed
             .iter()
             .filter(|(_, failed)| now >= failed.first + UNREACHABLE_AFTER && failed.is_recent(now));
@@ -104,10 +105,13 @@ impl Nat {
     /// Returns the path of a connection.
     #[must_use]
     pub fn path(&self, link: &PeerConnection) -> PeerPath {
-        let (peer, relays) = (link.peer(), &self.0.relay);
-        let (kind, relay, reason) = match peer.path.carrier {
-            Carrier::Udp => (self.direct_kind(link), None, None),
-            Carrier::Tcp => (PathKind::Tcp, None, Some(RelayReason::UdpBlocked)),
+        let peer = link.peer();
+        let relays = &self.0.relay;
+        match peer.path.carrier {
+            Carrier::Udp => PeerPath { kind: self.direct_kind(link), relay: None, reason: None },
+            Carrier::Tcp => {
+                PeerPath { kind: PathKind::Tcp, relay: None, reason: Some(RelayReason::UdpBlocked) }
+            }
             Carrier::Overlay => {
                 let relay = relays.via(peer.node);
                 let is_tcp =
@@ -115,14 +119,13 @@ impl Nat {
                 let reason = self.0.reasons.lock().get(&peer.node).copied();
                 let usual =
                     if self.0.is_enabled { RelayReason::Punching } else { RelayReason::Disabled };
-                (
-                    if is_tcp { PathKind::RelayedTcp } else { PathKind::RelayedUdp },
+                PeerPath {
+                    kind: if is_tcp { PathKind::RelayedTcp } else { PathKind::RelayedUdp },
                     relay,
-                    reason.or(Some(usual)),
-                )
+                    reason: Some(reason.unwrap_or(usual)),
+                }
             }
-        };
-        PeerPath { kind, relay, reason }
+        }
     }
 
     fn direct_kind(&self, link: &PeerConnection) -> PathKind {
@@ -141,6 +144,7 @@ impl Nat {
                     .any(is_public)
             }
         };
+
         if self.0.interfaces.borrow().iter().any(|own| own.shares_lan(peer.address.ip())) {
             PathKind::Lan
         } else if !is_open && (peer.path.is_punched || self.are_both_behind_nat(peer.node)) {
@@ -162,8 +166,11 @@ impl Nat {
         let relays = self.0.relays.lock().clone();
         relays.into_iter().find_map(|(conn, relay)| {
             let link = self.connection(conn)?;
-            let peer = Some(link.peer())
-                .filter(|peer| peer.side == Side::Dialler && peer.address.is_ipv6())?;
+            let peer = link.peer();
+            if peer.side != Side::Dialler || !peer.address.is_ipv6() {
+                return None;
+            }
+
             let announced =
                 self.0.membership.contact(relay).into_iter().flat_map(|contact| contact.addresses);
             let mut addresses = peer.listen.iter().copied().chain(announced);
@@ -182,9 +189,11 @@ impl Nat {
         self.0.reasons.lock().clear();
         let links = self.0.links.lock();
         for (conn, (link, connection)) in &*links {
-            let remote =
+            let current =
                 connection.upgrade().and_then(|connection| connection.peer().current_address());
-            let remote = remote.filter(|_| link.route != Route::Tcp).unwrap_or(link.remote);
+            // QUIC knows a dialled tunnel by an alias, which is no address of the peer.
+            let remote =
+                if link.route == Route::Tcp { link.remote } else { current.unwrap_or(link.remote) };
             inbox.push_unbounded(Input::Opened { conn: *conn, link: Link { remote, ..*link } });
         }
         self.0.actor.attach(inbox)
@@ -204,7 +213,9 @@ impl Nat {
     }
 
     pub(super) fn connection(&self, conn: ConnId) -> Option<Arc<PeerConnection>> {
-        self.0.links.lock().get(&conn)?.1.upgrade()
+        let links = self.0.links.lock();
+        let (_link, connection) = links.get(&conn)?;
+        connection.upgrade()
     }
 
     /// Returns the newest relayed connection to a peer, or the newest other one.
@@ -215,6 +226,7 @@ impl Nat {
     ) -> Option<Arc<PeerConnection>> {
         let links = self.0.links.lock();
         let fits = |link: &Link| link.peer == peer && (link.route == Route::Relayed) == is_relayed;
-        links.values().rev().find(|(link, _)| fits(link))?.1.upgrade()
+        let (_link, connection) = links.values().rev().find(|(link, _)| fits(link))?;
+        connection.upgrade()
     }
 }

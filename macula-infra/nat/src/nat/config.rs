@@ -41,12 +41,13 @@ impl Config {
     pub fn check(&self) -> Result<(), InvalidValue> {
         self.check_ranges()?;
         if self.tcp_ports.len() > TCP_PORTS_MAX || self.tcp_ports.contains(&0) {
-            let (found, legal) = (
-                format!("{:?}", self.tcp_ports),
-                format!("at most {TCP_PORTS_MAX} ports from 1 to 65535"),
-            );
-            return Err(InvalidValue { key: "tcp_ports", found, legal });
+            return Err(InvalidValue {
+                key: "tcp_ports",
+                found: format!("{:?}", self.tcp_ports),
+                legal: format!("at most {TCP_PORTS_MAX} ports from 1 to 65535"),
+            });
         }
+
         let features = [
             ("port_mapping", "port-mapping", self.port_mapping, cfg!(feature = "port-mapping")),
             ("mdns", "mdns", self.mdns, cfg!(feature = "mdns")),

@@ -50,7 +50,8 @@ pub(super) async fn discover(parts: Arc<NatParts>) {
         while let Err(error) = listen(&parts, &services).await {
             let reason = format!("discovery on the LAN has failed, and is tried again: {error}");
             let remedy = "check that UDP port 5353 may be used, or set `nat.mdns = false`";
-            if !std::mem::replace(&mut has_warned, true) {
+            if !has_warned {
+                has_warned = true;
                 tracing::warn!("{reason}: {remedy}");
             }
             let _degraded = parts.conditions.degrade("nat", reason, remedy);
@@ -65,7 +66,8 @@ async fn listen(
     NatParts { pool, sockets, realm, .. }: &NatParts,
     services: &LanServices,
 ) -> Result<(), mdns_sd::Error> {
-    let (daemon, realm) = (Daemon(ServiceDaemon::new()?), HEXLOWER.encode(realm));
+    let daemon = Daemon(ServiceDaemon::new()?);
+    let realm = HEXLOWER.encode(realm);
     if let Some(address) =
         sockets.listening().into_iter().find(|address| !address.ip().is_loopback())
     {
@@ -106,7 +108,8 @@ async fn collect<S: Stream<Item = ServiceEvent> + Unpin>(
 
 /// Calls `join` for all services after each change, and then at growing intervals.
 async fn repeat<F: Future<Output = ()>>(services: &LanServices, join: impl Fn(Contact) -> F) {
-    let (mut services, mut rounds) = (services.subscribe(), 1);
+    let mut services = services.subscribe();
+    let mut rounds = 1;
     loop {
         let known = services.borrow_and_update().clone();
         let round = async {
@@ -136,10 +139,11 @@ fn announcement(
     realm: &str,
     address: SocketAddr,
 ) -> Result<ServiceInfo, mdns_sd::Error> {
-    let (name, ip) = (node.to_string(), address.ip());
-    let (host, properties) =
-        (format!("{name}.local."), [("node", name.as_str()), ("realm", realm)]);
-    let ips = Vec::from_iter((!ip.is_unspecified()).then_some(ip));
+    let name = node.to_string();
+    let ip = address.ip();
+    let host = format!("{name}.local.");
+    let properties = [("node", name.as_str()), ("realm", realm)];
+    let ips = if ip.is_unspecified() { Vec::new() } else { vec![ip] };
     let service =
         ServiceInfo::new(SERVICE, &name, &host, &ips[..], address.port(), &properties[..])?;
     Ok(if ip.is_unspecified() { service.enable_addr_auto() } else { service })
@@ -147,7 +151,10 @@ fn announcement(
 
 /// Returns the node that a service announces, if it belongs to a realm.
 fn contact(service: &ResolvedService, realm: &str) -> Option<Contact> {
-    service.get_property_val_str("realm").filter(|theirs| *theirs == realm)?;
+    if service.get_property_val_str("realm") != Some(realm) {
+        return None;
+    }
+
     let node = service.get_property_val_str("node")?.parse().ok()?;
     let addresses =
         service.addresses.iter().map(|ip| SocketAddr::new(ip.to_ip_addr(), service.port));

@@ -25,25 +25,31 @@ const ROUTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keeps a mapping to the node's port, and reports its address, until the future is dropped.
 pub(super) async fn maintain(parts: Arc<NatParts>) {
     let Some(port) = parts.sockets.ipv4_port().and_then(NonZeroU16::new) else { return };
+
     let none = Config {
         enable_nat_pmp: false,
         enable_pcp: false,
         enable_upnp: false,
         ..Config::default()
     };
+
     // PCP comes second: the library renews with a new nonce, which a router may refuse until the mapping has expired.
     let clients = [
         Client::new(Config { enable_nat_pmp: true, ..none }),
         Client::new(Config { enable_pcp: true, ..none }),
         Client::new(Config { enable_upnp: true, ..none }),
     ];
-    let (shared, mut reported) = (&parts.nat.0, None);
+
+    let shared = &parts.nat.0;
+    let mut reported = None;
     let mut report = |address: Option<SocketAddrV4>| {
-        if std::mem::replace(&mut reported, address) != address {
+        if reported != address {
+            reported = address;
             tracing::info!(?address, "port mapping changed");
             shared.actor.send_unbounded(Input::Mapped(address.map(Into::into)));
         }
     };
+
     let mut networks = shared.interfaces.subscribe();
     let mut is_read = !networks.borrow_and_update().is_empty();
     loop {
@@ -81,6 +87,7 @@ async fn keep(client: &Client, port: NonZeroU16, mut report: impl FnMut(Option<S
     if !matches!(found, Ok(Ok(Ok(has))) if has.nat_pmp || has.pcp || has.upnp) {
         return;
     }
+
     client.update_local_port(port);
     let mut mapped = client.watch_external_address();
     loop {

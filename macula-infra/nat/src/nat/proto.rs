@@ -1,5 +1,13 @@
 //! NAT traversal as a state machine without I/O: [`Traversal`].
 //!
+//! # Invariants
+//!
+//! - A peer has a pair as long as it has a relayed connection, and a pair has at most one attempt.
+//! - The token of each running attempt is in the index of attempts. The end of an attempt removes it there, with the timers
+//!   of its rounds and its deadline.
+//! - At most one attempt probes ports, and at most one check of an address runs.
+//! - The reachability is derived again after each timeout, and after each input except a probe.
+//!
 //! # Reachability
 //!
 //! Each side of a direct connection reports the address at which it sees the other. The dialler then asks for a check.

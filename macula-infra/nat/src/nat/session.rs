@@ -52,13 +52,16 @@ impl ProtocolHandler for NatService {
     }
 
     fn open(&self, connection: &Arc<PeerConnection>) -> Arc<dyn ConnectionHandler> {
-        let (nat, peer, conn) = (self.0.clone(), connection.peer(), connection.id);
+        let nat = self.0.clone();
+        let peer = connection.peer();
+        let conn = connection.id;
         let route = match peer.path.carrier {
             Carrier::Udp if peer.path.is_punched => Route::Punched,
             Carrier::Udp => Route::Udp { socket: peer.path.socket, port: peer.path.listening_port },
             Carrier::Tcp => Route::Tcp,
             Carrier::Overlay => Route::Relayed,
         };
+
         nat.forget_failures(peer.node);
         if nat.0.is_enabled && peer.trusted && !peer.address.ip().is_loopback() {
             if nat.0.relay.serves() && route != Route::Relayed {
@@ -72,6 +75,7 @@ impl ProtocolHandler for NatService {
                 connection,
                 Link { peer: peer.node, side: peer.side, remote: peer.address, route },
             );
+
             let actor = nat.0.actor.clone();
             peer.watch_path(Box::new(move |event| {
                 actor.send(match event {
@@ -79,7 +83,9 @@ impl ProtocolHandler for NatService {
                     PathEvent::Migrated(remote) => Input::Migrated { conn, remote },
                 });
             }));
-            let (nat, connection) = (nat.clone(), Arc::clone(connection));
+
+            let nat = nat.clone();
+            let connection = Arc::clone(connection);
             drop(tokio::spawn(async move {
                 connection.left().await;
                 nat.remove(conn);
@@ -93,24 +99,25 @@ impl ProtocolHandler for NatService {
 
     /// Asks relays to tell a member that it cannot be dialled, unless it uses relays.
     fn dial_is_late(&self, node: NodeId) {
-        let (shared, now) = (&self.0.0, TokioClock.now());
-        let is_relayed =
-            shared.membership.contact(node).map(|contact| contact != contact.without_relayed());
-        if !shared.is_enabled || is_relayed != Some(false) || shared.interfaces.borrow().is_empty()
-        {
+        let shared = &self.0.0;
+        let now = TokioClock.now();
+        let is_member_without_relay = shared
+            .membership
+            .contact(node)
+            .is_some_and(|contact| contact == contact.without_relayed());
+        if !shared.is_enabled || !is_member_without_relay || shared.interfaces.borrow().is_empty() {
             return;
         }
+
         let mut introduced = shared.introduced.lock();
         introduced.retain(|_, at| now < *at + INTRODUCE_INTERVAL);
         if introduced.len() >= INTRODUCED_MAX || introduced.contains_key(&node) {
             return;
         }
         introduced.insert(node, now);
-        let (relay, Ok(body)) =
-            (shared.relay.clone(), to_body(&Introduce { node }, u8::MAX.into()))
-        else {
-            return;
-        };
+
+        let Ok(body) = to_body(&Introduce { node }, u8::MAX.into()) else { return };
+        let relay = shared.relay.clone();
         let mut relays: BTreeSet<NodeId> = shared.relays.lock().values().copied().collect();
         drop(tokio::spawn(async move {
             if relays.is_empty() {
@@ -124,7 +131,8 @@ impl ProtocolHandler for NatService {
 
     fn dial_failed(&self, node: NodeId) {
         if self.0.0.membership.is_member(node) {
-            let (now, mut failed) = (TokioClock.now(), self.0.0.failed.lock());
+            let now = TokioClock.now();
+            let mut failed = self.0.0.failed.lock();
             let first = failed
                 .get(&node)
                 .filter(|failed| failed.is_recent(now))
@@ -162,7 +170,8 @@ impl NatConnection {
 
     /// Returns the input for a frame, if it is valid on this connection.
     fn input(&self, link: &PeerConnection, frame: &Frame) -> Option<Input> {
-        let (peer, shared) = (link.peer(), &self.nat.0);
+        let peer = link.peer();
+        let shared = &self.nat.0;
         match (frame.kind, peer.path.carrier) {
             (SIGNAL, Carrier::Overlay) => {
                 let signal = from_body(&frame.body, link.limits()).ok()?;

@@ -49,6 +49,7 @@ pub fn worker(
         let attached = relay.0.actor.attach(&inbox);
         let manager =
             ReservationManager::new(TokioClock.now(), relay.reservations_wanted(), entropy());
+
         let mut effects = RelayEffects {
             relay: relay.clone(),
             tasks: JoinSet::new(),
@@ -78,7 +79,8 @@ pub(crate) struct RelayEffects {
 impl RelayEffects {
     /// Advertises this node as a relay in the DHT, until it ends.
     fn advertise(&mut self) {
-        let (dht, access) = (self.relay.0.dht.clone(), &self.relay.0.access);
+        let dht = self.relay.0.dht.clone();
+        let access = &self.relay.0.access;
         if let Verdict::Denied(reason) = access.verdict(access.node(), Action::Advertise, SERVICE) {
             let reason = format!(
                 "the access rules forbid this node to be a relay, and others do not find it ({reason})"
@@ -88,6 +90,7 @@ impl RelayEffects {
             self.forbidden.replace(access.conditions().degrade("relay", reason, remedy));
             return;
         }
+
         self.tasks.spawn(async move {
             let entry = dht.entry(space::RELAY, KEY).ttl(ttl(&dht)).quorum(Quorum::One);
             let provided = entry.provide_without_quota(Bytes::new()).await;
@@ -98,7 +101,8 @@ impl RelayEffects {
     }
 
     fn search(&mut self, inbox: &InputQueue<Input>) {
-        let (relay, inbox) = (self.relay.clone(), inbox.clone());
+        let relay = self.relay.clone();
+        let inbox = inbox.clone();
         self.tasks.spawn(async move {
             if let Some(found) = relay.find().await {
                 inbox.push_unbounded(Input::Found(found));
@@ -118,9 +122,11 @@ impl RelayEffects {
     fn publish(&mut self, relays: &[NodeId]) {
         self.publishing.abort_all();
         while self.publishing.try_join_next().is_some() {}
+
         let Some(record) = self.relay.record(relays) else { return };
         self.relay.broadcast_record(&record);
-        let (dht, own) = (self.relay.0.dht.clone(), self.relay.0.access.node());
+        let dht = self.relay.0.dht.clone();
+        let own = self.relay.0.access.node();
         self.publishing.spawn(async move {
             loop {
                 put_record(&dht, own, &record).await;

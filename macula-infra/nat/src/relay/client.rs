@@ -4,6 +4,12 @@
 //! change. When the connection to a relay ends, the manager renews the reservation at once: the
 //! connection may only have been replaced. If the relay does not respond, or refuses, the manager
 //! drops it and searches for another. Such relays are avoided for a while.
+//!
+//! # Invariants
+//!
+//! - The connection to a relay is protected exactly while a reservation is held or renewed there.
+//! - Each relay that is not idle has a timer, which ends its state.
+//! - After each step, the published relays are those with a reservation, and a search is scheduled if they are too few.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -180,6 +186,7 @@ impl ReservationManager {
             State::Idle => {}
             State::Held => drop(self.failures.remove(&relay)),
         }
+
         match (before.is_held(), state.is_held()) {
             (false, true) => self.out.push_back(Output::Keep(relay)),
             (true, false) => self.out.push_back(Output::LetGo(relay)),
@@ -191,7 +198,9 @@ impl ReservationManager {
         let found: BTreeSet<NodeId> = relays.into_iter().take(RELAYS_MAX).collect();
         self.relays.retain(|relay, state| *state != State::Idle || found.contains(relay));
         self.failures.retain(|relay, _| self.relays.contains_key(relay));
-        found.into_iter().for_each(|relay| self.add(relay));
+        for relay in found {
+            self.add(relay);
+        }
     }
 
     fn add(&mut self, relay: NodeId) {
@@ -211,6 +220,7 @@ impl ReservationManager {
             let relay = idle.swap_remove(chosen);
             self.set(now, relay, State::Requested);
         }
+
         let held = self.held();
         if held.len() >= self.wanted {
             self.searches = 0;
@@ -221,6 +231,7 @@ impl ReservationManager {
             let wait = exponential_delay(SEARCH_INITIAL, max, searches);
             self.timers.set(Timer::Search, now + wait);
         }
+
         if held != self.published {
             if held.len() < self.published.len() {
                 self.advance_search(now);
@@ -232,14 +243,13 @@ impl ReservationManager {
 
     /// Changes the number of reservations. Surplus ones are not renewed, and expire at their relays.
     fn set_wanted(&mut self, now: Instant, wanted: usize) {
-        if wanted > std::mem::replace(&mut self.wanted, wanted) {
+        if wanted > self.wanted {
             self.timers.set(Timer::Search, now);
         }
-        for relay in self
-            .in_state(|state| state.is_held() || state == State::Requested)
-            .into_iter()
-            .skip(wanted)
-        {
+        self.wanted = wanted;
+
+        let reserved = self.in_state(|state| state.is_held() || state == State::Requested);
+        for relay in reserved.into_iter().skip(wanted) {
             self.set(now, relay, State::Idle);
         }
     }

@@ -110,6 +110,7 @@ impl Relay {
         }));
         #[cfg(any(test, feature = "turmoil"))]
         relay.0.routes.lock().plant(config.bug);
+
         let shared = Arc::downgrade(&relay.0);
         relay.0.overlay.carry(Box::new(move |datagram| {
             if let Some(shared) = shared.upgrade() {
@@ -261,7 +262,8 @@ impl Relay {
     pub fn carried(&self) -> ForwardingStats {
         let mut table = self.0.reservations.lock();
         table.expire(TokioClock.now());
-        let (reservations, circuits) = (table.reservations(), table.circuits());
+        let reservations = table.reservations();
+        let circuits = table.circuits();
         drop(table);
         ::metrics::gauge!(metrics::RESERVATIONS).set(gauge_value(reservations));
         ::metrics::gauge!(metrics::CIRCUITS).set(gauge_value(circuits));
@@ -293,10 +295,10 @@ impl Relay {
                 return self.0.routes.lock().lost(TokioClock.now(), relay);
             }
             // If the queue is full, the datagram is lost.
-            return drop(
-                link.lane(Lane::Relay).send_raw((CARRY, HeaderFlags::default(), 0), &body),
-            );
+            drop(link.lane(Lane::Relay).send_raw((CARRY, HeaderFlags::default(), 0), &body));
+            return;
         }
+
         let sender = self.clone();
         let unsent = Box::new(move || sender.0.routes.lock().lost(TokioClock.now(), relay));
         self.send_frame(relay, CARRY, body, unsent);
@@ -314,10 +316,12 @@ impl Relay {
         if !is_due || lookups.len() >= LOOKUPS_MAX {
             return;
         }
+
         // The search may ask the node itself, which responds only once the datagram has arrived.
         let takes_any = datagram.is_some();
         lookups.insert(node, datagram.into_iter().collect());
         drop(lookups);
+
         let lookup = RelayLookup { relay: self.clone(), node };
         drop(tokio::spawn(async move {
             if let Some(relays) = lookup.relay.reached(node, takes_any).await {
@@ -339,6 +343,7 @@ impl Relay {
         let found = found.inspect_err(|error| {
             tracing::debug!(node = node.short(), %error, "failed to look up the relays of a node");
         });
+
         let record = found.ok()?.record?;
         let limits = Limits::for_body(RECORD_LEN_MAX);
         let relays = self.learn(from_body(&record.record().value, &limits).ok()?)?;
@@ -348,7 +353,8 @@ impl Relay {
     /// Returns the relays that the access rules allow. Connects to those whose roles matter.
     pub(super) async fn entitled(&self, relays: Vec<NodeId>) -> Vec<NodeId> {
         let Some(pool) = self.pool() else { return Vec::new() };
-        let (access, pool) = (&self.0.access, &pool);
+        let access = &self.0.access;
+        let pool = &pool;
         let allowed = relays.into_iter().map(|relay| async move {
             may_provide(access, pool, relay, SERVICE).await.then_some(relay)
         });
@@ -384,7 +390,9 @@ impl Relay {
     /// Sends the current relays to all nodes that are connected through relays.
     pub(super) fn broadcast_record(&self, record: &Bytes) {
         let links = self.pool().map(|pool| pool.links()).unwrap_or_default();
-        links.iter().for_each(|link| Self::send_record(link, record));
+        for link in &links {
+            Self::send_record(link, record);
+        }
     }
 
     /// Returns the record that lists the relays of this node.

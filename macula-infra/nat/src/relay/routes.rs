@@ -135,12 +135,13 @@ impl RouteTable {
     /// Returns the route of a datagram to a node now. `reserved` are the relays at which this node has
     /// a reservation.
     pub fn way(&mut self, now: Instant, node: NodeId, reserved: &BTreeSet<NodeId>) -> RelayRoute {
-        let stays = planted!(self.bug, ForwardingDefect::StaysWithTheDead);
+        let keeps_dead_relay = planted!(self.bug, ForwardingDefect::StaysWithTheDead);
         let known = self.routes(now, node);
         known.used = now;
+
         let has_elapsed = |since: Instant| now.saturating_duration_since(since) >= SILENCE_MAX;
-        let is_silent = known.silent_since.is_some_and(has_elapsed) && !stays;
-        let usable = known.relays.iter().filter(|relay| relay.is_usable(now) || stays);
+        let is_silent = known.silent_since.is_some_and(has_elapsed) && !keeps_dead_relay;
+        let usable = known.relays.iter().filter(|relay| relay.is_usable(now) || keeps_dead_relay);
         let mut over: Vec<NodeId> = usable.map(|relay| relay.node).collect();
         if is_silent || over.is_empty() {
             let others = reserved
@@ -155,8 +156,9 @@ impl RouteTable {
         } else {
             over.truncate(1);
         }
-        let usable = known.relays.iter().any(|relay| relay.is_usable(now));
-        let needs_relay = is_silent || !usable;
+
+        let has_usable_relay = known.relays.iter().any(|relay| relay.is_usable(now));
+        let needs_relay = is_silent || !has_usable_relay;
         let interval = if needs_relay { LOOKUP_INTERVAL } else { RECHECK_INTERVAL };
         let is_recent = |at: Instant| now.saturating_duration_since(at) < interval;
         let asks =
@@ -164,6 +166,7 @@ impl RouteTable {
         if asks {
             known.looked_up_at = Some(now);
         }
+
         if !over.is_empty() {
             known.silent_since.get_or_insert(now);
         }
@@ -180,12 +183,16 @@ impl RouteTable {
     /// of the node names other relays.
     pub fn on_received(&mut self, now: Instant, node: NodeId, over: NodeId) {
         let known = self.routes(now, node);
-        (known.used, known.silent_since) = (now, None);
+        known.used = now;
+        known.silent_since = None;
+
         let position = known.relays.iter().position(|relay| relay.node == over);
         let relay = position.and_then(|position| known.relays.get(position));
+        // The datagram is not verified yet, so it selects no relay that the node's own record leaves out.
         if !relay.is_some_and(|relay| relay.is_named) && known.names_any() {
             return;
         }
+
         match position {
             Some(position) => known.relays.swap(0, position),
             None => known.relays.insert(0, KnownRelay::new(over, false)),

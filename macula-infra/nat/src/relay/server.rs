@@ -139,6 +139,7 @@ impl ReservationTable {
         if !serve {
             return Err(ReservationRefused::Off);
         }
+
         let realm = &self.realm_of(node, realm);
         if !self.nodes.get(&node).is_some_and(|usage| usage.is_reserved) {
             if self.reservations() >= reservations_max {
@@ -152,13 +153,15 @@ impl ReservationTable {
             usage.is_reserved = true;
             of_realm.reservations += 1;
         }
+
         self.timers.set(Timer::Reservation(node), now + lifetime);
         Ok(lifetime)
     }
 
     /// Handles the end of a connection to a node. Its reservation remains for [`GRACE`].
     pub fn lapse(&mut self, now: Instant, node: NodeId) {
-        let (timer, until) = (Timer::Reservation(node), now + GRACE);
+        let timer = Timer::Reservation(node);
+        let until = now + GRACE;
         if self.timers.get(timer).is_some_and(|at| at > until) {
             self.timers.set(timer, until);
         }
@@ -168,10 +171,13 @@ impl ReservationTable {
     pub fn release(&mut self, node: NodeId) {
         self.timers.clear(Timer::Reservation(node));
         let Some(usage) = self.nodes.get_mut(&node) else { return };
-        let was_reserved = std::mem::take(&mut usage.is_reserved);
-        if let Some(realm) = self.realms.get_mut(&usage.realm.authority) {
-            realm.reservations -= usize::from(was_reserved);
+        if let Some(realm) = self.realms.get_mut(&usage.realm.authority)
+            && usage.is_reserved
+        {
+            realm.reservations -= 1;
         }
+        usage.is_reserved = false;
+
         self.remove_unused(node);
     }
 
@@ -189,7 +195,8 @@ impl ReservationTable {
         len: usize,
     ) -> Result<(), ForwardError> {
         self.expire(now);
-        let (pair, realm) = (pair(from, to), &self.realm_of(from, realm));
+        let pair = pair(from, to);
+        let realm = &self.realm_of(from, realm);
         match self.circuits.get_mut(&pair) {
             // The circuit may become idle, so that another one can follow after a pause.
             Some(circuit) if self.config.has_expired(now, circuit.since) => {
@@ -198,9 +205,13 @@ impl ReservationTable {
             Some(circuit) => circuit.used = now,
             None => self.open(now, from, realm, to)?,
         }
-        let (rate, rate_realm) = (self.config.rate(), self.config.rate_of_realm());
+
+        let rate = self.config.rate();
+        let rate_realm = self.config.rate_of_realm();
         let (sender, of_realm) = self.usage(from, realm);
         let cost = u32::try_from(len).unwrap_or(u32::MAX);
+
+        // The sender's bucket is a copy until the realm has paid too, so that a refusal costs the sender nothing.
         let mut sent = sender.sent.unwrap_or_else(|| TokenBucket::full(now, rate));
         sent.take(now, rate, cost).map_err(|_wait| ForwardError::Quota)?;
         let sent_realm = of_realm.sent.get_or_insert_with(|| TokenBucket::full(now, rate_realm));
@@ -227,21 +238,24 @@ impl ReservationTable {
         if from == to || !self.nodes.get(&to).is_some_and(has_reservation) {
             return Err(ForwardError::Absent);
         }
+
         let Config { circuits_max, circuits_per_node_max, circuits_per_realm_max, .. } =
             self.config;
-        let of = |node| self.nodes.get(&node).map_or(0, |usage| usage.circuits);
+        let circuits_of = |node| self.nodes.get(&node).map_or(0, |usage| usage.circuits);
         let of_realm = self.realms.get(&realm.authority).map_or(0, |usage| usage.circuits);
         if self.circuits.len() >= circuits_max
-            || of(from).max(of(to)) >= circuits_per_node_max
+            || circuits_of(from).max(circuits_of(to)) >= circuits_per_node_max
             || of_realm >= circuits_per_realm_max
         {
             return Err(ForwardError::Circuits);
         }
+
         let pair = pair(from, to);
         self.circuits.insert(pair, Circuit { since: now, used: now });
         self.timers.set(Timer::Circuit(pair), now + self.config.circuit_idle);
         for node in [from, to] {
-            self.usage(node, realm).0.circuits += 1;
+            let (usage, _of_realm) = self.usage(node, realm);
+            usage.circuits += 1;
         }
         self.realms.entry(Arc::clone(&realm.authority)).or_default().circuits += 1;
         Ok(())
@@ -285,12 +299,16 @@ impl ReservationTable {
         if idle_at > now {
             return self.timers.set(Timer::Circuit(pair), idle_at);
         }
+
         self.circuits.remove(&pair);
-        let realm = self.nodes.get(&pair.0).map(|usage| &usage.realm.authority);
+        let (one, other) = pair;
+        // Both nodes of a circuit have the same realm, which counts it once.
+        let realm = self.nodes.get(&one).map(|usage| &usage.realm.authority);
         if let Some(realm) = realm.and_then(|realm| self.realms.get_mut(realm)) {
             realm.circuits -= 1;
         }
-        for node in [pair.0, pair.1] {
+
+        for node in [one, other] {
             if let Some(usage) = self.nodes.get_mut(&node) {
                 usage.circuits -= 1;
             }
@@ -304,6 +322,7 @@ impl ReservationTable {
         if usage.get().is_reserved || usage.get().circuits > 0 {
             return;
         }
+
         let authority = usage.remove().realm.authority;
         let is_unused = |realm: &RealmUsage| realm.reservations == 0 && realm.circuits == 0;
         if self.realms.get(&authority).is_some_and(is_unused) {

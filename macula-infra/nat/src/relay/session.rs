@@ -60,10 +60,14 @@ impl ProtocolHandler for RelayService {
         if is_overlay(link.peer().address) {
             ::metrics::gauge!(metrics::RELAYED).increment(1.0);
         }
+
         let relays = self.0.places();
-        if let Some(record) = self.0.record(&relays).filter(|_| !relays.is_empty()) {
+        if !relays.is_empty()
+            && let Some(record) = self.0.record(&relays)
+        {
             Relay::send_record(link, &record);
         }
+
         let notices = Mutex::new(TokenBucket::full(TokioClock.now(), NOTICES));
         Arc::new(RelayConnection { relay: self.0.clone(), notices })
     }
@@ -101,8 +105,11 @@ impl RelayConnection {
             // A relayed connection inside a relayed connection would wait for itself.
             return send(link, DENIED, id, &Denied { reason: ReservationRefused::Relayed });
         }
-        let (now, tenant) = (TokioClock.now(), tenant(link));
+
+        let now = TokioClock.now();
+        let tenant = tenant(link);
         let reserved = self.relay.0.reservations.lock().reserve(now, link.node(), &tenant);
+        // Called only to update the gauges.
         self.relay.carried();
         match reserved {
             Ok(lifetime) => {
@@ -117,8 +124,12 @@ impl RelayConnection {
     fn forward(&self, link: &Arc<PeerConnection>, body: &Bytes) {
         let _in_use = link.acquire_for_peer();
         let Some(datagram) = decode(body) else { return count_refused("malformed") };
-        let (now, from, tenant) = (TokioClock.now(), link.node(), tenant(link));
-        let (to, shared) = (datagram.node, &self.relay.0);
+
+        let now = TokioClock.now();
+        let from = link.node();
+        let tenant = tenant(link);
+        let to = datagram.node;
+        let shared = &self.relay.0;
         let allowed = shared.reservations.lock().carry(now, (from, &tenant), to, body.len());
         let forwarded = allowed.and_then(|()| {
             let receiver = self.relay.direct(to).ok_or(ForwardError::Absent)?;
@@ -133,6 +144,7 @@ impl RelayConnection {
             }
             Ok(())
         });
+
         let Err(reason) = forwarded else { return };
         count_refused(reason.as_str());
         if self.notices.lock().take(now, NOTICES, 1).is_ok() {
@@ -156,6 +168,7 @@ impl RelayConnection {
     fn receive(&self, relay: NodeId, body: &Bytes) {
         let shared = &self.relay.0;
         let Some(datagram) = decode(body) else { return count_refused("malformed") };
+
         let has_reservation = shared.relays.lock().contains(&relay);
         let mut routes = shared.routes.lock();
         // No other relay may deliver datagrams, or it could flood this node with unwanted ones.
@@ -178,7 +191,8 @@ fn count_refused(reason: &'static str) {
 
 impl ConnectionHandler for RelayConnection {
     fn frame(&self, link: &Arc<PeerConnection>, _lane: Lane, frame: Frame) {
-        let (relay, shared) = (link.node(), &self.relay.0);
+        let relay = link.node();
+        let shared = &self.relay.0;
         match frame.kind {
             RESERVE => self.reserve(link, frame.id),
             RESERVED => {
@@ -224,16 +238,20 @@ impl ConnectionHandler for RelayConnection {
     }
 
     fn closed(&self, link: &Arc<PeerConnection>, _closed: &Closed) {
-        let (shared, node, now) = (&self.relay.0, link.node(), TokioClock.now());
+        let shared = &self.relay.0;
+        let node = link.node();
+        let now = TokioClock.now();
         if is_overlay(link.peer().address) {
             ::metrics::gauge!(metrics::RELAYED).decrement(1.0);
         }
+
         let is_replaced = self.relay.is_connected(node);
         if !is_replaced {
             // If the node has only lost its connection, it reserves again over the next one.
             shared.reservations.lock().lapse(now, node);
         }
         shared.actor.send(Input::Closed { relay: node });
+
         let mut routes = shared.routes.lock();
         if routes.uses(node) && !is_replaced {
             routes.lost(now, node);

@@ -90,7 +90,8 @@ pub(super) fn decode(bytes: &Bytes) -> Option<Datagram> {
     let (node, rest) = bytes.split_first_chunk::<32>()?;
     let (from, rest) = rest.split_first_chunk::<2>()?;
     let (to, _payload) = rest.split_first_chunk::<2>()?;
-    let (node, payload) = (NodeId::from_bytes(*node).ok()?, bytes.slice(HEAD_LEN..));
+    let node = NodeId::from_bytes(*node).ok()?;
+    let payload = bytes.slice(HEAD_LEN..);
     Some(Datagram { node, from: u16::from_be_bytes(*from), to: u16::from_be_bytes(*to), payload })
 }
 

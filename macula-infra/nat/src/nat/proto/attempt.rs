@@ -44,12 +44,11 @@ pub(super) enum AttemptStage {
 
 impl PunchAttempt {
     pub(super) fn new(token: Token, own: Candidates, failures: u32) -> Self {
-        let (stage, theirs) = (AttemptStage::Offered, Candidates::default());
         Self {
             token,
-            stage,
+            stage: AttemptStage::Offered,
             own,
-            theirs,
+            theirs: Candidates::default(),
             failures,
             dials: false,
             round: 0,

@@ -85,10 +85,16 @@ impl LinkTable {
 
     pub(super) fn insert(&mut self, now: Instant, conn: ConnId, link: Link) {
         self.remove(conn);
-        self.udp.extend((link.is_udp() && is_public(link.remote)).then_some(conn));
-        self.tunnels.extend(link.is_own_tunnel().then_some(conn));
+
+        if link.is_udp() && is_public(link.remote) {
+            self.udp.insert(conn);
+        }
+        if link.is_own_tunnel() {
+            self.tunnels.insert(conn);
+        }
         self.has_had_remote |= link.route != Route::Relayed;
         self.by_peer.insert((link.peer, conn));
+
         let state = LinkState {
             link,
             opened_at: now,
@@ -105,7 +111,9 @@ impl LinkTable {
         self.udp.remove(&conn);
         self.tunnels.remove(&conn);
         self.by_peer.remove(&(link.peer, conn));
-        check.and_then(|token| self.checks.remove(&token));
+        if let Some(token) = check {
+            self.checks.remove(&token);
+        }
         Some(link)
     }
 }

@@ -25,6 +25,7 @@ impl Traversal {
         // A peer that connects again may have found that the other paths are dead.
         let others: Vec<ConnId> = self.links.of(link.peer).map(|(other, _)| other).collect();
         self.out.extend(others.into_iter().map(Output::Ping));
+
         self.links.insert(now, conn, link);
         if link.is_udp() {
             self.report_address(conn);
@@ -68,7 +69,10 @@ impl Traversal {
         if link.route == Route::Tcp {
             return self.on_addresses_changed(now);
         }
-        state.moves = state.moves.saturating_add(has_moved.into());
+
+        if has_moved {
+            state.moves = state.moves.saturating_add(1);
+        }
         if has_moved && state.moves == MOVES_MAX && link.side == Side::Dialler {
             let is_punched = link.route == Route::Punched;
             self.out.push_back(if is_punched { Output::Leave(conn) } else { Output::Redial(conn) });
@@ -80,8 +84,11 @@ impl Traversal {
     pub(super) fn serve_check(&mut self, conn: ConnId, token: Token, port: Option<u16>) {
         let LinkTable { links, checks, .. } = &mut self.links;
         let Some(state) = links.get_mut(&conn).filter(|state| state.link.is_udp()) else { return };
-        state.check.replace(token).and_then(|before| checks.remove(&before));
+        if let Some(earlier) = state.check.replace(token) {
+            checks.remove(&earlier);
+        }
         checks.insert(token, conn);
+
         let to = SocketAddr::new(state.link.remote.ip(), port.unwrap_or(0));
         self.out.push_back(Output::DialBack { conn, token, to });
     }
@@ -89,13 +96,16 @@ impl Traversal {
     /// Handles a path that carries no data.
     pub(super) fn on_stalled(&mut self, now: Instant, conn: ConnId) {
         let Some(state) = self.links.links.get_mut(&conn) else { return };
+        // A stall is reported with each retransmission. `since` is `None` for its first report.
         let since = state.stalled_at.filter(|at| now < *at + STALL_WINDOW);
         state.stalled_at = since.or(Some(now));
+
         let LinkState { link, opened_at, .. } = *state;
         let has_lasted = since.is_some_and(|at| now >= at + REDIAL_TIMEOUT);
         let has_changed = self.own.has_changed_lately(now);
         let has_later = self.links.of(link.peer).any(|(other, _)| other > conn);
         let is_translated = self.own.current.nat.translates();
+
         let leaves = match link.route {
             Route::Relayed => false,
             Route::Punched => {
@@ -119,6 +129,7 @@ impl Traversal {
                 has_lasted
             }
         };
+
         if leaves {
             self.out.push_back(Output::Leave(conn));
             self.on_closed(now, conn);

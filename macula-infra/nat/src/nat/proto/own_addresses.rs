@@ -102,9 +102,11 @@ impl OwnAddresses {
 
     /// Returns the kind of NAT that the reports show.
     pub(super) fn nat(&self) -> NatKind {
-        if self.local.is_none() || self.observations.is_empty() && !self.is_dialled_locally() {
+        let has_evidence = !self.observations.is_empty() || self.is_dialled_locally();
+        if self.local.is_none() || !has_evidence {
             return NatKind::Unknown;
         }
+
         let translated = self
             .observations
             .values()
@@ -113,7 +115,8 @@ impl OwnAddresses {
         for observation in translated {
             let is_comparable = |other: &&ObservedAddress| {
                 // A peer may have dialled a forwarded port, which outgoing packets do not use.
-                [observation.link.side, other.link.side] == [Side::Dialler; 2]
+                observation.link.side == Side::Dialler
+                    && other.link.side == Side::Dialler
                     && other.socket == observation.socket
                     && other.address.ip() == observation.address.ip()
                     && other.link.remote != observation.link.remote
@@ -126,7 +129,10 @@ impl OwnAddresses {
             let check = self.checks.get(&observation.address.ip());
             let reflected =
                 check.and_then(|check| Some(check.reflected? == check.observation.address));
-            match others.chain(reflected).min() {
+
+            // Each item tells whether another destination has seen the same address. One difference proves a symmetric
+            // NAT, and `None` means that there was nothing to compare.
+            match others.chain(reflected).reduce(|all_same, is_same| all_same && is_same) {
                 Some(false) => return NatKind::Symmetric,
                 Some(true) => kind = NatKind::Cone,
                 None if kind == NatKind::None => kind = NatKind::Unclassified,
@@ -145,6 +151,7 @@ impl OwnAddresses {
             .into_iter()
             .map(|observation| (observation.address.ip(), observation.address))
             .collect();
+
         let mut observed: Vec<SocketAddr> = by_ip.into_values().collect();
         observed.sort_by_key(|address| (self.local().contains(address), !is_public(*address)));
         observed.truncate(OBSERVED_MAX);

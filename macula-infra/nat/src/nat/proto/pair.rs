@@ -36,6 +36,11 @@ impl Traversal {
         self.pairs.get(&peer)?.attempt.as_ref()
     }
 
+    /// Returns true if this node makes the offers to a peer: the node with the smaller id does.
+    pub(super) fn is_initiator(&self, other: NodeId) -> bool {
+        self.me.node < other
+    }
+
     fn set_reason(&mut self, peer: NodeId, reason: RelayReason) {
         self.out.push_back(Output::Reason { peer, reason: Some(reason) });
     }
@@ -46,11 +51,14 @@ impl Traversal {
 
     pub(super) fn on_relayed_connection(&mut self, now: Instant, peer: NodeId) {
         self.pairs.entry(peer).or_default().is_unsupported = false;
-        self.set_reason(peer, self.refusal(now, peer).unwrap_or(RelayReason::Punching));
-        if self.refusal(now, peer).is_none() {
+
+        let refusal = self.refusal(now, peer);
+        self.set_reason(peer, refusal.unwrap_or(RelayReason::Punching));
+        if refusal.is_none() {
             self.observe_ipv4(now);
         }
-        let wait = if self.me.node < peer { Duration::ZERO } else { SIGNAL_TIMEOUT };
+
+        let wait = if self.is_initiator(peer) { Duration::ZERO } else { SIGNAL_TIMEOUT };
         self.schedule_if_idle(now + wait, peer);
     }
 
@@ -70,7 +78,8 @@ impl Traversal {
 
     /// Begins an attempt again after one of two relayed connections has ended: its signals may have been lost.
     pub(super) fn on_signals_lost(&mut self, now: Instant, peer: NodeId) {
-        if self.me.node < peer && self.pairs.get(&peer).is_some_and(|pair| !pair.is_dialling()) {
+        if self.is_initiator(peer) && self.pairs.get(&peer).is_some_and(|pair| !pair.is_dialling())
+        {
             self.schedule(now, peer);
         }
     }
@@ -88,8 +97,8 @@ impl Traversal {
         let Some(pair) = self.pairs.get(&peer).filter(|pair| !pair.is_unsupported) else { return };
         let paced = pair.begun_at.map(|begun| begun + ATTEMPT_INTERVAL);
         let penalised = self.penalties.get(&peer).map(|penalty| penalty.until);
-        self.timers
-            .set(Timer::Attempt(peer), paced.max(penalised).map_or(at, |soonest| soonest.max(at)));
+        let at = [paced, penalised].into_iter().flatten().fold(at, Instant::max);
+        self.timers.set(Timer::Attempt(peer), at);
     }
 
     /// Returns why this node takes part in no attempt with a peer now.
@@ -97,22 +106,22 @@ impl Traversal {
         if !self.config.punch || !self.is_active() {
             return Some(RelayReason::Disabled);
         }
-        self.penalties
-            .get(&peer)
-            .filter(|penalty| penalty.until > now)
-            .map(|_| RelayReason::Stalled)
+        let is_penalised = self.penalties.get(&peer).is_some_and(|penalty| penalty.until > now);
+        is_penalised.then_some(RelayReason::Stalled)
     }
 
     pub(super) fn attempt_due(&mut self, now: Instant, peer: NodeId) {
         if self.refusal(now, peer).is_some() {
             return;
         }
+        // A direct connection makes the attempt needless, but it may end while the relayed one still exists.
         if self.links.of(peer).any(|(_, link)| link.is_udp()) {
             return self.schedule(now + SIGNAL_TIMEOUT, peer);
         }
         if self.me.node > peer {
             return self.signal(peer, Signal::Retry);
         }
+
         // The peer pings in any case, and must not reach a NAT that this side has yet to open.
         if self.attempt(peer).is_some_and(PunchAttempt::is_opening) {
             return self.schedule(now + ATTEMPT_INTERVAL, peer);
@@ -120,13 +129,16 @@ impl Traversal {
         if let Err(wait) = self.attempt_limit.take(now, peer) {
             return self.schedule(now + wait, peer);
         }
+
         self.end_attempt(peer);
-        let (token, candidates) = (self.token(), self.candidates(now));
+        let token = self.token();
+        let candidates = self.candidates(now);
         let Some(pair) = self.pairs.get_mut(&peer) else { return };
         pair.offered = Some(candidates.clone());
         let failures = pair.failures;
         pair.begun_at = Some(now);
         pair.attempt = Some(PunchAttempt::new(token, candidates.clone(), failures));
+
         self.attempts.insert(token, peer);
         self.timers.set(Timer::Deadline(peer), now + SIGNAL_TIMEOUT * (1 + failures.min(4)));
         self.signal(peer, Signal::Offer { token, candidates, failures });
@@ -139,11 +151,12 @@ impl Traversal {
         signal: Signal,
         round_trip: Duration,
     ) {
-        let is_initiator = self.me.node < peer;
+        let is_initiator = self.is_initiator(peer);
         let Some(pair) = self.pairs.get(&peer) else { return };
         let offered =
             pair.attempt.as_ref().filter(|attempt| attempt.stage == AttemptStage::Offered);
         let offered = offered.map(|attempt| attempt.token);
+
         match signal {
             Signal::Offer { .. } | Signal::Retry if self.refusal(now, peer).is_some() => {
                 self.signal(peer, Signal::Declined);
@@ -193,14 +206,18 @@ impl Traversal {
         {
             return;
         }
+
         self.end_attempt(peer);
         self.timers.clear(Timer::Attempt(peer));
         attempt.own = self.candidates(now);
-        let (token, candidates) = (attempt.token, attempt.own.clone());
+        let token = attempt.token;
+        let candidates = attempt.own.clone();
         let Some(pair) = self.pairs.get_mut(&peer) else { return };
-        (pair.begun_at, pair.offered, pair.attempt) =
-            (Some(now), Some(candidates.clone()), Some(attempt));
+        pair.begun_at = Some(now);
+        pair.offered = Some(candidates.clone());
+        pair.attempt = Some(attempt);
         self.attempts.insert(token, peer);
+
         self.begin_rounds(now, peer, token, theirs, round_trip);
         self.signal(peer, Signal::Answer { token, candidates });
     }
@@ -226,6 +243,7 @@ impl Traversal {
             }
             AttemptStage::Offered | AttemptStage::Pinging => RelayReason::NoResponse,
         };
+
         self.fail(now, peer, reason);
     }
 
@@ -239,15 +257,19 @@ impl Traversal {
         self.end_attempt(peer);
         self.set_reason(peer, reason);
         self.out.push_back(Output::Ended(Err(reason)));
+
         let Some(pair) = self.pairs.get_mut(&peer) else { return };
+        // No ports were probed, so the attempt counts as postponed, and its delay has a lower limit.
         let wait = if reason == RelayReason::SymmetricNat && self.config.port_probing {
             pair.postponed = pair.postponed.saturating_add(1);
             exponential_delay(RETRY_INITIAL, POSTPONED_MAX, pair.postponed)
         } else {
-            (pair.failures, pair.postponed) = (pair.failures.saturating_add(1), 0);
+            pair.failures = pair.failures.saturating_add(1);
+            pair.postponed = 0;
             exponential_delay(RETRY_INITIAL, RETRY_MAX, pair.failures)
         };
-        if self.me.node < peer && self.timers.get(Timer::Attempt(peer)).is_none() {
+
+        if self.is_initiator(peer) && self.timers.get(Timer::Attempt(peer)).is_none() {
             let jitter = 0.8 + 0.4 * self.entropy.gen_f64();
             self.schedule(now + wait.mul_f64(jitter), peer);
         }
@@ -273,21 +295,29 @@ impl Traversal {
         let is_current = |offered: &Candidates| {
             offered.addresses == own.addresses && obstacle(offered) == obstacle(&own)
         };
+
         let outdated = self.pairs.iter().filter(|(peer, pair)| match &pair.offered {
             Some(offered) => !pair.is_dialling() && !is_current(offered),
             None => self.timers.get(Timer::Attempt(**peer)).is_none(),
         });
         let outdated: Vec<NodeId> = outdated.map(|(peer, _)| *peer).collect();
-        outdated.into_iter().for_each(|peer| self.schedule(now, peer));
+        for peer in outdated {
+            self.schedule(now, peer);
+        }
     }
 
     /// Ends all backoffs, after a change of the network.
     pub(super) fn forget_failures(&mut self, now: Instant) {
         self.penalties.clear();
-        self.pairs.values_mut().for_each(|pair| pair.failures = 0);
+        for pair in self.pairs.values_mut() {
+            pair.failures = 0;
+        }
+
         let peers: Vec<NodeId> = self.pairs.keys().copied().collect();
         // The peers report the new addresses first.
-        peers.into_iter().for_each(|peer| self.schedule(now + ATTEMPT_INTERVAL, peer));
+        for peer in peers {
+            self.schedule(now + ATTEMPT_INTERVAL, peer);
+        }
     }
 
     /// Delays the attempts with a peer whose punched paths stall soon, from the second one on. Some firewalls let

@@ -50,7 +50,9 @@ impl Traversal {
         if self.ports.running.is_some() {
             return Duration::ZERO;
         }
-        let (confirmation_token, begins_at) = (self.token(), at + HEAD_START);
+
+        let confirmation_token = self.token();
+        let begins_at = at + HEAD_START;
         let first = u32::try_from(self.entropy.gen_range(PORTS.into())).unwrap_or(0);
         self.ports.running = Some(PortProbeRun {
             token,
@@ -62,6 +64,7 @@ impl Traversal {
             first,
             sent: 0,
         });
+
         let report = Report::Confirm { token: confirmation_token, node: peer, ip: target.ip() };
         self.out.push_back(Output::AskRelay { peer, report });
         if planted!(self.bug, super::TraversalDefect::ProbesUnconfirmed) {
@@ -71,11 +74,8 @@ impl Traversal {
     }
 
     pub(super) fn on_confirmed(&mut self, now: Instant, confirmation_token: Token) {
-        if let Some(running) = self
-            .ports
-            .running
-            .as_mut()
-            .filter(|running| running.confirmation_token == Some(confirmation_token))
+        if let Some(running) = &mut self.ports.running
+            && running.confirmation_token == Some(confirmation_token)
         {
             running.confirmation_token = None;
             self.timers.set(Timer::Ports, running.begins_at.max(now));
@@ -96,9 +96,8 @@ impl Traversal {
                 if self.ports.budget.take(now, self.ports.rate, PROBES_AT_ONCE).is_ok() {
                     running.sent += PROBES_AT_ONCE;
                     for number in sent..running.sent {
-                        let port = u16::try_from((first + number * PORT_STRIDE) % PORTS)
-                            .unwrap_or(0)
-                            + PORT_MIN;
+                        let offset = (first + number * PORT_STRIDE) % PORTS;
+                        let port = PORT_MIN + u16::try_from(offset).unwrap_or(0);
                         self.ping(token, UdpPath::to((target.ip(), port).into()), None);
                     }
                 }
@@ -120,9 +119,9 @@ impl Traversal {
     }
 
     fn ping_from_sockets(&mut self, now: Instant, hops: Option<u8>) {
-        let Some(PortProbeRun { token, target, sockets, .. }) = &self.ports.running else { return };
-        let (token, target) = (*token, *target);
-        for socket in sockets.clone() {
+        let Some(running) = &self.ports.running else { return };
+        let PortProbeRun { token, target, .. } = *running;
+        for socket in running.sockets.clone() {
             if self.ports.budget.take(now, self.ports.rate, 1).is_ok() {
                 self.ping(token, UdpPath { socket: Some(socket), ..UdpPath::to(target) }, hops);
             }

@@ -39,6 +39,7 @@ impl PortRole {
         if !is_due || own.probed?.is_ipv4() != theirs.probed?.is_ipv4() {
             return None;
         }
+
         let opens = match (own.nat, theirs.nat) {
             (NatKind::Symmetric, NatKind::Symmetric)
             | (NatKind::UdpBlocked, _)
@@ -47,6 +48,7 @@ impl PortRole {
             (_, NatKind::Symmetric) => false,
             _ if failures == 0 => return None,
             (NatKind::Unclassified, NatKind::Unclassified) => {
+                // Either NAT may be the symmetric one, so the sides swap their roles with each failure.
                 failures.is_multiple_of(2) == is_initiator
             }
             (NatKind::Unclassified, _) => true,
@@ -90,6 +92,7 @@ impl PortProbing {
     }
 
     pub(super) fn is_available(&self, now: Instant) -> bool {
+        // The probes are taken from a copy, so the budget stays as it is.
         let mut budget = self.budget;
         self.running.is_none() && budget.take(now, self.rate, BUDGET_MIN).is_ok()
     }

@@ -80,7 +80,8 @@ impl Traversal {
 
     /// Returns the addresses of this node for an attempt.
     pub(super) fn candidates(&self, now: Instant) -> Candidates {
-        let (own, presumed) = (&self.own.current, self.presumed_address());
+        let own = &self.own.current;
+        let presumed = self.presumed_address();
         let addresses = own
             .mapped
             .iter()
@@ -88,6 +89,7 @@ impl Traversal {
             .chain(&self.me.advertised)
             .chain(&presumed)
             .chain(self.own.local());
+
         // Behind a symmetric NAT, each peer that gets the address begins to probe.
         let mut running = self.attempts.values().filter_map(|peer| self.attempt(*peer));
         let is_promised = own.nat == NatKind::Symmetric
@@ -95,7 +97,7 @@ impl Traversal {
                 attempt.stage == AttemptStage::Offered && attempt.own.probed.is_some()
             });
         let agrees = self.config.port_probing && self.ports.is_available(now) && !is_promised;
-        let probed = own.observed.first().copied().filter(|_| agrees);
+        let probed = if agrees { own.observed.first().copied() } else { None };
         Candidates { addresses: usable(addresses.copied()), nat: own.nat, probed }
     }
 
@@ -108,13 +110,14 @@ impl Traversal {
         mut theirs: Candidates,
         round_trip: Duration,
     ) {
-        let is_initiator = self.me.node < peer;
+        let is_initiator = self.is_initiator(peer);
         let attempt = self.pairs.get_mut(&peer).and_then(|pair| pair.attempt.as_mut());
         let Some(attempt) = attempt
             .filter(|attempt| attempt.token == token && attempt.stage == AttemptStage::Offered)
         else {
             return;
         };
+
         // Many machines have the same addresses on the bridges of their containers.
         theirs.addresses.retain(|address| !self.own.local().contains(address));
         theirs.addresses = usable(theirs.addresses);
@@ -126,28 +129,40 @@ impl Traversal {
                 .addresses
                 .retain(|address| !is_public(*address) || has_public_like(own, *address));
         }
+
         let role = PortRole::of(&attempt.own, &theirs, attempt.failures, is_initiator);
         attempt.dials = match role {
             // The connection needs the socket that has found a port.
             Some(role) => role == PortRole::Opener,
-            None => {
-                (mobility(attempt.own.nat), is_initiator) > (mobility(theirs.nat), !is_initiator)
-            }
+            None if mobility(attempt.own.nat) == mobility(theirs.nat) => is_initiator,
+            None => mobility(attempt.own.nat) > mobility(theirs.nat),
         };
-        let (target, round_trip) = (theirs.probed, round_trip.min(ROUND_TRIP_MAX));
+
+        let target = theirs.probed;
+        let round_trip = round_trip.min(ROUND_TRIP_MAX);
         attempt.round_min = round_trip / 4;
-        (attempt.stage, attempt.theirs) = (AttemptStage::Pinging, theirs);
-        let probing = role.zip(target).map(|(role, target)| {
-            self.begin_port_probing(now + round_trip, peer, token, role, target)
-        });
+        attempt.stage = AttemptStage::Pinging;
+        attempt.theirs = theirs;
+
+        let probing_time = match (role, target) {
+            (Some(role), Some(target)) => {
+                self.begin_port_probing(now + round_trip, peer, token, role, target)
+            }
+            _ => Duration::ZERO,
+        };
+
+        // The first round schedules the second, but that has to wait for `continue_rounds`.
         self.round_due(now, peer);
         self.timers.clear(Timer::Round(peer));
-        let time = ATTEMPT_TIMEOUT + probing.unwrap_or_default() + round_trip * 4;
+        let time = ATTEMPT_TIMEOUT + probing_time + round_trip * 4;
         self.timers.set(Timer::Deadline(peer), now + time);
     }
 
     pub(super) fn continue_rounds(&mut self, at: Instant, peer: NodeId, token: Token) {
-        if self.attempt_of(token).is_some_and(|(of, attempt)| of == peer && attempt.round == 1) {
+        if self
+            .attempt_of(token)
+            .is_some_and(|(other, attempt)| other == peer && attempt.round == 1)
+        {
             self.timers.set(Timer::Round(peer), at);
         }
     }
@@ -156,22 +171,28 @@ impl Traversal {
         let Some(attempt) = self.pairs.get_mut(&peer).and_then(|pair| pair.attempt.as_mut()) else {
             return;
         };
+
         let round = ROUNDS.get(attempt.round).copied();
         attempt.round += 1;
         let wait = round.map_or(LEARNED_INTERVAL, |(_, wait_ms)| Duration::from_millis(wait_ms));
         self.timers.set(Timer::Round(peer), now + wait.max(attempt.round_min));
+
         let mut pings: Vec<_> = attempt.learned.iter().map(|path| (*path, None)).collect();
         // Without a NAT there is nothing to open early.
-        if let Some((hops, _)) =
-            round.filter(|(hops, _)| hops.is_none() || attempt.own.nat.may_translate())
+        if let Some((hops, _)) = round
+            && (hops.is_none() || attempt.own.nat.may_translate())
         {
-            let hops = hops.filter(|_| !planted!(self.bug, super::TraversalDefect::NoHopLimit));
+            let ignores_limit = planted!(self.bug, super::TraversalDefect::NoHopLimit);
+            let hops = if ignores_limit { None } else { hops };
             pings.extend(
                 attempt.theirs.addresses.iter().map(|address| (UdpPath::to(*address), hops)),
             );
         }
+
         let token = attempt.token;
-        pings.into_iter().for_each(|(path, hops)| self.ping(token, path, hops));
+        for (path, hops) in pings {
+            self.ping(token, path, hops);
+        }
     }
 
     pub(super) fn ping(&mut self, token: Token, path: UdpPath, hops: Option<u8>) {
@@ -186,6 +207,7 @@ impl Traversal {
         hash.first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
     }
 
+    /// Returns the attempt with a token and its peer, but only while its pings are sent.
     fn attempt_of(&mut self, token: Token) -> Option<(NodeId, &mut PunchAttempt)> {
         let peer = *self.attempts.get(&token)?;
         let attempt = self.pairs.get_mut(&peer)?.attempt.as_mut()?;
@@ -215,7 +237,11 @@ impl Traversal {
     ) {
         let is_genuine = nonce == self.nonce(token, path.remote)
             || planted!(self.bug, super::TraversalDefect::TrustsAnyPong);
-        let Some((peer, attempt)) = self.attempt_of(token).filter(|_| is_genuine) else { return };
+        if !is_genuine {
+            return;
+        }
+
+        let Some((peer, attempt)) = self.attempt_of(token) else { return };
         if attempt.dials {
             attempt.stage = AttemptStage::Dialling;
             self.timers.clear(Timer::Round(peer));

@@ -69,6 +69,7 @@ impl Traversal {
         observations.clear();
         checks.clear();
         *changed_at = Some(now);
+
         self.out.push_back(Output::NetworkChanged);
         self.out.extend(self.links.all().map(|(conn, _)| Output::Ping(conn)));
         self.request_observations();
@@ -91,6 +92,7 @@ impl Traversal {
         let observes =
             |link: &Link| matches!(link.route, Route::Udp { .. }) || link.is_own_tunnel();
         let mut links: Vec<_> = self.links.all().filter(|(_, link)| observes(link)).collect();
+        // Dialled connections come first, because a check starts only on those.
         links.sort_by_key(|(_, link)| link.side);
         let observe = |(conn, _)| Output::Report { conn, report: Report::Observe };
         self.out.extend(links.into_iter().take(OBSERVERS_MAX).map(observe));
@@ -125,32 +127,31 @@ impl Traversal {
         if AddressScope::of(address) != AddressScope::Network || is_overlay(address) {
             return;
         }
+
         if link.side == Side::Acceptor && self.own.local().contains(&address) {
             self.own.observations.remove(&conn);
             return self.own.add_dialled(address);
         }
-        if self
-            .own
-            .observations
-            .get(&conn)
-            .is_some_and(|observation| observation.address != address)
-        {
+
+        let earlier = self.own.observations.get(&conn);
+        if earlier.is_some_and(|observation| observation.address != address) {
             self.on_address_moved(now, link.peer);
         }
+
         let observations = &mut self.own.observations;
         // The relay may be the only peer outside of the LAN.
         let is_new =
             observations.values().all(|observation| observation.address.ip() != address.ip());
-        if observations.len() < OBSERVERS_MAX * (1 + usize::from(is_new))
-            || observations.contains_key(&conn)
-        {
+        let max = if is_new { 2 * OBSERVERS_MAX } else { OBSERVERS_MAX };
+        if observations.len() < max || observations.contains_key(&conn) {
             observations.insert(conn, ObservedAddress { link, socket, port, address });
         }
-        if link.side == Side::Acceptor
-            && self.own.peers(|observation| {
-                observation.link.side == Side::Acceptor && observation.address == address
-            }) > 1
-        {
+
+        // An address that is on no interface is only a claim, until a second peer has dialled it.
+        let has_dialled_it = |observation: &&ObservedAddress| {
+            observation.link.side == Side::Acceptor && observation.address == address
+        };
+        if link.side == Side::Acceptor && self.own.peers(has_dialled_it) > 1 {
             self.own.add_dialled(address);
         }
         self.start_check(now);
@@ -180,31 +181,35 @@ impl Traversal {
         if own.local.is_none() || own.checks.len() >= OBSERVERS_MAX || own.is_checking() {
             return;
         }
+
         let is_due = |(_, observation): &(&ConnId, &ObservedAddress)| {
             observation.link.side == Side::Dialler
                 && !own.checks.contains_key(&observation.address.ip())
                 && (observation.port.is_some() || !own.local().contains(&observation.address))
         };
         let Some((&conn, &observation)) = own.observations.iter().find(is_due) else { return };
+
         let ip = observation.address.ip();
         let claimed = self.me.advertised.iter().chain(&own.mapped).chain(own.local());
-        // Some NATs forward all ports, or the operator has forwarded that of the socket.
-        let forwarded = observation
-            .port
-            .filter(|_| self.me.advertised.is_empty())
-            .map(|port| (ip, port).into());
-        let dialled = claimed
-            .copied()
-            .find(|address| observation.port.is_some() && address.ip() == ip)
-            .or(forwarded);
-        let (token, stage) = (self.token(), CheckStage::Requested);
+        let claimed = claimed.copied().find(|address| address.ip() == ip);
+        let dialled = match observation.port {
+            // The socket does not listen.
+            None => None,
+            // Some NATs forward all ports, or the operator has forwarded that of the socket.
+            Some(port) if claimed.is_none() && self.me.advertised.is_empty() => {
+                Some(SocketAddr::new(ip, port))
+            }
+            Some(_) => claimed,
+        };
+
+        let token = self.token();
         let check = ReachabilityCheck {
             token,
             observation,
             dialled,
             is_dialled_back: false,
             reflected: None,
-            stage,
+            stage: CheckStage::Requested,
         };
         self.own.checks.insert(ip, check);
         self.timers.set(Timer::Check, now + CHECK_TIMEOUT);
@@ -216,14 +221,15 @@ impl Traversal {
     pub(super) fn on_dial_back(&mut self, token: Token) {
         let Some(check) = self.own.check_with(token) else { return };
         check.is_dialled_back = true;
-        let (Some(address), own) = (check.dialled, &self.own) else { return };
+        let Some(address) = check.dialled else { return };
+
+        let own = &self.own;
         let is_known = own.local().contains(&address)
             || own.mapped == Some(address)
             || self.me.advertised.contains(&address);
-        if is_known
-            || own.peers(|observation| observation.address.ip() == address.ip())
-                >= own.peers(|_| true).min(2)
-        {
+        let witnesses = own.peers(|observation| observation.address.ip() == address.ip());
+        let witnesses_min = own.peers(|_| true).min(2);
+        if is_known || witnesses >= witnesses_min {
             self.own.add_dialled(address);
         }
     }
@@ -260,7 +266,8 @@ impl Traversal {
 
     pub(super) fn on_reflected(&mut self, now: Instant, token: Token, address: SocketAddr) {
         if let Some(check) = self.own.check_with(token) {
-            (check.reflected, check.stage) = (Some(address), CheckStage::Done);
+            check.reflected = Some(address);
+            check.stage = CheckStage::Done;
             self.start_check(now);
         }
     }
@@ -313,15 +320,17 @@ impl Traversal {
             }
             nat => nat,
         };
+
         let is_hidden =
-            nat == NatKind::UdpBlocked || nat.translates() && self.me.advertised.is_empty();
-        let is_undecided = own.observations.is_empty() || own.is_checking();
+            nat == NatKind::UdpBlocked || (nat.translates() && self.me.advertised.is_empty());
+        // Without reports, only a peer that has dialled an address of this machine decides.
+        let is_undecided =
+            if own.observations.is_empty() { !own.is_dialled_locally() } else { own.is_checking() };
         let needs_relay = is_hidden
             || own.is_wanted
             || own.checks.values().any(ReachabilityCheck::has_failed)
-            || own.current.needs_relay
-                && is_undecided
-                && !(own.observations.is_empty() && own.is_dialled_locally());
+            || (own.current.needs_relay && is_undecided);
+
         let reachability = Reachability {
             nat,
             observed: own.observed(),

@@ -47,7 +47,8 @@ impl Config {
     /// [`InvalidValue`] for the first invalid value.
     pub fn check(&self) -> Result<(), InvalidValue> {
         self.check_ranges()?;
-        let (reservations, circuits) = (self.reservations_max, self.circuits_max);
+        let reservations = self.reservations_max;
+        let circuits = self.circuits_max;
         let per_realm = self.reservations_per_realm_max;
         check_range("reservations_per_realm_max", per_realm, 1, reservations)?;
         check_range("circuits_per_node_max", self.circuits_per_node_max, 1, circuits)?;

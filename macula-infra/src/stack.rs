@@ -248,10 +248,12 @@ pub fn spec_with(
     config.discovery.dht.check().map_err(Error::Dht)?;
     config.access.check().map_err(Error::Access)?;
     config.discovery.limits.check().map_err(Error::Dht)?;
+
     let exporters = std::mem::take(&mut config.telemetry);
     let (peers, peers_handle) =
         with_restart_limits(Supervisor::dynamic("peers", PEERS_MAX)?).split();
     let (mesh, endpoint, policy, services) = build(config, nat, &peers_handle)?;
+
     let (endpoint, endpoint_handle) = endpoint.split();
     let policy_handle = mesh.calling.policy.clone();
     let (transport, transport_handle) =
@@ -262,6 +264,7 @@ pub fn spec_with(
     let telemetry = with_restart_limits(Supervisor::new("telemetry")?);
     let (telemetry, telemetry_handle) =
         exporters.into_iter().fold(telemetry, Supervisor::child).split();
+
     let infrastructure = with_restart_limits(Supervisor::new("infrastructure")?)
         .strategy(Strategy::RestForOne)
         .child(transport)
@@ -269,6 +272,7 @@ pub fn spec_with(
         .child(services)
         .child(peers)
         .child(telemetry);
+
     let handles = Infrastructure {
         mesh,
         endpoint: endpoint_handle,
@@ -293,35 +297,42 @@ fn build(
     peers: &SupervisorHandle,
 ) -> Result<(Mesh, Worker<EndpointActor>, ChildSpec, MeshServices), Error> {
     let Config { credentials, incarnation, counters, book, seed, mut discovery, .. } = config;
-    let (node, transport) = (credentials.node(), config.transport);
+    let node = credentials.node();
+    let transport = config.transport;
     let sockets = Arc::new(config.sockets.map_or_else(|| Sockets::bind(&transport), Ok)?);
     let realm = *RealmId::named(&discovery.realm).as_bytes();
     let access = Authorizer::new(credentials.clone(), realm, config.access);
+
+    // Read before a node that nobody can dial loses its role.
     let is_bootstrap = discovery.role == MemberRole::Bootstrap;
     let listens = !sockets.listening().is_empty() || !discovery.advertise.is_empty();
     if !listens {
         discovery.role = MemberRole::Client;
     }
-    let reservations = discovery.relay.reservations_wanted(listens);
-    let own = own_contact(node, &discovery, &sockets, reservations > 0);
+    let is_relayed = discovery.relay.reservations_wanted(listens) > 0;
+    let own = own_contact(node, &discovery, &sockets, is_relayed);
+
     let dht = dht_handle(&credentials, &own, &discovery, &book, &access);
-    let (slot, quota) = (EndpointSlot::default(), dht.quota().clone());
+    let quota = dht.quota().clone();
     let served = ServiceRegistry::new(access.clone(), quota.clone());
     if is_bootstrap {
         served.close();
     }
+
     let subscriptions = Arc::new(dht.in_space(space::SUB));
     let (handlers, tasks) = HandlerTasks::new("handlers", rpc::TASKS_MAX)?;
     let drain = served.drain_signal().clone();
     let host = pubsub::SubscriberHost { tasks: tasks.clone(), drain, quota };
     let pubsub = PubSub::new(node, realm, access.clone(), subscriptions, discovery.pubsub, host);
-    let overlay = attach_networks(node, &sockets, &discovery.relay, &nat_config, reservations > 0);
+
+    let overlay = attach_networks(node, &sockets, &discovery.relay, &nat_config, is_relayed);
     let relay = Relay::new(overlay, dht.clone(), access.clone(), discovery.relay, listens);
     book.set_own(&[sockets.listening(), own.addresses.clone()].concat());
     let known = saved_contacts(&discovery, &book);
     let membership = Membership::new(credentials.clone(), known, &discovery.membership);
     dht.wait_for_mesh(membership.is_known());
     let nat = Nat::new(relay.clone(), membership.clone(), sockets.reach_other_machines());
+
     let services = ProtocolHandlers::default()
         .with(Arc::new(RemoteService(served.clone())))
         .with(Arc::new(StreamService(served.clone())))
@@ -332,13 +343,18 @@ fn build(
         .with_memory(memory_budget(&transport))
         .with_realm(realm)
         .with(Arc::new(DhtService { dht: dht.clone(), book: book.clone(), access }));
-    let (limits, endpoint, peers) = (transport.connection_limits(), slot.clone(), peers.clone());
+
+    let slot = EndpointSlot::default();
+    let limits = transport.connection_limits();
+    let endpoint = slot.clone();
+    let peers = peers.clone();
     let parts = pool::ConnectionPoolParts { node, limits, services, book, endpoint, peers };
     let pool = Pool::new(parts);
     relay.connect(pool.clone());
+
     #[cfg(test)]
     let realm = config.claims.map_or(realm, |name| *RealmId::named(&name).as_bytes());
-    let listen = listening(&discovery, &sockets, &own, reservations > 0);
+    let listen = listening(&discovery, &sockets, &own, is_relayed);
     let adopter = pool.clone();
     let endpoint = transport::worker(EndpointParts {
         config: transport,
@@ -347,19 +363,29 @@ fn build(
         current: slot,
         sink: Arc::new(move |connection, gone| adopter.adopt(connection, gone)),
     })?;
+
     let entropy = move || seed.map_or_else(SeededRng::from_process, SeededRng::from_seed);
     let (policy, handle) = pool::worker(pool.clone(), config.pool, entropy)?.split();
-    let metrics = CallMetrics::new(remote::metrics::CALLS, remote::metrics::CALL_DURATION);
-    let (metrics, members) = (Arc::new(metrics), membership.clone());
-    let calling = CallContext { pool, served, policy: handle, membership: members, metrics };
+    let calling = call_context(pool, served, handle, membership.clone());
     let names = Resolver::new(calling.clone(), dht.clone(), membership.clone(), entropy());
     let rpc = Rpc::new(names.clone(), tasks);
+
     let mesh =
         Mesh { calling, credentials, sockets, membership, dht, names, nat, relay, rpc, pubsub };
     let mut services =
         services::build(&mesh, own, nat_config, (incarnation, counters), discovery, entropy)?;
     services.services = services.services.child(handlers.on_program_runtime());
     Ok((mesh, endpoint, policy, services))
+}
+
+fn call_context(
+    pool: Pool,
+    served: ServiceRegistry,
+    policy: Handle<Wake>,
+    membership: Membership,
+) -> CallContext {
+    let metrics = CallMetrics::new(remote::metrics::CALLS, remote::metrics::CALL_DURATION);
+    CallContext { pool, served, policy, membership, metrics: Arc::new(metrics) }
 }
 
 /// Connects the sockets to the overlay and to TCP, as far as the node uses them. Returns the overlay.
@@ -370,11 +396,13 @@ fn attach_networks(
     nat: &nat::Config,
     is_relayed: bool,
 ) -> Overlay {
-    let (overlay, is_remote) = (Overlay::new(node), sockets.reach_other_machines());
+    let overlay = Overlay::new(node);
+    let is_remote = sockets.reach_other_machines();
     if relay.is_on() {
         // A node with peers on other machines may find later that it needs relays.
         sockets.attach(overlay.clone(), is_relayed || is_remote);
     }
+
     if nat.tcp && is_remote {
         sockets.enable_tunnels(TunnelConfig {
             accepts: relay.gives.serve,
@@ -400,8 +428,10 @@ fn dht_handle(
     let realm = RealmId::named(&discovery.realm);
     let validators = Validators::default().with_access(Arc::new(access.clone()));
     let rules = RecordPolicy { realm, limits: discovery.limits, validators };
-    let (saved, timeout) = (discovery.saved.clone(), discovery.dht.query_timeout);
+    let saved = discovery.saved.clone();
+    let timeout = discovery.dht.query_timeout;
     let dht = Dht::new(credentials.clone(), own.clone(), rules, saved, book.clone(), timeout);
+
     let limits = &discovery.dht;
     dht.quota().set_max(limits.published.count_max.min(limits.providers.node_count_max));
     dht
@@ -411,7 +441,9 @@ fn dht_handle(
 fn saved_contacts(discovery: &Discovery, book: &AddressBook) -> Vec<Contact> {
     let saved = discovery.saved.entries.iter().map(|entry| entry.contact.clone());
     let saved: Vec<Contact> = saved.take(membership::proto::SEEDS_MAX).collect();
-    saved.iter().for_each(|contact| book.add_seed(contact.node, &contact.addresses));
+    for contact in &saved {
+        book.add_seed(contact.node, &contact.addresses);
+    }
     saved
 }
 
@@ -442,17 +474,20 @@ fn listening(
     // A client has no addresses, so that no peer takes it for a node that stores records.
     let is_client = discovery.role == MemberRole::Client;
     let mut listen = if is_client { Vec::new() } else { sockets.listening() };
-    // Otherwise the node announces the addresses at which peers reach it.
-    if own.without_relayed().addresses.is_empty()
-        && !listen.is_empty()
-        && !sockets.reach_other_machines()
-    {
+
+    // A node that reaches other machines learns its addresses from its peers, and announces those.
+    let stays_without_address =
+        own.without_relayed().addresses.is_empty() && !sockets.reach_other_machines();
+    if stays_without_address && !listen.is_empty() {
         tracing::warn!(
             ?listen,
             "this node announces no address, so only connected nodes can reach it: set `mesh.advertise`"
         );
     }
-    listen.extend(is_relayed.then(|| Overlay::address_of(own.node)));
+
+    if is_relayed {
+        listen.push(Overlay::address_of(own.node));
+    }
     listen
 }
 

@@ -66,15 +66,12 @@
 //! connection is never simply dropped: it is drained too.
 
 mod api;
-mod attempts;
 #[cfg(any(test, feature = "turmoil"))]
 mod bug;
-mod capacity;
 mod connections;
 mod dialling;
 mod peer;
 mod policy;
-mod upgrade;
 
 pub use api::{
     ADOPTED, AcquireId, AttemptId, CloseReason, DialAttempt, DialTarget, Input, Output,

@@ -1,32 +1,50 @@
-//! Dials: one for each peer, racing its addresses.
+//! Dials of peers, their attempts at single addresses, and the search for better paths.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
+use macula_infra_transport::DialError;
 use macula_infra_transport::contact::ADDRESSES_MAX;
 use macula_infra_transport::overlay::is_overlay;
+use macula_infra_transport::tls::PeerVerifyError;
 
 use super::super::error::ConnectError;
 use super::api::{ADOPTED, AttemptId, CloseReason, DialAttempt, DialTarget, Output};
 use super::peer::{Conn, Dial, State};
-use super::policy::{CapacityWaiter, Policy, Timer};
+use super::policy::{CapacityWaiter, Policy, STOPPING, Timer};
 use crate::link::ConnId;
 
 /// Maximum time for which the first dial of a reported public address waits for the peer's record.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Maximum number of concurrent attempts to dial a peer that is known only from reports.
 const UNVERIFIED_ATTEMPTS_MAX: usize = 2;
-
 /// Factor of the delay after the dial of a relayed address. Its handshake takes longer, and the addresses after it are
 /// probably closed ports of a NAT, whose dial can hinder hole punching.
 const RELAYED_RACE_FACTOR: u32 = 8;
-
 /// Maximum duration of a dial once it has capacity. The endpoint's handshake timeout ends each
 /// attempt earlier. If that notification is lost, the dial ends all the same.
 pub(super) const DIAL_MAX: Duration = Duration::from_secs(150);
+/// First delay before a peer with a relayed connection is dialled directly. The delay doubles after
+/// each failure.
+const UPGRADE_MIN: Duration = Duration::from_secs(1);
+/// The same for a connection over TCP, which may have won only because the peer was slow for a moment.
+const TUNNEL_UPGRADE_MIN: Duration = Duration::from_millis(250);
+/// Maximum of both delays.
+const UPGRADE_MAX: Duration = Duration::from_secs(30);
+/// Time after a direct connection in which a relayed one of the same dial may still arrive.
+const STRAGGLER_MAX: Duration = Duration::from_secs(2);
 
+impl Conn {
+    /// Returns true if a relayed connection that arrives now may be of the same dial as this direct
+    /// one.
+    pub(super) fn is_young_and_direct(&self, now: Instant) -> bool {
+        !self.relayed && now.saturating_duration_since(self.since) < STRAGGLER_MAX
+    }
+}
+
+// Dials: one for each peer, racing its addresses.
 impl Policy {
     /// Dials a peer without a connection if it is protected or requested: now, or after its backoff or its record.
     pub(super) fn dial_if_wanted(&mut self, now: Instant, id: NodeId) {
@@ -96,7 +114,7 @@ impl Policy {
     }
 
     /// Sets the time for the next address of a dial, by the addresses before it.
-    pub(super) fn schedule_race(&mut self, now: Instant, id: NodeId, before: &[SocketAddr]) {
+    fn schedule_race(&mut self, now: Instant, id: NodeId, before: &[SocketAddr]) {
         if self.dial_of(id).is_some_and(|dial| !dial.untried.is_empty()) {
             let factor =
                 if before.iter().copied().any(is_overlay) { RELAYED_RACE_FACTOR } else { 1 };
@@ -235,7 +253,7 @@ impl Policy {
     }
 
     /// Handles the end of an attempt that has made no connection to the dialled peer.
-    pub(super) fn continue_dial(
+    fn continue_dial(
         &mut self,
         now: Instant,
         id: NodeId,
@@ -275,5 +293,146 @@ impl Policy {
         }
         self.dial_if_wanted(now, id);
         self.admit(now);
+    }
+}
+
+// Attempts to dial one address: their queue, their limit and their results.
+impl Policy {
+    /// Queues a single attempt, unless the same one is queued or runs.
+    pub(super) fn dial_once(&mut self, dial: DialAttempt) {
+        if !self.attempts.values().chain(self.queued.values()).any(|other| *other == dial) {
+            self.last_attempt.0 += 1;
+            self.queued.insert(self.last_attempt, dial);
+        }
+    }
+
+    /// Starts queued attempts, as far as the limit allows. No other function starts one.
+    pub(super) fn start_attempts(&mut self, now: Instant) {
+        // After the stop, the limit does not apply: the queue is emptied, and its requests are refused.
+        while (self.attempts.len() < self.config.dials_max || self.is_stopping)
+            && let Some((attempt, dial)) = self.dequeue()
+        {
+            let DialAttempt { address, target, request } = dial;
+            if self.is_stopping {
+                if let Some(request) = request {
+                    self.deny(request, STOPPING);
+                }
+                continue;
+            }
+
+            match target {
+                DialTarget::Listed(peer) => self.schedule_race(now, peer, &[address]),
+                _ => self.timers.set(Timer::Attempt(attempt), now + DIAL_MAX),
+            }
+            self.attempts.insert(attempt, dial);
+            self.stats.dials += 1;
+            self.out.push_back(Output::Dial { attempt, target, address });
+        }
+    }
+
+    /// Takes the next attempt. Punched paths close soon, and calls wait for replacements, so these come first.
+    fn dequeue(&mut self) -> Option<(AttemptId, DialAttempt)> {
+        let can_wait = |target| !matches!(target, DialTarget::Punched(..) | DialTarget::Udp(_));
+        let (&next, _) = self.queued.iter().min_by_key(|(_, dial)| can_wait(dial.target))?;
+        self.queued.remove_entry(&next)
+    }
+
+    /// Frees the place of a running attempt.
+    fn end_attempt(&mut self, attempt: AttemptId) -> Option<DialAttempt> {
+        self.timers.clear(Timer::Attempt(attempt));
+        self.attempts.remove(&attempt)
+    }
+
+    pub(super) fn on_dial_failed(&mut self, now: Instant, attempt: AttemptId, error: &DialError) {
+        use DialError::{Refused, RefusedByPeer, Twin};
+        let Some(dial) = self.end_attempt(attempt) else { return };
+        self.stats.dial_failures += 1;
+
+        if let DialTarget::Listed(peer) = dial.target {
+            if let Refused { refusal: PeerVerifyError::WrongNode { found, .. }, .. } = error {
+                self.on_other_node(now, peer, dial.address, *found);
+            }
+            let is_refusal = matches!(error, Refused { .. } | RefusedByPeer { .. } | Twin { .. });
+            self.continue_dial(now, peer, attempt, error.to_string(), is_refusal);
+        } else if let Some(request) = dial.request {
+            self.deny(request, ConnectError::Failed { why: error.to_string() });
+        }
+    }
+
+    /// Handles the certificate of another node at an address of a peer. Only a further handshake proves its key.
+    fn on_other_node(&mut self, now: Instant, peer: NodeId, address: SocketAddr, found: NodeId) {
+        let is_configured = self.book.set_taken(peer, address);
+        let is_known = self.book.contains(found);
+        if found == self.local {
+            self.book.add_former(peer, address);
+            self.extend_dial(now, peer);
+        } else if (is_known || is_configured) && !self.is_connected(found) {
+            let hint: &[SocketAddr] = if is_known { &[address] } else { &[] };
+            self.book.add_hint(found, hint);
+            let target = if is_known { DialTarget::Moved(found) } else { DialTarget::Anyone };
+            self.dial_once(DialAttempt { address, target, request: None });
+        }
+    }
+}
+
+// Replacement of relayed connections with direct ones, and of those over TCP with ones over UDP.
+impl Policy {
+    /// Returns the connection in use to a peer, if it is relayed or this node has dialled it over TCP.
+    fn upgradable(&self, peer: NodeId) -> Option<&Conn> {
+        let used = self.conns.get(&self.peers.get(&peer)?.used?)?;
+        (used.relayed || used.tunnel.is_some()).then_some(used)
+    }
+
+    /// Schedules the next dial of a better path to a peer.
+    pub(super) fn schedule_upgrade(&mut self, now: Instant, id: NodeId) {
+        let timer = Timer::Upgrade(id);
+        let is_relayed = self.upgradable(id).map(|conn| conn.relayed);
+        let Some(peer) = self.peers.get_mut(&id) else { return self.timers.clear(timer) };
+        let Some(is_relayed) = is_relayed else {
+            // The peer has no connection, or the best kind. Only the latter ends the series of failures.
+            self.timers.clear(timer);
+            if peer.used.is_some() {
+                peer.upgrades = 0;
+            }
+            return;
+        };
+
+        if self.timers.get(timer).is_none() {
+            let min = if is_relayed { UPGRADE_MIN } else { TUNNEL_UPGRADE_MIN };
+            let wait = exponential_delay(min, UPGRADE_MAX, peer.upgrades.saturating_add(1));
+            self.timers.set(timer, now + self.entropy.jitter(wait, self.config.jitter));
+        }
+    }
+
+    pub(super) fn upgrade_due(&mut self, now: Instant, id: NodeId) {
+        let Some(conn) = self.upgradable(id) else { return };
+        if let Some(address) = conn.tunnel {
+            self.dial_once(DialAttempt { address, target: DialTarget::Udp(id), request: None });
+        } else if self.dial_of(id).is_none() {
+            self.dial(now, id, true);
+        }
+
+        let peer = self.peer(now, id);
+        peer.upgrades = peer.upgrades.saturating_add(1);
+        self.schedule_upgrade(now, id);
+    }
+
+    /// Returns true if there is a direct connection to a peer.
+    pub(super) fn is_direct(&self, peer: NodeId) -> bool {
+        self.conns_of(peer).any(|(_, conn)| conn.is_up() && !conn.relayed)
+    }
+
+    /// Drains the relayed connections that this node dialled, if there is a direct one.
+    pub(super) fn drain_relayed(&mut self, now: Instant, peer: NodeId) {
+        if !self.is_direct(peer) {
+            return;
+        }
+        let relayed =
+            self.conns_of(peer).filter(|(_, conn)| conn.is_up() && conn.relayed && conn.dialled);
+        let relayed: Vec<ConnId> = relayed.map(|(id, _)| id).collect();
+        for id in relayed {
+            self.stats.upgraded += 1;
+            self.drain(now, id, CloseReason::Duplicate);
+        }
     }
 }

@@ -6,8 +6,8 @@ use macula_core::settings::{ms, secs};
 use macula_infra_peers::link::ConnId;
 use macula_infra_transport::SocketId;
 
-use super::super::port_probing::{PORT_MIN, PROBES_MAX, SOCKETS};
 use super::super::port_state::PortRole;
+use super::super::punching::{PORT_MIN, PROBES_MAX, SOCKETS};
 use super::super::{Input, Output};
 use super::node::{DrivenNode, address, candidates, is_end, is_probe};
 use crate::nat::NatKind::{self, Cone, Symmetric, Unclassified};

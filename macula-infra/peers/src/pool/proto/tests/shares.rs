@@ -5,7 +5,7 @@ use std::time::Instant;
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
 
-use super::super::capacity::TOO_MANY_UNVERIFIED;
+use super::super::connections::TOO_MANY_UNVERIFIED;
 use super::super::{AcquireId, CloseReason, ConnId, Input, Output, Policy};
 use super::{Step, address, begin, ms, nodes, policy, tell, wake};
 use crate::pool::{Config, ConnectError};

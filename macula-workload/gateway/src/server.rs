@@ -91,6 +91,7 @@ impl GatewayServer {
         let mut first = self.first.lock().take();
         let mut connections = JoinSet::new();
         loop {
+            // A drain drops the listener. If the drain is cancelled, the address is bound again.
             let listener = match first.take() {
                 Some(listener) => listener,
                 None => {
@@ -98,6 +99,7 @@ impl GatewayServer {
                     bind(&self.address.to_string()).await?
                 }
             };
+
             loop {
                 // Connections in the backlog would be reset, so they come before the drain.
                 let accepted = tokio::select! {
@@ -241,18 +243,25 @@ impl GatewayServer {
 pub(crate) struct GatewayCertificate {
     chain: PathBuf,
     key: PathBuf,
-    /// Last usable content of the files, and the time of their last read.
-    loaded: Mutex<(TcpAcceptor, Instant)>,
+    loaded: Mutex<LoadedAcceptor>,
+}
+
+struct LoadedAcceptor {
+    /// Last usable content of the files.
+    acceptor: TcpAcceptor,
+    /// Time of the last read, also of one that has failed.
+    read_at: Instant,
 }
 
 impl GatewayCertificate {
     pub(crate) fn open(chain: PathBuf, key: PathBuf) -> io::Result<Self> {
-        let loaded = Mutex::new((TcpAcceptor::open(&chain, &key)?, TokioClock.now()));
+        let acceptor = TcpAcceptor::open(&chain, &key)?;
+        let loaded = Mutex::new(LoadedAcceptor { acceptor, read_at: TokioClock.now() });
         Ok(Self { chain, key, loaded })
     }
 
     fn acceptor(&self) -> TcpAcceptor {
-        let (acceptor, read_at) = &mut *self.loaded.lock();
+        let LoadedAcceptor { acceptor, read_at } = &mut *self.loaded.lock();
         if *read_at + CERTIFICATE_AGE_MAX <= TokioClock.now() {
             *read_at = TokioClock.now();
             match TcpAcceptor::open(&self.chain, &self.key) {

@@ -54,12 +54,11 @@ const STREAMS_MAX: u64 = 1_000;
 
 /// Returns the limits of the endpoint, with bidirectional streams and more of them.
 fn limits(config: &Config) -> Result<Limits, RawError> {
-    let streams = STREAMS_MAX;
     let window = config.stream_window.into();
     quic_limits(config)
         .map_err(raw_error)?
-        .with_max_open_local_bidirectional_streams(streams)
-        .and_then(|limits| limits.with_max_open_remote_bidirectional_streams(streams))
+        .with_max_open_local_bidirectional_streams(STREAMS_MAX)
+        .and_then(|limits| limits.with_max_open_remote_bidirectional_streams(STREAMS_MAX))
         .and_then(|limits| limits.with_bidirectional_local_data_window(window))
         .and_then(|limits| limits.with_bidirectional_remote_data_window(window))
         .map_err(raw_error)
@@ -219,7 +218,7 @@ impl QuicBaseline {
                     let mut left = len;
                     while left > 0 {
                         let part_len = piece.min(left);
-                        stream.send(bytes.slice(..now)).await.map_err(raw_error)?;
+                        stream.send(bytes.slice(..part_len)).await.map_err(raw_error)?;
                         left -= part_len;
                     }
                     stream.close().await.map_err(raw_error)

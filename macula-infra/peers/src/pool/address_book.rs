@@ -260,7 +260,7 @@ impl AddressBook {
         let Some(entry) = entries.entry(peer, Announced) else { return };
         entry.has_route = true;
 
-        // Each announced address goes to the front of the list, so the reverse order keeps the peer's own.
+        // Each announced address goes to the front of the list, so going backwards keeps the peer's order.
         for announced in listen.iter().rev().filter(|announced| announced.port() != 0) {
             let is_specified = !announced.ip().is_unspecified();
             if !is_specified && is_overlay(observed) {
@@ -303,7 +303,7 @@ impl AddressBook {
         for known in &mut entry.list {
             known.is_verified = verified.contains(&known.address);
         }
-        // Only a member that verifies addresses, and has none yet, leaves its route open.
+        // The route stays unknown only if the member verifies its addresses, and has none yet.
         if addresses.is_none() || !verified.is_empty() {
             entry.has_route = true;
         }

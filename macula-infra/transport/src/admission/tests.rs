@@ -149,7 +149,7 @@ fn newcomers_get_in_while_two_addresses_begin_handshakes_without_end() {
     let begun: Vec<_> =
         begun.flat_map(|(now, address)| begin_all(&counters, now, address)).collect();
     for address in [greedy, other] {
-        let of_address = |guard: &&HandshakeGuard| guard.1.unwrap().address == address;
+        let of_address = |guard: &&HandshakeGuard| guard.attempt.unwrap().address == address;
         let count = begun.iter().filter(of_address).count();
         assert!((1..=limits.handshakes_max / 8).contains(&count), "{count} of {address}");
         assert!(!counters.admits_validated(begin + Duration::from_secs(9), address));

@@ -105,7 +105,7 @@ async fn listen(
     loop {
         match tunnel::listen(address, is_dual_stack) {
             Ok(listener) => return listener,
-            // Only the second failure is reported, because the first may be due to that incarnation.
+            // Only the second failure is reported, because an earlier incarnation may have caused the first.
             Err(error) if failures == 1 => {
                 let reason = format!(
                     "cannot listen on TCP, so nodes without UDP do not reach this relay at {address}: {error}"

@@ -326,7 +326,7 @@ impl Traversal {
         self.out.push_back(Output::Ended(Err(reason)));
 
         let Some(pair) = self.pairs.get_mut(&peer) else { return };
-        // No ports were probed, so the attempt counts as postponed, and its delay has a lower limit.
+        // An attempt that needed port probing and got none counts as postponed, with a shorter maximum delay.
         let wait = if reason == RelayReason::SymmetricNat && self.config.port_probing {
             pair.postponed = pair.postponed.saturating_add(1);
             exponential_delay(RETRY_INITIAL, POSTPONED_MAX, pair.postponed)

@@ -47,12 +47,11 @@ impl Config {
     /// [`InvalidValue`] for the first invalid value.
     pub fn check(&self) -> Result<(), InvalidValue> {
         self.check_ranges()?;
-        let reservations = self.reservations_max;
-        let circuits = self.circuits_max;
+
         let per_realm = self.reservations_per_realm_max;
-        check_range("reservations_per_realm_max", per_realm, 1, reservations)?;
-        check_range("circuits_per_node_max", self.circuits_per_node_max, 1, circuits)?;
-        check_range("circuits_per_realm_max", self.circuits_per_realm_max, 1, circuits)?;
+        check_range("reservations_per_realm_max", per_realm, 1, self.reservations_max)?;
+        check_range("circuits_per_node_max", self.circuits_per_node_max, 1, self.circuits_max)?;
+        check_range("circuits_per_realm_max", self.circuits_per_realm_max, 1, self.circuits_max)?;
         if let Some(lifetime) = self.circuit_lifetime {
             check_range("circuit_lifetime", lifetime, secs(10), DAY * 30)?;
         }

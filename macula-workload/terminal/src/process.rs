@@ -57,11 +57,16 @@ pub fn error_text(error: &anyhow::Error) -> String {
             cause.is::<config::Error>() || matches!(of_node, Some(node::Error::Config(_)));
         if has_lines { text } else { escape::line(&text).into_owned() }
     };
-    error.chain().map(text).fold(String::new(), |error_text, cause| match error_text.is_empty() {
-        true => cause,
-        false if error_text.contains(&cause) => error_text,
-        false => format!("{error_text}: {cause}"),
-    })
+
+    let mut message = String::new();
+    for cause in error.chain().map(text) {
+        if message.is_empty() {
+            message = cause;
+        } else if !message.contains(&cause) {
+            message = format!("{message}: {cause}");
+        }
+    }
+    message
 }
 
 /// Reads all of standard input, at most `max` bytes.
@@ -74,7 +79,9 @@ pub fn input_bytes(max: usize) -> Result<Vec<u8>, CommandFailure> {
     if let Some(bytes) = crate::output::capture::input() {
         return Ok(bytes);
     }
+
     let mut bytes = Vec::new();
+    // One byte beyond the limit shows that the input is too long.
     let enough = u64::try_from(max).unwrap_or(u64::MAX).saturating_add(1);
     std::io::stdin().take(enough).read_to_end(&mut bytes).context("cannot read standard input")?;
     if bytes.len() > max {

@@ -80,11 +80,15 @@ impl AnsiStyle {
         };
         let purpose = purpose.map(|purpose| self.dim(&format!(": {purpose}"))).unwrap_or_default();
         let mut lines = vec![format!("{name} {}{purpose}", self.describe(node))];
+
+        // Select the failing children, then the most restarted ones, and show them in their own
+        // order.
         let mut children: Vec<_> = node.children.iter().enumerate().collect();
         children
             .sort_by_cached_key(|(_, child)| (child.is_healthy(), Reverse(restarts_within(child))));
         let folded = children.split_off(children_max.min(children.len()));
         children.sort_by_key(|(index, _)| *index);
+
         let subtree = |(_, child): (_, &TreeNode)| {
             self.subtree(child, purpose_in_election(node, child), children_max)
         };
@@ -95,6 +99,7 @@ impl AnsiStyle {
                 format!("{} more, {failing} of them failing: --all shows them", folded.len());
             blocks.push(vec![self.dim(&summary)]);
         }
+
         let count = blocks.len();
         for (index, block) in (1..).zip(blocks) {
             let (first, rest) =
@@ -113,6 +118,7 @@ impl AnsiStyle {
             ChildState::Stopping => self.yellow("stopping"),
             ChildState::Down => self.red("down"),
         };
+
         let mut parts = vec![state];
         match (node.kind, node.strategy) {
             (ChildKind::Supervisor, Some(strategy)) => {

@@ -28,10 +28,11 @@ pub fn exit_on_stop_signal() -> io::Result<()> {
     if !getpid().is_init() {
         return Ok(());
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let _entered = runtime.enter();
-    let (mut interrupt, mut terminate) =
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let received = async move {
         tokio::select! {
             biased;
@@ -39,6 +40,8 @@ pub fn exit_on_stop_signal() -> io::Result<()> {
             _ = terminate.recv() => Signal::TERM,
         }
     };
+
+    // Shells report an end by a signal as 128 plus the number of the signal.
     #[expect(clippy::exit, reason = "the default action of these signals ends the process too")]
     let exit = move || std::process::exit(128 + runtime.block_on(received).as_raw());
     std::thread::Builder::new().name("signals".to_owned()).spawn(exit).map(drop)

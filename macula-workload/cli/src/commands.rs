@@ -279,37 +279,39 @@ pub(crate) struct RunArgs {
 pub(crate) fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(mut error) => {
-            // Help goes to standard output and is a success; clap knows which is which.
-            let code = if error.use_stderr() { 2 } else { 0 };
-            let hint = foreign::equivalent(&error);
-            if hint.is_some() {
-                // The suggestions of clap are unrelated commands.
-                [
-                    ContextKind::SuggestedSubcommand,
-                    ContextKind::SuggestedArg,
-                    ContextKind::Suggested,
-                ]
-                .into_iter()
-                .for_each(|kind| drop(error.remove(kind)));
-            }
-            let text = error.render().to_string();
-            // An argument in the message may come from another node.
-            match escape::lines(&text) {
-                Cow::Borrowed(_) => drop(error.print()),
-                Cow::Owned(text) => print_stderr(text.trim_end()),
-            }
-            if let Some(hint) = hint {
-                print_stderr(&format!("\nThe macula equivalent: {hint}"));
-            }
-            return ExitCode::from(code);
-        }
+        Err(error) => return report_parse_error(error),
     };
+
     // A node has handlers of its own. The other commands also work without this one.
     if !matches!(cli.command, Command::Run(_)) {
         drop(crate::os::process::exit_on_stop_signal());
     }
     run_command(cli.command)
+}
+
+/// Prints the help or the usage error that clap has returned, and returns the exit code.
+fn report_parse_error(mut error: clap::Error) -> ExitCode {
+    // Help goes to standard output and is a success; clap knows which is which.
+    let code = if error.use_stderr() { 2 } else { 0 };
+
+    let hint = foreign::equivalent(&error);
+    if hint.is_some() {
+        // The suggestions of clap are unrelated commands.
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.remove(ContextKind::SuggestedArg);
+        error.remove(ContextKind::Suggested);
+    }
+
+    let text = error.render().to_string();
+    // An argument in the message may come from another node.
+    match escape::lines(&text) {
+        Cow::Borrowed(_) => drop(error.print()),
+        Cow::Owned(text) => print_stderr(text.trim_end()),
+    }
+    if let Some(hint) = hint {
+        print_stderr(&format!("\nThe macula equivalent: {hint}"));
+    }
+    ExitCode::from(code)
 }
 
 /// Runs a command, prints its error, and returns the exit code.
@@ -358,6 +360,7 @@ fn run_command(command: Command) -> ExitCode {
         Command::Completions(args) => manual::completions(&args),
         Command::Man(args) => manual::man(&args),
     };
+
     let code = exit_code(&done);
     if let Err(CommandFailure::Runtime(error) | CommandFailure::Usage(error)) = &done
         && let Some(failure) = error.downcast_ref::<client::JsonFailure>()

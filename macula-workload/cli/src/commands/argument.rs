@@ -26,6 +26,7 @@ pub(super) fn json(argument: &str) -> Result<Value, CommandFailure> {
         let read = text::read(path.as_ref()).with_context(|| format!("cannot read {path:?}"));
         return parse(path, &read.map_err(CommandFailure::Usage)?, "");
     }
+
     note_unread_beside(argument, "write - in place of the JSON");
     let argument = text::unmarked(argument);
     let hint = if std::fs::metadata(argument).is_ok_and(|found| found.is_file()) {

@@ -79,8 +79,10 @@ fn save(file: &Path, target: &TargetArgs) -> Result<(), CommandFailure> {
         let reason = "with - the backup goes to standard output, which must be a file or a pipe, without --json";
         return Err(CommandFailure::Usage(anyhow!(reason)));
     }
+
     let (_response, bytes) = exchange(target, op::KvBackup {}, &[])?;
     let backup = Backup::from_bytes(bytes).context("the node has sent an invalid backup")?;
+
     if is_piped {
         // A closed output is a failure here: the reader has only a part of the backup.
         print_bytes(backup.as_bytes())
@@ -88,6 +90,7 @@ fn save(file: &Path, target: &TargetArgs) -> Result<(), CommandFailure> {
         print_stderr(&summary("saved", &backup));
         return Ok(());
     }
+
     write(file, backup.as_bytes()).with_context(|| format!("cannot write {}", file.display()))?;
     show("saved", &backup, target.json)
 }
@@ -99,6 +102,7 @@ fn write(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
     if std::fs::metadata(&file).is_ok_and(|existing| !existing.is_file()) {
         return Err(std::io::Error::other("the path exists and is not a regular file"));
     }
+
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(format!(".{}.part", std::process::id()));
     // An earlier process with the same id may have left the file.
@@ -108,11 +112,14 @@ fn write(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
         temporary.as_ref(),
         PRIVATE_MODE,
     )?;
+
     let written = part.write_all(bytes).and_then(|()| part.sync_all());
     if let Err(error) = written.and_then(|()| std::fs::rename(&temporary, &file)) {
         drop(std::fs::remove_file(&temporary));
         return Err(error);
     }
+
+    // The new name is durable only after a sync of the folder.
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
     FolderHandle::open(folder.unwrap_or_else(|| Path::new(".")))?.sync()
 }
@@ -129,12 +136,14 @@ fn read(file: &Path) -> Result<Backup, CommandFailure> {
 fn restore(backup: &Backup, force: bool, target: &TargetArgs) -> Result<(), CommandFailure> {
     let bytes = backup.as_bytes();
     let request = op::KvRestore { len: bytes.len().try_into().unwrap_or(u64::MAX), force };
-    let done = Response::<RestoreResult>::new(exchange(target, request, bytes)?.0)?;
+    let (response, _download) = exchange(target, request, bytes)?;
+    let done = Response::<RestoreResult>::new(response)?;
     done.print(target, |done| {
         let keys = count(done.keys, "key", "keys");
         let verdict = format!("restored {keys} of revision {}", done.backup_revision);
         report(&verdict, &done.details(&["revision", "leases", "deleted"]), "")
     })?;
+
     if done.revision < backup.revision() {
         print_stderr(
             "macula: this cluster has lower revisions and fencing tokens than the backup's, so resources that have stored a token refuse its leaders. Reset these tokens, or restore into a cluster that is founded now",

@@ -44,6 +44,7 @@ fn requests() -> [(&'static str, AdminRequest); 11] {
 pub(super) fn run(args: &BundleArgs) -> Result<(), CommandFailure> {
     let status = send(&args.target, op::Status {})?;
     let socket = socket(&args.target)?;
+
     let mut bundle = Map::new();
     bundle.insert("version".to_owned(), env!("CARGO_PKG_VERSION").into());
     bundle.insert("system".to_owned(), system());
@@ -57,12 +58,14 @@ pub(super) fn run(args: &BundleArgs) -> Result<(), CommandFailure> {
     let id: String =
         status.get("node").and_then(Value::as_str).unwrap_or("node").chars().take(8).collect();
     bundle.insert("status".to_owned(), status);
+
     let path = args.file.clone().unwrap_or_else(|| format!("macula-{id}.json").into());
     let text = serde_json::to_string_pretty(&bundle).map_err(anyhow::Error::from)?;
     let text = escape::json(&text);
     let file = create_file(File::options().write(true).create_new(true), &path, PRIVATE_MODE);
     let mut file = file.with_context(|| path.display().to_string())?;
     file.write_all(text.as_bytes()).with_context(|| path.display().to_string())?;
+
     Ok(print(&format!(
         "wrote {}\n  The file names nodes, addresses, topics and procedures: check the content before you share the file.",
         escape::line(&path.to_string_lossy())

@@ -55,6 +55,7 @@ fn name(text: &str) -> Result<String, InvalidId> {
 
 pub(super) fn run(args: &CallArgs) -> Result<(), CommandFailure> {
     let input = argument::json(&args.input)?;
+
     let mut config = load(Some(&args.config), &args.sets)?;
     config.transport.listen = Vec::new();
     // The node exists only for the call, and is no use as a voter.
@@ -65,6 +66,7 @@ pub(super) fn run(args: &CallArgs) -> Result<(), CommandFailure> {
         let seeds: Result<Vec<_>, _> = seeds.collect();
         config.mesh.bootstrap.seeds.extend(seeds.map_err(anyhow::Error::from)?);
     }
+
     let _log = log("warn").map_err(CommandFailure::Usage)?;
     runtime()?.block_on(call(args, config, &AnyValue(input)))
 }
@@ -74,6 +76,7 @@ async fn call(args: &CallArgs, config: Config, input: &AnyValue) -> Result<(), C
     let joins = needs_discovery && !config.mesh.bootstrap.seeds.is_empty();
     let node = Node::builder().config(config).start().await.map_err(super::start_failure)?;
     let response = call_actor(&node, args, input, joins).await;
+
     // A response counts, whether the node stops cleanly or not.
     let stopped = node.shutdown().await;
     print_json(&response?)?;
@@ -92,12 +95,14 @@ async fn call_actor(
     let reason =
         "this configuration belongs to the called node: use the configuration of another node";
     ensure_usage(node.id() != callee, reason)?;
+
     node.mesh().add_address(callee, args.addresses.iter().copied());
     let actor = node.remote(callee).handle::<AnyValue, AnyValue>(&args.name);
     if !joins {
         let response = actor.timeout(args.within).call(input).await;
         return Ok(response.map_err(anyhow::Error::from)?.0);
     }
+
     // The node learns the address from the mesh within moments.
     let actor = actor.wait_for_ready();
     loop {

@@ -209,8 +209,11 @@ pub(super) fn list<'a>(response: &'a Value, name: &str) -> &'a [Value] {
 
 /// Returns a field with user data: text, the JSON of a typed value, or else hexadecimal digits.
 pub(super) fn text(item: &Value, name: &str) -> String {
-    let of = |name: &str| item.get(name).and_then(Value::as_str);
-    let typed = || item.get(typed::JSON).filter(|_json| name == "value").map(Value::to_string);
-    let hex = || of(&format!("{name}_hex")).map(str::to_owned);
-    of(name).map(str::to_owned).or_else(typed).or_else(hex).unwrap_or_default()
+    let field = |name: &str| item.get(name).and_then(Value::as_str);
+    let typed = || match name {
+        "value" => item.get(typed::JSON).map(Value::to_string),
+        _ => None,
+    };
+    let hex = || field(&format!("{name}_hex")).map(str::to_owned);
+    field(name).map(str::to_owned).or_else(typed).or_else(hex).unwrap_or_default()
 }

@@ -106,6 +106,7 @@ fn check(args: &CheckArgs) -> Result<(), CommandFailure> {
         .as_ref()
         .map(|config| [config.warnings(), &config.access.warnings()].concat())
         .unwrap_or_default();
+
     if args.json {
         let errors = checked.as_ref().err().map(problems).unwrap_or_default();
         print_json(&json!({

@@ -190,8 +190,9 @@ pub(super) enum CrdtCommand {
 }
 
 fn parse_increment(text: &str) -> anyhow::Result<i64> {
-    let (min, max) = (i64::MIN, i64::MAX);
-    text.parse().map_err(|_no_number| anyhow!("a counter takes whole numbers from {min} to {max}"))
+    text.parse().map_err(|_no_number| {
+        anyhow!("a counter takes whole numbers from {} to {}", i64::MIN, i64::MAX)
+    })
 }
 
 fn level(text: &str) -> anyhow::Result<String> {
@@ -286,13 +287,19 @@ pub(super) fn run(command: &CrdtCommand) -> Result<(), CommandFailure> {
 fn get(target: &TargetArgs, request: op::CrdtGet, raw: bool) -> Result<(), CommandFailure> {
     let missing = format!("there is no key {:?}", request.key);
     let values = query(target, request)?;
+    if values.found.is_empty() {
+        return Err(not_found(target, missing));
+    }
+    if target.json {
+        return Ok(print_json(&values.json)?);
+    }
+
     let lines = values.found.iter().map(|one| format_value(one.value.as_ref(), "\n"));
     let lines = lines.collect::<Vec<_>>().join("\n");
-    match is_raw(raw) {
-        _ if values.found.is_empty() => return Err(not_found(target, missing)),
-        _ if target.json => print_json(&values.json)?,
-        true => print_bytes(format!("{}\n", lines.trim_end()).as_bytes())?,
-        false => print(lines.trim_end())?,
+    if is_raw(raw) {
+        print_bytes(format!("{}\n", lines.trim_end()).as_bytes())?;
+    } else {
+        print(lines.trim_end())?;
     }
     Ok(())
 }
@@ -303,13 +310,22 @@ fn change(
     update: CrdtUpdate,
     args: LevelArgs,
 ) -> Result<(), CommandFailure> {
-    let (target, level, within_ms) = (&args.target, args.level, args.within.map(millis));
-    let done = query(target, op::CrdtChange { key: key.clone(), kind, update, level, within_ms })?;
+    let target = &args.target;
+    let request = op::CrdtChange {
+        key: key.clone(),
+        kind,
+        update,
+        level: args.level,
+        within_ms: args.within.map(millis),
+    };
+    let done = query(target, request)?;
+
     let reached = format!("{} of {}", done.reached, done.members);
     let has_changed = done.existed != Some(false);
     if target.json || has_changed {
         done.print(target, |_done| format!("changed {key:?}: {reached} nodes have the change"))?;
     }
+
     let Some(wanted) = done.wanted else { return ensure(has_changed, "nothing to remove") };
     Err(CommandFailure::Runtime(anyhow!(
         "{reached} members were reached in time, and {wanted} were requested. The change is stored on this node and will reach the others: do not repeat the command"

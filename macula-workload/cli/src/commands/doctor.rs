@@ -19,7 +19,7 @@ use macula_workload::admin::{AdminRequest, op};
 use macula_workload::identity::{NODE_CERTIFICATE, REALM_CERTIFICATES};
 use serde_json::{Value, json};
 
-use super::client::{ensure, list, read};
+use super::client::{list, read};
 use super::report::count;
 use super::voters::is_voter_loss;
 use super::{
@@ -115,18 +115,22 @@ pub(super) fn run(args: &DoctorArgs) -> Result<(), CommandFailure> {
     let path = home::configuration(args.config.as_deref())?;
     // A wrong configuration is reported with all its errors, as in other commands.
     let config = load(Some(&path), &args.sets)?;
+
     let socket = config.admin_socket();
     let send = |request: AdminRequest| request.send(socket.as_ref()?).ok();
     let status = send(op::Status {}.into()).as_ref().map(read).transpose()?;
-    let events = status.as_ref().and_then(|_running| send(op::RecentEvents {}.into()));
+    let events = if status.is_some() { send(op::RecentEvents {}.into()) } else { None };
     let events = events.map(|events| list(&events, "events").to_vec()).unwrap_or_default();
-    let (folder, within) = (config.tls.directory.clone(), args.within);
-    let context = CheckContext { config, folder, status, events, within };
+    let folder = config.tls.directory.clone();
+    let context = CheckContext { config, folder, status, events, within: args.within };
+
     let style = AnsiStyle::new(Color::Auto);
     let checked = CHECKS.iter().map(|(name, check)| (*name, check(&context)));
     let checked: Vec<(&str, Vec<Finding>)> = checked.collect();
-    let findings = checked.iter().flat_map(|(name, found)| found.iter().map(move |it| (name, it)));
+    let findings =
+        checked.iter().flat_map(|(name, found)| found.iter().map(move |finding| (name, finding)));
     let errors = findings.clone().filter(|(_, finding)| finding.is_error).count();
+
     if args.json {
         let findings: Value = findings.map(|(check, Finding { is_error, found, advice })| {
             json!({ "check": check, "is_error": is_error, "found": found, "advice": advice })
@@ -139,14 +143,20 @@ pub(super) fn run(args: &DoctorArgs) -> Result<(), CommandFailure> {
         let state = if context.status.is_some() { "" } else { ". The node is not running" };
         print(&format!("{problems}, {warnings}{state}"))?;
         for (name, found) in &checked {
-            match mesh::kind_of_nat(&context).filter(|_| *name == NAT) {
-                Some(kind) => print_findings(style, &format!("{name} ({kind})"), found)?,
-                None => print_findings(style, name, found)?,
+            match mesh::kind_of_nat(&context) {
+                Some(kind) if *name == NAT => {
+                    print_findings(style, &format!("{name} ({kind})"), found)?;
+                }
+                _ => print_findings(style, name, found)?,
             }
         }
     }
-    ensure(errors != 1, "found one problem")?;
-    ensure(errors == 0, format!("found {errors} problems"))
+
+    match errors {
+        0 => Ok(()),
+        1 => Err(anyhow::anyhow!("found one problem").into()),
+        _ => Err(anyhow::anyhow!("found {errors} problems").into()),
+    }
 }
 
 fn print_findings(style: AnsiStyle, name: &str, found: &[Finding]) -> anyhow::Result<()> {
@@ -155,7 +165,8 @@ fn print_findings(style: AnsiStyle, name: &str, found: &[Finding]) -> anyhow::Re
     }
     found.iter().try_for_each(|finding| {
         let level = if finding.is_error { style.red("wrong  ") } else { style.yellow("warning") };
-        let (found, advice) = (escape::line(&finding.found), escape::line(&finding.advice));
+        let found = escape::line(&finding.found);
+        let advice = escape::line(&finding.advice);
         print_styled(&format!("{level} {name}: {found}\n        {}", style.dim(&advice)))
     })
 }
@@ -197,11 +208,13 @@ fn certificates(context: &CheckContext) -> Vec<Finding> {
                 continue;
             }
         };
+
         for fields in certificates.iter().filter_map(|certificate| certificate.parse().ok()) {
             let until = fields.validity.not_after;
             if until > now.saturating_add(VALID_MIN) {
                 continue;
             }
+
             let advice = match name {
                 NODE_CERTIFICATE => {
                     "renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`"

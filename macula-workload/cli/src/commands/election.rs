@@ -93,7 +93,11 @@ pub(super) fn run(command: &ElectionCommand) -> Result<(), CommandFailure> {
                 let hint = "  an elected task that fails gives up its election: `macula events --failures` shows why";
                 report(&format!("{elections} a leader"), if rows.is_empty() { hint } else { "" }, &rows)
             })?;
-            if let Some(last) = page.elections.last().filter(|_| page.has_more && !target.json) {
+
+            if page.has_more
+                && !target.json
+                && let Some(last) = page.elections.last()
+            {
                 let last = escape::shell_argument(&last.election);
                 print_stderr(&format!("there are more elections: continue with --after {last}"));
             }
@@ -125,9 +129,11 @@ fn resign(target: &TargetArgs, name: &str, wait: Option<Duration>) -> Result<(),
     let within_ms = wait.map(millis);
     let response = query(target, op::ElectionResign { name: name.to_owned(), within_ms })?;
     let token = response.token.ok_or_else(|| anyhow!("election {name:?} has no leader"))?;
+
     let done = if response.resigned { "has resigned" } else { "was asked to resign" };
     response
         .print(target, |_response| format!("the leader of {name:?} {done}, token {}", token.0))?;
+
     let pending = "the leader has not resigned yet; the request stays in effect";
     ensure(wait.is_none() || response.resigned, pending)
 }
@@ -147,7 +153,8 @@ fn format_campaign_event(event: ElectionEvent) -> String {
 
 /// Returns the message that another cluster has replaced the used one, if that is the event.
 fn replaced(event: &ElectionEvent) -> Option<String> {
-    let (used, found) = (event.used_cluster.as_ref()?, event.found_cluster.as_ref()?);
+    let used = event.used_cluster.as_ref()?;
+    let found = event.found_cluster.as_ref()?;
     Some(format!("cluster {found} has replaced cluster {used}"))
 }
 

@@ -181,8 +181,9 @@ pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
         }
         EntityCommand::Call { entity, request, body, once, within } => {
             let EntityArgs { kind, id, target } = entity;
-            let (body, within_ms) = (argument::json_or_null(body.as_deref())?, millis(within));
-            let call = op::EntityInvoke { kind, id, request, body, once, within_ms };
+            let body = argument::json_or_null(body.as_deref())?;
+            let call =
+                op::EntityInvoke { kind, id, request, body, once, within_ms: millis(within) };
             Ok(print_json(&send(&target, call)?)?)
         }
         EntityCommand::Waiting { kind, after, target } => {
@@ -205,9 +206,11 @@ pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
 fn copied(done: &op::entity::EntityCopyResult) -> String {
     let entities = count(done.entities, "entity", "entities");
     let messages = count(done.messages, "message", "messages");
-    let (from, to) = (&done.from, &done.to);
-    let verdict =
-        format!("copied {entities} and {messages} from {from} to {to}, which is the store now");
+    let verdict = format!(
+        "copied {entities} and {messages} from {} to {}, which is the store now",
+        done.from, done.to
+    );
+
     let advice = "its release cannot be asked: see whether `macula entity list` shows it serving";
     let row = |host| json!({ "unchecked": host, "reason": advice });
     let rows: Vec<_> = done.unchecked_hosts.iter().map(row).collect();
@@ -215,22 +218,24 @@ fn copied(done: &op::entity::EntityCopyResult) -> String {
 }
 
 fn kinds(found: &EntityKindList) -> String {
-    let (mut hosts, mut failing) = (Vec::new(), Vec::new());
+    let mut hosts = Vec::new();
+    let mut failing = Vec::new();
     for status in &found.kinds {
-        let (kind, free) = (&status.kind, status.free_shards);
+        let kind = &status.kind;
         for host in &status.hosts {
             let state = if host.leaving { "drained, or without store" } else { "serving" };
             let name = node_name(&host.node, host.node_name.as_deref());
             hosts.push(json!({
                 "kind": kind, "host": name, "shards": host.shards, "state": state, "version": host.version,
             }));
-            let problem =
-                |reason| json!({ "failing": format!("{kind} on {name}"), "reason": reason });
-            failing.extend(host.problem.as_ref().map(problem));
+            if let Some(reason) = &host.problem {
+                failing.push(json!({ "failing": format!("{kind} on {name}"), "reason": reason }));
+            }
         }
-        hosts.extend(
-            (free > 0).then(|| json!({ "kind": kind, "shards": free, "state": "no owner" })),
-        );
+        if status.free_shards > 0 {
+            hosts.push(json!({ "kind": kind, "shards": status.free_shards, "state": "no owner" }));
+        }
+
         for entity in &status.failing_here {
             failing.push(
                 json!({ "failing": format!("{kind}/{}", entity.id), "reason": entity.reason }),
@@ -241,6 +246,7 @@ fn kinds(found: &EntityKindList) -> String {
         let state = if unhosted.has_work { "no host for its waiting work" } else { "no host" };
         hosts.push(json!({ "kind": unhosted.kind, "state": state }));
     }
+
     let store = found.store.as_deref().unwrap_or_default();
     let verdict = match found.kinds.len() {
         0 => "no node hosts entities".to_owned(),
@@ -276,35 +282,39 @@ fn page(columns: &[&str], rows: &[serde_json::Value], next: Option<&str>) -> Str
 fn stored(entity: &EntityData) -> String {
     let row =
         |waiting: String, due_ms: u64, content: String, failure: Option<&WorkFailureStatus>| {
-            let due = time(failure.map_or(due_ms, |it| it.retry_ms.max(due_ms)) / 1_000);
-            let error = failure.map(|it| {
-                let aside = if it.set_aside { ", set aside" } else { "" };
-                format!("attempt {}{aside}: {}", it.attempts, it.error)
+            let due = time(failure.map_or(due_ms, |failure| failure.retry_ms.max(due_ms)) / 1_000);
+            let error = failure.map(|failure| {
+                let aside = if failure.set_aside { ", set aside" } else { "" };
+                format!("attempt {}{aside}: {}", failure.attempts, failure.error)
             });
             json!({ "waiting": waiting, "due": due, "content": content, "error": error })
         };
-    let reminders = entity.reminders.iter().map(|it| {
-        let waiting = format!("reminder {} ({})", it.name, it.request);
-        row(waiting, it.due_ms, line(&it.body), it.failure.as_ref())
+
+    let reminders = entity.reminders.iter().map(|reminder| {
+        let waiting = format!("reminder {} ({})", reminder.name, reminder.request);
+        row(waiting, reminder.due_ms, line(&reminder.body), reminder.failure.as_ref())
     });
     let expiry =
         entity.expires_ms.map(|at_ms| row("expiry".to_owned(), at_ms, String::new(), None));
+
     // The id of a message ends with its sender.
-    let messages = entity.inbox.iter().map(|it| {
-        let waiting = format!("message {} ({})", it.id, it.request);
-        row(waiting, it.sent_ms, line(&it.body), it.failure.as_ref())
+    let messages = entity.inbox.iter().map(|message| {
+        let waiting = format!("message {} ({})", message.id, message.request);
+        row(waiting, message.sent_ms, line(&message.body), message.failure.as_ref())
     });
     // A node of an earlier release reports only the keys.
     let keys = entity.messages.iter().skip(entity.inbox.len());
     let keys = keys.map(|key| json!({ "waiting": format!("message {key}"), "due": "now" }));
-    let calls = entity
-        .crashed_calls
-        .iter()
-        .map(|it| row(format!("calls ({})", it.request), 0, String::new(), Some(&it.failure)));
+
+    let calls = entity.crashed_calls.iter().map(|call| {
+        row(format!("calls ({})", call.request), 0, String::new(), Some(&call.failure))
+    });
     let rows: Vec<_> = reminders.chain(expiry).chain(messages).chain(keys).chain(calls).collect();
+
     let state =
         if entity.has_default_state { "the default state".to_owned() } else { line(&entity.state) };
     let summary = report(&state, "", &table(&["waiting", "due", "content", "error"], &rows));
-    let problem = Vec::from_iter(entity.problem.as_ref().map(|it| json!({ "problem": it })));
+    let problem =
+        Vec::from_iter(entity.problem.as_ref().map(|problem| json!({ "problem": problem })));
     report(&summary, "", &table(&["problem"], &problem))
 }

@@ -37,8 +37,9 @@ impl EventsArgs {
                 event.get("path").and_then(Value::as_str).and_then(|of| Path::parse(of).ok());
             of_event.is_some_and(|of_event| path.contains(&of_event))
         };
-        string(event, "kind") == "missed"
-            || (self.path.as_ref().is_none_or(is_below) && (!self.failures || is_failure(event)))
+        let is_in_scope = self.path.as_ref().is_none_or(is_below);
+        let is_wanted = !self.failures || is_failure(event);
+        string(event, "kind") == "missed" || (is_in_scope && is_wanted)
     }
 }
 
@@ -55,13 +56,19 @@ pub(super) fn run(args: &EventsArgs) -> Result<(), CommandFailure> {
     if !args.follow {
         return Ok(());
     }
+
     let after = recent.last().map_or(0, |event| number(event, "sequence"));
     let resume = Resume::new(StreamRequest::Node(op::NodeEvents { after: Some(after) }));
     follow(&args.target, resume, None, &|event| {
-        // As JSON, each event is printed.
-        let line = line(event).or_else(|| args.target.json.then(String::new));
-        let line = line.filter(|_line| args.selects(event));
-        Ok(line.map_or(EventDisposition::Silent, EventDisposition::Counted))
+        if !args.selects(event) {
+            return Ok(EventDisposition::Silent);
+        }
+        Ok(match line(event) {
+            Some(line) => EventDisposition::Counted(line),
+            // As JSON, each event is printed.
+            None if args.target.json => EventDisposition::Counted(String::new()),
+            None => EventDisposition::Silent,
+        })
     })
 }
 
@@ -71,6 +78,7 @@ pub(super) fn is_failure(event: &Value) -> bool {
         let is_lost = ["suspected", "gone"].contains(&string(event, "change"));
         return is_lost || event.get("error").is_some() || event.get("what").is_some();
     };
+
     let reason = lifecycle.pointer("/reason/kind").and_then(Value::as_str).unwrap_or_default();
     match string(lifecycle, "change") {
         "exited" | "stopped" => !["normal", "shutdown", "shutdown_with"].contains(&reason),
@@ -119,6 +127,7 @@ fn format_actor_event(event: &Value) -> Option<String> {
     if event.pointer("/what/report").is_some() {
         return None;
     }
+
     let Some(lifecycle) = event.pointer("/what/life") else { return Some(event.to_string()) };
     let change = string(lifecycle, "change").replace('_', " ");
     let delay_ms = lifecycle.get("delay_ms").and_then(Value::as_u64);

@@ -42,14 +42,21 @@ pub(super) fn follow(
     let socket = socket(target)?;
     let mut printer =
         EventPrinter { is_json: target.json, left: count.unwrap_or(u64::MAX), format_event };
-    let (mut is_lost, mut is_refused, mut printed) = (false, false, Ok(()));
+    let mut printed = Ok(());
+    // True once the node has stopped during this command.
+    let mut was_lost = false;
+    let mut has_reported_refusal = false;
+
     loop {
-        let (request, last_id, mut has_begun) = (resume.request(), resume.last_id(), false);
+        let request = resume.request();
+        let last_id = resume.last_id();
+        let mut has_begun = false;
         let mut each = |value: Value| {
             // The first response only describes the stream.
-            if !std::mem::replace(&mut has_begun, true) {
-                if let Some(missed) = resume.on_begin(&value, is_lost) {
-                    let repeated = if is_lost { "the node runs again; " } else { "" };
+            if !has_begun {
+                has_begun = true;
+                if let Some(missed) = resume.on_begin(&value, was_lost) {
+                    let repeated = if was_lost { "the node runs again; " } else { "" };
                     print_stderr(&format!("macula: {repeated}{missed}"));
                 }
                 return true;
@@ -60,12 +67,12 @@ pub(super) fn follow(
         let Err(error) = legacy::follow(&socket, &request, last_id, &mut each) else {
             return Ok(printed?);
         };
+
         // Without a majority the start revision of a watch is unknown.
-        if resume.waits_for_voters()
-            && !has_begun
-            && matches!(error, Error::Failed { .. } | Error::Refused(_))
-        {
-            if !std::mem::replace(&mut is_refused, true) {
+        let is_refused = !has_begun && matches!(error, Error::Failed { .. } | Error::Refused(_));
+        if is_refused && resume.waits_for_voters() {
+            if !has_reported_refusal {
+                has_reported_refusal = true;
                 let error = escape::line(&error.to_string()).into_owned();
                 print_stderr(&format!(
                     "macula: {error}; waiting for a voter that accepts the watch (Ctrl-C to stop)"
@@ -74,16 +81,19 @@ pub(super) fn follow(
             std::thread::sleep(POLL_INTERVAL);
             continue;
         }
-        let has_ended = matches!(error, Error::Ended { .. } | Error::CutOff { .. });
+
+        let has_stopped = has_begun && matches!(error, Error::Ended { .. } | Error::CutOff { .. });
         // A starting node refuses requests that it serves a moment later.
-        let is_restarting = is_lost && !has_begun && !matches!(error, Error::Wrong(_));
-        if !resume.can_resume() || !(is_restarting || has_begun && has_ended) {
+        let is_restarting = was_lost && !has_begun && !matches!(error, Error::Wrong(_));
+        let waits_for_node = resume.can_resume() && (has_stopped || is_restarting);
+        if !waits_for_node {
             return Err(request_failure(target, error));
         }
+
         if has_begun {
             print_stderr("macula: the node has stopped; waiting for its restart (Ctrl-C to stop)");
         }
-        is_lost = true;
+        was_lost = true;
         std::thread::sleep(POLL_INTERVAL);
     }
 }
@@ -99,7 +109,9 @@ struct EventPrinter<'a> {
 impl EventPrinter<'_> {
     fn print(&mut self, resume: &mut Resume, mut value: Value) -> anyhow::Result<()> {
         let mut take = |name| Some(value.as_object_mut()?.remove(name)?.as_str()?.to_owned());
-        let (notice, id) = (take("notice"), take("event_id"));
+        let notice = take("notice");
+        let id = take("event_id");
+
         let reason = escape::line(string(&value, "why"));
         match notice.as_deref() {
             Some("blocked") => {
@@ -118,6 +130,7 @@ impl EventPrinter<'_> {
                 self.event(&value)?;
             }
         }
+
         match id.and_then(|id| resume.on_id(&id)) {
             Some(revision) => {
                 self.line(&json!({ "progress": revision }), &format!("{revision} progress"))

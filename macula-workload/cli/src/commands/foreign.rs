@@ -68,7 +68,7 @@ pub(super) fn equivalent(error: &clap::Error) -> Option<&'static str> {
             let word = word(ContextKind::InvalidSubcommand)?;
             // `macula crdt rm` is no `macula rm`.
             let is_first = std::env::args_os().nth(1).is_some_and(|first| first == word);
-            lookup(COMMANDS, word).filter(|_here| is_first)
+            if is_first { lookup(COMMANDS, word) } else { None }
         }
         ErrorKind::UnknownArgument => {
             let flag = word(ContextKind::InvalidArg)?;

@@ -46,6 +46,7 @@ pub(super) fn open_or_create() -> Result<Option<(PathBuf, bool)>, CommandFailure
         );
         return Ok(None);
     };
+
     let configuration = folder.join(CONFIGURATION);
     let is_new = !configuration.exists();
     if is_new {

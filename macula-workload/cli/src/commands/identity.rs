@@ -137,9 +137,11 @@ fn print_identity(folder: &Path, json: bool) -> anyhow::Result<()> {
         roles: fields.roles,
         realm: realm.map(|(_, fields)| fields.common_name),
     };
+
     if json {
         return print_json(&summary);
     }
+
     // The name of a realm may come from another machine.
     let summary = escaped(&serde_json::to_value(&summary)?);
     let validity = match fields.validity.not_after < realm::now() {
@@ -161,6 +163,7 @@ fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
     let authority = realm::authority(realm_folder, &args.passphrase).context(
         "cannot issue a certificate without the realm's key: name its folder with --authority",
     )?;
+
     let trusted = realm::certificates_in(&folder.join(REALM_CERTIFICATES))?;
     ensure!(
         trusted.contains(authority.certificate()),
@@ -168,15 +171,19 @@ fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
         folder.display(),
         authority.realm()
     );
+
     let old_key = read_key(&folder.join(NODE_KEY))?;
     let (_, X509Fields { roles, validity, serial, .. }) = realm::certificate(folder)?;
     let further = args.roles.iter().filter(|role| !roles.contains(role));
     let roles: Vec<&str> = roles.iter().chain(further).map(String::as_str).collect();
+
     let new_key = args.new_key.then(Keypair::generate).transpose()?;
     let node = new_key.as_ref().unwrap_or(&old_key).node_id();
     let certificate = authority.issue(node, realm::days(args.days), &roles)?;
     issued::issue(realm_folder, &certificate.parse()?)?;
-    let (certificate, old_id) = (certificate.to_pem(), old_key.node_id());
+
+    let certificate = certificate.to_pem();
+    let old_id = old_key.node_id();
     let until = realm::date(validity.not_after);
     let old =
         format!("the old certificate, serial {}, is valid until {until}", issued::hex(&serial));
@@ -192,6 +199,7 @@ fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
             )
         }
     };
+
     let written = write_public(&folder.join(NODE_CERTIFICATE), certificate.as_bytes());
     if let Err(error) = written {
         // The new key is useless without its certificate, so the old key is restored.
@@ -200,6 +208,7 @@ fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
         }
         return Err(error.into());
     }
+
     print_identity(folder, args.json)?;
     print_stderr(&advice);
     Ok(())

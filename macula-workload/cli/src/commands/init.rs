@@ -124,6 +124,7 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
     let plan = plan(args)?;
     let authority = args.authority.as_ref().or(args.join.as_ref()).unwrap_or(&args.directory);
     let files = write(&args.directory, &plan, authority)?;
+
     let node = plan.key.node_id();
     if args.json {
         let summary = serde_json::json!({
@@ -140,31 +141,13 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
         let verdict = format!("created the node {} in {}", plan.name, args.directory.display());
         print(&listing(&verdict, &details))?;
     }
-    let configuration = args.directory.join(CONFIGURATION);
+
     if let Some(other) = &args.join {
-        let (other, configuration) = (other.join(CONFIGURATION), configuration.display());
-        let other = other.display();
-        let hint = match plan.seeds.first() {
-            None => format!(
-                "the node has no seeds and cannot join by itself: {other} has no address with a fixed port. Set transport.listen there, and mesh.seeds in {configuration}"
-            ),
-            Some(seed) if seed.ip().is_loopback() => format!(
-                "the node joins through {seed}, which only this machine can reach. To run the node on another machine, set transport.listen and mesh.seeds in {configuration}"
-            ),
-            Some(seed) => format!(
-                "the node joins through {seed}. Add more seeds to mesh.seeds in {configuration}, so that the node can join when that one is down"
-            ),
-        };
-        print_stderr(&escape::line(&hint));
-        if plan.listen.ip().is_loopback() && plan.seeds.iter().any(|seed| !seed.ip().is_loopback())
-        {
-            print_stderr(&escape::line(&format!(
-                "the node listens on {}, which only this machine can reach: set transport.listen in {configuration}",
-                plan.listen
-            )));
-        }
+        print_join_advice(&plan, &args.directory, other);
     }
-    if let (Some(folder), Some(_new)) = (&args.authority, &plan.realm_key) {
+    if let Some(folder) = &args.authority
+        && plan.realm_key.is_some()
+    {
         let folder = folder.display();
         let hint = format!(
             "the realm's key is in {folder}: keep it off-line, and name it with --authority in `macula init --join` and `macula identity`"
@@ -174,6 +157,7 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
     if let Some(serve_only) = &args.serve_only {
         print_stderr(serve_only.advice().trim_end());
     }
+
     let folder = escape::shell_path(&args.directory);
     let mut hint = format!("start the node with: macula run {folder}");
     if Path::new("Cargo.toml").exists() {
@@ -181,6 +165,33 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
     }
     print_stderr(&escape::line(&hint));
     Ok(())
+}
+
+/// Tells the user how the new node in `folder` reaches the node in the folder `joined`.
+fn print_join_advice(plan: &NodeFolderPlan, folder: &Path, joined: &Path) {
+    let configuration = folder.join(CONFIGURATION).display().to_string();
+    let other = joined.join(CONFIGURATION).display().to_string();
+
+    let hint = match plan.seeds.first() {
+        None => format!(
+            "the node has no seeds and cannot join by itself: {other} has no address with a fixed port. Set transport.listen there, and mesh.seeds in {configuration}"
+        ),
+        Some(seed) if seed.ip().is_loopback() => format!(
+            "the node joins through {seed}, which only this machine can reach. To run the node on another machine, set transport.listen and mesh.seeds in {configuration}"
+        ),
+        Some(seed) => format!(
+            "the node joins through {seed}. Add more seeds to mesh.seeds in {configuration}, so that the node can join when that one is down"
+        ),
+    };
+    print_stderr(&escape::line(&hint));
+
+    let has_remote_seed = plan.seeds.iter().any(|seed| !seed.ip().is_loopback());
+    if plan.listen.ip().is_loopback() && has_remote_seed {
+        print_stderr(&escape::line(&format!(
+            "the node listens on {}, which only this machine can reach: set transport.listen in {configuration}",
+            plan.listen
+        )));
+    }
 }
 
 /// Creates the folder of the first node of a new realm. Without a name, the node is called after its folder.
@@ -215,6 +226,7 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
             folder.display()
         );
     }
+
     let of_node = [NODE_KEY, NODE_CERTIFICATE, CONFIGURATION];
     let mut existing =
         realm::present(&args.directory, &[&of_node[..], &realm::AUTHORITY_FILES].concat());
@@ -222,6 +234,7 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
         existing.extend(realm::present(folder, &realm::AUTHORITY_FILES));
     }
     realm::ensure_none(&existing)?;
+
     let (authority, peer, revoked) = match &args.join {
         None => {
             let valid = realm::days(args.days.max(REALM_DAYS));
@@ -238,10 +251,12 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
             (realm::authority(folder, &args.secret)?, peer(other)?, revoked)
         }
     };
+
     let key = Keypair::generate()?;
     let certificate = authority.issue(key.node_id(), realm::days(args.days), &roles(args))?;
     let node = key.node_id();
     let listen = args.listen.unwrap_or_else(|| free_address(node));
+
     let joins_voters = args.voter && args.join.is_some();
     if joins_voters && peer.is_none() {
         bail!(
@@ -249,6 +264,7 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
             args.join.as_deref().unwrap_or(&args.directory).join(CONFIGURATION).display()
         );
     }
+
     let name = args.name.clone().or_else(|| name_from_folder(&args.directory, peer.as_ref()));
     let name = name.unwrap_or_else(|| format!("node-{}", short(&node.to_string())));
     let configuration = configuration(args, node, &name, listen, peer.as_ref());
@@ -292,6 +308,7 @@ fn free_address(node: NodeId) -> SocketAddr {
     let [first, second, ..] = *node.as_bytes();
     let begin = usize::from(u16::from_be_bytes([first, second])) % PORTS.len();
     let mut ports = PORTS.cycle().skip(begin).take(PORTS.len());
+
     let loopbacks: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
     let ip = loopbacks.into_iter().find(|ip| UdpSocket::bind((*ip, 0)).is_ok());
     let at = |port| SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), port);
@@ -304,6 +321,7 @@ fn peer(folder: &Path) -> anyhow::Result<Option<ExistingNode>> {
     if !file.exists() || !folder.join(NODE_CERTIFICATE).exists() {
         return Ok(None);
     }
+
     let config = Config::load(Some(&file), [], &[])?;
     let configured = match config.mesh.advertise.is_empty() {
         true => config.transport.listen,
@@ -311,9 +329,11 @@ fn peer(folder: &Path) -> anyhow::Result<Option<ExistingNode>> {
     };
     let fixed = configured.into_iter().filter(|at| at.port() != 0);
     let addresses: Vec<SocketAddr> = fixed.map(dial_address).collect();
-    let node = realm::certificate(folder)?.1.node_id;
-    let name = config.node.name;
-    Ok(Some(ExistingNode { node, name, addresses }).filter(|peer| !peer.addresses.is_empty()))
+    let (_, fields) = realm::certificate(folder)?;
+    if addresses.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(ExistingNode { node: fields.node_id, name: config.node.name, addresses }))
 }
 
 /// Returns the address at which this machine can dial a node that listens on `listen`.
@@ -341,7 +361,7 @@ fn node_name(text: &str) -> Result<String, InvalidId> {
 fn name_from_folder(folder: &Path, other: Option<&ExistingNode>) -> Option<String> {
     let name = folder.file_name()?.to_str()?;
     let is_taken = GENERIC_NAMES.contains(&name) || other.is_some_and(|other| other.name == name);
-    node_name(name).ok().filter(|_name| !is_taken)
+    if is_taken { None } else { node_name(name).ok() }
 }
 
 /// Returns the first characters of a node id.
@@ -360,6 +380,7 @@ fn configuration(
         "# Configuration of the node {node}.\n# Missing keys have their defaults: `macula config defaults --main` explains the main ones.\n\n[node]\n# Name of the node in commands and logs, unique in its mesh.\nname = \"{name}\"\n\n[transport]\n# Addresses to listen on. Port 0 selects a free port.\nlisten = [\"{listen}\"]\n\n[tls]\n# Folder of {NODE_KEY}, {NODE_CERTIFICATE} and {REALM_CERTIFICATES}, relative to this file.\ndirectory = \".\"\n\n[mesh]\n# Seeds: addresses of nodes through which this node joins the mesh, such as [\"192.0.2.7:7000\"].\nseeds = [{}]\n",
         quoted(peer.map_or(&[], |peer| &peer.addresses))
     );
+
     if args.join.is_none() {
         text.push_str(
             "\n[consensus]\n# The node is a voter. It founds the Raft cluster, unless a node of its mesh knows of one.\nrole = \"founder\"\n",
@@ -372,6 +393,7 @@ fn configuration(
     if let Some(serve_only) = &args.serve_only {
         text.push_str(&serve_only.section());
     }
+
     text.push_str("\n[admin.anonymous]\n# Without a token, HTTP clients on this machine read only health, metrics and the node's own state.\nreads = \"node\"\n");
     text.push_str("\n# Addresses of other nodes: \"<node id>\" = [\"192.0.2.7:7000\"]\n[peers]\n");
     if let Some(ExistingNode { node, addresses, .. }) = peer {
@@ -401,6 +423,7 @@ fn new_files(folder: &Path, plan: &NodeFolderPlan, authority: &Path) -> Vec<NewF
     };
     let public = |path: &Path, text: &str| write_public(path, text.as_bytes());
     let private = |path: &Path, text: &str| write_private(path, text.as_bytes());
+
     let realm = plan.authority.certificate().to_pem();
     let mut files = vec![file(folder, REALM_CERTIFICATES, public, &realm)];
     files.extend(plan.revoked.iter().map(|lists| file(folder, REVOKED, public, lists)));
@@ -409,6 +432,7 @@ fn new_files(folder: &Path, plan: &NodeFolderPlan, authority: &Path) -> Vec<NewF
         file(folder, CONFIGURATION, private, &plan.configuration),
         file(folder, NODE_KEY, write_secret, &plan.key.to_pem()),
     ]);
+
     if let Some(key) = &plan.realm_key {
         if authority != folder {
             files.push(file(authority, REALM_CERTIFICATES, public, &realm));
@@ -420,16 +444,20 @@ fn new_files(folder: &Path, plan: &NodeFolderPlan, authority: &Path) -> Vec<NewF
 
 /// Writes all files or none, and returns their paths. `authority` is the folder of the realm's key.
 fn write(folder: &Path, plan: &NodeFolderPlan, authority: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let (mut files, mut folders) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut folders = Vec::new();
     let mut create = || -> anyhow::Result<()> {
         for file in new_files(folder, plan, authority) {
             let parent = file.path.parent().unwrap_or(folder);
-            folders.extend(create_private_folder(parent)?.then(|| parent.to_owned()));
+            if create_private_folder(parent)? {
+                folders.push(parent.to_owned());
+            }
             (file.write)(&file.path, &file.text)?;
             files.push(file.path);
         }
         issued::issue(authority, &plan.certificate.parse()?)
     };
+
     let done = create();
     if done.is_err() {
         // Only the files and folders that this call has created are removed.
@@ -437,6 +465,10 @@ fn write(folder: &Path, plan: &NodeFolderPlan, authority: &Path) -> anyhow::Resu
         folders.iter().for_each(|folder| drop(std::fs::remove_dir(folder)));
     }
     done?;
-    files.extend(plan.realm_key.is_some().then(|| authority.join(issued::ISSUED)));
+
+    // In a new realm, the first certificate has also created the ledger.
+    if plan.realm_key.is_some() {
+        files.push(authority.join(issued::ISSUED));
+    }
     Ok(files)
 }

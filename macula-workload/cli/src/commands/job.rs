@@ -134,7 +134,8 @@ pub(super) fn run(command: JobCommand) -> Result<(), CommandFailure> {
             page.print(&target, |page| page.jobs.iter().map(text).collect())
         }
         JobCommand::Add { of: QueueArgs { queue, target }, body, delay, at, key, once, unique } => {
-            let (body, delay_ms) = (argument::json(&body)?, delay.map(millis));
+            let body = argument::json(&body)?;
+            let delay_ms = delay.map(millis);
             let at_ms = at.map(|at| at.as_millisecond().max(0).cast_unsigned());
             let request = op::JobAdd { queue, body, delay_ms, at_ms, key, once, unique };
             query(&target, request)?.print(&target, |job| match job.duplicate {
@@ -172,9 +173,10 @@ fn repair(selection: JobSelection, repair: &str, verb: &str) -> Result<(), Comma
         }
         _ => "",
     };
+
     let done = query(&target, op::JobChange { repair: repair.to_owned(), queue, jobs })?;
-    done.print(&target, |it| {
-        format!("{verb} {} of {}{note}", count(it.count, "job", "jobs"), it.queue)
+    done.print(&target, |done| {
+        format!("{verb} {} of {}{note}", count(done.count, "job", "jobs"), done.queue)
     })
 }
 
@@ -184,14 +186,20 @@ fn pause(args: QueueArgs, paused: bool, verb: &str) -> Result<(), CommandFailure
 }
 
 fn queues(all: &[QueueFields]) -> String {
-    let (mut ticks, mut findings) = (Vec::new(), Vec::new());
+    let mut ticks = Vec::new();
+    let mut findings = Vec::new();
     for queue in all {
-        for it in &queue.schedules {
-            let (of, next) = (&queue.queue, time(it.next_ms / 1_000));
-            ticks.push(json!({ "queue": of, "schedule": it.name, "cron": it.cron, "next": next }));
+        for schedule in &queue.schedules {
+            ticks.push(json!({
+                "queue": queue.queue,
+                "schedule": schedule.name,
+                "cron": schedule.cron,
+                "next": time(schedule.next_ms / 1_000),
+            }));
         }
-        findings.extend(queue.findings.iter().map(|it| json!({ "warning": it.reason })));
+        findings.extend(queue.findings.iter().map(|finding| json!({ "warning": finding.reason })));
     }
+
     let columns = [&["queue", "paused"], &STATES[..], &["done", "backlog_s", "bytes"]].concat();
     let rows: Vec<_> = all.iter().map(queue_row).collect();
     let text = report(&count(all.len(), "queue", "queues"), "", &table(&columns, &rows));
@@ -202,7 +210,7 @@ fn queues(all: &[QueueFields]) -> String {
 /// Returns the cells of a queue. Counts that are unknown stay empty.
 fn queue_row(queue: &QueueFields) -> Value {
     let is_unknown =
-        queue.findings.iter().any(|it| it.kind == FindingKind::QueueUndecodable.name());
+        queue.findings.iter().any(|finding| finding.kind == FindingKind::QueueUndecodable.name());
     if is_unknown { json!({ "queue": queue.queue }) } else { json!(queue) }
 }
 

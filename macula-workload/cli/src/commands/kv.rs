@@ -195,14 +195,15 @@ pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
         }
         KvCommand::Put { key, value, typed, expected, lease, ttl, timed } => {
             let (value, value_hex) = typed::value_fields(new_value(&key, value, typed)?);
-            let (ttl_ms, within_ms) = (ttl.map(millis), timed.within_ms());
+            let ttl_ms = ttl.map(millis);
+            let within_ms = timed.within_ms();
             let request = op::KvPut { key, value, value_hex, expected, lease, ttl_ms, within_ms };
             put(&timed.target, request)
         }
         KvCommand::Delete { key, prefix: true, force, timed, .. } => {
             let request =
                 op::KvDeletePrefix { prefix: key.clone(), force, within_ms: timed.within_ms() };
-            let done = exchange(&timed.target, request, &[])?.0;
+            let (done, _download) = exchange(&timed.target, request, &[])?;
             Response::<KvDeletePrefixResult>::new(done)?.print(&timed.target, |done| {
                 format!("deleted {} with the prefix {key:?}", count(done.deleted, "key", "keys"))
             })
@@ -219,10 +220,12 @@ pub(super) fn run(command: &KvCommand) -> Result<(), CommandFailure> {
             })
         }
         KvCommand::Range { prefix, from, after, keys_only, typed, max, level, timed } => {
-            let (target, within_ms) = (&timed.target, timed.within_ms());
+            let target = &timed.target;
+            let within_ms = timed.within_ms();
             let is_within =
                 after.as_ref().or(from.as_ref()).is_none_or(|key| key.is_empty() || *key >= prefix);
             super::client::ensure_usage(is_within, "the key does not begin with the prefix")?;
+
             let range = op::KvRange {
                 prefix,
                 from,
@@ -261,6 +264,7 @@ fn get(
     if found.is_null() {
         return Err(not_found(target, format!("there is no key {key:?}")));
     }
+
     add_json(&mut found);
     if target.json {
         print_json(&found)?;
@@ -277,8 +281,11 @@ fn get(
 
 /// Returns the bytes that `kv put` stores.
 fn new_value(key: &str, value: Option<String>, is_typed: bool) -> Result<Vec<u8>, CommandFailure> {
+    if is_typed {
+        return typed::encode(value.as_deref().unwrap_or(argument::STDIN));
+    }
+
     let bytes = match value {
-        _ if is_typed => return typed::encode(value.as_deref().unwrap_or(argument::STDIN)),
         Some(value) => {
             argument::note_unread_beside(
                 &value,
@@ -288,7 +295,9 @@ fn new_value(key: &str, value: Option<String>, is_typed: bool) -> Result<Vec<u8>
         }
         None => read_stdin(key)?,
     };
-    if matches!(bytes[..], [b'{' | b'[', ..] | [b'0'..=b'9']) {
+
+    let looks_like_json = matches!(bytes[..], [b'{' | b'[', ..] | [b'0'..=b'9']);
+    if looks_like_json {
         print_stderr(
             "note: stored as text. Typed maps of programs read only values written with --typed.",
         );
@@ -333,22 +342,24 @@ fn print_page(
     mut found: Value,
 ) -> Result<(), CommandFailure> {
     add_json(&mut found);
-    match (target.json, keys_only) {
-        (false, true) => {
-            for item in list(&found, "items") {
-                print(&escape::line(&text(item, "key")))?;
-            }
+    if keys_only && !target.json {
+        for item in list(&found, "items") {
+            print(&escape::line(&text(item, "key")))?;
         }
-        _ => print_response(target, &found, |found| {
+    } else {
+        print_response(target, &found, |found| {
             let keys = count(list(found, "items").len(), "key", "keys");
-            // Values may be long.
+            // Values may be long, so their column is the last one.
             let columns = ["key", "modified", "version", "lease", "value"];
             let rows: Vec<Value> = list(found, "items").iter().map(row).collect();
             let verdict = format!("{keys} at revision {}", field(found, "revision"));
             report(&verdict, "", &table(&columns, &rows))
-        })?,
+        })?;
     }
-    if let Some(last) = found.get("next_after").and_then(Value::as_str).filter(|_| !target.json) {
+
+    if !target.json
+        && let Some(last) = found.get("next_after").and_then(Value::as_str)
+    {
         print_stderr(&format!(
             "there are more keys: continue with --after {}",
             escape::shell_argument(last)
@@ -358,7 +369,8 @@ fn print_page(
 }
 
 fn put(target: &TargetArgs, request: op::KvPut) -> Result<(), CommandFailure> {
-    let (key, expected) = (request.key.clone(), request.expected);
+    let key = request.key.clone();
+    let expected = request.expected;
     let done = query(target, request)?;
     let conflict = (!done.done).then(|| describe_conflict(&key, expected, done.modified));
     done.print_unless(conflict, target, |done| {

@@ -106,6 +106,7 @@ pub(super) fn peers(target: &TargetArgs) -> Result<(), CommandFailure> {
         let verdict = format!("{others} in the mesh, {connected} connected");
         report(&verdict, &found.details(&facts), &found.table("peers", &columns))
     })?;
+
     if found.known == Some(false) {
         print_stderr("macula: the node has not joined its mesh yet, so the list may be incomplete");
     }
@@ -174,6 +175,7 @@ fn dht_get(record: DhtNameArgs, target: &TargetArgs) -> Result<(), CommandFailur
     let missing = format!("no value is stored under {:?}", record.name);
     let mut found = send(target, op::DhtGet { space: record.space, name: record.name })?;
     add_json(&mut found);
+
     let is_found = found.get("found").and_then(Value::as_bool) == Some(true);
     if target.json || is_found {
         print_response(target, &found, |found| {

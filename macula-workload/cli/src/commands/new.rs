@@ -112,6 +112,7 @@ pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
         (None, None) => LibrarySource::of_this_build(),
     };
     let source = source.map_err(CommandFailure::Usage)?;
+
     let exists = format!("nothing was created: {} exists", args.folder.display());
     ensure(args.folder.symlink_metadata().is_err(), exists)?;
     if let Err(error) = create(&args.folder, name, &source, template) {
@@ -119,6 +120,7 @@ pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
         drop(std::fs::remove_dir_all(&args.folder));
         return Err(CommandFailure::Runtime(error.context("nothing was created")));
     }
+
     if args.json {
         let files: Vec<PathBuf> =
             template.files.iter().map(|(path, _)| args.folder.join(path)).collect();
@@ -134,6 +136,7 @@ pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
         let verdict = format!("created the project {name} in {}", args.folder.display());
         print(&listing(&verdict, &details))?;
     }
+
     let folder = escape::shell_path(&args.folder);
     print_stderr(&escape::line(&format!("continue with: cd {folder} && cargo test && cargo run")));
     Ok(())
@@ -148,6 +151,7 @@ fn project_name<'a>(folder: &'a Path, template: &ProjectTemplate) -> anyhow::Res
             "{name:?} is not a name for a cargo project: use a letter, and then letters, digits, - and _"
         );
     }
+
     let added = template.dependencies.lines().filter_map(|line| line.split(' ').next());
     if RESERVED.split(' ').chain(added).any(|word| crate_name(word) == crate_name(name)) {
         bail!("{name:?} has a meaning of its own in a cargo project: use another name");

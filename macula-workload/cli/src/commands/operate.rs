@@ -84,13 +84,14 @@ fn findings(status: &NodeStatus, has_loss: bool) -> String {
         format!("{level}: {subsystem}: {reason}\n  {remedy}").trim_end().to_owned()
     };
     let problems = status.findings.iter().map(|finding| line("not ready", finding));
+    // The caller describes a loss of voters in a paragraph of its own.
     let warnings = status.warnings.iter().filter(|warning| !(has_loss && is_voter_loss(warning)));
     problems.chain(warnings.map(|warning| line("warning", warning))).collect::<Vec<_>>().join("\n")
 }
 
 /// Describes a feature, with the reason why it is not active.
 fn describe_feature(FeatureStatus { feature, state, waiting_for }: &FeatureStatus) -> String {
-    let nodes = waiting_for.iter().map(|it| node_name(&it.node, it.node_name.as_deref()));
+    let nodes = waiting_for.iter().map(|peer| node_name(&peer.node, peer.node_name.as_deref()));
     match state.as_str() {
         "held" => format!("{feature} (held back)"),
         "waiting" => format!("{feature} (waits for {})", nodes.collect::<Vec<_>>().join(" and ")),
@@ -101,8 +102,10 @@ fn describe_feature(FeatureStatus { feature, state, waiting_for }: &FeatureStatu
 fn format_status(status: &Response<NodeStatus>) -> String {
     let name = node_name(&status.node, status.node_name.as_deref());
     let up = span(Duration::from_secs(status.up_s));
-    let leader = status.leader.as_ref().map(|it| node_name(&it.node, it.node_name.as_deref()));
+    let leader =
+        status.leader.as_ref().map(|leader| node_name(&leader.node, leader.node_name.as_deref()));
     let leader = leader.map(|leader| format!(", leader {leader}")).unwrap_or_default();
+
     let loss = VoterLoss::of(status);
     let state = match (status.ready, &loss) {
         (true, None) => "ready".to_owned(),
@@ -110,15 +113,18 @@ fn format_status(status: &Response<NodeStatus>) -> String {
         (false, None) => "not ready".to_owned(),
         (false, Some(loss)) => format!("not ready, and {}", loss.headline),
     };
+
     let others = count(status.members, "other node", "other nodes");
     let links = count(status.connections, "connection", "connections");
     let verdict = format!("{name} is {state}: {others}, {links}{leader}, up {up}");
+
     let features: Vec<_> = status.features.iter().map(describe_feature).collect();
     let mut facts = status.json.as_object().cloned().unwrap_or_default();
     facts.insert("features".to_owned(), (!features.is_empty()).then(|| features.join(", ")).into());
     let names = ["node", "version", "features", "listening", "endpoint", "clocks"];
     let shown =
         report(&verdict, &details(&facts.into(), &names), &findings(status, loss.is_some()));
+
     let Some(VoterLoss { headline, details, advice, .. }) = loss else { return shown };
     format!("{shown}\n\n{headline}: {details}\n  {advice}")
 }
@@ -127,7 +133,8 @@ fn format_status(status: &Response<NodeStatus>) -> String {
 pub(super) fn status(target: &TargetArgs) -> Result<(), CommandFailure> {
     let status = query(target, op::Status {})?;
     status.print(target, format_status)?;
-    let problems = status.findings.iter().map(|it| format!("{}: {}", it.subsystem, it.reason));
+    let problems =
+        status.findings.iter().map(|finding| format!("{}: {}", finding.subsystem, finding.reason));
     ensure(status.ready, problems.collect::<Vec<_>>().join("; "))
 }
 
@@ -144,8 +151,11 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
         let path = args.path.clone().unwrap_or_default();
         let missing = format!("no actor has the path {path}: `macula tree` lists the paths");
         let tree = root.find(&path).ok_or_else(|| not_found(&args.target, missing))?;
-        let policy =
-            args.path.as_ref().map(|path| policy(&args.target, path)).transpose()?.flatten();
+        let policy = match &args.path {
+            Some(path) => policy(&args.target, path)?,
+            None => None,
+        };
+
         if args.target.json {
             let mut json = serde_json::json!(tree);
             if let (Some(fields), Some(policy)) = (json.as_object_mut(), policy) {
@@ -159,9 +169,12 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
             print_styled(&style.tree(tree, args.all))?;
             if let Some(policy) = policy {
                 let columns = ["key", "value", "source"];
-                policy.print(&args.target, |it| format!("\n{}", it.table("policy", &columns)))?;
+                policy.print(&args.target, |policy| {
+                    format!("\n{}", policy.table("policy", &columns))
+                })?;
             }
         }
+
         if !args.watch {
             return Ok(());
         }
@@ -195,10 +208,12 @@ pub(super) fn drain(args: &DrainArgs) -> Result<(), CommandFailure> {
     if args.cancel {
         return cancel_drain(&args.target);
     }
+
     let request = op::Drain { within_ms: millis(args.within), force: args.force.force };
     let done = send_optional(&args.target, request.into(), &["force"])?;
     let done = Response::<DrainResult>::new(done)?;
-    let is_complete = (done.calls, done.messages) == (0, 0);
+
+    let is_complete = done.calls == 0 && done.messages == 0;
     done.print(&args.target, |done| match is_complete {
         true => "the node accepts no new calls, and can be stopped".to_owned(),
         false => format!("the node accepts no new calls; unfinished: {}", unfinished(done)),
@@ -216,7 +231,8 @@ fn unfinished(DrainResult { calls, messages, holds, .. }: &DrainResult) -> Strin
 }
 
 fn cancel_drain(target: &TargetArgs) -> Result<(), CommandFailure> {
-    let done = Response::<CancelledDrain>::new(exchange(target, op::CancelDrain {}, &[])?.0)?;
+    let (response, _download) = exchange(target, op::CancelDrain {}, &[])?;
+    let done = Response::<CancelledDrain>::new(response)?;
     let text =
         if done.cancelled { "the node takes work again" } else { "the node was not drained" };
     done.print(target, |_done| text.to_owned())
@@ -234,9 +250,11 @@ pub(super) fn console(target: &TargetArgs) -> Result<(), CommandFailure> {
     let status = query(target, op::Status {})?;
     let missing = "this node has no admin endpoint: set admin.listen, and restart the node";
     let endpoint = status.endpoint.as_deref().context(missing)?;
+
     let plain = endpoint.strip_prefix("http://").and_then(|address| address.parse().ok());
     let reason = "the admin endpoint of this node serves only metrics and probes: set admin.certificate and admin.key, or a loopback address as admin.listen";
     ensure(plain.is_none_or(|address: SocketAddr| address.ip().is_loopback()), reason)?;
+
     let config = load(Some(&target.configuration()?), &[])?;
     let token = config.admin_token_file().and_then(|path| macula_core::text::read(&path).ok());
     let token = token.map(|token| format!("#token={}", token.trim())).unwrap_or_default();

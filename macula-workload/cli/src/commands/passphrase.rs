@@ -37,6 +37,7 @@ impl PassphraseArgs {
         if stored.is_some() || !is_wanted {
             return Ok(stored);
         }
+
         let first = prompt_for("new passphrase of the realm's key: ")?;
         ensure!(
             prompt_for("the same passphrase again: ")? == first,
@@ -54,6 +55,7 @@ impl PassphraseArgs {
             .map(|value| Zeroizing::new(unmarked(&value).to_owned()))
             .filter(|value| !value.is_empty());
         let Some(path) = &self.passphrase_file else { return Ok(variable) };
+
         // The error omits the path, which may be the passphrase itself.
         path.metadata().context("cannot find the file of --passphrase-file")?;
         let text = read_secret(path)?;

@@ -130,6 +130,7 @@ pub(super) fn run(command: &RaftCommand) -> Result<(), CommandFailure> {
     if let RaftCommand::Recover { yes, target } = command {
         confirm(target, *yes)?;
     }
+
     let (target, request, done) = command.clone().into_request();
     let status = Response::<ClusterStatus>::new(send_optional(&target, request, &["force"])?)?;
     status.print(&target, |status| format!("{done}{}", format_status(status)))?;
@@ -154,6 +155,7 @@ fn format_status(status: &Response<ClusterStatus>) -> String {
             "This voter is in no cluster yet: `macula status` shows what it waits for.".to_owned()
         }
     };
+
     let columns = [
         "node",
         "life",
@@ -171,6 +173,7 @@ fn format_status(status: &Response<ClusterStatus>) -> String {
     if status.other_clusters.is_empty() {
         return status_text;
     }
+
     let clusters = count(status.other_clusters.len(), "node belongs", "nodes belong");
     let split = format!(
         "THERE IS ANOTHER CLUSTER IN THIS REALM, with keys and values of its own: {clusters} to it"
@@ -208,6 +211,7 @@ fn confirm(target: &TargetArgs, yes: bool) -> Result<(), CommandFailure> {
         "{last_contact} Acknowledged writes that only the lost voters have WILL BE LOST.\nThis node cannot tell lost voters from those that are cut off from it or refuse it. Make sure on their machines that no other voter runs, or there will be two clusters.\n{}\n\n{voters}\n",
         plan.details(&["group", "last_term", "last_index", "applied"])
     );
+
     if yes {
         // The output is a single JSON object: the status afterwards.
         return if target.json { Ok(()) } else { Ok(print(&summary)?) };
@@ -217,6 +221,7 @@ fn confirm(target: &TargetArgs, yes: bool) -> Result<(), CommandFailure> {
         let reason = "nothing was changed: add --yes to continue with this voter alone";
         return Err(CommandFailure::Usage(anyhow::anyhow!(reason)));
     }
+
     print(&format!("{summary}\nType `yes` to continue with this voter alone:"))?;
     let mut input = String::new();
     std::io::stdin().read_line(&mut input).context("cannot read the confirmation")?;

@@ -50,12 +50,14 @@ pub(super) fn authority(folder: &Path, passphrase: &PassphraseArgs) -> anyhow::R
             path.display()
         );
     }
+
     let text = read_secret(&path)?;
     let key = match is_encrypted(&text) {
         true => decrypt(&text, &passphrase.existing(&path)?),
         false => Keypair::from_pem(&text),
     };
     let key = key.with_context(|| format!("nothing changed: {}", path.display()))?;
+
     let certificate = read_public(&folder.join(REALM_CERTIFICATES))?;
     Authority::with_certificate(&certificate, key)
         .with_context(|| format!("cannot load the realm in {}", folder.display()))

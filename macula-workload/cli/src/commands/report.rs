@@ -160,16 +160,20 @@ pub(in crate::commands) fn table(columns: &[&str], rows: &[Value]) -> String {
     if rows.is_empty() {
         return String::new();
     }
+
     let has_names = rows.iter().any(|row| row.get("node_name").is_some());
     let names = |column: &str| (has_names && column == "node").then_some("node_name");
     let columns: Vec<&str> =
         columns.iter().flat_map(|column| names(column).into_iter().chain([*column])).collect();
+
     let heads = columns.iter().map(|column| title(column).to_uppercase()).collect();
     let cells = rows.iter().map(|row| columns.iter().map(|column| field(row, column)).collect());
     let lines: Vec<Vec<String>> = std::iter::once(heads).chain(cells).collect();
+
     let len = |cell: &String| cell.chars().count();
     let width = |at: usize| lines.iter().filter_map(|line| line.get(at)).map(len).max();
     let widths: Vec<usize> = (0..columns.len()).map(|at| width(at).unwrap_or(0)).collect();
+
     let line = |line: &Vec<String>| {
         let cells = line.iter().zip(&widths).map(|(cell, width)| padded(cell, *width));
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()

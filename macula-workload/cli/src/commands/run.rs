@@ -31,10 +31,12 @@ pub(super) fn run(args: &RunArgs) -> Result<(), CommandFailure> {
     for warning in config.warnings() {
         tracing::warn!("{warning}");
     }
+
     if args.check {
         validate(&config)?;
         return Ok(print("the configuration is valid")?);
     }
+
     let mut args = args.clone();
     let has_no_identity = args.config.is_none() && config.tls == Tls::default();
     if has_no_identity && let Some((path, is_new)) = home::open_or_create()? {
@@ -46,6 +48,7 @@ pub(super) fn run(args: &RunArgs) -> Result<(), CommandFailure> {
     if let Some(warning) = realm_key_warning(&config.tls) {
         tracing::warn!("{warning}");
     }
+
     let runtime = runtime()?;
     let done = runtime.block_on(serve(config, &args));
     // A thread may wait for a name server or a disk that hangs.
@@ -57,7 +60,8 @@ pub(super) fn run(args: &RunArgs) -> Result<(), CommandFailure> {
 fn realm_key_warning(tls: &Tls) -> Option<String> {
     let folder = tls.directory.as_ref()?;
     let key = realm::present(folder, &[REALM_KEY]).pop()?;
-    let (key, folder) = (key.display(), escape::shell_path(folder));
+    let key = key.display();
+    let folder = escape::shell_path(folder);
     Some(format!(
         "the realm's key {key} is in the folder of this node: a stolen disk or backup of this machine is enough to create nodes with any role. Move the key to another place with: macula identity move-authority --dir {folder} --authority DIR"
     ))
@@ -80,7 +84,9 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
     let is_reachable =
         !config.transport.listen.is_empty() || config.relay.uses != relay::ClientMode::Never;
     let has_seeds = !config.mesh.bootstrap.seeds.is_empty();
-    let (file, sets) = (args.config.as_deref().map(realm::configuration_in), args.sets.clone());
+
+    let file = args.config.as_deref().map(realm::configuration_in);
+    let sets = args.sets.clone();
     let reload = move || Config::load(file.as_deref(), super::text_variables(), &sets);
     let builder = Node::builder().config(config).reload_with(reload).handle_signals();
     let builder = if serves { builder.workload(ping) } else { builder };
@@ -91,6 +97,7 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
         }
         started => started.map_err(super::start_failure)?,
     };
+
     if serves {
         ping::serve(&node, &handle)?;
     }
@@ -106,6 +113,7 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
     if args.serve_bench_calls {
         macula_bench::serve_calls(&node).await.map_err(anyhow::Error::from)?;
     }
+
     if !is_reachable {
         tracing::warn!(
             "the node has no listen address and no relay: only nodes that this node connects to can call its services"
@@ -115,9 +123,11 @@ async fn serve(config: Config, args: &RunArgs) -> Result<(), CommandFailure> {
     let events = node.events();
     let printed =
         tokio::task::spawn_blocking(move || if json { print_events(events) } else { Ok(()) });
+
     let done = node.run_until_signal().await;
     alone.abort();
     drop(node);
+
     // After the end of the tree no more events come, and the last ones are still printed. A tree
     // that did not stop in time may send more, and its output is cut off.
     if matches!(done, Ok(()) | Err(RunError::Ended(_))) {

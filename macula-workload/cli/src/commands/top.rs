@@ -35,21 +35,24 @@ const SIBLINGS_SHOWN_MAX: usize = 3;
 /// A rate, made of a metric that only grows.
 struct CounterRate {
     title: &'static str,
-    /// The metric, and a label that it has to have.
-    metric: (&'static str, &'static str),
+    metric: &'static str,
+    /// Text that the labels of a counted line contain. An empty text selects all lines.
+    label: &'static str,
+    /// Total of the last sample, and its time.
     last: Option<(f64, Instant)>,
     /// The latest first.
     values: VecDeque<u64>,
 }
 
 impl CounterRate {
-    const fn new(title: &'static str, metric: (&'static str, &'static str)) -> Self {
-        Self { title, metric, last: None, values: VecDeque::new() }
+    const fn new(title: &'static str, metric: &'static str, label: &'static str) -> Self {
+        Self { title, metric, label, last: None, values: VecDeque::new() }
     }
 
     fn take(&mut self, metrics: &str, now: Instant) {
-        let total = sum(metrics, self.metric);
+        let total = sum(metrics, self.metric, self.label);
         let last = self.last.replace((total, now));
+        // A lower total means that the counter has begun again, so it gives no rate.
         if let Some((before, at)) = last.filter(|(before, _)| *before <= total) {
             let seconds = now.saturating_duration_since(at).as_secs_f64();
             let rate = if seconds > 0.0 { (total - before) / seconds } else { 0.0 };
@@ -69,7 +72,7 @@ const fn rounded(rate: f64) -> u64 {
 }
 
 /// Returns the sum of a metric over its labels.
-fn sum(metrics: &str, (name, label): (&str, &str)) -> f64 {
+fn sum(metrics: &str, name: &str, label: &str) -> f64 {
     let lines = metrics.lines().filter_map(|line| line.strip_prefix(name));
     let own = lines.filter(|rest| rest.starts_with([' ', '{']) && rest.contains(label));
     own.filter_map(|rest| rest.rsplit(' ').next()?.parse::<f64>().ok()).sum()
@@ -86,15 +89,16 @@ struct LastResponses {
 
 pub(super) fn run(target: &TargetArgs) -> Result<(), CommandFailure> {
     let mut rates = [
-        CounterRate::new("outgoing calls", ("macula_remote_calls_total", "")),
-        CounterRate::new("incoming calls", ("macula_remote_questions_total", "")),
-        CounterRate::new("messages delivered", ("macula_pubsub_copies_total", "delivered")),
-        CounterRate::new("key-value requests", ("macula_kv_requests_total", "")),
+        CounterRate::new("outgoing calls", "macula_remote_calls_total", ""),
+        CounterRate::new("incoming calls", "macula_remote_questions_total", ""),
+        CounterRate::new("messages delivered", "macula_pubsub_copies_total", "delivered"),
+        CounterRate::new("key-value requests", "macula_kv_requests_total", ""),
     ];
     // Before the terminal is taken: an error is printed as everywhere.
     let mut responses = poll_node(target, &mut rates)?;
     let reason = "`macula top` needs a terminal: use `macula status`, `macula tree` and `macula events` in scripts";
     ensure_usage(is_terminal() && std::io::stdin().is_terminal(), reason)?;
+
     let terminal = Terminal::take()?;
     loop {
         terminal.draw(&draw(terminal.size(), &responses, &rates))?;
@@ -113,6 +117,7 @@ fn poll_node(
     let MetricsText { text } = read(&send(op::Metrics {}.into())?)?;
     let now = TokioClock.now();
     rates.iter_mut().for_each(|rate| rate.take(text.as_deref().unwrap_or_default(), now));
+
     Ok(LastResponses {
         status: read(&send(op::Status {}.into())?)?,
         peers: read(&send(op::Peers {}.into())?)?,
@@ -128,12 +133,15 @@ fn draw(
     responses: &LastResponses,
     rates: &[CounterRate],
 ) -> Vec<StyledRow> {
+    // A column separates panels side by side. The header and the footer take a row each.
     let series = width.saturating_sub(3) / 4;
     let half = width.saturating_sub(1) / 2;
     let middle = height.saturating_sub(SERIES_HEIGHT + 2) / 2;
     let below = height.saturating_sub(SERIES_HEIGHT + 2 + middle);
+
     let latest = list(&responses.events, "events").iter().rev().filter_map(line).take(below);
     let latest = latest.map(|event| StyledRow::new(Style::PLAIN, event)).collect();
+
     let mut rows = vec![header(&responses.status)];
     rows.extend(side_by_side(rates.iter().map(|rate| draw_rate(rate, series)).collect()));
     rows.extend(side_by_side(vec![
@@ -176,6 +184,7 @@ fn draw_actors(tree: Option<&TreeNode>, width: usize, height: usize) -> Vec<Styl
     let count = all.len();
     all.retain(|node| node.state != ChildState::Running || node.restarts > 0);
     all.sort_by_key(|node| (node.state == ChildState::Running, std::cmp::Reverse(node.restarts)));
+
     // The two columns without a width share the rest.
     let path_width = (width.saturating_sub(22) / 2).saturating_sub(1);
     let row = |style, texts: [&str; 4]| {
@@ -195,24 +204,24 @@ fn draw_actors(tree: Option<&TreeNode>, width: usize, height: usize) -> Vec<Styl
 /// state share one row, so that they hide no other actor.
 fn fold_siblings<'a>(actors: &[&'a TreeNode]) -> Vec<(String, &'a TreeNode, u64)> {
     let group_of = |node: &'a TreeNode| {
-        (
-            node.path.as_str().rsplit_once('/').unwrap_or_default().0,
-            node.state == ChildState::Running,
-        )
+        let (parent, _name) = node.path.as_str().rsplit_once('/').unwrap_or_default();
+        (parent, node.state == ChildState::Running)
     };
     let mut groups: BTreeMap<_, Vec<&TreeNode>> = BTreeMap::new();
     actors.iter().for_each(|node| groups.entry(group_of(node)).or_default().push(node));
+
     let row = |node: &&'a TreeNode| {
-        let (key @ (parent, _), siblings) = (group_of(node), groups.get(&group_of(node))?);
+        let key @ (parent, _) = group_of(node);
+        let siblings = groups.get(&key)?;
         if siblings.len() <= SIBLINGS_SHOWN_MAX {
             return Some((node.path.to_string(), *node, node.restarts));
         }
-        let row = (
-            format!("{parent}/* ({})", siblings.len()),
-            *node,
-            siblings.iter().map(|node| node.restarts).sum(),
-        );
-        groups.remove(&key).map(|_folded| row)
+
+        let path = format!("{parent}/* ({})", siblings.len());
+        let restarts = siblings.iter().map(|node| node.restarts).sum();
+        // The later siblings find no group, and so get no row.
+        groups.remove(&key);
+        Some((path, *node, restarts))
     };
     actors.iter().filter_map(row).collect()
 }
@@ -223,7 +232,8 @@ fn collect<'a>(node: &'a TreeNode, all: &mut Vec<&'a TreeNode>) {
 }
 
 fn draw_members(responses: &LastResponses, width: usize, height: usize) -> Vec<StyledRow> {
-    let (links, members) = (&responses.connections.connections, &responses.peers.peers);
+    let links = &responses.connections.connections;
+    let members = &responses.peers.peers;
     let row = |style, texts: [&str; 4]| {
         cells(style, texts, [None, Some(10), Some(14), Some(10)], width.saturating_sub(2))
     };
@@ -263,7 +273,7 @@ mod tests {
 
     #[test]
     fn rate_is_growth_per_second_and_skips_reset_of_counter() {
-        let (mut rate, start) = (CounterRate::new("a", ("a_total", "")), TokioClock.now());
+        let (mut rate, start) = (CounterRate::new("a", "a_total", ""), TokioClock.now());
         for (second, total) in [(0, 100), (2, 117), (3, 1), (3, 2), (5, 8)] {
             rate.take(&format!("a_total {total}"), start + Duration::from_secs(second));
         }
@@ -293,8 +303,8 @@ mod tests {
     #[test]
     fn sum_adds_a_metric_over_its_labels() {
         let metrics = "# HELP a_total x\na_total{outcome=\"ok\"} 3\na_total{outcome=\"failed\"} 4\na_total_more 9\nb 1\n";
-        assert!((sum(metrics, ("a_total", "")) - 7.0).abs() < f64::EPSILON);
-        assert!((sum(metrics, ("a_total", "failed")) - 4.0).abs() < f64::EPSILON);
-        assert!((sum(metrics, ("b", "")) - 1.0).abs() < f64::EPSILON);
+        assert!((sum(metrics, "a_total", "") - 7.0).abs() < f64::EPSILON);
+        assert!((sum(metrics, "a_total", "failed") - 4.0).abs() < f64::EPSILON);
+        assert!((sum(metrics, "b", "") - 1.0).abs() < f64::EPSILON);
     }
 }

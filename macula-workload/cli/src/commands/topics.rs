@@ -84,21 +84,24 @@ pub(super) struct SubArgs {
 }
 
 pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
-    let PubArgs { at_least_once, retain, keep, target, .. } = args;
+    let PubArgs { at_least_once, retain, keep, ref target, .. } = *args;
     // With -t the first positional argument is the message.
     let (topic, value, extra) = match &args.topic_flag {
         Some(topic) => (Some(topic), args.topic.as_ref(), args.value.as_ref()),
         None => (args.topic.as_ref(), args.value.as_ref(), None),
     };
-    let extra = extra.or_else(|| value.filter(|_value| args.message.is_some()));
+    // With -m, a positional message is one too many.
+    let extra = if args.message.is_some() { extra.or(value) } else { extra };
     if let Some(extra) = extra {
         return Err(CommandFailure::Usage(anyhow::anyhow!(
             "unexpected second message {extra:?}: put a message with spaces in quotation marks"
         )));
     }
+
     let topic = topic.cloned().unwrap_or_default();
     refuse_foreign(&topic)?;
     let has_slash = topic.contains('/');
+
     let value = match args.message.as_ref().or(value) {
         value if args.typed => typed::encode(value.map_or(argument::STDIN, String::as_str))?,
         Some(value) => {
@@ -108,20 +111,21 @@ pub(super) fn publish(args: &PubArgs) -> Result<(), CommandFailure> {
             );
             unambiguous(value).into()
         }
-        None => read_stdin(*retain)?.into(),
+        None => read_stdin(retain)?.into(),
     };
-    let (at_least_once, retain, keep) = (*at_least_once, *retain, *keep);
     let retained = match (retain, value.is_empty()) {
         (false, _) => "",
         (true, false) => ", and retained",
         (true, true) => ", and the retained value deleted",
     };
+
     let (value, value_hex) = typed::value_fields(value);
     let request = op::Publish { topic, value, value_hex, at_least_once, retain, keep };
     let published = Response::<PublishResult>::new(match request.value_hex {
         None => send(target, request)?,
         Some(_) => exchange(target, request, &[])?.0,
     })?;
+
     published.print(target, |published| {
         let reached = match published.delivered {
             Some(all) => format!("delivered to {}", count(all, "subscriber", "subscribers")),
@@ -204,6 +208,7 @@ fn line(response: &Value) -> String {
         Some(missed) if missed == 0 => format!("{topic} may have missed messages"),
         Some(missed) => format!("{topic} missed {missed}"),
         None => match text(response, "value") {
+            // `unambiguous` has added the space.
             digit if matches!(digit.as_bytes(), [b'0'..=b'9', b' ']) => {
                 format!("{topic} {}", digit.trim_end())
             }

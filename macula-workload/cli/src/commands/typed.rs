@@ -62,11 +62,12 @@ pub(super) fn add_json(response: &mut Value) {
         Value::Array(all) => all.iter_mut().for_each(add_json),
         Value::Object(fields) => {
             let is_text = fields.get("value").is_some_and(Value::is_string);
-            let hex = fields.get(HEX).and_then(Value::as_str).filter(|_hex| !is_text);
+            let hex = if is_text { None } else { fields.get(HEX).and_then(Value::as_str) };
             let bytes = hex.and_then(|hex| HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).ok());
             if let Some(value) = bytes.and_then(|bytes| decode(&bytes)) {
                 fields.entry(JSON).or_insert(value);
             }
+
             let own = fields.iter_mut().filter(|(name, _)| *name != JSON);
             own.for_each(|(_, value)| add_json(value));
         }

@@ -26,11 +26,16 @@ impl VoterLoss {
     /// Reads the loss from the status of a node. Returns `None` if all voters respond, or if that is not known.
     pub(super) fn of(status: &NodeStatus) -> Option<Self> {
         // A node whose certificate is refused knows nothing of the voters.
-        let is_refused = status.findings.iter().any(|it| it.kind.starts_with("certificate_"));
-        let voters = status.voters.as_ref().filter(|_voters| !is_refused)?;
-        let VoterSummary { total, responding, required, lost } = voters;
+        let is_refused =
+            status.findings.iter().any(|finding| finding.kind.starts_with("certificate_"));
+        if is_refused {
+            return None;
+        }
+
+        let VoterSummary { total, responding, required, lost } = status.voters.as_ref()?;
         let name = |voter: &SilentVoter| node_name(&voter.node, voter.node_name.as_deref());
         let first = name(lost.first()?);
+
         let verb = if lost.len() == 1 { "does" } else { "do" };
         let headline = format!("{} of {total} voters {verb} not respond", lost.len());
         let named = lost.iter().map(|voter| match voter.silent_s.map(Duration::from_secs) {
@@ -38,7 +43,9 @@ impl VoterLoss {
             None => name(voter),
         });
         let named = named.collect::<Vec<_>>().join(", ");
-        let has_leader = status.leader.is_some() || lost.iter().any(|it| it.silent_s.is_some());
+
+        let has_leader =
+            status.leader.is_some() || lost.iter().any(|voter| voter.silent_s.is_some());
         let meaning = match responding.checked_sub(*required) {
             Some(_) if !has_leader => "the others report no leader".to_owned(),
             Some(0) => "if another voter fails, writes fail too".to_owned(),
@@ -48,6 +55,7 @@ impl VoterLoss {
                 format!("writes fail until {} back", count(missing, "voter is", "voters are"))
             }
         };
+
         let has_majority = responding >= required;
         let start = format!("start the node {first}, or see `macula status` there if it runs");
         let advice = match (has_majority, has_leader) {

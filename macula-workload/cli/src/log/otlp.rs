@@ -46,10 +46,12 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
     let is_disabled =
-        variable("OTEL_SDK_DISABLED").is_some_and(|is| is.eq_ignore_ascii_case("true"));
-    let Some((name, endpoint)) = exporter_variable("ENDPOINT").filter(|_| !is_disabled) else {
+        variable("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    if is_disabled {
         return Ok(None);
-    };
+    }
+    let Some((name, endpoint)) = exporter_variable("ENDPOINT") else { return Ok(None) };
+
     // The exporter panics without its thread.
     check_thread_limit(0).context("cannot export traces")?;
     let client = client::http_client(&endpoint).context("cannot export traces")?;
@@ -60,6 +62,7 @@ where
     }
     let exporter =
         exporter.context("cannot export traces: check the variables OTEL_EXPORTER_OTLP_*")?;
+
     let mut resource = Resource::builder();
     if variable("OTEL_SERVICE_NAME").is_none() {
         resource = resource.with_service_name("macula");
@@ -67,6 +70,7 @@ where
     if let Some(node) = NODE.get() {
         resource = resource.with_attribute(KeyValue::new("service.instance.id", node.as_str()));
     }
+
     let provider = SdkTracerProvider::builder()
         .with_resource(resource.build())
         .with_batch_exporter(exporter)

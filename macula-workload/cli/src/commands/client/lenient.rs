@@ -57,7 +57,9 @@ impl<'de> Deserializer<'de> for LenientJson<'de> {
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let entries = self.0.as_object().into_iter().flatten();
-        visitor.visit_map(MapDeserializer::new(entries.map(|(key, it)| (key.as_str(), Self(it)))))
+        visitor.visit_map(MapDeserializer::new(
+            entries.map(|(key, value)| (key.as_str(), Self(value))),
+        ))
     }
 
     /// Passes the fields in their order, so the code that matches their names is not compiled.

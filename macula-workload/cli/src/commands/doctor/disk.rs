@@ -66,6 +66,7 @@ fn sync_in(folder: &Path) -> Vec<Finding> {
             return vec![Finding::error(found, advice)];
         }
     };
+
     let found = format!("writing and syncing a page takes {took:.1?} at {}", folder.display());
     let advice = "stop the node, and move consensus.folder with its files to a local disk, preferably flash with power-loss protection";
     match took {
@@ -86,6 +87,7 @@ fn measure(path: &Path) -> std::io::Result<Duration> {
         file.sync_data()?;
         times.push(TokioClock.now().saturating_duration_since(began));
     }
+
     times.sort();
     Ok(times.get(ROUNDS / 2).copied().unwrap_or_default())
 }

@@ -12,12 +12,13 @@ use super::{CheckContext, Finding};
 
 /// Asks the running node, which has its own settings and knows its cluster. Otherwise the command connects itself.
 pub(super) fn database(context: &CheckContext) -> Vec<Finding> {
-    let report = match ask(context, op::EntityDiagnose {}).and_then(|it| read(&it).ok()) {
+    let report = match ask(context, op::EntityDiagnose {}).and_then(|json| read(&json).ok()) {
         Some(report) => Ok(report),
         None => {
             runtime().map(|runtime| runtime.block_on(context.config.entities.diagnose_postgres()))
         }
     };
+
     let convert = |DatabaseFinding { is_error, found, advice }| Finding { is_error, found, advice };
     match report {
         Ok(report) => report.findings.into_iter().map(convert).collect(),
@@ -42,31 +43,47 @@ pub(super) fn hosts(context: &CheckContext) -> Vec<Finding> {
 pub(super) fn queues(context: &CheckContext) -> Vec<Finding> {
     let Some(status) = &context.status else { return Vec::new() };
     let knows_voters = status.voters.is_some() || status.leader.is_some();
-    // Otherwise the request would only wait for its timeout.
-    let works = knows_voters && status.warnings.iter().all(|it| it.kind != "store_without_quorum");
-    let listed = works.then(|| ask(context, op::QueueList::default())).flatten();
-    let listed = listed.and_then(|it| read::<QueueListing>(&it).ok());
-    let own = status.warnings.iter().filter(|it| it.subsystem == "jobs");
-    let own = own.filter(|it| listed.is_none() || it.kind == "queue_unreachable");
-    let all = listed.iter().flat_map(|it| &it.queues).flat_map(|it| &it.findings).chain(own);
-    let advice = "`macula job list` shows the reason";
-    let has_queues = || {
-        let list = ask(context, op::EntityKinds {}).and_then(|it| read::<EntityKindList>(&it).ok());
-        list.is_some_and(|list| list.kinds.iter().any(|it| it.kind == QUEUE_KIND))
-    };
-    let unchecked = (works && listed.is_none() && has_queues())
-        .then(|| Finding::warning("the queues were not checked", advice));
-    all.map(|it| Finding::warning(&it.reason, &it.remedy)).chain(unchecked).collect()
+    let lacks_quorum = status.warnings.iter().any(|warning| warning.kind == "store_without_quorum");
+    let store_works = knows_voters && !lacks_quorum;
+
+    // Without a working store, the request would only wait for its timeout.
+    let response = if store_works { ask(context, op::QueueList::default()) } else { None };
+    let listing = response.and_then(|json| read::<QueueListing>(&json).ok());
+
+    let of_cluster =
+        listing.iter().flat_map(|listing| &listing.queues).flat_map(|queue| &queue.findings);
+    let of_node = status
+        .warnings
+        .iter()
+        .filter(|warning| warning.subsystem == "jobs")
+        .filter(|warning| listing.is_none() || warning.kind == "queue_unreachable");
+    let mut findings: Vec<Finding> = of_cluster
+        .chain(of_node)
+        .map(|warning| Finding::warning(&warning.reason, &warning.remedy))
+        .collect();
+
+    if store_works && listing.is_none() && has_queues(context) {
+        let advice = "`macula job list` shows the reason";
+        findings.push(Finding::warning("the queues were not checked", advice));
+    }
+    findings
+}
+
+fn has_queues(context: &CheckContext) -> bool {
+    let list = ask(context, op::EntityKinds {}).and_then(|json| read::<EntityKindList>(&json).ok());
+    list.is_some_and(|list| list.kinds.iter().any(|entry| entry.kind == QUEUE_KIND))
 }
 
 fn unhosted_work(response: Option<&Value>) -> Vec<Finding> {
-    let Some(unhosted) = response.and_then(|it| read::<EntityKindList>(it).ok()?.unhosted) else {
+    let Some(unhosted) = response.and_then(|json| read::<EntityKindList>(json).ok()?.unhosted)
+    else {
         return vec![Finding::warning(
             "the hosts of the entities were not checked: this node cannot read the stored kinds",
             "see `macula entity list`, or check a node that may use all entities and reaches their store",
         )];
     };
-    let waiting = unhosted.into_iter().filter(|it| it.has_work).map(|it| it.kind);
+
+    let waiting = unhosted.into_iter().filter(|entry| entry.has_work).map(|entry| entry.kind);
     let finding = |kind| {
         if kind == QUEUE_KIND {
             let advice = "start a node that spawns a queue, and whose roles may use all queues";
@@ -84,9 +101,11 @@ fn unhosted_work(response: Option<&Value>) -> Vec<Finding> {
     waiting.map(finding).collect()
 }
 
+/// Sends a request to the node. Returns `None` if the node is not running, or the request fails.
 fn ask(context: &CheckContext, request: impl Into<AdminRequest>) -> Option<Value> {
-    let socket = context.config.admin_socket().filter(|_| context.status.is_some())?;
-    request.into().send(&socket).ok()
+    let socket = context.config.admin_socket()?;
+    let is_running = context.status.is_some();
+    if is_running { request.into().send(&socket).ok() } else { None }
 }
 
 #[cfg(test)]

@@ -16,10 +16,13 @@ const CLIENT_KEY_VARIABLES: [&str; 2] =
 
 /// Checks that the node's key exists, and that no other user can read or change a file with a secret.
 pub(super) fn secret_files(context: &CheckContext) -> Vec<Finding> {
-    let (tls, node_key) = (&context.config.tls, context.file(NODE_KEY));
-    let join_token = tls.join_token_file.as_ref().filter(|_| tls.trust == TrustMode::NodeId);
+    let tls = &context.config.tls;
+    let node_key = context.file(NODE_KEY);
+    let join_token =
+        if tls.trust == TrustMode::NodeId { tls.join_token_file.as_ref() } else { None };
     let mut files = context.config.secret_files();
     files.extend(CLIENT_KEY_VARIABLES.into_iter().filter_map(std::env::var_os).map(PathBuf::from));
+
     let exposed = files.iter().filter_map(|path| {
         let mode = exposed_mode(path)?;
         let is_node_key = Some(path) == node_key.as_ref();
@@ -46,12 +49,12 @@ pub(super) fn anonymous_access(context: &CheckContext) -> Vec<Finding> {
         Listen::None => false,
         Listen::At(address) => address.ip().is_loopback(),
     };
-    if !is_loopback
-        || !config.endpoint.public_urls.is_empty()
-        || config.endpoint.anonymous.reads != AnonymousReads::All
-    {
+    let is_local_only = is_loopback && config.endpoint.public_urls.is_empty();
+    let anyone_reads_all = config.endpoint.anonymous.reads == AnonymousReads::All;
+    if !(is_local_only && anyone_reads_all) {
         return Vec::new();
     }
+
     let found = "every user of this machine can read all state and all data without a token";
     let advice = "set admin.anonymous.reads = \"node\", give a token to the HTTP clients that read more, and restart the node";
     vec![Finding::warning(found, advice)]
@@ -60,7 +63,11 @@ pub(super) fn anonymous_access(context: &CheckContext) -> Vec<Finding> {
 /// Returns the mode of a file that is too open for a secret, by the rule with which a node loads its key.
 fn exposed_mode(path: &Path) -> Option<u32> {
     // A named pipe would block the reader.
-    match path.is_file().then(|| read_secret(path))? {
+    if !path.is_file() {
+        return None;
+    }
+
+    match read_secret(path) {
         Err(FileError::Mode { mode, .. }) => Some(mode),
         _ => None,
     }

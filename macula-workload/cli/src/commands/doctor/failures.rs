@@ -28,7 +28,11 @@ fn find(events: &[Value], now: Duration) -> Option<Finding> {
         is_of_actor && is_failure(event) && u128::from(number(event, "at_ms")) >= since
     };
     let failures: Vec<String> = events.iter().filter(is_recent).filter_map(line).collect();
-    let last = failures.last().filter(|_| failures.len() >= FAILURES_MIN)?;
+    if failures.len() < FAILURES_MIN {
+        return None;
+    }
+
+    let last = failures.last()?;
     let found = format!("{} failures of actors in 10 minutes, the last: {last}", failures.len());
     let advice = "see `macula events --failures`, and the log of the node";
     Some(Finding::warning(found, advice))

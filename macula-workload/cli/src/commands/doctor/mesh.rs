@@ -19,12 +19,11 @@ pub(super) fn addresses(context: &CheckContext) -> Vec<Finding> {
     let is_remote = |seed: &Seed| {
         !seed.to_string().starts_with("127.") && !seed.to_string().starts_with("localhost")
     };
-    let is_local = transport.listen.iter().all(|address| address.ip().is_loopback());
-    if is_local
-        && !transport.listen.is_empty()
-        && mesh.advertise.is_empty()
-        && mesh.bootstrap.seeds.iter().any(is_remote)
-    {
+    let listens_locally = !transport.listen.is_empty()
+        && transport.listen.iter().all(|address| address.ip().is_loopback());
+    let is_unreachable = listens_locally && mesh.advertise.is_empty();
+
+    if is_unreachable && mesh.bootstrap.seeds.iter().any(is_remote) {
         let found = "the node listens on this machine only, and its seeds are on other machines";
         let advice = "set transport.listen to an address that other machines reach, such as \"0.0.0.0:7400\"";
         return vec![Finding::warning(found, advice)];
@@ -38,10 +37,15 @@ pub(super) fn seeds(context: &CheckContext) -> Vec<Finding> {
     if context.config.mesh.bootstrap.nameserver.is_some() {
         return Vec::new();
     }
+
     let seeds = context.config.mesh.bootstrap.seeds.iter().map(ToString::to_string);
     let unresolved = seeds.filter_map(|seed| {
         // Names of services have no port, and are looked up by the node.
-        let error = seed.contains(':').then(|| seed.to_socket_addrs().err())??;
+        if !seed.contains(':') {
+        return None;
+        }
+
+        let error = seed.to_socket_addrs().err()?;
         let advice = "correct mesh.seeds or the name server; `getent hosts NAME` shows the addresses that the system finds";
         Some(Finding::error(format!("{seed}: {error}"), advice))
     });
@@ -55,6 +59,7 @@ pub(super) fn mesh(context: &CheckContext) -> Vec<Finding> {
     if !has_seeds {
         return Vec::new();
     }
+
     match &context.status {
         Some(status) if status.members > 0 => Vec::new(),
         Some(status) => isolation(status.findings.iter().chain(&status.warnings)),
@@ -78,14 +83,15 @@ pub(super) fn explains_isolation(finding: &FindingFields) -> bool {
 
 /// Returns the reasons why a node with these findings has no members.
 fn isolation<'a>(findings: impl Iterator<Item = &'a FindingFields>) -> Vec<Finding> {
-    let causes: Vec<_> = findings.filter(|it| explains_isolation(it)).collect();
+    let causes: Vec<_> = findings.filter(|finding| explains_isolation(finding)).collect();
     if causes.is_empty() {
         return vec![Finding::error(
             SILENT,
             "check that the seeds run, and are reachable over UDP",
         )];
     }
-    let has_response = causes.iter().any(|it| is_refusal(it));
+
+    let has_response = causes.iter().any(|cause| is_refusal(cause));
     let describe = |cause: &FindingFields| match cause.kind.as_str() {
         "mesh_not_found" if !has_response => {
             Finding { found: format!("{SILENT}: {}", cause.reason), ..reported(cause) }
@@ -101,17 +107,20 @@ fn try_joining(context: &CheckContext) -> anyhow::Result<Vec<Finding>> {
     config.transport.listen = Vec::new();
     config.admin.socket = DataPath::None;
     config.admin.listen = Listen::None;
+
     // The node's own data stays as it is.
     config.consensus.group.role = macula_workload::consensus::ClusterRole::Client;
     config.consensus.group.join = false;
     config.consensus.folder = DataPath::None;
     config.crdt = CrdtSection::default();
+
     runtime()?.block_on(async {
         let node = Node::builder().config(config).ignore_voter_files().start().await?;
         let mut peers = node.mesh().membership().peers();
         let found =
             tokio::time::timeout(context.within, peers.wait_for(|peers| !peers.is_empty())).await;
         let has_joined = found.is_ok_and(|found| found.is_ok());
+
         let findings: Vec<_> = node.health().await.findings().iter().map(Into::into).collect();
         node.shutdown().await?;
         Ok(if has_joined { Vec::new() } else { isolation(findings.iter()) })
@@ -132,13 +141,17 @@ pub(super) fn kind_of_nat(context: &CheckContext) -> Option<&'static str> {
 /// Checks that UDP passes the network of the node, and that the node reaches all members.
 pub(super) fn nat(context: &CheckContext) -> Vec<Finding> {
     let Some(status) = &context.status else { return Vec::new() };
-    let is_blocked = status.nat == "udp_blocked";
-    let advice = "allow outgoing UDP here, and check that the relay publishes its port for UDP too; all connections use the relay over TCP until then";
-    let blocked = is_blocked
-        .then(|| Finding::warning("UDP does not pass between the node and its relay", advice));
-    let unreachable = status.warnings.iter().filter(|it| it.kind == "members_unreachable");
-    let unreachable = unreachable.map(|warning| Finding::error(&warning.reason, &warning.remedy));
-    blocked.into_iter().chain(unreachable).collect()
+    let mut findings = Vec::new();
+
+    if status.nat == "udp_blocked" {
+        let advice = "allow outgoing UDP here, and check that the relay publishes its port for UDP too; all connections use the relay over TCP until then";
+        findings.push(Finding::warning("UDP does not pass between the node and its relay", advice));
+    }
+
+    let unreachable =
+        status.warnings.iter().filter(|warning| warning.kind == "members_unreachable");
+    findings.extend(unreachable.map(|warning| Finding::error(&warning.reason, &warning.remedy)));
+    findings
 }
 
 /// Checks that the clocks of the mesh agree.
@@ -157,8 +170,9 @@ pub(super) fn voters(context: &CheckContext) -> Vec<Finding> {
 /// Checks that a running node is ready.
 pub(super) fn readiness(context: &CheckContext) -> Vec<Finding> {
     let problems = context.status.iter().flat_map(|status| &status.findings);
+    // The check `mesh` reports the causes of isolation, so they are left out if it finds any.
     problems
-        .filter(|it| !explains_isolation(it) || mesh(context).is_empty())
+        .filter(|problem| !explains_isolation(problem) || mesh(context).is_empty())
         .map(reported)
         .collect()
 }

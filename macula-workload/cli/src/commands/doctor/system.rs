@@ -10,7 +10,7 @@ const FILES_MIN: u64 = 1_024;
 const BUFFER_MIN: u64 = 1 << 20;
 
 /// Checks that the process may open enough files.
-pub(super) fn open_files(_facts: &CheckContext) -> Vec<Finding> {
+pub(super) fn open_files(_context: &CheckContext) -> Vec<Finding> {
     match os::process::open_files_max() {
         Some(limit) if limit < FILES_MIN => {
             let advice =
@@ -25,7 +25,7 @@ pub(super) fn open_files(_facts: &CheckContext) -> Vec<Finding> {
 }
 
 /// Checks that the system allows receive buffers that hold a burst.
-pub(super) fn udp_buffers(_facts: &CheckContext) -> Vec<Finding> {
+pub(super) fn udp_buffers(_context: &CheckContext) -> Vec<Finding> {
     match os::receive_buffer_len_max() {
         Ok(Some(size)) if size < BUFFER_MIN => {
             let found = format!("the receive buffer of a socket is limited to {} KiB", size >> 10);

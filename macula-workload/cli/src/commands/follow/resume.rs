@@ -88,8 +88,10 @@ impl Resume {
 
     /// Returns the id after which the stream continues, if the request itself cannot name the position.
     pub(super) fn last_id(&self) -> Option<String> {
-        let is_observed = matches!(self.request, StreamRequest::Leader(_));
-        self.revision.filter(|_revision| is_observed).map(|revision| revision.to_string())
+        match self.request {
+            StreamRequest::Leader(_) => self.revision.map(|revision| revision.to_string()),
+            _ => None,
+        }
     }
 
     /// Records the id of an event or a notice. Returns the revision to print, if the stream is complete up to a new
@@ -98,7 +100,9 @@ impl Resume {
         // An id within a revision is not a number.
         let revision = id.parse().ok()?;
         let is_new = self.revision != Some(revision) || self.events > 0;
-        (self.revision, self.events, self.repeated) = (Some(revision), 0, 0);
+        self.revision = Some(revision);
+        self.events = 0;
+        self.repeated = 0;
         (is_new && self.shows_progress).then_some(revision)
     }
 
@@ -125,6 +129,7 @@ impl Resume {
         let has_id = response.get("event_id").is_some();
         let is_ignored = !has_id && self.last_id().is_some();
         let after = response.get("after").and_then(Value::as_u64);
+
         self.revision = self.revision.or(after);
         self.repeated = self.events;
         (was_lost || is_ignored).then(|| self.missed(has_id))
@@ -144,8 +149,10 @@ impl Resume {
         let revision = event.get("revision").and_then(Value::as_u64);
         if revision != self.revision {
             self.revision = revision.or(self.revision);
-            (self.events, self.repeated) = (0, 0);
+            self.events = 0;
+            self.repeated = 0;
         }
+
         let is_repeated = self.repeated > 0;
         if is_repeated {
             self.repeated -= 1;
@@ -161,10 +168,12 @@ impl Resume {
             message.get(name).hash(&mut hasher);
         }
         let identity = hasher.finish();
+
         let is_replayed = message.get("replayed") == Some(&Value::Bool(true));
         if is_replayed && self.messages.contains(&identity) {
             return true;
         }
+
         self.messages.push_back(identity);
         if self.messages.len() > PRINTED_MAX {
             self.messages.pop_front();

@@ -35,11 +35,13 @@ pub(in crate::commands) struct MoveArgs {
 }
 
 pub(super) fn run(args: &MoveArgs) -> anyhow::Result<()> {
-    let (from, to) = (&args.dir, &args.authority);
+    let from = &args.dir;
+    let to = &args.authority;
     let lock = issued::lock(from);
     let key = read_secret(&from.join(REALM_KEY)).context("nothing changed")?;
     realm::ensure_none(&realm::present(to, &realm::AUTHORITY_FILES))?;
     let key = if is_encrypted(&key) { key } else { encrypt(key, args)? };
+
     let is_new = create_private_folder(to)?;
     let mut files = Vec::new();
     if let Err(error) = copy(from, to, &key, &mut files) {
@@ -49,12 +51,14 @@ pub(super) fn run(args: &MoveArgs) -> anyhow::Result<()> {
         }
         return Err(error.context("nothing changed"));
     }
+
     // The node still needs the certificate and the revocation list of the realm.
     for name in [REALM_KEY, issued::ISSUED, issued::REVOKED] {
         let old = from.join(name);
         if old.symlink_metadata().is_ok() {
             std::fs::remove_file(&old).with_context(|| {
-                let (old, to) = (old.display(), to.display());
+                let old = old.display();
+                let to = to.display();
                 format!("{to} has all files of the realm, but {old} remains: delete it")
             })?;
         }
@@ -68,7 +72,7 @@ fn encrypt(text: Zeroizing<String>, args: &MoveArgs) -> anyhow::Result<Zeroizing
     let key = Keypair::from_pem(&text).context("nothing changed")?;
     let Some(passphrase) = args.secret.for_new_key(args.passphrase)? else { return Ok(text) };
     let encrypted = key.to_encrypted_pem(&passphrase).context("nothing changed")?;
-    // The old file is going to be deleted.
+    // The old file is going to be deleted, so check first that the new text can be decrypted.
     Keypair::from_encrypted_pem(&encrypted, &passphrase)?;
     Ok(encrypted)
 }
@@ -88,6 +92,7 @@ fn copy(from: &Path, to: &Path, key: &str, files: &mut Vec<PathBuf>) -> anyhow::
         }
         files.push(copy);
     }
+
     let copy = to.join(REALM_KEY);
     write_secret(&copy, key)?;
     files.push(copy.clone());
@@ -104,7 +109,9 @@ fn print_result(args: &MoveArgs, files: &[PathBuf]) -> anyhow::Result<()> {
         let lines: Vec<_> = files.into_iter().map(|file| ("file", file)).collect();
         print(&listing(&format!("moved the realm's key to {to}"), &lines))?;
     }
-    let (from, to) = (args.dir.display(), args.authority.display());
+
+    let from = args.dir.display();
+    let to = args.authority.display();
     print_stderr(&escape::line(&format!(
         "keep {to} off-line, and name it with --authority in `macula init --join` and `macula identity`. Earlier backups of {from} still have the key"
     )));

@@ -49,6 +49,7 @@ pub(super) fn run(args: &RevokeArgs) -> anyhow::Result<()> {
     let authority = realm::authority(folder, &args.passphrase)?;
     let _lock = issued::lock(folder);
     let issued = issued::read(folder, issued::ISSUED)?;
+
     let (node, serial_in_file) = match (&args.certificate, &args.node) {
         (Some(path), _) => {
             read_revocable(&authority, path).map(|(node, serial)| (node, Some(serial)))?
@@ -60,6 +61,7 @@ pub(super) fn run(args: &RevokeArgs) -> anyhow::Result<()> {
         }
         (None, None) => bail!("name the node with --certificate or --node"),
     };
+
     let of_node = issued.iter().filter(|entry| entry.node == node);
     let serials: Vec<Vec<u8>> =
         of_node.map(|entry| entry.serial.clone()).chain(serial_in_file).collect();
@@ -68,12 +70,15 @@ pub(super) fn run(args: &RevokeArgs) -> anyhow::Result<()> {
         "nothing changed: {} lists no certificate of {node}: name one with --certificate",
         folder.join(issued::ISSUED).display()
     );
+
     let mut revoked = issued::read(folder, issued::REVOKED)?;
+    let is_ledger_missing = revoked.is_empty() && !realm::present(folder, &[REVOKED]).is_empty();
     ensure!(
-        !revoked.is_empty() || realm::present(folder, &[REVOKED]).is_empty(),
+        !is_ledger_missing,
         "nothing changed: {REVOKED} exists without {}: restore the missing file, or earlier revocations would be lost",
         issued::REVOKED
     );
+
     let mut new = Vec::new();
     for serial in serials {
         if !revoked.iter().any(|known| known.serial == serial) {
@@ -81,6 +86,7 @@ pub(super) fn run(args: &RevokeArgs) -> anyhow::Result<()> {
             revoked.push(issued::CertificateRecord { serial, at_s: realm::now().as_secs(), node });
         }
     }
+
     let path = folder.join(REVOKED);
     let list = list(&authority, &revoked, &path)?;
     // The ledger is the source of the revocation list, so it is written first: after a failure the next run completes
@@ -124,6 +130,7 @@ fn list(
         at: Duration::from_secs(entry.at_s),
     };
     let revoked: Vec<Revocation> = revoked.iter().map(revocation).collect();
+
     // A missing or damaged file is replaced, and has no last number.
     let text = read_public(last).unwrap_or_default();
     let last = authority.last_list_number(&crl_from_pem(&text).unwrap_or_default());
@@ -142,6 +149,7 @@ fn print_result(
     let serials: Vec<String> = new.iter().map(|serial| issued::hex(serial)).collect();
     let ledger = path.with_file_name(issued::REVOKED);
     let files = [path, ledger.as_path()].map(|path| path.to_string_lossy().into_owned());
+
     if args.json {
         let summary = serde_json::json!({
             "node": node.to_string(), "serials": serials, "revoked": revoked,
@@ -155,6 +163,7 @@ fn print_result(
         details.extend(files.map(|file| ("file", file)));
         print(&listing(&format!("revoked {certificates} of node {node}"), &details))?;
     }
+
     let advice = format!(
         "copy {REVOKED} into the folders of the other nodes, which then disconnect and refuse the revoked node; keep {} in this folder",
         issued::REVOKED

@@ -100,7 +100,8 @@ const PAGE_MAX: usize = 1_000;
 
 /// Returns the last page of the leases, with the leases of all pages.
 fn all_leases(target: &TargetArgs) -> Result<Value, CommandFailure> {
-    let (mut leases, mut after) = (Vec::new(), None);
+    let mut leases = Vec::new();
+    let mut after = None;
     loop {
         let request = AdminRequest::from(op::KvLeases { after, max: Some(PAGE_MAX) });
         let mut page = send_optional(target, request, &["after", "max"])?;
@@ -138,12 +139,14 @@ fn keep_alive(lease: u64, once: bool, target: &TargetArgs) -> Result<(), Command
                 continue;
             }
         };
+
         let ttl = Duration::from_millis(response.ttl_ms);
         response
             .print(target, |alive| format!("lease {} is alive for {}", alive.lease, span(ttl)))?;
         if once {
             return Ok(());
         }
+
         ends_at = Some(sent_at + ttl);
         std::thread::sleep(ttl / 3);
     }

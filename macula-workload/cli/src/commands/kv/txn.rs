@@ -41,8 +41,10 @@ pub(super) fn run(timed: &TimedTargetArgs) -> Result<(), CommandFailure> {
     let script = argument::stdin_text(TXN_LEN_MAX)?;
     let txn = parse(&script)
         .map_err(|reason| CommandFailure::Usage(anyhow!("standard input, {reason}")))?;
+
     let mut response = send(&timed.target, op::KvTxn { txn, within_ms: timed.within_ms() })?;
     add_json(&mut response);
+
     let has_held = response.get("held").and_then(Value::as_bool) == Some(true);
     print_response(&timed.target, &response, |response| {
         let lines = list(response, "results").iter().map(line);
@@ -67,7 +69,8 @@ fn line(result: &Value) -> String {
 
 /// Parses a transaction. An error names the line.
 fn parse(text: &str) -> anyhow::Result<KvTxnRequest> {
-    let (mut txn, mut part) = (KvTxnRequest::default(), 0);
+    let mut txn = KvTxnRequest::default();
+    let mut part = 0;
     for (number, line) in (1..).zip(text.lines()) {
         let at = |reason: anyhow::Error| anyhow!("line {number}: {reason}");
         match (line.trim(), part) {
@@ -78,10 +81,11 @@ fn parse(text: &str) -> anyhow::Result<KvTxnRequest> {
             _ => return Err(at(anyhow!("a transaction has only three parts"))),
         }
     }
-    match txn.then.is_empty() && txn.otherwise.is_empty() {
-        true => bail!("there is no operation; `macula kv txn --help` shows an example"),
-        false => Ok(txn),
+
+    if txn.then.is_empty() && txn.otherwise.is_empty() {
+        bail!("there is no operation; `macula kv txn --help` shows an example");
     }
+    Ok(txn)
 }
 
 fn condition(line: &str) -> anyhow::Result<KeyCondition> {
@@ -99,12 +103,14 @@ fn condition(line: &str) -> anyhow::Result<KeyCondition> {
             (key.trim().to_owned(), rest)
         }
     };
+
     let rest = rest.trim_start().strip_prefix(')').ok_or_else(invalid)?.trim_start();
     let (sign, rest) = rest.split_at_checked(1).ok_or_else(invalid)?;
     let (value, rest) = word(rest.trim_start())?;
     if !rest.is_empty() {
         return Err(invalid());
     }
+
     let revision =
         || value.parse::<u64>().map_err(|_no_number| anyhow!("{value:?} is not a revision"));
     let holds = match (of.trim(), sign) {
@@ -123,12 +129,14 @@ fn condition(line: &str) -> anyhow::Result<KeyCondition> {
 }
 
 fn operation(line: &str) -> anyhow::Result<KeyOperation> {
-    let (mut words, mut rest) = (Vec::new(), line);
+    let mut words = Vec::new();
+    let mut rest = line;
     while !rest.is_empty() {
         let (next, after) = word(rest)?;
         words.push(next);
         rest = after;
     }
+
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     match words[..] {
         ["get", key] => Ok(KeyOperation::Get { key: key.to_owned() }),
@@ -147,7 +155,9 @@ fn word(text: &str) -> anyhow::Result<(String, &str)> {
         let (word, rest) = text.split_at(end);
         return Ok((word.to_owned(), rest.trim_start()));
     };
-    let (mut word, mut characters) = (String::new(), quoted.char_indices());
+
+    let mut word = String::new();
+    let mut characters = quoted.char_indices();
     while let Some((at, next)) = characters.next() {
         match next {
             '"' => return Ok((word, quoted.get(at + 1..).unwrap_or_default().trim_start())),

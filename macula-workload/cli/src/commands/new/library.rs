@@ -56,6 +56,7 @@ impl LibrarySource {
                 checkout.display()
             );
         }
+
         let library = library.canonicalize().with_context(|| library.display().to_string())?;
         let path = library.to_str().context("the path of the checkout is not valid UTF-8")?;
         Ok(Self::Checkout { path: path.to_owned() })
@@ -70,6 +71,7 @@ impl LibrarySource {
             is_url,
             "{url:?} is not a URL that cargo accepts: write https://HOST/PATH, ssh://USER@HOST/PATH or file:///PATH, or name a checkout with --path"
         );
+
         if let Some(rev) = rev {
             let is_illegal = |c: char| c.is_whitespace() || c.is_control();
             ensure!(

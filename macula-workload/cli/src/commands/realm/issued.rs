@@ -39,6 +39,7 @@ pub(in crate::commands) fn read(
     if path.symlink_metadata().is_err() {
         return Ok(Vec::new());
     }
+
     let text = read_public(&path)?;
     // A file is written with its first entry.
     ensure!(
@@ -46,6 +47,7 @@ pub(in crate::commands) fn read(
         "nothing changed: {} is damaged (empty file): restore the file from a backup",
         path.display()
     );
+
     let entry = |(index, line): (usize, &str)| {
         parse(line).with_context(|| {
             let at = index + 1;
@@ -83,6 +85,7 @@ pub(in crate::commands) fn lock(folder: &Path) -> Vec<File> {
     let files = [own, File::open(folder.join(REALM_KEY))].into_iter();
     let locked = files.filter_map(|file| file.and_then(|file| file.lock().map(|()| file)).ok());
     let locked: Vec<File> = locked.collect();
+
     if locked.is_empty() {
         let folder = folder.display();
         print_stderr(&format!(

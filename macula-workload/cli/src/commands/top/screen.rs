@@ -95,6 +95,7 @@ pub(super) fn cells(
     let fixed: usize = widths.iter().flatten().map(|width| width + 1).sum();
     let open = widths.iter().filter(|width| width.is_none()).count().max(1);
     let share = (width.saturating_sub(fixed) / open).saturating_sub(1);
+
     let cell = |(text, width): (&str, Option<usize>)| {
         let width = width.unwrap_or(share);
         let text = cut(text, width);
@@ -113,6 +114,7 @@ pub(super) fn panel(
     let inner = width.saturating_sub(2);
     let title = cut(title, inner);
     let line = "─".repeat(inner - title.width());
+
     let mut rows = rows.into_iter();
     let mut panel = vec![StyledRow::new(Style::PLAIN, format!("┌{title}{line}┐"))];
     for _ in 2..height {
@@ -145,6 +147,7 @@ pub(super) fn bars(values: &[u64], height: usize) -> Vec<StyledRow> {
     const EIGHTHS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let max = values.iter().copied().max().unwrap_or(0).max(1);
     let eighths = u64::try_from(height * 8).unwrap_or(0);
+
     let bar = |value: u64, row: usize| {
         let below = u64::try_from(row * 8).unwrap_or(0);
         let filled = (u128::from(value) * u128::from(eighths) / u128::from(max)).try_into();
@@ -194,7 +197,7 @@ impl Terminal {
             }
             text.push_str(&row.clone().fit(width).render(true));
         }
-        // What an earlier, larger picture has left.
+        // Erase the rest of an earlier, larger picture.
         text.push_str("\u{1b}[J");
         write(&text)
     }

@@ -24,6 +24,7 @@ pub(super) fn http_client(endpoint: &str) -> anyhow::Result<Client> {
     let timeout = exporter_variable("TIMEOUT").and_then(|(_name, ms)| ms.parse().ok());
     let timeout = timeout.map_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis);
     let mut builder = Client::builder().timeout(timeout);
+
     if Url::parse(endpoint).is_ok_and(|url| url.scheme() == "https") {
         if let Some(authorities) = authorities()? {
             builder = builder.tls_certs_only(authorities);
@@ -35,6 +36,7 @@ pub(super) fn http_client(endpoint: &str) -> anyhow::Result<Client> {
         // The default fails on a system without authorities, such as a minimal container.
         builder = builder.tls_certs_only([]);
     }
+
     // A blocking client cannot be created on a thread of a runtime.
     let built = std::thread::Builder::new().spawn(|| builder.build())?.join();
     built.map_err(|_panic| anyhow!("the HTTP client panicked"))?.context(

@@ -13,6 +13,9 @@ use zeroize::Zeroizing;
 
 /// Longest input that one key makes, in bytes.
 const KEY_LEN_MAX: usize = 16;
+/// Bytes that these keys make in raw mode.
+const CTRL_C: u8 = 3;
+const ESCAPE: u8 = 27;
 
 /// Maximum length of a line at the prompt, in bytes. Terminals accept up to 4,096.
 const LINE_LEN_MAX: usize = 4_096;
@@ -47,10 +50,12 @@ impl RawMode {
                 Err(Errno::INTR) => continue,
                 ready => ready?,
             };
+
             let mut key = [0; KEY_LEN_MAX];
             let len = stdin.lock().read(&mut key)?;
-            // Other keys begin with Escape, too.
-            if matches!(key.get(..len), Some([] | [b'q' | 3 | 27])) {
+            // Other keys begin with Escape, too, so only a single byte counts. An empty read is the
+            // end of the input.
+            if matches!(key.get(..len), Some([] | [b'q' | CTRL_C | ESCAPE])) {
                 return Ok(true);
             }
         }
@@ -97,6 +102,7 @@ impl Drop for HiddenInput<'_> {
 pub(crate) fn prompt_at(mut terminal: &File, prompt: &str) -> anyhow::Result<Zeroizing<String>> {
     let _hidden = HiddenInput::new(terminal).context("cannot hide the passphrase")?;
     terminal.write_all(prompt.as_bytes())?;
+
     // A terminal returns one line for each read.
     let mut line = Zeroizing::new(vec![0; LINE_LEN_MAX]);
     let len = terminal.read(&mut line)?;

@@ -78,10 +78,13 @@ pub fn worker(
     let parts = Arc::new(parts);
     Worker::with("dht", move |_: &_| {
         let DhtParts { dht, frames, own, mode, config, members } = &*parts;
+
         let inbox = InputQueue::new(INBOX_LEN_MAX);
         let at = ClockReading { now: TokioClock.now(), since_epoch: dht.since_epoch() };
         let rules = Arc::clone(dht.rules());
         let mut node = Kademlia::new(at, own.clone(), *mode, rules, config.clone(), entropy());
+
+        // Take over from the previous incarnation of the actor.
         let saved = dht.saved();
         node.restore(at.now, &saved);
         if !planted!(config.bug, super::proto::bug::DhtDefect::NumbersAnew) {
@@ -90,11 +93,13 @@ pub fn worker(
         if !planted!(config.bug, super::proto::bug::DhtDefect::ForgetsItsCallers) {
             dht.fail_waiters();
         }
+
         let attached = dht.actor().attach(&inbox);
         dht.add_members(members());
         if !planted!(config.bug, super::proto::bug::DhtDefect::ForgetsWhatItHasPut) {
             dht.published().into_iter().for_each(|input| inbox.push_unbounded(input));
         }
+
         let mut tasks = JoinSet::from_iter([follow_clock(dht.clone())]);
         tasks.spawn(forget_former_members(Arc::clone(&parts), saved));
         let effects = DhtEffects {
@@ -120,6 +125,7 @@ async fn forget_former_members(parts: Arc<DhtParts>, saved: RoutingSnapshot) {
     if !is_known || members.is_empty() {
         return;
     }
+
     for node in saved.entries.iter().map(|entry| entry.contact.node) {
         if !members.contains(&node) && parts.dht.peers().lock().add_former(node) {
             parts.dht.gone(node);
@@ -134,18 +140,21 @@ async fn follow_clock(dht: Dht) {
     loop {
         let slept_at = TokioClock.now();
         tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
+
         let read = read();
         if read.now >= slept_at + PAUSE_MIN {
             dht.actor().send(Input::Resumed);
         }
+
         let expected = last.since_epoch + read.now.saturating_duration_since(last.now);
-        let by = read.since_epoch.abs_diff(expected);
-        if by <= DRIFT_MAX {
+        let drift = read.since_epoch.abs_diff(expected);
+        if drift <= DRIFT_MAX {
             continue;
         }
-        if by >= SET_MIN {
+
+        if drift >= SET_MIN {
             let side = if read.since_epoch > expected { "forward" } else { "back" };
-            tracing::info!("this node's clock was set {side} by {} s", by.as_secs());
+            tracing::info!("this node's clock was set {side} by {} s", drift.as_secs());
         }
         dht.actor().send(Input::WallClock(read.since_epoch));
         last = read;
@@ -191,6 +200,7 @@ impl Effects<Kademlia> for DhtEffects {
                     inbox.push_unbounded(undelivered(id));
                     return;
                 }
+
                 match (Request { ops }).encode_at(self.dht.since_epoch()) {
                     Ok(body) => self.send(&to, REQUEST, id.0, body),
                     Err(error) => {
@@ -214,7 +224,8 @@ impl Effects<Kademlia> for DhtEffects {
                 if is_denied || refusal == DhtRejectReason::OtherRealm {
                     self.dht.audit_refusal(peer, side, &refusal);
                 }
-                let (side, reason) = (side_label(side), refusal.code().to_owned());
+                let side = side_label(side);
+                let reason = refusal.code().to_owned();
                 ::metrics::counter!(metrics::REFUSED, "side" => side, "reason" => reason)
                     .increment(1);
             }
@@ -230,13 +241,16 @@ impl Effects<Kademlia> for DhtEffects {
 
     fn observe(&mut self, node: &Kademlia) {
         self.dht.release_handled(&self.inbox);
+
         let now = TokioClock.now();
         let stats = node.stats();
         let is_due = now.saturating_duration_since(self.saved_at) >= SAVE_INTERVAL;
         if is_due || self.entries != stats.table.entries {
-            (self.saved_at, self.entries) = (now, stats.table.entries);
+            self.saved_at = now;
+            self.entries = stats.table.entries;
             self.dht.save(node.table().save(now));
         }
+
         ::metrics::gauge!(metrics::ENTRIES).set(gauge_value(stats.table.entries));
         ::metrics::gauge!(metrics::RECORDS).set(gauge_value(stats.records));
         self.dht.observe(stats);

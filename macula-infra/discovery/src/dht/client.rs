@@ -54,8 +54,11 @@ const LEAVE_MAX: Duration = Duration::from_secs(5);
 ///
 /// [`entry`](Self::entry) reads and writes the record and the providers of a name.
 #[derive(derive_more::Debug, Clone)]
-#[debug("Dht {{ own: {:?}, .. }}", self.0.own)]
-pub struct Dht(Arc<Shared>, &'static str);
+#[debug("Dht {{ own: {:?}, .. }}", self.shared.own)]
+pub struct Dht {
+    shared: Arc<Shared>,
+    space: &'static str,
+}
 
 struct Shared {
     actor: ActorSender<Input>,
@@ -115,81 +118,83 @@ impl Dht {
             published: Mutex::new(Publications::new(PUBLISHED_MAX)),
             quota: ProviderQuota::default(),
         });
-        Self(shared, space::NAME)
+        Self { shared, space: space::NAME }
     }
 
     /// Returns the quota of the providers of this node.
     pub fn quota(&self) -> &ProviderQuota {
-        &self.0.quota
+        &self.shared.quota
     }
 
     /// Returns a handle whose names as a [name store](macula_core::network::NameStore) are those of
     /// another key space.
     pub fn in_space(&self, space: &'static str) -> Self {
-        Self(Arc::clone(&self.0), space)
+        Self { shared: Arc::clone(&self.shared), space }
     }
 
     /// Returns the key space of the names as a name store.
     pub(super) const fn space(&self) -> &'static str {
-        self.1
+        self.space
     }
 
     /// Makes puts with a quorum of most or all nodes wait until this node knows its mesh. A node
     /// that has just started would else count only itself.
     pub fn wait_for_mesh(&self, knows_mesh: watch::Receiver<bool>) {
         // A process has one membership.
-        drop(self.0.knows_mesh.set(knows_mesh));
+        drop(self.shared.knows_mesh.set(knows_mesh));
     }
 
     /// Returns a receiver that becomes true once this node knows its mesh, if the node has a membership.
     pub(super) fn knows_mesh(&self) -> Option<watch::Receiver<bool>> {
-        self.0.knows_mesh.get().cloned()
+        self.shared.knows_mesh.get().cloned()
     }
 
     pub(super) fn peers(&self) -> &Mutex<DhtPeers> {
-        &self.0.peers
+        &self.shared.peers
     }
 
     pub(super) fn publications(&self) -> &Mutex<Publications> {
-        &self.0.published
+        &self.shared.published
     }
 
     pub fn actor(&self) -> &ActorSender<Input> {
-        &self.0.actor
+        &self.shared.actor
     }
 
     /// Sends the actor a request or a reply of a peer, and holds its memory until the actor has handled it.
     pub(super) fn receive(&self, input: Input, permit: MemoryPermit) {
-        let mut permits = self.0.permits.lock();
-        if self.0.actor.send(input) {
+        let mut permits = self.shared.permits.lock();
+        if self.shared.actor.send(input) {
             permits.push_back(permit);
         }
     }
 
     /// Releases the memory of the inputs that have left the actor's inbox.
     pub(super) fn release_handled(&self, inbox: &InputQueue<Input>) {
-        let mut permits = self.0.permits.lock();
+        let mut permits = self.shared.permits.lock();
+        // The inbox also has inputs without a permit. So a permit may be released late, but never
+        // early.
         let handled = permits.len().saturating_sub(inbox.len());
         permits.drain(..handled);
     }
 
     pub fn rules(&self) -> &Arc<RecordPolicy> {
-        &self.0.rules
+        &self.shared.rules
     }
 
     pub(super) fn skew(&self) -> &SkewWatch {
-        &self.0.skew
+        &self.shared.skew
     }
 
     /// Returns the node's wall-clock time since the Unix epoch.
     pub(super) fn since_epoch(&self) -> Duration {
-        self.0.credentials.now()
+        self.shared.credentials.now()
     }
 
     /// Reports a connection to a peer that can be dialled.
     pub(super) fn connected(&self, contact: Contact, incarnation: u64) {
-        let is_new = self.0.peers.lock().set_incarnation(contact.node, incarnation);
-        self.0.actor.send(if is_new {
+        let is_new = self.shared.peers.lock().set_incarnation(contact.node, incarnation);
+        self.shared.actor.send(if is_new {
             Input::Restarted(contact)
         } else {
             Input::Connected(contact)
@@ -198,46 +203,46 @@ impl Dht {
 
     /// Reports a new connection to a peer, which may use the names of another realm.
     pub(super) fn opened(&self, node: NodeId, is_foreign: bool) {
-        self.0.peers.lock().opened(node, is_foreign);
+        self.shared.peers.lock().opened(node, is_foreign);
         if is_foreign {
-            self.0.actor.send(Input::Gone(node));
+            self.shared.actor.send(Input::Gone(node));
         }
     }
 
     /// Reports that a connection has ended.
     pub(super) fn closed(&self, node: NodeId) {
-        let is_connected = self.0.peers.lock().closed(node);
-        self.0.actor.send(Input::Lost { node, is_connected });
+        let is_connected = self.shared.peers.lock().closed(node);
+        self.shared.actor.send(Input::Lost { node, is_connected });
     }
 
     /// Reports members of the mesh that are new, or have new addresses.
     pub fn add_members(&self, mut contacts: Vec<Contact>) {
-        let mut peers = self.0.peers.lock();
+        let mut peers = self.shared.peers.lock();
         contacts.retain(|contact| !peers.is_foreign(contact.node));
         contacts.iter().for_each(|contact| peers.remove_former(contact.node));
         drop(peers);
-        self.0.actor.send(Input::MembersAdded(contacts));
+        self.shared.actor.send(Input::MembersAdded(contacts));
     }
 
     /// Reports that a peer has left the mesh.
     pub fn gone(&self, node: NodeId) {
-        self.0.skew.retain(&|other| other != node);
-        self.0.actor.send(Input::Gone(node));
+        self.shared.skew.retain(&|other| other != node);
+        self.shared.actor.send(Input::Gone(node));
     }
 
     /// Fails the commands that are pending from the previous incarnation of the actor.
     pub(super) fn fail_waiters(&self) {
-        drop(std::mem::take(&mut *self.0.waiting.lock()));
+        drop(std::mem::take(&mut *self.shared.waiting.lock()));
     }
 
     /// Returns the inputs that republish everything after a restart of the actor.
     pub(super) fn published(&self) -> Vec<Input> {
-        let deadline = TokioClock.now() + self.0.timeout;
+        let deadline = TokioClock.now() + self.shared.timeout;
         let provide = |(provider, ttl)| {
             let command = Command::Provide { provider, ttl, quorum: Quorum::One };
             Input::Command { id: self.next(), command, deadline }
         };
-        let published = self.0.published.lock();
+        let published = self.shared.published.lock();
         published.providers().map(provide).chain(published.records().map(Input::Renew)).collect()
     }
 
@@ -247,26 +252,26 @@ impl Dht {
             RecordRole::Replica | RecordRole::Reader => "store",
             RecordRole::Server => "find",
         };
-        self.0.credentials.audit_denial(Some(peer), action, "", &reason.to_string());
+        self.shared.credentials.audit_denial(Some(peer), action, "", &reason.to_string());
     }
 
     pub(super) fn sign(
         &self,
         provider: &DhtProviderRecord,
     ) -> Result<provider::SignedProviderEnvelope, SignError> {
-        provider.sign(self.0.credentials.keypair())
+        provider.sign(self.shared.credentials.keypair())
     }
 
     pub(super) fn on_request_sent(&self, RequestId(id): RequestId) {
-        self.0.next_request.store(id.saturating_add(1), Ordering::Relaxed);
+        self.shared.next_request.store(id.saturating_add(1), Ordering::Relaxed);
     }
 
     pub(super) fn next_request(&self) -> RequestId {
-        RequestId(self.0.next_request.load(Ordering::Relaxed))
+        RequestId(self.shared.next_request.load(Ordering::Relaxed))
     }
 
     pub(super) fn complete(&self, id: CommandId, response: Result<DhtQueryResult, DhtQueryError>) {
-        let waiter = self.0.waiting.lock().remove(&id);
+        let waiter = self.shared.waiting.lock().remove(&id);
         if let Some(waiter) = waiter {
             // Fails only if the caller has stopped waiting.
             drop(waiter.send(response));
@@ -274,15 +279,15 @@ impl Dht {
     }
 
     pub(super) fn observe(&self, stats: Stats) {
-        *self.0.stats.lock() = stats;
+        *self.shared.stats.lock() = stats;
     }
 
     pub(super) fn save(&self, snapshot: RoutingSnapshot) {
-        *self.0.saved.lock() = snapshot;
+        *self.shared.saved.lock() = snapshot;
     }
 
     fn next(&self) -> CommandId {
-        CommandId(self.0.next_command.fetch_add(1, Ordering::Relaxed))
+        CommandId(self.shared.next_command.fetch_add(1, Ordering::Relaxed))
     }
 }
 
@@ -291,19 +296,19 @@ impl Dht {
     /// Returns a recent snapshot of the routing table, to save in a file.
     #[must_use]
     pub fn saved(&self) -> RoutingSnapshot {
-        self.0.saved.lock().clone()
+        self.shared.saved.lock().clone()
     }
 
     /// Returns the current statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        *self.0.stats.lock()
+        *self.shared.stats.lock()
     }
 
     /// Returns the key of a name.
     #[must_use]
     pub fn key(&self, space: &str, name: &[u8]) -> KademliaId {
-        KademliaId::of_name(self.0.rules.realm, space, name)
+        KademliaId::of_name(self.shared.rules.realm, space, name)
     }
 
     /// Returns the key of a name, if the name and its key space are valid.
@@ -312,7 +317,7 @@ impl Dht {
     ///
     /// [`Error::TooLong`] and [`Error::UnknownSpace`].
     pub fn checked_key(&self, space: &str, name: &[u8]) -> Result<KademliaId, Error> {
-        let RecordPolicy { limits, validators, .. } = &*self.0.rules;
+        let RecordPolicy { limits, validators, .. } = &*self.shared.rules;
         Oversized::check(Part::Space, space.len(), limits.space_len_max)
             .and_then(|()| Oversized::check(Part::Name, name.len(), limits.name_len_max))
             .map_err(Error::TooLong)?;
@@ -334,7 +339,8 @@ impl Dht {
     /// If the future is dropped, the command is abandoned. Steps that have begun may still
     /// complete.
     pub async fn ask(&self, timeout: Duration, command: Command) -> Result<DhtQueryResult, Error> {
-        let (label, began) = (label(&command), TokioClock.now());
+        let label = label(&command);
+        let began = TokioClock.now();
         let response = self.execute(began, timeout, command).await;
         let took = TokioClock.now().saturating_duration_since(began);
         metrics::ended(label, took, response.is_ok());
@@ -347,15 +353,18 @@ impl Dht {
         timeout: Duration,
         command: Command,
     ) -> Result<DhtQueryResult, Error> {
-        let (id, deadline) = (self.next(), deadline_after(began, timeout));
+        let id = self.next();
+        let deadline = deadline_after(began, timeout);
         let (sender, response) = oneshot::channel();
-        self.0.waiting.lock().insert(id, sender);
+        self.shared.waiting.lock().insert(id, sender);
         let mut guard = DhtCommandGuard { dht: self, id, is_answered: false };
+
         let command = Input::Command { id, command, deadline };
-        self.0.actor.try_send(command).map_err(|error| match error {
+        self.shared.actor.try_send(command).map_err(|error| match error {
             TrySendError::NoActor => Error::Restarting,
             TrySendError::Full => Error::Failed(DhtQueryError::Busy(FULL)),
         })?;
+
         let response = tokio::time::timeout_at(deadline.into(), response).await;
         guard.is_answered = matches!(response, Ok(Ok(_)));
         drop(guard);
@@ -369,7 +378,7 @@ impl Dht {
     /// Returns a warning for each node whose wall clock differs by more than records may.
     #[must_use]
     pub fn clock_warnings(&self) -> Vec<String> {
-        self.0.skew.warnings()
+        self.shared.skew.warnings()
     }
 
     /// Returns the nodes that are closest to a key.
@@ -378,7 +387,7 @@ impl Dht {
     ///
     /// [`Error`].
     pub async fn lookup(&self, key: KademliaId) -> Result<lookup::DhtLookupOutcome, Error> {
-        match self.ask(self.0.timeout, Command::Lookup { key }).await? {
+        match self.ask(self.shared.timeout, Command::Lookup { key }).await? {
             DhtQueryResult::Nodes(outcome) => Ok(outcome),
             other => Err(unexpected(&other)),
         }
@@ -392,7 +401,7 @@ impl Dht {
     /// [`Error`].
     pub async fn get_any(&self, space: &str, name: &[u8]) -> Result<GetRecordOk, Error> {
         let key = self.checked_key(space, name)?;
-        self.fetch(self.0.timeout, Command::GetAny { key }).await
+        self.fetch(self.shared.timeout, Command::GetAny { key }).await
     }
 
     /// Stores a record that is already signed.
@@ -406,7 +415,7 @@ impl Dht {
         condition: RecordCondition,
         quorum: Quorum,
     ) -> Result<PutRecordOk, Error> {
-        self.put_record(self.0.timeout, record, condition, quorum).await
+        self.put_record(self.shared.timeout, record, condition, quorum).await
     }
 
     async fn put_record(
@@ -421,9 +430,10 @@ impl Dht {
         if let Some(stored) = conflict(&stored) {
             return Err(Error::Conflict { stored });
         }
+
         // The actor has verified the record.
-        if let Ok(verified) = record.revalidate(self.since_epoch(), None, &self.0.rules) {
-            self.0.published.lock().add_record(self.since_epoch(), &verified);
+        if let Ok(verified) = record.revalidate(self.since_epoch(), None, &self.shared.rules) {
+            self.shared.published.lock().add_record(self.since_epoch(), &verified);
         }
         Ok(stored)
     }
@@ -445,7 +455,7 @@ impl Dht {
     /// Withdraws all providers of this node, and hands the stored entries to other nodes, for at most five
     /// seconds. The node provides nothing afterwards. Its orderly stop calls this.
     pub async fn leave(&self) {
-        self.0.published.lock().close();
+        self.shared.published.lock().close();
         match self.ask(LEAVE_MAX, Command::Leave).await {
             Ok(DhtQueryResult::Left { unconfirmed: records @ 1.. }) => {
                 tracing::warn!(
@@ -506,8 +516,8 @@ struct DhtCommandGuard<'a> {
 
 impl Drop for DhtCommandGuard<'_> {
     fn drop(&mut self) {
-        if !self.is_answered && self.dht.0.waiting.lock().remove(&self.id).is_some() {
-            self.dht.0.actor.send(Input::Forget { id: self.id });
+        if !self.is_answered && self.dht.shared.waiting.lock().remove(&self.id).is_some() {
+            self.dht.shared.actor.send(Input::Forget { id: self.id });
         }
     }
 }

@@ -89,7 +89,8 @@ impl KademliaId {
     /// Returns the distance to another key.
     #[must_use]
     pub fn distance(&self, other: &Self) -> Distance {
-        let ([high, low], [other_high, other_low]) = (self.halves(), other.halves());
+        let [high, low] = self.halves();
+        let [other_high, other_low] = other.halves();
         Distance([high ^ other_high, low ^ other_low])
     }
 

@@ -148,6 +148,7 @@ impl SignableContent for DhtProviderRecord {
         if len > ADDRESSES_MAX {
             return Err(ContentRejected::TooManyAddresses { len });
         }
+
         Ok(Self {
             realm: body.realm,
             space: body.space.into_owned(),
@@ -170,6 +171,7 @@ impl SignableContent for DhtProviderRecord {
         if ahead > limits.skew_max {
             return Err(ContentRejected::FromTheFuture { ahead });
         }
+
         let max = limits.provider_ttl_max;
         let kept_until = if self.is_withdrawal() {
             self.issued_at + max + limits.skew_max
@@ -179,6 +181,7 @@ impl SignableContent for DhtProviderRecord {
         if kept_until <= since_epoch {
             return Err(ContentRejected::Expired { ago: since_epoch.saturating_sub(kept_until) });
         }
+
         let ttl = self.expires_at.saturating_sub(self.issued_at);
         if ttl > max { Err(ContentRejected::LivesTooLong { ttl, max }) } else { Ok(kept_until) }
     }

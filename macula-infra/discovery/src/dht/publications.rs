@@ -38,9 +38,14 @@ impl Publications {
         if self.records.len() >= self.count_max {
             self.remove_expired(since_epoch);
         }
-        let (sequence, expires_at) = (verified.record().sequence, verified.record().expires_at);
-        let is_newer = self.records.get(&verified.key()).map(|put| put.sequence < sequence);
-        if is_newer.unwrap_or(self.records.len() < self.count_max) {
+
+        let sequence = verified.record().sequence;
+        let expires_at = verified.record().expires_at;
+        let is_accepted = match self.records.get(&verified.key()) {
+            Some(known) => known.sequence < sequence,
+            None => self.records.len() < self.count_max,
+        };
+        if is_accepted {
             let record = verified.signed().clone();
             self.records.insert(verified.key(), RememberedPut { record, sequence, expires_at });
         }
@@ -58,8 +63,9 @@ impl Publications {
 
     /// Takes a permit for a provider, unless it has one. Returns false at the limit.
     pub(super) fn reserve(&mut self, key: KademliaId, quota: &ProviderQuota) -> bool {
-        let permit = self.permits.remove(&key).or_else(|| quota.take());
-        permit.map(|permit| self.permits.insert(key, permit)).is_some()
+        let Some(permit) = self.permits.remove(&key).or_else(|| quota.take()) else { return false };
+        self.permits.insert(key, permit);
+        true
     }
 
     pub(super) fn remove_provider(&mut self, key: &KademliaId) {

@@ -137,12 +137,14 @@ impl SignableContent for Record {
                 ago: since_epoch.saturating_sub(self.expires_at),
             });
         }
+
         let max = limits.record_ttl_max + limits.skew_max;
         if ttl > max {
             return Err(ContentRejected::LivesTooLong { ttl, max });
         }
-        let (sequence, max) =
-            (self.sequence, millis(since_epoch).saturating_add(SEQUENCE_LEAD_MAX));
+
+        let sequence = self.sequence;
+        let max = millis(since_epoch).saturating_add(SEQUENCE_LEAD_MAX);
         if sequence > max {
             return Err(ContentRejected::SequenceTooHigh { sequence, max });
         }

@@ -66,6 +66,7 @@ impl ProtocolHandler for DhtService {
         let is_foreign = !self.access.is_of_this_realm(link.peer());
         self.dht.opened(link.node(), is_foreign);
         self.access.remember(link.peer());
+
         let Self { dht, book, .. } = self.clone();
         let session = DhtConnection { dht, book, is_foreign, compared_at: Mutex::new(None) };
         // An untrusted peer, which is reported but not refused, does not enter the routing table.
@@ -124,10 +125,13 @@ impl DhtConnection {
         if compared_at.is_some_and(|at| now.saturating_duration_since(at) < COMPARE_INTERVAL) {
             return;
         }
+
         if let Some(theirs) = wire::sent_at(body) {
             *compared_at = Some(now);
             let warning = self.dht.skew().compare(now, peer, theirs, self.dht.since_epoch());
-            warning.iter().for_each(|warning| tracing::warn!("{warning}"));
+            if let Some(warning) = warning {
+                tracing::warn!("{warning}");
+            }
         }
     }
 
@@ -143,10 +147,12 @@ impl DhtConnection {
         if permit.resize(decoded_len(body)).is_err() {
             return;
         }
+
         let Frame { kind, id, .. } = *frame;
         if !self.is_foreign {
             self.compare_clocks(link.node(), body);
         }
+
         let input = if kind == REQUEST {
             let ops = Request::decode(body).ok().map(|request| request.ops);
             let is_foreign = self.is_foreign;

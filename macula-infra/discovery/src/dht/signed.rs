@@ -82,7 +82,8 @@ pub(super) fn sign<T: SignableContent>(
     content: &T,
     keypair: &Keypair,
 ) -> Result<Signed<T>, SignError> {
-    let (author, signer) = (content.author(), keypair.node_id());
+    let author = content.author();
+    let signer = keypair.node_id();
     if signer != author {
         return Err(SignError::NotTheAuthor { author, signer });
     }
@@ -242,18 +243,22 @@ impl<T: SignableContent> Signed<T> {
         if realm != rules.realm {
             return Err(ContentRejected::OtherRealm);
         }
+
         check_sizes(&content, &rules.limits)?;
         let belongs = key_of(&content);
         if let Some(asked) = key.filter(|asked| *asked != belongs) {
             return Err(ContentRejected::WrongKey { belongs, asked });
         }
+
         let kept_until = content.kept_until(since_epoch, &rules.limits)?;
         let entry = ValidatorInput { name, author: content.author(), content: content.content() };
         rules.validators.validate(space, &entry).map_err(ContentRejected::Invalid)?;
         if let Verdict::Denied(reason) = rules.validators.verdict(entry.author, space, name) {
             return Err(ContentRejected::Forbidden(reason));
         }
-        let (digest, len) = (digest(body), body.len() + SIGNATURE_OVERHEAD_LEN);
+
+        let digest = digest(body);
+        let len = body.len() + SIGNATURE_OVERHEAD_LEN;
         Ok(Verified { content, key: belongs, kept_until, digest, len, signed: self.clone() })
     }
 
@@ -272,12 +277,16 @@ impl<T: SignableContent> Signed<T> {
         let verified = self.verify(since_epoch, None, rules)?;
         let (_, space, name) = verified.get().place();
         let verdict = |node| rules.validators.verdict(node, space, name);
+        if verdict(self.author()) != Verdict::Unknown {
+            return Ok(verified);
+        }
+
         // The sender stands in for an author with unknown roles. Otherwise a node could invent
         // authors to write under any name.
-        let reason = match (verdict(self.author()) == Verdict::Unknown).then(|| verdict(sender)) {
-            None | Some(Verdict::Allowed) => return Ok(verified),
-            Some(Verdict::Denied(reason)) => reason,
-            Some(Verdict::Unknown) => "the roles of the author are unknown".to_owned(),
+        let reason = match verdict(sender) {
+            Verdict::Allowed => return Ok(verified),
+            Verdict::Denied(reason) => reason,
+            Verdict::Unknown => "the roles of the author are unknown".to_owned(),
         };
         Err(ContentRejected::Forbidden(reason))
     }

@@ -117,6 +117,7 @@ impl Figures {
     ) {
         let closest: BTreeSet<NodeId> = outcome.closest.iter().map(KeyedContact::node).collect();
         let found = truth.iter().filter(|peer| closest.contains(&peer.node())).count();
+
         self.lookups += 1;
         self.exact += usize::from(found == truth.len());
         self.found.0 += found;
@@ -153,18 +154,22 @@ impl DhtSimMesh {
             (0..plan.nodes).map(|number| peer_at(&mut ids, Address(number))).collect();
         let hostile: BTreeSet<Address> =
             (1..plan.nodes).map(Address).filter(|_| entropy.gen_bool(plan.hostile)).collect();
+
         let pick = |wanted: bool| {
             let numbered = (0..).map(Address).zip(&peers);
             let picked = numbered.filter(|(address, _)| hostile.contains(address) == wanted);
             Arc::new(Oracle::new(picked.map(|(_, peer)| peer.clone())))
         };
-        let (accomplices, all) = (pick(true), Arc::new(Oracle::new(peers.iter().cloned())));
+        let accomplices = pick(true);
+        let all = Arc::new(Oracle::new(peers.iter().cloned()));
         let bootstrap = peers.first().cloned().unwrap_or_else(|| peer_at(&mut ids, Address(0)));
-        let (settings, hostile_nodes) = (Arc::new(plan.settings.clone()), hostile.clone());
+        let settings = Arc::new(plan.settings.clone());
+        let hostile_nodes = hostile.clone();
+
         let sim = Sim::new(plan.seed, plan.nodes, plan.faults, move |mut node_start| {
             let at = usize::try_from(node_start.address.0).unwrap_or(usize::MAX);
             // A node that starts after a crash has a new id.
-            let first = (node_start.life == 1).then(|| peers.get(at).cloned()).flatten();
+            let first = if node_start.life == 1 { peers.get(at).cloned() } else { None };
             let own = first.unwrap_or_else(|| peer_at(&mut node_start.entropy, node_start.address));
             let behaviour = match (hostile_nodes.contains(&node_start.address), at % 4) {
                 (false, _) => Behaviour::Honest,
@@ -190,6 +195,7 @@ impl DhtSimMesh {
             if wave.is_empty() {
                 return Ok(());
             }
+
             joined += wave.len();
             // The first few nodes only need a connection; the others take longer.
             let duration = if wave.len() > 1 { JOIN_WAVE } else { Duration::from_secs(1) };
@@ -275,16 +281,21 @@ impl DhtSimMesh {
     ///
     /// [`ContractViolation`] of a node.
     pub fn measure(&mut self, lookups: usize) -> Result<Figures, ContractViolation> {
-        let (mut figures, honest, oracle) = (Figures::default(), self.honest(), self.oracle());
+        let mut figures = Figures::default();
+        let honest = self.honest();
+        let oracle = self.oracle();
         let k = 20;
         for _ in 0..lookups {
-            let (key, begin) = (KademliaId::random(&mut self.entropy), self.sim.now());
+            let key = KademliaId::random(&mut self.entropy);
+            let begin = self.sim.now();
             let from = self.pick(&honest);
+
             // A node does not look for itself.
             let own = self.sim.machine(from).map(|node| node.peer().node());
             let mut truth = oracle.closest(key, k + 1);
             truth.retain(|peer| Some(peer.node()) != own);
             truth.truncate(k);
+
             if let Some(found) = self.lookup(from, key)? {
                 figures.add(&truth, &found, self.sim.now() - begin);
             }

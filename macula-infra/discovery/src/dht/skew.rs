@@ -46,6 +46,7 @@ impl SkewWatch {
             differing.lock().remove(&peer);
             return None;
         }
+
         let side = if theirs > ours { "ahead of" } else { "behind" };
         let warning = format!(
             "the clock of node {} is {} s {side} this node's (limit {} s): the two nodes do not find each other's records and subscriptions. Synchronise their clocks, for instance with NTP",
@@ -53,11 +54,13 @@ impl SkewWatch {
             skew.as_secs(),
             skew_max.as_secs()
         );
+
         let mut differing = differing.lock();
         if differing.len() < DIFFERING_MAX || differing.contains_key(&peer) {
             differing.insert(peer, warning.clone());
         }
         drop(differing);
+
         let mut warned = warned.lock();
         warned.retain(|_, at| now.saturating_duration_since(*at) < WARN_INTERVAL);
         if warned.len() >= WARNED_MAX || warned.contains_key(&peer) {

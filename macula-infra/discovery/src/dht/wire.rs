@@ -133,6 +133,7 @@ impl DhtReply {
     #[must_use]
     pub fn fitting(results: impl IntoIterator<Item = OpResult>) -> Self {
         let refused = OpResult::Refused(DhtRejectReason::NoRoom);
+        // Reserve the bytes for the case that each result is replaced by a refusal.
         let spare = ENVELOPE_LEN_MAX + OPS_MAX * refused.encoded_len();
         let mut left = BODY_LEN_MAX.saturating_sub(spare);
         let fit = |result: OpResult| match left.checked_sub(result.encoded_len()) {

@@ -118,9 +118,10 @@ impl DhtEntry<'_> {
     pub async fn put(self, value: impl Into<Bytes>) -> Result<(u64, PutRecordOk), Error> {
         let value = value.into();
         let began = TokioClock.now();
-        let ttl = self.checked_ttl(self.dht.0.rules.limits.record_ttl_max)?;
+        let ttl = self.checked_ttl(self.dht.shared.rules.limits.record_ttl_max)?;
         self.dht.checked_key(self.space, self.name)?;
         self.wait_for_members().await?;
+
         let put = self.put_with_retries(value, ttl);
         let Some(timeout) = self.timeout else { return put.await };
         let put = tokio::time::timeout_at(deadline_after(began, timeout).into(), put);
@@ -141,19 +142,21 @@ impl DhtEntry<'_> {
                 found.record.map_or(0, |record| record.record().sequence)
             }
         };
+
         let mut attempts = 0;
         loop {
             let sequence = previous.checked_add(1).ok_or(Error::Exhausted(previous))?;
             let record = Record {
-                realm: dht.0.rules.realm,
+                realm: dht.shared.rules.realm,
                 space: space.to_owned(),
                 name: name.to_vec(),
-                author: dht.0.own.node,
+                author: dht.shared.own.node,
                 sequence,
                 expires_at: dht.since_epoch() + ttl,
                 value: value.clone(),
             };
-            let signed = record.sign(dht.0.credentials.keypair())?;
+            let signed = record.sign(dht.shared.credentials.keypair())?;
+
             attempts += 1;
             match dht.put_record(self.step_timeout(), signed, condition, quorum).await {
                 // A concurrent put was faster, which does not matter without a condition.
@@ -176,7 +179,7 @@ impl DhtEntry<'_> {
     /// [`Error`]. The node still publishes the provider as soon as possible, unless the provider is
     /// invalid or the node publishes its maximum (`dht.published.count_max`).
     pub async fn provide(self, metadata: impl Into<Bytes>) -> Result<PutRecordOk, Error> {
-        let shared = &self.dht.0;
+        let shared = &self.dht.shared;
         self.checked_ttl(shared.rules.limits.provider_ttl_max)?;
         let key = self.dht.checked_key(self.space, self.name)?;
         if !shared.published.lock().reserve(key, &shared.quota) {
@@ -189,23 +192,28 @@ impl DhtEntry<'_> {
     #[doc(hidden)]
     pub async fn provide_without_quota(self, metadata: Bytes) -> Result<PutRecordOk, Error> {
         let Self { dht, space, name, quorum, .. } = self;
-        let ttl = self.checked_ttl(dht.0.rules.limits.provider_ttl_max)?;
+        let ttl = self.checked_ttl(dht.shared.rules.limits.provider_ttl_max)?;
         let key = dht.checked_key(space, name)?;
+
         let provider = DhtProviderRecord {
-            realm: dht.0.rules.realm,
+            realm: dht.shared.rules.realm,
             space: space.to_owned(),
             name: name.to_vec(),
-            contact: dht.0.own.clone(),
+            contact: dht.shared.own.clone(),
             metadata,
             issued_at: Duration::ZERO,
             expires_at: Duration::ZERO,
         };
-        dht.0.published.lock().add_provider(&provider, ttl);
+        dht.shared.published.lock().add_provider(&provider, ttl);
+
         let stored =
             dht.store(self.step_timeout(), Command::Provide { provider, ttl, quorum }).await;
-        if matches!(&stored, Err(Error::Failed(DhtQueryError::Refused(reason))) if !reason.is_of_rules())
-        {
-            dht.0.published.lock().remove_provider(&key);
+        let is_invalid = match &stored {
+            Err(Error::Failed(DhtQueryError::Refused(reason))) => !reason.is_of_rules(),
+            _ => false,
+        };
+        if is_invalid {
+            dht.shared.published.lock().remove_provider(&key);
         }
         stored
     }
@@ -219,6 +227,7 @@ impl DhtEntry<'_> {
         let Self { dht, quorum, .. } = self;
         let key = dht.checked_key(self.space, self.name)?;
         let withdrawn = dht.store(self.step_timeout(), Command::Withdraw { key, quorum }).await;
+
         // If the withdrawal may not have happened, the actor's next incarnation still provides the
         // name. The caller can then withdraw it again.
         let may_be_undone = matches!(
@@ -228,7 +237,7 @@ impl DhtEntry<'_> {
                 | Error::Failed(DhtQueryError::Busy(FULL)))
         );
         if !may_be_undone {
-            dht.0.published.lock().remove_provider(&key);
+            dht.shared.published.lock().remove_provider(&key);
         }
         withdrawn
     }
@@ -244,7 +253,7 @@ impl DhtEntry<'_> {
             DhtQueryResult::Providers(found) => {
                 for provider in &found.providers {
                     let contact = &provider.provider().contact;
-                    self.dht.0.book.add_hint(contact.node, &contact.addresses);
+                    self.dht.shared.book.add_hint(contact.node, &contact.addresses);
                 }
                 Ok(found)
             }
@@ -255,9 +264,11 @@ impl DhtEntry<'_> {
     /// Waits until this node knows the members of its mesh, if the quorum depends on their number.
     async fn wait_for_members(self) -> Result<(), Error> {
         let is_relative = matches!(self.quorum, Quorum::Majority | Quorum::All);
-        let Some(mut knows_mesh) = self.dht.knows_mesh().filter(|_| is_relative) else {
+        if !is_relative {
             return Ok(());
-        };
+        }
+        let Some(mut knows_mesh) = self.dht.knows_mesh() else { return Ok(()) };
+
         let timeout = self.step_timeout();
         let known = tokio::time::timeout(timeout, knows_mesh.wait_for(|knows| *knows)).await;
         let known = known.map_err(|_elapsed| MembersUnknown { within: timeout })?;
@@ -266,7 +277,7 @@ impl DhtEntry<'_> {
     }
 
     fn step_timeout(self) -> Duration {
-        self.timeout.unwrap_or(self.dht.0.timeout)
+        self.timeout.unwrap_or(self.dht.shared.timeout)
     }
 
     fn checked_ttl(self, max: Duration) -> Result<Duration, Error> {

@@ -78,6 +78,7 @@ impl KBucketState {
         if entry.prefix.is_some_and(full) {
             return false;
         }
+
         if self.cache.len() >= cache_len && !self.cache.is_empty() {
             self.cache.remove(0);
         }
@@ -101,10 +102,10 @@ impl KBucketState {
         if count(host(newcomer)) >= share {
             return None;
         }
-        let (at, most) = hosts.iter().map(|host| count(*host)).enumerate().max_by_key(
-            // The first of several, which was seen least recently.
-            |(at, count)| (*count, Reverse(*at)),
-        )?;
+
+        // Among equal counts the first entry wins, which was seen least recently.
+        let counts = hosts.iter().map(|host| count(*host)).enumerate();
+        let (at, most) = counts.max_by_key(|(at, count)| (*count, Reverse(*at)))?;
         (most > share).then_some(at)
     }
 

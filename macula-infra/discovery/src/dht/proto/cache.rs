@@ -138,6 +138,7 @@ impl<K: Clone + Ord, V: Clone, W> Cache<K, V, W> {
         if let Some(result) = self.results.get(&key) {
             return CachedAnswer::Known(result.value.clone());
         }
+
         let is_full = self.searches.len() >= self.config.searches_max;
         match self.searches.entry(key) {
             Entry::Vacant(_) if is_full => CachedAnswer::Busy,
@@ -151,10 +152,12 @@ impl<K: Clone + Ord, V: Clone, W> Cache<K, V, W> {
                 if search.waiters.len() >= self.config.waiters_max {
                     return CachedAnswer::Busy;
                 }
+
                 search.waiters.push(waiter);
                 if now.saturating_duration_since(search.started_at) < self.config.search_max {
                     return CachedAnswer::Joined;
                 }
+                // The search counts as lost, so this caller starts another one for all waiters.
                 search.started_at = now;
                 CachedAnswer::Search
             }
@@ -179,16 +182,19 @@ impl<K: Clone + Ord, V: Clone, W> Cache<K, V, W> {
             SearchOutcome::Nothing => (None, 0, self.config.negative_ttl),
             SearchOutcome::Failed => return,
         };
+
         self.remove(&key);
         if len > self.config.bytes_max || self.config.count_max == 0 || ttl.is_zero() {
             return;
         }
+
         while self.results.len() >= self.config.count_max
             || self.bytes + len > self.config.bytes_max
         {
             let Some((_, soonest)) = self.order.first().cloned() else { break };
             self.remove(&soonest);
         }
+
         let until = now + ttl;
         self.order.insert((until, key.clone()));
         self.bytes += len;

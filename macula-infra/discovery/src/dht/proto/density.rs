@@ -120,7 +120,11 @@ pub fn advise(
     population: Option<f64>,
 ) -> Advice {
     let likely = Advice { density: Density::Likely, nodes: k };
-    let Some(population) = population.filter(|_| peers.len() >= k) else { return likely };
+    let Some(population) = population else { return likely };
+    if peers.len() < k {
+        return likely;
+    }
+
     let expected = population * radius(target, peers.get(..k).unwrap_or(peers));
     let at_most = |nodes: f64| count(nodes).min(WIDEN_MAX * k);
     if expected > SPARSE * as_f64(k) {

@@ -186,6 +186,7 @@ impl Limits {
         if let Some(left) = self.ignored(now, id) {
             return DhtAdmission::Ignored { left };
         }
+
         // The operation counts as activity of the peer.
         self.quota_mut(now, id);
         match self.rates.take(now, id, cost) {
@@ -205,6 +206,7 @@ impl Limits {
         if peer.penalty_points < config.demerits_max || peer.ignored_until.is_some() {
             return false;
         }
+
         peer.times_ignored = peer.times_ignored.saturating_add(1);
         let wait = exponential_delay(config.ignored_for, config.ignored_max, peer.times_ignored);
         peer.ignored_until = Some(now + wait);
@@ -254,6 +256,7 @@ impl Limits {
             None => self.evict_if_full(now),
         }
         self.order.insert((now, id));
+
         let decayed_points = self.peers.get(&id).map_or(0, |peer| self.decayed_points(now, peer));
         let peer = self.peers.entry(id).or_insert_with(|| DhtPeerQuota {
             penalty_points: 0,
@@ -262,7 +265,9 @@ impl Limits {
             times_ignored: 0,
             seen_at: now,
         });
+
         peer.penalty_points = peer.penalty_points.saturating_sub(decayed_points);
+        // Advance by whole intervals, so that the rest of an interval counts for the next point.
         peer.decayed_at += self.config.pardon_every.saturating_mul(decayed_points);
         peer.ignored_until = peer.ignored_until.filter(|until| *until > now);
         peer.seen_at = now;
@@ -294,6 +299,7 @@ impl Limits {
         if self.peers.len() < self.config.peers_max.max(1) {
             return;
         }
+
         let harmless = |id: &NodeId| self.ignored(now, *id).is_none();
         let longest = self.order.iter().find(|(_, id)| harmless(id)).or_else(|| self.order.first());
         if let Some(entry) = longest.copied() {

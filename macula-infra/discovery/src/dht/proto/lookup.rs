@@ -6,6 +6,12 @@
 //! lookup ends when the k closest nodes that did not fail have all responded. No node is queried
 //! twice.
 //!
+//! # Invariants
+//!
+//! - A node enters `queried` once, on one path. Its states `Answered` and `Failed` are final.
+//! - The `waiting` of a path is the number of its queried nodes in the state `Waiting`.
+//! - [`Output::Done`] is the last output, and later inputs are ignored.
+//!
 //! # Disjoint paths
 //!
 //! A malicious node can lead a lookup to its accomplices. A lookup can therefore use several paths.
@@ -262,6 +268,7 @@ impl Lookup {
         let Some((at, hop)) = self.set_state(node, State::Answered) else { return };
         self.responses += 1;
         self.found += usize::from(found);
+
         let before = self.paths.get(at).and_then(LookupFrontier::nearest);
         self.refused += peers.len().saturating_sub(PEERS_MAX);
         for peer in peers.iter().take(PEERS_MAX) {
@@ -270,6 +277,7 @@ impl Lookup {
         if let Some(path) = self.paths.get_mut(at) {
             path.note_progress(before);
         }
+
         if self.config.quorum.is_some_and(|quorum| self.found >= quorum) {
             self.finish(DhtStopReason::Enough);
         }
@@ -281,8 +289,10 @@ impl Lookup {
         let is_open = |state| matches!(state, State::Waiting | State::Slow);
         let queried = self.queried.get_mut(&node).filter(|queried| is_open(queried.state))?;
         let was = std::mem::replace(&mut queried.state, state);
-        if let Some(path) = self.paths.get_mut(queried.path) {
-            path.waiting -= usize::from(was == State::Waiting);
+        if was == State::Waiting
+            && let Some(path) = self.paths.get_mut(queried.path)
+        {
+            path.waiting -= 1;
         }
         Some((queried.path, queried.hop))
     }
@@ -297,8 +307,11 @@ impl Lookup {
             if !is_settled {
                 return;
             }
+
             let widest = WIDEN_MAX * self.config.k;
-            if self.width >= widest || self.density() != Density::Sparse || !self.has_more() {
+            let should_widen =
+                self.width < widest && self.density() == Density::Sparse && self.has_more();
+            if !should_widen {
                 let end = self.stop_reason();
                 return self.finish(end);
             }
@@ -315,11 +328,16 @@ impl Lookup {
         if is_closing && planted!(self.config.bug, super::bug::DhtDefect::EndsOneRoundEarly) {
             return true;
         }
+
         let parallel = if is_closing { self.width } else { share };
         let mut waiting = path.waiting;
         let budget = (self.config.asks_max / self.paths.len()).max(1);
         let mut left = budget.saturating_sub(path.queried);
-        let (mut is_settled, mut live, mut wanted) = (true, 0, Vec::new());
+
+        // Visit the closest candidates, until `width` of them are neither failed nor slow.
+        let mut is_settled = true;
+        let mut live = 0;
+        let mut wanted = Vec::new();
         for (distance, candidate) in path.candidates() {
             if live >= self.width {
                 break;
@@ -333,6 +351,7 @@ impl Lookup {
                     live += 1;
                     is_settled = false;
                 }
+                // The budget is used up, so the path settles without this node.
                 None if left == 0 => live += 1,
                 None => {
                     live += 1;
@@ -345,6 +364,7 @@ impl Lookup {
                 }
             }
         }
+
         for (distance, candidate) in wanted {
             self.query(at, distance, &candidate);
         }
@@ -355,6 +375,7 @@ impl Lookup {
     fn query(&mut self, path: usize, distance: Distance, candidate: &LookupPeer) {
         let others = self.paths.iter().filter_map(|path| path.get(&distance));
         let peer = others.fold(candidate.peer.clone(), |peer, other| peer.merged(&other.peer));
+
         let queried = QueriedPeer {
             peer: peer.clone(),
             distance,
@@ -372,9 +393,9 @@ impl Lookup {
 
     /// Returns true if there is a further node to query.
     fn has_more(&self) -> bool {
-        let budget = self.queried.len() < self.config.asks_max;
+        let has_budget = self.queried.len() < self.config.asks_max;
         let is_new = |(_, peer): (_, &LookupPeer)| !self.queried.contains_key(&peer.peer.node());
-        budget && self.paths.iter().any(|path| path.candidates().any(is_new))
+        has_budget && self.paths.iter().any(|path| path.candidates().any(is_new))
     }
 
     fn stop_reason(&self) -> DhtStopReason {
@@ -407,6 +428,7 @@ impl Lookup {
     fn finish(&mut self, end: DhtStopReason) {
         self.is_done = true;
         self.out.clear();
+
         let closest = self.closest();
         let hops = closest.iter().map(|queried| queried.hop).max().unwrap_or(0);
         let closest = closest.iter().map(|queried| queried.peer.clone()).collect();

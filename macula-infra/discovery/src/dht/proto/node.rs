@@ -6,6 +6,14 @@
 //! and reports the result of each. Every message to another node expects a response: replication,
 //! repair and refresh are queries and requests like all others.
 //!
+//! # Invariants
+//!
+//! - Between inputs, no part has a queued output: each input and timeout ends with `drive_parts`.
+//! - `operations` has the purpose of each pending operation. A query that ends cancels its
+//!   operations, so a late response reaches no query.
+//! - `commands` and `deadlines` name only queries in progress.
+//! - Once `departure` is set, it stays, and the node issues withdrawals but no providers.
+//!
 //! # Reading
 //!
 //! Of the records found, the one with the greatest sequence number counts. Among those with the
@@ -277,6 +285,7 @@ impl Kademlia {
         if jump < JUMP_MIN {
             return;
         }
+
         // Providers accepted and penalties imposed by the old time may be wrong.
         self.providers.drop_after(since_epoch + self.rules.limits.skew_max);
         self.limits = Limits::new(self.config.limits);
@@ -289,10 +298,12 @@ impl Kademlia {
         if self.limits.ignored(now, peer.node()).is_some() {
             return;
         }
+
         let entered = self.table.on_alive(now, peer) == table::PeerInsertResult::Entered;
         if entered || has_restarted {
             self.hand_off(now, peer);
         }
+
         if entered && !self.joined {
             self.joined = true;
             self.refresh(now, self.own.key());

@@ -55,20 +55,22 @@ impl KeyedContact {
     #[must_use]
     pub fn is_dialable(&self) -> bool {
         let addresses = &self.0.contact.addresses;
-        let can_be = |address: &SocketAddr| {
+        let is_of_one_node = |address: &SocketAddr| {
             address.port() != 0 && !address.ip().is_unspecified() && !address.ip().is_multicast()
         };
-        (1..=ADDRESSES_MAX).contains(&addresses.len()) && addresses.iter().all(can_be)
+        (1..=ADDRESSES_MAX).contains(&addresses.len()) && addresses.iter().all(is_of_one_node)
     }
 
     /// Returns the same node with the addresses of both, alternately. False addresses from a
     /// malicious node therefore do not displace the true ones.
     #[must_use]
     pub fn merged(&self, other: &Self) -> Self {
-        let (ours, theirs) = (&self.0.contact.addresses, &other.0.contact.addresses);
+        let ours = &self.0.contact.addresses;
+        let theirs = &other.0.contact.addresses;
         if theirs.iter().all(|address| ours.contains(address)) {
             return self.clone();
         }
+
         let mut both: Vec<SocketAddr> = Vec::with_capacity(ADDRESSES_MAX);
         for turn in 0..ADDRESSES_MAX {
             for address in [ours.get(turn), theirs.get(turn)].into_iter().flatten() {

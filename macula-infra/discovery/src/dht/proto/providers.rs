@@ -84,7 +84,11 @@ pub enum ProvideOutcome {
 }
 
 /// Identity of a provider: its key and node.
-type ProviderId = (KademliaId, NodeId);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ProviderId {
+    key: KademliaId,
+    node: NodeId,
+}
 
 #[derive(Debug)]
 struct StoredProvider {
@@ -173,17 +177,20 @@ impl Providers {
         provider: &VerifiedProviderEntry,
         origin: EntryOrigin,
     ) -> ProvideOutcome {
-        let id = (provider.key(), provider.provider().node());
+        let id = ProviderId { key: provider.key(), node: provider.provider().node() };
         let Some(mut expires_at) = at.deadline(provider.kept_until()) else {
             return ProvideOutcome::Expired;
         };
         if self.providers.get(&id).is_some_and(|stored| stored.rank.expires_at <= at.now) {
             self.remove(id);
         }
-        let (issued_at, withdraws) =
-            (provider.provider().issued_at, provider.provider().is_withdrawal());
+
+        let issued_at = provider.provider().issued_at;
+        let withdraws = provider.provider().is_withdrawal();
         if let Some(stored) = self.providers.get(&id) {
             if stored.digest == *provider.digest() {
+                // The node itself has now handed the entry over, so the entry no longer counts for
+                // the earlier sender.
                 if origin.relayed_by.is_none() {
                     self.update_origin(id, None, true);
                 }
@@ -196,7 +203,8 @@ impl Providers {
                 expires_at = expires_at.min(stored.rank.expires_at);
             }
         }
-        let common_prefix = self.own.common_prefix(&id.0);
+
+        let common_prefix = self.own.common_prefix(&id.key);
         let has_known_author = origin.has_known_author() && !withdraws;
         let rank = EvictionRank { has_known_author, common_prefix, expires_at, id };
         let evicted = match self.plan_eviction(rank, provider.stored_len(), origin.relayed_by) {
@@ -206,12 +214,14 @@ impl Providers {
                 return ProvideOutcome::Full(bound);
             }
         };
+
         for victim in evicted {
             let is_provider =
                 self.providers.get(&victim.id).is_some_and(|stored| !stored.withdrawn);
             self.crowded_out += u64::from(is_provider);
             self.remove(victim.id);
         }
+
         self.remove(id);
         self.insert(rank, provider, origin.relayed_by);
         if withdraws { ProvideOutcome::Withdrawn } else { ProvideOutcome::Stored }
@@ -240,11 +250,12 @@ impl Providers {
             rank,
             relayed_by,
         };
+
         self.usage.add(rank, provider.stored_len(), relayed_by);
-        self.by_key.entry(id.0).or_default().insert((rank.has_known_author, id.1));
-        self.by_node.entry(id.1).or_default().insert(id.0);
+        self.by_key.entry(id.key).or_default().insert((rank.has_known_author, id.node));
+        self.by_node.entry(id.node).or_default().insert(id.key);
         if stored.withdrawn {
-            self.withdrawals.entry(id.1).or_default().insert((rank.expires_at, id.0));
+            self.withdrawals.entry(id.node).or_default().insert((rank.expires_at, id.key));
         }
         self.timers.set(id, rank.expires_at);
         self.providers.insert(id, stored);
@@ -260,23 +271,31 @@ impl Providers {
         let Config { key_count_max, node_count_max, .. } = self.config;
         let EvictionRank { id, has_known_author, .. } = rank;
         let replaced = self.providers.get(&id).map(|stored| stored.rank);
+
         let mut evicted = Vec::new();
+        // A replacement changes neither the count of its node nor that of its key.
         if replaced.is_none() {
-            if self.by_node.get(&id.1).map_or(0, BTreeSet::len) >= node_count_max {
-                let oldest = self.withdrawals.get(&id.1).and_then(BTreeSet::first);
-                let stored = oldest.and_then(|(_, key)| self.providers.get(&(*key, id.1)));
+            if self.by_node.get(&id.node).map_or(0, BTreeSet::len) >= node_count_max {
+                // At the limit of a node, only one of its own withdrawals is evicted.
+                let oldest = self.withdrawals.get(&id.node).and_then(BTreeSet::first);
+                let stored =
+                    oldest.and_then(|(_, key)| self.providers.get(&ProviderId { key: *key, ..id }));
                 evicted.push(stored.ok_or(Bound::Author)?.rank);
             }
-            let of_key = self.by_key.get(&id.0).filter(|nodes| nodes.len() >= key_count_max);
+
+            let of_key = self.by_key.get(&id.key).filter(|nodes| nodes.len() >= key_count_max);
             if let Some(nodes) = of_key {
-                let unknown = nodes.iter().take_while(|(other, _)| !other);
-                let mut unknown =
-                    unknown.filter_map(|(_, node)| self.providers.get(&(id.0, *node)));
-                let first = unknown.clone().next().filter(|_| has_known_author);
+                // At the limit of a key, a withdrawal is evicted first. Withdrawals never have a
+                // known author, so they are among these entries.
+                let unknown = nodes.iter().take_while(|(is_known, _)| !is_known);
+                let mut unknown = unknown
+                    .filter_map(|(_, node)| self.providers.get(&ProviderId { node: *node, ..id }));
+                let first = if has_known_author { unknown.clone().next() } else { None };
                 let stored = unknown.find(|stored| stored.withdrawn).or(first);
                 evicted.push(stored.ok_or(Bound::Key)?.rank);
             }
         }
+
         self.usage
             .plan_eviction(rank, len, relayed_by, replaced, &mut evicted)
             .ok_or(Bound::All)?;
@@ -286,9 +305,10 @@ impl Providers {
     /// Handles a node that has joined or left the mesh.
     pub(super) fn set_member(&mut self, now: Instant, node: NodeId, is_member: bool) {
         let keys: Vec<_> = self.by_node.get(&node).into_iter().flatten().copied().collect();
-        for id in keys.into_iter().map(|key| (key, node)) {
+        for id in keys.into_iter().map(|key| ProviderId { key, node }) {
             let Some(stored) = self.providers.get(&id) else { continue };
-            let (relayed_by, expires_at) = (stored.relayed_by, stored.rank.expires_at);
+            let relayed_by = stored.relayed_by;
+            let expires_at = stored.rank.expires_at;
             let keeps_expiry = is_member || stored.withdrawn;
             self.timers.set(
                 id,
@@ -306,14 +326,17 @@ impl Providers {
         has_known_author: bool,
     ) {
         let Some(stored) = self.providers.get_mut(&id) else { return };
-        let (rank, sender) = (stored.rank, stored.relayed_by);
+        let old_rank = stored.rank;
+        let old_sender = stored.relayed_by;
         let has_known_author = has_known_author && !stored.withdrawn;
-        (stored.rank.has_known_author, stored.relayed_by) = (has_known_author, relayed_by);
-        let len = self.usage.remove(&rank, sender);
+        stored.rank.has_known_author = has_known_author;
+        stored.relayed_by = relayed_by;
+
+        let len = self.usage.remove(&old_rank, old_sender);
         self.usage.add(stored.rank, len, relayed_by);
-        if let Some(nodes) = self.by_key.get_mut(&id.0) {
-            nodes.remove(&(rank.has_known_author, id.1));
-            nodes.insert((has_known_author, id.1));
+        if let Some(nodes) = self.by_key.get_mut(&id.key) {
+            nodes.remove(&(old_rank.has_known_author, id.node));
+            nodes.insert((has_known_author, id.node));
         }
     }
 
@@ -321,9 +344,10 @@ impl Providers {
         let Some(stored) = self.providers.remove(&id) else { return };
         self.usage.remove(&stored.rank, stored.relayed_by);
         self.timers.clear(id);
-        remove_from_index(&mut self.by_key, id.0, &(stored.rank.has_known_author, id.1));
-        remove_from_index(&mut self.by_node, id.1, &id.0);
-        remove_from_index(&mut self.withdrawals, id.1, &(stored.rank.expires_at, id.0));
+
+        remove_from_index(&mut self.by_key, id.key, &(stored.rank.has_known_author, id.node));
+        remove_from_index(&mut self.by_node, id.node, &id.key);
+        remove_from_index(&mut self.withdrawals, id.node, &(stored.rank.expires_at, id.key));
     }
 
     /// Returns up to `max` providers of a key: a random choice if there are more, with members of the
@@ -358,7 +382,13 @@ impl Providers {
     }
 
     /// Returns the entry of a node under a key, which may be a withdrawal.
-    pub(super) fn get(&self, now: Instant, id: ProviderId) -> Option<&SignedProviderEnvelope> {
+    pub(super) fn get(
+        &self,
+        now: Instant,
+        key: KademliaId,
+        node: NodeId,
+    ) -> Option<&SignedProviderEnvelope> {
+        let id = ProviderId { key, node };
         let stored = self.providers.get(&id).filter(|stored| stored.rank.expires_at > now);
         stored.map(|stored| &stored.signed)
     }
@@ -369,7 +399,7 @@ impl Providers {
         now: Instant,
         key: &KademliaId,
     ) -> impl Iterator<Item = NodeId> + use<'_> {
-        self.providers_of(now, key).map(|stored| stored.rank.id.1)
+        self.providers_of(now, key).map(|stored| stored.rank.id.node)
     }
 
     /// Returns the number of providers of a key.
@@ -394,7 +424,7 @@ impl Providers {
         let key = *key;
         let nodes = self.by_key.get(&key).into_iter().flatten();
         nodes
-            .filter_map(move |(_, node)| self.providers.get(&(key, *node)))
+            .filter_map(move |(_, node)| self.providers.get(&ProviderId { key, node: *node }))
             .filter(move |stored| stored.rank.expires_at > now)
     }
 

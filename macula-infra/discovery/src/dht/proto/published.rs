@@ -197,6 +197,7 @@ impl Republisher {
         if let Some(RepublishItem::Provider { provider: last, .. }) = self.items.get(&item_key) {
             provider.issued_at = last.issued_at;
         }
+
         let provider = Box::new(provider);
         let item = RepublishItem::Provider { provider, ttl, signed: None, replicas: Vec::new() };
         self.insert(item_key, item)?;
@@ -215,15 +216,20 @@ impl Republisher {
         if count >= self.config.count_max && !self.items.contains_key(&item_key) {
             return Err(RepublisherFull { max: self.config.count_max });
         }
+
         let is_new = self.items.insert(item_key, item).is_none();
-        self.record_count += usize::from(is_new && is_record);
+        if is_new && is_record {
+            self.record_count += 1;
+        }
         Ok(())
     }
 
     fn remove(&mut self, item_key: RepublishKey) -> Option<RepublishItem> {
         self.timers.clear(item_key);
         let item = self.items.remove(&item_key)?;
-        self.record_count -= usize::from(matches!(item, RepublishItem::Record { .. }));
+        if matches!(item, RepublishItem::Record { .. }) {
+            self.record_count -= 1;
+        }
         Some(item)
     }
 
@@ -280,7 +286,8 @@ impl Republisher {
     /// Stops republishing a record that the mesh has replaced, unless a later one is published here.
     pub fn on_superseded(&mut self, record: &VerifiedRecordEntry) {
         let item_key = RepublishKey::Record(record.key());
-        if matches!(self.items.get(&item_key), Some(RepublishItem::Record { signed, .. }) if signed == record.signed())
+        if let Some(RepublishItem::Record { signed, .. }) = self.items.get(&item_key)
+            && signed == record.signed()
         {
             self.remove(item_key);
         }
@@ -337,7 +344,8 @@ impl Republisher {
     /// Handles a node that has refused the time to live of a provider: issues all providers again within `wait`, with
     /// one that nodes accept by default.
     pub(super) fn shorten_ttl(&mut self, now: Instant, wait: Duration) {
-        if std::mem::replace(&mut self.ttl_max, HOUR) != HOUR {
+        if self.ttl_max != HOUR {
+            self.ttl_max = HOUR;
             self.expedite_providers(now, wait);
         }
     }
@@ -384,7 +392,8 @@ impl Republisher {
                 Output::Store { key, record: signed.clone() }
             }
             (RepublishKey::Provider(key), Some(RepublishItem::Provider { provider, ttl, .. })) => {
-                let (now, newer) = (whole_millis(at.since_epoch), provider.issued_at + STEP);
+                let now = whole_millis(at.since_epoch);
+                let newer = provider.issued_at + STEP;
                 // The clock was set back by more than others allow, so no node has accepted the
                 // last issue.
                 let is_refused = newer > now + self.skew_max;
@@ -397,6 +406,7 @@ impl Republisher {
                 return;
             }
         };
+
         self.out.push_back(output);
         self.schedule(at.now, item_key);
     }
@@ -405,12 +415,13 @@ impl Republisher {
         let (wait, wait_min) = match self.items.get(&item_key) {
             Some(RepublishItem::Record { .. }) => (self.config.record_every, Duration::ZERO),
             Some(RepublishItem::Provider { ttl, .. }) => {
-                let (ttl, part) =
-                    (self.ttl_max.min(*ttl), self.config.provider_part.clamp(0.0, 1.0));
+                let ttl = self.ttl_max.min(*ttl);
+                let part = self.config.provider_part.clamp(0.0, 1.0);
                 (ttl.mul_f64(part), ttl.saturating_sub(self.overlap_max))
             }
             None => return,
         };
+
         let wait = self.entropy.jitter(wait, self.config.jitter).max(wait_min);
         let mut due = now + wait.max(Duration::from_millis(1));
         if let Some(RepublishItem::Record { until, .. }) = self.items.get(&item_key) {

@@ -266,6 +266,8 @@ impl Records {
         let Some(deadline) = at.deadline(record.record().expires_at) else {
             return PutOutcome::Expired;
         };
+
+        // Timers are handled in batches, so those of this key may be overdue.
         if self.records.get(&key).is_some_and(|stored| stored.rank.expires_at <= at.now) {
             self.expire(at.now, key);
         }
@@ -273,6 +275,7 @@ impl Records {
             self.remembered.remove(&key);
             self.timers.clear(Timer::Forget(key));
         }
+
         match self.refusal(record, condition) {
             None => self.insert(at.now, record, deadline, origin),
             Some(outcome) => {
@@ -293,13 +296,15 @@ impl Records {
         record: &VerifiedRecordEntry,
         condition: RecordCondition,
     ) -> Option<PutOutcome> {
-        let (key, sequence) = (record.key(), record.record().sequence);
+        let key = record.key();
+        let sequence = record.record().sequence;
         let stored = self.records.get(&key);
         let is_same =
-            |author, digest| (author, digest) == (record.record().author, *record.digest());
+            |author, digest| author == record.record().author && digest == *record.digest();
         if stored.is_some_and(|old| is_same(old.author, old.digest)) {
             return Some(PutOutcome::Same);
         }
+
         let found = stored.map(|old| old.sequence);
         let holds = match condition {
             RecordCondition::Any => true,
@@ -309,6 +314,9 @@ impl Records {
         if !holds {
             return Some(PutOutcome::ConditionFailed { stored: found });
         }
+
+        // Without a stored record, the remembered one counts. That record itself may be stored
+        // again.
         let remembered = self.remembered.get(&key).filter(|old| !is_same(old.author, old.digest));
         let stored = found.or_else(|| remembered.map(|old| old.sequence))?;
         if sequence == stored {
@@ -325,10 +333,14 @@ impl Records {
         expires_at: Instant,
         origin: EntryOrigin,
     ) -> PutOutcome {
-        let (key, author, len) = (record.key(), record.record().author, record.stored_len());
-        let (has_known_author, relayed_by) = (origin.has_known_author(), origin.relayed_by);
+        let key = record.key();
+        let author = record.record().author;
+        let len = record.stored_len();
+        let has_known_author = origin.has_known_author();
+        let relayed_by = origin.relayed_by;
         let common_prefix = self.own.common_prefix(&key);
         let rank = EvictionRank { has_known_author, common_prefix, expires_at, id: key };
+
         let evicted = match self.plan_eviction(rank, len, author, relayed_by) {
             Ok(evicted) => evicted,
             Err(bound) => {
@@ -340,12 +352,14 @@ impl Records {
             self.crowded_out += 1;
             self.evict(now, victim.id);
         }
+
         let old = self.remove(key).map(|old| old.replayable_until.max(old.rank.expires_at));
         // The predecessor may be gone, while the record that it replaced is still valid.
         let remembered = self.timers.get(Timer::Forget(key));
         let replayable_until = old.max(remembered).unwrap_or(now);
         self.remembered.remove(&key);
         self.timers.clear(Timer::Forget(key));
+
         self.all.add(rank, len, relayed_by);
         self.authors.entry(author).or_insert_with(StoreUsage::new).add(rank, len);
         self.timers.set(Timer::Expire(key), expires_at);
@@ -376,11 +390,13 @@ impl Records {
             bytes_max: self.config.author_bytes_max,
         };
         let replaced = self.records.get(&rank.id).map(|stored| stored.rank);
-        let (none, mut evicted) = (StoreUsage::new(), Vec::new());
+        let none = StoreUsage::new();
         let of_author = self.authors.get(&author).unwrap_or(&none);
         if !of_author.has_capacity(quota, len, replaced) {
             return Err(Bound::Author);
         }
+
+        let mut evicted = Vec::new();
         self.all.plan_eviction(rank, len, relayed_by, replaced, &mut evicted).ok_or(Bound::All)?;
         Ok(evicted)
     }
@@ -403,12 +419,15 @@ impl Records {
         has_known_author: bool,
     ) {
         let Some(stored) = self.records.get_mut(&key) else { return };
-        let (rank, sender) = (stored.rank, stored.relayed_by);
-        (stored.rank.has_known_author, stored.relayed_by) = (has_known_author, relayed_by);
-        let len = self.all.remove(&rank, sender);
+        let old_rank = stored.rank;
+        let old_sender = stored.relayed_by;
+        stored.rank.has_known_author = has_known_author;
+        stored.relayed_by = relayed_by;
+
+        let len = self.all.remove(&old_rank, old_sender);
         self.all.add(stored.rank, len, relayed_by);
         if let Some(usage) = self.authors.get_mut(&stored.author) {
-            usage.remove(&rank);
+            usage.remove(&old_rank);
             usage.add(stored.rank, len);
         }
     }
@@ -420,6 +439,7 @@ impl Records {
         if planted!(self.config.bug, super::bug::DhtDefect::LeaksCapacity) {
             return Some(stored);
         }
+
         self.all.remove(&stored.rank, stored.relayed_by);
         if let Entry::Occupied(mut usage) = self.authors.entry(stored.author) {
             usage.get_mut().remove(&stored.rank);

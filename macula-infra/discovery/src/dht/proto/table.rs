@@ -202,20 +202,25 @@ impl KBuckets {
 
     /// Handles a peer that has taken part in a verified exchange at its first address.
     pub fn on_alive(&mut self, now: Instant, peer: &KeyedContact) -> PeerInsertResult {
-        let Some(index) = self.index(peer.key()).filter(|_| peer.is_dialable()) else {
+        let Some(index) = self.bucket_for(peer) else {
             return PeerInsertResult::Refused;
         };
+
         self.candidates.remove(&peer.node());
         self.create_buckets(now, index);
         if self.update_entry(now, index, peer) {
             return PeerInsertResult::Known;
         }
+
         let prefix = self.config.limits.prefix(peer);
         let entry = RoutingEntry { peer: peer.clone(), prefix, last_seen: now, failures: 0 };
         if prefix.is_some_and(|prefix| self.prefix_fills_bucket(index, prefix)) {
             self.crowded += 1;
             return PeerInsertResult::Refused;
         }
+
+        // A full bucket takes the peer only in place of a questionable entry, or of an entry of a
+        // host with too many.
         let Some(bucket) = self.buckets.get_mut(index) else { return PeerInsertResult::Refused };
         let is_full = bucket.entries.len() >= self.config.k;
         let stale = || bucket.stale_entry(self.config.failures_max);
@@ -228,10 +233,12 @@ impl KBuckets {
             self.ping_oldest(now, index);
             return if is_cached { PeerInsertResult::Cached } else { PeerInsertResult::Refused };
         }
+
         if prefix.is_some_and(|prefix| self.prefix_fills_table(prefix)) {
             self.crowded += 1;
             return PeerInsertResult::Refused;
         }
+
         let Some(bucket) = self.buckets.get_mut(index) else { return PeerInsertResult::Refused };
         if let Some(at) = leaving {
             bucket.entries.remove(at);
@@ -244,7 +251,7 @@ impl KBuckets {
 
     /// Handles a peer reported by others. The peer is pinged if it could enter.
     pub fn add_candidate(&mut self, now: Instant, peer: &KeyedContact) {
-        let Some(index) = self.index(peer.key()).filter(|_| peer.is_dialable()) else { return };
+        let Some(index) = self.bucket_for(peer) else { return };
         let bucket = self.buckets.get(index);
         let known = bucket.is_some_and(|bucket| bucket.position(peer).is_some());
         let full = bucket.is_some_and(|bucket| {
@@ -254,6 +261,7 @@ impl KBuckets {
         if known || full || self.is_crowded(index, peer) {
             return;
         }
+
         self.candidates.retain(|_, until| *until > now);
         if !self.candidates.contains_key(&peer.node())
             && self.candidates.len() < self.config.candidates_max
@@ -265,19 +273,19 @@ impl KBuckets {
 
     /// Handles a peer that did not respond.
     pub fn on_failure(&mut self, now: Instant, peer: &KeyedContact) {
-        let (failures_max, ttl) = (self.config.failures_max, self.config.question_ttl);
         let Some(index) = self.index(peer.key()) else { return };
         let Some(bucket) = self.buckets.get_mut(index) else { return };
         bucket.uncache(peer);
         bucket.ping.take_if(|(pinged, _)| *pinged == peer.node());
+
         let Some(entry) = bucket.entry_mut(peer) else { return };
         entry.failures = entry.failures.saturating_add(1);
-        if entry.failures >= failures_max {
+        if entry.failures >= self.config.failures_max {
             self.replace(index, peer);
         } else {
             // The entry is pinged until its state is clear, or dead nodes would be reported to
             // others.
-            bucket.ping = Some((peer.node(), now + ttl));
+            bucket.ping = Some((peer.node(), now + self.config.question_ttl));
             self.ping(peer.clone());
         }
     }
@@ -295,7 +303,9 @@ impl KBuckets {
     /// Handles the start of a lookup of a key, which also refreshes the bucket of the key.
     pub fn on_lookup_started(&mut self, now: Instant, key: KademliaId) {
         match self.index(key) {
-            None => self.refresh_own_at = self.next(now, self.config.refresh_own_after),
+            None => {
+                self.refresh_own_at = self.jittered_deadline(now, self.config.refresh_own_after);
+            }
             Some(index) => {
                 let at = self.next_refresh(now);
                 if let Some(bucket) = self.buckets.get_mut(index) {
@@ -388,7 +398,7 @@ impl KBuckets {
         let most = BITS * self.config.k;
         for saved in snapshot.entries.iter().take(most) {
             let peer = KeyedContact::new(saved.contact.clone());
-            let Some(index) = self.index(peer.key()).filter(|_| peer.is_dialable()) else {
+            let Some(index) = self.bucket_for(&peer) else {
                 continue;
             };
             self.create_buckets(now, index);
@@ -410,22 +420,26 @@ impl KBuckets {
         if self.poll_timeout().is_none_or(|(at, _)| at > now) {
             return;
         }
+
         self.refresh_not_before = now + REFRESH_PACE;
         if self.refresh_own_at <= now {
-            self.refresh_own_at = self.next(now, self.config.refresh_own_after);
+            self.refresh_own_at = self.jittered_deadline(now, self.config.refresh_own_after);
             self.refresh(self.own);
             return;
         }
+
         let next = self.next_refresh(now);
         let refresh_depth = self.refresh_depth();
         let due = |(_, bucket): &(usize, &mut KBucketState)| bucket.refresh_at <= now;
         let mut buckets = self.buckets.iter_mut().take(refresh_depth + 1).enumerate();
         let Some((index, bucket)) = buckets.find(due) else { return };
         bucket.refresh_at = next;
+
         let failures_max = self.config.failures_max;
         let questionable = bucket.entries.iter().filter(|entry| entry.failures >= failures_max);
         let again: Vec<KeyedContact> =
             questionable.take(RETRIES_MAX).map(|entry| entry.peer.clone()).collect();
+
         let key = self.random_key(index);
         self.refresh(key);
         for peer in again {
@@ -453,6 +467,12 @@ impl KBuckets {
         Some(self.own.common_prefix(&key)).filter(|index| *index < BITS)
     }
 
+    /// Returns the bucket that a peer would enter; `None` for this node, and for a peer that cannot
+    /// be dialled.
+    fn bucket_for(&self, peer: &KeyedContact) -> Option<usize> {
+        if peer.is_dialable() { self.index(peer.key()) } else { None }
+    }
+
     /// Creates the missing buckets up to this one.
     fn create_buckets(&mut self, now: Instant, index: usize) {
         while self.buckets.len() <= index {
@@ -467,11 +487,16 @@ impl KBuckets {
         let Some(bucket) = self.buckets.get_mut(index) else { return false };
         bucket.ping.take_if(|(pinged, _)| *pinged == peer.node());
         let Some(mut entry) = bucket.remove(peer) else { return false };
+
+        // A peer that has moved into a network at its limit keeps its old addresses.
         let prefix = limits.prefix(peer);
         if entry.prefix == prefix || !self.is_crowded(index, peer) {
-            (entry.peer, entry.prefix) = (peer.clone(), prefix);
+            entry.peer = peer.clone();
+            entry.prefix = prefix;
         }
-        (entry.last_seen, entry.failures) = (now, 0);
+        entry.last_seen = now;
+        entry.failures = 0;
+
         if let Some(bucket) = self.buckets.get_mut(index) {
             bucket.insert(entry);
         }
@@ -503,6 +528,7 @@ impl KBuckets {
         if is_pinging || now.saturating_duration_since(oldest.last_seen) < self.config.fresh {
             return;
         }
+
         let peer = oldest.peer.clone();
         bucket.ping = Some((peer.node(), now + self.config.question_ttl));
         self.ping(peer);
@@ -549,10 +575,10 @@ impl KBuckets {
     }
 
     fn next_refresh(&mut self, now: Instant) -> Instant {
-        self.next(now, self.config.refresh_after)
+        self.jittered_deadline(now, self.config.refresh_after)
     }
 
-    fn next(&mut self, now: Instant, after: Duration) -> Instant {
+    fn jittered_deadline(&mut self, now: Instant, after: Duration) -> Instant {
         now + self.entropy.jitter(after, REFRESH_JITTER)
     }
 
@@ -570,6 +596,7 @@ impl KBuckets {
     /// Returns a random key of a bucket.
     fn random_key(&mut self, index: usize) -> KademliaId {
         let mut key = KademliaId::random(&mut self.entropy);
+        // The keys of a bucket share `index` bits with the own key, and differ in the next one.
         for bit in 0..=index {
             if self.own.has_bit(bit) != key.has_bit(bit) {
                 key = key.with_flipped(bit);

@@ -119,11 +119,15 @@ impl<I: Copy + Ord> StoreUsage<I> {
     where
         I: 'a,
     {
-        let (mut count, mut bytes) = (self.len() + 1, self.bytes + len);
+        // Begin with the usage after the insertion, without the entries that are already planned to
+        // go.
+        let mut count = self.len() + 1;
+        let mut bytes = self.bytes + len;
         for len in evicted.iter().chain(&replaced).filter_map(|victim| self.entries.get(victim)) {
             count -= 1;
             bytes -= len;
         }
+
         while count > count_max || bytes > bytes_max {
             let (lowest, len) =
                 candidates.find(|(rank, _)| replaced != Some(**rank) && !evicted.contains(rank))?;
@@ -214,16 +218,20 @@ impl<I: Copy + Ord> SharedUsage<I> {
             // An entry without a known author has no precedence over others.
             rank.has_known_author && !lower.has_known_author
         });
+
+        // A sender beyond its part displaces only entries without a known author, and its own ones.
         let own = relayed_by.and_then(|sender| self.senders.get(&sender));
         let own = own.filter(|own| self.exceeds_part(own.len() + 1, own.bytes + len));
         if let Some(own) = own {
             let candidates = unknown.chain(own.below(rank));
             return self.all.displace(self.capacity, len, replaced, candidates, evicted);
         }
+
         let greedy = self.greedy.iter().filter_map(|sender| self.senders.get(sender));
         let greediest = greedy.max_by_key(|usage| (usage.len(), usage.bytes));
         let excess = greediest.into_iter().flat_map(|usage| &usage.entries);
-        let excess = excess.filter(|(other, _)| other.has_known_author <= rank.has_known_author);
+        // An entry without a known author displaces none that has one.
+        let excess = excess.filter(|(other, _)| rank.has_known_author || !other.has_known_author);
         let candidates = unknown.chain(excess).chain(self.all.below(rank));
         self.all.displace(self.capacity, len, replaced, candidates, evicted)
     }

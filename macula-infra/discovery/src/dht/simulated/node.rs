@@ -242,7 +242,7 @@ impl DhtSimPeer {
     ) {
         self.table.on_lookup_started(now, target);
         let mut config = self.settings.lookup.clone();
-        config.population = self.estimator.population().filter(|_| self.settings.judges);
+        config.population = if self.settings.judges { self.estimator.population() } else { None };
         let lookup = Lookup::new(now, self.own.key(), target, seeds, config);
         let id = self.next();
         self.lookups.insert(id, DhtSimLookup { reason, lookup, bytes: 0 });
@@ -262,7 +262,8 @@ impl DhtSimPeer {
                     self.send_request(now, peer, Some(id), Some(target));
                 }
                 Some(lookup::Output::Done(outcome)) => {
-                    let (reason, bytes) = (search.reason, search.bytes);
+                    let reason = search.reason;
+                    let bytes = search.bytes;
                     self.lookups.remove(&id);
                     return self.done(now, reason, target, DhtSimLookupResult { outcome, bytes });
                 }
@@ -366,12 +367,14 @@ impl DhtSimPeer {
     /// Handles a request that is slow, or has failed.
     fn overdue(&mut self, now: Instant, id: u64) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
-        let (lookup, node) = (pending.lookup, pending.peer.node());
+        let lookup = pending.lookup;
+        let node = pending.peer.node();
         if !pending.is_slow {
             pending.is_slow = true;
             pending.due += TIMEOUT.saturating_sub(SLOW_AFTER);
             return self.feed(now, lookup, lookup::Input::Slow { node });
         }
+
         if let Some(pending) = self.pending.remove(&id) {
             self.table.on_failure(now, &pending.peer);
             self.feed(now, lookup, lookup::Input::Failed { node });
@@ -403,6 +406,7 @@ impl Machine for DhtSimPeer {
         for id in overdue {
             self.overdue(now, id);
         }
+
         let ids: Vec<u64> = self.lookups.keys().copied().collect();
         for id in ids {
             if let Some(search) = self.lookups.get_mut(&id) {
@@ -410,6 +414,7 @@ impl Machine for DhtSimPeer {
                 self.drive(now, id);
             }
         }
+
         self.table.handle_timeout(now);
         self.drive_table(now);
     }

@@ -46,6 +46,7 @@ fn descend(
         found.extend(peers.iter().take(count - found.len()).cloned());
         return;
     }
+
     let ones_at = peers.partition_point(|peer| !peer.key().has_bit(bit));
     let (zeros, ones) = peers.split_at(ones_at);
     let (near, far) = if target.has_bit(bit) { (ones, zeros) } else { (zeros, ones) };

@@ -175,10 +175,12 @@ impl<'a> From<&'a OpResult> for WireResult<'a> {
                 let record = Some(Cow::Borrowed(record));
                 Self { record, contacts: contacts.into(), ..named(keyword::VALUE) }
             }
-            OpResult::Providers { providers, total, contacts } => {
-                let (providers, contacts) = (providers.into(), contacts.into());
-                Self { providers, total: Some(*total), contacts, ..named(keyword::PROVIDERS) }
-            }
+            OpResult::Providers { providers, total, contacts } => Self {
+                providers: providers.into(),
+                total: Some(*total),
+                contacts: contacts.into(),
+                ..named(keyword::PROVIDERS)
+            },
             OpResult::Kept { already } => {
                 Self { already: already.then_some(true), ..named(keyword::KEPT) }
             }
@@ -203,6 +205,7 @@ impl TryFrom<WireResult<'_>> for OpResult {
         if wire.providers.len() > PROVIDERS_MAX {
             return Err("too many providers");
         }
+
         let contacts = wire.contacts.into_owned();
         Ok(match &*wire.result {
             keyword::PONG => Self::Pong,

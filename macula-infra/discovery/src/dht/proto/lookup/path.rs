@@ -38,6 +38,7 @@ impl LookupFrontier {
             known.hop = known.hop.min(hop);
             return;
         }
+
         self.seen.insert(distance, LookupPeer { peer: peer.clone(), hop });
         if self.seen.len() > SEEN_MAX {
             self.seen.pop_last();
@@ -51,7 +52,8 @@ impl LookupFrontier {
 
     /// Counts a response, given the distance of the closest node before it.
     pub(super) fn note_progress(&mut self, before: Option<Distance>) {
-        self.idle = if self.nearest() < before { 0 } else { self.idle + 1 };
+        let is_closer = self.nearest() < before;
+        self.idle = if is_closer { 0 } else { self.idle + 1 };
     }
 
     /// Returns true if a whole round of responses has contained no closer node.

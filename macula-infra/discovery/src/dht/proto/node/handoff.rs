@@ -28,11 +28,13 @@ impl Kademlia {
                 let nodes = nodes.filter(|node| self.is_preferred(*node));
                 nodes.map(move |node| TransferItem::Provider(key, node))
             });
+
         let published = self.published.keys().filter(|item_key| {
             let (RepublishKey::Record(key) | RepublishKey::Provider(key)) = item_key;
             self.is_close(key, newcomer)
         });
         let published = published.map(TransferItem::Published);
+
         let items: Vec<_> =
             published.chain(records.map(TransferItem::Record)).chain(providers).collect();
         items.into_iter().for_each(|item| self.transfers.push(newcomer, item));
@@ -41,10 +43,10 @@ impl Kademlia {
 
     /// Sends a node its queued entries, as far as its window is open.
     pub(super) fn transfer(&mut self, now: Instant, node: NodeId) {
-        let timeout = self
-            .departure
-            .as_ref()
-            .map_or(MAINTENANCE_TIMEOUT, |_| super::leaving::RESPONSE_TIMEOUT);
+        let is_leaving = self.departure.is_some();
+        let timeout =
+            if is_leaving { super::leaving::RESPONSE_TIMEOUT } else { MAINTENANCE_TIMEOUT };
+
         while let Some((peer, item)) = self.transfers.next(node) {
             let Some(op) = self.transfer_request(now, item) else {
                 self.transfers.complete(node);
@@ -62,7 +64,7 @@ impl Kademlia {
                 return self.records.get(now, &key).cloned().map(KademliaRpc::store);
             }
             TransferItem::Published(item_key) => return self.published.request(now, item_key),
-            TransferItem::Provider(key, node) => self.providers.get(now, (key, node)),
+            TransferItem::Provider(key, node) => self.providers.get(now, key, node),
             TransferItem::Withdrawal(key) => self.departure.as_ref()?.withdrawal(&key),
         };
         Some(KademliaRpc::Provide { provider: provider?.clone() })
@@ -99,6 +101,7 @@ impl Kademlia {
                 self.transfers.complete(node);
             }
         }
+
         self.transfer(now, node);
     }
 
@@ -111,7 +114,8 @@ impl Kademlia {
     /// Returns true if a new node is one of the k closest to a key, and this node is the closest of
     /// the others.
     fn should_hand_off(&self, key: &KademliaId, newcomer: &KeyedContact) -> bool {
-        let (k, mine) = (self.config.table.k, key.distance(&self.own.key()));
+        let k = self.config.table.k;
+        let mine = key.distance(&self.own.key());
         let closest = self.table.closest(*key, k + 1);
         let mut others = closest
             .iter()
@@ -120,7 +124,8 @@ impl Kademlia {
         if others.clone().next().is_some_and(|nearest| nearest < mine) {
             return false;
         }
-        // With this node they are k.
+
+        // This node is the closest one, so the k-th closest is number k - 1 of the others.
         let kth = others.nth(k.saturating_sub(2));
         kth.is_none_or(|kth| key.distance(&newcomer.key()) < kth)
     }

@@ -39,10 +39,13 @@ impl Departure {
     /// Handles the response of a node to a record.
     pub(super) fn on_response(&mut self, key: KademliaId, result: &OpResult) {
         use DhtRejectReason::{Conflict, Expired, Older};
-        if matches!(
+        // A peer with a newer or conflicting record confirms it too, and so does one that finds it
+        // expired.
+        let is_confirmed = matches!(
             result,
             OpResult::Kept { .. } | OpResult::Refused(Older { .. } | Conflict { .. } | Expired)
-        ) {
+        );
+        if is_confirmed {
             self.unconfirmed.remove(&key);
         }
     }
@@ -54,12 +57,14 @@ impl Kademlia {
         if let Some(departure) = &mut self.departure {
             return departure.commands.push(command);
         }
+
         let mut departure = Departure { commands: vec![command], ..Departure::default() };
         for (provider, replicas) in self.published.withdraw_all(self.read_clocks(now)) {
             let key = provider.key();
             departure.unsigned.insert(key, replicas);
             self.emit(Output::Sign { key, provider });
         }
+
         let k = self.config.table.k;
         for key in self.records.keys(now).take(QUEUED_MAX) {
             for peer in self.table.closest(key, k) {
@@ -67,6 +72,7 @@ impl Kademlia {
                 self.transfers.push(&peer, TransferItem::Record(key));
             }
         }
+
         for key in self.providers.keys().take(QUEUED_MAX) {
             let closest = self.table.closest(key, k);
             for node in self.providers.nodes(now, &key).filter(|node| *node != self.own.node()) {
@@ -74,6 +80,7 @@ impl Kademlia {
                 closest.iter().for_each(|peer| self.transfers.push(peer, item));
             }
         }
+
         self.departure = Some(departure);
         self.transfers.nodes().into_iter().for_each(|node| self.transfer(now, node));
     }
@@ -85,12 +92,14 @@ impl Kademlia {
         now: Instant,
         withdrawal: &VerifiedProviderEntry,
     ) -> bool {
-        let (at, key) = (self.read_clocks(now), withdrawal.key());
+        let at = self.read_clocks(now);
+        let key = withdrawal.key();
         let Some(departure) = &mut self.departure else { return false };
         let Some(mut peers) = departure.unsigned.remove(&key) else { return false };
         departure.withdrawals.insert(key, withdrawal.signed().clone());
         // The node responds to searches until its end. A store that refuses the withdrawal lacks the provider.
         let _outcome = self.providers.put(at, withdrawal);
+
         peers.retain(|peer| peer.node() != self.own.node() && self.is_preferred(peer.node()));
         peers.extend(self.table.closest(key, self.config.table.k));
         peers.sort_by_key(KeyedContact::node);
@@ -112,13 +121,16 @@ impl Kademlia {
     /// Ends the commands that wait for the departure, once nothing is left to send.
     pub(super) fn end_departure(&mut self) {
         let Some(departure) = &mut self.departure else { return };
-        if departure.commands.is_empty()
-            || !departure.unsigned.is_empty()
-            || !self.transfers.is_empty()
-            || self.queries.values().any(|query| query.kind.is_withdrawal())
-        {
+        if departure.commands.is_empty() {
             return;
         }
+        let has_open_work = !departure.unsigned.is_empty()
+            || !self.transfers.is_empty()
+            || self.queries.values().any(|query| query.kind.is_withdrawal());
+        if has_open_work {
+            return;
+        }
+
         let unconfirmed = departure.unconfirmed.len();
         for command in std::mem::take(&mut departure.commands) {
             self.done(command, DhtQueryResult::Left { unconfirmed });

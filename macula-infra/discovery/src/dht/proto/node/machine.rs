@@ -56,8 +56,7 @@ impl Kademlia {
                 if let Some(DhtOperationContext { peer, purpose: Purpose::Step(query) }) =
                     self.operations.get(&op_id)
                 {
-                    let (node, query) = (peer.node(), *query);
-                    self.feed(now, query, lookup::Input::Slow { node });
+                    self.feed(now, *query, lookup::Input::Slow { node: peer.node() });
                 }
             }
             requests::Output::Misbehaved { peer, misbehaviour } => {
@@ -76,6 +75,7 @@ impl Kademlia {
         let Some(DhtOperationContext { peer, purpose }) = self.operations.remove(&op_id) else {
             return;
         };
+
         match &outcome {
             DhtOperationOutcome::Answered(_) => self.on_contact(now, &peer, false),
             DhtOperationOutcome::TimedOut | DhtOperationOutcome::Undelivered(_) => {
@@ -91,6 +91,7 @@ impl Kademlia {
             | DhtOperationOutcome::Busy(_)
             | DhtOperationOutcome::TooLong { .. } => {}
         }
+
         match purpose {
             Purpose::Step(query) => self.on_step_outcome(now, query, &peer, outcome),
             Purpose::Store(query) => self.on_store_outcome(now, query, peer.node(), outcome),
@@ -141,6 +142,7 @@ impl Machine for Kademlia {
             Input::Resumed => self.published.expedite_providers(now, BOOTSTRAP_TIME_MAX),
             Input::Mode(mode) => self.mode = mode,
         }
+
         self.drive_parts(now);
     }
 
@@ -151,6 +153,7 @@ impl Machine for Kademlia {
         self.providers.handle_timeout(now);
         self.published.handle_timeout(self.read_clocks(now));
         self.cache.handle_timeout(now);
+
         while let Some(node) = self.transfers.next_resumed(now) {
             self.transfer(now, node);
         }
@@ -160,6 +163,7 @@ impl Machine for Kademlia {
             }
             self.drive(now, id);
         }
+
         self.drive_parts(now);
     }
 

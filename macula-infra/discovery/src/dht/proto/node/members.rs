@@ -22,9 +22,11 @@ impl Kademlia {
         if !has_changed {
             return;
         }
+
         self.records.set_member(node, is_member);
         self.providers.set_member(now, node, is_member);
         self.members_changed_at = Some(now);
+
         if !is_member {
             self.has_lost_members = true;
             self.published.expedite_stored_by(now, node, REPLICATE_DELAY_MAX);
@@ -37,13 +39,15 @@ impl Kademlia {
     /// Returns true if a refresh of a key may find a node that the routing table lacks. The membership reports each new
     /// node, so that is only so if the table is incomplete, and the members have changed since the last refresh.
     pub(super) fn needs_refresh(&self, now: Instant, key: KademliaId) -> bool {
-        let (members, table) = (&self.members, self.table.stats());
         let table::Config { refresh_after, refresh_own_after, .. } = self.config.table;
         let interval = if key == self.own.key() { refresh_own_after } else { refresh_after };
+        // The interval of a refresh has jitter, so a quarter more covers the time since the last
+        // one.
         let has_changed = self.members_changed_at.is_some_and(|at| now < at + interval * 5 / 4);
-        members.is_empty()
-            || table.questionable > 0
-            || (has_changed && table.entries + table.cached < members.len())
+
+        let table = self.table.stats();
+        let is_incomplete = table.entries + table.cached < self.members.len();
+        self.members.is_empty() || table.questionable > 0 || (has_changed && is_incomplete)
     }
 
     /// Returns true for a member. Without known members, all nodes are equal.

@@ -5,7 +5,7 @@ use std::time::Instant;
 use macula_core::machine::Machine as _;
 
 use super::leaving::LEAVING;
-use super::query::{DhtQuery, DhtQueryId, DhtQueryKind, DhtStoreItem, DhtStoreQuery};
+use super::query::{DhtQuery, DhtQueryId, DhtQueryKind, DhtStoreItem, DhtStoreQuery, StepResponse};
 use super::quorum::{FoundProviders, QuorumTally};
 use super::{
     Command, CommandId, DhtQueryError, DhtQueryResult, GetRecordOk, Kademlia, MAINTENANCE_TIMEOUT,
@@ -58,7 +58,8 @@ impl Kademlia {
             Command::Leave => self.leave(now, id),
             Command::Provide { .. } if self.departure.is_some() => self.fail(id, LEAVING),
             Command::Provide { provider, ttl, quorum } => {
-                let (at, key) = (self.read_clocks(now), provider.key());
+                let at = self.read_clocks(now);
+                let key = provider.key();
                 if self.published.provide(at, provider, ttl).is_ok() {
                     self.expect_issue(key, PendingProvider { command: id, quorum, deadline });
                 } else {
@@ -112,6 +113,7 @@ impl Kademlia {
                 CachedAnswer::Search => {}
             }
         }
+
         let tally = self.own_tally(now, &key).with_earlier(earlier);
         let kind = DhtQueryKind::Value(tally, fresh.then_some(id));
         self.start_query(now, key, kind, deadline);
@@ -133,12 +135,14 @@ impl Kademlia {
                 SearchOutcome::Value { value: got.clone(), len: record.stored_len(), ttl }
             }),
         };
+
         let waiters = if let Some(id) = command {
             self.cache.insert(now, key, found);
             vec![id]
         } else {
             self.cache.complete_search(now, key, found)
         };
+
         for id in waiters {
             self.emit(Output::Done { id, result: result.clone().map(DhtQueryResult::Value) });
         }
@@ -199,12 +203,14 @@ impl Kademlia {
                 (_, None) => {}
             };
         }
+
         self.table.on_lookup_started(now, key);
         let id = DhtQueryId(self.next_query);
         self.next_query += 1;
         if let Some(command) = kind.command() {
             self.commands.insert(command, id);
         }
+
         let lookup = self.lookup(now, key, deadline, self.config.lookup.k);
         let operations = Vec::new();
         let query = DhtQuery { lookup, deadline, kind, operations, is_overloaded: false };
@@ -264,15 +270,17 @@ impl Kademlia {
     ) {
         let since_epoch = self.read_clocks(now).since_epoch;
         let Some(query) = self.queries.get_mut(&id) else { return };
-        let (key, node) = (query.lookup.target(), peer.node());
+        let key = query.lookup.target();
+        let node = peer.node();
         query.is_overloaded |= matches!(
             outcome,
             DhtOperationOutcome::Busy(_)
                 | DhtOperationOutcome::Answered(OpResult::Refused(DhtRejectReason::Busy { .. }))
         );
+
         let input =
             match query.kind.add_response(node, outcome, since_epoch, key, &self.reader_rules) {
-                Ok((contacts, found)) => {
+                Ok(StepResponse { contacts, found }) => {
                     let contacts = contacts.into_iter().take(lookup::PEERS_MAX);
                     let peers = contacts.map(KeyedContact::new).collect();
                     lookup::Input::Answered { node, peers, found }
@@ -288,6 +296,7 @@ impl Kademlia {
                     lookup::Input::Failed { node }
                 }
             };
+
         self.feed(now, id, input);
         self.end_if_enough(now, id);
     }
@@ -318,18 +327,21 @@ impl Kademlia {
     /// Handles the end of a lookup.
     fn on_lookup_done(&mut self, now: Instant, id: DhtQueryId, outcome: DhtLookupOutcome) {
         let Some(query) = self.queries.get(&id) else { return };
-        let (key, is_store) = (query.lookup.target(), matches!(query.kind, DhtQueryKind::Store(_)));
+        let key = query.lookup.target();
+        let is_store = matches!(query.kind, DhtQueryKind::Store(_));
         if is_store || matches!(query.kind, DhtQueryKind::Nodes(_)) {
             self.estimator.add(&key, &outcome.closest, self.config.lookup.k);
         }
         if is_store {
             return self.store(now, id, &outcome);
         }
+
         let has_queried_all =
             matches!(outcome.end, DhtStopReason::Converged | DhtStopReason::Exhausted);
         if has_queried_all && self.repeat_search(now, id) {
             return self.drive(now, id);
         }
+
         let Some(query) = self.close(id) else { return };
         match query.kind {
             DhtQueryKind::Nodes(None) | DhtQueryKind::Store(_) => {}
@@ -339,17 +351,17 @@ impl Kademlia {
             DhtQueryKind::Value(ref tally, _) => self.report_value(now, &query, tally, &outcome),
             DhtQueryKind::Providers { command, max, found } => {
                 let overload = query.is_overloaded.then_some(OVERLOADED);
-                let has_queried_all = has_queried_all
-                    && overload.is_none()
-                    && !matches!(
-                        no_response_error(&outcome),
-                        Some(DhtQueryError::Unanswered { .. })
-                    );
+                let silence = no_response_error(&outcome);
+                let is_unanswered = matches!(silence, Some(DhtQueryError::Unanswered { .. }));
+                let has_queried_all = has_queried_all && overload.is_none() && !is_unanswered;
                 let found = found.take(max, has_queried_all, |node| self.is_preferred(node));
-                let silent = no_response_error(&outcome).filter(|_| found.answered == 0);
-                match overload.or(silent).filter(|_| found.providers.is_empty()) {
-                    Some(failure) => self.fail(command, failure),
-                    None => self.done(command, DhtQueryResult::Providers(found)),
+
+                // An empty list is a result only if a node has responded, and no overload has
+                // prevented a request.
+                let failure = if found.answered == 0 { overload.or(silence) } else { overload };
+                match failure {
+                    Some(failure) if found.providers.is_empty() => self.fail(command, failure),
+                    _ => self.done(command, DhtQueryResult::Providers(found)),
                 }
             }
         }
@@ -358,13 +370,17 @@ impl Kademlia {
     /// Gives a search for providers a new lookup if the responses have left some out. Returns true if so.
     fn repeat_search(&mut self, now: Instant, id: DhtQueryId) -> bool {
         let Some(query) = self.queries.get_mut(&id) else { return false };
-        let (key, deadline) = (query.lookup.target(), query.deadline);
+        let key = query.lookup.target();
+        let deadline = query.deadline;
         let DhtQueryKind::Providers { found, max, .. } = &mut query.kind else { return false };
         if found.count(|_node| true) >= *max || !found.repeat() {
             return false;
         }
+
         let lookup = self.lookup(now, key, deadline, self.config.lookup.k);
-        self.queries.get_mut(&id).map(|query| query.lookup = lookup).is_some()
+        let Some(query) = self.queries.get_mut(&id) else { return false };
+        query.lookup = lookup;
+        true
     }
 
     /// Reports the record that counts, and sends it to the closest nodes that lack it.
@@ -375,17 +391,25 @@ impl Kademlia {
         tally: &QuorumTally,
         outcome: &DhtLookupOutcome,
     ) {
-        let (key, command) = (query.lookup.target(), query.kind.command());
+        let key = query.lookup.target();
+        let command = query.kind.command();
         let got = tally.result();
-        if let Some(id) = command.filter(|_id| got.record.is_some() && tally.may_be_outdated()) {
+        // A record that may be outdated is neither cached nor sent to other nodes.
+        if let Some(id) = command
+            && got.record.is_some()
+            && tally.may_be_outdated()
+        {
             return self.done(id, DhtQueryResult::Value(got));
         }
+
         let Some(record) = got.record.clone() else {
             let overload = query.is_overloaded.then_some(OVERLOADED);
-            let failure = no_response_error(outcome).filter(|_| got.answered == 0).or(overload);
+            let silence = if got.answered == 0 { no_response_error(outcome) } else { None };
+            let failure = silence.or(overload);
             return self.complete_get(now, key, command, &failure.map_or(Ok(got), Err));
         };
         self.complete_get(now, key, command, &Ok(got));
+
         let own = self.own.node();
         for (node, stored) in tally.outdated().filter(|(node, _)| *node != own) {
             self.refuse(node, RecordRole::Reader, DhtRejectReason::Older { stored });

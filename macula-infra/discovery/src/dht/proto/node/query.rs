@@ -47,6 +47,14 @@ pub(super) enum DhtQueryKind {
     Store(DhtStoreQuery),
 }
 
+/// Part of a node's response that the lookup needs.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct StepResponse {
+    pub(super) contacts: Vec<Contact>,
+    /// True if the node has the record, or a provider.
+    pub(super) found: bool,
+}
+
 impl DhtQueryKind {
     /// Returns the command that waits for the query, if there is exactly one.
     pub(super) const fn command(&self) -> Option<CommandId> {
@@ -77,9 +85,8 @@ impl DhtQueryKind {
         }
     }
 
-    /// Adds the response of a node, given the wall-clock time and the key. Returns the contacts,
-    /// and true if the node has what the query looks for. The error is the reason why a record or
-    /// provider is refused, if the response has one.
+    /// Adds the response of a node, given the wall-clock time and the key. The error is the reason
+    /// why a record or provider is refused, if the response has one.
     pub(super) fn add_response(
         &mut self,
         node: NodeId,
@@ -87,7 +94,7 @@ impl DhtQueryKind {
         since_epoch: Duration,
         key: KademliaId,
         rules: &RecordPolicy,
-    ) -> Result<(Vec<Contact>, bool), Option<ContentRejected>> {
+    ) -> Result<StepResponse, Option<ContentRejected>> {
         let DhtOperationOutcome::Answered(result) = outcome else { return Err(None) };
         match (self, result) {
             (Self::Value(tally, _), OpResult::Value { record, contacts }) => {
@@ -99,20 +106,21 @@ impl DhtQueryKind {
                     }
                     None => record.verify(since_epoch, Some(key), rules),
                 };
+
                 match verified {
                     Ok(record) => tally.add_record(node, record),
                     // The node has other access rules. Its record does not count, but its contacts do.
                     Err(refusal) if refusal.is_of_rules() => {
                         tally.add_absent();
-                        return Ok((contacts, false));
+                        return Ok(StepResponse { contacts, found: false });
                     }
                     Err(refusal) => return Err(Some(refusal)),
                 }
-                Ok((contacts, true))
+                Ok(StepResponse { contacts, found: true })
             }
             (Self::Value(tally, _), OpResult::Nodes { contacts }) => {
                 tally.add_absent();
-                Ok((contacts, false))
+                Ok(StepResponse { contacts, found: false })
             }
             (Self::Providers { found, .. }, OpResult::Providers { providers, total, contacts }) => {
                 let verified = providers
@@ -125,13 +133,14 @@ impl DhtQueryKind {
                     // Clocks and access rules differ between nodes. The other entries count.
                     .filter(|verified| !matches!(verified, Err(refusal) if refusal.is_harmless()))
                     .collect::<Result<Vec<_>, _>>()?;
+
                 let has_any = !verified.is_empty();
                 found.add_response(verified);
                 found.expect(providers.len(), usize::try_from(total).unwrap_or(usize::MAX));
-                Ok((contacts, has_any))
+                Ok(StepResponse { contacts, found: has_any })
             }
             (Self::Nodes(_) | Self::Store(_), OpResult::Nodes { contacts }) => {
-                Ok((contacts, false))
+                Ok(StepResponse { contacts, found: false })
             }
             (_, _) => Err(None),
         }

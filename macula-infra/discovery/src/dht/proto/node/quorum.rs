@@ -47,7 +47,8 @@ impl QuorumTally {
     /// Returns true if the search can end before all nodes have responded. Usually `agree` nodes must have the same
     /// record.
     pub(super) fn is_enough(&self, agree: usize) -> bool {
-        self.agreed() >= if self.takes_first { 1 } else { agree }
+        let required = if self.takes_first { 1 } else { agree };
+        self.agreed() >= required
     }
 
     /// Returns true if the result may be older than the record of other nodes.
@@ -154,7 +155,10 @@ impl FoundProviders {
 
     /// Adds the providers in the response of a node.
     pub(super) fn add_response(&mut self, providers: Vec<VerifiedProviderEntry>) {
-        self.answered += usize::from(!self.is_repeated);
+        // A repeated search asks the same nodes again, so their responses do not count twice.
+        if !self.is_repeated {
+            self.answered += 1;
+        }
         providers.into_iter().for_each(|provider| self.add(provider));
     }
 
@@ -167,7 +171,8 @@ impl FoundProviders {
     }
 
     pub(super) fn add(&mut self, found: VerifiedProviderEntry) {
-        let (node, issued) = (found.provider().node(), found.provider().issued_at);
+        let node = found.provider().node();
+        let issued = found.provider().issued_at;
         let has_space = self.providers.len() < PROVIDERS_MAX;
         let known = self.providers.get(&node).map(|known| known.provider().issued_at);
         if known.map_or(has_space, |known| known < issued) {
@@ -190,8 +195,10 @@ impl FoundProviders {
         is_preferred: impl Fn(NodeId) -> bool,
     ) -> ProviderList {
         let found = self.providers.len();
+        // At `PROVIDERS_MAX`, further providers may have been dropped.
         let has_all = (has_queried_all || self.is_repeated)
             && (self.expected..PROVIDERS_MAX).contains(&found);
+
         let valid = self.providers.into_values().filter(|found| !found.provider().is_withdrawal());
         let (first, others): (Vec<_>, Vec<_>) =
             valid.partition(|found| is_preferred(found.provider().node()));

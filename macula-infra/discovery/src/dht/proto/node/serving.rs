@@ -40,9 +40,11 @@ impl Kademlia {
             self.stats.limited += 1;
             return;
         }
+
         let results: Vec<OpResult> =
             ops.into_iter().map(|op| self.serve(now, requester, op)).collect();
         self.emit(Output::Reply { to: from.node, id, reply: DhtReply::fitting(results) });
+
         if !from.addresses.is_empty() {
             // The peer is alive. Its own ping shows whether it can be dialled.
             self.table.add_candidate(now, &KeyedContact::new(from.clone()));
@@ -56,17 +58,19 @@ impl Kademlia {
         if let Some(lie) = self.lies.instead_of(&op) {
             return lie;
         }
+
         let DhtRequester { contact: from, is_foreign } = requester;
-        let retry_in = match self.limits.admit(now, from.node, op.cost()) {
-            DhtAdmission::Admitted => None,
-            DhtAdmission::Busy { retry_in: left } | DhtAdmission::Ignored { left } => Some(left),
-        };
-        if let Some(retry_in) = retry_in {
-            self.stats.limited += 1;
-            return OpResult::Refused(DhtRejectReason::Busy { retry_in });
+        match self.limits.admit(now, from.node, op.cost()) {
+            DhtAdmission::Admitted => {}
+            DhtAdmission::Busy { retry_in } | DhtAdmission::Ignored { left: retry_in } => {
+                self.stats.limited += 1;
+                return OpResult::Refused(DhtRejectReason::Busy { retry_in });
+            }
         }
+
         self.stats.served += 1;
-        let (at, is_server) = (self.read_clocks(now), self.mode == DhtMode::Server);
+        let at = self.read_clocks(now);
+        let is_server = self.mode == DhtMode::Server;
         match op {
             KademliaRpc::Ping => OpResult::Pong,
             KademliaRpc::FindNode { target } => {
@@ -77,9 +81,11 @@ impl Kademlia {
                 if is_foreign {
                     self.report_foreign(now, from.node, &key);
                 }
-                match self.records.get(now, &key).filter(|_| is_server && !is_foreign) {
-                    Some(record) => OpResult::Value { record: record.clone(), contacts },
-                    None => OpResult::Nodes { contacts },
+                match self.records.get(now, &key) {
+                    Some(record) if is_server && !is_foreign => {
+                        OpResult::Value { record: record.clone(), contacts }
+                    }
+                    _ => OpResult::Nodes { contacts },
                 }
             }
             KademliaRpc::FindProviders { key, .. } if is_foreign => {

@@ -35,9 +35,13 @@ impl Kademlia {
     pub(super) fn store(&mut self, now: Instant, id: DhtQueryId, outcome: &DhtLookupOutcome) {
         let k = self.config.lookup.k;
         let Some(query) = self.queries.get_mut(&id) else { return };
-        let (key, deadline) = (query.lookup.target(), query.deadline);
+        let key = query.lookup.target();
+        let deadline = query.deadline;
         let is_overloaded = query.is_overloaded;
         let DhtQueryKind::Store(store) = &mut query.kind else { return };
+
+        // A region with an unlikely density needs more than k nodes. The lookup is widened only
+        // once.
         let advice = advise(&key, &outcome.closest, k, self.estimator.population());
         if advice.nodes > k && store.widened.is_none() && outcome.closest.len() >= k {
             store.widened = Some(advice.nodes);
@@ -47,13 +51,16 @@ impl Kademlia {
             }
             return self.drive(now, id);
         }
-        let (width, item_key) = (store.widened.unwrap_or(k), store.item.republish_key());
+
+        let width = store.widened.unwrap_or(k);
+        let item_key = store.item.republish_key();
         let peers = self.store_targets(&key, &outcome.closest, width);
+
         // A node that gets no response to its queries stores nothing for the mesh.
         let is_alone = peers.iter().all(|peer| peer.node() == self.own.node());
         let failure = no_response_error(outcome);
-        if peers.is_empty() || is_alone && matches!(failure, Some(DhtQueryError::Unanswered { .. }))
-        {
+        let is_unanswered = matches!(failure, Some(DhtQueryError::Unanswered { .. }));
+        if peers.is_empty() || (is_alone && is_unanswered) {
             return self.end_store(now, id, failure);
         }
         if is_overloaded && outcome.closest.len() < k {
@@ -64,10 +71,13 @@ impl Kademlia {
             }
             return;
         }
+
         self.published.sent_to(item_key, &peers);
         let Some(store) = self.store_query(id) else { return };
         store.nodes = peers.iter().map(|peer| (peer.node(), None)).collect();
-        let (item, left) = (store.item.clone(), deadline.saturating_duration_since(now));
+
+        let item = store.item.clone();
+        let left = deadline.saturating_duration_since(now);
         let deadline = now + left.saturating_sub((left / 8).min(RESULT_MARGIN_MAX));
         for peer in peers {
             if peer.node() == self.own.node() {
@@ -104,7 +114,8 @@ impl Kademlia {
     }
 
     fn store_here(&mut self, now: Instant, item: &DhtStoreItem) -> OpResult {
-        let (at, own) = (self.read_clocks(now), self.own.node());
+        let at = self.read_clocks(now);
+        let own = self.own.node();
         match item {
             DhtStoreItem::Record { record, condition } => {
                 let origin = self.origin(record.record().author, own);
@@ -136,17 +147,21 @@ impl Kademlia {
         let Some(DhtQuery { kind: DhtQueryKind::Store(store), .. }) = self.close(id) else {
             return;
         };
-        let (at, key) = (self.read_clocks(now), store.item.republish_key());
+        let at = self.read_clocks(now);
+        let key = store.item.republish_key();
         if let (RepublishKey::Provider(key), Some(stored)) = (key, store.newer_issue()) {
             self.published.on_newer_issue(at, key, stored, REISSUE_DELAY);
         }
+
         let mut stored = store.result();
         let too_long = DhtStoreStatus::Refused(DhtRejectReason::LivesTooLong);
-        if matches!(key, RepublishKey::Provider(_))
-            && stored.nodes.iter().any(|(_, status)| *status == too_long)
-        {
+        let is_provider = matches!(key, RepublishKey::Provider(_));
+        if is_provider && stored.nodes.iter().any(|(_, status)| *status == too_long) {
             self.published.shorten_ttl(now, REISSUE_DELAY);
         }
+
+        // The record of a put is republished only if some node has stored it. The command for a
+        // provider has updated `published` already.
         if store.command.is_some() {
             match &store.item {
                 DhtStoreItem::Provider { .. } => stored.is_renewed = true,
@@ -162,13 +177,14 @@ impl Kademlia {
         {
             self.published.on_superseded(record);
         }
+
+        let has_few_replicas = stored.kept < REPLICAS_SAFE.max(stored.nodes.len() / 2);
         if !stored.is_reached() {
             self.published.expedite(now, key, RETRY_DELAY_MAX);
-        } else if matches!(key, RepublishKey::Provider(_))
-            && stored.kept < REPLICAS_SAFE.max(stored.nodes.len() / 2)
-        {
+        } else if is_provider && has_few_replicas {
             self.published.expedite(now, key, REPLICATE_DELAY_MAX);
         }
+
         match (store.command, failure) {
             (None, _) => {}
             (Some(command), Some(failure)) => self.fail(command, failure),
@@ -194,10 +210,16 @@ impl Kademlia {
                 return;
             }
         };
-        let withdraws = provider.provider().is_withdrawal();
-        if (self.departure.is_some() && !withdraws) || self.send_last_withdrawal(now, &provider) {
-            return issue.into_iter().for_each(|issue| self.fail(issue.command, LEAVING));
+
+        // A node that leaves issues no provider, and sends its last withdrawals without a query.
+        let is_too_late = self.departure.is_some() && !provider.provider().is_withdrawal();
+        if is_too_late || self.send_last_withdrawal(now, &provider) {
+            if let Some(issue) = issue {
+                self.fail(issue.command, LEAVING);
+            }
+            return;
         }
+
         self.published.set_signed(key, signed);
         let (command, quorum, deadline) = match issue {
             Some(issue) => (Some(issue.command), issue.quorum, issue.deadline),
@@ -221,8 +243,8 @@ impl Kademlia {
     pub(super) fn store_again(&mut self, now: Instant, signed: &SignedRecordEnvelope) {
         let since_epoch = self.read_clocks(now).since_epoch;
         let Ok(record) = signed.verify(since_epoch, None, &self.rules) else { return };
-        let (record, condition) = (Box::new(record), RecordCondition::Any);
-        let item = DhtStoreItem::Record { record, condition };
+        let item =
+            DhtStoreItem::Record { record: Box::new(record), condition: RecordCondition::Any };
         self.start_store(
             now,
             DhtStoreQuery::new(None, item, Quorum::One),

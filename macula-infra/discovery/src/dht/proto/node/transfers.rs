@@ -74,6 +74,7 @@ impl Transfers {
         if self.queued >= QUEUED_MAX && !is_urgent {
             return;
         }
+
         self.queued += 1;
         let new =
             || Transfer { peer: peer.clone(), items: VecDeque::new(), in_flight: 0, pauses: 0 };
@@ -88,6 +89,7 @@ impl Transfers {
         if transfer.in_flight >= WINDOW || self.timers.get(node).is_some() {
             return None;
         }
+
         let item = transfer.items.pop_front()?;
         transfer.in_flight += 1;
         self.queued -= 1;
@@ -97,7 +99,8 @@ impl Transfers {
     /// Handles an entry that a node has responded to, or that no longer exists.
     pub(super) fn complete(&mut self, node: NodeId) {
         let Some(transfer) = self.by_node.get_mut(&node) else { return };
-        (transfer.in_flight, transfer.pauses) = (transfer.in_flight.saturating_sub(1), 0);
+        transfer.in_flight = transfer.in_flight.saturating_sub(1);
+        transfer.pauses = 0;
         if transfer.in_flight == 0 && transfer.items.is_empty() {
             self.cancel(node);
         }
@@ -109,6 +112,8 @@ impl Transfers {
         transfer.in_flight = transfer.in_flight.saturating_sub(1);
         transfer.items.push_front(item);
         self.queued += 1;
+
+        // Entries that fail during a pause share that pause.
         if self.timers.get(node).is_none() {
             transfer.pauses += 1;
             if transfer.pauses > PAUSES_MAX {

@@ -276,7 +276,6 @@ fn provider_of_departed_member_gives_way_under_a_full_key() {
 fn provider_is_available_for_handoff_until_it_expires() {
     let (mut store, at, issue) = (store(Config::default()), begin(), provider(1, "name"));
     assert_eq!(store.put(at, &verified_at(1, at, &issue)), ProvideOutcome::Stored);
-    let is_there =
-        |after: Duration| store.get(at.now + after, (issue.key(), issue.node())).is_some();
+    let is_there = |after: Duration| store.get(at.now + after, issue.key(), issue.node()).is_some();
     assert_eq!([TTL - SECOND, TTL].map(is_there), [true, false]);
 }

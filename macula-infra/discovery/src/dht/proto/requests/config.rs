@@ -67,9 +67,13 @@ impl Config {
     /// [`InvalidValue`] for the first invalid value.
     pub fn check(&self) -> Result<(), InvalidValue> {
         self.check_ranges()?;
-        let (min, max) = (self.timeout_min, self.timeout_max);
-        check_range("requests.timeout_min", min, ms(1), max)?;
-        check_range("requests.timeout_initial", self.timeout_initial, min, max)
+        check_range("requests.timeout_min", self.timeout_min, ms(1), self.timeout_max)?;
+        check_range(
+            "requests.timeout_initial",
+            self.timeout_initial,
+            self.timeout_min,
+            self.timeout_max,
+        )
     }
 
     /// Returns the configuration with unusable values clamped to their limits.

@@ -1,4 +1,12 @@
-//! State machine of the requests: submitted operations, and their outcomes.
+//! State machine of the requests: submitted operations, their windows, batches and retries.
+//!
+//! # Invariants
+//!
+//! - An operation is in `pending` until it ends, and only `take` removes it. So it ends once,
+//!   although several requests may have it. `pending_bytes` is the size of these operations.
+//! - Only an operation whose `sent_in` is `None` is in the queue of its peer.
+//! - A request is either open, and counts in the `in_flight` of its peer, or it is in `late`.
+//! - `idle` has exactly the peers with an `idle_since`. Only these are evicted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -114,7 +122,8 @@ impl RequestTracker {
     /// Continues after the request ids of an earlier incarnation. Late responses to those are
     /// ignored, and not penalized.
     pub const fn resume(&mut self, RequestId(next): RequestId) {
-        (self.next_request, self.first_request) = (next, next);
+        self.next_request = next;
+        self.first_request = next;
     }
 
     /// Sends an operation to a peer, with a deadline. The response, or its absence, is an
@@ -129,34 +138,41 @@ impl RequestTracker {
         let op_id = DhtOperationId(self.next_op_id);
         self.next_op_id += 1;
         self.stats.submitted += 1;
+
         let len = op.encoded_len();
         if let Some(outcome) = self.rejection(now, to.node, len, deadline) {
             self.stats.busy += u64::from(matches!(outcome, DhtOperationOutcome::Busy(_)));
             self.stats.timed_out += u64::from(outcome == DhtOperationOutcome::TimedOut);
-            let (peer, took) = (to.node, Duration::ZERO);
-            self.out.push_back(Output::Done { op_id, peer, outcome, took });
+            self.out.push_back(Output::Done {
+                op_id,
+                peer: to.node,
+                outcome,
+                took: Duration::ZERO,
+            });
             return op_id;
         }
+
         self.budget.deposit();
         let slow_after = self.slow_after(to.node);
         let peer = self.use_peer(now, to);
         peer.queue.push_back(op_id);
+
         self.pending_bytes += len;
-        let (submitted_at, peer, cost) = (now, to.node, op.cost());
         let pending = PendingDhtOperation {
-            peer,
+            peer: to.node,
+            cost: op.cost(),
             op,
             len,
-            cost,
-            submitted_at,
+            submitted_at: now,
             deadline,
             attempts: 0,
             sent_in: None,
         };
         self.pending.insert(op_id, Box::new(pending));
+
         self.timers.set(Timer::Deadline(op_id), deadline);
         self.timers.set(Timer::Slow(op_id), now + slow_after);
-        self.schedule(now, peer);
+        self.schedule(now, to.node);
         op_id
     }
 
@@ -213,28 +229,31 @@ impl RequestTracker {
             }
             Some(_) => {}
         }
+
         let Some(request) = self.close(now, id) else { return };
         let rtt = now.saturating_duration_since(request.sent_at);
         self.rtt.sample(rtt);
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.rtt.sample(rtt);
         }
+
         let expected = request.op_ids.len();
         match results {
             Some(results) if results.len() == expected => {
                 self.distribute(now, peer, &request.op_ids, results);
             }
             wrong => {
-                let got = wrong.map(|results| results.len());
-                let misbehaviour = got.map_or(Misbehaviour::Malformed, |got| {
-                    Misbehaviour::WrongCount { expected, got }
-                });
+                let misbehaviour = match wrong {
+                    Some(results) => Misbehaviour::WrongCount { expected, got: results.len() },
+                    None => Misbehaviour::Malformed,
+                };
                 self.misbehaved(peer, misbehaviour);
                 for op_id in request.op_ids {
                     self.end(now, op_id, DhtOperationOutcome::Misbehaved(misbehaviour));
                 }
             }
         }
+
         self.schedule(now, peer);
     }
 
@@ -249,6 +268,7 @@ impl RequestTracker {
         if planted!(self.config.bug, super::super::bug::DhtDefect::MixesUpResults) {
             results.reverse();
         }
+
         let did_not_fit = OpResult::Refused(DhtRejectReason::NoRoom);
         let progress = results.iter().any(|result| *result != did_not_fit);
         let mut again = Vec::new();
@@ -268,6 +288,7 @@ impl RequestTracker {
                 self.end(now, *op_id, DhtOperationOutcome::Answered(result));
             }
         }
+
         self.queue_again(&again);
     }
 
@@ -307,6 +328,7 @@ impl RequestTracker {
                 self.retry(id, op_ids);
             }
         }
+
         // Unsent operations go over a new connection.
         self.schedule(now, peer);
         self.mark_idle(now, peer);
@@ -342,6 +364,7 @@ impl RequestTracker {
         self.pending_bytes = self.pending_bytes.saturating_sub(pending.len);
         self.timers.clear(Timer::Deadline(op_id));
         self.timers.clear(Timer::Slow(op_id));
+
         if pending.sent_in.is_none() {
             if let Some(peer) = self.peers.get_mut(&pending.peer) {
                 peer.queue.retain(|queued| *queued != op_id);

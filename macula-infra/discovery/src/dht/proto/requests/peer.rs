@@ -30,12 +30,11 @@ pub(super) struct DhtRequestQueue {
 
 impl DhtRequestQueue {
     pub(super) fn new(contact: Contact) -> Self {
-        let (queue, rtt) = (VecDeque::new(), Rto::default());
         Self {
             contact,
-            queue,
+            queue: VecDeque::new(),
             in_flight: 0,
-            rtt,
+            rtt: Rto::default(),
             last_used: None,
             idle_since: None,
             allowance: None,

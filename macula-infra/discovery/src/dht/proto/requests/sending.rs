@@ -18,7 +18,8 @@ impl RequestTracker {
     pub(super) fn queue_again(&mut self, op_ids: &[DhtOperationId]) {
         for op_id in op_ids.iter().rev() {
             let Some(pending) = self.pending.get_mut(op_id) else { continue };
-            if pending.sent_in.take().is_none() {
+            let was_queued = pending.sent_in.take().is_none();
+            if was_queued {
                 continue;
             }
             if let Some(peer) = self.peers.get_mut(&pending.peer) {
@@ -45,25 +46,32 @@ impl RequestTracker {
             if peer.queue.is_empty() || peer.in_flight >= window {
                 break;
             }
+
             let pending = &self.pending;
             let len_of =
                 |op_id: &DhtOperationId| pending.get(op_id).map_or(0, |pending| pending.len);
             let op_ids =
                 peer.next_batch(self.config.batch_max, self.config.request_len_max, len_of);
+
             if let Some(pace) = self.pace {
                 let costs = op_ids.iter().filter_map(|op_id| pending.get(op_id));
                 let cost = costs.map(|pending| pending.cost).sum();
                 let allowance = peer.allowance.get_or_insert_with(|| TokenBucket::full(now, pace));
                 if let Err(wait) = allowance.take(now, pace, cost) {
+                    // The batch exceeds the peer's rate limit, so it returns to the queue in its
+                    // order.
                     op_ids.into_iter().rev().for_each(|op_id| peer.queue.push_front(op_id));
                     self.timers.set(Timer::Flush(id), now + wait);
                     break;
                 }
             }
+
             peer.in_flight += 1;
-            let (to, timeout) = (peer.contact.clone(), peer.rtt.timeout(&self.rtt, &self.config));
+            let to = peer.contact.clone();
+            let timeout = peer.rtt.timeout(&self.rtt, &self.config);
             self.send(now, to, timeout, op_ids);
         }
+
         self.mark_idle(now, id);
     }
 
@@ -76,7 +84,9 @@ impl RequestTracker {
     ) {
         let id = RequestId(self.next_request);
         self.next_request += 1;
-        let (mut ops, mut deadline) = (Vec::with_capacity(op_ids.len()), now);
+
+        let mut ops = Vec::with_capacity(op_ids.len());
+        let mut deadline = now;
         for op_id in &op_ids {
             let Some(pending) = self.pending.get_mut(op_id) else { continue };
             pending.attempts += 1;
@@ -84,6 +94,7 @@ impl RequestTracker {
             deadline = deadline.max(pending.deadline);
             ops.push(pending.op.clone());
         }
+
         self.stats.requests += 1;
         self.stats.sent += u64::try_from(ops.len()).unwrap_or(0);
         self.timers.set(Timer::Request(id), now + timeout);
@@ -96,6 +107,9 @@ impl RequestTracker {
         if let Some(idle_since) = self.peers.get(&to.node).and_then(|peer| peer.idle_since) {
             self.idle.remove(&(idle_since, to.node));
         }
+
+        // A new peer evicts idle ones: all that were idle for too long, and more if the table is
+        // full.
         while !self.peers.contains_key(&to.node)
             && let Some(&(since, longest)) = self.idle.first()
             && (self.peers.len() >= self.config.peers_max.max(1)
@@ -104,6 +118,7 @@ impl RequestTracker {
             self.idle.pop_first();
             self.peers.remove(&longest);
         }
+
         let peer = self.peers.entry(to.node).or_insert_with(|| DhtRequestQueue::new(to.clone()));
         peer.idle_since = None;
         peer.last_used = Some(now);
@@ -129,6 +144,7 @@ impl RequestTracker {
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.rtt.back_off();
         }
+
         self.retry(id, op_ids);
         self.schedule(now, peer);
         self.mark_idle(now, peer);
@@ -157,12 +173,14 @@ impl RequestTracker {
     pub(super) fn give_up(&mut self, now: Instant, id: RequestId) -> Vec<DhtOperationId> {
         let Some(request) = self.requests.get_mut(&id) else { return Vec::new() };
         let was_open = std::mem::replace(&mut request.open, false);
-        let (peer, op_ids) = (request.peer, request.op_ids.clone());
+        let peer = request.peer;
+        let op_ids = request.op_ids.clone();
+
         self.timers.clear(Timer::Request(id));
-        if let Some(peer) = self.peers.get_mut(&peer) {
-            peer.in_flight = peer.in_flight.saturating_sub(usize::from(was_open));
-        }
         if was_open {
+            if let Some(peer) = self.peers.get_mut(&peer) {
+                peer.in_flight = peer.in_flight.saturating_sub(1);
+            }
             self.remember_late(now, id, &op_ids);
         }
         op_ids
@@ -174,6 +192,7 @@ impl RequestTracker {
         let last = deadlines.map(|pending| pending.deadline).max().unwrap_or(now);
         self.timers.set(Timer::Late(id), last.max(now) + self.config.late_for);
         self.late.insert(id);
+
         while self.late.len() > self.config.late_max {
             let Some(oldest) = self.late.first().copied() else { break };
             drop(self.close(now, oldest));
@@ -186,6 +205,7 @@ impl RequestTracker {
         self.timers.clear(Timer::Request(id));
         self.timers.clear(Timer::Late(id));
         self.late.remove(&id);
+
         if request.open {
             if let Some(peer) = self.peers.get_mut(&request.peer) {
                 peer.in_flight = peer.in_flight.saturating_sub(1);

@@ -14,7 +14,7 @@ use macula_core::wire::{Limits, from_body, to_body};
 use macula_infra_transport::contact::Contact;
 
 use super::super::harness::{COMMAND_TIMEOUT, Mesh, contact, key, keypair, realm};
-use super::super::query::DhtQueryKind;
+use super::super::query::{DhtQueryKind, StepResponse};
 use super::super::quorum::QuorumTally;
 use super::super::{
     Command, CommandId, Config, DhtMode, DhtQueryResult, DhtStoreStatus, Input, Kademlia, Output,
@@ -210,7 +210,7 @@ fn earlier_result_neither_counts_nor_admits_forged_or_expired_record() {
         let (node, outcome) = (contact(LIARS[0]).node, DhtOperationOutcome::Answered(result));
         DhtQueryKind::Value(tally(), None).add_response(node, outcome, at, key(NAME), &rules)
     };
-    assert_eq!(respond(&signed, now), Ok((Vec::new(), true)));
+    assert_eq!(respond(&signed, now), Ok(StepResponse { contacts: Vec::new(), found: true }));
     let expired = respond(&signed, earlier.kept_until());
     assert!(matches!(expired, Err(Some(ContentRejected::Expired { .. }))), "{expired:?}");
     // The signature is the last field.

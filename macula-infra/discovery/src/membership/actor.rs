@@ -21,13 +21,13 @@ use macula_infra_transport::contact::Contact;
 use macula_infra_transport::lane::Lane;
 use ractor::Actor;
 
-use super::client::Membership;
+use super::client::{Membership, OwnAnnouncement};
 use super::config::Config;
 use super::event::Event;
 use super::metrics;
 use super::proof::CertifiedSigner;
 use super::proto::{Input, LocalNodeInfo, Output, Swim};
-use super::update::{MemberRole, RecordVersion};
+use super::update::{MemberRole, MemberState, RecordVersion};
 use super::wire::{MESSAGE, MESSAGE_LEN_MAX, NodeRecordSigner, encode};
 
 /// Maximum number of queued inputs. Further ones are dropped, as on a lossy network.
@@ -76,42 +76,49 @@ pub fn worker(
     parts: MembershipParts,
     entropy: impl Fn() -> SeededRng + Send + Sync + 'static,
 ) -> Result<Worker<impl Actor<Msg = Wake>>, InvalidId> {
-    *parts.membership.0.own.lock() = Some((parts.contact.addresses.clone(), parts.role));
+    *parts.membership.0.own.lock() =
+        Some(OwnAnnouncement { addresses: parts.contact.addresses.clone(), role: parts.role });
+
     Worker::with("membership", move |_: &_| {
         let MembershipParts { membership, contact, name, .. } = &parts;
         let shared = &membership.0;
         membership.set_name(contact.node, name.as_ref());
         let inbox = InputQueue::new(INBOX_LEN_MAX);
+
         // The node itself did not restart, so the actor continues after the last version of its
         // predecessor.
         let last = *shared.version.lock();
         let stamp = RecordVersion::new(parts.incarnation.max(last.incarnation()), last.version);
         // The lock keeps a change of the addresses waiting until the inbox is attached.
         let own = shared.own.lock();
-        let addresses = own.iter().flat_map(|(addresses, _)| addresses).copied();
+        let addresses = own.iter().flat_map(|own| &own.addresses).copied();
         let local = LocalNodeInfo {
             contact: Contact::new(contact.node, addresses),
             stamp,
             role: parts.role,
         };
+
         let credentials = shared.credentials.clone();
         let keypair = credentials.keypair().clone();
         let signer = NodeRecordSigner { keypair, name: name.clone() };
         let features = *shared.features.lock();
         let signer = Box::new(CertifiedSigner { signer, credentials, features });
         let mut swim = Swim::new(local, signer, parts.config.clone(), entropy());
+
         // Former members stay members until they are found to have failed. If they were forgotten
         // now, no event would report their failure.
         swim.resume(TokioClock.now(), membership.records());
         if *shared.is_known.borrow() {
             swim.resume_view();
         }
+
         let members = membership.members().into_iter().map(|member| member.contact);
         let seeds = shared.seeds.lock().iter().cloned().chain(members).collect();
         inbox.push_unbounded(Input::Join { seeds });
         if shared.is_founder.load(Ordering::Relaxed) {
             inbox.push_unbounded(Input::SetFounder);
         }
+
         let effects = MembershipEffects {
             membership: membership.clone(),
             frames: parts.frames.clone(),
@@ -123,6 +130,7 @@ pub fn worker(
             _attached: shared.actor.attach(&inbox),
         };
         drop(own);
+
         let parts = MachineParts::new(swim, effects, TokioClock, inbox);
         Ok(Start::Run(MachineActor::default(), parts))
     })
@@ -148,7 +156,8 @@ impl Effects<Swim> for MembershipEffects {
         match output {
             Output::Send { to, message } => match encode(&message, MESSAGE_LEN_MAX) {
                 Ok(body) => {
-                    let (actor, node) = (self.membership.0.actor.clone(), to.node);
+                    let actor = self.membership.0.actor.clone();
+                    let node = to.node;
                     let unsent = Box::new(move || {
                         actor.send(Input::Undelivered { to: node });
                     });
@@ -206,19 +215,25 @@ impl Effects<Swim> for MembershipEffects {
             let gone = swim.departed().map(|(record, _)| record.node()).collect();
             self.frames.pool().set_dead(gone);
         }
+
         *self.membership.0.version.lock() = swim.local_record().stamp();
         for event in std::mem::take(&mut self.events) {
             self.publish(swim, event);
         }
+
         let now = TokioClock.now();
         if now >= self.forget_at {
             self.forget_at = now + FORGET_INTERVAL;
             remembered("departed", departed);
             self.frames.pool().retain_nodes(|node| swim.record(node).is_some());
         }
+
         let shared = &self.membership.0;
-        let is_known = swim.knows_members();
-        shared.is_known.send_if_modified(|known| is_known && !std::mem::replace(known, is_known));
+        if swim.knows_members() {
+            // Only the first change wakes the receivers.
+            shared.is_known.send_if_modified(|known| !std::mem::replace(known, true));
+        }
+
         ::metrics::gauge!(metrics::MEMBERS).set(gauge_value(shared.members.len()));
         ::metrics::gauge!(metrics::UNVERIFIED).set(gauge_value(swim.unverified_len()));
         if let Some(mean) = swim.probe_round_trip() {
@@ -233,7 +248,8 @@ impl MembershipEffects {
     fn report_traffic(&self, nodes: &BTreeSet<NodeId>, inbox: &InputQueue<Input>) {
         for link in self.frames.pool().links() {
             let peer = link.peer();
-            let (node, incarnation) = (peer.node, peer.incarnation);
+            let node = peer.node;
+            let incarnation = peer.incarnation;
             // A peer that is only reported may have claimed the id of a member.
             if nodes.contains(&node)
                 && peer.trusted
@@ -249,11 +265,12 @@ impl MembershipEffects {
 
     /// Updates the shared state of a node, and reports an event about it.
     fn publish(&self, swim: &Swim, event: Event) {
-        let (shared, node) = (&self.membership.0, event.node());
+        let shared = &self.membership.0;
+        let node = event.node();
         let member = swim.member(node);
         match member {
             Some((record, status)) => {
-                shared.members.insert(node, (Arc::clone(record), status));
+                shared.members.insert(node, MemberState { seen: Arc::clone(record), status });
                 self.membership.set_name(node, record.name());
                 let own = shared.names.get(&swim.local_record().node());
                 let shares_name = own.is_some_and(|own| record.name() == Some(&*own));
@@ -263,12 +280,14 @@ impl MembershipEffects {
             }
             None => drop(shared.members.remove(&node)),
         }
+
         let is_peer =
             member.is_some_and(|(record, _)| record.presence().role != MemberRole::Bootstrap);
         shared.peers.send_if_modified(|peers| match is_peer {
             true => peers.insert(node),
             false => peers.remove(&node),
         });
+
         let contact = swim.record(node).map(|record| &record.presence().contact);
         (self.listener)(&event, contact);
         if let Event::Gone { life: incarnation, .. } = event {

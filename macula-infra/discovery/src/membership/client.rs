@@ -27,7 +27,7 @@ use super::limits::{GossipRejection, Limits, RejectedMessages};
 use super::metrics;
 use super::proof::{Receiver, Sender};
 use super::proto::{Input, SEEDS_MAX};
-use super::update::{MemberRole, MemberStatus, RecordVersion, SignedNodeRecord};
+use super::update::{MemberRole, MemberState, MemberStatus, RecordVersion, SignedNodeRecord};
 use super::wire::{MESSAGE_LEN_MAX, RELEASE, decode_for};
 
 /// Maximum number of queued events for one subscriber.
@@ -75,7 +75,7 @@ pub(super) struct Shared {
     pub(super) credentials: Credentials,
     pub(super) events: broadcast::Sender<Event>,
     /// Record and status of each member: for readers, and so that no record is verified twice.
-    pub(super) members: DashMap<NodeId, (Arc<SignedNodeRecord>, MemberStatus)>,
+    pub(super) members: DashMap<NodeId, MemberState>,
     members_max: usize,
     /// Names of this node, of members, and of some departed ones.
     pub(super) names: DashMap<NodeId, Arc<str>>,
@@ -87,7 +87,7 @@ pub(super) struct Shared {
     pub(super) features: Mutex<FeatureSet>,
     pub(super) seeds: Mutex<Vec<Contact>>,
     /// Addresses and role that this node announces, once the actor is created.
-    pub(super) own: Mutex<Option<(Vec<SocketAddr>, MemberRole)>>,
+    pub(super) own: Mutex<Option<OwnAnnouncement>>,
     pub(super) departures: DepartureWaiters,
     limits: Mutex<Limits>,
     /// True once this node has announced its departure.
@@ -96,6 +96,12 @@ pub(super) struct Shared {
     pub(super) is_founder: AtomicBool,
     /// True once this node knows the members.
     pub(super) is_known: watch::Sender<bool>,
+}
+
+/// Addresses and role that this node announces.
+pub(super) struct OwnAnnouncement {
+    pub(super) addresses: Vec<SocketAddr>,
+    pub(super) role: MemberRole,
 }
 
 impl Membership {
@@ -143,7 +149,11 @@ impl Membership {
 
     /// Returns the record and status of each member.
     pub(super) fn records(&self) -> BTreeMap<NodeId, (Arc<SignedNodeRecord>, MemberStatus)> {
-        self.0.members.iter().map(|entry| (*entry.key(), entry.value().clone())).collect()
+        self.0
+            .members
+            .iter()
+            .map(|entry| (*entry.key(), (Arc::clone(&entry.seen), entry.status)))
+            .collect()
     }
 
     /// Returns the names of this node, of the members, and of some departed ones. Two nodes may use
@@ -162,7 +172,7 @@ impl Membership {
         if node == self.0.credentials.node() {
             return Some(Arc::from(RELEASE));
         }
-        self.0.members.get(&node).and_then(|entry| entry.value().0.release().cloned())
+        self.0.members.get(&node).and_then(|entry| entry.seen.release().cloned())
     }
 
     /// Returns true for a member of release 0.1.0.
@@ -177,7 +187,7 @@ impl Membership {
         if node == self.0.credentials.node() {
             return Some(*self.0.features.lock());
         }
-        self.0.members.get(&node).map(|entry| entry.value().0.features())
+        self.0.members.get(&node).map(|entry| entry.seen.features())
     }
 
     /// Sets the features that this node announces from its start on.
@@ -243,22 +253,26 @@ impl Membership {
     /// Returns the contact of a member.
     #[doc(hidden)]
     pub fn contact(&self, node: NodeId) -> Option<Contact> {
-        self.0.members.get(&node).map(|entry| entry.value().0.presence().contact.clone())
+        self.0.members.get(&node).map(|entry| entry.seen.presence().contact.clone())
     }
 
     /// Changes the addresses that this node announces.
     #[doc(hidden)]
     pub fn set_addresses(&self, addresses: Vec<SocketAddr>) {
-        if let Some((own, role)) = self.0.own.lock().as_mut().filter(|(own, _)| *own != addresses) {
-            own.clone_from(&addresses);
-            self.0.actor.send_unbounded(Input::ChangeRecord { addresses, role: *role });
+        // The lock is held until the change is sent, so the actor gets changes in their order.
+        let mut own = self.0.own.lock();
+        if let Some(own) = own.as_mut()
+            && own.addresses != addresses
+        {
+            own.addresses.clone_from(&addresses);
+            self.0.actor.send_unbounded(Input::ChangeRecord { addresses, role: own.role });
         }
     }
 
     /// Returns the addresses that this node announces.
     #[doc(hidden)]
     pub fn own_addresses(&self) -> Vec<SocketAddr> {
-        self.0.own.lock().as_ref().map(|(addresses, _)| addresses.clone()).unwrap_or_default()
+        self.0.own.lock().as_ref().map(|own| own.addresses.clone()).unwrap_or_default()
     }
 
     /// Joins the mesh of these members. Attempts are repeated until one succeeds.
@@ -272,6 +286,7 @@ impl Membership {
         known.truncate(SEEDS_MAX);
         let seeds = known.clone();
         drop(known);
+
         self.0.actor.send_unbounded(Input::Join { seeds });
     }
 
@@ -310,14 +325,17 @@ impl Membership {
         sender: Sender<'_>,
         body: &[u8],
     ) -> Result<(), GossipRejection> {
-        let (from, receiver) = (sender.node, Receiver { membership: self, sender });
+        let from = sender.node;
+        let receiver = Receiver { membership: self, sender };
         let admitted = self.0.limits.lock().admit(now, from, body.len());
+
         let limits = BodyLimits::for_body(MESSAGE_LEN_MAX);
         let received = admitted.and_then(|()| Ok(decode_for(&receiver, body, &limits)?));
         let message = received.inspect_err(|rejection| {
             let reason = self.0.limits.lock().count(rejection);
             ::metrics::counter!(metrics::REFUSED, "reason" => reason).increment(1);
         })?;
+
         self.0.actor.send(Input::Message { from, message });
         Ok(())
     }

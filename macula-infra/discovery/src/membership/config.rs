@@ -67,8 +67,12 @@ impl Config {
         self.check_ranges()?;
         check_range("timeout_min", self.timeout_min, ms(10), self.timeout_max)?;
         check_range("suspicion_min", self.suspicion_min, ms(100), self.suspicion_max)?;
-        let (initial, max) = (self.join_backoff_initial, self.join_backoff_max);
-        check_range("join_backoff_initial", initial, ms(10), max)
+        check_range(
+            "join_backoff_initial",
+            self.join_backoff_initial,
+            ms(10),
+            self.join_backoff_max,
+        )
     }
 }
 

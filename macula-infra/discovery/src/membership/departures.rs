@@ -31,10 +31,12 @@ impl DepartureWaiters {
         {
             return token;
         }
+
         if tokens.by_incarnation.len() >= tokens.purge_at.max(TOKENS_MIN) {
             tokens.by_incarnation.retain(|_, token| token.strong_count() > 0);
             tokens.purge_at = tokens.by_incarnation.len() * 2;
         }
+
         let token = Arc::new(CancellationToken::new());
         tokens.by_incarnation.insert((node, incarnation), Arc::downgrade(&token));
         token

@@ -33,7 +33,7 @@ pub(super) struct Receiver<'a> {
 
 impl KnownNodes for Receiver<'_> {
     fn record(&self, node: NodeId) -> Option<Arc<SignedNodeRecord>> {
-        self.membership.0.members.get(&node).map(|entry| Arc::clone(&entry.value().0))
+        self.membership.0.members.get(&node).map(|entry| Arc::clone(&entry.seen))
     }
 
     fn prove(&self, node: NodeId, certificate: Option<&NodeCertificate<'_>>) -> Proof {
@@ -44,18 +44,23 @@ impl KnownNodes for Receiver<'_> {
             let certificate = is_proof.then(|| Arc::clone(self.sender.chain));
             return Proof { trust_status: TrustStatus::Proven, certificate };
         }
+
+        // The certificate of a member was verified before. Only a different one is verified again.
         let certificate = certificate.and_then(NodeCertificate::chain);
         let known = self.record(node);
         let verified = known.as_ref().and_then(|record| record.certificate());
         if verified.is_some() && (certificate.is_none() || certificate.as_ref() == verified) {
             return Proof { trust_status: TrustStatus::Proven, certificate };
         }
+
         let trust_status = credentials.trust_status(node, certificate.as_ref());
-        if certificate.is_some() && trust_status != TrustStatus::Proven {
+        if trust_status == TrustStatus::Proven {
+            return Proof { trust_status, certificate };
+        }
+        if certificate.is_some() {
             ::metrics::counter!(metrics::REFUSED, "reason" => "certificate").increment(1);
         }
-        let certificate = certificate.filter(|_| trust_status == TrustStatus::Proven);
-        Proof { trust_status, certificate }
+        Proof { trust_status, certificate: None }
     }
 }
 
@@ -79,9 +84,9 @@ impl CertifiedSigner {
 
 impl Seal for CertifiedSigner {
     fn seal(&self, record: NodeRecord) -> SignedNodeRecord {
-        let (trust_status, certificate) = (TrustStatus::Proven, self.certificate());
+        let certificate = self.certificate();
         let sealed = self.signer.seal_with(record, Some((RELEASE, self.features)));
-        sealed.proved_by(Proof { trust_status, certificate })
+        sealed.proved_by(Proof { trust_status: TrustStatus::Proven, certificate })
     }
 
     fn is_current(&self, record: &SignedNodeRecord) -> bool {

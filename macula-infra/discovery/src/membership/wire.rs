@@ -124,6 +124,7 @@ fn seal(
         release: release.map(|(version, _)| version.to_owned()),
         features: release.map(|(_, features)| features),
     };
+
     let body = to_body(&signed, PRESENCE_LEN_MAX).or_else(|_too_long| {
         signed.name = None;
         to_body(&signed, PRESENCE_LEN_MAX)
@@ -134,13 +135,13 @@ fn seal(
 
 /// Returns true if people can read and type a name.
 fn is_name(name: &str) -> bool {
-    let is_legal = |of: char| of.is_alphanumeric() || "_-.:#@".contains(of);
+    let is_legal = |character: char| character.is_alphanumeric() || "_-.:#@".contains(character);
     !name.is_empty() && name.len() <= NAME_LEN_MAX && name.chars().all(is_legal)
 }
 
 /// Returns true if a text has only the characters of a semantic version, and begins with a digit.
 fn is_release(release: &str) -> bool {
-    let is_legal = |of: char| of.is_ascii_alphanumeric() || ".-+".contains(of);
+    let is_legal = |character: char| character.is_ascii_alphanumeric() || ".-+".contains(character);
     release.starts_with(|first: char| first.is_ascii_digit())
         && release.len() <= RELEASE_LEN_MAX
         && release.chars().all(is_legal)
@@ -157,6 +158,7 @@ pub fn open(envelope: Envelope) -> Result<SignedNodeRecord, InvalidPresence> {
     if signed.addresses.len() > ADDRESSES_MAX {
         return Err(InvalidPresence::Addresses { found: signed.addresses.len() });
     }
+
     let contact = Contact::new(envelope.author(), signed.addresses);
     let stamp = RecordVersion::new(signed.incarnation, signed.version);
     let record = NodeRecord { contact, stamp, role: signed.role, leaving: signed.leaving };
@@ -300,9 +302,11 @@ pub(super) fn decode_for(
 ) -> Result<Message, InvalidMessage> {
     let message: UnverifiedMessage<'_> = from_body(bytes, limits)?;
     check_len("certificates", message.certificates.len(), CHAINS_MAX)?;
+
     let certificates = message.certificates.iter().map(|chain| (chain.node, chain));
     let verifier = RecordVerifier { receiver, certificates: certificates.collect() };
     let updates = verifier.verify(message.updates, UPDATES_MAX)?;
+
     let body = match message.body {
         GossipBody::Ping { nonce } => GossipBody::Ping { nonce },
         GossipBody::Ack { nonce } => GossipBody::Ack { nonce },
@@ -355,6 +359,7 @@ impl<R: KnownNodes> RecordVerifier<'_, R> {
         if let Some(known) = known {
             return Ok(known);
         }
+
         let record = open(envelope)?;
         let proof = self.receiver.prove(node, self.certificates.get(&node).copied());
         Ok(Arc::new(record.proved_by(proof)))

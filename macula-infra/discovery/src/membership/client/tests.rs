@@ -15,7 +15,8 @@ use macula_infra_transport::tls::{CertificateChain, Credentials, TrustStatus};
 use super::super::proof::{CertifiedSigner, Receiver, Sender};
 use super::super::proto::{GossipBody, Message};
 use super::super::update::{
-    MemberRole, MemberStatus, NodeRecord, Proof, RecordVersion, SignedNodeRecord, Update,
+    MemberRole, MemberState, MemberStatus, NodeRecord, Proof, RecordVersion, SignedNodeRecord,
+    Update,
 };
 use super::super::wire::{MESSAGE_LEN_MAX, NodeRecordSigner, Seal, decode_for, encode};
 use super::{BodyLimits, Config, GossipRejection, Membership, RejectedMessages};
@@ -144,7 +145,10 @@ fn version_of_member_is_known_from_forwarded_record() {
     let membership = membership(&Config::default());
     for record in [certified(&member, 0), uncertified(3, 0)] {
         let record = forward(&membership, &sender, record);
-        membership.0.members.insert(record.node(), (record, MemberStatus::Alive));
+        membership
+            .0
+            .members
+            .insert(record.node(), MemberState { seen: record, status: MemberStatus::Alive });
     }
     let current = Some(env!("CARGO_PKG_VERSION"));
     assert_eq!(membership.version_of(member.node()).as_deref(), current);
@@ -172,7 +176,10 @@ fn certificate_of_member_is_verified_once() {
     };
     assert_eq!(forward(&membership, &sender, proved(0, 7)).trust_status(), TrustStatus::Unproven);
     let member = Arc::new(proved(0, 7));
-    membership.0.members.insert(member.node(), (Arc::clone(&member), MemberStatus::Alive));
+    membership.0.members.insert(
+        member.node(),
+        MemberState { seen: Arc::clone(&member), status: MemberStatus::Alive },
+    );
     assert!(Arc::ptr_eq(&forward(&membership, &sender, proved(0, 7)), &member));
     assert_eq!(forward(&membership, &sender, proved(1, 7)).trust_status(), TrustStatus::Proven);
     assert_eq!(forward(&membership, &sender, proved(1, 8)).trust_status(), TrustStatus::Unproven);

@@ -51,17 +51,22 @@ impl Swim {
     /// Compares views with a random member.
     pub(super) fn sync(&mut self, now: Instant) {
         self.renew_certificate(now);
+
         let views_differed =
             std::mem::take(&mut self.views_differed) && self.fruitless_syncs < FRUITLESS_SYNCS_MAX;
-        self.fruitless_syncs += u32::from(views_differed);
-        if !self.members.is_empty() {
-            self.is_newcomer &= views_differed;
+        if views_differed {
+            // The comparison counts as fruitless until `receive_records` changes the view.
+            self.fruitless_syncs += 1;
+        } else if !self.members.is_empty() {
+            self.is_newcomer = false;
         }
+
         let is_incomplete =
             !self.first_view.is_complete && self.fruitless_syncs < FRUITLESS_SYNCS_MAX;
         let is_soon = views_differed || self.is_newcomer || is_incomplete;
         let wait = if is_soon { SYNC_SHORT_INTERVAL } else { self.config.sync_interval };
         self.set_jittered(Timer::Sync, now, wait);
+
         let Some(node) = self.probe_list.pick(1, None, &mut self.entropy).pop() else { return };
         if is_soon || !self.first_view.is_complete {
             self.send_digest(now, node);
@@ -96,6 +101,7 @@ impl Swim {
         if sums.len() != BUCKETS {
             return self.report(from, MembershipViolation::Digest);
         }
+
         let pairs = self.checksums.all().iter().zip(sums).zip(0_u8..);
         let differing = pairs.filter(|((own, theirs), _)| own != theirs);
         let mut buckets: BTreeMap<u8, Vec<DigestEntry>> =
@@ -103,16 +109,19 @@ impl Swim {
         if buckets.is_empty() {
             return;
         }
+
         for entry in self.view() {
             if let Some(entries) = buckets.get_mut(&bucket(entry.node)) {
                 entries.push(entry);
             }
         }
+
         let mut pages: Vec<ViewPage> = Vec::new();
         for (bucket, mut entries) in buckets {
             entries.sort_unstable_by_key(|entry| entry.node);
             paginate(bucket, &entries, &mut pages);
         }
+
         // The rest comes with another digest, beginning elsewhere.
         let start = below(&mut self.entropy, pages.len());
         pages.rotate_left(start);
@@ -139,9 +148,13 @@ impl Swim {
         if !page.is_valid() {
             return self.report(from, MembershipViolation::Page);
         }
+
         let mut view = std::mem::take(&mut self.first_view);
         view.add_page(from, page, self.config.members_max, |node| self.record(node).is_some());
         self.first_view = view;
+
+        // The sender lacks the records that it lists in an older version, and those in the range of
+        // the page that it does not list.
         let entries = page.entries.iter();
         let older = entries.filter(|entry| self.is_newer_here(now, from, **entry));
         let mut missing: Vec<NodeId> = older.map(|entry| entry.node).collect();
@@ -149,6 +162,7 @@ impl Swim {
             |node: &NodeId| page.entries.binary_search_by_key(node, |entry| entry.node).is_ok();
         let own = self.members_within(page).into_iter().chain([self.local.node()]);
         missing.extend(own.filter(|node| page.covers(*node) && !is_listed(node)));
+
         self.views_differed |= !missing.is_empty() || !self.wanted.is_empty();
         self.send_records(from, &missing);
     }
@@ -214,6 +228,7 @@ impl Swim {
             record.into_iter().chain(self.accusation(*node).map(Update::Claim))
         });
         let updates: Vec<Update> = known.collect();
+
         let mut rest = updates.as_slice();
         while !rest.is_empty() {
             // An accusation stays together with its record.
@@ -232,9 +247,12 @@ impl Swim {
         if updates.len() > TELL_UPDATES_MAX {
             return self.report(from, MembershipViolation::TooMany);
         }
+
         self.first_view.add_records(from, updates.len());
         self.views_differed |= !updates.is_empty();
-        let (wanted, view) = (self.wanted.len(), *self.checksums.all());
+
+        let wanted_before = self.wanted.len();
+        let checksums_before = *self.checksums.all();
         let mut updates = updates.into_iter().peekable();
         while let Some(update) = updates.next() {
             if let Update::Presence(record) = update {
@@ -244,9 +262,10 @@ impl Swim {
                 self.merge(now, from, update);
             }
         }
+
         // Do not request what is still unknown: the response would be the same.
-        self.wanted.truncate(wanted);
-        if view != *self.checksums.all() {
+        self.wanted.truncate(wanted_before);
+        if checksums_before != *self.checksums.all() {
             self.fruitless_syncs = 0;
         }
     }
@@ -259,7 +278,7 @@ impl Swim {
         accusation: Option<Update>,
     ) {
         let is_unknown = self.record(record.node()).is_none();
-        if let (true, Some(Update::Claim(accusation))) = (is_unknown, &accusation) {
+        if is_unknown && let Some(Update::Claim(accusation)) = &accusation {
             // The node was down before this one could know it, so no event is needed.
             if self.takes_down_members() && self.is_proven(from, &record) {
                 self.unverified.remove(record.node());
@@ -276,8 +295,10 @@ impl Swim {
             }
             return;
         }
+
         // All nodes are unknown to a newcomer, and no other node needs its updates about them.
-        self.merge_record(now, from, record, !(is_unknown && self.is_newcomer));
+        let spread = !(is_unknown && self.is_newcomer);
+        self.merge_record(now, from, record, spread);
         if let Some(accusation) = accusation {
             self.merge(now, from, accusation);
         }
@@ -306,12 +327,14 @@ fn paginate(bucket: u8, entries: &[DigestEntry], pages: &mut Vec<ViewPage>) {
     let mut rest = entries;
     loop {
         let (entries, more) = rest.split_at(PAGE_ENTRIES_MAX.min(rest.len()));
-        let last = entries.last().map(|entry| entry.node).filter(|_| !more.is_empty());
+        // The last page has no upper bound.
+        let last = if more.is_empty() { None } else { entries.last().map(|entry| entry.node) };
         pages.push(ViewPage { bucket, after, upto: last, entries: entries.to_vec() });
         if more.is_empty() {
             return;
         }
-        (after, rest) = (last, more);
+        after = last;
+        rest = more;
     }
 }
 

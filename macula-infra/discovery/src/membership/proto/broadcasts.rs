@@ -8,7 +8,12 @@ use macula_core::identity::NodeId;
 use super::super::update::Update;
 
 /// Order of the updates: the least sent ones come first, and of these the newest.
-type BroadcastPriority = (u32, Reverse<u64>, NodeId);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct BroadcastPriority {
+    sent: u32,
+    number: Reverse<u64>,
+    node: NodeId,
+}
 
 /// Updates that are still to send: one for each node, the newest.
 #[derive(Debug, Default)]
@@ -23,7 +28,7 @@ impl BroadcastQueue {
     pub(super) fn add(&mut self, update: Update) {
         let node = update.node();
         self.number += 1;
-        let priority = (0, Reverse(self.number), node);
+        let priority = BroadcastPriority { sent: 0, number: Reverse(self.number), node };
         if let Some((_, before)) = self.updates.insert(node, (update, priority)) {
             self.order.remove(&before);
         }
@@ -40,16 +45,18 @@ impl BroadcastQueue {
     /// gets none of the last `reserved` transmissions.
     pub(super) fn take(&mut self, count: usize, limit: u32, reserved: u32) -> Vec<Update> {
         // The limit falls with the number of members, so an update may have exceeded it.
-        let is_free = |(sent, ..): &&BroadcastPriority| reserved == 0 || sent + reserved < limit;
+        let is_free =
+            |priority: &&BroadcastPriority| reserved == 0 || priority.sent + reserved < limit;
         let first: Vec<_> = self.order.iter().take(count).take_while(is_free).copied().collect();
+
         let mut taken = Vec::with_capacity(first.len());
         for before in first {
-            let (sent, number, node) = before;
+            let BroadcastPriority { sent, node, .. } = before;
             self.order.remove(&before);
             let Some((update, priority)) = self.updates.get_mut(&node) else { continue };
             taken.push(update.clone());
             if sent + 1 < limit {
-                *priority = (sent + 1, number, node);
+                *priority = BroadcastPriority { sent: sent + 1, ..before };
                 self.order.insert(*priority);
             } else {
                 self.updates.remove(&node);
@@ -60,7 +67,7 @@ impl BroadcastQueue {
 
     /// Returns true if an update was sent fewer than `times` times.
     pub(super) fn is_fresh(&self, times: u32) -> bool {
-        self.order.first().is_some_and(|(sent, _, _)| *sent < times)
+        self.order.first().is_some_and(|priority| priority.sent < times)
     }
 
     pub(super) fn len(&self) -> usize {

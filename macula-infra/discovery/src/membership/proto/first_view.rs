@@ -48,7 +48,9 @@ pub(super) struct FirstView {
 impl FirstView {
     /// Records the ping that was sent to a member after a digest. The response follows the pages.
     pub(super) fn on_request(&mut self, source: NodeId, nonce: u64) {
-        (self.source, self.nonce, self.is_acked) = (Some(source), Some(nonce), false);
+        self.source = Some(source);
+        self.nonce = Some(nonce);
+        self.is_acked = false;
         self.entries = 0;
         self.listed.clear();
     }

@@ -39,6 +39,7 @@ impl Swim {
         if with_record || self.departed.get(&to.node).is_some() {
             updates.push(Update::Presence(Arc::clone(&self.local)));
         }
+
         // Each update is sent lambda times the logarithm of the number of nodes.
         let limit = self.config.transmit_factor * ((self.members.len() + 1).ilog2() + 1);
         // A burst of responses to one node must not use up the transmissions of a push that is due.

@@ -57,13 +57,18 @@ impl StallDetector {
     /// Records that a deadline is handled now. After a stall, the node gets time to catch up.
     pub(super) fn observe(&mut self, now: Instant, deadline: Instant) {
         let delay = now.saturating_duration_since(deadline);
-        if delay >= STALL_MIN {
-            let since = self.since.filter(|_| self.recovered_at >= Some(deadline)).unwrap_or(now);
-            let factor = if now < since + OVERLOAD_MAX { RECOVERY_FACTOR } else { 1 };
-            let recovered_at = now + delay.saturating_mul(factor).min(RECOVERY_MAX);
-            (self.since, self.recovered_at) =
-                (Some(since), self.recovered_at.max(Some(recovered_at)));
+        if delay < STALL_MIN {
+            return;
         }
+
+        // A stall that began before the end of the last recovery continues that recovery.
+        let was_recovering = self.recovered_at.is_some_and(|at| at >= deadline);
+        let since = if was_recovering { self.since.unwrap_or(now) } else { now };
+        self.since = Some(since);
+
+        let factor = if now < since + OVERLOAD_MAX { RECOVERY_FACTOR } else { 1 };
+        let recovered_at = now + delay.saturating_mul(factor).min(RECOVERY_MAX);
+        self.recovered_at = self.recovered_at.max(Some(recovered_at));
     }
 
     /// Returns the time until which the silence of a member means nothing, if that is in the future.

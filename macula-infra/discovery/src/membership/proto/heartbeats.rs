@@ -60,12 +60,17 @@ impl Swim {
         received_at: Instant,
         round_trip: Duration,
     ) {
-        let (silence_max, timeout) = (self.silence_max(), self.response_timeout(node));
+        let silence_max = self.silence_max();
+        let timeout = self.response_timeout(node);
         let Some(heartbeat) = self.heartbeats.get_mut(&node) else { return };
         let is_tick = std::mem::take(&mut heartbeat.is_requested);
-        let is_new = heartbeat.received_at < Some(received_at);
-        heartbeat.received_at = heartbeat.received_at.max(Some(received_at));
+        let is_new = heartbeat.received_at.is_none_or(|last| last < received_at);
+        if is_new {
+            heartbeat.received_at = Some(received_at);
+        }
+
         if let Some(deadline) = heartbeat.ping_deadline {
+            // A ping is pending. Any new packet counts as its acknowledgement.
             if is_new || now >= deadline {
                 heartbeat.ping_deadline = None;
                 self.timers.clear(Timer::Heartbeat(node));
@@ -73,19 +78,24 @@ impl Swim {
             if is_new {
                 self.round_trip.sample(round_trip);
             } else if now >= deadline {
-                // The ping replaces the direct probe.
+                // The ping replaces the direct probe, so the probe becomes an indirect one at once.
                 self.probe(now, node);
                 self.on_disconnected(now, node);
             }
         } else if is_new {
-            heartbeat.steady = heartbeat.steady.saturating_add(is_tick.into());
-        } else if is_tick
-            && (std::mem::take(&mut heartbeat.steady) >= STEADY_TICKS
-                || now.saturating_duration_since(received_at) >= silence_max)
-        {
-            heartbeat.ping_deadline = Some(now + timeout);
-            self.timers.set(Timer::Heartbeat(node), now + timeout);
-            self.out.push_back(Output::PingTransport { node });
+            if is_tick {
+                heartbeat.steady = heartbeat.steady.saturating_add(1);
+            }
+        } else if is_tick {
+            let was_steady = heartbeat.steady >= STEADY_TICKS;
+            heartbeat.steady = 0;
+
+            let is_overdue = now.saturating_duration_since(received_at) >= silence_max;
+            if was_steady || is_overdue {
+                heartbeat.ping_deadline = Some(now + timeout);
+                self.timers.set(Timer::Heartbeat(node), now + timeout);
+                self.out.push_back(Output::PingTransport { node });
+            }
         }
     }
 

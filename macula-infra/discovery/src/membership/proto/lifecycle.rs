@@ -45,12 +45,14 @@ impl Swim {
         let local = self.local.node();
         let others = seeds.into_iter().filter(|seed| seed.node != local);
         self.seeds = others.take(SEEDS_MAX).collect();
+
         if self.stage == Stage::Idle {
             self.stage = Stage::Active;
             self.is_newcomer = !self.seeds.is_empty();
             self.start_timers(now);
             self.broadcast(now, Update::Presence(Arc::clone(&self.local)));
         }
+
         self.join_attempts = 0;
         self.found_if_alone();
         self.try_join(now);
@@ -81,9 +83,12 @@ impl Swim {
         for (node, (record, status)) in members {
             if self.record(node).is_none() {
                 self.add_member(now, record, false);
-                suspects.extend((status == MemberStatus::Suspect).then_some(node));
+                if status == MemberStatus::Suspect {
+                    suspects.push(node);
+                }
             }
         }
+
         // The neighbours are known only once all members are.
         for node in suspects {
             self.resume_suspicion(now, node);
@@ -111,7 +116,9 @@ impl Swim {
     fn found_if_alone(&mut self) {
         let is_alone = self.members.is_empty()
             && (self.seeds.is_empty() || self.join_attempts > FOUNDER_ATTEMPTS);
-        self.first_view.is_complete |= self.first_view.is_founder && is_alone;
+        if self.first_view.is_founder && is_alone {
+            self.first_view.is_complete = true;
+        }
     }
 
     /// Requests the view of a member, and checks whether all nodes in it are known.
@@ -120,6 +127,7 @@ impl Swim {
         if self.first_view.is_complete || self.is_leaving() {
             return;
         }
+
         let mut view = std::mem::take(&mut self.first_view);
         let is_missing = view.update(|node| self.record(node).is_some());
         self.first_view = view;
@@ -133,6 +141,7 @@ impl Swim {
         if self.stage != Stage::Active || !self.members.is_empty() || self.seeds.is_empty() {
             return;
         }
+
         let start = below(&mut self.entropy, self.seeds.len());
         let seeds = self.seeds.iter().cycle().skip(start);
         let seeds: Vec<Contact> = seeds.take(JOIN_FANOUT.min(self.seeds.len())).cloned().collect();
@@ -140,6 +149,7 @@ impl Swim {
             let sums = self.checksums.all().to_vec();
             self.send_to(seed, true, GossipBody::Digest { sums });
         }
+
         self.join_attempts = self.join_attempts.saturating_add(1);
         self.found_if_alone();
         let Config { join_backoff_initial, join_backoff_max, .. } = self.config;
@@ -164,12 +174,14 @@ impl Swim {
         if self.is_leaving() {
             return;
         }
+
         let current = self.local.stamp();
         if stamp > current {
             // Request the record: this process has not signed that version, but an earlier one of
             // this incarnation may have.
             return self.wanted.push(self.local.node());
         }
+
         if self.accusers.len() < ACCUSERS_MAX && !self.accusers.contains(&from) {
             self.accusers.push(from);
         }
@@ -187,15 +199,18 @@ impl Swim {
         if self.is_leaving() {
             return;
         }
+
         self.refuted = self.refuted.max(stamp);
         if let Some(soonest) = self.refuted_at.map(|at| at + REFUTE_INTERVAL).filter(|at| *at > now)
         {
             return self.timers.set(Timer::Refute, soonest);
         }
+
         self.refuted_at = Some(now);
         self.stats.refutations += 1;
         // Other nodes had a reason to suspect this one.
         self.health.degrade(1);
+
         let current = self.local.stamp().version;
         let next = self.refuted.max(self.local.stamp()).version.saturating_add(1);
         let is_same =
@@ -214,9 +229,10 @@ impl Swim {
         if self.is_leaving() {
             return;
         }
+
         let is_repeated = self.exceeded_at.is_some_and(|at| now < at + EXCEED_INTERVAL)
             || planted!(self.config.bug, super::bug::MembershipDefect::KeepsIncarnation);
-        if let Some(incarnation) = later.checked_add(1).filter(|_| !is_repeated) {
+        if !is_repeated && let Some(incarnation) = later.checked_add(1) {
             self.exceeded_at = Some(now);
             self.out.push_back(Output::Exceeded { incarnation });
             self.sign_record(now, |record| record.stamp = RecordVersion::new(incarnation, 0));
@@ -241,6 +257,8 @@ impl Swim {
     fn sign_record(&mut self, now: Instant, change: impl FnOnce(&mut NodeRecord)) {
         let mut record = self.local.presence().clone();
         change(&mut record);
+        // The first toggle removes the old version from the checksums, and the second adds the new
+        // one.
         self.checksums.toggle(self.local.node(), self.local.stamp());
         self.local = Arc::new(self.signer.seal(record));
         self.checksums.toggle(self.local.node(), self.local.stamp());
@@ -268,6 +286,7 @@ impl Swim {
         if self.is_leaving() || (current.contact == contact && current.role == role) {
             return;
         }
+
         self.sign_record(now, |record| {
             record.contact = contact;
             record.role = role;
@@ -279,10 +298,13 @@ impl Swim {
     pub(super) fn reconnect(&mut self, now: Instant) {
         self.set_jittered(Timer::Reconnect, now, self.config.reconnect_interval);
         self.forget_departed(now);
+
         let is_down =
             |node| self.departed.get(node).is_some_and(|gone| gone.accusation().is_some());
         let seeds = self.seeds.iter().filter(|seed| !self.members.contains_key(&seed.node));
         let seeds: Vec<Contact> = seeds.filter(|seed| !is_down(&seed.node)).cloned().collect();
+
+        // One draw selects among the down members and the seeds, which follow them.
         let down = self.departed.down_len();
         let position = below(&mut self.entropy, down + seeds.len());
         let nonce = self.entropy.next_u64();
@@ -324,12 +346,14 @@ impl Swim {
         if self.is_leaving() {
             return;
         }
+
         self.timers.clear_all();
         self.probes.clear();
         self.probed.clear();
         self.watched.clear();
         self.heartbeats.clear();
         self.indirect_pings.clear();
+
         self.stage = Stage::Leaving(DEPARTURES);
         self.sign_record(now, |record| {
             record.leaving = true;
@@ -343,12 +367,13 @@ impl Swim {
     pub(super) fn announce_departure(&mut self, now: Instant) {
         let Stage::Leaving(left) = self.stage else { return };
         // A node without other members has none to notify.
-        let Some(left) = left.checked_sub(1).filter(|_left| !self.members.is_empty()) else {
+        if left == 0 || self.members.is_empty() {
             self.stage = Stage::Departed;
             self.timers.clear_all();
             return self.out.push_back(Output::Departed);
-        };
-        self.stage = Stage::Leaving(left);
+        }
+
+        self.stage = Stage::Leaving(left - 1);
         for node in self.probe_list.pick(DEPARTURE_FANOUT, None, &mut self.entropy) {
             self.send_with_record(node, GossipBody::Gossip);
         }

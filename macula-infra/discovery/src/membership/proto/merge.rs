@@ -51,7 +51,8 @@ impl Swim {
     }
 
     fn merge_own_record(&mut self, now: Instant, record: &SignedNodeRecord) {
-        let (known, received) = (self.local.stamp(), record.stamp());
+        let known = self.local.stamp();
+        let received = record.stamp();
         if received.incarnation() > known.incarnation() {
             self.exceed_incarnation(now, received.incarnation());
         } else if received >= known && record != self.local.as_ref() {
@@ -68,6 +69,7 @@ impl Swim {
         if !member.state.merge(&received) {
             return;
         }
+
         let record = Arc::clone(&member.state.seen);
         self.checksums.toggle(node, old.stamp());
         self.checksums.toggle(node, record.stamp());
@@ -75,9 +77,12 @@ impl Swim {
             // The node announced its departure itself, so no other node is recorded as the source.
             return self.remove_member(now, node, node, DepartureKind::Left);
         }
-        let (before, incarnation) = (old.stamp().incarnation(), record.stamp().incarnation());
+
+        let before = old.stamp().incarnation();
+        let incarnation = record.stamp().incarnation();
         let is_refuted = record.stamp() > old.stamp() && self.end_suspicion(node);
         if incarnation > before {
+            // The node has restarted without announcing its departure.
             self.emit(event!(Gone, node, before, DepartureKind::Crashed));
             self.emit(event!(Returned, node, incarnation));
         } else {
@@ -85,12 +90,14 @@ impl Swim {
                 self.stats.cleared += 1;
                 self.emit(event!(Cleared, node, incarnation));
             }
-            let (was, is) = (old.presence(), record.presence());
+            let was = old.presence();
+            let is = record.presence();
             let is_renewed = old.certificate() != record.certificate();
             if was.role != is.role || was.contact != is.contact || is_renewed {
                 self.emit(event!(Updated, node, incarnation));
             }
         }
+
         self.broadcast(now, Update::Presence(record));
     }
 
@@ -113,6 +120,7 @@ impl Swim {
         if !gone.state.merge(&received) {
             return;
         }
+
         let Some(gone) = self.departed.remove(&node) else { return };
         let record = Arc::clone(&gone.state.seen);
         match gone.state.status {
@@ -152,6 +160,7 @@ impl Swim {
         if node == self.local.node() {
             return self.handle_accusation(now, from, stamp);
         }
+
         let Some(member) = self.members.get(&node) else {
             // An unknown node that is down is of no interest; one that is suspect may be alive.
             let known = self.departed.get(&node).map(|gone| gone.state.seen.stamp());
@@ -160,6 +169,7 @@ impl Swim {
             }
             return;
         };
+
         let known = member.state.seen.stamp();
         if stamp > known {
             // The accusation may be a lie, because the node's own record is missing.
@@ -177,6 +187,7 @@ impl Swim {
         let timeouts = self.refutation_timeouts(node);
         let Some(member) = self.members.get_mut(&node) else { return };
         let is_down = verdict == AccusedStatus::Down;
+
         let Some(suspicion) = &mut member.suspicion else {
             self.suspect(now, node, accuser, is_down);
             // Without a failed probe of its own, this node contacts the member before it accepts
@@ -189,6 +200,7 @@ impl Swim {
             }
             return;
         };
+
         let is_confirmed = suspicion.confirm(accuser, timeouts);
         let is_expedited = is_down && suspicion.expedite();
         if is_confirmed || is_expedited {

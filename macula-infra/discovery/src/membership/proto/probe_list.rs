@@ -25,8 +25,12 @@ pub(super) struct ProbeList {
 
 impl ProbeList {
     pub(super) fn new(own: NodeId) -> Self {
-        let (all, near) = Default::default();
-        Self { all, near, neighbours: Neighbours::new(own), suspects: BTreeSet::new() }
+        Self {
+            all: Rotation::default(),
+            near: Rotation::default(),
+            neighbours: Neighbours::new(own),
+            suspects: BTreeSet::new(),
+        }
     }
 
     #[cfg(test)]
@@ -104,7 +108,8 @@ impl ProbeList {
         except: Option<NodeId>,
         entropy: &mut SeededRng,
     ) -> Vec<NodeId> {
-        if self.uses_all() { &self.all } else { &self.near }.pick(count, except, entropy)
+        let rotation = if self.uses_all() { &self.all } else { &self.near };
+        rotation.pick(count, except, entropy)
     }
 }
 
@@ -155,6 +160,7 @@ impl Rotation {
             let others = self.nodes.iter().filter(|node| Some(**node) != except);
             return others.copied().collect();
         }
+
         let mut picked = Vec::with_capacity(count);
         // With more members than are wanted, each draw succeeds with some probability.
         for _ in 0..count * 8 {

@@ -25,6 +25,15 @@ const ROUND_TRIPS: u32 = 2;
 /// Maximum time that this node waits before it reports a missing response to the requester.
 const NACK_WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// Stage of a probe in progress, with the number of its pings.
+#[derive(Debug, Clone, Copy)]
+enum MemberProbeStage {
+    /// Only this node has pinged the target.
+    Direct { nonce: u64 },
+    /// Other members were requested to ping the target too.
+    Indirect { nonce: u64 },
+}
+
 impl Swim {
     /// Returns the time within which nearly all direct responses of a member arrive.
     pub(super) fn response_timeout(&self, node: NodeId) -> Duration {
@@ -38,10 +47,12 @@ impl Swim {
     pub(super) fn probe_next(&mut self, now: Instant) {
         let wait = self.health.scale_timeout(self.config.probe_interval);
         self.timers.set(Timer::Tick, now + wait);
+
         let next = self.probe_list.next(&mut self.entropy);
         if let Some(target) = next.filter(|target| !self.has_heartbeat(*target)) {
             self.probe(now, target);
         }
+
         self.check_heartbeats();
         self.check_unverified(now);
     }
@@ -56,10 +67,12 @@ impl Swim {
         if !self.probed.insert(target) {
             return;
         }
+
         let nonce = self.entropy.next_u64();
         let probe = MemberProbe { target, version, sent_at: now, relays: None, nacks: Vec::new() };
         self.probes.insert(nonce, probe);
         self.stats.probes += 1;
+
         let wait = self.health.scale_timeout(self.response_timeout(target));
         self.timers.set(Timer::Probe(nonce), now + wait);
         self.send(target, GossipBody::Ping { nonce });
@@ -82,6 +95,7 @@ impl Swim {
         for relay in &relays {
             self.send(*relay, GossipBody::PingReq { nonce, target, wait });
         }
+
         if let Some(probe) = self.probes.get_mut(&nonce) {
             probe.relays = Some(relays);
         }
@@ -94,10 +108,13 @@ impl Swim {
         let Some(probe) = self.end_probe(nonce) else { return };
         let MemberProbe { target, version, relays, nacks, .. } = probe;
         self.stats.failed += 1;
+
         // If the others report no response either, this node is not at fault. A missing report
         // means that this node and the other cannot reach each other.
         let requested = relays.map_or(0, |relays| relays.len());
         self.health.degrade(if requested == 0 { 1 } else { requested.saturating_sub(nacks.len()) });
+
+        // A target that has signed a newer record since the probe began is alive.
         let known = self.members.get(&target).map(|member| member.state.seen.stamp());
         if known == Some(version) {
             self.stats.suspicions += 1;
@@ -105,19 +122,22 @@ impl Swim {
         }
     }
 
-    /// Returns the number of the current probe of a node, and true if the probe is indirect.
-    fn probe_of(&self, node: NodeId) -> Option<(u64, bool)> {
+    /// Returns the stage of the current probe of a node.
+    fn probe_of(&self, node: NodeId) -> Option<MemberProbeStage> {
         if !self.probed.contains(&node) {
             return None;
         }
-        let (nonce, probe) = self.probes.iter().find(|(_, probe)| probe.target == node)?;
-        Some((*nonce, probe.relays.is_some()))
+        let (&nonce, probe) = self.probes.iter().find(|(_, probe)| probe.target == node)?;
+        Some(match probe.relays {
+            None => MemberProbeStage::Direct { nonce },
+            Some(_) => MemberProbeStage::Indirect { nonce },
+        })
     }
 
     /// Ends an indirect probe when its target sends any message, because the target is alive. A
     /// probe may last long while this node's health is bad, and would not notice the message.
     pub(super) fn end_indirect_probe(&mut self, sender: NodeId) {
-        if let Some((nonce, true)) = self.probe_of(sender) {
+        if let Some(MemberProbeStage::Indirect { nonce }) = self.probe_of(sender) {
             self.end_probe(nonce);
         }
     }
@@ -125,9 +145,11 @@ impl Swim {
     /// Ends an indirect probe whose target has sent a packet since the first ping. Otherwise the probe lasts
     /// at least as long as the round trip of the target requires.
     pub(super) fn on_probe_traffic(&mut self, target: NodeId, received_at: Instant) {
-        let Some((nonce, true)) = self.probe_of(target) else { return };
+        let Some(MemberProbeStage::Indirect { nonce }) = self.probe_of(target) else { return };
         let Some(sent_at) = self.probes.get(&nonce).map(|probe| probe.sent_at) else { return };
-        let (timer, wait) = (Timer::Probe(nonce), self.response_timeout(target));
+
+        let timer = Timer::Probe(nonce);
+        let wait = self.response_timeout(target);
         let ends = sent_at + wait * (1 + INDIRECT_TIMEOUTS);
         if received_at > sent_at {
             self.end_probe(nonce);
@@ -144,20 +166,25 @@ impl Swim {
     }
 
     pub(super) fn on_ack(&mut self, now: Instant, from: NodeId, nonce: u64) {
+        // The response to a ping for another node goes to that node, with the number of its
+        // request.
         if let Some(ping) = self.indirect_pings.get(&nonce) {
             if ping.target != from {
                 return self.report(from, MembershipViolation::UnexpectedResponse);
             }
-            let (requester, requested) = (ping.requester, ping.nonce);
+            let requester = ping.requester;
+            let requested = ping.nonce;
             self.indirect_pings.remove(&nonce);
             self.timers.clear(Timer::IndirectPing(nonce));
             return self.send(requester, GossipBody::Ack { nonce: requested });
         }
+
         // Ignore late responses.
         let Some(probe) = self.probes.get(&nonce) else { return };
         if probe.target != from && !probe.is_relay(from) {
             return self.report(from, MembershipViolation::UnexpectedResponse);
         }
+
         // The second ping has the same number, so the round-trip time is unknown (Karn's algorithm).
         if probe.relays.is_none() {
             let sample = now.saturating_duration_since(probe.sent_at);
@@ -166,6 +193,7 @@ impl Swim {
                 member.round_trip = member.round_trip.min(sample);
             }
         }
+
         self.end_probe(nonce);
         self.health.improve();
     }
@@ -198,6 +226,7 @@ impl Swim {
         if self.indirect_pings.len() >= INDIRECT_PINGS_MAX {
             return;
         }
+
         let own = self.entropy.next_u64();
         self.indirect_pings.insert(own, IndirectPing { requester, nonce, target });
         self.timers.set(Timer::IndirectPing(own), now + wait.min(NACK_WAIT_MAX));
@@ -215,8 +244,8 @@ impl Swim {
     pub(super) fn on_disconnected(&mut self, now: Instant, node: NodeId) {
         match self.probe_of(node) {
             None => self.probe(now, node),
-            Some((nonce, false)) => self.probe_indirectly(now, nonce, node),
-            Some((_, true)) => {}
+            Some(MemberProbeStage::Direct { nonce }) => self.probe_indirectly(now, nonce, node),
+            Some(MemberProbeStage::Indirect { .. }) => {}
         }
     }
 }

@@ -30,6 +30,7 @@ impl Swim {
             self.probe_list.set_suspected(node, true);
             self.emit(event!(Suspected, node, incarnation));
         }
+
         self.set_suspicion_timer(now, node);
         self.watch_traffic(now, node);
         self.broadcast_suspicion(now, node);
@@ -91,6 +92,7 @@ impl Swim {
         self.probe_list.remove(node, &mut self.entropy);
         self.timers.clear(Timer::Suspicion(node));
         self.checksums.toggle(node, stamp);
+
         if how == DepartureKind::Crashed {
             state.status = MemberStatus::Down;
         }
@@ -98,6 +100,7 @@ impl Swim {
             DepartedMember { state, accuser, was_member: true, notified_at: None, since: now };
         let record = || Update::Presence(Arc::clone(&gone.state.seen));
         let update = gone.accusation().map_or_else(record, Update::Claim);
+
         self.store_departed(gone);
         self.emit(event!(Gone, node, stamp.incarnation(), how));
         self.broadcast(now, update);

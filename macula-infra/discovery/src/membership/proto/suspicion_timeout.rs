@@ -69,6 +69,7 @@ impl Suspicion {
         if self.is_expedited || confirmations == 0 {
             return self.since + min;
         }
+
         let part = log(self.accusers.len()) / log(confirmations + 1);
         let shorter = max.saturating_sub(min).mul_f64(part.clamp(0.0, 1.0));
         self.since + max.saturating_sub(shorter).max(min)

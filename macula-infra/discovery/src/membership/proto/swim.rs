@@ -1,4 +1,15 @@
 //! State of the state machine, and the dispatch of inputs to the modules that handle them.
+//!
+//! # Invariants
+//!
+//! - A node is in at most one of `members` and `departed`, and this node is in neither.
+//! - `probe_list` has exactly the members. `checksums` covers the current record versions of the
+//!   members and of this node, so each change of a record toggles the old and the new version.
+//! - A member has a suspicion exactly if its status is suspect. Only a newer record of the member,
+//!   or its departure, ends the suspicion.
+//! - `probed` has the targets of `probes`, so a node has at most one probe.
+//! - `wanted` is empty between inputs.
+//! - `stage` only advances. In `Departed`, no timer is set and all inputs are ignored.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -328,9 +339,11 @@ impl Swim {
         if updates.len() > UPDATES_MAX {
             return self.report(from, MembershipViolation::TooMany);
         }
+
         for update in updates {
             self.merge(now, from, update);
         }
+
         let is_ping = matches!(body, GossipBody::Ping { .. });
         let needs_sender = matches!(
             body,
@@ -353,16 +366,20 @@ impl Swim {
             GossipBody::Ask { nodes } => self.send_records(from, &nodes),
             GossipBody::Tell { updates } => self.receive_records(now, from, updates),
         }
+
         self.end_indirect_probe(from);
+        // The response to a ping already carries the accusation against its receiver.
         if !is_ping {
             self.notify_departed(now, from);
         }
         self.respond_to_accusers();
+
         let mut wanted = std::mem::take(&mut self.wanted);
         if needs_sender && self.record(from).is_none() && !wanted.contains(&from) {
             wanted.push(from);
         }
         self.request_records(from, wanted);
+
         self.check_unverified(now);
         self.update_first_view(now);
     }
@@ -416,12 +433,16 @@ impl Machine for Swim {
         if let Some((deadline, _)) = self.timers.next() {
             self.stalls.observe(now, deadline);
         }
+
         while let Some(timer) = self.timers.due(now) {
+            // After a stall, responses may still be unread. So a timer that would accuse a member
+            // waits.
             let accuses = matches!(timer, Timer::Probe(_) | Timer::Suspicion(_));
-            if let Some(later) = self.stalls.recovering_until(now).filter(|_| accuses) {
+            if accuses && let Some(later) = self.stalls.recovering_until(now) {
                 self.timers.set(timer, later);
                 continue;
             }
+
             match timer {
                 Timer::Tick => self.probe_next(now),
                 Timer::Probe(nonce) => self.probe_due(now, nonce),

@@ -116,12 +116,16 @@ impl Departed {
     ) -> Option<NodeId> {
         let node = gone.state.seen.node();
         self.remove(&node);
+
         let mut removed = None;
         if self.len() >= max {
             let from = if self.left.is_empty() { &mut self.down } else { &mut self.left };
             removed = from.keys().nth(below(entropy, from.len())).copied();
-            removed.and_then(|node| from.remove(&node));
+            if let Some(node) = &removed {
+                from.remove(node);
+            }
         }
+
         let has_left = gone.state.status == MemberStatus::Left;
         let into = if has_left { &mut self.left } else { &mut self.down };
         into.insert(node, gone);

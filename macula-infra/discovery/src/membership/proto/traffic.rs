@@ -46,18 +46,18 @@ impl Swim {
         received_at: Instant,
         round_trip: Duration,
     ) {
-        let member = self.members.get_mut(&node);
+        let Some(member) = self.members.get_mut(&node) else { return };
         // A later process of the node does not keep the known incarnation alive.
-        let Some(member) =
-            member.filter(|member| incarnation <= member.state.seen.stamp().incarnation())
-        else {
+        if incarnation > member.state.seen.stamp().incarnation() {
             return;
-        };
+        }
+
         member.round_trip = round_trip;
         if let Some(suspicion) = &mut member.suspicion {
             suspicion.extend(received_at);
             self.set_suspicion_timer(now, node);
         }
+
         self.on_probe_traffic(node, received_at);
         self.on_neighbour_traffic(now, node, received_at, round_trip);
     }

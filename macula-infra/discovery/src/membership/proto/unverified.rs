@@ -81,14 +81,19 @@ impl Unverified {
         if self.waiting.contains_key(&node) || self.requested.contains_key(&node) {
             return true;
         }
+
         let reported = self.reporters.get(&reporter).map_or(0, |reporter| reporter.nodes.len());
-        if reported >= max / REPORTER_SHARE || (self.waiting.len() >= max && !self.evict(reported))
-        {
+        if reported >= max / REPORTER_SHARE {
+            return false;
+        }
+        let is_full = self.waiting.len() >= max;
+        if is_full && !self.evict(reported) {
             return false;
         }
         if self.reporters.len() >= max && !self.reporters.contains_key(&reporter) {
             self.reporters.retain(|_, reporter| !reporter.nodes.is_empty());
         }
+
         self.next_number += 1;
         self.waiting.insert(node, (reporter, self.next_number));
         let nodes = &mut self.reporters.entry(reporter).or_default().nodes;
@@ -115,6 +120,7 @@ impl Unverified {
         if is_paused || self.waiting.is_empty() || self.requested.len() >= self.requests_max {
             return None;
         }
+
         let reporters =
             self.reporters.iter_mut().filter(|(_, reporter)| !reporter.nodes.is_empty());
         let (id, reporter) = reporters.min_by_key(|(_, reporter)| reporter.failures)?;
@@ -126,12 +132,17 @@ impl Unverified {
 
     /// Removes a node that has become a member, or that needs no check any more.
     pub(super) fn remove(&mut self, node: NodeId) {
-        if let Some((reporter, number)) = self.waiting.remove(&node) {
-            self.reporters.get_mut(&reporter).and_then(|reporter| reporter.nodes.remove(&number));
+        if let Some((reporter, number)) = self.waiting.remove(&node)
+            && let Some(reporter) = self.reporters.get_mut(&reporter)
+        {
+            reporter.nodes.remove(&number);
         }
+
+        // The node has proved to exist, which counts as a response to its request.
         if let Some((reporter, _)) = self.requested.remove(&node) {
             self.requests_max = (self.requests_max + 1).min(REQUESTS_MAX);
-            (self.failures, self.paused_until) = (0, None);
+            self.failures = 0;
+            self.paused_until = None;
             if let Some(reporter) = self.reporters.get_mut(&reporter) {
                 reporter.failures /= 2;
             }

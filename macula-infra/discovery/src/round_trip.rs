@@ -4,28 +4,37 @@ use std::time::Duration;
 
 /// Mean and deviation of the measured round trips. `None` before the first measurement.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct RttEstimator(Option<(Duration, Duration)>);
+pub(crate) struct RttEstimator(Option<SmoothedRtt>);
+
+#[derive(Debug, Clone, Copy)]
+struct SmoothedRtt {
+    mean: Duration,
+    deviation: Duration,
+}
 
 impl RttEstimator {
     /// Adds a measurement.
     pub(crate) fn sample(&mut self, round_trip: Duration) {
         self.0 = Some(match self.0 {
-            None => (round_trip, round_trip / 2),
-            Some((mean, deviation)) => {
+            None => SmoothedRtt { mean: round_trip, deviation: round_trip / 2 },
+            Some(SmoothedRtt { mean, deviation }) => {
                 let error = mean.abs_diff(round_trip);
-                ((mean * 7 + round_trip) / 8, (deviation * 3 + error) / 4)
+                SmoothedRtt {
+                    mean: (mean * 7 + round_trip) / 8,
+                    deviation: (deviation * 3 + error) / 4,
+                }
             }
         });
     }
 
     /// Returns the smoothed mean.
     pub(crate) fn mean(&self) -> Option<Duration> {
-        self.0.map(|(mean, _)| mean)
+        self.0.map(|rtt| rtt.mean)
     }
 
     /// Returns the mean plus `deviations` deviations. With four, nearly all responses take less.
     pub(crate) fn upper_bound(&self, deviations: u32) -> Option<Duration> {
-        self.0.map(|(mean, deviation)| mean + deviation * deviations)
+        self.0.map(|rtt| rtt.mean + rtt.deviation * deviations)
     }
 }
 

@@ -67,9 +67,13 @@ impl Actor for Bootstrap {
         state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
         let failures = failures.ok_or("bootstrap round panicked")?;
+        // Release the tasks of the rounds that have ended.
         while state.rounds.try_join_next().is_some() {}
-        let (parts, jitter) = (state.parts.clone(), state.entropy.gen_f64());
-        let (seeds, entropy) = (Arc::clone(&state.seeds), state.entropy.split());
+
+        let parts = state.parts.clone();
+        let jitter = state.entropy.gen_f64();
+        let seeds = Arc::clone(&state.seeds);
+        let entropy = state.entropy.split();
         // The round runs in a task of its own, so that the actor can stop at any time.
         state.rounds.spawn(async move {
             let round = async {

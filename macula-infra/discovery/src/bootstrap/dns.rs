@@ -50,10 +50,11 @@ impl Lookups {
     ) {
         for seed in seeds {
             if !self.seeds.values().any(|pending| pending == seed) {
-                let (wanted, seed, conditions) = (seed.clone(), seed.clone(), conditions.clone());
+                let wanted = seed.clone();
+                let conditions = conditions.clone();
                 let task =
                     self.tasks.spawn(async move { hosts(&wanted, nameserver, &conditions).await });
-                self.seeds.insert(task.id(), seed);
+                self.seeds.insert(task.id(), seed.clone());
             }
         }
     }
@@ -92,8 +93,12 @@ async fn hosts(
     conditions: &ConditionSet,
 ) -> Vec<Host> {
     let subject = format!("seed {seed}");
-    resolve(seed, nameserver).await.inspect(|_hosts| conditions.clear(&subject)).unwrap_or_else(
-        |error| {
+    match resolve(seed, nameserver).await {
+        Ok(hosts) => {
+            conditions.clear(&subject);
+            hosts
+        }
+        Err(error) => {
             tracing::info!(%seed, %error, "failed to resolve seed");
             conditions.report(
                 subject,
@@ -101,8 +106,8 @@ async fn hosts(
                 format!("cannot resolve {seed}: {error}"),
             );
             Vec::new()
-        },
-    )
+        }
+    }
 }
 
 async fn resolve(
@@ -113,11 +118,11 @@ async fn resolve(
         Seed::Node { place, .. } => &**place,
         location => location,
     };
-    let addresses = match (location, nameserver) {
-        (Seed::Address(address), _) => vec![*address],
-        (Seed::Host { name, port }, _) => lookup(name, *port, nameserver).await?,
-        (Seed::Service { name }, _) => return service_hosts(name, nameserver).await,
-        (Seed::Node { .. }, _) => Vec::new(),
+    let addresses = match location {
+        Seed::Address(address) => vec![*address],
+        Seed::Host { name, port } => lookup(name, *port, nameserver).await?,
+        Seed::Service { name } => return service_hosts(name, nameserver).await,
+        Seed::Node { .. } => Vec::new(),
     };
     Ok(vec![Host { priority: 0, weight: 0, addresses }])
 }
@@ -135,6 +140,7 @@ async fn service_hosts(
     });
     let mut hosts: Vec<SRV<'_>> = hosts.collect();
     hosts.sort_by_key(|host| host.priority);
+
     let hosts = hosts.into_iter().take(SERVICE_HOSTS_MAX).map(|record| async move {
         let host = record.target.to_string();
         let addresses = lookup(&host, record.port, nameserver).await.unwrap_or_else(|error| {
@@ -154,9 +160,10 @@ async fn lookup(
 ) -> Result<Vec<SocketAddr>, SeedResolveError> {
     // Name servers do not know this machine by its own name (RFC 6761, section 6.3).
     let is_local = name.trim_end_matches('.').eq_ignore_ascii_case("localhost");
-    let found = match nameserver.filter(|_| !is_local) {
-        None => system_lookup(name.to_owned(), port).await?,
-        nameserver => StubResolver::new(nameserver)?.addresses(name, port).await?,
+    let found = if nameserver.is_none() || is_local {
+        system_lookup(name.to_owned(), port).await?
+    } else {
+        StubResolver::new(nameserver)?.addresses(name, port).await?
     };
     without_link_local(found)
 }
@@ -173,6 +180,7 @@ async fn system_lookup(name: String, port: u16) -> std::io::Result<Vec<SocketAdd
         drop(sender.send(found));
     };
     drop(std::thread::Builder::new().name("lookup".to_owned()).spawn(lookup)?);
+
     let ended = |_ended| std::io::Error::other("the lookup thread ended without a result");
     receiver.await.map_err(ended)?
 }

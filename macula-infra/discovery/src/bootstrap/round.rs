@@ -98,14 +98,17 @@ impl BootstrapParts {
     ) -> u32 {
         let now = TokioClock.now();
         let has_members = !self.membership.members().is_empty();
+        // A node with members dials its seeds at most once in `retry_max`.
         let waited = seeds.lock().dialled_at.map(|at| now.saturating_duration_since(at));
         if has_members && waited.is_some_and(|waited| waited < self.config.retry_max) {
             return 0;
         }
+
         seeds.lock().dialled_at = Some(now);
         seeds.lock().nodes.retain(|_, node| self.membership.is_member(*node));
         let mut lookups = std::mem::take(&mut seeds.lock().lookups);
         lookups.begin(&self.config.seeds, self.config.nameserver, self.membership.conditions());
+
         let mut round = DiscoveryRound {
             parts: self,
             seeds,
@@ -115,6 +118,9 @@ impl BootstrapParts {
             dials: JoinSet::new(),
             has_joined: false,
         };
+
+        // After the timeout the round no longer waits for names, unless it has no other node to
+        // dial. The lookups go on, and the next round takes their results.
         let lookup_timeout = tokio::time::sleep(LOOKUP_TIMEOUT);
         tokio::pin!(lookup_timeout);
         loop {
@@ -136,6 +142,7 @@ impl BootstrapParts {
                 else => break,
             }
         }
+
         let is_only_seed = !round.targets.is_empty() && !round.has_others();
         if lookups.pending().next().is_none() && is_only_seed {
             self.membership.set_founder();
@@ -156,6 +163,7 @@ impl DiscoveryRound<'_> {
         let is_known = |address: &SocketAddr| {
             known.contains(address) || node.is_some_and(|node| nodes.contains(&node))
         };
+
         let mut left = ADDRESSES_MAX;
         let mut tiers: Vec<Vec<SocketAddr>> = Vec::new();
         for tier in in_order(hosts, entropy) {
@@ -167,6 +175,7 @@ impl DiscoveryRound<'_> {
             addresses.retain(|address| !is_known(address));
             tiers.push(addresses);
         }
+
         let pool = &self.parts.pool;
         // A node with members looks for others at all hosts.
         if matches!(seed, Seed::Service { .. }) && !self.has_members {
@@ -184,6 +193,7 @@ impl DiscoveryRound<'_> {
         let members = self.parts.membership.members();
         let nodes: BTreeSet<NodeId> = members.iter().map(|member| member.contact.node).collect();
         let announced = members.into_iter().flat_map(|member| member.contact.addresses);
+
         let seeds = self.seeds.lock();
         let dialled = seeds.nodes.iter().filter(|(_, node)| nodes.contains(node));
         let addresses = announced.chain(dialled.map(|(address, _)| *address));
@@ -202,7 +212,9 @@ impl DiscoveryRound<'_> {
                 }
                 seeds.nodes.insert(address, node);
                 drop(seeds);
-                if !std::mem::replace(&mut self.has_joined, true) {
+
+                if !self.has_joined {
+                    self.has_joined = true;
                     tracing::info!(%address, "joining the mesh");
                 }
                 self.parts.membership.join(vec![Contact::new(node, [address])]);
@@ -233,9 +245,9 @@ async fn dial_in_order(pool: Pool, tiers: Vec<Vec<SocketAddr>>) -> Vec<Dialled> 
             }
         };
         let mut dials: FuturesUnordered<_> = (0..).zip(tier).map(dial_later).collect();
-        while let Some(dialled) = dials.next().await {
-            let is_found = dialled.1.as_ref().is_ok_and(|node| *node != pool.node());
-            done.push(dialled);
+        while let Some((address, outcome)) = dials.next().await {
+            let is_found = outcome.as_ref().is_ok_and(|node| *node != pool.node());
+            done.push((address, outcome));
             if is_found {
                 return done;
             }

@@ -82,11 +82,13 @@ impl FromStr for Seed {
                 Ok(_) | Err(_) => Err(invalid()),
             };
         }
+
         if let Ok(address) = text.parse::<SocketAddr>() {
             let is_dialable =
                 address.port() != 0 && !address.ip().is_unspecified() && !needs_zone(address);
             return if is_dialable { Ok(Self::Address(address)) } else { Err(invalid()) };
         }
+
         if text.starts_with('_') {
             let labels = text.split('.').take_while(|label| label.starts_with('_')).count();
             let is_service = labels == 2 && text.split('.').count() > 2 && is_name(text);
@@ -96,6 +98,7 @@ impl FromStr for Seed {
                 Err(invalid())
             };
         }
+
         let (name, port) = text.rsplit_once(':').ok_or_else(invalid)?;
         let port = port.parse().ok().filter(|port| *port != 0).ok_or_else(invalid)?;
         if is_name(name) { Ok(Self::Host { name: name.to_owned(), port }) } else { Err(invalid()) }

@@ -36,10 +36,14 @@ pub fn worker(
             let changes = announced.0.changes.lock();
             (*changes, announced.0.actor.attach(&inbox))
         };
+
         let listed = announced.0.listed.lock().clone();
         let sync = RegistrationSync::new((announced.0.current)(), &listed, changes);
-        let (announced, operations) = (announced.clone(), JoinSet::new());
-        let effects = RegistrationEffects { announced, operations, _attached: attached };
+        let effects = RegistrationEffects {
+            announced: announced.clone(),
+            operations: JoinSet::new(),
+            _attached: attached,
+        };
         Ok(Start::Run(MachineActor::default(), MachineParts::new(sync, effects, TokioClock, inbox)))
     })
 }
@@ -54,10 +58,15 @@ pub(crate) struct RegistrationEffects {
 
 impl Effects<RegistrationSync> for RegistrationEffects {
     fn apply(&mut self, _now: Instant, output: Output, inbox: &InputQueue<Input>) {
+        // Release the tasks of the operations that have ended.
         while self.operations.try_join_next().is_some() {}
+
+        // The directory may list the name from now on, until a withdrawal has succeeded.
         let (Output::Announce(name) | Output::Withdraw(name)) = &output;
         self.announced.0.listed.lock().insert(Arc::clone(name));
-        let (announced, inbox) = (self.announced.clone(), inbox.clone());
+
+        let announced = self.announced.clone();
+        let inbox = inbox.clone();
         self.operations.spawn(async move {
             let shared = &announced.0;
             let (Output::Announce(name) | Output::Withdraw(name)) = &output;
@@ -68,6 +77,7 @@ impl Effects<RegistrationSync> for RegistrationEffects {
                 }
                 Output::Withdraw(_) => shared.directory.withdraw(&directory_name),
             };
+
             let late = |_elapsed| Err(NameStoreError::Unavailable("no response in time".into()));
             let result =
                 tokio::time::timeout(OPERATION_TIMEOUT, operation).await.unwrap_or_else(late);
@@ -84,8 +94,11 @@ impl Effects<RegistrationSync> for RegistrationEffects {
             } else if matches!(output, Output::Withdraw(_)) {
                 shared.listed.lock().remove(name);
             }
-            let (name, reached) = (Arc::clone(name), result.is_ok());
-            inbox.push_unbounded(Input::Completed { name, reached });
+
+            inbox.push_unbounded(Input::Completed {
+                name: Arc::clone(name),
+                reached: result.is_ok(),
+            });
         });
     }
 
@@ -96,6 +109,7 @@ impl Effects<RegistrationSync> for RegistrationEffects {
             listed.retain(|name| sync.contains(name));
         }
         drop(listed);
+
         let unannounced: Vec<_> = sync.unannounced().cloned().collect();
         ::metrics::gauge!(self.announced.0.gauge).set(gauge_value(unannounced.len()));
         self.announced.0.progress.send_replace(Progress { changes: sync.changes, unannounced });

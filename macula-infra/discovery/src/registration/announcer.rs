@@ -1,7 +1,13 @@
 //! State machine that reconciles the directory with the names of this node.
 //!
-//! Each name has at most one operation in progress. The latest change counts, and failed operations
-//! are retried after a delay. The number of concurrent operations is limited.
+//! The latest change of a name counts, and failed operations are retried after a delay.
+//!
+//! # Invariants
+//!
+//! - Each name has at most one operation in progress. `busy` has these names, up to [`BUSY_MAX`].
+//! - An operation sets `remote` to its result when it starts, and a failure makes that `Unsure`. So
+//!   `remote` is confirmed only while the name is not busy.
+//! - A name is in `queue` once if `is_queued` is true, and otherwise not at all.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -134,7 +140,9 @@ impl RegistrationSync {
             // The name has a new owner, so the entry may be outdated.
             entry.remote = RemoteNameState::Unsure;
         }
-        (entry.is_served, entry.failures) = (is_served, 0);
+
+        entry.is_served = is_served;
+        entry.failures = 0;
         self.retries.clear(Arc::clone(&name));
         self.enqueue(name);
     }
@@ -142,20 +150,25 @@ impl RegistrationSync {
     /// Queues a name for its next directory operation.
     fn enqueue(&mut self, name: Arc<str>) {
         if let Some(entry) = self.names.get_mut(&name)
-            && !std::mem::replace(&mut entry.is_queued, true)
+            && !entry.is_queued
         {
+            entry.is_queued = true;
             self.queue.push_back(name);
         }
     }
 
     fn completed(&mut self, now: Instant, name: Arc<str>, reached: bool) {
-        let Some(entry) = self.names.get_mut(&name).filter(|_| self.busy.remove(&name)) else {
+        let Some(entry) = self.names.get_mut(&name) else { return };
+        let was_busy = self.busy.remove(&name);
+        if !was_busy {
             return;
-        };
+        }
+
         if reached {
             entry.failures = 0;
             return self.enqueue(name);
         }
+
         entry.remote = RemoteNameState::Unsure;
         entry.failures = entry.failures.saturating_add(1);
         let wait = exponential_delay(RETRY_INITIAL, RETRY_MAX, entry.failures);
@@ -172,6 +185,7 @@ impl RegistrationSync {
                 // The name is queued again after its operation has ended.
                 continue;
             }
+
             let output = match (entry.is_served, entry.remote) {
                 (true, RemoteNameState::Served) => continue,
                 (true, _) => {

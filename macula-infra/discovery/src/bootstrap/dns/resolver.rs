@@ -91,6 +91,7 @@ impl StubResolver {
         if servers.is_empty() {
             return Err(DnsError::Configuration(format!("{RESOLVER_SOURCE} names none")));
         }
+
         let seconds = config.timeout.max(1).saturating_mul(config.attempts.max(1));
         let domains = config.get_last_search_or_domain().map(|domain| domain.trim_matches('.'));
         Ok(Self {
@@ -128,6 +129,7 @@ impl StubResolver {
         if let Some(absolute) = name.strip_suffix('.') {
             return vec![absolute.to_owned()];
         }
+
         let mut names: Vec<String> =
             self.search.iter().map(|domain| format!("{name}.{domain}")).collect();
         let is_qualified = name.matches('.').count() >= self.ndots;
@@ -150,6 +152,7 @@ impl StubResolver {
             (Err(error), Err(_)) => return Err(error),
             (ipv4, ipv6) => ipv4.into_iter().chain(ipv6).flatten(),
         };
+
         let address = |record| match record {
             RData::A(host) => Some(SocketAddr::new(Ipv4Addr::from(host.address).into(), port)),
             RData::AAAA(host) => Some(SocketAddr::new(Ipv6Addr::from(host.address).into(), port)),
@@ -173,12 +176,14 @@ impl StubResolver {
         query.set_flags(PacketFlag::RECURSION_DESIRED);
         query.questions.push(Question::new(Name::new(name)?, of.into(), CLASS::IN.into(), false));
         let bytes = query.build_bytes_vec()?;
+
         // A negative response does not count while another server may know the name.
         let queries =
             self.servers.iter().map(|server| Box::pin(query_server(*server, &query, &bytes, of)));
-        let found = timeout(self.timeout, select_ok(queries)).await;
-        found
-            .map_or(Err(DnsError::Timeout(self.timeout)), |found| found.map(|(records, _)| records))
+        match timeout(self.timeout, select_ok(queries)).await {
+            Ok(found) => found.map(|(records, _other_queries)| records),
+            Err(_elapsed) => Err(DnsError::Timeout(self.timeout)),
+        }
     }
 }
 
@@ -193,6 +198,7 @@ async fn query_server(
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
     socket.connect(server).await?;
+
     let mut buffer = vec![0; DATAGRAM_LEN_MAX];
     let response = loop {
         socket.send(bytes).await?;
@@ -204,6 +210,9 @@ async fn query_server(
     if !response.is_truncated {
         return response.records(of);
     }
+
+    // The response does not fit a datagram, so ask again over TCP, where each message follows its
+    // length.
     let mut stream = TcpStream::connect(server).await?;
     let len = u16::try_from(bytes.len()).unwrap_or(u16::MAX);
     stream.write_all(&[&len.to_be_bytes(), bytes].concat()).await?;

@@ -3,17 +3,15 @@
 //! | module | content |
 //! |---|---|
 //! | `api` | messages, inputs and outputs |
-//! | `swim` | the state, and the dispatch of inputs |
+//! | `swim` | the state, its invariants, and the dispatch of inputs |
 //! | `merge` | merge of received updates |
 //! | `table` | members, departed members, and checksums of the view |
 //! | `unverified` | reported nodes that do not count as members yet |
 //! | `neighbours` | the few members that this node probes and gossips with |
 //! | `probe_list` | order of probes, and random choices of members |
-//! | `heartbeats` | liveness of connected neighbours by the packets of the transport |
-//! | `probing` | direct and indirect pings |
+//! | `probing` | direct and indirect pings, and liveness by the packets of the transport |
 //! | `suspicion` | suspicion and removal of members |
 //! | `suspicion_timeout` | time in which a suspect can refute |
-//! | `traffic` | packets and round trips of members that do not respond |
 //! | `health` | local health of this node (Lifeguard), and its stalls |
 //! | `broadcasts` | updates to piggyback, and how often each was sent |
 //! | `gossip` | composition of messages, and push of updates |
@@ -34,7 +32,6 @@ mod bug;
 mod first_view;
 mod gossip;
 mod health;
-mod heartbeats;
 mod lifecycle;
 mod merge;
 mod neighbours;
@@ -44,7 +41,6 @@ mod suspicion;
 mod suspicion_timeout;
 mod swim;
 mod table;
-mod traffic;
 mod unverified;
 
 pub use api::{

@@ -36,9 +36,7 @@ mod handoff;
 #[cfg(any(test, feature = "harness"))]
 #[doc(hidden)]
 pub mod harness;
-mod leaving;
 mod machine;
-mod members;
 mod queries;
 mod query;
 mod quorum;
@@ -72,7 +70,7 @@ use super::time::ClockReading;
 use crate::dht::key::KademliaId;
 use crate::dht::validation::{self, RecordPolicy};
 use crate::dht::wire::{DhtRejectReason, KademliaRpc};
-use leaving::Departure;
+use handoff::Departure;
 use query::{DhtQuery, DhtQueryId};
 use transfers::{TransferItem, Transfers};
 

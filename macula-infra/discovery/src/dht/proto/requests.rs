@@ -27,7 +27,6 @@
 mod config;
 mod machine;
 mod peer;
-mod sending;
 
 use std::time::{Duration, Instant};
 

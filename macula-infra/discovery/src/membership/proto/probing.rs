@@ -1,10 +1,27 @@
-//! Pings, direct and through other members.
+//! Detection of failures: pings, direct and through other members, and the packets of the transport.
+//!
+//! # Heartbeats
+//!
+//! Liveness of connected neighbours by the packets of the transport, which cost a third of a probe.
+//!
+//! With each tick the node checks when the last packet of each neighbour has arrived. A neighbour that was silent for a
+//! round of probes gets a ping of the transport. Both sides see its two packets, so one ping serves both. A neighbour
+//! that falls silent after steady traffic is pinged at once. A probe follows only if the ping is not acknowledged.
+//!
+//! Probes also carry the updates. So they continue as long as there are any.
+//!
+//! # Traffic
+//!
+//! Traffic of members that do not respond in time: a member whose packets arrive is alive.
+//!
+//! On a busy link, pings and refutations wait behind other data for seconds, while packets arrive all the time.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 
-use super::api::{GossipBody, MembershipViolation};
+use super::api::{GossipBody, MembershipViolation, Output};
 use super::swim::{IndirectPing, MemberProbe, Stage, Swim, Timer};
 
 /// Assumed response time of nearly all pings, until one is measured.
@@ -25,6 +42,12 @@ const ROUND_TRIPS: u32 = 2;
 /// Maximum time that this node waits before it reports a missing response to the requester.
 const NACK_WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// Number of ticks in a row with new packets from which the traffic of a neighbour is steady.
+const STEADY_TICKS: u8 = 2;
+
+/// Interval of the traffic checks, unless `timeout_min` is shorter. The second half of a probe has at least one.
+const TRAFFIC_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Stage of a probe in progress, with the number of its pings.
 #[derive(Debug, Clone, Copy)]
 enum MemberProbeStage {
@@ -32,6 +55,19 @@ enum MemberProbeStage {
     Direct { nonce: u64 },
     /// Other members were requested to ping the target too.
     Indirect { nonce: u64 },
+}
+
+/// Traffic of a neighbour.
+#[derive(Debug, Default)]
+pub(super) struct Heartbeat {
+    /// Arrival of the last reported packet.
+    received_at: Option<Instant>,
+    /// True from a tick until the report that it has requested.
+    is_requested: bool,
+    /// Number of ticks in a row with new packets.
+    steady: u8,
+    /// Deadline of the acknowledgement of a ping.
+    ping_deadline: Option<Instant>,
 }
 
 impl Swim {
@@ -144,7 +180,7 @@ impl Swim {
 
     /// Ends an indirect probe whose target has sent a packet since the first ping. Otherwise the probe lasts
     /// at least as long as the round trip of the target requires.
-    pub(super) fn on_probe_traffic(&mut self, target: NodeId, received_at: Instant) {
+    fn on_probe_traffic(&mut self, target: NodeId, received_at: Instant) {
         let Some(MemberProbeStage::Indirect { nonce }) = self.probe_of(target) else { return };
         let Some(sent_at) = self.probes.get(&nonce).map(|probe| probe.sent_at) else { return };
 
@@ -247,5 +283,133 @@ impl Swim {
             Some(MemberProbeStage::Direct { nonce }) => self.probe_indirectly(now, nonce, node),
             Some(MemberProbeStage::Indirect { .. }) => {}
         }
+    }
+
+    /// Returns true if the traffic of a member makes its probe unnecessary.
+    fn has_heartbeat(&self, node: NodeId) -> bool {
+        let is_reported =
+            |heartbeat: &Heartbeat| heartbeat.received_at.is_some() && !heartbeat.is_requested;
+        self.broadcasts.len() == 0
+            && self.health.score() == 0
+            && self.heartbeats.get(&node).is_some_and(is_reported)
+    }
+
+    /// Requests the traffic of all neighbours.
+    fn check_heartbeats(&mut self) {
+        let nodes: BTreeSet<NodeId> = self.probe_list.neighbours().iter().copied().collect();
+        self.heartbeats.retain(|node, _| nodes.contains(node));
+        for node in &nodes {
+            self.heartbeats.entry(*node).or_default().is_requested = true;
+        }
+        if !nodes.is_empty() {
+            self.out.push_back(Output::CheckTraffic { nodes });
+        }
+    }
+
+    /// Handles the traffic of a member, if that is a neighbour.
+    fn on_neighbour_traffic(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        received_at: Instant,
+        round_trip: Duration,
+    ) {
+        let silence_max = self.silence_max();
+        let timeout = self.response_timeout(node);
+        let Some(heartbeat) = self.heartbeats.get_mut(&node) else { return };
+        let is_tick = std::mem::take(&mut heartbeat.is_requested);
+        let is_new = heartbeat.received_at.is_none_or(|last| last < received_at);
+        if is_new {
+            heartbeat.received_at = Some(received_at);
+        }
+
+        if let Some(deadline) = heartbeat.ping_deadline {
+            // A ping is pending. Any new packet counts as its acknowledgement.
+            if is_new || now >= deadline {
+                heartbeat.ping_deadline = None;
+                self.timers.clear(Timer::Heartbeat(node));
+            }
+            if is_new {
+                self.round_trip.sample(round_trip);
+            } else if now >= deadline {
+                // The ping replaces the direct probe, so the probe becomes an indirect one at once.
+                self.probe(now, node);
+                self.on_disconnected(now, node);
+            }
+        } else if is_new {
+            if is_tick {
+                heartbeat.steady = heartbeat.steady.saturating_add(1);
+            }
+        } else if is_tick {
+            let was_steady = heartbeat.steady >= STEADY_TICKS;
+            heartbeat.steady = 0;
+
+            let is_overdue = now.saturating_duration_since(received_at) >= silence_max;
+            if was_steady || is_overdue {
+                heartbeat.ping_deadline = Some(now + timeout);
+                self.timers.set(Timer::Heartbeat(node), now + timeout);
+                self.out.push_back(Output::PingTransport { node });
+            }
+        }
+    }
+
+    /// Requests the traffic of a neighbour whose acknowledgement is due.
+    pub(super) fn heartbeat_due(&mut self, node: NodeId) {
+        self.out.push_back(Output::CheckTraffic { nodes: BTreeSet::from([node]) });
+    }
+
+    /// Returns the silence after which the next tick pings a neighbour, so that each is heard once in a round.
+    fn silence_max(&self) -> Duration {
+        let others = u32::try_from(self.heartbeats.len().saturating_sub(1)).unwrap_or(u32::MAX);
+        self.config.probe_interval.saturating_mul(others)
+    }
+
+    /// Checks the traffic of a member as long as it is probed or suspected.
+    pub(super) fn watch_traffic(&mut self, now: Instant, node: NodeId) {
+        self.watched.insert(node);
+        if self.timers.get(Timer::Traffic).is_none() {
+            self.schedule_traffic_check(now);
+        }
+    }
+
+    fn schedule_traffic_check(&mut self, now: Instant) {
+        self.timers.set(Timer::Traffic, now + TRAFFIC_CHECK_INTERVAL.min(self.config.timeout_min));
+    }
+
+    pub(super) fn check_traffic(&mut self, now: Instant) {
+        self.watched.retain(|node| {
+            let member = self.members.get(node);
+            member.is_some_and(|member| member.suspicion.is_some() || self.probed.contains(node))
+        });
+        if !self.watched.is_empty() {
+            self.out.push_back(Output::CheckTraffic { nodes: self.watched.clone() });
+            self.schedule_traffic_check(now);
+        }
+    }
+
+    /// Handles the traffic on a connection to a member. Only the member itself can end a suspicion, so its packets
+    /// give it more time.
+    pub(super) fn on_traffic(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        incarnation: u64,
+        received_at: Instant,
+        round_trip: Duration,
+    ) {
+        let Some(member) = self.members.get_mut(&node) else { return };
+        // A later process of the node does not keep the known incarnation alive.
+        if incarnation > member.state.seen.stamp().incarnation() {
+            return;
+        }
+
+        member.round_trip = round_trip;
+        if let Some(suspicion) = &mut member.suspicion {
+            suspicion.extend(received_at);
+            self.set_suspicion_timer(now, node);
+        }
+
+        self.on_probe_traffic(node, received_at);
+        self.on_neighbour_traffic(now, node, received_at, round_trip);
     }
 }

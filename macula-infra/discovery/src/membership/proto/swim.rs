@@ -29,8 +29,8 @@ use super::api::{GossipBody, Input, MembershipViolation, Message, Output, UPDATE
 use super::broadcasts::BroadcastQueue;
 use super::first_view::FirstView;
 use super::health::{Awareness, StallDetector};
-use super::heartbeats::Heartbeat;
 use super::probe_list::ProbeList;
+use super::probing::Heartbeat;
 use super::table::{Departed, MemberEntry, ViewChecksums};
 use super::unverified::Unverified;
 use crate::round_trip::RttEstimator;

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use macula_core::machine::Machine as _;
 
-use super::leaving::LEAVING;
+use super::handoff::LEAVING;
 use super::query::{DhtQuery, DhtQueryId, DhtQueryKind, DhtStoreItem, DhtStoreQuery, StepResponse};
 use super::quorum::{FoundProviders, QuorumTally};
 use super::{

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 
-use super::leaving::LEAVING;
+use super::handoff::LEAVING;
 use super::queries::{OVERLOADED, no_response_error};
 use super::query::{DhtQuery, DhtQueryId, DhtQueryKind, DhtStoreItem, DhtStoreQuery};
 use super::{

@@ -4,8 +4,8 @@ use macula_core::machine::Machine as _;
 use macula_core::settings::{ms, secs};
 use macula_core::sim::Address;
 
+use super::super::handoff::LEAVING;
 use super::super::harness::{COMMAND_TIMEOUT, contact, key, keypair};
-use super::super::leaving::LEAVING;
 use super::super::{Command, CommandId, DhtMode, DhtQueryResult, Input, Output, Quorum};
 use super::scripted::{
     EPOCH, KEPT, OTHER, OWN, PEER, ScriptedNode, issue, provide, put, record, signed,

@@ -30,8 +30,11 @@ pub use interface::{FileStorage, SimulatedLatency, archive};
 pub use mark::CopyDetector;
 pub use store::{DatabaseFile, FACTS, Facts, StoreError};
 
-/// Delay before a write to a full disk is tried again: the first one, and the longest.
-const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
+/// Delay before a write to a full disk is tried again for the first time.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// Maximum delay before a write to a full disk is tried again.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// Growing delay between attempts to write to a full disk.
 #[derive(Debug, Clone, Copy, Default)]
@@ -42,9 +45,8 @@ pub struct Pause {
 impl Pause {
     /// Waits, longer with each call.
     pub async fn wait(&mut self) {
-        let (first, max) = RETRY;
         self.failures = self.failures.saturating_add(1);
-        tokio::time::sleep(exponential_delay(first, max, self.failures)).await;
+        tokio::time::sleep(exponential_delay(RETRY_DELAY, RETRY_DELAY_MAX, self.failures)).await;
     }
 }
 

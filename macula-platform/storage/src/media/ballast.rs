@@ -95,15 +95,25 @@ impl Ballast {
 
     /// Measures the volume with these open files. Returns `None` if there is to be no ballast.
     pub(super) fn usage(&self, names: &[String]) -> Option<VolumeUsage> {
-        let _unchanged = (self.len_max > 0).then(|| self.log_reserve_len.lock())?;
+        if !self.is_configured() {
+            return None;
+        }
+
+        // The lock keeps space from moving between the file and the volume while both are measured.
+        let _unchanged = self.log_reserve_len.lock();
         let len = self.len();
-        let free_len = os::disk_space(&self.folder)?.0.saturating_add(len);
+        let (volume_free_len, _total) = os::disk_space(&self.folder)?;
+        let free_len = volume_free_len.saturating_add(len);
+
         let mut usage = VolumeUsage { free_len, ..VolumeUsage::default() };
         for name in names {
             let len = os::status_at(&self.folder.join(name)).map_or(0, |file| file.allocated_len);
             usage.files_len += len;
-            usage.databases_len += if is_database(name) { len } else { 0 };
+            if is_database(name) {
+                usage.databases_len += len;
+            }
         }
+
         let share = free_len.saturating_add(usage.files_len) / VOLUME_PARTS;
         usage.reserved_len = (share - share % OVERHEAD_LEN)
             .max(self.peak_len.load(Ordering::Relaxed))
@@ -124,19 +134,23 @@ impl Ballast {
     pub(super) fn restore(&self, usage: VolumeUsage) -> Result<()> {
         let mut log_reserve_len = self.log_reserve_len.lock();
         *log_reserve_len = usage.log_reserve_len();
-        let (len, mut wanted) = (self.len(), usage.reserved_len);
+
+        let len = self.len();
+        let mut wanted = usage.reserved_len;
+        // Only a volume with space for the whole configured length also reserves the space of the next snapshot.
         if wanted == self.len_max {
             // Steps keep the file from changing with each write.
             let snapshot_len = self.snapshot_len.load(Ordering::Relaxed);
-            wanted = wanted.max(
-                snapshot_len.next_multiple_of(self.len_max.div_ceil(LOG_PARTS)) + *log_reserve_len,
-            );
+            let rounded_len = snapshot_len.next_multiple_of(self.len_max.div_ceil(LOG_PARTS));
+            wanted = wanted.max(rounded_len + *log_reserve_len);
         }
-        let restored = self
-            .peak_len
-            .load(Ordering::Relaxed)
-            .min(usage.free_len.saturating_sub(2 * OVERHEAD_LEN));
-        let possible = wanted.min(usage.free_len.saturating_sub(LEFT_FREE_LEN).max(restored));
+
+        // Up to its earlier length, the file takes nearly all free space. Beyond that, it leaves some to other files.
+        let peak_len = self.peak_len.load(Ordering::Relaxed);
+        let restored = peak_len.min(usage.free_len.saturating_sub(2 * OVERHEAD_LEN));
+        let grown = usage.free_len.saturating_sub(LEFT_FREE_LEN);
+        let possible = wanted.min(grown.max(restored));
+
         if len > wanted {
             self.open()?.set_len(wanted)?;
         } else if len < possible {
@@ -167,14 +181,22 @@ impl Ballast {
         if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
             return false;
         }
-        let (log_reserve_len, before) = (self.log_reserve_len.lock(), self.len());
+
+        let log_reserve_len = self.log_reserve_len.lock();
+        let before = self.len();
         let mut after = before.saturating_sub(len + OVERHEAD_LEN);
         if is_database(name) {
+            // A database gets all space that was reserved for a snapshot at once, and never the part of the log.
             after = after.min(self.len_max).max(*log_reserve_len);
         }
+
+        if !self.is_configured() || after >= before {
+            return false;
+        }
+
         // File systems with a journal reuse the blocks only after a sync.
         let shorten = |file: std::fs::File| file.set_len(after).and_then(|()| file.sync_all());
-        self.len_max > 0 && after < before && self.open().and_then(shorten).is_ok()
+        self.open().and_then(shorten).is_ok()
     }
 }
 

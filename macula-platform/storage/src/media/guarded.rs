@@ -70,15 +70,18 @@ struct FolderLocation {
 impl FolderLocation {
     fn of(path: &Path) -> Result<Self> {
         let handle = os::open_folder(path)?;
-        let (identity, parent) =
-            (os::status_of(&handle)?.identity, path.parent().and_then(identity_at));
+        let identity = os::status_of(&handle)?.identity;
+        let parent = path.parent().and_then(identity_at);
         Ok(Self { handle, identity, parent })
     }
 
     /// Creates a deleted folder again. Another parent may belong to another node.
     fn restore(&mut self, path: &Path) -> Option<()> {
         let parent = path.parent().filter(|parent| identity_at(parent) == self.parent)?;
-        os::status_of(&self.handle).ok().filter(|folder| folder.is_deleted)?;
+        if !os::status_of(&self.handle).ok()?.is_deleted {
+            return None;
+        }
+
         // The program that has deleted the folder may have created it again.
         drop(create_private_dir(path));
         FolderHandle::open(parent).and_then(|parent| parent.sync()).ok()?;
@@ -103,7 +106,9 @@ impl OpenFolder {
     /// Ends the checks of a file. Returns false if they have ended before.
     fn remove(&mut self, file: &Arc<GuardedFile>) -> bool {
         let index = self.files.iter().position(|open| open.as_ptr() == Arc::as_ptr(file));
-        index.map(|index| self.files.remove(index)).is_some()
+        let Some(index) = index else { return false };
+        self.files.remove(index);
+        true
     }
 }
 
@@ -112,8 +117,13 @@ impl GuardedFolder {
     #[must_use]
     pub fn new(path: PathBuf, ballast_len: u64) -> Self {
         let path = std::path::absolute(&path).unwrap_or(path);
-        let (ballast, (open, loss)) = (Ballast::new(&path, ballast_len), Default::default());
-        Self(Arc::new(FolderGuard { folder: Folder(path), ballast, open, loss }))
+        let ballast = Ballast::new(&path, ballast_len);
+        Self(Arc::new(FolderGuard {
+            folder: Folder(path),
+            ballast,
+            open: Mutex::default(),
+            loss: OnceLock::new(),
+        }))
     }
 
     /// Gives the ballast its length, if the volume has the space.
@@ -127,20 +137,26 @@ impl GuardedFolder {
 }
 
 impl FolderGuard {
+    /// Checks that the folder and all open files are at their paths, and writes those again that are not.
     fn check(&self, open: &mut OpenFolder) -> std::result::Result<(), Displacement> {
         let path = &self.folder.0;
+        // Each early return leaves this set.
         open.has_failed_check = true;
         if let Some(loss) = self.loss.get() {
             return Err(loss.clone());
         }
-        if let Some(location) =
-            open.location.as_mut().filter(|at| identity_at(path) != Some(at.identity))
+
+        if let Some(location) = &mut open.location
+            && identity_at(path) != Some(location.identity)
         {
             // Without open files, nothing is left to write.
-            let restored = open.files.first().and_then(|_any| location.restore(path));
-            restored.ok_or_else(|| Displacement::Folder(path.clone()))?;
+            let is_restored = !open.files.is_empty() && location.restore(path).is_some();
+            if !is_restored {
+                return Err(Displacement::Folder(path.clone()));
+            }
         }
-        // A database is the most likely not to fit.
+
+        // Databases come last, because their copies are the most likely not to fit.
         let mut files: Vec<_> = open.files().collect();
         files.sort_by_key(|file| is_database(&file.first_name));
         for file in files {
@@ -156,6 +172,7 @@ impl FolderGuard {
                 );
             }
         }
+
         open.has_failed_check = false;
         Ok(())
     }
@@ -166,12 +183,15 @@ impl FolderGuard {
         if !self.folder.has(name)? {
             return Ok(());
         }
+
         let series = |name: &str| {
             let stem = Path::new(name).file_stem()?.to_str()?;
             let prefix = stem.trim_end_matches(|letter: char| letter.is_ascii_digit());
             (prefix != stem).then(|| prefix.to_owned())
         };
-        let (own, mut foreign) = (open.names(), self.folder.names()?);
+
+        let own = open.names();
+        let mut foreign = self.folder.names()?;
         let own_series: Vec<_> = own.iter().filter_map(|name| series(name)).collect();
         foreign.retain(|found| {
             let is_in_series = series(found).is_some_and(|series| own_series.contains(&series));
@@ -197,7 +217,8 @@ impl FolderGuard {
     fn close(&self, file: &Arc<GuardedFile>) {
         let mut open = self.open.lock();
         let checked = if file.is_at_path() { Ok(()) } else { self.check(&mut open) };
-        if let (true, Err(loss @ Displacement::NotRewritten(..))) = (open.remove(file), checked) {
+        let was_open = open.remove(file);
+        if was_open && let Err(loss @ Displacement::NotRewritten(..)) = checked {
             self.loss.get_or_init(|| loss);
         }
     }
@@ -210,21 +231,25 @@ impl FileStorage for GuardedFolder {
     }
 
     fn file(&self, name: &str) -> Result<Box<dyn StorageBackend>> {
-        let (mut open, path) = (self.0.checked()?, &self.0.folder.0);
+        let mut open = self.0.checked()?;
+        let path = &self.0.folder.0;
         if open.location.is_none() {
             create_private_dir_all(path)?;
             open.location = Some(FolderLocation::of(path)?);
         }
+
         let file = Arc::new(self.0.ballast.spend(name, 0, || GuardedFile::open(&self.0, name))?);
         open.files.push(Arc::downgrade(&file));
         Ok(Box::new(GuardedBackend(file)))
     }
 
     fn rename(&self, name: &str, to: Option<&str>) -> Result<()> {
-        let (mut open, Folder(path)) = (self.0.checked()?, &self.0.folder);
+        let mut open = self.0.checked()?;
+        let Folder(path) = &self.0.folder;
         let Some(file) = open.files().find(|file| file.name() == name) else {
             return self.0.folder.rename(name, to);
         };
+
         match to {
             Some(to) if self.0.folder.has(to)? => return Err(ErrorKind::AlreadyExists.into()),
             Some(to) => self.0.ballast.spend(name, 0, || file.rename(to))?,
@@ -271,7 +296,10 @@ impl FileStorage for GuardedFolder {
 
     fn usage(&self) -> Option<VolumeUsage> {
         let open = self.0.open.lock();
-        let names = (!open.has_failed_check && !open.files.is_empty()).then(|| open.names())?;
+        if open.has_failed_check || open.files.is_empty() {
+            return None;
+        }
+        let names = open.names();
         drop(open);
         self.0.ballast.usage(&names)
     }

@@ -60,11 +60,13 @@ impl Mirrored {
 
     /// Repairs the header if it differs from its copy.
     fn repair(&self) -> Result<RedbHeader> {
-        let (file, name) = (&self.file, &self.name);
+        let file = &self.file;
+        let name = &self.name;
         let mut header = [0; HEADER_LEN];
         if file.len()? < LEN_MIN {
             return Ok(header);
         }
+
         file.read(PAGE_LEN, &mut header)?;
         let mut row = [0; ROW_LEN];
         file.read(0, &mut row)?;
@@ -112,13 +114,15 @@ impl StorageBackend for Mirrored {
     fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
         drop(self.header()?);
         self.file.write(offset + PAGE_LEN, data)?;
+
         let from = usize::try_from(offset).unwrap_or(usize::MAX);
-        let Some(header_left) = HEADER_LEN.checked_sub(from).filter(|header_left| *header_left > 0)
-        else {
+        if from >= HEADER_LEN {
             return Ok(());
-        };
+        }
+
+        // The write has changed the header, so its copy follows before the next sync.
         let mut header = self.header()?;
-        let len = data.len().min(header_left);
+        let len = data.len().min(HEADER_LEN - from);
         if let (Some(to), Some(data)) = (header.get_mut(from..from + len), data.get(..len)) {
             to.copy_from_slice(data);
         }

@@ -251,6 +251,7 @@ impl DatabaseFile {
         if opened.generation != generation {
             return Ok(());
         }
+
         // The data of a deleted file would end with its handle.
         self.check()?;
         // Release the lock of the file first.
@@ -276,6 +277,7 @@ impl DatabaseFile {
         if is_lost && let Err(error) = self.reopen(generation) {
             return (generation, Err(error));
         }
+
         let opened = self.opened.read();
         let done = match &opened.database {
             Some(database) => operation(database).map_err(|error| error.in_file(self.name)),
@@ -299,6 +301,7 @@ impl DatabaseFile {
             let generation = self.opened.read().generation;
             self.reopen(generation)?;
         }
+
         let (generation, done) = self.with(|database| {
             let mut write = database.begin_write()?;
             write.set_durability(Durability::Immediate)?;
@@ -307,6 +310,7 @@ impl DatabaseFile {
             write.commit()?;
             Ok(done)
         });
+
         if done.as_ref().is_err_and(StoreError::is_retryable)
             && let Err(error) = self.reopen(generation)
         {
@@ -326,9 +330,12 @@ impl DatabaseFile {
         let generation = opened.generation;
         let done = opened.database.as_mut().map_or(Ok(false), Database::compact);
         drop(opened);
-        done.map(drop)
-            .map_err(|error| self.failed(error))
-            .or_else(|error| self.reopen(generation).and(Err(error)))
+
+        if let Err(error) = done {
+            self.reopen(generation)?;
+            return Err(self.failed(error));
+        }
+        Ok(())
     }
 
     /// Runs a read transaction.
@@ -361,12 +368,14 @@ fn create(storage: &dyn FileStorage, name: &'static str) -> Result<(), StoreErro
     if storage.has(name)? {
         return Ok(());
     }
+
     // An incomplete file cannot be distinguished from a damaged one, so it has another name until it is
     // complete.
     let temporary = format!("{name}.new");
     if storage.has(&temporary)? {
         storage.rename(&temporary, None)?;
     }
+
     let new = DatabaseFile::new(storage, name, database(storage, name, &temporary, PAGE_CACHE)?);
     new.write(|_| Ok(()))?;
     drop(new);
@@ -387,6 +396,7 @@ fn database(
             format!("the file has {len} bytes, but a complete header has {}", mirrored::LEN_MIN);
         return Err(StoreError::Corrupted { file: name, why: reason });
     }
+
     let mut builder = Database::builder();
     builder.set_cache_size(cache_len);
     builder.set_check_integrity_on_open(true);

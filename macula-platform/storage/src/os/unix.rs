@@ -33,8 +33,11 @@ pub(crate) fn status_of(file: &File) -> io::Result<FileStatus> {
 }
 
 fn status(file: Metadata) -> FileStatus {
-    let (identity, allocated_len) = ((file.dev(), file.ino()), file.blocks() * BLOCK_LEN);
-    FileStatus { identity, allocated_len, is_deleted: file.nlink() == 0 }
+    FileStatus {
+        identity: (file.dev(), file.ino()),
+        allocated_len: file.blocks() * BLOCK_LEN,
+        is_deleted: file.nlink() == 0,
+    }
 }
 
 /// Extends a file, and gives it its blocks. A sparse file would reserve nothing.
@@ -45,6 +48,7 @@ pub(crate) fn allocate(mut file: File, len: u64) -> io::Result<()> {
     {
         return Ok(result?);
     }
+
     let missing = len.saturating_sub(file.seek(SeekFrom::End(0)).unwrap_or(0));
     io::copy(&mut io::repeat(1).take(missing), &mut file).map(drop)
 }

@@ -59,8 +59,10 @@ impl FileAtPath {
 struct ExpectedContent {
     /// Minimum length, from the first change or lock on. Before that, the file may belong to another process.
     len: u64,
-    /// Position and first bytes of the last write.
-    sample: (u64, Vec<u8>),
+    /// First bytes of the last write.
+    sample: Vec<u8>,
+    /// Position of these bytes.
+    sample_at: u64,
     /// Number of bytes that were written since the last sync; none before the first change.
     unsynced_len: Option<u64>,
 }
@@ -107,18 +109,17 @@ impl GuardedFile {
     }
 
     fn check_content(&self, expected: &ExpectedContent) -> std::result::Result<(), Displacement> {
-        let (backend, (at, sample), mut found) =
-            (self.backend(), &expected.sample, [0; SAMPLE_LEN]);
-        let found = found.get_mut(..sample.len()).unwrap_or_default();
+        let ExpectedContent { sample, sample_at, .. } = expected;
+        let backend = self.backend();
+        let mut buffer = [0; SAMPLE_LEN];
+        let found = buffer.get_mut(..sample.len()).unwrap_or_default();
+
         // Reads and writes report the errors of the disk.
         let is_changed = backend.len().is_ok_and(|len| len < expected.len)
-            || (backend.read(*at, found).is_ok() && found != sample);
+            || (backend.read(*sample_at, found).is_ok() && found != sample);
         if is_changed {
-            return Err(self
-                .guard
-                .loss
-                .get_or_init(|| Displacement::Overwritten(self.path()))
-                .clone());
+            let loss = self.guard.loss.get_or_init(|| Displacement::Overwritten(self.path()));
+            return Err(loss.clone());
         }
         Ok(())
     }
@@ -135,24 +136,38 @@ impl GuardedFile {
 
     /// Copies the open file to its path, and continues with the copy.
     pub(super) fn rewrite(&self) -> Result<()> {
-        let (_unchanged, folder) = (self.content.lock(), &self.guard.folder.0);
-        let (path, temporary) = (self.path(), folder.join(COPY));
+        let _unchanged = self.content.lock();
+        let folder = &self.guard.folder.0;
+        let path = self.path();
+        let temporary = folder.join(COPY);
         let copy = self.copy_to(&temporary).and_then(|copy| {
             std::fs::rename(&temporary, &path)?;
             FolderHandle::open(folder)?.sync()?;
             Ok(FileAtPath { path, ..copy })
         });
-        *self.handle.write() = copy.inspect_err(|_error| drop(std::fs::remove_file(&temporary)))?;
-        Ok(())
+
+        match copy {
+            Ok(copy) => {
+                *self.handle.write() = copy;
+                Ok(())
+            }
+            Err(error) => {
+                drop(std::fs::remove_file(&temporary));
+                Err(error)
+            }
+        }
     }
 
     fn copy_to(&self, path: &Path) -> Result<FileAtPath> {
         let source = self.backend();
-        let (len, ballast, mut needed) = (source.len()?, &self.guard.ballast, 0);
+        let len = source.len()?;
+        let ballast = &self.guard.ballast;
         let free = os::disk_space(&self.guard.folder.0)
             .map_or(u64::MAX, |(free, _total)| free + ballast.len());
-        // An attempt that cannot succeed would use up the ballast.
+
+        // An attempt that cannot succeed would use up the ballast. The copy is sparse, so only parts with data count.
         if free < len {
+            let mut needed = 0;
             for_each_part(&source, |_, part| {
                 needed += part.len() as u64;
                 if needed < free {
@@ -162,6 +177,7 @@ impl GuardedFile {
                 }
             })?;
         }
+
         let copy = ballast.spend(COPY, 0, || FileAtPath::open(path.to_owned(), true))?;
         // No other process knows the copy, so only a file system without locks refuses.
         drop(copy.backend.try_lock_range(Bound::Unbounded, Bound::Unbounded));
@@ -176,7 +192,9 @@ impl GuardedFile {
 
 /// Reads the parts of a file that have data, with their positions.
 fn for_each_part(file: &FileBackend, mut each: impl FnMut(u64, &[u8]) -> Result<()>) -> Result<()> {
-    let (len, zeros, mut part) = (file.len()?, vec![0; PART_LEN], vec![0; PART_LEN]);
+    let len = file.len()?;
+    let zeros = vec![0; PART_LEN];
+    let mut part = vec![0; PART_LEN];
     (0..len).step_by(PART_LEN).try_for_each(|at| {
         part.truncate(usize::try_from(len - at).unwrap_or(PART_LEN));
         file.read(at, &mut part)?;
@@ -208,35 +226,41 @@ impl StorageBackend for GuardedBackend {
         let growth = len.saturating_sub(content.len);
         self.0.guard.ballast.spend(&self.0.first_name, growth, || self.0.backend().set_len(len))?;
         content.len = len;
-        if len < content.sample.0 + content.sample.1.len() as u64 {
-            content.sample.1.clear();
+        if len < content.sample_at + content.sample.len() as u64 {
+            content.sample.clear();
         }
         Ok(())
     }
 
     fn sync_data(&self) -> Result<()> {
-        let (synced, mut content) = (self.0.backend().sync_data(), self.0.content.lock());
+        let synced = self.0.backend().sync_data();
+        let mut content = self.0.content.lock();
         let unsynced_len = content.unsynced_len.take().unwrap_or(0);
         // Some file systems report a full volume only here. The caller has to repeat its writes.
-        synced.inspect_err(|error| {
-            _ = self.0.guard.ballast.release_after(error, &self.0.first_name, unsynced_len);
-        })?;
+        if let Err(error) = synced {
+            self.0.guard.ballast.release_after(&error, &self.0.first_name, unsynced_len);
+            return Err(error);
+        }
+
         self.0.check_content(&content).map_err(Error::other)?;
         drop(content);
         self.0.guard.confirm(&self.0)
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
-        let (mut content, backend) = (self.0.change()?, self.0.backend());
-        content.sample.1.clear();
+        let mut content = self.0.change()?;
+        let backend = self.0.backend();
+        // A write that fails may have changed the sampled bytes.
+        content.sample.clear();
         self.0
             .guard
             .ballast
             .spend(&self.0.first_name, data.len() as u64, || backend.write(offset, data))?;
+
         content.len = content.len.max(offset + data.len() as u64);
         *content.unsynced_len.get_or_insert(0) += data.len() as u64;
-        content.sample.0 = offset;
-        content.sample.1.extend_from_slice(data.get(..SAMPLE_LEN).unwrap_or(data));
+        content.sample_at = offset;
+        content.sample.extend_from_slice(data.get(..SAMPLE_LEN).unwrap_or(data));
         Ok(())
     }
 
@@ -250,7 +274,8 @@ impl StorageBackend for GuardedBackend {
         start: Bound<u64>,
         end: Bound<u64>,
     ) -> std::result::Result<bool, BackendError> {
-        let (mut content, backend) = (self.0.content.lock(), self.0.backend());
+        let mut content = self.0.content.lock();
+        let backend = self.0.backend();
         let is_locked = backend.try_lock_range(start, end)?;
         if is_locked {
             content.len = backend.len().unwrap_or(0);

@@ -82,9 +82,13 @@ impl<R> Default for RaftSlot<R> {
 
 impl<R> RaftSlot<R> {
     fn new(counters: RaftCounters) -> Self {
-        let status = ArcSwap::from_pointee(RaftNodeStatus::Away);
-        let (discard, has_started, has_founded_again) = Default::default();
-        Self(Arc::new(RaftSlotShared { status, discard, has_started, has_founded_again, counters }))
+        Self(Arc::new(RaftSlotShared {
+            status: ArcSwap::from_pointee(RaftNodeStatus::Away),
+            discard: Mutex::default(),
+            has_started: AtomicBool::new(false),
+            has_founded_again: AtomicBool::new(false),
+            counters,
+        }))
     }
 
     /// Returns the counters of the numbers that the node's clusters have issued.
@@ -145,6 +149,7 @@ impl<R> RaftSlot<R> {
                 "founding a new cluster, although this node has had a voter before: if its data should exist, stop the node, and check `consensus.folder` and its volume"
             );
         }
+
         let at = macula_core::threads::spawn_blocking(move || counters.founding()).await;
         member.found_at(at.map_err(ProposeError::failed)?).await
     }
@@ -235,7 +240,8 @@ pub struct RaftRunnerState {
 async fn record_applied<R: ReplicatedState>(member: Arc<ConsensusNode<R>>, counters: RaftCounters) {
     loop {
         let applied = *member.applied().borrow();
-        let (index, counters) = (applied + member.state().index_offset(), counters.clone());
+        let index = applied + member.state().index_offset();
+        let counters = counters.clone();
         // If the index cannot be recorded now, a later attempt records it.
         drop(macula_core::threads::spawn_blocking(move || counters.reached(index)).await);
         tokio::time::sleep(RECORD_INTERVAL).await;
@@ -257,6 +263,7 @@ impl<R: ReplicatedState> RaftRunner<R> {
             DiscardReason::Superseded { incarnation } => ("unused", incarnation),
             DiscardReason::Retired => ("retired", parts.new_life),
         };
+
         // The snapshots go first. After an interruption, the log without them still counts as damaged.
         let logs = log::names(&*parts.medium)?;
         let names = std::iter::once(snapshots::FILE).chain(logs.iter().map(String::as_str));
@@ -274,6 +281,7 @@ impl<R: ReplicatedState> RaftRunner<R> {
         if let Some(DiscardReason::Damaged(Rebuild { group, .. })) = discarded {
             member.set_cluster_id(group).await?;
         }
+
         let counters = self.slot.counters();
         if member.has_begun() {
             counters.rebuilds(false);
@@ -296,6 +304,7 @@ impl<R: ReplicatedState> Actor for RaftRunner<R> {
     ) -> Result<RaftRunnerState, ActorProcessingErr> {
         // A killed actor could not stop its member, and two members would share the files.
         self.slot.stop().await;
+
         let mut tasks = JoinSet::new();
         let discarded = *self.slot.0.discard.lock();
         if let Some(reason) = discarded {
@@ -304,6 +313,7 @@ impl<R: ReplicatedState> Actor for RaftRunner<R> {
         if self.slot.is_retired() {
             return Ok(RaftRunnerState { _tasks: tasks });
         }
+
         // Files are restored only between two processes.
         let is_first = !self.slot.0.has_started.load(Ordering::Relaxed);
         let counters = is_first.then(|| self.slot.counters().clone());
@@ -320,9 +330,12 @@ impl<R: ReplicatedState> Actor for RaftRunner<R> {
             }
             Err(error) => return Err(error.into()),
         };
+
         self.join_cluster(&member, discarded).await?;
+        // The request is cleared only now, so that a start that has failed discards the files again.
         *self.slot.0.discard.lock() = None;
         self.slot.0.has_started.store(true, Ordering::Relaxed);
+
         let failing = Arc::clone(&member);
         tasks.spawn(async move {
             let reason = failing.failed().await;
@@ -330,6 +343,7 @@ impl<R: ReplicatedState> Actor for RaftRunner<R> {
             drop(myself.cast(RaftMsg::Failed(reason)));
         });
         tasks.spawn(record_applied(Arc::clone(&member), self.slot.counters().clone()));
+
         self.slot.0.status.store(Arc::new(RaftNodeStatus::Here(member)));
         Ok(RaftRunnerState { _tasks: tasks })
     }
@@ -340,6 +354,7 @@ impl<R: ReplicatedState> Actor for RaftRunner<R> {
         message: RaftMsg,
         _state: &mut RaftRunnerState,
     ) -> Result<(), ActorProcessingErr> {
+        // Each error restarts the actor, and `pre_start` sets the files aside if that is requested.
         match message {
             RaftMsg::Failed(reason) => Err(format!("the member has failed: {reason}").into()),
             // A member that runs has no damage, so the request is outdated.

@@ -90,8 +90,14 @@ impl RaftSenderFilter {
         network: RaftPeerClientFactory,
         timeout: Duration,
     ) -> Self {
-        let (results, accepted_leaders, lookup_lock) = Default::default();
-        Self { raft, network, timeout, results, accepted_leaders, lookup_lock }
+        Self {
+            raft,
+            network,
+            timeout,
+            results: Arc::default(),
+            accepted_leaders: Arc::default(),
+            lookup_lock: Arc::default(),
+        }
     }
 
     fn membership(&self) -> Arc<StoredMembership> {
@@ -121,6 +127,7 @@ impl RaftSenderFilter {
         if has(&membership, from) {
             return true;
         }
+
         match claim {
             ClaimedRole::Member => return false,
             ClaimedRole::Leader(vote) if self.followed_leader() == Some(vote) => {
@@ -128,12 +135,16 @@ impl RaftSenderFilter {
             }
             ClaimedRole::Leader(_) | ClaimedRole::Candidate => {}
         }
+
+        if let Some(is_member) = self.look_up(from, &membership).await {
+            return is_member;
+        }
+
+        // No member can tell. Only a member that is about to be added accepts the sender, and only as its leader.
         let is_joining = claim != ClaimedRole::Candidate && !has(&membership, self.network.own);
-        self.look_up(from, &membership).await.unwrap_or_else(|| {
-            is_joining
-                && (caller.voting_right() == VotingRight::Proven
-                    || self.accepted_leaders.lock().contains(&caller.node()))
-        })
+        is_joining
+            && (caller.voting_right() == VotingRight::Proven
+                || self.accepted_leaders.lock().contains(&caller.node()))
     }
 
     /// Returns true if a leader has committed a configuration without itself.
@@ -156,17 +167,20 @@ impl RaftSenderFilter {
         if known.is_empty() {
             return None;
         }
+
         let before = self.results.lock().get(&node).copied();
         if let Some(before) = before.filter(|before| timer::now() < before.at + LOOKUP_TTL) {
             return Some(before.is_member && before.member == from);
         }
+
         // A sender that arrives during a look-up sends its request again.
         let Ok(_guard) = self.lookup_lock.try_lock() else { return Some(false) };
         let mut queries: FuturesUnordered<_> =
             known.into_iter().map(|member| self.query_member(member, from)).collect();
         let mut found = None;
         while let Some(response) = queries.next().await {
-            found = found.max(response);
+            // One confirmation is enough, because a member that denies it may be behind.
+            found = response.or(found);
             if found == Some(true) {
                 break;
             }
@@ -175,6 +189,7 @@ impl RaftSenderFilter {
         if !is_member && before.is_none() {
             tracing::warn!(%from, "refused a Raft request: the sender is not a member of the cluster. If the sender was removed, stop that node or set `consensus.role` to `client` there");
         }
+
         let mut results = self.results.lock();
         if results.len() >= RESULTS_MAX {
             results.clear();

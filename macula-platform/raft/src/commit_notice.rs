@@ -49,7 +49,8 @@ impl CommitNotifier {
     pub(super) fn is_notice(&self, request: &AppendEntriesRequest<Types>) -> bool {
         self.progress.is_some_and(|FollowerProgress { vote, last, commit }| {
             request.entries.is_empty()
-                && (request.vote, request.prev_log_id) == (vote, last)
+                && request.vote == vote
+                && request.prev_log_id == last
                 && request.leader_commit > commit
         })
     }
@@ -67,6 +68,7 @@ impl CommitNotifier {
             }
             sending.await;
         });
+
         if let Some(last) = self.task.replace(task) {
             last.abort();
         }

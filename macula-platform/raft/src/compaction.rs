@@ -33,9 +33,15 @@ pub(super) async fn run<R: ReplicatedState>(
     volume: watch::Receiver<VolumeState>,
     config: Config,
 ) {
-    let (snapshots, mut changes) = (machine.snapshots(), raft.data_metrics());
-    let (mut requested, mut appended_len, mut peak_len, mut purged) =
-        (0, 0, snapshots.current_len(), 0);
+    let snapshots = machine.snapshots();
+    let mut changes = raft.data_metrics();
+    // Applied index, and size of all appended entries, when the last snapshot became due.
+    let mut requested = 0;
+    let mut appended_len = 0;
+    // Largest size of the state since then.
+    let mut peak_len = snapshots.current_len();
+    let mut purged = 0;
+
     while changes.changed().await.is_ok() {
         let (index, snapshot_index) = {
             let now = changes.borrow_and_update();
@@ -44,25 +50,33 @@ pub(super) async fn run<R: ReplicatedState>(
                 now.snapshot.map_or(0, |last| last.index),
             )
         };
+
         // The current snapshot may also be one of the leader, or of an operator.
         let entries = index.saturating_sub(requested.max(snapshot_index));
-        let (len, state_len) = (log.appended_len(), machine.state().len_hint());
+        let len = log.appended_len();
+        let state_len = machine.state().len_hint();
         peak_len = peak_len.max(state_len);
         if is_due(&config, entries, len - appended_len, snapshots.current_len())
             || (entries > 0 && has_shrunk(state_len, peak_len))
         {
-            (requested, appended_len, peak_len) = (index, len, state_len);
+            requested = index;
+            appended_len = len;
+            peak_len = state_len;
         }
+
         let fits = !volume.borrow().is_snapshot_too_large;
         // The request has no effect while another snapshot is being made.
         if snapshot_index < requested && fits && raft.trigger().snapshot().await.is_err() {
             return;
         }
+
+        // Of the entries that the snapshot has, only those in the cache remain for members that are behind.
         let uncached = log.last_uncached().min(snapshot_index);
         if purged < uncached {
             purged = uncached;
             drop(raft.trigger().purge_log(uncached).await);
         }
+
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

@@ -77,6 +77,7 @@ impl GenerationTable {
     fn write(&self, GenerationsFile { storage, open }: &mut GenerationsFile) -> Result<()> {
         let mut body = rmp_serde::to_vec(self).map_err(Error::other)?;
         body.resize(FILE_LEN - checksummed::OVERHEAD, 0);
+
         let file = match open {
             Some(file) => file,
             None => open.insert(storage.file(FILE)?),
@@ -86,6 +87,7 @@ impl GenerationTable {
             // The call brings the name of the new file to disk.
             storage.names()?;
         }
+
         file.write(0, &checksummed::seal_bytes(FILE.as_bytes(), &body))?;
         file.sync_data()
     }
@@ -112,7 +114,8 @@ impl Generations {
     ///
     /// A missing or damaged file counts as generation 0. The other voters then report a restore, which is safe.
     pub(super) fn open(storage: &dyn FileStorage, member: MemberId) -> Self {
-        let open = storage.has(FILE).ok().filter(|has| *has).and_then(|_| storage.file(FILE).ok());
+        let exists = storage.has(FILE).unwrap_or(false);
+        let open = if exists { storage.file(FILE).ok() } else { None };
         let table = open.as_deref().and_then(GenerationTable::read).unwrap_or_default();
         let file = Some(GenerationsFile { storage: storage.again(), open });
         Self { member, table: Arc::new(table.into()), file: Arc::new(file.into()) }
@@ -198,11 +201,14 @@ impl Generations {
     /// Changes the table on disk, and then in memory.
     async fn store(&self, change: impl FnOnce(&mut GenerationTable)) -> Result<()> {
         let mut file = Arc::clone(&self.file).lock_owned().await;
-        let (shared, mut table) = (Arc::clone(&self.table), self.table.lock().clone());
+        let shared = Arc::clone(&self.table);
+        let mut table = self.table.lock().clone();
         change(&mut table);
         if table == *shared.lock() {
             return Ok(());
         }
+
+        // The lock moves to the blocking thread, so writes keep their order even if this future is dropped.
         let written = macula_core::threads::spawn_blocking(move || {
             table.write(file.as_mut().ok_or_else(|| Error::other("the member has stopped"))?)?;
             *shared.lock() = table;

@@ -10,26 +10,37 @@ const LAG_MAX: Duration = Duration::from_secs(5);
 /// Progress of a follower towards a commit index.
 #[derive(Debug, Default)]
 pub(super) struct FollowerLag {
-    /// Commit index that the follower has to reach next, and the time at which it was reported.
-    target: Option<(u64, Instant)>,
+    target: Option<CommitTarget>,
     /// True if the follower has reached the previous target in time.
     is_keeping_up: bool,
+}
+
+/// Commit index that the follower has to reach next.
+#[derive(Debug, Clone, Copy)]
+struct CommitTarget {
+    index: u64,
+    reported_at: Instant,
+}
+
+impl CommitTarget {
+    fn is_overdue(self, now: Instant) -> bool {
+        now >= self.reported_at + LAG_MAX
+    }
 }
 
 impl FollowerLag {
     /// Records the commit index of a leader.
     pub(super) fn record(&mut self, now: Instant, committed: u64, applied: u64) {
-        if self.target.is_none_or(|(index, _)| applied >= index) {
-            self.is_keeping_up = self.target.is_some_and(|(_, at)| now < at + LAG_MAX);
-            self.target = Some((committed, now));
+        if self.target.is_none_or(|target| applied >= target.index) {
+            self.is_keeping_up = self.target.is_some_and(|reached| !reached.is_overdue(now));
+            self.target = Some(CommitTarget { index: committed, reported_at: now });
         }
     }
 
     /// Returns true if the follower has not caught up since its start, or has fallen behind since.
     pub(super) fn is_behind(&self, now: Instant, applied: u64) -> bool {
-        self.target.is_none_or(|(index, at)| {
-            applied < index && (!self.is_keeping_up || now >= at + LAG_MAX)
-        })
+        let Some(target) = self.target else { return true };
+        applied < target.index && (!self.is_keeping_up || target.is_overdue(now))
     }
 }
 

@@ -144,8 +144,10 @@ impl LogStore {
         let permit = self.writes.reserve().await.map_err(failed)?;
         let mut tail = self.tail.lock();
         tail.apply(&record);
-        tail.sent += u64::from(!record.is_hint());
-        permit.send((record, done));
+        if !record.is_hint() {
+            tail.sent += 1;
+        }
+        permit.send(PendingLogWrite { record, done });
         drop(tail);
         Ok(())
     }
@@ -165,18 +167,24 @@ impl LogStore {
         to: u64,
         len_max: usize,
     ) -> Result<Vec<RaftEntry>, StoreError> {
-        let (mut found, mut len, mut next) = (Vec::new(), 0, from);
+        let mut found = Vec::new();
+        let mut len = 0;
+        let mut next = from;
         let mut is_missing = false;
         loop {
+            // The latest entries are in memory. Earlier ones are read from disk without the lock, so the log may change
+            // between two passes.
             let until = {
                 let tail = self.tail.lock();
                 let (first, end) = tail.range();
                 if next < first {
+                    // The next entry is purged, and the result must not have a gap.
                     if !found.is_empty() {
                         return Ok(found);
                     }
                     next = first;
                 }
+
                 let end = end.min(to);
                 let cached = tail.cached_from().unwrap_or(end).min(end);
                 if next >= cached {
@@ -191,7 +199,9 @@ impl LogStore {
                 }
                 cached
             };
-            let (log, left) = (Arc::clone(&self.shared), len_max.saturating_sub(len));
+
+            let log = Arc::clone(&self.shared);
+            let left = len_max.saturating_sub(len);
             let read = move || log.files.entries(next, until, left);
             let rows = macula_core::threads::spawn_blocking(read).await.map_err(failed)??;
             if rows.is_empty() {
@@ -202,8 +212,10 @@ impl LogStore {
                 }
                 is_missing = true;
             }
+
             for (entry, entry_len) in rows {
-                (next, len) = (entry.log_id.index + 1, len + entry_len);
+                next = entry.log_id.index + 1;
+                len = len + entry_len;
                 found.push(entry);
             }
             if len >= len_max {

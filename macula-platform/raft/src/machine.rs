@@ -120,7 +120,11 @@ fn read_state<R: ReplicatedState>(reader: &SnapshotReader) -> Result<R, StoreErr
         }
     });
     let state = R::restore(&mut chunks);
-    failure.map_or(Ok(()), Err)?;
+
+    // A failed read ends the chunks early, and the rest may look like a valid state.
+    if let Some(error) = failure {
+        return Err(error);
+    }
     let invalid = |why| Damage::Meaning { what: "the snapshot".to_owned(), why };
     state.map_err(|why| StoreError::Damaged { file: snapshots::FILE, damage: invalid(why) })
 }
@@ -183,14 +187,18 @@ impl<R: ReplicatedState> StateMachineStore<R> {
         if !voters.eq([log.member()]) {
             return Ok(());
         }
+
         let machine = self.clone();
         let skipped = macula_core::threads::spawn_blocking(move || {
             // Each entry on the disk of a single voter is committed.
-            entries.into_iter().for_each(|entry| drop(applied.apply(entry, false)));
+            for entry in entries {
+                drop(applied.apply(entry, false));
+            }
             let Some(last) = applied.last else { return Ok(()) };
             let at = next(last.index + applied.state.index_offset());
             applied.state.resume(at);
             applied.last = Some(LogId::new(last.leader_id, at.index));
+
             build(&applied, &machine.0.snapshots)?;
             *machine.0.state.write() = applied;
             machine.0.index.send_replace(at.index);
@@ -252,18 +260,22 @@ impl<R: ReplicatedState> RaftStateMachine<Types> for StateMachineStore<R> {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<RaftEntry> = entries.into_iter().collect();
+        // The log reports entries to openraft before they are on disk.
         if let (Some(log), Some(last)) = (&self.0.log, entries.last()) {
             let flushed = log.flushed_to(last.log_id.index).await;
             flushed.map_err(|error| StorageIOError::apply(last.log_id, &error))?;
         }
+
         let mut applied = self.0.state.write();
         let replies = entries.into_iter().map(|entry| {
             let proposer = entry.log_id.leader_id.node_id;
-            applied.apply(entry, self.0.log.as_ref().is_none_or(|log| log.member() == proposer))
+            let is_awaited = self.0.log.as_ref().is_none_or(|log| log.member() == proposer);
+            applied.apply(entry, is_awaited)
         });
         let replies = replies.collect();
         let last = applied.last.map_or(0, |last| last.index);
         drop(applied);
+
         self.0.index.send_replace(last);
         Ok(replies)
     }
@@ -305,10 +317,12 @@ impl<R: ReplicatedState> StateMachineStore<R> {
         &self,
         operation: impl Fn(&Self) -> Result<T, StoreError> + Send + Sync + 'static,
     ) -> Result<T, StoreError> {
-        let (operation, mut pause) = (Arc::new(operation), Pause::default());
+        let operation = Arc::new(operation);
+        let mut pause = Pause::default();
         loop {
             self.0.snapshots.lag().await;
-            let (machine, operation) = (self.clone(), Arc::clone(&operation));
+            let machine = self.clone();
+            let operation = Arc::clone(&operation);
             let done = macula_core::threads::spawn_blocking(move || operation(&machine)).await;
             match done {
                 Ok(Err(error)) if error.is_retryable() => {

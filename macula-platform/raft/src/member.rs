@@ -97,7 +97,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         Self::start_with_counters(parts, None).await
     }
 
-    /// Starts the member. With the counters of its node, a single voter [skips](RaftCounters::resuming)
+    /// Starts the member. With the counters of its node, a single voter [skips](RaftCounters::resume_point)
     /// all numbers that it may have issued since its files were written.
     pub(super) async fn start_with_counters(
         parts: ConsensusNodeParts,
@@ -106,13 +106,17 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         let ConsensusNodeParts { medium: storage, new_life: incarnation, node, .. } = parts;
         let ConsensusNodeParts { call, seed, config, timer, .. } = parts;
         let failed = |error: &dyn Display| ConsensusStartError::Raft(error.to_string());
-        let (copy_detector, folder) = (storage.copies(), Arc::clone(&storage));
+
+        let copy_detector = storage.copies();
+        let folder = Arc::clone(&storage);
         let opened =
             macula_core::threads::spawn_blocking(move || files::open(&*folder, node, incarnation));
         let files: MemberFiles<R> = opened.await.map_err(|panic| failed(&panic))??;
         files.prepare(counters).await?;
         let MemberFiles { log, machine, generations, is_copy } = files;
-        let (own, elections) = (log.member(), config.elections);
+
+        let own = log.member();
+        let elections = config.elections;
         let network = RaftPeerClientFactory::new(
             log.clone(),
             generations,
@@ -125,6 +129,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         let raft = raft.await.map_err(|error| failed(&error))?;
         // The metrics name no members before openraft has started. A failure is reported later.
         drop(raft.with_raft_state(|_| ()).await);
+
         let membership = Arc::clone(&raft.server_metrics().borrow().membership_config);
         let restored = RestoredVoter::new(&network, &membership, copy_detector, is_copy);
         let elector = ElectionTimer::new(elections, own, SeededRng::from_seed(seed), timer.now());
@@ -137,6 +142,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             RaftSenderFilter::new(raft.clone(), network.clone(), elections.ask_within),
             restored.clone(),
         );
+
         let mut tasks = JoinSet::new();
         let volume = VolumeMonitor::spawn(&mut tasks, &raft, &log, &machine, storage);
         tasks.spawn(compaction::run(
@@ -158,6 +164,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         ));
         tasks.spawn(restored.clone().resume(raft.clone(), elections.ask_within));
         tasks.spawn(exchange::run(restored.clone(), raft.clone(), machine.applied()));
+
         let read_index = ReadIndexBatch::new(raft.clone(), Arc::clone(&network.acks));
         Ok(Self {
             raft,
@@ -241,10 +248,12 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     ///
     /// If the future is dropped, the snapshot may still be made.
     pub async fn snapshot(&self, timeout: Duration) -> Result<(), ProposeError> {
-        let (until, target) = (timer::now() + timeout, *self.applied().borrow());
+        let until = timer::now() + timeout;
+        let target = *self.applied().borrow();
         if self.snapshot_index().unwrap_or(0) >= target {
             return Ok(());
         }
+
         let mut metrics = self.raft.data_metrics();
         while timer::now() < until {
             // The request has no effect while another snapshot is being made.
@@ -291,6 +300,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
 
     /// Returns true if this member leads, and a majority has responded within `max_age` and two round trips.
     fn is_acknowledged(&self, max_age: Duration) -> bool {
+        // The first check spares the usual case the look-up of the members and their round trips.
         self.leads(max_age) || self.leads(max_age + self.network.round_trips(self.members().voters))
     }
 
@@ -355,7 +365,8 @@ impl<R: ReplicatedState> ConsensusNode<R> {
 
     /// Returns the percentage of the store that has arrived, while this member copies it from a leader.
     pub fn copy_percent(&self) -> Option<u64> {
-        self.server.copy_percent().filter(|_| self.is_healthy())
+        let percent = self.server.copy_percent()?;
+        self.is_healthy().then_some(percent)
     }
 
     /// Returns the number of quorum rounds that reads have caused.
@@ -439,8 +450,10 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         // After a panic openraft has ended, too.
         drop(self.raft.shutdown().await);
         self.network.generations.close().await;
+
         // Close the files even if other handles exist.
-        let (log, snapshots) = (self.network.log.clone(), self.machine.snapshots().clone());
+        let log = self.network.log.clone();
+        let snapshots = self.machine.snapshots().clone();
         let closed = macula_core::threads::spawn_blocking(move || {
             log.close();
             snapshots.close();
@@ -485,6 +498,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         }
         let members = self.members();
         let votes_alone = !members.is_changing && members.voters.iter().eq([&self.id()]);
+
         // The applied entries must include the first one of this leader's own term: an entry of an
         // earlier leader does not count.
         let term = self.raft.data_metrics().borrow().last_applied.map(|last| last.leader_id.term);
@@ -498,7 +512,8 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         loop {
             let reason = self.disk_filled().await;
             let voters = self.members().voters.len();
-            if self.leader() == Some(self.id()) && voters.saturating_sub(1) * 2 > voters {
+            let others_are_majority = voters.saturating_sub(1) * 2 > voters;
+            if self.leader() == Some(self.id()) && others_are_majority {
                 return format!("{reason}; another voter should lead");
             }
             tokio::time::sleep(self.network.lease).await;

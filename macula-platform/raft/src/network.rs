@@ -41,8 +41,11 @@ use super::timer::{self, Timer};
 use super::types::{MemberId, StorageError, Types, Vote};
 use super::wire::{self, RaftRequest, RaftRequestBody, RaftResponse, SnapshotChunk};
 
-/// Delay before an unreachable member is tried again: initial and maximum.
-const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+/// Delay before an unreachable member is tried again for the first time.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Maximum delay before an unreachable member is tried again.
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Timeout of a snapshot chunk, in addition to its transfer time.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -136,32 +139,31 @@ impl RaftPeerClientFactory {
         timer: Arc<dyn Timer>,
         lease: Duration,
     ) -> Self {
-        let (acks, transfer_from, latest_leader, traffic) = Default::default();
         Self {
             own: log.member(),
             log,
             generations,
             call,
             timer,
-            acks,
-            transfer_from,
-            latest_leader,
+            acks: Arc::default(),
+            transfer_from: Arc::default(),
+            latest_leader: Arc::default(),
             lease,
-            traffic,
+            traffic: Arc::default(),
         }
     }
 
     /// Records the sender of a leader's message.
     pub(super) fn record_leader(&self, vote: Vote) {
         let mut latest = self.latest_leader.lock();
-        if Some(vote) > *latest {
+        if latest.is_none_or(|latest| vote > latest) {
             *latest = Some(vote);
         }
     }
 
     /// Returns true if a message of a later leader than this one has arrived.
     pub(super) fn is_superseded(&self, leader: Vote) -> bool {
-        *self.latest_leader.lock() > Some(leader)
+        self.latest_leader.lock().is_some_and(|latest| latest > leader)
     }
 
     /// Returns true if the node of a member announces a feature.
@@ -223,9 +225,12 @@ impl RaftPeerClient {
             return Err(RaftPeerError::SelfRequest);
         }
         let node = self.target.node().map_err(|_none| RaftPeerError::WrongMember)?;
-        let (group, generations) = (log.group(), Some(generations.with(self.target)));
+
+        let group = log.group();
+        let generations = Some(generations.with(self.target));
         let request = RaftRequest { from: *own, to: self.target, group, generations, body };
         let encoded = wire::write(&request).map_err(RaftPeerError::Unwritable)?;
+
         let response = call.call(node, encoded, timeout + round_trips(&**call, node)).await?;
         match wire::read(&response).map_err(RaftPeerError::Unreadable)? {
             RaftResponse::WrongMember => Err(RaftPeerError::WrongMember),
@@ -295,9 +300,11 @@ impl RaftPeerClient {
     /// request. Then it has all entries before that one, too.
     fn probe(&self, request: &AppendEntriesRequest<Types>) -> Option<AppendEntriesRequest<Types>> {
         let AppendEntriesRequest { vote, ref entries, leader_commit, .. } = *request;
-        let count = entries.partition_point(|entry| Some(entry.log_id) <= leader_commit);
+        let commit = leader_commit?;
+        let count = entries.partition_point(|entry| entry.log_id <= commit);
         let committed = entries.get(..count)?;
-        if self.is_behind || (count < PROBED_COUNT_MIN && entries_len(committed) < PROBED_LEN_MIN) {
+        let is_short = || count < PROBED_COUNT_MIN && entries_len(committed) < PROBED_LEN_MIN;
+        if self.is_behind || is_short() {
             return None;
         }
         let prev_log_id = Some(committed.last()?.log_id);
@@ -313,15 +320,18 @@ impl RaftPeerClient {
             RaftResponse::Appended(appended) => Some(appended),
             _ => None,
         };
-        let (vote, len) = (request.vote, entries_len(&request.entries));
+        let vote = request.vote;
+        let len = entries_len(&request.entries);
         let commit = request.leader_commit.map(|commit| commit.index);
         let last = wire::last_entry(&request);
         let _in_flight = self.in_flight();
+
         // No member may apply entries that are on too few disks, and the leader's own disk counts.
         self.wait_flushed(commit).await?;
         self.network.check_vote(&vote)?;
-        let (sent_at, timeout) =
-            (self.network.timer.now(), self.traffic(|traffic| traffic.pace.timeout(len)));
+
+        let sent_at = self.network.timer.now();
+        let timeout = self.traffic(|traffic| traffic.pace.timeout(len));
         let began = timer::now();
         let appended = self.rpc(RaftRequestBody::Append(request), timeout, extract).await;
         let elapsed =
@@ -332,21 +342,21 @@ impl RaftPeerClient {
             Err(_) => {}
         });
         let appended = appended?;
-        if !matches!(appended, AppendEntriesResponse::HigherVote(_)) {
-            self.network.acks.lock().on_ack(vote, self.target, sent_at);
-            if let (AppendEntriesResponse::Success, Some(last)) = (&appended, last) {
-                let now = self.network.timer.now();
-                let flushed_before = self.network.log.flushed_before();
-                self.network.acks.lock().on_stored(
-                    vote,
-                    self.target,
-                    last.index,
-                    now,
-                    flushed_before,
-                );
-            }
-            self.wait_flushed(last.map(|last| last.index)).await?;
+
+        if matches!(appended, AppendEntriesResponse::HigherVote(_)) {
+            return Ok(appended);
         }
+
+        // A conflict counts for the lease too: the member has accepted the vote of this leader.
+        self.network.acks.lock().on_ack(vote, self.target, sent_at);
+        if let (AppendEntriesResponse::Success, Some(last)) = (&appended, last) {
+            let now = self.network.timer.now();
+            let flushed_before = self.network.log.flushed_before();
+            self.network.acks.lock().on_stored(vote, self.target, last.index, now, flushed_before);
+        }
+
+        // openraft counts the leader's own copy as written, so it learns of this one only when that is true.
+        self.wait_flushed(last.map(|last| last.index)).await?;
         Ok(appended)
     }
 
@@ -356,7 +366,9 @@ impl RaftPeerClient {
         vote: Vote,
         snapshot: &Snapshot<Types>,
     ) -> Result<SnapshotResponse<MemberId>, StreamingError<Types, Fatal<MemberId>>> {
-        let (count, mut index, mut attempts) = (snapshot.snapshot.chunks(), 0, 0);
+        let count = snapshot.snapshot.chunks();
+        let mut index = 0;
+        let mut attempts = 0;
         let _in_flight = self.in_flight();
         loop {
             let reader = snapshot.snapshot.clone();
@@ -371,15 +383,22 @@ impl RaftPeerClient {
             } else {
                 Bytes::new()
             };
+
             // The snapshot may have been made under a later leader.
             self.network.check_vote(&vote).map_err(StreamingError::Unreachable)?;
             let timeout = CHUNK_TIMEOUT + transfer_time(bytes.len());
             let chunk = SnapshotChunk { vote, meta: snapshot.meta.clone(), index, count, bytes };
             let error = match self.request(RaftRequestBody::Chunk(chunk), timeout).await {
                 Ok(RaftResponse::Installed(installed)) => return Ok(installed),
+                Ok(RaftResponse::Next(next)) if next > index => {
+                    index = next;
+                    attempts = 0;
+                    continue;
+                }
                 // A member that requests an earlier chunk starts again, a limited number of times.
-                Ok(RaftResponse::Next(next)) if next > index || attempts < CHUNK_ATTEMPTS_MAX => {
-                    (index, attempts) = (next, if next > index { 0 } else { attempts + 1 });
+                Ok(RaftResponse::Next(next)) if attempts < CHUNK_ATTEMPTS_MAX => {
+                    index = next;
+                    attempts += 1;
                     continue;
                 }
                 Err(RaftPeerError::Call(RequestClientError::NoAnswer(_)))
@@ -413,9 +432,11 @@ impl RaftNetwork<Types> for RaftPeerClient {
                 other => return Ok(other),
             }
         }
+
         let all = request.entries.len();
         request.entries.truncate(self.traffic(|traffic| traffic.pace.batch(&request.entries)));
-        let (is_part, last) = (request.entries.len() < all, wire::last_entry(&request));
+        let is_part = request.entries.len() < all;
+        let last = wire::last_entry(&request);
         let progress = FollowerProgress::after(&request);
         if self.notifier.is_notice(&request) {
             let client = self.network.client_for(self.target);
@@ -423,6 +444,7 @@ impl RaftNetwork<Types> for RaftPeerClient {
             // The member has acknowledged the same entries before. Only its responses count for the lease.
             return Ok(AppendEntriesResponse::Success);
         }
+
         self.notifier.cancel();
         let appended = self.append(request).await?;
         if appended != AppendEntriesResponse::Success {
@@ -442,12 +464,8 @@ impl RaftNetwork<Types> for RaftPeerClient {
             _ => None,
         };
         let transfer_from = *self.network.transfer_from.lock();
-        self.rpc(
-            RaftRequestBody::Vote(request, transfer_from),
-            vote_timeout(self.network.lease),
-            extract,
-        )
-        .await
+        let body = RaftRequestBody::Vote(request, transfer_from);
+        self.rpc(body, vote_timeout(self.network.lease), extract).await
     }
 
     async fn full_snapshot(
@@ -464,8 +482,9 @@ impl RaftNetwork<Types> for RaftPeerClient {
     }
 
     fn backoff(&self) -> Backoff {
-        let (first, max) = RETRY;
-        Backoff::new((1..).map(move |failures| exponential_delay(first, max, failures)))
+        Backoff::new(
+            (1..).map(|failures| exponential_delay(RETRY_DELAY, RETRY_DELAY_MAX, failures)),
+        )
     }
 }
 

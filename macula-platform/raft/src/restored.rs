@@ -205,6 +205,7 @@ impl RestoredVoter {
                     None => return,
                 }
             }
+
             self.accept_files().await;
             drop(stage.wait_for(|stage| *stage != RestoreStage::Complete).await);
         }
@@ -229,11 +230,14 @@ impl RestoredVoter {
             self.wait_alone().await;
             return Some(());
         }
+
         let reports = self.reports(own, request_timeout).await;
         let last = reports.iter().filter_map(|report| report.last).max();
         for vote in reports.iter().filter_map(|report| report.vote) {
             self.adopt(raft, vote, last).await?;
         }
+
+        // The member may follow a leader now, which sends it the entries that it lacks.
         self.advance(RestoreStage::Querying, RestoreStage::Behind(last));
         let mut changes = raft.data_metrics();
         while self.network.log.last() < last {
@@ -256,7 +260,8 @@ impl RestoredVoter {
     /// Returns the reports of all voters, once each of the newest configuration has responded.
     async fn reports(&self, own: PromiseReport, request_timeout: Duration) -> Vec<PromiseReport> {
         let network = &self.network;
-        let (mut reports, mut reported) = (BTreeMap::from([(network.own, own)]), BTreeSet::new());
+        let mut reports = BTreeMap::from([(network.own, own)]);
+        let mut logged = BTreeSet::new();
         loop {
             let newest = reports.values().max_by_key(|report| report.configured_at);
             let missing: BTreeSet<MemberId> = newest
@@ -267,6 +272,7 @@ impl RestoredVoter {
             if missing.is_empty() {
                 return reports.into_values().collect();
             }
+
             let queries = missing.iter().map(|voter| async move {
                 let response = network
                     .client_for(*voter)
@@ -279,12 +285,12 @@ impl RestoredVoter {
             });
             let responses: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
             if responses.is_empty() {
-                if reported != missing {
+                if logged != missing {
                     tracing::warn!(
                         ?missing,
                         "the files of this voter are a copy, such as a restored backup. The voter takes part again once these voters have responded. Start them. If one is lost for good, see \"Restored folders\" in docs/backup.md"
                     );
-                    reported = missing;
+                    logged = missing;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -303,7 +309,8 @@ impl RestoredVoter {
             // no member.
             vote = Vote::new(vote.leader_id().term + 1, MemberId::default());
         }
-        while self.network.log.vote() < Some(vote) {
+
+        while self.network.log.vote().is_none_or(|own| own < vote) {
             if vote.is_committed() {
                 // As by a heartbeat of that leader.
                 raft.append_entries(wire::heartbeat(vote)).await.ok()?;

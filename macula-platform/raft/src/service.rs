@@ -108,19 +108,17 @@ impl RaftServer {
         admission: RaftSenderFilter,
         restored: RestoredVoter,
     ) -> Self {
-        let (snapshots, applied) = (machine.snapshots().clone(), machine.applied());
-        let (incoming, lag, copy_percent) = Default::default();
         Self {
             raft,
             network,
-            snapshots,
+            snapshots: machine.snapshots().clone(),
             driver,
             admission,
             restored,
-            incoming,
-            applied,
-            lag,
-            copy_percent,
+            incoming: Arc::default(),
+            applied: machine.applied(),
+            lag: Arc::default(),
+            copy_percent: Arc::default(),
         }
     }
 
@@ -188,6 +186,7 @@ impl RaftServer {
         let log = &self.network.log;
         let RaftRequest { from, to, group, generations, body } =
             wire::read(encoded).map_err(RaftRefusal::Unreadable)?;
+
         if from.node() != Ok(caller.node()) {
             return Err(RaftRefusal::ForeignMemberId(from));
         }
@@ -201,19 +200,23 @@ impl RaftServer {
             tracing::error!(%from, %theirs, %own, "rejected a Raft request from a member of another cluster");
             return Ok(RaftResponse::WrongMember);
         }
+
         if !self.admission.accepts(caller, from, &body).await {
-            // The word of this node can stop a single voter.
+            // Such a claim can stop a single voter, so it needs a proven right to vote.
             if group.is_some() && caller.voting_right() == VotingRight::Proven {
                 self.restored.record_unknown(from, generations.map_or(0, |pair| pair.seen)).await;
             }
             return Err(RaftRefusal::NotMember { from, to });
         }
+
+        // A member without a cluster takes that of its first leader. For any other member this changes nothing.
         if let (Some(theirs), RaftRequestBody::Append(_) | RaftRequestBody::Chunk(_)) =
             (group, &body)
         {
             log.set_cluster_id(theirs).await.map_err(failed)?;
         }
         self.check_files(from, generations, &body).await?;
+
         match body {
             RaftRequestBody::Append(request) => self.append(request).await,
             RaftRequestBody::Vote(request, transfer_from) => {
@@ -229,7 +232,8 @@ impl RaftServer {
                 Ok(RaftResponse::TimeoutNow(accepts))
             }
             RaftRequestBody::PreVote(last) => {
-                let (now, own) = (self.driver.now(), log.last());
+                let now = self.driver.now();
+                let own = log.last();
                 let may_grant = self.driver.elector().would_grant_pre_vote(now, last, own);
                 Ok(RaftResponse::PreVote(may_grant && self.restored.may_vote_for(last)))
             }
@@ -242,8 +246,8 @@ impl RaftServer {
                 Ok(RaftResponse::Promises(PromiseReport::new(log, &membership)))
             }
             RaftRequestBody::Generation => {
-                let (stored, reported) =
-                    (&self.network.generations, generations.unwrap_or_default());
+                let stored = &self.network.generations;
+                let reported = generations.unwrap_or_default();
                 // A voter whose disk is full still has to report what it has seen.
                 drop(stored.record(from, reported.own).await);
                 Ok(RaftResponse::Generation(stored.with(from).seen))
@@ -253,8 +257,12 @@ impl RaftServer {
 
     /// Checks that a leader sends no entry of a later one. A leader that was deposed, and does not know it, could.
     fn check_leader(vote: Vote, last: Option<LogId>) -> Result<(), RaftRefusal> {
-        let later = last.filter(|last| last.leader_id > *vote.leader_id());
-        later.map_or(Ok(()), |last| Err(RaftRefusal::LaterLeader { last, vote }))
+        match last {
+            Some(last) if last.leader_id > *vote.leader_id() => {
+                Err(RaftRefusal::LaterLeader { last, vote })
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn append(
@@ -265,6 +273,7 @@ impl RaftServer {
         let last =
             request.entries.iter().map(|entry| entry.log_id).chain(request.prev_log_id).max();
         Self::check_leader(request.vote, last)?;
+
         // A sender with an older vote than this member's is a deposed leader. Contact counts before
         // the entries are on disk, too: the response is a promise from now on.
         if request.vote >= self.raft.server_metrics().borrow().vote {
@@ -272,6 +281,7 @@ impl RaftServer {
             self.network.record_leader(request.vote);
             self.driver.handle(election_timer::Input::LeaderContact);
         }
+
         let last = wire::last_entry(&request).map(|last| last.index);
         let appended = self.raft.append_entries(request).await.map_err(failed)?;
         if appended == Appended::Success && last.is_some() {
@@ -317,6 +327,7 @@ impl RaftServer {
             let voted = (&mut voting).now_or_never();
             (voting, voted)
         });
+
         let voted = match pending {
             None => {
                 let vote = self.raft.server_metrics().borrow().vote;
@@ -326,6 +337,7 @@ impl RaftServer {
             Some((voting, None)) => voting.await,
         };
         let voted = voted.map_err(failed)?;
+
         if voted.vote_granted {
             self.driver.handle(election_timer::Input::Voted);
         }
@@ -344,7 +356,9 @@ impl RaftServer {
             self.network.record_leader(chunk.vote);
             self.driver.handle(election_timer::Input::LeaderContact);
         }
-        let (snapshots, incoming) = (self.snapshots.clone(), Arc::clone(&self.incoming));
+
+        let snapshots = self.snapshots.clone();
+        let incoming = Arc::clone(&self.incoming);
         let count = chunk.count;
         let stored = macula_core::threads::spawn_blocking(move || {
             store_chunk(&snapshots, &mut incoming.lock(), from, chunk)
@@ -377,7 +391,8 @@ fn store_chunk(
     chunk: SnapshotChunk,
 ) -> Result<SnapshotProgress, StoreError> {
     let SnapshotChunk { vote, meta, index, count, bytes } = chunk;
-    let is_same = |it: &IncomingSnapshot| it.from == from && it.vote == vote && it.meta == meta;
+    let is_same =
+        |begun: &IncomingSnapshot| begun.from == from && begun.vote == vote && begun.meta == meta;
     // A new snapshot replaces an incomplete one.
     let mut current = incoming.take().filter(is_same).unwrap_or_else(|| IncomingSnapshot {
         from,
@@ -385,6 +400,7 @@ fn store_chunk(
         meta: meta.clone(),
         writer: snapshots.begin(),
     });
+
     let is_next = index < count && index == current.writer.chunks();
     let added = if is_next { current.writer.add(bytes) } else { Ok(()) };
     let next = current.writer.chunks();
@@ -392,6 +408,7 @@ fn store_chunk(
         *incoming = Some(current);
         return added.map(|()| SnapshotProgress::Next(next));
     }
+
     let snapshot = Box::new(current.writer.end()?);
     Ok(SnapshotProgress::Complete(vote, Box::new(Snapshot { meta, snapshot })))
 }

@@ -173,6 +173,7 @@ impl Snapshots {
         let file_len = || if storage.has(FILE)? { storage.file(FILE)?.len() } else { Ok(0) };
         let file_len = file_len().map_err(|error| StoreError::from(error).in_file(FILE))?;
         let store = DatabaseFile::open_with_cache(storage, FILE, CACHE_LEN)?;
+
         // Nothing is written to a file that exists, so that it can be opened on a full disk.
         let found =
             store.read(|read| Facts::open(read)?.map(|facts| facts.get(CURRENT)).transpose())?;
@@ -184,18 +185,27 @@ impl Snapshots {
                 Ok(None)
             })?,
         };
+
         let next = current.as_ref().map_or(0, |header| header.number + 1);
         let last = current.as_ref().and_then(|header| header.meta.last_log_id);
         let durability = watch::Sender::new(SnapshotDurability { last, len: 0, has_failed: false });
         // The file has held two snapshots at once.
         let state = Mutex::new(State { current, next, peak_len: file_len / 2, ..State::default() });
-        let (installing, released) = (Mutex::new(()), Notify::new());
-        let snapshots = Self(Arc::new(Shared { store, state, durability, installing, released }));
+        let snapshots = Self(Arc::new(Shared {
+            store,
+            state,
+            durability,
+            installing: Mutex::new(()),
+            released: Notify::new(),
+        }));
+
         match snapshots.sweep() {
             // Incomplete snapshots can be removed later.
             Err(error) if error.is_full() => {}
             swept => swept?,
         }
+
+        // Reading each chunk verifies its checksum.
         if let Some((_, reader)) = snapshots.current() {
             let lens = (0..reader.chunks).map(|at| Ok(reader.chunk(at)?.len() as u64));
             let len = lens.sum::<Result<u64, StoreError>>()?;
@@ -260,13 +270,15 @@ impl Snapshots {
     /// Removes unused snapshots. Returns free space to the file system, if the current snapshot is much smaller than an
     /// earlier one.
     fn reclaim(&self) -> Result<(), StoreError> {
-        let (len, mut state) = (self.current_len(), self.0.state.lock());
+        let len = self.current_len();
+        let mut state = self.0.state.lock();
         state.peak_len = state.peak_len.max(len);
         let is_due = has_shrunk(len, state.peak_len);
         let current = state.current.as_ref().map(|header| header.number);
         let is_alone = state.users.keys().all(|number| Some(*number) == current);
         state.is_shrink_postponed = is_due && !is_alone;
         drop(state);
+
         self.sweep()?;
         if is_due && is_alone {
             match self.0.store.shrink() {
@@ -324,7 +336,9 @@ impl Snapshots {
     /// [`StoreError::Failed`] if no further snapshot is made.
     pub(super) async fn wait_covering(&self, last: LogId) -> Result<(), StoreError> {
         let mut durability = self.0.durability.subscribe();
-        let covers = |durability: &SnapshotDurability| durability.last >= Some(last);
+        let covers = |durability: &SnapshotDurability| {
+            durability.last.is_some_and(|covered| covered >= last)
+        };
         let now =
             durability.wait_for(|durability| durability.has_failed || covers(durability)).await;
         match now.map(|now| covers(&now)) {
@@ -376,6 +390,7 @@ impl SnapshotWriter {
             }
             Ok(())
         })?;
+
         // On a full disk, the chunks wait for the next attempt.
         self.chunks += self.waiting.len() as u64;
         self.waiting.clear();
@@ -408,14 +423,17 @@ impl SnapshotReader {
         if snapshots.last_included() > meta.last_log_id {
             return Ok(());
         }
+
         let header =
             SnapshotHeader { number: self.used.number, chunks: self.chunks, meta: meta.clone() };
         snapshots.0.store.write(|write| Facts::put(write, CURRENT, &header))?;
         snapshots.0.state.lock().current = Some(header);
         snapshots.0.durability.send_modify(|durability| {
-            (durability.last, durability.len) = (meta.last_log_id, self.len);
+            durability.last = meta.last_log_id;
+            durability.len = self.len;
         });
         drop(installing);
+
         snapshots.reclaim()
     }
 }

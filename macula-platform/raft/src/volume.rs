@@ -23,8 +23,11 @@ const LOG_LEN: u64 = 128 << 20;
 /// Space in bytes that a snapshot or a write needs beside its data.
 const OVERHEAD_LEN: u64 = 512 << 10;
 
-/// Minimum and maximum interval of measurements. The first applies while entries arrive.
-const INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// Interval of measurements while entries arrive.
+const INTERVAL_MIN: Duration = Duration::from_millis(50);
+
+/// Time for which the task waits for an entry or a snapshot, before it measures or requests again.
+const IDLE_WAIT: Duration = Duration::from_secs(1);
 
 /// Time limit of the steps of a compaction that depend on other members.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -80,8 +83,11 @@ impl VolumePolicy {
     fn assess(&mut self, usage: VolumeUsage, current_len: u64, next_len: u64) -> VolumeState {
         // Chunks fill at least seven eighths of their pages.
         let on_disk = |len: u64| len + len / 7 + OVERHEAD_LEN;
+        // The next snapshot first takes the free pages in its file, and needs only the rest from the volume.
         let reusable = usage.databases_len.saturating_sub(on_disk(current_len));
         let needed = on_disk(next_len).saturating_sub(reusable).max(OVERHEAD_LEN);
+
+        // `capacity` is all that the files could take. `spare` is what the next snapshot and the reserve leave free.
         let capacity =
             usage.free_len.saturating_add(usage.files_len).saturating_sub(usage.reserved_len);
         let log_len = LOG_LEN.min(capacity / 3);
@@ -94,6 +100,7 @@ impl VolumePolicy {
             None => self.residue_len.min(excess),
         };
         let is_worthwhile = excess - self.residue_len >= OVERHEAD_LEN.max(next_len / 16);
+
         let is_snapshot_too_large = usage.free_len < needed + usage.log_reserve_len();
         let should_compact = spare <= log_len / 2 && is_worthwhile && !is_snapshot_too_large;
         let pressure = match (spare, should_compact) {
@@ -125,9 +132,15 @@ impl<R: ReplicatedState> VolumeMonitor<R> {
         storage: Arc<dyn FileStorage>,
     ) -> watch::Receiver<VolumeState> {
         let (state, measured) = watch::channel(VolumeState::default());
-        let (raft, log, machine) = (raft.clone(), log.clone(), machine.clone());
         if storage.keeps_reserve() {
-            tasks.spawn(Self { raft, log, machine, storage, state }.run());
+            let monitor = Self {
+                raft: raft.clone(),
+                log: log.clone(),
+                machine: machine.clone(),
+                storage,
+                state,
+            };
+            tasks.spawn(monitor.run());
         }
         measured
     }
@@ -139,13 +152,15 @@ impl<R: ReplicatedState> VolumeMonitor<R> {
             while !self.state.borrow().should_compact {
                 self.measure_later(&mut policy).await;
             }
-            let (appended_len, state_len) =
-                (self.log.appended_len(), self.machine.state().len_hint());
+
+            let appended_len = self.log.appended_len();
+            let state_len = self.machine.state().len_hint();
             let compacted = tokio::select! {
                 biased;
                 compacted = self.compact() => compacted,
                 never = async { loop { self.measure_later(&mut policy).await } } => never,
             };
+
             if compacted.is_some() {
                 let changed_len = (self.log.appended_len() - appended_len)
                     + state_len.saturating_sub(self.machine.state().len_hint());
@@ -159,10 +174,10 @@ impl<R: ReplicatedState> VolumeMonitor<R> {
 
     async fn measure_later(&self, policy: &mut VolumePolicy) {
         let mut applied = self.machine.applied();
-        tokio::time::sleep(INTERVALS.0).await;
+        tokio::time::sleep(INTERVAL_MIN).await;
         // Space that a compaction frees returns to the ballast before another program takes it.
         if !self.state.borrow().should_compact {
-            drop(tokio::time::timeout(INTERVALS.1, applied.changed()).await);
+            drop(tokio::time::timeout(IDLE_WAIT, applied.changed()).await);
         }
         self.measure(policy).await;
     }
@@ -171,30 +186,32 @@ impl<R: ReplicatedState> VolumeMonitor<R> {
         let storage = Arc::clone(&self.storage);
         let usage = macula_core::threads::spawn_blocking(move || storage.usage()).await.ok()??;
         let next_len = self.machine.state().snapshot_len_hint();
-        self.state.send_replace(policy.assess(
-            usage,
-            self.machine.snapshots().current_len(),
-            next_len,
-        ));
-        let (storage, needed_len) = (Arc::clone(&self.storage), self.state.borrow().needed_len);
+        let current_len = self.machine.snapshots().current_len();
+        self.state.send_replace(policy.assess(usage, current_len, next_len));
+
+        let storage = Arc::clone(&self.storage);
+        let needed_len = self.state.borrow().needed_len;
         macula_core::threads::spawn_blocking(move || storage.reserve(needed_len)).await.ok()
     }
 
     /// Replaces the log by a snapshot, and returns all other space to the file system.
     async fn compact(&self) -> Option<()> {
         self.log.end_file();
-        let (last, wait) = (self.log.last()?.index, self.raft.wait(Some(STEP_TIMEOUT)));
+        let last = self.log.last()?.index;
+        let wait = self.raft.wait(Some(STEP_TIMEOUT));
         let covers = move |entry: Option<super::types::LogId>| {
             entry.is_some_and(|entry| entry.index >= last)
         };
         wait.metrics(|now| covers(now.last_applied), "apply").await.ok()?;
+
         // The request has no effect while an earlier snapshot is being made.
-        let retry = self.raft.wait(Some(INTERVALS.1));
+        let retry = self.raft.wait(Some(IDLE_WAIT));
         while !covers(self.machine.snapshots().last_included()) {
             self.raft.trigger().snapshot().await.ok()?;
             drop(retry.metrics(|now| covers(now.snapshot), "snapshot").await);
         }
         wait.metrics(|now| covers(now.snapshot), "snapshot").await.ok()?;
+
         self.raft.trigger().purge_log(last).await.ok()?;
         let snapshots = self.machine.snapshots().clone();
         macula_core::threads::spawn_blocking(move || snapshots.shrink()).await.ok()?.ok()?;

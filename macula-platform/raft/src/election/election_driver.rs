@@ -118,10 +118,12 @@ pub(crate) async fn drive(
     let mut pre_votes = JoinSet::new();
     // Each ends within a lease.
     let mut heartbeats = JoinSet::new();
+
     loop {
         let role = role_and_config(&changes.borrow_and_update(), &restored);
         // A notification would wake this loop again and again.
         driver.elector().handle(driver.now(), Input::Stands(role));
+
         let elect = |is_transfer| elect(&raft, &network, is_transfer);
         while let Some((output, has_ended)) = driver.next(elect) {
             if has_ended {
@@ -143,7 +145,8 @@ pub(crate) async fn drive(
                     }
                 }
                 Output::Ask { round, member } => {
-                    let (client, last) = (network.client_for(member), network.log.last());
+                    let client = network.client_for(member);
+                    let last = network.log.last();
                     pre_votes.spawn(async move {
                         let response =
                             client.request(RaftRequestBody::PreVote(last), request_timeout).await;
@@ -153,6 +156,7 @@ pub(crate) async fn drive(
                 }
             }
         }
+
         let timeout = driver.elector().poll_timeout();
         let due = async {
             match timeout {

@@ -96,6 +96,13 @@ pub enum Output {
 }
 
 /// Decides when one member starts an election.
+///
+/// # Invariants
+///
+/// - A member that leads only sends heartbeats. Only a voter that does not lead begins a pre-vote.
+/// - Apart from a transfer, an election needs a majority of each group in the current round of the pre-vote.
+/// - A message of a leader, or a granted vote, ends the pre-vote and withdraws such an election from the outputs.
+/// - The member grants no pre-vote for one lease after `contact_at`. The lease of the leader relies on that.
 #[derive(Debug)]
 pub struct ElectionTimer {
     config: Config,
@@ -192,7 +199,7 @@ impl ElectionTimer {
     }
 
     /// Cancels a queued election, because another member leads or is about to.
-    fn reset_election_timer(&mut self, now: Instant) {
+    fn cancel_election(&mut self, now: Instant) {
         self.out.retain(|output| *output != Output::Elect { is_hurried: false });
         self.reset_timeout(now);
     }
@@ -207,6 +214,7 @@ impl ElectionTimer {
         let round = self.round;
         let others = self.role.voters.iter().filter(|voter| **voter != self.own);
         self.out.extend(others.map(|member| Output::Ask { round, member: *member }));
+
         let granted = BTreeSet::from([self.own]);
         self.pre_vote =
             Some(PreVoteRound { granted, until: now + self.config.ask_within + self.round_trips });
@@ -238,17 +246,15 @@ impl Machine for ElectionTimer {
                     self.role = role;
                     // A single voter has promised nothing to another member.
                     let is_alone = self.role.voters.iter().eq([&self.own]);
-                    self.reset_timeout_after(
-                        now,
-                        if is_alone { Duration::ZERO } else { self.config.lease },
-                    );
+                    let first = if is_alone { Duration::ZERO } else { self.config.lease };
+                    self.reset_timeout_after(now, first);
                 }
             }
             Input::LeaderContact => {
                 self.contact_at = now;
-                self.reset_election_timer(now);
+                self.cancel_election(now);
             }
-            Input::Voted => self.reset_election_timer(now),
+            Input::Voted => self.cancel_election(now),
             Input::Answered { round, member, would } => {
                 if would
                     && round == self.round

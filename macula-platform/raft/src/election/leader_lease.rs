@@ -36,10 +36,16 @@ pub(crate) struct LeaderLease {
     /// True once the member has offered leadership to another voter, which need not wait for the
     /// lease.
     is_revoked: bool,
-    /// For each member, an index that it had on disk before the leader, and since when.
-    ahead_of_disk: BTreeMap<MemberId, (u64, Instant)>,
+    ahead_of_disk: BTreeMap<MemberId, AheadOfDisk>,
     /// True once the member sends no more requests with this vote.
     has_stepped_down: bool,
+}
+
+/// Entry that a member had on disk before the leader.
+#[derive(Debug, Clone, Copy)]
+struct AheadOfDisk {
+    index: u64,
+    since: Instant,
 }
 
 impl LeaderLease {
@@ -99,9 +105,10 @@ impl LeaderLease {
     ) {
         if self.observe_vote(vote) && index >= flushed_before {
             // The oldest entry that the leader still lacks shows how long its disk has hung.
-            let ahead = self.ahead_of_disk.entry(member).or_insert((index, now));
-            if ahead.0 < flushed_before {
-                *ahead = (index, now);
+            let stored = AheadOfDisk { index, since: now };
+            let oldest = self.ahead_of_disk.entry(member).or_insert(stored);
+            if oldest.index < flushed_before {
+                *oldest = stored;
             }
         }
     }
@@ -113,15 +120,19 @@ impl LeaderLease {
         groups: &[BTreeSet<MemberId>],
         flushed_before: u64,
     ) -> Option<Instant> {
+        if vote != self.vote {
+            return None;
+        }
+
         let majority_at = |group: &BTreeSet<MemberId>| {
             let ahead = group.iter().filter_map(|member| self.ahead_of_disk.get(member));
-            let ahead = ahead.filter(|(index, _)| *index >= flushed_before);
-            let mut times: Vec<Instant> = ahead.map(|(_, since)| *since).collect();
+            let ahead = ahead.filter(|entry| entry.index >= flushed_before);
+            let mut times: Vec<Instant> = ahead.map(|entry| entry.since).collect();
             times.sort_unstable();
             times.get(group.len() / 2).copied()
         };
         let times: Option<Vec<Instant>> = groups.iter().map(majority_at).collect();
-        times?.into_iter().max().filter(|_| vote == self.vote)
+        times?.into_iter().max()
     }
 
     /// Returns true if reads may rely on a lease with this vote.
@@ -131,13 +142,19 @@ impl LeaderLease {
 
     /// Returns the send time of the last request that a member acknowledged for this vote.
     pub(crate) fn last_acked_at(&self, vote: Vote, member: MemberId) -> Option<Instant> {
-        self.sent_at.get(&member).copied().filter(|_| vote == self.vote)
+        if vote != self.vote {
+            return None;
+        }
+        self.sent_at.get(&member).copied()
     }
 
     /// Returns the time from which on a member has not responded to the leader with this vote: the last
     /// acknowledgement, or the first one of any member.
     pub(crate) fn silent_since(&self, vote: Vote, member: MemberId) -> Option<Instant> {
-        self.last_acked_at(vote, member).or_else(|| self.began.filter(|_| vote == self.vote))
+        if vote != self.vote {
+            return None;
+        }
+        self.last_acked_at(vote, member).or(self.began)
     }
 
     /// Returns true if any member has acknowledged the leader with this vote.
@@ -160,9 +177,10 @@ impl LeaderLease {
         let per_group = groups.iter().map(|group| {
             let mut all: Vec<Option<Instant>> = group.iter().map(sent_at).collect();
             all.sort_unstable();
-            // A majority has acknowledged a request of this time or a later one.
+            // Members without an acknowledgement sort first. The lower median and all after it are a majority.
             all.get((all.len().max(1) - 1) / 2).copied().flatten()
         });
+        // `None` is the minimum, so one group without a majority decides.
         per_group.min().flatten()
     }
 }

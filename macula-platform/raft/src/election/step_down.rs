@@ -27,23 +27,24 @@ pub(crate) async fn run(raft: Raft<Types>, network: RaftPeerClientFactory) {
         loop {
             tokio::time::sleep(network.lease / CHECKS_PER_LEASE).await;
             let now = changes.borrow().clone();
-            if (now.state, now.vote) != (ServerState::Leader, vote) {
+            if now.state != ServerState::Leader || now.vote != vote {
                 break;
             }
+
             if let Some(reason) = step_down_reason(&network, vote, began, &now.membership_config) {
                 tracing::warn!(
                     why = reason,
                     "this voter stops leading, so that another one is elected"
                 );
                 network.acks.lock().step_down(vote);
-                // openraft 0.9 has no such command. The default id belongs to no member, and is below all others.
-                let (term, no_member) = (vote.leader_id().term + 1, MemberId::default());
+
+                // openraft 0.9 has no command to step down, but does so when it grants a vote of a later term. The
+                // default id belongs to no member, and is below all others.
+                let term = vote.leader_id().term + 1;
+                let no_member = MemberId::default();
                 let last = LogId::new(CommittedLeaderId::new(term, no_member), 0);
-                if raft
-                    .vote(VoteRequest::new(Vote::new(term, no_member), Some(last)))
-                    .await
-                    .is_err()
-                {
+                let request = VoteRequest::new(Vote::new(term, no_member), Some(last));
+                if raft.vote(request).await.is_err() {
                     return;
                 }
             }
@@ -58,15 +59,18 @@ fn step_down_reason(
     began: Instant,
     membership: &StoredMembership,
 ) -> Option<&'static str> {
-    let (now, timeout) = (network.timer.now(), network.lease * TIMEOUT_LEASES);
+    let now = network.timer.now();
+    let timeout = network.lease * TIMEOUT_LEASES;
     let groups = membership.membership().get_joint_config();
     let round_trips = network.round_trips(membership.membership().voter_ids());
     let flushed_before = network.log.flushed_before();
+
     let acks = network.acks.lock();
     let contact_at = acks.quorum_contact_at(vote, network.own, groups, now).unwrap_or(began);
     if now >= contact_at + timeout + round_trips {
         return Some("no majority of the voters responds");
     }
+
     // If all disks are slow, another leader would be no faster.
     let behind_since = acks.quorum_ahead_of_disk_at(vote, groups, flushed_before);
     drop(acks);

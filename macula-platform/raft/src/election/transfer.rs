@@ -76,7 +76,10 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         if !self.members().voters.contains(&to) {
             return Err(ProposeError::Membership(format!("{to} is not a voter")));
         }
+
         self.wait_for_successor(to, vote, timeout).await?;
+
+        // The successor does not wait for the lease, so reads must not rely on it from here on.
         self.network.acks.lock().revoke(vote);
         *self.transfer_to.lock() = Some(to);
         let _paused = PausedHeartbeats(self);
@@ -91,21 +94,20 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         timeout: Duration,
     ) -> Result<(), ProposeError> {
         let ended = |_| ProposeError::failed("Raft has stopped");
-        let (began, until) = (self.now(), timer::now() + timeout);
+        let began = self.now();
+        let until = timer::now() + timeout;
         loop {
             if self.vote() != vote {
                 return Err(ProposeError::NotLeader { leader: self.leader() });
             }
-            let responds = self
-                .network
-                .acks
-                .lock()
-                .last_acked_at(vote, to)
-                .is_some_and(|sent_at| sent_at >= began);
+
+            let acked_at = self.network.acks.lock().last_acked_at(vote, to);
+            let responds = acked_at.is_some_and(|sent_at| sent_at >= began);
             let behind = self.lag_of(to);
             if responds && behind <= BEHIND_MAX {
                 return Ok(());
             }
+
             if timer::now() >= until {
                 let reason = match responds {
                     true => format!("{to} is {behind} entries behind"),
@@ -113,6 +115,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
                 };
                 return Err(ProposeError::Membership(reason));
             }
+
             self.raft.trigger().heartbeat().await.map_err(ended)?;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -123,11 +126,15 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     async fn hand_over(&self, to: MemberId, vote: Vote) -> Result<(), ProposeError> {
         let round_trips = self.network.round_trips(self.members().voters);
         let timeout = TAKEOVER_TIMEOUT_MIN.max(self.network.lease * 2) + round_trips * 2;
-        let (mut until, mut is_paused) = (timer::now() + timeout, false);
+
+        let mut until = timer::now() + timeout;
+        let mut is_paused = false;
         let mut metrics = self.raft.server_metrics();
         let election_delay = self.election_delay();
         let election_timeout = ELECTION_TIMEOUT_MIN.max(election_delay) + round_trips;
+        // No request is due before the heartbeats are paused.
         let mut request_at = until;
+
         while timer::now() < until {
             let (vote_now, leader) = {
                 let metrics = metrics.borrow_and_update();
@@ -138,10 +145,12 @@ impl<R: ReplicatedState> ConsensusNode<R> {
                 Some(leader) if leader != self.id() || vote_now != vote => {
                     return Err(ProposeError::NotLeader { leader: Some(leader) });
                 }
+                // The successor has all entries, and the second phase begins with a time limit of its own.
                 Some(_) if !is_paused && self.lag_of(to) == 0 => {
                     is_paused = true;
                     self.driver.handle(election_timer::Input::Quiet(true));
-                    (request_at, until) = (timer::now() + election_delay, timer::now() + timeout);
+                    request_at = timer::now() + election_delay;
+                    until = timer::now() + timeout;
                 }
                 // Repeat the request after a lost election: a message may have been lost.
                 _ if timer::now() >= request_at => {
@@ -156,6 +165,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
                 }
                 _ => {}
             }
+
             let next = request_at.min(timer::now() + POLL_INTERVAL);
             if let Ok(Err(_ended)) = tokio::time::timeout_at(next.into(), metrics.changed()).await {
                 return Err(ProposeError::failed("Raft has stopped"));

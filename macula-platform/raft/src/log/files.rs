@@ -12,7 +12,9 @@ use macula_platform_storage::media::{FileStorage, SimulatedLatency, StoreError};
 use parking_lot::{RwLock, RwLockUpgradableReadGuard};
 
 use super::record::{LogMetadata, LogRecord};
-use super::segment::{FILE, LogSegment, SegmentName, encode, invalid, io, missing, space};
+use super::segment::{
+    FILE, LogBatch, LogSegment, SegmentName, encode, invalid, io, missing, space,
+};
 use crate::pace::entries_len;
 use crate::types::RaftEntry;
 
@@ -37,8 +39,14 @@ pub(super) struct LogFiles {
     is_write_pending: AtomicBool,
 }
 
-/// Position of a batch: the number of its file, and the first byte.
-type LogPosition = (u64, u64);
+/// Position of a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct LogPosition {
+    /// Number of the file.
+    file: u64,
+    /// First byte.
+    at: u64,
+}
 
 #[derive(Debug)]
 struct OpenLogFiles {
@@ -48,6 +56,14 @@ struct OpenLogFiles {
     metadata: LogMetadata,
     /// Batches with entries that the log has, by the index of their first one.
     positions: BTreeMap<u64, LogPosition>,
+}
+
+/// End of a file whose records were replayed.
+struct ReplayedSegment {
+    last_batch: LogBatch,
+    last_batch_at: u64,
+    /// True if the file ends with the record that announces the next one.
+    has_next: bool,
 }
 
 impl OpenLogFiles {
@@ -63,7 +79,7 @@ impl OpenLogFiles {
                 LogRecord::Append(entries) => {
                     let is_known =
                         self.positions.last_key_value().is_some_and(|(_, at)| *at == position);
-                    if let Some(first) = entries.first().filter(|_| !is_known) {
+                    if !is_known && let Some(first) = entries.first() {
                         self.positions.insert(first.log_id.index, position);
                     }
                 }
@@ -87,7 +103,52 @@ impl OpenLogFiles {
 
     /// Returns the number of the oldest file with entries that the log has.
     fn oldest(&self) -> u64 {
-        self.positions.first_key_value().map_or(self.end.0, |(_, (number, _))| *number)
+        self.positions.values().next().unwrap_or(&self.end).file
+    }
+
+    /// Checks the batches of the next file, adds them, and passes their records to `replay`.
+    fn replay_file(
+        &mut self,
+        file: &LogSegment,
+        replay: &mut impl FnMut(&LogRecord),
+    ) -> Result<ReplayedSegment, StoreError> {
+        let mut at = 0;
+        let mut last = None;
+        let mut has_next = false;
+        while !has_next && let Some(batch) = file.read(at)? {
+            let records = batch.records()?;
+            if let Some(LogRecord::Begin(metadata, len)) = records.first() {
+                self.check_beginning(file, metadata, *len)?;
+            }
+
+            records.iter().for_each(&mut *replay);
+            has_next = records.iter().any(|record| matches!(record, LogRecord::End));
+            self.index_batch(records.iter(), LogPosition { file: file.name.number, at });
+
+            let last_batch_at = at;
+            at = batch.end;
+            last = Some(ReplayedSegment { last_batch: batch, last_batch_at, has_next });
+        }
+        last.ok_or_else(|| missing(file.name.to_string()))
+    }
+
+    /// Checks that a file has the length that its first record names, and begins where the previous file ends.
+    fn check_beginning(
+        &self,
+        file: &LogSegment,
+        metadata: &LogMetadata,
+        len: u64,
+    ) -> Result<(), StoreError> {
+        if len != file.len() {
+            let reason = format!("the file has {} bytes instead of {len}", file.len());
+            return Err(invalid(&file.name.to_string(), reason));
+        }
+
+        let continues = metadata.last == self.metadata.last && metadata.vote == self.metadata.vote;
+        if !self.files.is_empty() && !continues {
+            return Err(discontinuous(file.name));
+        }
+        Ok(())
     }
 }
 
@@ -98,8 +159,14 @@ impl LogFiles {
         metadata: LogMetadata,
     ) -> Result<Self, StoreError> {
         let (file, end) = create_file(storage, SegmentName::FIRST, LEN_FIRST, &metadata, &[])?;
-        let (files, end) = (BTreeMap::from([(1, file)]), (1, end));
-        Ok(Self::new(storage, OpenLogFiles { files, end, metadata, positions: BTreeMap::new() }))
+        let number = SegmentName::FIRST.number;
+        let open = OpenLogFiles {
+            files: BTreeMap::from([(number, file)]),
+            end: LogPosition { file: number, at: end },
+            metadata,
+            positions: BTreeMap::new(),
+        };
+        Ok(Self::new(storage, open))
     }
 
     fn new(storage: &dyn FileStorage, open: OpenLogFiles) -> Self {
@@ -123,63 +190,55 @@ impl LogFiles {
         mut replay: impl FnMut(&LogRecord),
     ) -> Result<Self, StoreError> {
         let newest = names.last().map_or(0, |name| name.number);
-        let (files, metadata, positions) = Default::default();
-        let mut open = OpenLogFiles { files, end: (newest, 0), metadata, positions };
-        // Files without their last record, with their ends. None is changed before all are checked.
-        let (mut unfinished, mut is_continued) = (Vec::new(), true);
+        let mut open = OpenLogFiles {
+            files: BTreeMap::new(),
+            end: LogPosition { file: newest, at: 0 },
+            metadata: LogMetadata::default(),
+            positions: BTreeMap::new(),
+        };
+        // Ends of the files that lack their last record. That is written only after all files are checked.
+        let mut unfinished: Vec<LogPosition> = Vec::new();
+        // True if the previous file announces a next one.
+        let mut is_continued = true;
+
         for name in names {
-            let (number, previous) = (&name.number, open.files.values().next_back());
-            if let Some(expected) =
-                previous.map(|file| file.name.next()).filter(|next| next.number != *number)
+            let expected = open.files.values().next_back().map(|previous| previous.name.next());
+            if let Some(expected) = expected
+                && expected.number != name.number
             {
-                let is_gap = is_continued && expected.number < *number;
+                let is_gap = is_continued && expected.number < name.number;
                 return Err(if is_gap {
                     missing(expected.to_string())
                 } else {
                     discontinuous(*name)
                 });
             }
+
             let file = LogSegment::open(storage, *name)?;
-            let (mut at, mut last, mut has_next) = (0, None, false);
-            while !has_next && let Some(batch) = file.read(at)? {
-                let records = batch.records()?;
-                if let Some(LogRecord::Begin(_, len)) = records.first()
-                    && *len != file.len()
-                {
-                    let reason = format!("the file has {} bytes instead of {len}", file.len());
-                    return Err(invalid(&name.to_string(), reason));
-                }
-                if let Some(LogRecord::Begin(metadata, _)) = records.first()
-                    && !open.files.is_empty()
-                    && (metadata.last, metadata.vote) != (open.metadata.last, open.metadata.vote)
-                {
-                    return Err(discontinuous(*name));
-                }
-                records.iter().for_each(&mut replay);
-                has_next = records.iter().any(|record| matches!(record, LogRecord::End));
-                open.index_batch(records.iter(), (*number, at));
-                let began = std::mem::replace(&mut at, batch.end);
-                last = Some((began, batch));
-            }
-            let (began, batch) = last.ok_or_else(|| missing(name.to_string()))?;
+            let ReplayedSegment { last_batch, last_batch_at, has_next } =
+                open.replay_file(&file, &mut replay)?;
+
             if !has_next {
-                file.clear(at)?;
+                file.clear(last_batch.end)?;
             }
-            if *number == newest {
+            if name.number == newest {
                 if has_next {
                     return Err(missing(name.next().to_string()));
                 }
-                unfinished.iter().try_for_each(|(number, at)| {
-                    open.files.get(number).map_or(Ok(()), |file| end_file(file, *at))
-                })?;
+                for end in &unfinished {
+                    if let Some(file) = open.files.get(&end.file) {
+                        end_file(file, end.at)?;
+                    }
+                }
                 // The sync of the last batch may have failed. Programs still read its data then, though it is
                 // not on disk, and no further sync would write it.
-                open.end = (newest, file.write(began, &batch.body)?);
+                open.end.at = file.write(last_batch_at, &last_batch.body)?;
             } else if !has_next {
-                unfinished.push((*number, at));
+                unfinished.push(LogPosition { file: name.number, at: last_batch.end });
             }
+
             is_continued = has_next;
-            open.files.insert(*number, file);
+            open.files.insert(name.number, file);
         }
         Ok(Self::new(storage, open))
     }
@@ -214,35 +273,42 @@ impl LogFiles {
         // Entries can be read meanwhile.
         let guard = self.open.upgradable_read();
         let open = guard.as_ref().ok_or(StoreError::Failed { file: FILE })?;
-        let (number, at) = open.end;
+        let LogPosition { file: number, at } = open.end;
         let file = open.files.get(&number).ok_or(StoreError::Failed { file: FILE })?;
+
         let body = encode(records.clone())?;
         let is_purge = records.clone().any(|record| matches!(record, LogRecord::Purge(_)));
         let is_ending = self.is_file_ending.load(Ordering::Relaxed);
         // The next file must not follow the remains of a failed write.
         let is_ending = is_ending && !self.is_write_pending.load(Ordering::Relaxed);
-        if !is_ending && at + space(body.len()) + space(END_LEN) <= file.len() {
+        let fits = at + space(body.len()) + space(END_LEN) <= file.len();
+
+        if fits && !is_ending {
             let end = file.write(at, &body);
             self.is_write_pending.store(end.is_err(), Ordering::Relaxed);
             let end = end?;
+
             let mut guard = RwLockUpgradableReadGuard::upgrade(guard);
             if let Some(open) = &mut *guard {
-                open.index_batch(records, (number, at));
-                open.end = (number, end);
+                open.index_batch(records, LogPosition { file: number, at });
+                open.end = LogPosition { file: number, at: end };
             }
         } else {
+            // The next file is complete before this one announces it. Otherwise a crash in between would look like a loss.
             let len = if is_ending { LEN_FIRST } else { (2 * file.len()).min(LEN_MAX) };
             let (next, end) =
                 create_file(&*self.storage, file.name.next(), len, &open.metadata, &body)?;
             self.is_file_ending.store(false, Ordering::Relaxed);
             end_file(file, at)?;
+
             let mut guard = RwLockUpgradableReadGuard::upgrade(guard);
             if let Some(open) = &mut *guard {
                 open.files.insert(number + 1, next);
-                open.index_batch(records, (number + 1, 0));
-                open.end = (number + 1, end);
+                open.index_batch(records, LogPosition { file: number + 1, at: 0 });
+                open.end = LogPosition { file: number + 1, at: end };
             }
         }
+
         if is_purge {
             self.remove_purged();
         }
@@ -257,13 +323,11 @@ impl LogFiles {
     /// Gives the files of an earlier release the names of this one.
     pub(super) fn rename_legacy(&self) -> Result<(), StoreError> {
         let mut guard = self.open.write();
-        for file in guard
-            .iter_mut()
-            .flat_map(|open| open.files.values_mut())
-            .filter(|file| file.name.is_legacy)
-        {
+        let Some(open) = &mut *guard else { return Ok(()) };
+        for file in open.files.values_mut().filter(|file| file.name.is_legacy) {
             let name = SegmentName { is_legacy: false, ..file.name };
-            let (from, to) = (file.name.to_string(), name.to_string());
+            let from = file.name.to_string();
+            let to = name.to_string();
             let renamed = self.storage.rename(&from, Some(&to));
             // The file has its new name if only the sync of the folder has failed.
             if renamed.is_ok() || self.storage.has(&from).is_ok_and(|has| !has) {
@@ -304,15 +368,19 @@ impl LogFiles {
     ) -> Result<Vec<(RaftEntry, usize)>, StoreError> {
         let guard = self.open.read();
         let open = guard.as_ref().ok_or(StoreError::Failed { file: FILE })?;
-        let (mut entries, mut len, mut next) = (Vec::new(), 0, from);
+        let mut entries = Vec::new();
+        let mut len = 0;
+        let mut next = from;
         while next < to {
-            let Some((_, (number, at))) = open.positions.range(..=next).next_back() else { break };
+            let Some((_, position)) = open.positions.range(..=next).next_back() else { break };
+            // The batch may have truncated entries, which count only up to the first index of the next batch.
             let end =
                 open.positions.range(next + 1..).next().map_or(to, |(first, _)| to.min(*first));
-            let Some(file) = open.files.get(number) else { break };
-            let batch = file.read(*at)?;
-            let what = || format!("{} at byte {at}", file.name);
+            let Some(file) = open.files.get(&position.file) else { break };
+            let batch = file.read(position.at)?;
+            let what = || format!("{} at byte {}", file.name, position.at);
             let batch = batch.ok_or_else(|| missing(what()))?;
+
             // Entries that replace earlier ones follow them.
             let mut found = BTreeMap::new();
             for record in batch.records()? {
@@ -320,6 +388,7 @@ impl LogFiles {
                     found.extend(entries.into_iter().map(|entry| (entry.log_id.index, entry)));
                 }
             }
+
             let before = next;
             while next < end
                 && let Some(entry) = found.remove(&next)
@@ -328,7 +397,8 @@ impl LogFiles {
                 if !entries.is_empty() && len + entry_len > len_max {
                     return Ok(entries);
                 }
-                (next, len) = (next + 1, len + entry_len);
+                next = next + 1;
+                len = len + entry_len;
                 entries.push((entry, entry_len));
             }
             if next == before {

@@ -65,6 +65,7 @@ pub(super) fn run(storage: &dyn FileStorage, existing: &[String]) -> Result<(), 
         );
         return Err(invalid(FILE, reason));
     }
+
     let store = DatabaseFile::open(storage, FILE)?;
     // A file without any row was never used.
     if let Some(metadata) = store.read(metadata)? {
@@ -78,6 +79,7 @@ pub(super) fn run(storage: &dyn FileStorage, existing: &[String]) -> Result<(), 
             log.append(std::iter::once(&LogRecord::Append(part)))?;
         }
     }
+
     store.close();
     storage.rename(FILE, None).map_err(io)
 }
@@ -91,8 +93,10 @@ pub(super) fn end(storage: &dyn FileStorage) -> std::io::Result<()> {
     if storage.has(FILE)? {
         return storage.rename(MARK, None);
     }
+
     // The mark becomes the stub, so an incomplete stub is never taken for a log.
-    let (mark, mut stub) = (storage.file(MARK)?, vec![b'\n'; STUB_LEN - STUB.len()]);
+    let mark = storage.file(MARK)?;
+    let mut stub = vec![b'\n'; STUB_LEN - STUB.len()];
     stub.extend_from_slice(STUB);
     mark.set_len(STUB_LEN as u64)?;
     mark.write(0, &stub)?;
@@ -103,7 +107,8 @@ pub(super) fn end(storage: &dyn FileStorage) -> std::io::Result<()> {
 
 /// Returns true if the existing file with the name of an earlier log is the stub.
 pub(super) fn is_stub(storage: &dyn FileStorage) -> bool {
-    let (at, mut end) = ((STUB_LEN - STUB.len()) as u64, [0; STUB.len()]);
+    let at = (STUB_LEN - STUB.len()) as u64;
+    let mut end = [0; STUB.len()];
     storage.file(FILE).is_ok_and(|file| {
         let has_len = file.len().is_ok_and(|len| len == STUB_LEN as u64);
         has_len && file.read(at, &mut end).is_ok() && end == STUB
@@ -132,19 +137,23 @@ fn first(read: &ReadTransaction, metadata: &LogMetadata) -> Result<u64, StoreErr
 
 /// Reads consecutive entries from an index on, as many as are copied together.
 fn entries(read: &ReadTransaction, from: u64) -> Result<Vec<RaftEntry>, StoreError> {
-    let (mut entries, mut len) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut len = 0;
     for (next, row) in (from..).zip(read.open_table(ENTRIES)?.range(from..)?) {
         let (index, row) = row?;
         if index.value() != next {
             return Err(Damage::Missing { what: format!("entry {next}") }.into());
         }
-        let (what, key) = (format!("entry {next}"), next.to_be_bytes());
+
+        let what = format!("entry {next}");
+        let key = next.to_be_bytes();
         let body = checksummed::open_bytes(&what, &key, row.value())?;
         let invalid = |reason: String| Damage::Meaning { what: what.clone(), why: reason };
         let entry: RaftEntry = decode(body).map_err(|error| invalid(error.to_string()))?;
         if entry.log_id.index != next {
             return Err(invalid(format!("the row contains entry {}", entry.log_id.index)).into());
         }
+
         entries.push(entry);
         len += body.len();
         if len >= PART_LEN {

@@ -44,10 +44,12 @@ impl LogReplay {
                 self.contiguous_from = self.tail.last.map_or(0, |last| last.index + 1);
             }
             LogRecord::Append(entries) => {
-                let first = entries.first().map(|entry| entry.log_id.index);
-                let follows = |first| self.tail.last.is_some_and(|last| last.index + 1 == first);
-                self.contiguous_from =
-                    first.filter(|first| !follows(*first)).unwrap_or(self.contiguous_from);
+                if let Some(first) = entries.first().map(|entry| entry.log_id.index) {
+                    let follows = self.tail.last.is_some_and(|last| last.index + 1 == first);
+                    if !follows {
+                        self.contiguous_from = first;
+                    }
+                }
             }
             LogRecord::Truncate(from, _) => self.contiguous_from = self.contiguous_from.min(*from),
             _ => {}
@@ -59,11 +61,14 @@ impl LogReplay {
     fn end(self) -> Result<(MemberId, Tail), StoreError> {
         let Self { metadata, mut tail, contiguous_from } = self;
         let member = metadata.ok_or_else(|| missing("the member id"))?.member;
+
         // openraft numbers entries from 0, and its own tests from 1.
         let first = tail.purged.map_or(1, |purged| purged.index + 1);
-        if tail.last > tail.purged && contiguous_from > first {
+        let has_entries = tail.last > tail.purged;
+        if has_entries && contiguous_from > first {
             return Err(missing(format!("entry {first}")));
         }
+
         tail.vote = tail.vote.map(|vote| demote_vote(vote, member));
         Ok((member, tail))
     }
@@ -86,6 +91,7 @@ pub(super) fn open(
         found = names(storage).map_err(io)?;
     }
     import::end(storage).map_err(io)?;
+
     let mut segments: Vec<_> = found.iter().filter_map(|name| SegmentName::parse(name)).collect();
     segments.sort_unstable();
     if segments.is_empty() {
@@ -93,6 +99,7 @@ pub(super) fn open(
         let files = LogFiles::create(storage, LogMetadata { member, ..LogMetadata::default() })?;
         return Ok((files, member, Tail::default()));
     }
+
     let mut replay = LogReplay::default();
     let files = LogFiles::open(storage, &segments, |record| replay.add(record))?;
     let (member, tail) = replay.end()?;
@@ -109,6 +116,8 @@ pub(super) fn open(
 /// to lead in its term. It may have lost entries that others have already, and would reuse their
 /// ids. Its reads would miss committed entries that it does not know to be committed.
 fn demote_vote(mut vote: Vote, member: MemberId) -> Vote {
-    vote.committed &= vote.leader_id().voted_for() != Some(member);
+    if vote.leader_id().voted_for() == Some(member) {
+        vote.committed = false;
+    }
     vote
 }

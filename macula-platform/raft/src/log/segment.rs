@@ -140,6 +140,7 @@ impl LogSegment {
                 storage.rename(left_over, None).map_err(io)?;
             }
         }
+
         let mut created = Self::open_at(storage, &temporary, name)?;
         created.file.set_len(len).map_err(io)?;
         created.len = len;
@@ -183,6 +184,7 @@ impl LogSegment {
     pub(super) fn write(&self, at: u64, body: &[u8]) -> Result<u64, StoreError> {
         let mut header = (body.len() as u64).to_be_bytes().to_vec();
         header.extend_from_slice(&checksummed::sum(&[], body));
+
         let len = space(body.len());
         let (first, rest) = body.split_at(body.len().min(DATA_LEN - HEADER_LEN));
         let mut sectors = Vec::with_capacity(len_of(len));
@@ -194,6 +196,7 @@ impl LogSegment {
             sectors.extend_from_slice(part);
         }
         sectors.resize(sectors.len().next_multiple_of(SECTOR_LEN), 0);
+
         self.file.write(at, &sectors).map_err(io)?;
         self.file.sync_data().map_err(io)?;
         Ok(at + len)
@@ -209,6 +212,8 @@ impl LogSegment {
         if is_empty(&first) {
             return Ok(None);
         }
+
+        // The header is within one sector, which is written completely or not at all. So a bad header is damage.
         let header = first.get(1..=HEADER_LEN).unwrap_or_default();
         let header =
             checksummed::open_bytes(&self.what(at), &key_of((self.name.number, at)), header);
@@ -219,9 +224,11 @@ impl LogSegment {
         if end > self.len {
             return Err(self.damaged(at));
         }
+
         let mut sectors = vec![0; len_of(end - at)];
         self.file.read(at, &mut sectors).map_err(io)?;
-        let (mut body, mut kinds) = (Vec::with_capacity(sectors.len()), Vec::new());
+        let mut body = Vec::with_capacity(sectors.len());
+        let mut kinds = Vec::new();
         for sector in sectors.chunks(SECTOR_LEN) {
             if let Some((kind, part)) = sector.split_first() {
                 kinds.push(*kind);
@@ -230,12 +237,14 @@ impl LogSegment {
         }
         drop(body.drain(..HEADER_LEN));
         body.truncate(len);
+
         let expected = |at| if at == 0 { FIRST } else { NEXT };
         let has_kinds = kinds.iter().enumerate().all(|(at, kind)| *kind == expected(at));
         if has_kinds && checksummed::sum(&[], &body) == *sum {
             return Ok(Some(LogBatch { body, end }));
         }
-        if sectors.chunks(SECTOR_LEN).any(is_empty) { Ok(None) } else { Err(self.damaged(at)) }
+        let was_interrupted = sectors.chunks(SECTOR_LEN).any(is_empty);
+        if was_interrupted { Ok(None) } else { Err(self.damaged(at)) }
     }
 
     /// Removes what remains of an interrupted batch at a position, where the file ends.
@@ -244,7 +253,8 @@ impl LogSegment {
     ///
     /// [`StoreError::Damaged`] if a batch follows: then the one at this position was on disk.
     pub(super) fn clear(&self, at: u64) -> Result<(), StoreError> {
-        let (mut next, mut written) = (at, Vec::new());
+        let mut next = at;
+        let mut written = Vec::new();
         let mut part = vec![0; PART_LEN];
         while next < self.len {
             part.truncate(len_of(self.len - next));
@@ -259,6 +269,7 @@ impl LogSegment {
                 next += sector.len() as u64;
             }
         }
+
         if !written.is_empty() {
             tracing::warn!(
                 at = self.what(at),
@@ -275,7 +286,8 @@ impl LogSegment {
 impl LogBatch {
     /// Decodes the records.
     pub(super) fn records(&self) -> Result<Vec<LogRecord>, StoreError> {
-        let (mut rest, mut records) = (self.body.as_slice(), Vec::new());
+        let mut rest = self.body.as_slice();
+        let mut records = Vec::new();
         while !rest.is_empty() {
             let record = decode_next(&mut rest);
             // The checksum is right, so these are the bytes that were written.

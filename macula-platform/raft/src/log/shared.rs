@@ -98,7 +98,11 @@ impl SharedLog {
     /// Returns the index of the last entry that was evicted from the cache, or 0.
     pub(crate) fn last_uncached(&self) -> u64 {
         let tail = self.tail.lock();
-        tail.cached_from().filter(|first| *first > tail.range().0).map_or(0, |first| first - 1)
+        let (first, _end) = tail.range();
+        match tail.cached_from() {
+            Some(cached_from) if cached_from > first => cached_from - 1,
+            _ => 0,
+        }
     }
 
     /// Closes the files. A pending write is on disk then, and later ones fail.
@@ -119,20 +123,26 @@ impl SharedLog {
     /// Records that these writes are on disk.
     pub(super) fn on_written<'a>(&self, writes: impl Iterator<Item = &'a LogRecord>) {
         let mut tail = self.tail.lock();
-        let (mut count, mut len) = (0, 0);
+        let mut count = 0;
+        let mut len = 0;
         for write in writes {
             match write {
                 LogRecord::Append(entries) => {
-                    let last = entries.last().map(|entry| entry.log_id.index + 1);
-                    tail.flushed = last.unwrap_or(tail.flushed);
+                    if let Some(last) = entries.last() {
+                        tail.flushed = last.log_id.index + 1;
+                    }
                 }
                 LogRecord::Truncate(from, _) => tail.flushed = *from,
                 LogRecord::Purge(to) => tail.flushed = tail.flushed.max(to.index + 1),
                 _ => {}
             }
-            count += u64::from(!write.is_hint());
+            // `Tail::sent` does not count hints either.
+            if !write.is_hint() {
+                count += 1;
+            }
             len += write.len() as u64;
         }
+
         tail.trim();
         self.flushed.send_modify(|flushed| {
             flushed.writes += count;
@@ -211,6 +221,7 @@ impl SharedLog {
             if now.has_failed {
                 return StoreError::Failed { file: FILE };
             }
+
             let has_waiting = self.tail.lock().sent > now.writes;
             let changed = tokio::time::timeout(timeout, flushed.changed()).await;
             if changed.is_err() && has_waiting && self.disk_full().is_none() {

@@ -115,10 +115,12 @@ impl Tail {
     /// Removes entries that are on disk, if there are more than the cache holds.
     pub(super) fn trim(&mut self) {
         while self.len > CACHE_LEN {
-            let Some(first) = self.entries.first_entry().filter(|e| *e.key() < self.flushed) else {
+            let Some(first) = self.entries.first_entry() else { break };
+            if *first.key() >= self.flushed {
                 break;
-            };
-            self.len -= first.remove().1;
+            }
+            let (_entry, len) = first.remove();
+            self.len -= len;
         }
     }
 }

@@ -22,31 +22,33 @@ const COMMIT_LEN: usize = 4 << 20;
 /// Sender for the result of a write.
 pub(super) type OnWritten = oneshot::Sender<Result<(), StoreError>>;
 
-/// A write, with the channel for its result if its caller waits.
-pub(super) type PendingLogWrite = (LogRecord, Option<OnWritten>);
+/// Write that waits for the disk.
+pub(super) struct PendingLogWrite {
+    pub(super) record: LogRecord,
+    /// Channel for the result, if the caller waits.
+    pub(super) done: Option<OnWritten>,
+}
 
 /// Writes until the log is dropped. Waits while the disk is full. After any other failure, the content of the file
 /// is unknown, and nothing more is written.
 pub(super) async fn run(log: Arc<SharedLog>, mut writes: mpsc::Receiver<PendingLogWrite>) {
-    let (mut received, mut hint, mut has_failed) = (Vec::new(), None, false);
+    let mut received = Vec::new();
+    let mut hint = None;
+    let mut has_failed = false;
     while !received.is_empty() || writes.recv_many(&mut received, WRITES_MAX).await > 0 {
-        let mut len = 0;
-        let count = received.iter().take_while(|(write, _)| {
-            let has_capacity = len < COMMIT_LEN;
-            len += write.len();
-            has_capacity
-        });
-        let count = count.count();
+        let count = batch_count(&received);
         let mut batch: Vec<PendingLogWrite> = received.drain(..count).collect();
+
         // No caller waits for a hint, and it needs no commit of its own: the next batch includes
         // it.
-        if batch.iter().all(|(write, _)| write.is_hint()) {
+        if batch.iter().all(|write| write.record.is_hint()) {
             hint = batch.pop();
             continue;
         }
         if let Some(hint) = hint.take() {
             batch.insert(0, hint);
         }
+
         if !has_failed {
             let began = timer::now();
             ::metrics::histogram!(metrics::COMMIT_WRITES)
@@ -55,7 +57,7 @@ pub(super) async fn run(log: Arc<SharedLog>, mut writes: mpsc::Receiver<PendingL
             (batch, committed) = commit(&log, batch, &writes).await;
             ::metrics::histogram!(metrics::COMMIT).record(timer::now() - began);
             match committed {
-                Ok(()) => log.on_written(batch.iter().map(|(write, _)| write)),
+                Ok(()) => log.on_written(batch.iter().map(|write| &write.record)),
                 Err(error) => {
                     tracing::error!(%error, "failed to write the Raft log");
                     has_failed = true;
@@ -63,12 +65,24 @@ pub(super) async fn run(log: Arc<SharedLog>, mut writes: mpsc::Receiver<PendingL
                 }
             }
         }
-        for done in batch.into_iter().filter_map(|(_, done)| done) {
+
+        for done in batch.into_iter().filter_map(|write| write.done) {
             let result = if has_failed { Err(StoreError::Failed { file: FILE }) } else { Ok(()) };
             // The caller may have stopped waiting.
             drop(done.send(result));
         }
     }
+}
+
+/// Returns how many of the waiting writes go into the next commit: the first in any case.
+fn batch_count(waiting: &[PendingLogWrite]) -> usize {
+    let mut len = 0;
+    let taken = waiting.iter().take_while(|write| {
+        let has_capacity = len < COMMIT_LEN;
+        len += write.record.len();
+        has_capacity
+    });
+    taken.count()
 }
 
 /// Writes a batch to disk, all or nothing, and returns it. Retries while the disk is full or the files are displaced: repeating a write does
@@ -78,13 +92,13 @@ async fn commit(
     mut batch: Vec<PendingLogWrite>,
     writes: &mpsc::Receiver<PendingLogWrite>,
 ) -> (Vec<PendingLogWrite>, Result<(), StoreError>) {
-    let len = batch.iter().map(|(write, _)| write.len()).sum::<usize>() + MARGIN_LEN;
+    let len = batch.iter().map(|write| write.record.len()).sum::<usize>() + MARGIN_LEN;
     let mut pause = Pause::default();
     loop {
         log.files.lag().await;
-        let to = Arc::clone(log);
+        let shared = Arc::clone(log);
         let written = macula_core::threads::spawn_blocking(move || {
-            let committed = to.files.append(batch.iter().map(|(write, _)| write));
+            let committed = shared.files.append(batch.iter().map(|write| &write.record));
             (batch, committed)
         });
         let committed;
@@ -92,16 +106,14 @@ async fn commit(
         (batch, committed) = written.await.unwrap_or_else(|panic| {
             (Vec::new(), Err(StoreError::Io { file: FILE, why: panic.to_string() }))
         });
+
         match &committed {
             Err(error) if error.is_retryable() => {
                 if log.set_disk_full(Some(error)) {
-                    match error.is_full() {
-                        true => {
-                            tracing::error!(%error, "disk is full, this voter cannot commit entries until there is free space");
-                        }
-                        false => {
-                            tracing::error!(%error, "this voter commits no entries, because its next start would not find them");
-                        }
+                    if error.is_full() {
+                        tracing::error!(%error, "disk is full, this voter cannot commit entries until there is free space");
+                    } else {
+                        tracing::error!(%error, "this voter commits no entries, because its next start would not find them");
                     }
                 }
             }
@@ -114,6 +126,7 @@ async fn commit(
                 return (batch, committed);
             }
         }
+
         let mut has_space = false;
         while !has_space {
             pause.wait().await;
@@ -121,8 +134,9 @@ async fn commit(
             if writes.is_closed() || log.has_given_up() {
                 return (batch, Err(StoreError::Failed { file: FILE }));
             }
-            let to = Arc::clone(log);
-            let probed = macula_core::threads::spawn_blocking(move || to.files.probe(len)).await;
+            let shared = Arc::clone(log);
+            let probed =
+                macula_core::threads::spawn_blocking(move || shared.files.probe(len)).await;
             has_space = matches!(probed, Ok(Ok(())));
         }
     }

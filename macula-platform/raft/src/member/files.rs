@@ -31,9 +31,11 @@ pub(super) fn open<R: ReplicatedState>(
         // The member has voted, and its promises are lost.
         return Err(log::missing("the log, to which the existing snapshots belong,"));
     }
+
     let log = log::open(storage, node, new_incarnation)?;
     log.attach_snapshots(&snapshots)?;
     let machine = StateMachineStore::open(snapshots, Some(log.clone()))?;
+
     let generations = Generations::open(storage, log.member());
     let applied = *machine.applied().borrow();
     let is_copy = RestoredVoter::is_copy(&log, storage.copies().as_deref(), &generations, applied);
@@ -48,6 +50,7 @@ impl<R: ReplicatedState> MemberFiles<R> {
             // The log grows from now on. After an error, the next start may miss the copy.
             drop(generations.set_restored().await);
         }
+
         if let Some(counters) = counters {
             match machine.skip_if_alone(log, move |last| counters.resume_point(last, is_copy)).await
             {

@@ -67,7 +67,10 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         if self.leader_in_contact() != Some(self.id()) {
             return None;
         }
-        let (vote, now, voters) = (self.vote(), self.now(), self.members().voters);
+
+        let vote = self.vote();
+        let now = self.now();
+        let voters = self.members().voters;
         let silent_max =
             self.network.lease * LOST_LEASES + self.network.round_trips(voters.iter().copied());
         let acks = self.network.acks.lock();
@@ -103,9 +106,11 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         self.check_change()?;
         let added = self.raft.add_learner(member, EmptyNode {}, true).await;
         let added = added.map_err(ProposeError::of_write)?;
+
         let settled = |now: &RaftMetrics<MemberId, EmptyNode>| {
             let theirs = now.replication.as_ref().and_then(|all| all.get(&member).copied());
-            now.current_leader != Some(self.id()) || theirs.flatten() >= Some(added.log_id)
+            let knows_voters = theirs.flatten().is_some_and(|last| last >= added.log_id);
+            now.current_leader != Some(self.id()) || knows_voters
         };
         let wait = self.raft.wait(Some(LEARNER_TIMEOUT));
         match wait.metrics(settled, "the new member knows the voters").await {

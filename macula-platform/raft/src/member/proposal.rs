@@ -30,6 +30,7 @@ impl Proposal {
             written.map_err(|error| ProposeError::of_write(RaftError::APIError(error)))
         };
         let written = written.await;
+
         let outcome = match &written {
             Ok(_) => "agreed",
             Err(ProposeError::NotLeader { .. }) => "not_leader",
@@ -72,6 +73,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     pub fn may_propose(&self, max_age: Duration) -> Result<(), ProposeError> {
         self.check_disk()?;
         self.check_leadership()?;
+
         let leader = self.leader();
         if leader != Some(self.id()) {
             return Err(ProposeError::NotLeader { leader });

@@ -68,6 +68,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         let reader =
             macula_core::threads::spawn_blocking(move || write_state(&state, &snapshots)).await;
         let reader = reader.map_err(ProposeError::failed)?.map_err(ProposeError::failed)?;
+
         // The default id belongs to no member, so no leader has this vote.
         let no_member = MemberId::default();
         let last = Some(LogId::new(CommittedLeaderId::new(term, no_member), at.index));
@@ -77,11 +78,14 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             last_membership: StoredMembership::new(last, alone),
             snapshot_id: reader.id(),
         };
-        let (vote, snapshot) = (Vote::new_committed(term, no_member), Box::new(reader));
+
+        let vote = Vote::new_committed(term, no_member);
+        let snapshot = Box::new(reader);
         let taken = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
         if taken.map_err(ProposeError::failed)?.vote != vote {
             return Err(ProposeError::failed("another leader was elected meanwhile; try again"));
         }
+
         self.raft.trigger().elect().await.map_err(ProposeError::failed)
     }
 }

@@ -35,7 +35,8 @@ struct PeerExchange {
 /// Reports the start of a member and the changes of its log to the other voters, for as long as it is polled.
 pub(crate) async fn run(voter: RestoredVoter, raft: Raft<Types>, applied: watch::Receiver<u64>) {
     let mut peers = BTreeMap::<MemberId, PeerExchange>::new();
-    let (network, generations) = (&voter.network, &voter.network.generations);
+    let network = &voter.network;
+    let generations = &voter.network.generations;
     let is_confirmed =
         |peer: MemberId, state: &PeerExchange| state.confirmed == Some(generations.with(peer).own);
     loop {
@@ -44,6 +45,8 @@ pub(crate) async fn run(voter: RestoredVoter, raft: Raft<Types>, applied: watch:
         for peer in others {
             peers.entry(peer).or_default();
         }
+
+        // Only a confirmed generation is raised: once after the start, and then whenever the log has changed.
         let position = Some((network.log.vote(), network.log.last()));
         let due = peers
             .iter()
@@ -55,9 +58,11 @@ pub(crate) async fn run(voter: RestoredVoter, raft: Raft<Types>, applied: watch:
             let raised = peers.iter_mut().filter(|(peer, _)| due.contains(peer));
             raised.for_each(|(_, state)| state.raised_at = position);
         }
+
         let unconfirmed = peers.iter_mut().filter(|(peer, state)| !is_confirmed(**peer, state));
         let reports = unconfirmed.map(|(peer, state)| report(&voter, *peer, state));
         join_all(reports).await;
+
         let is_starting = timer::now() < voter.started_at + START_TIMEOUT
             && peers
                 .iter()
@@ -73,8 +78,10 @@ pub(crate) async fn run(voter: RestoredVoter, raft: Raft<Types>, applied: watch:
 fn other_voters(raft: &Raft<Types>, own: MemberId) -> BTreeSet<MemberId> {
     let metrics = raft.server_metrics();
     let voters: Vec<_> = metrics.borrow().membership_config.membership().voter_ids().collect();
-    let others = voters.iter().filter(|voter| **voter != own && voters.contains(&own));
-    others.copied().take(PEERS_MAX).collect()
+    if !voters.contains(&own) {
+        return BTreeSet::new();
+    }
+    voters.into_iter().filter(|voter| *voter != own).take(PEERS_MAX).collect()
 }
 
 /// Sends the current generation to another voter, and compares it with the one that the voter has seen.

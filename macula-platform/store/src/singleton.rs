@@ -77,7 +77,9 @@ pub struct Singleton {
     election: String,
     options: Options,
     shutdown: Option<Duration>,
-    intensity: (u32, Duration),
+    /// Maximum number of restarts of the child within `period`.
+    intensity: u32,
+    period: Duration,
     make: Arc<ElectedChildFactory>,
 }
 
@@ -109,7 +111,8 @@ impl Singleton {
             election: election.into(),
             options: Options::default(),
             shutdown: None,
-            intensity: (1, Duration::from_secs(5)),
+            intensity: 1,
+            period: Duration::from_secs(5),
             make: Arc::new(move |leadership| make(leadership).map(Into::into)),
         }
     }
@@ -147,7 +150,8 @@ impl Singleton {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<ActorProcessingErr> + 'static,
     {
-        let (name, run) = (name.into(), Arc::new(run));
+        let name = name.into();
+        let run = Arc::new(run);
         Self::new(name.clone(), elections, name, move |leadership: Leadership| {
             let run = Arc::clone(&run);
             Worker::task(TASK, move || run(leadership.clone()))
@@ -188,7 +192,7 @@ impl Singleton {
     /// down. Default: one in five seconds.
     #[must_use]
     pub fn intensity(self, intensity: u32, period: Duration) -> Self {
-        Self { intensity: (intensity, period), ..self }
+        Self { intensity, period, ..self }
     }
 
     /// Returns the spec for a supervisor's list, or to be started at run time.
@@ -197,7 +201,8 @@ impl Singleton {
     ///
     /// [`ElectedChildError`].
     pub fn spec(self) -> Result<ChildSpec, ElectedChildError> {
-        let (ttl, shutdown) = (self.options.ttl(), self.shutdown_timeout());
+        let ttl = self.options.ttl();
+        let shutdown = self.shutdown_timeout();
         self.elections.check(&self.election, self.options)?;
         if shutdown > ttl / 2 {
             return Err(Error::Shutdown { shutdown, ttl }.into());
@@ -212,21 +217,23 @@ impl Singleton {
 
     /// Returns the supervisor of the child for one leadership.
     fn instance(&self, leadership: Leadership) -> Result<Supervisor, InvalidId> {
-        let (intensity, period) = self.intensity;
         let holder = leadership.clone();
         let child = (self.make)(leadership)?;
+
         // A child that has finished its work ends its supervisor.
         let policy = *child.policy();
         let significant = policy.restart != Restart::Permanent;
         let child = child.with_policy(ChildPolicy { significant, ..policy });
+
         // A child may crash after the deadline, before it is stopped. Then it must not restart.
         let leads = holder.clone();
         let may_start =
             move || leads.check().map(drop).map_err(|deposed| ExitReason::from_error(&deposed));
         let child = child.start_if(may_start);
+
         Ok(Supervisor::new(controller::INSTANCE)?
             .strategy(Strategy::OneForOne)
-            .intensity(intensity, period)
+            .intensity(self.intensity, self.period)
             .escalate_give_up()
             .auto_shutdown(AutoShutdown::AnySignificant)
             .restart(Restart::Temporary)

@@ -59,6 +59,7 @@ async fn forward<M: Send + 'static>(
                 event = candidacy.next() => event,
             };
             let Some(event) = event else { return };
+
             let is_elected = matches!(event, Event::Elected(_));
             if !deliver(&actor, incarnation, event, &message).await {
                 if is_elected {
@@ -72,6 +73,9 @@ async fn forward<M: Send + 'static>(
                 }
             }
         }
+
+        // The incarnation has ended while it led. The end of that leadership is taken here, so that the next one does
+        // not receive it.
         if candidacy.reported.is_some() {
             candidacy.step_down();
             candidacy.next().await;

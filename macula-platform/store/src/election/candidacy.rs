@@ -78,6 +78,7 @@ impl Candidacy {
             self.reported = None;
             return Some(Event::Deposed { token: term.token, why: reason });
         }
+
         loop {
             {
                 let status = self.status.borrow_and_update();
@@ -102,7 +103,12 @@ impl Candidacy {
     /// Dropping the stream drops the candidacy.
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Event> {
-        Box::pin(stream::unfold(self, |mut all| async { Some((all.next().await?, all)) }).fuse())
+        Box::pin(
+            stream::unfold(self, |mut candidacy| async {
+                Some((candidacy.next().await?, candidacy))
+            })
+            .fuse(),
+        )
     }
 
     /// Returns the token of the current leadership, or `None` if this candidate does not lead.
@@ -181,8 +187,14 @@ pub(super) struct CandidacyIntent {
 
 impl CandidacyState {
     pub(super) fn new(name: Arc<str>, options: Options) -> Self {
-        let (status, intent, obstacle, degraded) = Default::default();
-        Self { name, options, status, intent, obstacle, degraded }
+        Self {
+            name,
+            options,
+            status: watch::Sender::default(),
+            intent: watch::Sender::default(),
+            obstacle: watch::Sender::default(),
+            degraded: parking_lot::Mutex::default(),
+        }
     }
 
     /// Reports that a request has failed, unless the previous one has failed in the same way. `step` names the request.
@@ -219,13 +231,11 @@ impl CandidacyState {
     /// Ends the current leadership. If its beginning was not reported yet, neither is its end.
     pub(super) fn depose(&self, reason: LossReason) {
         self.status.send_if_modified(|status| {
-            let current = status.current.take();
-            if let Some(current) = &current {
-                current.term().end(reason);
-                ::metrics::counter!(metrics::CHANGES, "change" => reason.name()).increment(1);
-                ::metrics::gauge!(metrics::LEADS).decrement(1.0);
-            }
-            current.is_some()
+            let Some(current) = status.current.take() else { return false };
+            current.term().end(reason);
+            ::metrics::counter!(metrics::CHANGES, "change" => reason.name()).increment(1);
+            ::metrics::gauge!(metrics::LEADS).decrement(1.0);
+            true
         });
     }
 

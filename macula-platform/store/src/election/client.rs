@@ -131,6 +131,7 @@ impl Elections {
     pub fn campaign(&self, name: &str, options: Options) -> Result<Candidacy, Error> {
         self.check(name, options)?;
         let state = Arc::new(CandidacyState::new(name.into(), options));
+
         let mut candidacies = self.0.candidacies.lock();
         if candidacies.len() >= CANDIDACIES_MAX {
             return Err(Error::TooMany(candidacies.len()));
@@ -140,6 +141,7 @@ impl Elections {
             candidacies.insert(*newest, Arc::clone(&state));
         });
         drop(candidacies);
+
         ::metrics::gauge!(metrics::CANDIDACIES).increment(1.0);
         Ok(Candidacy::new(state))
     }
@@ -167,6 +169,7 @@ impl Elections {
         let to = after_prefix(PREFIX.as_bytes());
         let kv = self.0.context.kv.for_new_user();
         let page = kv.range(from, to, PAGE_MAX, Consistency::Linearizable).await?;
+
         let named = page.items.iter().filter_map(|(key, item)| {
             let name = key.strip_prefix(PREFIX.as_bytes())?;
             Some((String::from_utf8(name.to_vec()).ok()?, name::leader(item)?))
@@ -183,9 +186,12 @@ impl Elections {
     /// [`Error::Name`], [`Error::Kv`].
     pub async fn resign(&self, name: &str) -> Result<Option<FencingToken>, Error> {
         name::check(name)?;
-        let (kv, key) = (self.0.context.kv.for_new_user(), name::key(name));
+        let kv = self.0.context.kv.for_new_user();
+        let key = name::key(name);
         let Some(item) = kv.get(key.clone()).await? else { return Ok(None) };
         let Some(record) = ElectionRecord::read(&item.value) else { return Ok(None) };
+
+        // The condition keeps the request from reaching a later leader.
         let value = record.asked_to_resign().write();
         let holds = Compare::CreatedAt(item.created);
         let conditions = vec![TxnCondition { key: key.clone(), holds }];
@@ -199,7 +205,9 @@ impl Elections {
     pub(super) async fn run_candidacies(&self, stop: watch::Receiver<bool>) {
         let mut newest = self.0.newest.subscribe();
         newest.mark_changed();
-        let (mut driven, mut drivers, mut stopping) = (0, JoinSet::new(), stop.clone());
+        let mut driven = 0;
+        let mut drivers = JoinSet::new();
+        let mut stopping = stop.clone();
         loop {
             tokio::select! {
                 changed = newest.changed() => {
@@ -222,6 +230,8 @@ impl Elections {
                     return;
                 }
             }
+
+            // The numbers only grow, so all candidacies up to `driven` have had a driver.
             let candidacies = self.0.candidacies.lock();
             for (id, state) in candidacies.range(driven + 1..) {
                 driven = *id;

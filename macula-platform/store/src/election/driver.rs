@@ -55,10 +55,12 @@ pub(super) async fn drive(
         stop,
         is_stopping: false,
     };
+
     task.intent.mark_changed();
     task.watch_key(watcher);
     task.machine.handle(task.context.timer.now(), Input::Campaign);
     task.run().await;
+
     let leaves = task.intent.borrow().leaves;
     if leaves {
         task.candidacy.close();
@@ -103,6 +105,7 @@ impl CandidacyTask {
             if leaves && self.machine.is_idle() && self.requests.len() <= 1 {
                 return;
             }
+
             let input = self.input().await;
             let now = self.context.timer.now();
             match input {
@@ -131,6 +134,7 @@ impl CandidacyTask {
             token = released(&mut self.released) => return Some(Input::Released(token)),
             Some(response) = self.requests.next() => response,
         };
+
         match response {
             ElectionResponse::Input(input) => Some(input),
             ElectionResponse::Seen(seen) => {
@@ -154,7 +158,8 @@ impl CandidacyTask {
 
     /// Waits for the next change of the key.
     fn watch_key(&self, watcher: KeyWatcher) {
-        let (retry, candidacy) = (self.retry, Arc::clone(&self.candidacy));
+        let retry = self.retry;
+        let candidacy = Arc::clone(&self.candidacy);
         let kv = self.context.kv.clone();
         let on_unread = move |error: &Error| candidacy.block(&kv, "read the election", error);
         self.request(async move {
@@ -191,10 +196,12 @@ impl CandidacyTask {
     }
 
     fn on_elected(&mut self, token: FencingToken, until: Instant) {
-        let (name, timer) = (Arc::clone(&self.candidacy.name), Arc::clone(&self.context.timer));
+        let name = Arc::clone(&self.candidacy.name);
+        let timer = Arc::clone(&self.context.timer);
         let term = Arc::new(ElectedLeaderState::new(name, token, until, timer));
         let (leadership, released) = Leadership::new(Arc::clone(&term));
-        (self.term, self.released) = (Some(term), Some((token, released)));
+        self.term = Some(term);
+        self.released = Some((token, released));
         self.candidacy.elect(leadership);
     }
 
@@ -204,7 +211,8 @@ impl CandidacyTask {
     }
 
     fn grant(&self, serial: u64) {
-        let (kv, ttl) = (self.context.kv.clone(), self.candidacy.options.ttl());
+        let kv = self.context.kv.clone();
+        let ttl = self.candidacy.options.ttl();
         let candidacy = Arc::clone(&self.candidacy);
         let granted = async move {
             let held = kv
@@ -219,8 +227,10 @@ impl CandidacyTask {
     }
 
     fn claim(&self, serial: u64, lease: LeaseId) {
-        let (kv, key) = (self.context.kv.clone(), name::key(&self.candidacy.name));
-        let (value, candidacy) = (self.context.record.write(), Arc::clone(&self.candidacy));
+        let kv = self.context.kv.clone();
+        let key = name::key(&self.candidacy.name);
+        let value = self.context.record.write();
+        let candidacy = Arc::clone(&self.candidacy);
         let claimed = async move {
             let put = TxnOp::Put { key: key.clone(), value, lease: Some(lease) };
             let conditions = vec![TxnCondition { key: key.clone(), holds: Compare::Absent }];
@@ -230,6 +240,7 @@ impl CandidacyTask {
                 Ok(_) => candidacy.unblock(),
                 Err(error) => candidacy.block(&kv, "claim the leadership", error),
             }
+
             let outcome = match done {
                 Ok(done) if done.held => ClaimOutcome::Won(FencingToken(done.revision)),
                 Ok(done) => match done.found.into_iter().next().flatten() {
@@ -250,7 +261,8 @@ impl CandidacyTask {
     }
 
     fn keep_alive(&self, lease: LeaseId, sent_at: Instant) {
-        let (kv, timer) = (self.context.kv.clone(), Arc::clone(&self.context.timer));
+        let kv = self.context.kv.clone();
+        let timer = Arc::clone(&self.context.timer);
         let ttl = self.candidacy.options.ttl();
         self.request(async move {
             let outcome = tokio::select! {

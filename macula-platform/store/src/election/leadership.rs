@@ -161,10 +161,10 @@ impl Leadership {
     /// [`LeaderDeposed`], and then at each later call.
     pub fn check(&self) -> Result<FencingToken, LeaderDeposed> {
         let token = self.token();
-        self.0
-            .term
-            .loss_reason()
-            .map_or(Ok(token), |reason| Err(LeaderDeposed { token, why: reason }))
+        match self.0.term.loss_reason() {
+            None => Ok(token),
+            Some(reason) => Err(LeaderDeposed { token, why: reason }),
+        }
     }
 
     /// Returns whether the leadership is valid now.
@@ -251,14 +251,17 @@ impl ElectedLeaderState {
 
     fn update(&self, extended: Option<Instant>) -> Option<LossReason> {
         let mut loss = None;
+        // The clock is read under the lock of the channel, so no extension follows an expiry that a caller has seen.
         self.until.send_if_modified(|until| {
             let before = *until;
             if until.loss.is_none() && self.timer.now() >= until.at {
                 until.loss = Some(LossReason::Expired);
             }
             loss = until.loss;
-            if loss.is_none() {
-                until.at = until.at.max(extended.unwrap_or(until.at));
+            if loss.is_none()
+                && let Some(extended) = extended
+            {
+                until.at = until.at.max(extended);
             }
             *until != before
         });
@@ -287,10 +290,11 @@ impl ElectedLeaderState {
         let mut changes = self.until.subscribe();
         loop {
             let until = *changes.borrow_and_update();
-            let at = until.at.checked_sub(left);
-            let Some(at) = at.filter(|at| until.loss.is_none() && self.timer.now() < *at) else {
+            let Some(at) = until.at.checked_sub(left) else { return };
+            if until.loss.is_some() || self.timer.now() >= at {
                 return;
-            };
+            }
+
             tokio::select! {
                 () = self.timer.until(at) => {}
                 // The sender is a field of `self`, so this never fails.

@@ -86,7 +86,10 @@ impl Observation {
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<Observed, Error>> {
         Box::pin(
-            stream::try_unfold(self, |mut all| async { Ok(Some((all.next().await?, all))) }).fuse(),
+            stream::try_unfold(self, |mut observation| async {
+                Ok(Some((observation.next().await?, observation)))
+            })
+            .fuse(),
         )
     }
 

@@ -11,6 +11,13 @@
 //! counts from the time when the last acknowledged keep-alive was *sent*. It lies a tenth of the
 //! TTL before the end of the lease. So the holder's rule of [leases](crate::kv::lease_timers) holds, with
 //! some time left to stop.
+//!
+//! # Invariants
+//!
+//! - `Elected` and `Deposed` alternate, and `Extended` comes only between them.
+//! - The deadline is checked before each input, so a late response never revives a leadership.
+//! - The lease of a leadership is revoked only after `Released`, when no code acts under its token any more.
+//! - The revision of the key's known state only grows, until another cluster replaces this one.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -191,12 +198,26 @@ struct ActiveLease {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
+    /// The candidate does not campaign.
     Idle,
+    /// The candidate waits until the key is free, and then for its turn.
     Waiting,
+    /// A lease was requested at `sent_at`.
     Granting { sent_at: Instant },
+    /// The key is being created, with the lease that was requested at `sent_at`.
     Claiming { lease: LeaseId, sent_at: Instant },
+    /// The candidate leads, and renews its lease.
     Leading(ActiveLease),
+    /// The leadership has ended. Its lease stays until the last clone is dropped, or until it expires.
     Yielding(ActiveLease),
+}
+
+/// State of the election's key at a revision.
+#[derive(Debug, Clone, Copy)]
+struct SeenElectionKey {
+    revision: Revision,
+    /// `None` if the key does not exist.
+    holder: Option<Holder>,
 }
 
 /// State machine of one candidacy.
@@ -205,8 +226,8 @@ pub struct ElectionCandidate {
     config: Config,
     random: SeededRng,
     state: State,
-    /// State of the key and its revision; `None` if unknown.
-    seen: Option<(Revision, Option<Holder>)>,
+    /// Newest known state of the key.
+    seen: Option<SeenElectionKey>,
     /// Number of the last request.
     serial: u64,
     keep_alives_in_flight: u32,
@@ -271,13 +292,15 @@ impl ElectionCandidate {
             self.state = State::Idle;
             return;
         }
+
         self.state = State::Waiting;
-        if !matches!(self.seen, Some((_, None))) {
+        let is_key_free = self.seen.is_some_and(|seen| seen.holder.is_none());
+        if !is_key_free {
             return;
         }
         let turn = now + at_least + self.random_delay(self.config.ttl / JITTER_DIVISOR);
-        self.deadlines
-            .set(Timer::Turn, self.defers_until.map_or(turn, |deferred| turn.max(deferred)));
+        let turn = self.defers_until.map_or(turn, |deferred| turn.max(deferred));
+        self.deadlines.set(Timer::Turn, turn);
     }
 
     fn wait_for_retry(&mut self, now: Instant) {
@@ -300,11 +323,20 @@ impl ElectionCandidate {
         self.out.push_back(output(self.serial));
     }
 
+    /// Records a state of the key, and returns true, if it is newer than the known one.
+    fn record_seen(&mut self, revision: Revision, holder: Option<Holder>) -> bool {
+        let is_newer = self.seen.is_none_or(|seen| seen.revision < revision);
+        if is_newer {
+            self.seen = Some(SeenElectionKey { revision, holder });
+        }
+        is_newer
+    }
+
     fn on_seen(&mut self, now: Instant, revision: Revision, holder: Option<Holder>) {
-        if self.seen.is_some_and(|(seen, _)| revision <= seen) {
+        if !self.record_seen(revision, holder) {
             return;
         }
-        self.seen = Some((revision, holder));
+
         match self.state {
             State::Waiting => self.wait(now, Duration::ZERO),
             State::Leading(tenure) => match holder {
@@ -332,6 +364,7 @@ impl ElectionCandidate {
                 self.request(|serial| Output::Claim { serial, lease });
             }
             (State::Granting { .. }, None) if serial == self.serial => self.wait_for_retry(now),
+            // The request was abandoned, so its lease is not needed.
             (_, Some(lease)) => self.out.push_back(Output::Release(lease)),
             (_, None) => {}
         }
@@ -343,20 +376,23 @@ impl ElectionCandidate {
         if serial != self.serial || lease != claimed {
             return;
         }
+
         let until = self.until(sent_at);
         match outcome {
             ClaimOutcome::Won(token) if now < until => {
-                let lost = |holder: Option<Holder>| holder.is_none_or(|it| it.token != token);
-                if self.seen.is_some_and(|(seen, holder)| seen > token.0 && lost(holder)) {
+                // The watch may have overtaken this response, and shown that the key is gone again.
+                let is_lost = self.seen.is_some_and(|seen| {
+                    seen.revision > token.0
+                        && seen.holder.is_none_or(|holder| holder.token != token)
+                });
+                if is_lost {
                     return self.give_up(now, lease);
                 }
                 self.lead(now, ActiveLease { token, lease, until });
             }
             ClaimOutcome::Lost(revision, holder) => {
                 self.out.push_back(Output::Release(lease));
-                if self.seen.is_none_or(|(seen, _)| seen < revision) {
-                    self.seen = Some((revision, Some(holder)));
-                }
+                self.record_seen(revision, Some(holder));
                 self.wait_for_retry(now);
             }
             ClaimOutcome::Unknown if now < until => {
@@ -376,12 +412,13 @@ impl ElectionCandidate {
         self.deadlines.clear_all();
         self.deadlines.set(Timer::Expiry, until);
         self.deadlines.set(Timer::KeepAlive, now);
-        let holder = Holder { token, is_asked: false };
-        if self.seen.is_none_or(|(seen, _)| seen < token.0) {
-            self.seen = Some((token.0, Some(holder)));
-        }
+
+        self.record_seen(token.0, Some(Holder { token, is_asked: false }));
         self.out.push_back(Output::Elected { token, until });
-        if matches!(self.seen, Some((_, Some(Holder { is_asked: true, .. })))) {
+
+        // A request to resign may have overtaken the response to the claim, and is not reported again.
+        let holder = self.seen.and_then(|seen| seen.holder);
+        if holder.is_some_and(|holder| holder.is_asked) {
             self.depose(now, tenure, LossReason::Asked);
         }
     }
@@ -397,12 +434,14 @@ impl ElectionCandidate {
         if tenure.lease != lease {
             return;
         }
+
         self.keep_alives_in_flight = self.keep_alives_in_flight.saturating_sub(1);
         let sent_at = if planted!(self.config.bug, super::bug::ElectionDefect::CountsFromResponse) {
             now
         } else {
             sent_at
         };
+
         match outcome {
             LeaseKeepAliveOutcome::Alive if self.until(sent_at) > tenure.until => {
                 tenure.until = self.until(sent_at);
@@ -422,6 +461,7 @@ impl ElectionCandidate {
         self.deadlines.clear_all();
         // At that time the lease has expired by any clock, and needs no revocation.
         self.deadlines.set(Timer::Expiry, tenure.until.max(now) + self.config.ttl / 3);
+
         if matches!(reason, LossReason::Asked | LossReason::Resigned) {
             self.defers_until = Some(now + self.config.ttl);
         }

@@ -39,6 +39,7 @@ pub(super) fn spec(singleton: Singleton) -> Result<ChildSpec, ElectedChildError>
         let candidacy = candidacy.map_err(|error| ExitReason::from_error(&error))?;
         Ok(elections.suspendable(controller.clone().run(candidacy, stop)))
     })?;
+
     // The child is stopped when the keeper ends.
     let supervisor = supervisor.strategy(Strategy::RestForOne).intensity(INTENSITY, PERIOD);
     Ok(supervisor.child(worker).child(instances).into())
@@ -73,8 +74,10 @@ impl SingletonController {
 
     /// Runs the child until it ends, or until the leadership is about to end.
     async fn instance(&self, leadership: Leadership) {
-        let (singleton, shutdown) = (&self.singleton, self.singleton.shutdown_timeout());
-        let (name, token) = (leadership.name().to_owned(), leadership.token());
+        let singleton = &self.singleton;
+        let shutdown = self.singleton.shutdown_timeout();
+        let name = leadership.name().to_owned();
+        let token = leadership.token();
         let (spec, handle) = match singleton.instance(leadership.clone()) {
             Ok(instance) => instance.split(),
             Err(error) => {
@@ -82,15 +85,16 @@ impl SingletonController {
                 return singleton.elections.record_start(&name, Some(error.to_string()));
             }
         };
+
         tracing::info!(election = %name, %token, "this node was elected");
         let _guard = StopChildOnDrop { instance: handle.clone(), shutdown };
+
         // The child has to begin its stop at that time: the shutdown bound, and a margin for a kill
         // to take effect.
         let left = shutdown + singleton.options.ttl() / 20;
         let start = self.start(spec).inspect(|started| {
-            singleton
-                .elections
-                .record_start(&name, started.as_ref().err().map(ToString::to_string));
+            let error = started.as_ref().err().map(ToString::to_string);
+            singleton.elections.record_start(&name, error);
         });
         tokio::select! {
             biased;
@@ -107,6 +111,7 @@ impl SingletonController {
                 }
             }
         }
+
         self.stop().await;
         tracing::info!(election = %name, %token, "this node no longer leads the election");
         // Any remaining part of the child holds a clone of its own.

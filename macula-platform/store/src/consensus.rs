@@ -146,6 +146,7 @@ impl Consensus {
         let Some(voter) = &self.voter else { return };
         voter.service.set_draining(true);
         voter.joiner.lock().set_intent(NodeIntent::Departing);
+
         let Some(member) = voter.group.member() else { return };
         let plan = voter.joiner.lock().plan;
         let can_return = (plan.joins || plan.expected_voters > 0) && self.departures.may_join();
@@ -177,7 +178,9 @@ impl Consensus {
         if voter.service.set_draining(true) {
             return Ok(());
         }
-        let (service, operator) = (voter.service.clone(), self.kv.operator());
+
+        let service = voter.service.clone();
+        let operator = self.kv.operator();
         // A task of its own removes the mark even if the caller stops waiting.
         let checked = tokio::spawn(async move {
             operator.check_stop().await.inspect_err(|_reason| {
@@ -215,23 +218,30 @@ pub fn has_voter_files(folder: &Path) -> bool {
 /// [`Error`].
 pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Consensus), Error> {
     let files = config.folder.as_deref().filter(|folder| has_voter_files(folder));
-    Config { folder: config.folder.clone().filter(|_| files.is_none()), ..config.clone() }
-        .check()?;
+    // A client must not name a folder, unless that has the files of a voter.
+    let checked_folder = if files.is_some() { None } else { config.folder.clone() };
+    Config { folder: checked_folder, ..config.clone() }.check()?;
     parts.store_size.check_ranges().map_err(InvalidClusterConfig::Range)?;
+
     let plan = VoterPlan::new(config, parts.formation, parts.has_seeds);
-    if let (Some(folder), false) = (files, plan.is_configured) {
+    if let Some(folder) = files
+        && !plan.is_configured
+    {
         tracing::warn!(
             folder = %folder.display(),
             "this node is configured as a client, and has the files of a voter: the node stays a voter while its cluster needs it. Set `consensus.role = \"voter\"`, or run `macula raft remove-voter NODE`"
         );
     }
+
     let mut supervisor =
         Supervisor::new("consensus")?.strategy(Strategy::RestForOne).intensity(INTENSITY, PERIOD);
     let mut voter = None;
     if plan.is_configured || files.is_some() {
         let (with_voter, handles) = add_voter(supervisor, config, &parts, plan)?;
-        (supervisor, voter) = (with_voter, Some(handles));
+        supervisor = with_voter;
+        voter = Some(handles);
     }
+
     let RaftKvParts {
         node,
         kv: call,
@@ -248,19 +258,30 @@ pub fn supervisor(config: &Config, parts: RaftKvParts) -> Result<(Supervisor, Co
     let seed = unique_seed(seed, incarnation, node);
     let local = voter.as_ref().map(|voter| voter.service.clone());
     let client = kv::StoreClientParts { node, call, change, directory, local, seed };
-    let (call, directory) = (Arc::clone(&client.call), Arc::clone(&client.directory));
+    let call = Arc::clone(&client.call);
+    let directory = Arc::clone(&client.directory);
     let kv = Kv::with_founder(config.kv, client, config.group);
     let kv = kv.map_err(InvalidClusterConfig::Kv)?.with_drain_signal(drain);
+
     let timer = Arc::new(Ticking);
     let elections =
         election::CandidateParts { node, kv: kv.clone(), timer, seed: seed.wrapping_add(1) };
     let elections = Elections::new(elections);
     let (worker, election) = election::actor::worker(elections.clone())?.split();
     supervisor = supervisor.child(worker);
+
     let departures = Departures::new(node, &kv, Arc::clone(&call), formation.expected_voters);
     if let Some(voter) = voter.clone() {
-        let (kv, departures) = (kv.clone(), departures.clone());
-        let task = JoinTask { node, voter, kv, call, known_voters, directory, mesh, departures };
+        let task = JoinTask {
+            node,
+            voter,
+            kv: kv.clone(),
+            call,
+            known_voters,
+            directory,
+            mesh,
+            departures: departures.clone(),
+        };
         supervisor = supervisor.child(task.worker()?);
     }
     Ok((supervisor, Consensus { node, kv, elections, election, voter, departures }))
@@ -291,6 +312,7 @@ fn add_voter(
         config: config.member(),
         timer: Arc::new(Ticking),
     };
+
     let counters = RaftCounters::new(parts.counters.clone(), incarnation);
     // A node that knows no other one has no need to ask first.
     let founds_at_once = plan.expected_voters == 1
@@ -298,6 +320,7 @@ fn add_voter(
         && parts.mesh.contacts.is_empty()
         && !counters.has_other_voters();
     let (worker, group) = actor::worker(member, founds_at_once, counters)?;
+
     let service = StoreServer::new(&config.kv, group.clone(), node, Arc::clone(&parts.kv));
     let service = service.map_err(InvalidClusterConfig::Kv)?;
     service.expect_voters(plan.expected_voters);
@@ -305,8 +328,9 @@ fn add_voter(
     service.limit_size(parts.store_size);
     // The worker ends with the member.
     let counting = kv::actor::worker(service.clone(), Arc::clone(&parts.directory))?;
-    let ((worker, raft), (kv, counting)) =
-        (worker.split(), counting.backoff(actor::BACKOFF).split());
+    let (worker, raft) = worker.split();
+    let (kv, counting) = counting.backoff(actor::BACKOFF).split();
+
     let services = VoterServices {
         raft: Arc::new(group.clone()),
         kv: Arc::new(service.clone()),

@@ -34,6 +34,7 @@ pub(crate) mod client;
 pub mod command;
 mod compact_put;
 mod config;
+mod entity_keys;
 #[cfg(any(test, feature = "harness"))]
 #[doc(hidden)]
 pub mod harness;
@@ -60,7 +61,8 @@ pub use client::value::encode_value;
 pub use client::watch::{Watch, WatchUpdate};
 pub use client::{Kv, LeaseGrant, Pages, TxnResponse};
 pub use config::{Config, InvalidStoreConfig, StoreSize};
-pub use reserved_keys::{access_name, access_pattern, entity_access_name, entity_access_pattern};
+pub use entity_keys::{entity_access_name, entity_access_pattern};
+pub use reserved_keys::{access_name, access_pattern};
 pub use server::permissions::check_read;
 pub use server::{StoreServer, actor, lease_timers};
 pub use voters::NAME;

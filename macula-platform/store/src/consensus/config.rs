@@ -112,7 +112,7 @@ impl Config {
     /// The first [`InvalidClusterConfig`] found.
     pub fn check(&self) -> Result<(), InvalidClusterConfig> {
         self.check_ranges()?;
-        let (lease_ms, heartbeat_ms) = (self.lease_ms, self.heartbeat_ms);
+        let Self { lease_ms, heartbeat_ms, .. } = *self;
         if lease_ms < 3 * heartbeat_ms {
             return Err(InvalidClusterConfig::Lease { lease_ms, heartbeat_ms });
         }

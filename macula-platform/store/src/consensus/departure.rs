@@ -77,14 +77,18 @@ impl Departures {
         if !members.voters.contains(&member.id()) {
             return Ok(());
         }
+
         self.client().put(departed_key(self.node), Bytes::new()).await?;
         if members.voters.len() <= self.voters_min {
             return Ok(());
         }
+
         let others = members.voter_nodes().filter(|other| *other != self.node);
         let phases = others.map(|other| async move { Some((other, self.phase_of(other).await?)) });
         let mut departed: BTreeMap<_, _> = join_all(phases).await.into_iter().flatten().collect();
         departed.insert(self.node, DeparturePhase::Stopping);
+
+        // The other voters get half of the time, so that some is left for the removal of this one.
         let until = timer::now() + REMOVAL_TIMEOUT;
         drop(tokio::time::timeout(REMOVAL_TIMEOUT / 2, self.release_stopped(&departed)).await);
         let removal = self.release_if_useful(self.node, &departed);
@@ -113,7 +117,8 @@ impl Departures {
     ) -> Result<(), Error> {
         let operator = self.kv.operator();
         let members = operator.status(None).await?.members;
-        let nodes = Vec::from_iter(members.voter_nodes().filter(|it| departed.contains_key(it)));
+        let nodes: Vec<_> =
+            members.voter_nodes().filter(|voter| departed.contains_key(voter)).collect();
         if nodes.contains(&node) && self.lowers_quorum(members.voters.len(), nodes.len()) {
             operator.release(node).await?;
         }
@@ -134,7 +139,8 @@ impl Departures {
 
     /// Returns true if the cluster needs fewer votes without the departed voters that it may remove.
     fn lowers_quorum(&self, voters: usize, departed: usize) -> bool {
-        voters.saturating_sub(departed).max(self.voters_min) / 2 < voters / 2
+        let remaining = voters.saturating_sub(departed).max(self.voters_min);
+        remaining / 2 < voters / 2
     }
 
     /// Returns true if the cluster has the key of this node.
@@ -150,15 +156,18 @@ impl Departures {
     pub(super) async fn release_silent(&self, member: &ConsensusNode<State>) {
         let Some(silent) = member.lost_voters() else { return };
         self.delete_oldest_key(member).await;
+
         let has_key = |node: &NodeId| member.state().item(&departed_key(*node)).is_some();
         let silent = silent.iter().filter_map(|(voter, time)| Some((*time, voter.node().ok()?)));
         let departed: Vec<_> = silent.filter(|(_, node)| has_key(node)).collect();
         let Some(&(silent_for, node)) = departed.iter().max() else { return };
+
         let voters = member.members().voters.len();
         let is_overdue = silent_for >= RETURN_TIMEOUT && voters > self.voters_min;
         if !is_overdue && !self.lowers_quorum(voters, departed.len()) {
             return;
         }
+
         match self.kv.operator().release(node).await {
             Ok(()) => tracing::info!(%node, "removed a voter that has stopped gracefully"),
             Err(error) => tracing::debug!(%node, %error, "failed to remove a voter, retrying"),
@@ -172,6 +181,7 @@ impl Departures {
         if keys.len() <= DEPARTED_MAX {
             return;
         }
+
         let of_voters: Vec<_> = member.members().voter_nodes().map(departed_key).collect();
         let removed = keys.into_iter().filter(|(key, _item)| !of_voters.contains(key));
         if let Some((key, item)) = removed.min_by_key(|(_key, item)| item.modified) {

@@ -58,7 +58,8 @@ pub(super) struct JoinTask {
 
 impl VoterHandles {
     pub(super) fn facts_of(&self, member: &ConsensusNode<State>) -> MemberFacts {
-        let (voters, node) = (member.members().voters, member.id().node().ok());
+        let voters = member.members().voters;
+        let node = member.id().node().ok();
         let is_unused = voters.iter().eq([&member.id()]) && member.state().is_unused();
         let has_leader = member.is_in_group() && member.leader_in_contact().is_some();
         MemberFacts {
@@ -157,9 +158,12 @@ impl JoinTask {
 
     /// Asks the nodes that may be in a cluster, or wait for one. Only those that are believed can add the member.
     async fn survey(&self, member: &ConsensusNode<State>) -> ClusterSurvey {
-        let (own, plan) = (self.voter.service.report(member), self.voter.joiner.lock().plan);
+        let own = self.voter.service.report(member);
+        let plan = self.voter.joiner.lock().plan;
         let is_known = *self.mesh.is_known.borrow();
         let announced = self.announced(kv::NAME).await;
+
+        // All of these nodes are asked. Only the silence of an `expected` one can keep this node from founding a cluster.
         let mut expected: BTreeSet<NodeId> =
             announced.iter().flatten().copied().chain(own.voters()).collect();
         let mut queried = BTreeSet::new();
@@ -170,21 +174,23 @@ impl JoinTask {
         if plan.expected_voters > 1 && !member.has_begun() {
             queried.extend(self.announced(WAITING).await.into_iter().flatten());
         }
+
         let mut survey = ClusterSurvey::new(self.node, own);
         survey.context.is_complete = is_known && announced.is_some();
         survey.context.had_other_voters = self.voter.group.counters().has_other_voters();
         survey.context.is_unproven =
             self.call.voting_right_of(self.node) != Some(VotingRight::Proven);
+
         let may_found = !member.is_in_group() && plan.expected_voters > 0;
         let queried: Vec<NodeId> =
             queried.union(&expected).copied().filter(|node| *node != self.node).collect();
-        let responses = join_all(
-            queried.iter().map(|node| self.ask(*node, expected.contains(node), may_found)),
-        )
-        .await;
+        let requests =
+            queried.iter().map(|node| self.ask(*node, expected.contains(node), may_found));
+        let responses = join_all(requests).await;
         for (node, response) in queried.into_iter().zip(responses) {
             survey.add(node, self.call.voting_right_of(node), response);
         }
+
         member.accept_leaders(survey.believed(plan).into_keys().collect());
         survey
     }
@@ -224,7 +230,13 @@ impl JoinTask {
 
 /// Returns the result of a step, and logs its event if it has succeeded.
 fn done(result: Result<(), impl ToString>, event: &str) -> Input {
-    result.inspect(|()| tracing::info!("{event}")).map_or_else(failed, |()| Input::Done)
+    match result {
+        Ok(()) => {
+            tracing::info!("{event}");
+            Input::Done
+        }
+        Err(error) => failed(error),
+    }
 }
 
 fn failed(error: impl ToString) -> Input {

@@ -54,9 +54,18 @@ pub(super) struct VoterPlan {
 impl VoterPlan {
     pub(super) fn new(config: &Config, formation: ClusterFormation, has_seeds: bool) -> Self {
         let forms = formation.expected_voters > 0 && config.role != ClusterRole::Client;
-        let founds = usize::from(config.founds(has_seeds));
-        let expected_voters = if forms { formation.expected_voters } else { founds };
-        let (is_configured, joins) = (forms || config.is_voter(has_seeds), forms || config.joins());
-        Self { is_configured, joins, expected_voters, founder: config.group }
+        let expected_voters = if forms {
+            formation.expected_voters
+        } else if config.founds(has_seeds) {
+            1
+        } else {
+            0
+        };
+        Self {
+            is_configured: forms || config.is_voter(has_seeds),
+            joins: forms || config.joins(),
+            expected_voters,
+            founder: config.group,
+        }
     }
 }

@@ -113,18 +113,17 @@ impl VoterHandles {
         if let Some(reason) = self.service.awaited_voters(member) {
             return Some(VoterProblem::WithoutCluster(reason));
         }
-        let (facts, joiner) = (self.facts_of(member), self.joiner.lock());
+
+        let facts = self.facts_of(member);
+        let joiner = self.joiner.lock();
         if member.leader_in_contact().is_none() || !member.is_in_group() {
             return Some(match joiner.stage {
                 VoterStage::Removed => VoterProblem::Removed,
                 _ if member.is_in_group() => VoterProblem::NoLeader,
-                _ => VoterProblem::WithoutCluster(
-                    joiner
-                        .obstacle
-                        .as_ref()
-                        .map_or("the node is joining", |it| &it.reason)
-                        .to_owned(),
-                ),
+                _ => VoterProblem::WithoutCluster(match &joiner.obstacle {
+                    Some(obstacle) => obstacle.reason.clone(),
+                    None => "the node is joining".to_owned(),
+                }),
             });
         }
         (member.is_behind() || joiner.lacks_vote(facts)).then_some(VoterProblem::Behind)

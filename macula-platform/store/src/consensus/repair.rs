@@ -79,11 +79,13 @@ impl Consensus {
         if !matches!(&*voter.group.status(), RaftNodeStatus::Damaged(_)) {
             return Err(RebuildError::Sound);
         }
+
         // A linearizable read succeeds only if the other voters have a leader and a quorum.
         let read = self.kv.range("", None, 0, Consistency::Linearizable);
         read.await.map_err(RebuildError::Alone)?;
         let status = self.kv.operator().status(None).await.map_err(RebuildError::Alone)?;
         let group = status.group.ok_or(RebuildError::Unnamed)?;
+
         let counters = voter.group.counters().clone();
         let incarnation =
             macula_core::threads::spawn_blocking(move || counters.next_incarnation()).await;
@@ -93,11 +95,13 @@ impl Consensus {
         until(RESTART_TIMEOUT, || voter.group.member().is_some())
             .await
             .ok_or(RebuildError::Away)?;
+
         if !status.members.voters.iter().any(|member| member.node() == Ok(self.node)) {
             return Ok(());
         }
         let replaced = self.kv.operator().replace(self.node, self.node).await;
         replaced.map_err(RebuildError::Outside)?;
+
         // A member becomes a voter while it is still slightly behind.
         let leader = self.kv.operator().status(None).await.map_err(RebuildError::Outside)?;
         until(CATCH_UP_TIMEOUT, || {
@@ -186,6 +190,7 @@ impl Consensus {
         if !members.voters.contains(&member.id()) {
             return Err(RecoverError::NoVoter);
         }
+
         let mut voters: BTreeMap<MemberId, bool> =
             members.voters.iter().map(|voter| (*voter, false)).collect();
         for _ in 0..PROBES {
@@ -193,16 +198,18 @@ impl Consensus {
             for (voter, responds) in &mut voters {
                 *responds |= status.get(voter).is_some_and(Option::is_some);
             }
-            let (responding, all) =
-                (voters.values().filter(|responds| **responds).count(), voters.len());
+            let responding = voters.values().filter(|responds| **responds).count();
+            let all = voters.len();
             if responding * 2 > all {
                 return Err(RecoverError::Majority { there: responding, all });
             }
         }
+
         // A leader without a majority steps down.
         until(ELECTION_TIMEOUT, || member.leader_in_contact().is_none())
             .await
             .ok_or(RecoverError::HasLeader)?;
+
         let (last_index, last_term) = member.last_entry().unwrap_or_default();
         Ok(Recovery {
             group: member.group(),
@@ -227,6 +234,7 @@ impl Consensus {
     pub async fn recover(&self) -> Result<(), RecoverError> {
         let before = self.recovery().await?;
         let (voter, member) = self.survivor()?;
+
         let counters = voter.group.counters().clone();
         let last = before.last_index + member.state().index_offset();
         let numbers = macula_core::threads::spawn_blocking(move || {
@@ -234,11 +242,13 @@ impl Consensus {
         });
         let (at, incarnation) =
             numbers.await.map_err(|panic| RecoverError::Failed(panic.to_string()))?;
+
         tracing::warn!(
             group = ?before.group, last_index = before.last_index, last_term = before.last_term,
             "started recovery: this voter continues alone, as a new cluster"
         );
         member.recover(at, MemberId::new(self.node, incarnation)).await?;
+
         let leads = async {
             while member.read_index().await.is_err() {
                 tokio::time::sleep(POLL_INTERVAL).await;

@@ -20,9 +20,22 @@ const VOTE: usize = 2;
 /// Reports that are believed, by the nodes that have sent them.
 pub(crate) type BelievedReports<'a> = BTreeMap<NodeId, &'a VoterReport>;
 
-/// Reports of nodes, each with the right of its sender.
+/// Report of a node, with the right that its connection proves.
+#[derive(Debug)]
+pub(crate) struct VoterClaim {
+    pub(crate) right: VotingRight,
+    pub(crate) report: VoterReport,
+}
+
+impl VoterClaim {
+    pub(crate) fn is_proven(&self) -> bool {
+        self.right == VotingRight::Proven
+    }
+}
+
+/// Claims, by the nodes that have made them.
 #[derive(Debug, Default)]
-pub(crate) struct ClusterClaims(pub(crate) BTreeMap<NodeId, (VotingRight, VoterReport)>);
+pub(crate) struct ClusterClaims(pub(crate) BTreeMap<NodeId, VoterClaim>);
 
 impl ClusterClaims {
     /// Returns the reports of the nodes that may vote. `known` are voters that need no proof.
@@ -33,15 +46,18 @@ impl ClusterClaims {
         known: &BTreeSet<NodeId>,
         accepts: impl Fn(&VoterReport) -> bool,
     ) -> BelievedReports<'_> {
-        let is_proven = |node: &NodeId, right| right == VotingRight::Proven || known.contains(node);
-        let proven = self.0.iter().filter(|(node, (right, _))| is_proven(node, *right));
-        let listed: BTreeSet<_> = proven.flat_map(|(_, (_, report))| report.voters()).collect();
-        let believed = self.0.iter().filter(|(node, (right, report))| {
-            is_proven(node, *right)
+        let is_proven =
+            |node: &NodeId, claim: &VoterClaim| claim.is_proven() || known.contains(node);
+        let proven = self.0.iter().filter(|(node, claim)| is_proven(node, claim));
+        let listed: BTreeSet<_> = proven.flat_map(|(_, claim)| claim.report.voters()).collect();
+
+        let believed = self.0.iter().filter(|(node, claim)| {
+            let is_last_resort = listed.is_empty() && claim.right == VotingRight::Unproven;
+            is_proven(node, claim)
                 || listed.contains(node)
-                || (listed.is_empty() && *right == VotingRight::Unproven && accepts(report))
+                || (is_last_resort && accepts(&claim.report))
         });
-        believed.map(|(node, (_, report))| (*node, report)).collect()
+        believed.map(|(node, claim)| (*node, &claim.report)).collect()
     }
 }
 
@@ -109,17 +125,24 @@ impl VoterPoll {
         let best = || reports.values().max_by_key(|report| rank(report, &reports, client));
         let cluster = successor.or(self.used).or_else(|| best()?.status.group);
         reports.retain(|_, report| report.status.group == cluster);
+
         // The founder decides a tie, so that a false voter cannot block a cluster of one voter.
         let weight = |node: &NodeId| VOTE + usize::from(is_member_of(*node, cluster));
+
+        // Nodes without a report count against each voter. Unknown nodes of another cluster do not, and a successor
+        // needs no votes of the cluster that it has replaced.
         let is_rival = |node| self.disputed.get(node).is_some_and(|of| Some(*of) != cluster);
         let silent = self.expected.iter().filter(|node| {
             successor.is_none()
                 && !reports.contains_key(node)
                 && (self.known.contains(node) || !is_rival(*node))
         });
-        let silent: usize = silent.map(weight).sum();
-        let total = reports.keys().map(weight).sum::<usize>()
-            + if self.is_late { silent.min(VOTE) } else { silent };
+        let mut silent_weight: usize = silent.map(weight).sum();
+        if self.is_late {
+            silent_weight = silent_weight.min(VOTE);
+        }
+        let total = reports.keys().map(weight).sum::<usize>() + silent_weight;
+
         let votes = |voter: NodeId| -> usize {
             reports
                 .iter()
@@ -134,14 +157,20 @@ impl VoterPoll {
 
     /// Returns true if the outcome needs no further responses. Only a new client leaves a dispute early.
     pub(super) fn is_decided(&self, client: NodeId) -> bool {
-        self.outcome(client).is_some_and(|(cluster, voters)| {
-            let size = |other| self.disputed.values().filter(|of| *of == other).count();
-            let rivals = self.disputed.values().filter(|other| Some(**other) != cluster);
-            let reports = voters.iter().filter_map(|voter| self.claims.0.get(voter));
-            let count = reports.filter(|(_, report)| report.status.group == cluster).count();
-            self.disputed.is_empty()
-                || (self.used.is_none() && rivals.map(size).all(|size| size < count))
-        })
+        let Some((cluster, voters)) = self.outcome(client) else { return false };
+        if self.disputed.is_empty() {
+            return true;
+        }
+        if self.used.is_some() {
+            return false;
+        }
+
+        // More voters have confirmed the cluster than any rival has announced.
+        let claims = voters.iter().filter_map(|voter| self.claims.0.get(voter));
+        let confirmed = claims.filter(|claim| claim.report.status.group == cluster).count();
+        let announced = |rival| self.disputed.values().filter(|other| *other == rival).count();
+        let mut rivals = self.disputed.values().filter(|other| Some(**other) != cluster);
+        rivals.all(|rival| announced(rival) < confirmed)
     }
 
     /// Returns the cluster of a known voter that has recovered it from its own data, or that has outlasted the used one.

@@ -208,9 +208,12 @@ impl Kv {
         max: usize,
         level: Consistency,
     ) -> Result<KeyPage, Error> {
-        let (from, max) = (from.into(), validate::size(max));
+        let from = from.into();
+        let max = validate::size(max);
         validate::prefix(&from)?;
-        to.as_ref().map_or(Ok(()), validate::prefix)?;
+        if let Some(to) = &to {
+            validate::prefix(to)?;
+        }
         let request = KvRequest::Range { from, to, max, level, group: None };
         expected!(self.read(&request, level).await?, KvResponse::Page(page) => page)
     }
@@ -287,6 +290,8 @@ impl Kv {
         if done.held {
             return Ok(done);
         }
+
+        // The added read tells whether the guard has failed, or one of the caller's conditions.
         let newest = done.found.pop().flatten().map(|item| item.created);
         if newest == Some(token) { Ok(done) } else { Err(Error::Deposed { token, newest }) }
     }
@@ -473,8 +478,8 @@ impl Pages {
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<KeyPage, Error>> {
         Box::pin(
-            stream::try_unfold(self, |mut all| async {
-                Ok(all.next().await?.map(|one| (one, all)))
+            stream::try_unfold(self, |mut pages| async {
+                Ok(pages.next().await?.map(|page| (page, pages)))
             })
             .fuse(),
         )

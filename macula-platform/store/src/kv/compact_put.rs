@@ -50,7 +50,9 @@ impl<'a> CompactPut<'a> {
         let mut out = Vec::with_capacity(HEAD_LEN + key.len() + value.len());
         out.put_u8(MARKER);
         out.put_u128(session);
-        [opened, serial, done_below].into_iter().for_each(|number| out.put_u64(number));
+        out.put_u64(opened);
+        out.put_u64(serial);
+        out.put_u64(done_below);
         out.put_uint(key.len() as u64, 2);
         out.put_slice(key);
         out.put_slice(value);
@@ -59,7 +61,8 @@ impl<'a> CompactPut<'a> {
 
     /// Returns the same put as a transaction, which all releases know.
     pub(super) fn to_request(self) -> KvSessionRequest {
-        let [key, value] = [self.key, self.value].map(Bytes::copy_from_slice);
+        let key = Bytes::copy_from_slice(self.key);
+        let value = Bytes::copy_from_slice(self.value);
         let then = vec![TxnOp::Put { key, value, lease: None }];
         self.header.with(Command::Txn(Txn { then, ..Txn::default() }))
     }

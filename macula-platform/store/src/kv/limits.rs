@@ -3,6 +3,8 @@
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 
+pub use super::entity_keys::{ENTITIES, ENTITY_DELETION, ENTITY_FENCES, ENTITY_STORE, PLACEMENT};
+
 /// Maximum size of a key, in bytes.
 pub const KEY_LEN_MAX: usize = 4 << 10;
 
@@ -32,21 +34,6 @@ pub const DEPARTED_MAX: usize = 16;
 
 /// Key that exists from the beginning of a [restore](super::Kv::restore) until its end.
 pub const RESTORING: &str = "macula/restoring";
-
-/// Prefix of the keys that say which nodes own the shards of entities.
-pub const PLACEMENT: &str = "macula/placement/";
-
-/// Key that names the store of the entities.
-pub const ENTITY_STORE: &str = "macula/placement/store";
-
-/// Prefix of the data of entities in this store.
-pub const ENTITIES: &str = "macula/entities/";
-
-/// Key that never exists. A condition on it marks a transaction that deletes entities, and may use their reserve.
-pub const ENTITY_DELETION: &str = "macula/entities/deletion";
-
-/// Prefix of the keys whose revisions are the epochs of shards.
-pub const ENTITY_FENCES: &str = "macula/entities/fence/";
 
 /// TTL of the lease of a node that is present, in milliseconds, unless its worker has another one.
 pub const PRESENCE_TTL_MS: u64 = 5_000;

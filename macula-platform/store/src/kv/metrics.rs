@@ -41,11 +41,12 @@ pub(super) const fn label(request: &KvRequest) -> &'static str {
 pub(super) fn count_responses(label: &'static str, response: &KvResponse, count: usize) {
     let outcome = match response {
         KvResponse::Batch(responses) => {
-            let is_same = |one: &KvResponse, next: &KvResponse| {
-                !matches!((one, next), (KvResponse::Declined(_), _) | (_, KvResponse::Declined(_)))
-            };
-            for same in responses.chunk_by(is_same) {
-                same.iter().take(1).for_each(|first| count_responses(label, first, same.len()));
+            // Each run of answers is counted at once, and each refusal by itself.
+            let is_answer = |response: &KvResponse| !matches!(response, KvResponse::Declined(_));
+            for run in responses.chunk_by(|one, next| is_answer(one) && is_answer(next)) {
+                if let Some(first) = run.first() {
+                    count_responses(label, first, run.len());
+                }
             }
             return;
         }

@@ -191,9 +191,10 @@ impl StoreServer {
 
     /// Answers a request of this node itself.
     pub(super) async fn respond_local(&self, request: KvRequest) -> KvResponse {
-        let (node, rights) = (self.0.node, self.0.call.own_rights());
-        let caller =
-            rights.map_or_else(|| Caller::unrestricted(node), |rights| Caller::new(node, rights));
+        let caller = match self.0.call.own_rights() {
+            Some(rights) => Caller::new(self.0.node, rights),
+            None => Caller::unrestricted(self.0.node),
+        };
         self.respond(&caller, request).await
     }
 
@@ -228,11 +229,13 @@ impl StoreServer {
     }
 
     async fn respond_counted(&self, caller: &Caller, request: KvRequest) -> KvResponse {
-        let (label, waits) =
-            (metrics::label(&request), matches!(request, KvRequest::Events { .. }));
-        let (began, count) = (timer::now(), batches::count(&request).unwrap_or(1));
+        let label = metrics::label(&request);
+        let waits = matches!(request, KvRequest::Events { .. });
+        let began = timer::now();
+        let count = batches::count(&request).unwrap_or(1);
         let response =
             self.admit_and_handle(caller, request).await.unwrap_or_else(KvResponse::Declined);
+
         metrics::count_responses(label, &response, count);
         if !waits {
             ::metrics::histogram!(metrics::REQUEST_DURATION, "ask" => label)
@@ -255,7 +258,8 @@ impl StoreServer {
         caller: &Caller,
         mut request: KvRequest,
     ) -> Result<KvResponse, KvErrorResponse> {
-        let (from, count) = (caller.node(), batches::count(&request)?);
+        let from = caller.node();
+        let count = batches::count(&request)?;
         if from != self.0.node {
             let mut rates = self.0.rates.lock();
             // More requests than the burst are never admitted at once.
@@ -263,17 +267,9 @@ impl StoreServer {
             let Some(count) = count else { return Ok(KvResponse::Deferred) };
             rates.take(timer::now(), from, count).map_err(rate_limited)?;
         }
-        let member = match &*self.0.slot.status() {
-            RaftNodeStatus::Here(member) => Arc::clone(member),
-            RaftNodeStatus::Away => {
-                let reason =
-                    if self.0.slot.is_retired() { RETIRED } else { "the member is not running" };
-                return Err(KvErrorResponse::Unavailable(reason.to_owned()));
-            }
-            RaftNodeStatus::Damaged(error) => {
-                return Err(KvErrorResponse::Unavailable(error.to_string()));
-            }
-        };
+
+        let member = self.running_member()?;
+
         permissions::check_keys(&member, caller, &request)?;
         if let (Some(Some(requested)), Some(own)) = (request.cluster_mut(), member.group())
             && *requested != own
@@ -285,20 +281,34 @@ impl StoreServer {
         {
             return Err(KvErrorResponse::Unavailable(reason));
         }
+
+        // Watches wait for long, so they have a capacity of their own.
         if let KvRequest::Events { prefix, after, max, wait_ms, wants_progress, .. } = request {
             let capacity = self.0.watches.take(from, 1)?;
             let idle = Duration::from_millis(wait_ms).min(WATCH_MAX);
             let busy = if wants_progress { idle.min(PROGRESS_INTERVAL) } else { idle };
             let wait = EventWait { idle, busy };
             let found = events(&member, &prefix, after, max, wait, &capacity).await;
+
             // The rules may have changed during the wait.
             let votes = || permissions::votes(&member, from);
             permissions::check_read(caller, PartPath::Prefix(&prefix), &votes)
                 .map_err(KvErrorResponse::Forbidden)?;
             return found.map(KvResponse::Events);
         }
+
         let _capacity = self.0.requests.take(from, count)?;
         self.handle(&member, caller, request).await
+    }
+
+    fn running_member(&self) -> Result<KvMember, KvErrorResponse> {
+        let reason = match &*self.0.slot.status() {
+            RaftNodeStatus::Here(member) => return Ok(Arc::clone(member)),
+            RaftNodeStatus::Away if self.0.slot.is_retired() => RETIRED.to_owned(),
+            RaftNodeStatus::Away => "the member is not running".to_owned(),
+            RaftNodeStatus::Damaged(error) => error.to_string(),
+        };
+        Err(KvErrorResponse::Unavailable(reason))
     }
 
     async fn handle(
@@ -394,6 +404,8 @@ pub(super) async fn read<T>(
         }
         Consistency::Linearizable => {}
     }
+
+    // Without a valid leader lease, a read of that level is confirmed by a quorum too.
     member.read_index().await?;
     Ok(query())
 }
@@ -423,12 +435,14 @@ async fn events(
 ) -> Result<Events, KvErrorResponse> {
     let max = usize::try_from(max).unwrap_or(PAGE_MAX).clamp(1, PAGE_MAX);
     let began = timer::now();
-    let (mut applied, mut upto) = (member.applied(), after);
+    let mut applied = member.applied();
+    let mut upto = after;
     loop {
         applied.borrow_and_update();
         if !member.is_in_group() || !member.is_healthy() {
             return Err(KvErrorResponse::NotLeader(member.leader().map(Into::into)));
         }
+
         let found = {
             let state = member.state();
             // A client may know more than this member has yet.
@@ -441,11 +455,14 @@ async fn events(
             }
             upto = found.upto;
         }
+
         let now = timer::now();
-        let until = began + if upto > after { wait.busy } else { wait.idle };
+        let have_other_keys_changed = upto > after;
+        let until = began + if have_other_keys_changed { wait.busy } else { wait.idle };
         if now >= until || capacity.must_yield() {
             return Ok(Events { events: Vec::new(), upto, has_more: false });
         }
+
         let pause = until.min(now + CONTACT_CHECK_INTERVAL).saturating_duration_since(now);
         if let Ok(Err(_gone)) = tokio::time::timeout(pause, applied.changed()).await {
             return Err(KvErrorResponse::Unavailable("the member has stopped".to_owned()));
@@ -496,7 +513,9 @@ impl RequestHandler for StoreServer {
                 let reason = "membership changes have a service of their own".to_owned();
                 return encode_response(&KvResponse::Declined(KvErrorResponse::incomplete(reason)));
             }
+
             let response = service.respond(&caller, request).await;
+
             let declined = match service.reserve(caller.node(), len_of(&response)) {
                 Ok(_capacity) => return encode_response(&response),
                 // The command is applied, and a retry returns its result.

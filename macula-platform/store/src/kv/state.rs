@@ -1,4 +1,13 @@
 //! Replicated state: keys, events, leases and sessions.
+//!
+//! # Invariants
+//!
+//! - The state follows from the log alone, so a command has the same result at all voters, of all releases.
+//! - Each command has a position of its own, which is the revision of its changes, or the id of the lease that it grants.
+//! - A command is checked before its first change, so a refused one changes no key and no lease.
+//! - `events` has all changes after the revision `compacted`, in order.
+//! - A lease lists exactly the keys that name it.
+//! - `len` and `events_len` are the sums of the sizes in `items` and in `events`.
 
 mod applying;
 mod item;
@@ -142,9 +151,12 @@ pub struct KeyPage {
 impl KeyPage {
     /// Returns the key at which the next page begins; `None` after the last page.
     pub(super) fn next_key(&self) -> Option<Bytes> {
+        if !self.has_more {
+            return None;
+        }
         // The next possible key after the last one is that key with a zero byte.
-        let last = self.items.last().filter(|_| self.has_more);
-        last.map(|(key, _)| Bytes::from([key.as_ref(), &[0]].concat()))
+        let (last, _) = self.items.last()?;
+        Some(Bytes::from([last.as_ref(), &[0]].concat()))
     }
 }
 
@@ -221,13 +233,13 @@ impl State {
     #[must_use]
     pub fn range(&self, from: &Bytes, to: Option<&Bytes>, max: usize) -> KeyPage {
         let max = max.min(PAGE_MAX);
-        let (mut items, mut len, mut has_more) = (Vec::new(), 0, false);
-        for item in self
-            .items
-            .iter_from(from)
-            .take_while(|item| to.is_none_or(|to| item.key() < to.as_ref()))
-        {
+        let mut items = Vec::new();
+        let mut len = 0;
+        let mut has_more = false;
+        let is_in_range = |item: &StoredItem| to.is_none_or(|to| item.key() < to.as_ref());
+        for item in self.items.iter_from(from).take_while(is_in_range) {
             len += item.len();
+            // The first item is returned at any size, so that a reader always advances.
             if items.len() >= max || (len > PAGE_LEN_MAX && !items.is_empty()) {
                 has_more = true;
                 break;
@@ -253,14 +265,22 @@ impl State {
         let knows_all = self.compacted == self.origin;
         let revision = if revision == 0 && knows_all { self.origin } else { revision };
         self.check_revision(revision)?;
+
+        // A revision in a skipped range belongs to changes that this state has lost.
         let is_lost = |(from, to): &&(Revision, Revision)| *from < revision && revision < *to;
         if let Some((_, oldest)) =
             self.skipped.iter().rev().take_while(|(_, to)| revision < *to).find(is_lost)
         {
-            let (oldest, newest) = (*oldest, self.revision);
-            return Err(KvRejection::NoRevision { revision, oldest, newest });
+            return Err(KvRejection::NoRevision {
+                revision,
+                oldest: *oldest,
+                newest: self.revision,
+            });
         }
-        let (mut found, mut len, mut upto) = (Vec::new(), 0, revision);
+
+        let mut found = Vec::new();
+        let mut len = 0;
+        let mut upto = revision;
         for (seen, event) in self.stored_events_after(revision).enumerate() {
             let is_full = found.len() >= max || len >= PAGE_LEN_MAX || seen >= EVENTS_SCAN_MAX;
             if is_full && event.revision() != upto {
@@ -277,6 +297,7 @@ impl State {
 
     /// Returns the events after a revision. Each watch asks after each entry, so the search begins at the newest events.
     fn stored_events_after(&self, revision: Revision) -> impl Iterator<Item = &StoredItem> {
+        // No event compares as equal, so the binary search ends behind all events of `revision`.
         let order = |event: &StoredItem| event.revision().cmp(&revision).then(Ordering::Less);
         let mut newest = self.events.iter().rev().take(NEWEST_EVENTS);
         let first = match newest.position(|event| order(event).is_lt()) {
@@ -288,9 +309,12 @@ impl State {
 
     /// Checks that a revision is neither compacted nor in the future.
     fn check_revision(&self, revision: Revision) -> Result<(), KvRejection> {
-        let (oldest, newest) = (self.compacted, self.revision);
-        let is_known = (oldest..=newest).contains(&revision);
-        is_known.then_some(()).ok_or(KvRejection::NoRevision { revision, oldest, newest })
+        let oldest = self.compacted;
+        let newest = self.revision;
+        if !(oldest..=newest).contains(&revision) {
+            return Err(KvRejection::NoRevision { revision, oldest, newest });
+        }
+        Ok(())
     }
 
     /// Returns the size of the stored events, in bytes.

@@ -53,7 +53,7 @@ pub(super) fn claim(op: &TxnOp, current_lease: Option<LeaseId>) -> Result<(), Kv
     let is_allowed = match op {
         TxnOp::Get(_) => true,
         TxnOp::Put { lease, .. } => {
-            lease.is_some() && current_lease.is_none_or(|on| *lease == Some(on))
+            lease.is_some() && current_lease.is_none_or(|current| *lease == Some(current))
         }
         TxnOp::Delete(_) => false,
     };
@@ -67,14 +67,14 @@ pub(super) fn ttl(ttl_ms: u64) -> Result<(), KvRejection> {
     if LEASE_TTL_MS.contains(&ttl_ms) {
         return Ok(());
     }
-    let (min, max) = (*LEASE_TTL_MS.start(), *LEASE_TTL_MS.end());
-    Err(KvRejection::NoTtl { ttl_ms, min, max })
+    Err(KvRejection::NoTtl { ttl_ms, min: *LEASE_TTL_MS.start(), max: *LEASE_TTL_MS.end() })
 }
 
 pub(super) fn txn(txn: &Txn) -> Result<(), KvRejection> {
     let Txn { conditions, then, otherwise } = txn;
     check_count("conditions", conditions.len(), OPS_MAX)?;
     check_count("operations", then.len() + otherwise.len(), OPS_MAX)?;
+
     let mut len = 0;
     for condition in conditions {
         key(&condition.key)?;
@@ -93,6 +93,7 @@ pub(super) fn txn(txn: &Txn) -> Result<(), KvRejection> {
             len += value.len();
         }
     }
+
     check_len("transaction", len, TXN_LEN_MAX)
 }
 

@@ -73,7 +73,7 @@ pub(super) fn most_advanced(statuses: &[ClusterMemberStatus]) -> Option<&Cluster
     statuses.iter().max_by_key(|status| (status.term, status.applied))
 }
 
-/// Returns a message if `there` of `all` voters are no majority.
+/// Returns a message if `responding` of `all` voters are no majority.
 pub(super) fn no_majority(responding: usize, all: usize) -> Option<String> {
     let needed = all / 2 + 1;
     (responding < needed).then(|| {

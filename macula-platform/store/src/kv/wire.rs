@@ -225,8 +225,9 @@ impl Apply {
 
     /// Encodes the command as the log has it, if it may be part of a batch.
     pub(super) fn encode_for_batch(&self) -> Option<Bytes> {
+        // The length is checked last, because it takes a pass over the command.
         let fits = fits_batch(&self.command, 0) && body_len(self).ok()? <= BATCH_COMMAND_LEN_MAX;
-        fits.then(|| write(self).ok())?
+        if fits { write(self).ok() } else { None }
     }
 }
 

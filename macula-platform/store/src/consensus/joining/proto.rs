@@ -13,8 +13,11 @@ use super::super::plan::VoterPlan;
 use super::decision::{ClusterSurvey, JoinObstacle, JoinStep};
 use crate::kv::command::Revision;
 
-/// Delays between two surveys with the same result: the first one, and the longest.
-const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// Delay after a survey with a new result.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Maximum delay between two surveys with the same result.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Interval at which a voter checks that it is still in its cluster.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -114,6 +117,13 @@ pub(in crate::consensus) enum Output {
 }
 
 /// State machine of a voter's way into its cluster. It outlasts restarts of the member.
+///
+/// # Invariants
+///
+/// - At most one output is under way, and each round begins with `Observe`.
+/// - A member that has had its place asks for a vote again only if the cluster has the key of its orderly stop, or lists an
+///   earlier member of its node.
+/// - No output begins once the node departs.
 #[derive(Debug)]
 pub(in crate::consensus) struct Joiner {
     pub(in crate::consensus) plan: VoterPlan,
@@ -124,13 +134,21 @@ pub(in crate::consensus) struct Joiner {
     phase: JoinPhase,
     /// Number of surveys with the same result.
     repeats: u32,
+    /// Number of checks in a row that have found the key of this node's last orderly stop.
     checks_with_key: u32,
 }
 
 impl Joiner {
     pub(in crate::consensus) const fn new(plan: VoterPlan) -> Self {
-        let (stage, intent, phase) = (VoterStage::New, NodeIntent::Running, JoinPhase::Idle(None));
-        Self { plan, stage, obstacle: None, intent, phase, repeats: 0, checks_with_key: 0 }
+        Self {
+            plan,
+            stage: VoterStage::New,
+            obstacle: None,
+            intent: NodeIntent::Running,
+            phase: JoinPhase::Idle(None),
+            repeats: 0,
+            checks_with_key: 0,
+        }
     }
 
     /// Sets the plan of the node. A departure is final.
@@ -158,6 +176,7 @@ impl Joiner {
         if !self.plan.is_configured && (member.is_empty || self.stage == VoterStage::Removed) {
             return self.begin(Output::Retire);
         }
+
         if self.stage == VoterStage::New && member.is_full_voter {
             self.stage = VoterStage::Placed;
         }
@@ -165,10 +184,14 @@ impl Joiner {
             self.checks_with_key = 0;
             return self.begin(Output::Survey);
         }
-        (self.stage, self.obstacle, self.repeats) = (VoterStage::Placed, None, 0);
+
+        self.stage = VoterStage::Placed;
+        self.obstacle = None;
+        self.repeats = 0;
+
         self.checks_with_key =
-            member.departure.map_or(0, |_| self.checks_with_key.saturating_add(1));
-        let returned = member.departure.filter(|_| self.checks_with_key >= RETURNED_AFTER);
+            if member.departure.is_some() { self.checks_with_key.saturating_add(1) } else { 0 };
+        let returned = if self.checks_with_key >= RETURNED_AFTER { member.departure } else { None };
         let hands_over = self.intent == NodeIntent::Drained;
         self.begin(Output::Maintain { hands_over, returned });
     }
@@ -180,6 +203,7 @@ impl Joiner {
             (VoterStage::Removed, JoinStep::Stay | JoinStep::Wait(_)) => VoterStage::Placed,
             (stage, _) => stage,
         };
+
         match step {
             JoinStep::Stay => self.retry(now, None),
             JoinStep::Wait(reason) => self.retry(now, Some(reason)),
@@ -193,7 +217,8 @@ impl Joiner {
             self.stage = VoterStage::Returning;
             self.begin(Output::Join { leader, replaces: false });
         } else if is_removed {
-            if std::mem::replace(&mut self.stage, VoterStage::Removed) != VoterStage::Removed {
+            if self.stage != VoterStage::Removed {
+                self.stage = VoterStage::Removed;
                 tracing::warn!(
                     "this voter was removed from its cluster: stop the node, or restart it with `consensus.role = \"client\"`, or run `macula raft add-voter NODE` on a voter"
                 );
@@ -221,7 +246,9 @@ impl Joiner {
         {
             tracing::warn!(why = reason, remedy, "this voter is in no cluster yet, retrying");
         }
-        self.phase = JoinPhase::Idle(Some(now + exponential_delay(RETRY.0, RETRY.1, self.repeats)));
+
+        let delay = exponential_delay(RETRY_DELAY, RETRY_DELAY_MAX, self.repeats);
+        self.phase = JoinPhase::Idle(Some(now + delay));
     }
 }
 

@@ -5,7 +5,7 @@ use macula_platform_raft::ClusterMembers;
 use macula_platform_raft::types::MemberId;
 use macula_platform_storage::harness::node;
 
-use super::VoterPoll;
+use super::{VoterClaim, VoterPoll};
 use crate::kv::ClusterMemberStatus;
 use crate::kv::wire::VoterReport;
 
@@ -46,7 +46,7 @@ impl VoterPoll {
         for number in nodes {
             let report =
                 report(member(*number), Some(member(founder)), voters.iter().copied().map(member));
-            self.claims.0.insert(node(*number), (right, report));
+            self.claims.0.insert(node(*number), VoterClaim { right, report });
         }
         self
     }

@@ -68,20 +68,21 @@ impl KvAttempt<'_> {
         let forward =
             via.map(|_| KvRequest::Forward { to: to.into(), request: Box::new(request.clone()) });
         let sent = forward.as_ref().unwrap_or(request);
-        if let Some(local) = local.as_ref().filter(|_| receiver == *node && !request.is_admin()) {
+
+        if let Some(local) = local
+            && receiver == *node
+            && !request.is_admin()
+        {
             let timeout = left.min(timeout + transfer_time(body_len(sent).unwrap_or(0)));
-            return match tokio::time::timeout(timeout, Box::pin(local.respond_local(sent.clone())))
-                .await
-            {
+            let responding = Box::pin(local.respond_local(sent.clone()));
+            return match tokio::time::timeout(timeout, responding).await {
                 Ok(response) => classify_response(response, cluster),
                 Err(_elapsed) => KvAttemptResult::late(),
             };
         }
-        classify_result(
-            wire::exchange(client, receiver, sent, timeout, left).await,
-            request,
-            cluster,
-        )
+
+        let result = wire::exchange(client, receiver, sent, timeout, left).await;
+        classify_result(result, request, cluster)
     }
 }
 
@@ -137,6 +138,7 @@ pub(super) fn classify_response(
         KvResponse::Deferred => return KvAttemptResult::Repeat,
         response => return KvAttemptResult::Answered(response),
     };
+
     let retry = |reason, leader: Option<RawNodeId>, may_have_run, wait| {
         let hint = leader.and_then(|leader| leader.node().ok());
         KvAttemptResult::Retry { reason, hint, may_have_run, wait }

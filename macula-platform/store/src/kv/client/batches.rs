@@ -35,7 +35,12 @@ const BATCH_LEN_MAX: usize = 60 << 10;
 
 /// Queues of a client.
 #[derive(Debug)]
-pub(super) struct BatchQueues([Arc<BatchQueue>; 4]);
+pub(super) struct BatchQueues {
+    writes: Arc<BatchQueue>,
+    linearizable_reads: Arc<BatchQueue>,
+    lease_reads: Arc<BatchQueue>,
+    stale_reads: Arc<BatchQueue>,
+}
 
 /// Queue of the reads with one consistency, or of the writes.
 #[derive(Debug)]
@@ -89,22 +94,31 @@ impl Drop for InFlightRequest {
 
 impl BatchQueues {
     pub(super) fn new(router: &Arc<VoterRouter>) -> Self {
-        let levels = [
-            None,
-            Some(Consistency::Linearizable),
-            Some(Consistency::Lease),
-            Some(Consistency::Stale),
-        ];
-        Self(levels.map(|level| {
-            let (runtime, state, ended) =
-                (Handle::try_current().ok(), Mutex::default(), Notify::new());
-            Arc::new(BatchQueue { router: Arc::clone(router), level, runtime, state, ended })
-        }))
+        let queue = |level| {
+            Arc::new(BatchQueue {
+                router: Arc::clone(router),
+                level,
+                runtime: Handle::try_current().ok(),
+                state: Mutex::default(),
+                ended: Notify::new(),
+            })
+        };
+        Self {
+            writes: queue(None),
+            linearizable_reads: queue(Some(Consistency::Linearizable)),
+            lease_reads: queue(Some(Consistency::Lease)),
+            stale_reads: queue(Some(Consistency::Stale)),
+        }
     }
 
     /// Returns the queue of the reads with a consistency, or of the writes.
     pub(super) fn of(&self, level: Option<Consistency>) -> &Arc<BatchQueue> {
-        self.0.iter().find(|queue| queue.level == level).unwrap_or(&self.0[0])
+        match level {
+            None => &self.writes,
+            Some(Consistency::Linearizable) => &self.linearizable_reads,
+            Some(Consistency::Lease) => &self.lease_reads,
+            Some(Consistency::Stale) => &self.stale_reads,
+        }
     }
 }
 
@@ -149,14 +163,18 @@ impl BatchQueue {
         until: Instant,
         used: Option<MemberId>,
     ) -> Result<Answered, Error> {
+        // While this guard exists, later requests wait for a batch.
         let alone = self.begin_alone();
-        let first = match alone.is_none().then(|| self.enqueue(request, until, used)).flatten() {
-            Some(queued) => {
-                queued.await.map_err(|_closed| Error::Unknown("the node has stopped".to_owned()))?
-            }
-            None => None,
+        let first = if alone.is_none()
+            && let Some(queued) = self.enqueue(request, until, used)
+        {
+            queued.await.map_err(|_closed| Error::Unknown("the node has stopped".to_owned()))?
+        } else {
+            None
         };
-        let (router, target) = (&self.router, KvRequestTarget::of(self.level));
+
+        let router = &self.router;
+        let target = KvRequestTarget::of(self.level);
         // The future of each request is allocated and copied, so the other cases are boxed.
         let rest: BoxFuture<'_, _> = match first.map(|(batch, result)| (batch.route, result)) {
             Some((route, KvAttemptResult::Answered(reply))) => {
@@ -175,10 +193,11 @@ impl BatchQueue {
     /// Returns a guard for a request that is sent alone, if no other one is in flight.
     fn begin_alone(self: &Arc<Self>) -> Option<InFlightRequest> {
         let mut state = self.state.lock();
-        let is_idle = state.in_flight == 0 && state.waiting.is_empty();
-        state.in_flight += usize::from(is_idle);
-        drop(state);
-        is_idle.then(|| InFlightRequest(Arc::clone(self)))
+        if state.in_flight > 0 || !state.waiting.is_empty() {
+            return None;
+        }
+        state.in_flight += 1;
+        Some(InFlightRequest(Arc::clone(self)))
     }
 
     /// Adds a request to the next batch, unless it has to leave alone.
@@ -192,13 +211,20 @@ impl BatchQueue {
         let is_local_read = self.level.is_some()
             && voters.parts.local.is_some()
             && voters.next_known(KvRequestTarget::of(self.level)) == Some(voters.parts.node);
-        let cluster = used.or_else(|| voters.used_cluster()).filter(|_| !is_local_read)?;
-        let (item, (respond, response)) = (request.item()?, oneshot::channel());
+        let cluster = used.or_else(|| voters.used_cluster())?;
+        if is_local_read {
+            return None;
+        }
+
+        let item = request.item()?;
+        let (respond, response) = oneshot::channel();
         let is_first = {
             let mut state = self.state.lock();
             state.waiting.push_back(WaitingRequest { cluster, item, until, respond });
             state.waiting.len() == 1
         };
+
+        // A flush takes all waiting requests, so only the first one has to start a task.
         if is_first {
             let queued = QueuedRequests(Some(Arc::clone(self)));
             self.runtime
@@ -221,22 +247,25 @@ impl BatchQueue {
 
     /// Sends all waiting requests. `callers` is the runtime of the first one.
     fn flush(self: &Arc<Self>, callers: &Handle) {
-        let (route, now) = (self.router.batch_route(KvRequestTarget::of(self.level)), timer::now());
+        let route = self.router.batch_route(KvRequestTarget::of(self.level));
+        let now = timer::now();
         let Some(route) = route else { return self.release() };
-        let (mut state, mut batches, mut len) = (self.state.lock(), Vec::<Vec<_>>::new(), 0);
+
+        let mut state = self.state.lock();
+        let mut batches = Vec::<Vec<_>>::new();
+        let mut len = 0;
         let count = state.waiting.len().min(BATCH_COUNT_MAX);
         for request in state.waiting.drain(..) {
-            if route.cluster != Some(request.cluster)
-                || request.until <= now
-                || request.respond.is_closed()
-            {
+            let is_awaited = request.until > now && !request.respond.is_closed();
+            if route.cluster != Some(request.cluster) || !is_awaited {
                 drop(request.respond.send(None));
                 continue;
             }
+
             len += request.item.len();
-            if len > BATCH_LEN_MAX
-                || batches.last().is_none_or(|last| last.len() == BATCH_COUNT_MAX)
-            {
+            let needs_new_batch = len > BATCH_LEN_MAX
+                || batches.last().is_none_or(|last| last.len() == BATCH_COUNT_MAX);
+            if needs_new_batch {
                 batches.push(Vec::with_capacity(count));
                 len = request.item.len();
             }
@@ -246,6 +275,7 @@ impl BatchQueue {
         }
         state.in_flight += batches.len();
         drop(state);
+
         for requests in batches {
             let in_flight = InFlightRequest(Arc::clone(self));
             tokio::spawn(wake_batch::collecting(exchange(
@@ -268,6 +298,8 @@ impl BatchQueue {
         if let Some(level) = self.level {
             return KvRequest::Reads { keys: items, level, group: route.cluster };
         }
+
+        // A voter without the feature cannot read compact puts, so they become transactions.
         if !self.router.voters.can_use(Feature::KvSharedEntries, route.to) {
             for item in &mut items {
                 if let Some(Ok(txn)) =
@@ -298,7 +330,9 @@ impl QueuedRequests {
 
 impl Drop for QueuedRequests {
     fn drop(&mut self) {
-        self.0.iter().for_each(|queue| queue.release());
+        if let Some(queue) = &self.0 {
+            queue.release();
+        }
     }
 }
 
@@ -309,13 +343,17 @@ async fn exchange(
     requests: Vec<WaitingRequest>,
     runtime: Handle,
 ) {
-    let (queue, count) = (Arc::clone(&in_flight.0), requests.len());
+    let queue = Arc::clone(&in_flight.0);
+    let count = requests.len();
     let (items, mut callers): (Vec<_>, Vec<_>) = requests
         .into_iter()
         .map(|request| (request.item, Some((request.until, request.respond))))
         .unzip();
-    let (request, (on_drop, taken)) = (queue.request(route, items), oneshot::channel());
+    let request = queue.request(route, items);
+    let (on_drop, taken) = oneshot::channel();
     let batch = Arc::new(SentBatch { route, _on_drop: on_drop });
+
+    // The callers have no timers. Each is answered at its own deadline, and the attempt goes on for the others.
     let mut sending =
         pin!(queue.router.send_batch(&request, KvRequestTarget::of(queue.level), route));
     let result = loop {
@@ -331,6 +369,7 @@ async fn exchange(
             drop(respond.send(Some((Arc::clone(&batch), KvAttemptResult::late()))));
         }
     };
+
     let results = match result {
         KvAttemptResult::Answered(KvResponse::Batch(responses)) if responses.len() == count => {
             responses
@@ -341,6 +380,7 @@ async fn exchange(
         KvAttemptResult::Answered(_unexpected) => vec![KvAttemptResult::Repeat; count],
         failed => vec![failed; count],
     };
+
     // Several callers count as in flight until they have run, so that their next requests share a batch again.
     let in_flight = (count > 1).then_some(in_flight);
     for (caller, result) in callers.into_iter().zip(results) {
@@ -352,6 +392,7 @@ async fn exchange(
         // The caller may have been cancelled.
         wake_batch::defer(&runtime, move || drop(respond.send(attempt)));
     }
+
     drop(batch);
     if in_flight.is_some() {
         drop(tokio::time::timeout(WAIT_MAX, taken).await);

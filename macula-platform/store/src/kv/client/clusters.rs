@@ -20,7 +20,7 @@ use macula_platform_raft::types::MemberId;
 use tokio::time::{sleep, timeout};
 
 use super::discovery::{PROBE_TIMEOUT, STATUS_TIMEOUT, VoterDirectory};
-use crate::kv::claims::{VoterPoll, is_member_of};
+use crate::kv::claims::{VoterClaim, VoterPoll, is_member_of};
 use crate::kv::voters::{NAME, NoVoter, VOTERS_MAX, WAITING, announced_cluster};
 use crate::kv::wire::VoterReport;
 
@@ -46,6 +46,7 @@ impl VoterDirectory {
                 {
                     return first;
                 }
+
                 match self.parts.directory.find(NAME, found.len() + 1).await {
                     Ok(more) if more.len() > found.len() => found = more,
                     Ok(_) | Err(_) => return std::future::pending().await,
@@ -60,14 +61,21 @@ impl VoterDirectory {
     async fn if_confirmed(&self, first: AnnouncedProvider) -> Option<AnnouncedProvider> {
         let time_to_confirm = sleep(CONFIRM_TIMEOUT);
         let claim = self.claim_of(first.node, CONFIRM_TIMEOUT).await;
-        let (_, report) = claim.filter(|(right, _)| *right == VotingRight::Proven)?;
+        let report = claim.filter(VoterClaim::is_proven)?.report;
+
         let others = report.voters().filter(|voter| *voter != first.node);
         let claims = others.map(|other| self.claim_of(other, CONFIRM_TIMEOUT));
         let claims = FuturesUnordered::from_iter(claims).filter_map(ready);
-        let (cluster, node) = (report.status.group, first.node);
-        if !claims.any(|(_, it)| ready(it.status.group == cluster && it.lists(node))).await {
+        let cluster = report.status.group;
+        let node = first.node;
+        let confirms = |report: VoterReport| report.status.group == cluster && report.lists(node);
+        let is_confirmed = claims.any(|claim| ready(confirms(claim.report))).await;
+        if !is_confirmed {
+            if !is_member_of(node, cluster) {
+                return None;
+            }
             // A node can found a cluster alone. The search may find a larger one meanwhile.
-            is_member_of(node, cluster).then_some(time_to_confirm)?.await;
+            time_to_confirm.await;
         }
         Some(first)
     }
@@ -75,15 +83,18 @@ impl VoterDirectory {
     /// Returns the announced nodes that are voters of the client's cluster, and records them. Asks the nodes only if there
     /// are new ones. Without a majority of responses, returns the voters that were confirmed before.
     pub(super) async fn select(&self, all: &[AnnouncedProvider]) -> Result<Vec<NodeId>, NoVoter> {
-        let (used, current, known) = (self.used_cluster(), self.cluster(), self.confirmed_before());
+        let used = self.used_cluster();
+        let current = self.cluster();
+        let known = self.confirmed_before();
         let mut nodes: BTreeMap<_, _> =
             all.iter().map(|voter| (voter.node, announced_cluster(voter))).collect();
         let other = nodes.values().find_map(|cluster| *cluster);
+
         // A known voter in another cluster may have recovered the used one.
         let is_client = self.own_cluster().is_none();
-        nodes.retain(|node, of| {
-            let is_used = used.is_none() || of.or(used) == used;
-            self.may_use(*of) && (is_used || (is_client && known.contains(node)))
+        nodes.retain(|node, announced| {
+            let is_used = used.is_none() || may_be_in(*announced, used);
+            self.may_use(*announced) && (is_used || (is_client && known.contains(node)))
         });
         if nodes.is_empty() {
             return match (other, used) {
@@ -93,20 +104,31 @@ impl VoterDirectory {
                 _ => Ok(Vec::from_iter(known)),
             };
         }
-        if nodes.iter().all(|(node, of)| known.contains(node) && of.or(current) == current) {
+
+        let is_unchanged = nodes
+            .iter()
+            .all(|(node, announced)| known.contains(node) && may_be_in(*announced, current));
+        if is_unchanged {
             self.set_found(current, known);
             return Ok(nodes.into_keys().collect());
         }
+
         let clusters: BTreeSet<_> = nodes.values().flatten().copied().chain(used).collect();
         let is_disputed = clusters.len() > 1;
-        let expected = nodes.keys().chain(known.iter().filter(|_| is_disputed)).copied().collect();
-        let is_used_announced = nodes.values().any(|of| of.or(used) == used);
-        let disputed = nodes
-            .iter()
-            .filter_map(|(node, of)| Some((*node, of.filter(|_| is_disputed)?)))
-            .collect();
-        let mut poll =
-            VoterPoll { used, is_used_announced, disputed, known, expected, ..<_>::default() };
+        let mut poll = VoterPoll {
+            used,
+            is_used_announced: nodes.values().any(|announced| may_be_in(*announced, used)),
+            known,
+            expected: nodes.keys().copied().collect(),
+            ..VoterPoll::default()
+        };
+        if is_disputed {
+            // In a dispute the known voters are asked too, even if they are not announced.
+            poll.expected.extend(&poll.known);
+            poll.disputed =
+                nodes.iter().filter_map(|(node, announced)| Some((*node, (*announced)?))).collect();
+        }
+
         let Some((cluster, confirmed)) = self.run_poll(&mut poll).await else {
             if !poll.known.is_empty() {
                 return Ok(Vec::from_iter(poll.known));
@@ -115,13 +137,14 @@ impl VoterDirectory {
             if is_disputed || nodes.is_empty() || !poll.claims.0.is_empty() {
                 return Err(NoVoter::Unconfirmed(all.len()));
             }
-            // The request fails with the reason: for example, access is denied.
+            // No node has responded. The request is sent anyway, so that it fails with the reason, such as a denial.
             self.set_found(clusters.first().copied(), poll.known);
             return Ok(nodes.into_keys().collect());
         };
+
         self.record_choice(used, cluster, all);
         self.set_found(cluster, confirmed.clone());
-        nodes.retain(|node, of| confirmed.contains(node) && of.or(cluster) == cluster);
+        nodes.retain(|node, announced| confirmed.contains(node) && may_be_in(*announced, cluster));
         // Without any, all announced voters were replaced just now.
         Ok(if nodes.is_empty() { Vec::from_iter(confirmed) } else { nodes.into_keys().collect() })
     }
@@ -131,20 +154,30 @@ impl VoterDirectory {
         let query = |node: NodeId| async move { (node, self.claim_of(node, STATUS_TIMEOUT).await) };
         let asked = poll.expected.clone();
         let mut responses: FuturesUnordered<_> = asked.iter().copied().map(query).collect();
-        let (own, mut late) = (self.parts.node, std::pin::pin!(sleep(PROBE_TIMEOUT)));
+        let own = self.parts.node;
+        let mut late = std::pin::pin!(sleep(PROBE_TIMEOUT));
+
         while !responses.is_empty() && !poll.is_decided(own) {
             tokio::select! {
                 biased;
                 Some((node, claim)) = responses.next() => {
                     // A known voter keeps its vote. Otherwise a false voter wins while the others are unreachable.
-                    poll.expected.retain(|other| *other != node || poll.known.contains(other));
-                    let claim = claim.filter(|(_, report)| self.may_use(report.status.group));
-                    poll.claims.0.extend(claim.map(|claim| (node, claim)));
+                    if !poll.known.contains(&node) {
+                        poll.expected.remove(&node);
+                    }
+                    if let Some(claim) = claim
+                        && self.may_use(claim.report.status.group)
+                    {
+                        poll.claims.0.insert(node, claim);
+                    }
                 }
                 () = &mut late, if !poll.is_late => poll.is_late = true,
             }
         }
+
         poll.is_late = true;
+
+        // An operator can add voters without a role. They are believed only if no voter with a proven right is in sight.
         let is_unproven = |node: &NodeId| self.is_unproven(*node);
         if poll.outcome(own).is_none() && asked.iter().any(is_unproven) {
             poll.expected.extend(&poll.known);
@@ -158,8 +191,10 @@ impl VoterDirectory {
     async fn finds_waiting_voter(&self) -> bool {
         let found = timeout(CONFIRM_TIMEOUT, self.parts.directory.find(WAITING, VOTERS_MAX)).await;
         let Ok(Ok(found)) = found else { return false };
-        let claims = join_all(found.iter().map(|it| self.claim_of(it.node, CONFIRM_TIMEOUT))).await;
-        claims.iter().flatten().any(|(right, _)| *right == VotingRight::Proven)
+        let claims =
+            join_all(found.iter().map(|waiting| self.claim_of(waiting.node, CONFIRM_TIMEOUT)))
+                .await;
+        claims.iter().flatten().any(VoterClaim::is_proven)
     }
 
     fn is_unproven(&self, node: NodeId) -> bool {
@@ -167,12 +202,14 @@ impl VoterDirectory {
     }
 
     /// Asks a node for its status. Its connection proves its right.
-    async fn claim_of(
-        &self,
-        node: NodeId,
-        timeout: Duration,
-    ) -> Option<(VotingRight, VoterReport)> {
+    async fn claim_of(&self, node: NodeId, timeout: Duration) -> Option<VoterClaim> {
         let report = VoterReport::legacy(self.status_of(node, timeout).await?);
-        Some((self.parts.call.voting_right_of(node).unwrap_or(VotingRight::Unproven), report))
+        let right = self.parts.call.voting_right_of(node).unwrap_or(VotingRight::Unproven);
+        Some(VoterClaim { right, report })
     }
+}
+
+/// Returns true unless a node announces another cluster than this one. An announcement may name none.
+fn may_be_in(announced: Option<MemberId>, cluster: Option<MemberId>) -> bool {
+    announced.is_none() || announced == cluster
 }

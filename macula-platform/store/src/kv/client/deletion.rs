@@ -10,8 +10,9 @@ use macula_core::network::PartPath;
 use super::Kv;
 use super::error::Error;
 use super::operator::ClusterAdmin;
-use crate::kv::command::{Compare, KvRejection, Txn, TxnCondition, TxnOp};
-use crate::kv::limits::{ENTITIES, ENTITY_DELETION, ENTITY_STORE, OPS_MAX};
+use crate::kv::command::{KvRejection, Txn, TxnCondition, TxnOp};
+use crate::kv::entity_keys::{self, ENTITIES, ENTITY_DELETION, ENTITY_STORE};
+use crate::kv::limits::OPS_MAX;
 use crate::kv::reserved_keys::{KeyUsers, row_of};
 use crate::kv::state::after_prefix;
 use crate::kv::validate::size;
@@ -19,12 +20,6 @@ use crate::kv::wire::Consistency;
 
 /// Selection of the keys that are deleted.
 type KeySelection<'a> = &'a (dyn Fn(&[u8]) -> bool + Sync);
-
-/// Value of [`ENTITY_STORE`], as far as a deletion needs it.
-#[derive(serde::Deserialize)]
-struct EntityStoreName {
-    name: String,
-}
 
 impl ClusterAdmin {
     /// Deletes keys as [`Kv::delete_prefix`] does. A [forced](Self::force) deletion includes entities and their placement.
@@ -58,12 +53,12 @@ impl Kv {
             let path = PartPath::Prefix(&prefix);
             let deletes_rows =
                 path.meets(ENTITIES) && (is_forced || self.check_unused_rows(&prefix).await?);
-            let mark = TxnCondition { key: ENTITY_DELETION.into(), holds: Compare::Absent };
-            let guard = Vec::from_iter(deletes_rows.then_some(mark));
+            let guard = if deletes_rows { vec![entity_keys::deletion_mark()] } else { Vec::new() };
+
             let is_selected = |key: &[u8]| {
                 row_of(key).is_none_or(|row| match row.writers {
                     KeyUsers::LeaseOwner => false,
-                    KeyUsers::Hosts if key.starts_with(ENTITIES.as_bytes()) => deletes_rows,
+                    KeyUsers::Hosts if entity_keys::is_row(key) => deletes_rows,
                     KeyUsers::Hosts => is_forced || path.is_within(row.name),
                     _ => path.is_within(row.name),
                 })
@@ -73,19 +68,19 @@ impl Kv {
     }
 
     /// Returns true if a prefix covers rows that entities have left when they moved to another store.
+    ///
+    /// Returns false if it covers no rows, and an error if it covers rows that are in use.
     async fn check_unused_rows(&self, prefix: &Bytes) -> Result<bool, Error> {
         let first = prefix.clone().max(ENTITIES.into());
-        if self
-            .range(first.clone(), after_prefix(&first), 1, Consistency::Linearizable)
-            .await?
-            .items
-            .is_empty()
-        {
+        let end = after_prefix(&first);
+        if self.range(first, end, 1, Consistency::Linearizable).await?.items.is_empty() {
             return Ok(false);
         }
-        let store =
-            self.get(ENTITY_STORE).await?.and_then(|item| item.decode::<EntityStoreName>().ok());
-        store.filter(|store| store.name != "embedded").map(|_other| true).ok_or(Error::HasEntities)
+
+        match self.get(ENTITY_STORE).await? {
+            Some(store) if entity_keys::names_other_store(&store) => Ok(true),
+            _ => Err(Error::HasEntities),
+        }
     }
 
     /// Deletes the selected keys with a prefix, and returns their number. Each transaction has the conditions `guard`.
@@ -115,7 +110,8 @@ impl Kv {
         guard: &[TxnCondition],
         deleted: &mut u64,
     ) -> Result<(), Error> {
-        let (to, mut next) = (after_prefix(&prefix), Some(prefix));
+        let to = after_prefix(&prefix);
+        let mut next = Some(prefix);
         let delete = |keys: Vec<Bytes>| async move {
             let then = keys.into_iter().map(TxnOp::Delete).collect();
             let done =
@@ -127,6 +123,7 @@ impl Kv {
             }
             Ok(size(done.found.iter().flatten().count()))
         };
+
         while let Some(from) = next {
             let page = self.range(from, to.clone(), OPS_MAX, Consistency::Linearizable).await?;
             next = page.next_key();
@@ -135,6 +132,7 @@ impl Kv {
             if keys.is_empty() {
                 continue;
             }
+
             match delete(keys.clone()).await {
                 // The values have grown since they were read, and do not fit into one result.
                 Err(Error::Refused(KvRejection::TooLong { .. })) => {

@@ -95,7 +95,8 @@ struct KnownVoters {
 
 impl KnownVoters {
     fn set_voters(&mut self, voters: Vec<NodeId>) {
-        (self.voters, self.next) = (voters, 0);
+        self.voters = voters;
+        self.next = 0;
     }
 }
 
@@ -145,8 +146,8 @@ impl VoterDirectory {
     /// Records the voters that the leader of the known cluster lists.
     pub(super) fn record_listed_voters(&self, status: &ClusterMemberStatus) {
         let mut known = self.known.lock();
-        if status.is_in_touch && status.leader == Some(status.member) && known.found == status.group
-        {
+        let leads = status.is_in_touch && status.leader == Some(status.member);
+        if leads && known.found == status.group {
             known.found_voters = status.members.voter_nodes().collect();
         }
     }
@@ -184,9 +185,12 @@ impl VoterDirectory {
         {
             return Some(self.parts.node);
         }
+
         let known = self.known.lock();
-        let leader = known.leader.filter(|_| target == KvRequestTarget::Leader);
-        leader.or_else(|| known.voters.get(known.next).copied())
+        if target == KvRequestTarget::Leader && known.leader.is_some() {
+            return known.leader;
+        }
+        known.voters.get(known.next).copied()
     }
 
     /// Returns the next voter to ask.
@@ -202,7 +206,9 @@ impl VoterDirectory {
         if let Some(voter) = self.next_known(target) {
             return Ok(voter);
         }
-        let (own, local) = (self.parts.node, self.parts.local.as_ref());
+
+        let own = self.parts.node;
+        let local = self.parts.local.as_ref();
         // All known voters were asked, or none is known.
         let mut voters = match tokio::time::timeout(timeout, Box::pin(self.find())).await {
             Ok(Ok(voters)) => voters,
@@ -210,12 +216,15 @@ impl VoterDirectory {
             Ok(Err(NoVoter::NotFound(_))) | Err(_) => self.known.lock().voters.clone(),
             Ok(Err(none)) => return Err(none),
         };
+
+        // This node's own voter comes first. The others follow from a random one on, which spreads the clients.
         voters.retain(|voter| *voter != own);
         let from = self.random.lock().next_u64() % voters.len().max(1) as u64;
         voters.rotate_left(usize::try_from(from).unwrap_or(0));
         if local.is_some() {
             voters.insert(0, own);
         }
+
         let first = voters.first().copied().ok_or(NoVoter::Unknown);
         self.known.lock().set_voters(voters);
         first
@@ -238,6 +247,7 @@ impl VoterDirectory {
         if known.voters.get(known.next) == Some(&voter) {
             known.next += 1;
         }
+
         let hint = hint.filter(|hint| *hint != voter);
         known.leader = hint.or(known.leader);
         hint.is_some() || known.next < known.voters.len()
@@ -265,6 +275,7 @@ impl VoterDirectory {
             if let Some(leader) = leader {
                 return leader;
             }
+
             let Some(voter) = others.get(next % others.len().max(1)).copied() else {
                 // No search was made yet, or there is no other voter.
                 if let Ok(found) = self.find().await {
@@ -274,7 +285,9 @@ impl VoterDirectory {
                 continue;
             };
             next += 1;
-            let (status, group) = (self.status_of(voter, PROBE_TIMEOUT).await, self.cluster());
+
+            let status = self.status_of(voter, PROBE_TIMEOUT).await;
+            let group = self.cluster();
             let is_current = |status: &ClusterMemberStatus| {
                 status.is_in_touch && (group.is_none() || status.group == group)
             };
@@ -297,21 +310,24 @@ impl VoterDirectory {
         // A complete search waits for each node that stores a part of the directory, even for one
         // that hangs. One voter more than in the previous search is enough.
         let enough = VOTERS_MAX.min(self.known.lock().voters.len() + 1);
-        let some = async {
+        let partial = async {
             tokio::time::sleep(PROBE_TIMEOUT / 2).await;
-            let some = directory.find(NAME, enough).await.ok();
-            let some = some.filter(|some| some.len() >= enough)?;
-            if self.used_cluster().is_some() {
-                return Some(some);
+            let found = directory.find(NAME, enough).await.ok()?;
+            if found.len() < enough {
+                return None;
             }
-            Some(Box::pin(self.first_choice(some)).await)
+            if self.used_cluster().is_some() {
+                return Some(found);
+            }
+            Some(Box::pin(self.first_choice(found)).await)
         };
-        // The complete search has its whole time. The checks of the other one run within that time.
-        let some = async { tokio::join!(some, tokio::time::sleep(PROBE_TIMEOUT)).0 };
+        // The partial result is held back for `PROBE_TIMEOUT`, so that a complete one within that time wins.
+        let partial = async { tokio::join!(partial, tokio::time::sleep(PROBE_TIMEOUT)).0 };
+
         let found = tokio::select! {
             biased;
             all = directory.find(NAME, VOTERS_MAX) => all,
-            Some(some) = some => Ok(some),
+            Some(found) = partial => Ok(found),
         };
         self.select(&found.map_err(|error| NoVoter::NotFound(error.to_string()))?).await
     }
@@ -325,7 +341,8 @@ impl VoterDirectory {
     /// Records the voters of a cluster.
     pub(super) fn set_found(&self, cluster: Option<MemberId>, voters: BTreeSet<NodeId>) {
         let mut known = self.known.lock();
-        (known.found, known.found_voters) = (cluster, voters);
+        known.found = cluster;
+        known.found_voters = voters;
     }
 
     /// Changes for good to a cluster that has replaced the used one. A new client reports the other clusters.
@@ -335,19 +352,22 @@ impl VoterDirectory {
         chosen: Option<MemberId>,
         all: &[AnnouncedProvider],
     ) {
-        let (mut known, Some(chosen)) = (self.known.lock(), chosen) else { return };
+        let Some(chosen) = chosen else { return };
+        let mut known = self.known.lock();
         if let Some(used) = used {
             if used != chosen && known.used == Some(used) {
                 tracing::warn!(
                     %used, found = %chosen,
                     "another cluster has replaced the one that this node used: earlier writes may be missing, and earlier leases have ended"
                 );
-                (known.used, known.leader) = (Some(chosen), None);
+                known.used = Some(chosen);
+                known.leader = None;
             }
             return;
         }
+
         let others: Vec<_> =
-            all.iter().filter_map(announced_cluster).filter(|of| *of != chosen).collect();
+            all.iter().filter_map(announced_cluster).filter(|cluster| *cluster != chosen).collect();
         ::metrics::gauge!(FOREIGN_VOTERS).set(real(size(others.len())));
         if !others.is_empty() && known.found != Some(chosen) {
             tracing::warn!(
@@ -361,6 +381,7 @@ impl VoterDirectory {
     /// voter's announcement.
     pub(super) async fn on_other_cluster(&self, voter: NodeId, found: MemberId) {
         self.on_failure(voter, None);
+
         // If the directory does not answer, the next attempt asks it again.
         let Ok(mut announced) = self.parts.directory.find(NAME, VOTERS_MAX).await else { return };
         announced.retain(|other| other.node != voter);
@@ -380,9 +401,13 @@ impl VoterDirectory {
     /// Returns the status of one of the voters that were found last, if it is in touch with their leader. That needs
     /// no search, which would dial many nodes. `None` on a voter.
     pub(super) async fn listed_voter_status(&self) -> Option<ClusterMemberStatus> {
+        if self.parts.local.is_some() {
+            return None;
+        }
+
         let (voter, group) = {
             let known = self.known.lock();
-            (*known.found_voters.first().filter(|_| self.parts.local.is_none())?, known.found)
+            (*known.found_voters.first()?, known.found)
         };
         let status = self.status_of(voter, STATUS_TIMEOUT).await;
         status.filter(|status| status.is_in_touch && status.group == group)

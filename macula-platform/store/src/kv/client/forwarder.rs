@@ -33,10 +33,13 @@ impl Forwarder {
     pub(super) fn to(&self, leader: NodeId, voters: &VoterDirectory) -> Option<NodeId> {
         let mut guard = self.0.lock();
         let route = guard.as_mut().filter(|route| route.leader == leader)?;
-        let (now, via) = (timer::now(), route.via);
+        let now = timer::now();
+        let via = route.via;
+
         if now >= route.retry_at {
             route.retry_at = now + RETRY_INTERVAL;
-            let (forwarder, call) = (self.clone(), Arc::clone(&voters.parts.call));
+            let forwarder = self.clone();
+            let call = Arc::clone(&voters.parts.call);
             tokio::spawn(async move {
                 if status_of(&*call, leader, RETRY_INTERVAL).await.is_some() {
                     forwarder.clear(via);
@@ -71,15 +74,13 @@ impl Forwarder {
             if !responds(voters, leader, used).await {
                 // All at once: some of them may not reach the leader either.
                 let others = voters.others(leader).into_iter();
+                let may_forward = |via: &NodeId| {
+                    Some(*via) != used && voters.can_use(Feature::KvForwarding, *via)
+                };
+                let probe =
+                    |via| async move { responds(voters, leader, Some(via)).await.then_some(via) };
                 let mut responses: FuturesUnordered<_> =
-                    others
-                        .filter(|via| {
-                            Some(*via) != used && voters.can_use(Feature::KvForwarding, *via)
-                        })
-                        .map(|via| async move {
-                            responds(voters, leader, Some(via)).await.then_some(via)
-                        })
-                        .collect();
+                    others.filter(may_forward).map(probe).collect();
                 while let Some(response) = responses.next().await {
                     if let Some(via) = response {
                         return self.set(leader, via, voters);

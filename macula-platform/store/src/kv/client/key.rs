@@ -44,11 +44,10 @@ impl Kv {
     ///
     /// [`Error`].
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutBuilder<'_> {
-        let (key, value) = (key.into(), value.into());
         PutBuilder {
             kv: Cow::Borrowed(self),
-            key,
-            value,
+            key: key.into(),
+            value: value.into(),
             lease: KeyLease::Granted(None),
             running: None,
         }

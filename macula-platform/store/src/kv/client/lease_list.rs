@@ -51,6 +51,7 @@ impl Kv {
         let level = Consistency::Linearizable;
         let query = LeaseQuery { from, max: size(PAGE_MAX), with_keys: true, level };
         let (leases, has_more) = self.listed_leases(query).await?;
+
         let status = |listed: ListedLease| LeaseStatus {
             lease: listed.id,
             ttl: Duration::from_millis(listed.ttl_ms),

@@ -42,12 +42,14 @@ impl ClusterAdmin {
         {
             return Ok(change);
         }
+
         let parts = &self.voters().parts;
         let leader = self.status(None).await?.leader.and_then(|leader| leader.node().ok());
         let report = match leader.filter(|leader| *leader != parts.node) {
             Some(leader) => report_of(&*parts.call, leader, STATUS_TIMEOUT).await.ok(),
             None => None,
         };
+
         match (report.filter(|leader| leader.is_legacy), self.is_forced) {
             (None, true) => Ok(ClusterChange::Forced(Box::new(change))),
             (Some(leader), false) => {
@@ -60,6 +62,7 @@ impl ClusterAdmin {
                     .map_err(|error| Error::ChangeRefused(error.to_string()))?;
                 Ok(change)
             }
+            // A later leader checks the change itself. One of release 0.1.0 does not know `Forced`, and does not need it.
             (None, false) | (Some(_), true) => Ok(change),
         }
     }

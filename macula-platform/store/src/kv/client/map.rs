@@ -135,7 +135,8 @@ impl<T: Serialize + DeserializeOwned> Map<T> {
     ///
     /// [`Error`].
     pub async fn insert(&self, key: &str, value: &T) -> Result<Revision, Error> {
-        let (key, value) = (self.client.key(key), encode_value(value, None)?);
+        let key = self.client.key(key);
+        let value = encode_value(value, None)?;
         Ok(self.client.change(TxnOp::Put { key, value, lease: None }).await?.revision)
     }
 
@@ -148,7 +149,8 @@ impl<T: Serialize + DeserializeOwned> Map<T> {
     ///
     /// [`Error`].
     pub async fn create(&self, key: &str, value: &T) -> Result<bool, Error> {
-        let (key, value) = (self.client.key(key), encode_value(value, None)?);
+        let key = self.client.key(key);
+        let value = encode_value(value, None)?;
         let put = TxnOp::Put { key, value, lease: None };
         Ok(self.client.change_if(Some(Compare::Absent), put).await?.is_some())
     }

@@ -113,6 +113,7 @@ impl ClusterAdmin {
             self.voters().record_listed_voters(&status);
             return Ok(status);
         }
+
         let status = match self.voters().own_status() {
             Some(status) => status,
             None => self.status_of(KvRequestTarget::Any).await?,
@@ -140,14 +141,14 @@ impl ClusterAdmin {
     #[doc(hidden)]
     pub fn rollout(&self, feature: Feature) -> Rollout {
         // Only a member knows the learners, and whether voters that are down still count.
-        let local =
-            self.voters().parts.local.as_ref().filter(|_| feature == Feature::KvSharedEntries);
-        let member =
-            local.and_then(|local| local.0.slot.member()).filter(|member| member.is_in_group());
-        local.zip(member).map_or_else(
-            || self.voters().rollout(feature),
-            |(local, member)| local.rollout(&member, feature),
-        )
+        if feature == Feature::KvSharedEntries
+            && let Some(local) = &self.voters().parts.local
+            && let Some(member) = local.0.slot.member()
+            && member.is_in_group()
+        {
+            return local.rollout(&member, feature);
+        }
+        self.voters().rollout(feature)
     }
 
     /// Returns which voters do not respond, or `None` if no voter is found at once.
@@ -158,11 +159,13 @@ impl ClusterAdmin {
         };
         let status = self.leader_status(known).await;
         self.voters().record_listed_voters(&status);
+
         let voters = &status.members.voters;
         let lost = if let Some(lost) = &status.lost_voters {
             let silence = |lost: &LostVoter| Some(Duration::from_millis(lost.silent_ms));
             lost.iter().map(|lost| (lost.member, silence(lost))).collect()
         } else {
+            // Only a leader reports lost voters, so each one is asked.
             let statuses = self.status_all(&status.members).await;
             let is_lost = |member: &MemberId| statuses.get(member).is_none_or(Option::is_none);
             voters.iter().filter(|member| is_lost(member)).map(|member| (*member, None)).collect()
@@ -177,14 +180,17 @@ impl ClusterAdmin {
         if let Some(own) = voters.own_status().filter(is_in_cluster) {
             return Some(own);
         }
-        let known =
-            most_advanced(&voters.responding().await).filter(|it| is_in_cluster(it)).cloned();
+
+        let known = most_advanced(&voters.responding().await)
+            .filter(|status| is_in_cluster(status))
+            .cloned();
         if known.is_some() {
             return known;
         }
+
         let find_timeout = Duration::from_millis(self.kv.inner.config.attempt_ms);
         let announced = voters.announced(find_timeout).await;
-        most_advanced(&announced).filter(|it| is_in_cluster(it)).cloned()
+        most_advanced(&announced).filter(|status| is_in_cluster(status)).cloned()
     }
 
     /// Returns the status of each member, requested from all at once. `None` for each that does not
@@ -293,6 +299,7 @@ impl ClusterAdmin {
     pub async fn replace(&self, old: NodeId, new: NodeId) -> Result<(), Error> {
         let members = self.check_quorum().await?;
         if !has(&members.voters, old) && !members.is_changing {
+            // A voter that has stopped gracefully may have been removed already. Then only the addition is left.
             if old != new && self.forbid_return(old).await? {
                 let added = self.change(ClusterChange::AddVoter(new.into())).await;
                 return added.map_err(|error| {
@@ -301,10 +308,12 @@ impl ClusterAdmin {
             }
             return Err(refused_change(old, "is not a voter, and cannot be replaced"));
         }
+
         if new != old && !members.is_changing && has(&members.voters, new) {
             let reason = "is a voter already, and cannot replace another one: remove the other voter instead";
             return Err(refused_change(new, reason));
         }
+
         let change = ClusterChange::Replace { old: old.into(), new: new.into() };
         if old != new {
             self.change(change).await?;
@@ -333,11 +342,13 @@ impl ClusterAdmin {
     pub async fn resign(&self) -> Result<Option<NodeId>, Error> {
         let own = self.voters().own_status();
         let Some(own) = own.filter(|own| own.leader == Some(own.member)) else { return Ok(None) };
+
         let successor = self.availability(own.members.voters).successor(own.member).await;
         let successor = successor
             .filter(|successor| !successor.is_draining)
             .and_then(|successor| successor.status.member.node().ok());
         let Some(successor) = successor else { return Ok(None) };
+
         self.change_with_retries(ClusterChange::Transfer(successor.into()), RESIGN_TIMEOUT).await?;
         Ok(Some(successor))
     }
@@ -361,10 +372,12 @@ impl ClusterAdmin {
             true => ClusterChange::Replace { old: node, new: node },
             false => ClusterChange::AddVoter(node),
         };
+
         let leader = leader.node().map_err(|error| error.to_string())?;
         let encoded = wire::write(&KvRequest::Change(change)).map_err(|error| error.to_string())?;
         let response = parts.change.call(leader, encoded, CHANGE_TIMEOUT).await;
         let response = response.map_err(|error| error.to_string())?;
+
         match wire::read(&response).map_err(|error| error.to_string())? {
             KvResponse::Changed => Ok(()),
             KvResponse::Declined(KvErrorResponse::Unavailable(reason)) => Err(reason),
@@ -387,6 +400,7 @@ impl ClusterAdmin {
         // Fails early if the node is unreachable or has no member: the timeout of a snapshot is
         // long.
         self.status(Some(node)).await?;
+
         let until = timer::now() + SNAPSHOT_TIMEOUT + SNAPSHOT_TIMEOUT;
         let target = KvRequestTarget::Node(node);
         let reply = self.request(KvRequest::Snapshot, target, until, SNAPSHOT_TIMEOUT).await?;
@@ -402,13 +416,14 @@ impl ClusterAdmin {
             if status.is_in_touch && status.leader == Some(status.member) {
                 return Ok(status.members);
             }
+
             let is_late = timer::now() >= until;
             // A node that has just started may not have found the cluster yet.
             if is_in_cluster(&status) || is_late {
-                let (statuses, voters) =
-                    (self.status_all(&status.members).await, &status.members.voters);
+                let statuses = self.status_all(&status.members).await;
+                let voters = &status.members.voters;
                 let responding =
-                    statuses.values().flatten().filter(|it| voters.contains(&it.member));
+                    statuses.values().flatten().filter(|status| voters.contains(&status.member));
                 if let Some(reason) = no_majority(responding.clone().count(), voters.len()) {
                     return Err(Error::ChangeRefused(reason));
                 }
@@ -416,6 +431,7 @@ impl ClusterAdmin {
                     return Ok(status.members);
                 }
             }
+
             if is_late {
                 return Err(Error::ChangeRefused(
                     "the voters elect no leader: `macula status` on each of them shows why"
@@ -445,9 +461,13 @@ impl ClusterAdmin {
 
     async fn change(&self, change: ClusterChange) -> Result<(), Error> {
         let change = Box::pin(self.prepare_change(change)).await.map_err(Error::of_read)?;
+
         let until = timer::now() + CHANGE_TIMEOUT + CHANGE_TIMEOUT;
-        let (request, target) = (KvRequest::Change(change), KvRequestTarget::Leader);
-        expected!(self.request(request, target, until, CHANGE_TIMEOUT).await?, KvResponse::Changed => ())?;
+        let reply = self
+            .request(KvRequest::Change(change), KvRequestTarget::Leader, until, CHANGE_TIMEOUT)
+            .await?;
+        expected!(reply, KvResponse::Changed => ())?;
+
         self.wait_for_leader().await;
         Ok(())
     }

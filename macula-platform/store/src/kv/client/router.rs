@@ -22,8 +22,14 @@ use crate::kv::command::KvRejection;
 use crate::kv::voters::{NoVoter, most_advanced, no_majority};
 use crate::kv::wire::{KvRequest, KvResponse};
 
-/// Delay before a retry: the first one, and the longest.
-const RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(200));
+/// Delay before the first retry.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// Maximum delay before a retry.
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(200);
+
+/// Number of earlier failures of a request up to which the next voter is asked without a delay.
+const PROMPT_FAILURES_MAX: u32 = 3;
 
 /// Sends the requests of a client to the voters.
 #[derive(Debug)]
@@ -89,8 +95,12 @@ impl VoterRouter {
         founder: Option<NodeId>,
         attempt: Duration,
     ) -> Self {
-        let (voters, forwarder) = (VoterDirectory::new(parts, founder), Forwarder::default());
-        Self { voters, attempt, search_lock: tokio::sync::Mutex::new(()), forwarder }
+        Self {
+            voters: VoterDirectory::new(parts, founder),
+            attempt,
+            search_lock: tokio::sync::Mutex::new(()),
+            forwarder: Forwarder::default(),
+        }
     }
 
     /// Sends a request until there is a response or the timeout has passed. `extra_timeout` extends the
@@ -110,8 +120,11 @@ impl VoterRouter {
         used: Option<MemberId>,
     ) -> BoxFuture<'a, Result<Answered, Error>> {
         let is_new_user = used.is_none();
-        let used =
-            used.or_else(|| self.voters.used_cluster()).filter(|_| request.is_data_request());
+        let used = if request.is_data_request() {
+            used.or_else(|| self.voters.used_cluster())
+        } else {
+            None
+        };
         let pending = PendingKvRequest { used, is_new_user, ..PendingKvRequest::default() };
         // Boxed, so that programs do not compile it again.
         Box::pin(self.exchange(request, target, until, extra_timeout, pending))
@@ -133,14 +146,14 @@ impl VoterRouter {
 
     /// Returns the recipient of a batch, if a known voter takes batches and is reached directly.
     pub(super) fn batch_route(&self, target: KvRequestTarget) -> Option<KvRoute> {
-        let (voters, to) = (&self.voters, self.voters.next_known(target)?);
+        let voters = &self.voters;
+        let to = self.voters.next_known(target)?;
         let is_direct =
             target != KvRequestTarget::Leader || self.forwarder.to(to, voters).is_none();
-        (is_direct && voters.can_use(Feature::KvBatches, to)).then(|| KvRoute {
-            to,
-            via: None,
-            cluster: voters.cluster(),
-        })
+        if !is_direct || !voters.can_use(Feature::KvBatches, to) {
+            return None;
+        }
+        Some(KvRoute { to, via: None, cluster: voters.cluster() })
     }
 
     /// Makes the only attempt of a batch.
@@ -150,9 +163,16 @@ impl VoterRouter {
         target: KvRequestTarget,
         route: KvRoute,
     ) -> KvAttemptResult {
-        let (KvRoute { to, via, cluster }, timeout) = (route, self.attempt);
-        let attempt =
-            KvAttempt { request, cluster, to, via, is_first: true, timeout, left: Duration::MAX };
+        let KvRoute { to, via, cluster } = route;
+        let attempt = KvAttempt {
+            request,
+            cluster,
+            to,
+            via,
+            is_first: true,
+            timeout: self.attempt,
+            left: Duration::MAX,
+        };
         let result = self.attempt_or_reroute(attempt, target).await;
         if target == KvRequestTarget::Leader && matches!(result, KvAttemptResult::Answered(_)) {
             self.voters.on_leader_response(to, cluster);
@@ -168,7 +188,9 @@ impl VoterRouter {
         extra_timeout: Duration,
         mut pending: PendingKvRequest,
     ) -> Result<Answered, Error> {
-        let (voters, used, is_new_user) = (&self.voters, pending.used, pending.is_new_user);
+        let voters = &self.voters;
+        let used = pending.used;
+        let is_new_user = pending.is_new_user;
         let mut request = request.clone();
         loop {
             voters.check_cluster(used, pending.was_tried)?;
@@ -176,9 +198,11 @@ impl VoterRouter {
             if left.is_zero() {
                 return Err(Box::pin(self.timeout_error(&request, target, pending)).await);
             }
+
             let timeout = left.min(self.attempt + extra_timeout);
-            // A client without known voters has none to fall back on.
-            let search = SEARCH_TIMEOUT * if voters.cluster().is_some() { 1 } else { 2 };
+            // A client without known voters has none to fall back on, so its search gets more time.
+            let search =
+                if voters.cluster().is_some() { SEARCH_TIMEOUT } else { SEARCH_TIMEOUT * 2 };
             let to = match voters.next(target, timeout.max(left.min(search))).await {
                 Ok(voter) => voter,
                 Err(none) => {
@@ -192,14 +216,16 @@ impl VoterRouter {
                     continue;
                 }
             };
+
             // The search may have changed to another cluster. A new user relies on the earlier one only after an attempt.
-            let relied_on = used.filter(|_| !is_new_user || pending.was_tried);
+            let relied_on = if is_new_user && !pending.was_tried { None } else { used };
             let cluster = voters.check_cluster(relied_on, pending.was_tried)?;
             if let Some(named) = request.cluster_mut() {
                 *named = cluster;
             }
+
             let may_forward = target == KvRequestTarget::Leader && request.can_be_forwarded();
-            let via = may_forward.then(|| self.forwarder.to(to, voters)).flatten();
+            let via = if may_forward { self.forwarder.to(to, voters) } else { None };
             let attempt = KvAttempt {
                 request: &request,
                 cluster,
@@ -217,13 +243,8 @@ impl VoterRouter {
                     return Ok(Answered { reply, was_tried: pending.was_tried, cluster });
                 }
                 failed => {
-                    Box::pin(self.after_failure(
-                        KvRoute { to, via, cluster },
-                        failed,
-                        &mut pending,
-                        until,
-                    ))
-                    .await?;
+                    let route = KvRoute { to, via, cluster };
+                    Box::pin(self.after_failure(route, failed, &mut pending, until)).await?;
                 }
             }
         }
@@ -237,19 +258,20 @@ impl VoterRouter {
         pending: &mut PendingKvRequest,
         until: Instant,
     ) -> Result<(), Error> {
-        let (voters, was_tried) = (&self.voters, pending.was_tried);
-        let (failed, left) = (
-            self.verify_cluster(to, failed, cluster).await,
-            until.saturating_duration_since(timer::now()),
-        );
+        let voters = &self.voters;
+        let was_tried = pending.was_tried;
+        let failed = self.verify_cluster(to, failed, cluster).await;
+        let left = until.saturating_duration_since(timer::now());
+
         let (reason, hint, may_have_run, wait) = match failed {
             KvAttemptResult::Answered(_) | KvAttemptResult::Repeat => {
-                (pending.was_tried, pending.attempts) = (true, pending.attempts + 1);
+                pending.was_tried = true;
+                pending.attempts += 1;
                 return Ok(());
             }
             // The change in progress may be that of this client's earlier attempt.
             KvAttemptResult::Failed(Error::Changing) if was_tried => {
-                self.back_off(pending, Some(RETRY.1), left).await;
+                self.back_off(pending, Some(RETRY_DELAY_MAX), left).await;
                 return Ok(());
             }
             // The voter did not apply the request, but an earlier attempt may have been applied.
@@ -271,24 +293,36 @@ impl VoterRouter {
                 (reason, None, may_have_run, None)
             }
             KvAttemptResult::Retry { reason, hint, may_have_run, wait } => {
-                if let Some(leader) =
-                    hint.filter(|hint| !may_have_run && pending.silent == Some(*hint))
+                // This voter follows a leader that has not responded to this node, so it may be able to forward.
+                if let Some(leader) = hint
+                    && !may_have_run
+                    && pending.silent == Some(leader)
                 {
                     self.forwarder.set(leader, to, voters);
                 }
                 (reason, hint, may_have_run, wait)
             }
         };
+
         let reason = format!("{}: {reason}", to.short());
-        pending.last = LastRefusal { reason, other: None, is_overload: wait.is_some() };
+        let is_overload = wait.is_some();
+        pending.last = LastRefusal { reason, other: None, is_overload };
         pending.was_tried |= may_have_run;
-        // An overloaded voter is asked again.
-        via.filter(|_| wait.is_none()).inspect(|via| self.forwarder.clear(*via));
-        let has_next = wait.is_none() && voters.on_failure(to, hint);
-        if has_next && pending.attempts <= 3 {
+
+        // An overloaded voter is asked again, by the same route.
+        if is_overload {
+            self.back_off(pending, wait, left).await;
+            return Ok(());
+        }
+
+        if let Some(via) = via {
+            self.forwarder.clear(via);
+        }
+        let has_next = voters.on_failure(to, hint);
+        if has_next && pending.attempts <= PROMPT_FAILURES_MAX {
             pending.attempts += 1;
         } else {
-            self.back_off(pending, wait, left).await;
+            self.back_off(pending, None, left).await;
         }
         Ok(())
     }
@@ -300,11 +334,12 @@ impl VoterRouter {
         target: KvRequestTarget,
         pending: PendingKvRequest,
     ) -> Error {
-        let (LastRefusal { mut reason, other, is_overload }, may_have_run) =
-            (pending.last, pending.was_tried);
+        let LastRefusal { mut reason, other, is_overload } = pending.last;
+        let may_have_run = pending.was_tried;
         if reason.is_empty() {
             "no time was left for a request".clone_into(&mut reason);
         }
+
         if let Some((used, found)) = other {
             return Error::OtherCluster { used, found, may_be_done: may_have_run };
         }
@@ -334,11 +369,12 @@ impl VoterRouter {
         if !is_unknown || requested.is_none() {
             return result;
         }
+
         let status = Box::pin(self.voters.status_of(voter, STATUS_TIMEOUT)).await;
-        let cluster = status.and_then(|status| status.group);
-        cluster
-            .filter(|cluster| Some(*cluster) != requested)
-            .map_or(result, KvAttemptResult::WrongCluster)
+        match status.and_then(|status| status.group) {
+            Some(cluster) if Some(cluster) != requested => KvAttemptResult::WrongCluster(cluster),
+            _ => result,
+        }
     }
 
     async fn back_off(
@@ -349,7 +385,8 @@ impl VoterRouter {
     ) {
         pending.attempts += 1;
         pending.waits += 1;
-        let wait = exponential_delay(RETRY.0, RETRY.1, pending.waits).max(wait.unwrap_or_default());
+        let wait = exponential_delay(RETRY_DELAY, RETRY_DELAY_MAX, pending.waits)
+            .max(wait.unwrap_or_default());
         // Half of it is random, so that clients do not come together.
         let micros = u64::try_from(wait.as_micros()).unwrap_or(u64::MAX);
         let wait = micros - micros / 2 + self.voters.random.lock().gen_range(micros / 2 + 1);
@@ -381,6 +418,7 @@ impl VoterRouter {
             tokio::time::sleep(PROBE_TIMEOUT).await;
             Box::pin(search()).await
         };
+
         tokio::select! {
             biased;
             result = attempt.send(&self.voters.parts) => result,
@@ -400,6 +438,7 @@ impl VoterRouter {
         if to == voters.parts.node {
             return std::future::pending().await;
         }
+
         tokio::time::sleep(PROBE_TIMEOUT).await;
         loop {
             // A node with a voter asks another one only if its own has lost the leader.
@@ -417,8 +456,10 @@ impl VoterRouter {
     /// Returns a message if the voters that answer are no majority.
     async fn no_majority(&self) -> Option<String> {
         let statuses = self.voters.responding().await;
-        let voters =
-            Some(&most_advanced(&statuses)?.members.voters).filter(|all| !all.is_empty())?;
+        let voters = &most_advanced(&statuses)?.members.voters;
+        if voters.is_empty() {
+            return None;
+        }
         let responding = statuses.iter().filter(|status| voters.contains(&status.member)).count();
         no_majority(responding, voters.len())
     }

@@ -61,7 +61,9 @@ pub(super) struct InFlightCommand<'a> {
 impl Drop for InFlightCommand<'_> {
     fn drop(&mut self) {
         let freed = self.session.flight.lock().end(self.serial);
-        (0..freed).for_each(|_| self.sessions.freed.notify_one());
+        for _ in 0..freed {
+            self.sessions.freed.notify_one();
+        }
     }
 }
 
@@ -94,7 +96,10 @@ impl KvSessionPool {
         len: usize,
         id: impl Fn() -> u128,
     ) -> Option<InFlightCommand<'_>> {
-        let values = kib(len).map(|kib| self.values_kib.try_acquire_many(kib)).transpose().ok()?;
+        let values = match kib(len) {
+            Some(kib) => Some(self.values_kib.try_acquire_many(kib).ok()?),
+            None => None,
+        };
         let mut command = self.take_serial(&id)?;
         command.values = values;
         Some(command)
@@ -105,6 +110,7 @@ impl KvSessionPool {
         let values =
             OptionFuture::from(kib(len).map(|kib| self.values_kib.acquire_many(kib))).await;
         loop {
+            // The waiter is registered before the attempt, so that it misses no command that ends in between.
             let freed = self.freed.notified();
             tokio::pin!(freed);
             freed.as_mut().enable();
@@ -128,18 +134,23 @@ impl KvSessionPool {
                 values: None,
             })
         };
+
         let found = list.iter().enumerate().find_map(|(at, session)| Some((at, ticket(session)?)));
         if let Some((at, found)) = found {
             // The next search begins with this session.
             list.rotate_left(at);
             return Some(found);
         }
+
         if list.len() >= self.max {
             return None;
         }
         let flight = Flight { next: OPENING + 1, open: 0 };
-        let (opened, flight) = (OnceCell::new(), Mutex::new(flight));
-        list.push(Arc::new(KvSessionState { id: id(), opened, flight }));
+        list.push(Arc::new(KvSessionState {
+            id: id(),
+            opened: OnceCell::new(),
+            flight: Mutex::new(flight),
+        }));
         list.last().and_then(ticket)
     }
 
@@ -164,11 +175,15 @@ fn kib(len: usize) -> Option<u32> {
 impl Flight {
     /// Returns the next serial number and the first one in flight, unless they are too far apart.
     fn begin(&mut self) -> Option<(u64, u64)> {
-        let (serial, distance) = (self.next, u64::from(u64::BITS - self.open.leading_zeros()));
+        // The highest bit that is set belongs to the oldest command in flight.
+        let serial = self.next;
+        let distance = u64::from(u64::BITS - self.open.leading_zeros());
         if distance >= WINDOW {
             return None;
         }
-        (self.next, self.open) = (serial + 1, self.open << 1 | 1);
+
+        self.next = serial + 1;
+        self.open = self.open << 1 | 1;
         Some((serial, serial - distance))
     }
 

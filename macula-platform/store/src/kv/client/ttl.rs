@@ -59,18 +59,25 @@ impl TtlPut<'_> {
     async fn run(self) -> Result<TtlPutResponse, Error> {
         validate::ttl(millis(self.ttl))?;
         validate::txn(&self.txn(0, None))?;
+
         if let Some(item) = self.kv.get(self.key.clone()).await?
             && let Some(response) = self.refresh(item).await?
         {
             return Ok(response);
         }
+
         let lease =
             self.kv.grant_lease(self.ttl, LeaseUse::Key).await.map_err(Error::of_read)?.lease;
         let done = self.kv.txn(self.txn(lease, self.expected)).await;
-        if !done.as_ref().map_or_else(Error::may_have_run, |done| done.held) {
+        let may_have_key = match &done {
+            Ok(done) => done.held,
+            Err(error) => error.may_have_run(),
+        };
+        if !may_have_key {
             // The lease never had a key. If the revocation fails, the lease expires.
             drop(self.kv.revoke(lease).await);
         }
+
         let done = done?;
         Ok(TtlPutResponse { lease: done.held.then_some(lease), done })
     }
@@ -94,10 +101,11 @@ impl TtlPut<'_> {
     async fn refresh(&self, item: KeyValue) -> Result<Option<TtlPutResponse>, Error> {
         // A put whose condition does not hold must not extend the TTL.
         let is_expected = self.expected.is_none_or(|expected| expected == item.modified);
-        let Some(lease) = item.lease.filter(|_| is_expected) else { return Ok(None) };
-        if !self.renew(lease).await? {
+        let Some(lease) = item.lease else { return Ok(None) };
+        if !is_expected || !self.renew(lease).await? {
             return Ok(None);
         }
+
         let mut modified = item.modified;
         for _ in 0..REFRESHES_MAX {
             // If the key has left the lease meanwhile, the leader is about to revoke that. So the put has a condition.
@@ -119,18 +127,23 @@ impl TtlPut<'_> {
     /// Renews a lease if this node has granted it for this key alone, with the same TTL. Returns whether it did.
     async fn renew(&self, lease: LeaseId) -> Result<bool, Error> {
         let query = LeaseQuery { from: lease, max: 1, with_keys: false, level: Consistency::Lease };
-        let listed = match self.kv.listed_leases(query).await {
+        let (listed, _has_more) = match self.kv.listed_leases(query).await {
             Err(Error::Unsupported(_)) => return Ok(false),
-            page => page?.0,
+            page => page?,
         };
+
         let own = Some(self.kv.inner.router.voters.parts.node.into());
         let fits = listed.first().is_some_and(|listed| {
             let is_alone = listed.is_for_key && listed.key_count == 1;
-            is_alone && (listed.id, listed.ttl_ms, listed.owner) == (lease, millis(self.ttl), own)
+            is_alone
+                && listed.id == lease
+                && listed.ttl_ms == millis(self.ttl)
+                && listed.owner == own
         });
         if !fits {
             return Ok(false);
         }
+
         match self.kv.keep_alive(lease).await {
             Ok(_) => Ok(true),
             Err(Error::Refused(KvRejection::NoLease(_))) => Ok(false),

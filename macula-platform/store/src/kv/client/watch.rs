@@ -144,7 +144,8 @@ impl Watch {
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<Event, WatchError>> {
         Box::pin(
-            stream::try_unfold(self, |mut all| async { Ok(Some((all.next().await?, all))) }).fuse(),
+            stream::try_unfold(self, |mut watch| async { Ok(Some((watch.next().await?, watch))) })
+                .fuse(),
         )
     }
 
@@ -179,9 +180,17 @@ impl Watch {
         if let Some(event) = self.ready.pop_front() {
             let next = self.ready.front().map(|next| next.revision);
             self.is_within_revision = next == Some(event.revision);
-            self.returned = event.revision.saturating_sub(u64::from(self.is_within_revision));
+            // A revision counts as returned only with its last event.
+            self.returned = if self.is_within_revision {
+                event.revision.saturating_sub(1)
+            } else {
+                event.revision
+            };
             return Ok(Some(event));
         }
+
+        // If the last response has reached beyond its last event, this step only advances `returned`. So a notice of
+        // that progress does not wait for the next request.
         if self.returned == self.requested {
             self.request_more(self.kv.inner.config.watch_wait_ms).await?;
         }
@@ -233,8 +242,8 @@ impl Watch {
     /// Checks that the cluster has issued the first revision. Otherwise the watch would silently
     /// skip all events up to it.
     async fn check(&mut self) -> Result<(), WatchError> {
-        let (after, level) = (self.requested, Consistency::Linearizable);
-        match self.kv.range(self.prefix.clone(), None, 0, level).await {
+        let after = self.requested;
+        match self.kv.range(self.prefix.clone(), None, 0, Consistency::Linearizable).await {
             Ok(page) if page.revision < after => {
                 Err(self.end(WatchError::Ahead { after, newest: page.revision }))
             }
@@ -259,6 +268,7 @@ impl Watch {
         if !self.is_checked {
             self.check().await?;
         }
+
         let config = &self.kv.inner.config;
         let request = KvRequest::Events {
             prefix: self.prefix.clone(),
@@ -268,10 +278,13 @@ impl Watch {
             wants_progress: self.wants_progress,
             group: None,
         };
+
         let wait = Duration::from_millis(wait_ms);
-        let (router, until) = (&self.kv.inner.router, self.kv.until() + wait);
+        let router = &self.kv.inner.router;
+        let until = self.kv.until() + wait;
         let answered = router.send(&request, KvRequestTarget::Any, until, wait, self.cluster).await;
         let answered = answered.map_err(|error| self.on_error(error))?;
+
         self.cluster = self.cluster.or(answered.cluster);
         let KvResponse::Events(found) = answered.reply else {
             return Err(WatchError::NoAnswer(Error::unexpected(&answered.reply).to_string()));
@@ -289,6 +302,7 @@ impl Watch {
             Error::Forbidden(reason) => Some(reason.clone()),
             _ => None,
         };
+
         match error {
             Error::Refused(KvRejection::NoRevision { revision, oldest, .. })
                 if revision < oldest =>

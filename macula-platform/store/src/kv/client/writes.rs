@@ -49,11 +49,14 @@ impl Kv {
         len: usize,
         request: impl Fn(SessionHeader) -> R,
     ) -> Result<KvCommandResult, Error> {
-        let (sessions, until) = (&self.inner.sessions, self.until());
+        let sessions = &self.inner.sessions;
+        let until = self.until();
         let new_id = || {
             let mut random = self.inner.router.voters.random.lock();
+            // The lowest bit is set, so that the id is never `NO_SESSION`.
             u128::from(random.next_u64()) << 64 | u128::from(random.next_u64() | 1)
         };
+
         loop {
             let in_flight = match sessions.try_begin(len, new_id) {
                 Some(in_flight) => in_flight,
@@ -69,7 +72,9 @@ impl Kv {
                 Some(opened) => *opened,
                 None => Box::pin(self.open(&in_flight, until)).await?,
             };
+
             match self.apply_once(&request(in_flight.header(opened)), until).await? {
+                // The session was evicted. Another session may send the command only if no attempt can have been applied.
                 (KvCommandResult::Refused(KvRejection::Forgotten), was_tried) => {
                     self.inner.sessions.forget(&in_flight.session);
                     if was_tried {
@@ -85,16 +90,19 @@ impl Kv {
     /// Opens a session, unless it is open. Returns the index at which it was opened.
     async fn open(&self, in_flight: &InFlightCommand<'_>, until: Instant) -> Result<u64, Error> {
         let open = || async {
-            let (session, serial, command) = (in_flight.session.id, OPENING, Command::Open);
-            let once =
-                KvSessionRequest { session, opened: 0, serial, done_below: OPENING, command };
+            let once = KvSessionRequest {
+                session: in_flight.session.id,
+                opened: 0,
+                serial: OPENING,
+                done_below: OPENING,
+                command: Command::Open,
+            };
             // An unused session has no visible effect.
-            match self
+            let (result, _was_tried) = self
                 .apply_once(&KvRequest::Apply(once.into()), until)
                 .await
-                .map_err(Error::of_read)?
-                .0
-            {
+                .map_err(Error::of_read)?;
+            match result {
                 KvCommandResult::Opened { at } => Ok(at),
                 // The id is in use. The next session has another one.
                 KvCommandResult::Refused(KvRejection::Forgotten) => {

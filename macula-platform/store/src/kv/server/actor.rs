@@ -21,9 +21,11 @@ use crate::kv::validate::size;
 use crate::kv::voters::{NAME, VOTERS_MAX, announced_cluster, announcement};
 use crate::kv::wire::ForeignVoter;
 
-/// Delay before a failed announcement is retried: the first one, and the longest.
-const ANNOUNCE_RETRY_DELAYS: (Duration, Duration) =
-    (Duration::from_millis(50), Duration::from_secs(5));
+/// Delay before a failed announcement is retried for the first time.
+const ANNOUNCE_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Maximum delay before a failed announcement is retried.
+const ANNOUNCE_RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum time for which a voter that stops waits until the directory has its withdrawal.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,7 +52,8 @@ pub fn worker(
 ) -> Result<Worker<TaskWorker>, InvalidId> {
     let reason = "the member or one of its tasks has ended";
     background::stoppable("kv", reason, WITHDRAW_TIMEOUT, move |mut stop| {
-        let (service, directory) = (service.clone(), Arc::clone(&directory));
+        let service = service.clone();
+        let directory = Arc::clone(&directory);
         Ok(async move {
             tokio::select! {
                 () = run(service, Arc::clone(&directory)) => {}
@@ -114,26 +117,30 @@ pub(crate) async fn keep_announced(
     name: &str,
     metadata: impl Fn() -> Option<Bytes>,
 ) {
-    let (mut changes, mut announced, mut attempt) = (member.changes(), None, 1);
+    let mut changes = member.changes();
+    let mut announced = None;
+    let mut attempt = 1;
     loop {
         drop(changes.borrow_and_update());
-        let now = metadata();
-        if now != announced {
-            let done = match &now {
+        let wanted = metadata();
+        if wanted != announced {
+            let done = match &wanted {
                 Some(metadata) => directory.announce(name, metadata.clone()).await,
                 None => directory.withdraw(name).await,
             };
             match done {
-                Ok(()) => (announced, attempt) = (now.clone(), 1),
+                Ok(()) => {
+                    announced = wanted.clone();
+                    attempt = 1;
+                }
                 Err(error) => tracing::debug!(%error, "failed to announce the voter, retrying"),
             }
         }
-        let (first, max) = ANNOUNCE_RETRY_DELAYS;
+
+        let delay = exponential_delay(ANNOUNCE_RETRY_DELAY, ANNOUNCE_RETRY_DELAY_MAX, attempt);
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(exponential_delay(first, max, attempt)), if now != announced => {
-                attempt += 1;
-            }
+            () = tokio::time::sleep(delay), if wanted != announced => attempt += 1,
         }
     }
 }
@@ -149,16 +156,20 @@ pub(in crate::kv) async fn find_other_clusters(
     member: KvMember,
     directory: Arc<dyn NameStore>,
 ) {
-    let (mut mesh, mut idle_searches) = (service.0.mesh_members.get().cloned(), 0);
+    let mut mesh = service.0.mesh_members.get().cloned();
+    let mut idle_searches = 0;
     loop {
         tokio::time::sleep(SEARCH_INTERVAL).await;
         // Each search dials up to k nodes, and another cluster comes with a change of the members.
-        if let Some(mesh) = mesh.as_mut().filter(|_| service.0.foreign_voters.lock().is_empty()) {
+        if let Some(mesh) = &mut mesh
+            && !service.knows_other_cluster()
+        {
             let pause = exponential_delay(SEARCH_INTERVAL, SEARCH_INTERVAL_MAX, idle_searches + 1);
             let changed =
                 tokio::time::timeout(pause.saturating_sub(SEARCH_INTERVAL), mesh.changed());
             idle_searches = if changed.await.is_ok() { 0 } else { idle_searches + 1 };
         }
+
         let Some(own) = member.group() else { continue };
         // A failed search is repeated later.
         let Ok(voters) = directory.find(NAME, VOTERS_MAX).await else { continue };
@@ -167,6 +178,7 @@ pub(in crate::kv) async fn find_other_clusters(
             (voter.node != service.0.node).then(|| ForeignVoter::new(voter.node, group))
         };
         let foreign: Vec<ForeignVoter> = voters.iter().filter_map(foreign).collect();
+
         let before = std::mem::replace(&mut *service.0.foreign_voters.lock(), foreign.clone());
         if !foreign.is_empty() && foreign != before {
             tracing::error!(

@@ -88,8 +88,8 @@ impl ChangeReporter {
     ) {
         if let (Some((audit, _)), Some(outcome)) = (self.0.get(), outcome(response)) {
             let AuditedRequest { action, name } = change;
-            let (origin, refusal) = (RequestOrigin::Node(from), outcome.err());
-            audit.record(RequestedChange { origin, action, name, refusal });
+            let origin = RequestOrigin::Node(from);
+            audit.record(RequestedChange { origin, action, name, refusal: outcome.err() });
         }
     }
 }

@@ -88,7 +88,9 @@ impl AvailabilityCheck<'_> {
         if others.is_empty() {
             return Ok(());
         }
-        let (all, needed) = (self.voters.len(), self.voters.len() / 2 + 1);
+
+        let all = self.voters.len();
+        let needed = self.voters.len() / 2 + 1;
         let missing = self.unavailable(&others, needed).await;
         let available = others.len() - missing.len();
         if available >= needed {
@@ -122,14 +124,15 @@ impl AvailabilityCheck<'_> {
         let remaining = self.without(node);
         let Some(leaving) = self.voters.difference(&remaining).next() else { return Ok(()) };
         let all = remaining.len() + added;
+        // The added voters count for the new majority, and the remaining ones have to supply the rest.
         let needed = (all / 2 + 1 - added).min(remaining.len());
         let missing = self.unavailable(&remaining, needed).await;
         let available = remaining.len() - missing.len();
+
         let silent = missing.values().filter(|reason| **reason == Unavailable::Silent).count();
         // A voter that does not respond is no loss, if enough others do.
-        if available >= needed
-            || (remaining.len() - silent >= needed && self.report(*leaving).await.is_none())
-        {
+        let enough_respond = remaining.len() - silent >= needed;
+        if available >= needed || (enough_respond && self.report(*leaving).await.is_none()) {
             return Ok(());
         }
         Err(AvailabilityError::NoQuorum { available: available + added, all, missing })
@@ -148,6 +151,7 @@ impl AvailabilityCheck<'_> {
         let until = timer::now() + AVAILABILITY_TIMEOUT;
         let mut missing: BTreeMap<_, _> =
             voters.iter().map(|voter| (*voter, Unavailable::Silent)).collect();
+
         while voters.len() - missing.len() < needed && timer::now() < until {
             let query = |voter: MemberId| async move { (voter, self.report(voter).await) };
             let mut queries: FuturesUnordered<_> = missing.keys().copied().map(query).collect();

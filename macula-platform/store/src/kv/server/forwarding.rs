@@ -48,8 +48,10 @@ impl CallerRights for ForwardedRights {
 }
 
 fn check_kind(request: &KvRequest) -> Result<(), KvErrorResponse> {
-    let refusal = || KvErrorResponse::incomplete("such a request is not forwarded");
-    request.can_be_forwarded().then_some(()).ok_or_else(refusal)
+    if !request.can_be_forwarded() {
+        return Err(KvErrorResponse::incomplete("such a request is not forwarded"));
+    }
+    Ok(())
 }
 
 impl StoreServer {
@@ -64,19 +66,25 @@ impl StoreServer {
         check_kind(&request)?;
         permissions::check_keys(member, caller, &request)?;
         let leader = member.leader_in_contact().map(RawNodeId::from);
-        let is_other = |node: &_| leader == Some(to) && *node != self.0.node;
-        let to = to.node().ok().filter(is_other).ok_or(KvErrorResponse::NotLeader(leader))?;
+        let to = match to.node() {
+            Ok(node) if leader == Some(to) && node != self.0.node => node,
+            _ => return Err(KvErrorResponse::NotLeader(leader)),
+        };
+
         let may_change_leases = caller.may(permissions::lease_change(member, caller));
         let forwarded = Forwarded { origin: caller.node().into(), may_change_leases, request };
         let encoded = wire::write(&KvRequest::Forwarded(forwarded))
             .map_err(|error| KvErrorResponse::Unavailable(error.to_string()))?;
         let _capacity = self.reserve(caller.node(), encoded.len())?;
+
         let timeout = self.0.call.time_left().unwrap_or(FORWARD_TIMEOUT);
         let unknown = |reason| KvErrorResponse::Unknown { reason, leader: None };
         match self.0.call.call(to, encoded, timeout).await {
             Ok(response) => wire::read(&response).map_err(|error| unknown(error.to_string())),
             Err(RequestClientError::Forbidden(reason)) => {
-                caller.rights().inspect(|rights| rights.report("macula.kv", &reason));
+                if let Some(rights) = caller.rights() {
+                    rights.report("macula.kv", &reason);
+                }
                 Err(KvErrorResponse::Forbidden(reason))
             }
             Err(
@@ -96,10 +104,15 @@ impl StoreServer {
         Forwarded { origin, may_change_leases, request }: Forwarded,
     ) -> Result<KvResponse, KvErrorResponse> {
         check_kind(&request)?;
-        let origin = origin.node().ok().filter(|_| permissions::votes(member, caller.node()));
-        let origin = origin.ok_or_else(|| {
-            KvErrorResponse::Unavailable("only voters forward requests".to_owned())
-        })?;
+        let origin = match origin.node() {
+            Ok(origin) if permissions::votes(member, caller.node()) => origin,
+            _ => {
+                return Err(KvErrorResponse::Unavailable(
+                    "only voters forward requests".to_owned(),
+                ));
+            }
+        };
+
         let has_key_rules = caller.has_part_rules();
         let origin =
             Caller::new(origin, Arc::new(ForwardedRights { may_change_leases, has_key_rules }));

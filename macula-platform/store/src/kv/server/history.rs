@@ -22,8 +22,9 @@ impl StoreServer {
     pub(in crate::kv) async fn limit_history(self, member: KvMember) {
         let mut applied = member.applied();
         while applied.changed().await.is_ok() {
-            let kept_len = (self.size().history_kib << 10)
-                .min(self.volume_limit(&member).len_max.max(VOLUME_LEN_MIN) / VOLUME_PARTS);
+            let volume_len = self.volume_limit(&member).len_max.max(VOLUME_LEN_MIN);
+            let kept_len = (self.size().history_kib << 10).min(volume_len / VOLUME_PARTS);
+
             let is_due = member.state().events_len() > kept_len + kept_len / 4;
             if is_due && member.leader() == Some(member.id()) {
                 let revision = member.state().last_revision_beyond(kept_len);

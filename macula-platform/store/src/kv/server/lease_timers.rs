@@ -70,6 +70,12 @@ enum Timer {
 
 /// Leases of a leader, with their timers. An expired lease cannot be renewed, even if its
 /// revocation fails.
+///
+/// # Invariants
+///
+/// - All tables are empty unless the member leads.
+/// - A lease in `ttls` has an expiry timer until it expires. Then it is in `ended` or in `revoking`, or has a retry timer.
+/// - A lease stays in `checkpointed` until a renewal after its last checkpoint is replicated, or the lease is gone.
 #[derive(Debug, Default)]
 pub struct LeaseTimers {
     leads: bool,
@@ -106,7 +112,7 @@ impl LeaseTimers {
     #[must_use]
     pub fn ttl_ms(&self, now: Instant, lease: LeaseId) -> Option<u64> {
         let holds = self.deadlines.get(Timer::Expiry(lease)).is_some_and(|ends| now < ends);
-        self.ttls.get(&lease).copied().filter(|_| self.leads && holds)
+        if self.leads && holds { self.ttls.get(&lease).copied() } else { None }
     }
 
     /// Returns the part of a lease's TTL that is left, in milliseconds. `None` if the lease is not counted.
@@ -161,11 +167,13 @@ impl LeaseTimers {
             let mut left = Vec::new();
             for lease in leases {
                 let Some(ends) = self.deadlines.get(Timer::Expiry(*lease)) else { continue };
+                // Rounded up, so that the next leader never ends the lease too soon.
                 left.push((*lease, millis(ends.saturating_duration_since(now)) + 1));
                 self.checkpointed.insert(*lease, self.checkpoint_count);
                 let ttl_ms = self.ttls.get(lease).copied().unwrap_or_default();
                 self.schedule_checkpoint(now, *lease, Duration::from_millis(ttl_ms) / 8);
             }
+
             if !left.is_empty() {
                 self.out.push_back(Output::Note(LeaseCheckpoint {
                     number: self.checkpoint_count,
@@ -271,6 +279,7 @@ impl Machine for LeaseTimers {
                 Timer::Checkpoint(lease) => to_checkpoint.push(lease),
             }
         }
+
         self.checkpoint(now, &to_checkpoint);
         self.revoke();
     }

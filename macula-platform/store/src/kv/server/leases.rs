@@ -102,6 +102,7 @@ impl LeaseManager {
         lease: LeaseId,
     ) -> Result<u64, KvErrorResponse> {
         member.read_index().await?;
+
         let no_lease = || KvErrorResponse::Refused(KvRejection::NoLease(lease));
         let (renewed_ttl, renewal) = {
             let mut timers = self.timers.lock();
@@ -110,16 +111,22 @@ impl LeaseManager {
                     "the leader has not loaded the leases yet".to_owned(),
                 ));
             }
+
             // While the timers are locked, no lease expires. Earlier revocations that are committed are visible in
             // the state.
             let granted = member.state().lease(lease).map(|lease| lease.ttl_ms);
-            let (now, granted) = (member.now(), granted.ok_or_else(no_lease)?);
+            let now = member.now();
+            let granted = granted.ok_or_else(no_lease)?;
             // The lease may have been granted a moment ago.
             timers.handle(now, Input::Granted(lease, granted));
             (timers.keep_alive(now, lease), timers.renewal(lease))
         };
         self.changed.notify_one();
-        if let (Some(_), Some(renewal)) = (renewed_ttl, renewal) {
+
+        // The next leader would continue from the last checkpoint, so the renewal has to replace that first.
+        if renewed_ttl.is_some()
+            && let Some(renewal) = renewal
+        {
             let number = renewal.number;
             propose(member, Command::NoteLeft(renewal)).await?;
             self.timers.lock().handle(member.now(), Input::Renewed(lease, number));
@@ -135,12 +142,15 @@ impl LeaseManager {
         LeaseQuery { from, max, with_keys, .. }: LeaseQuery,
     ) -> KvResponse {
         let max = usize::try_from(max).unwrap_or(PAGE_MAX).min(PAGE_MAX);
-        let (timers, now) = (self.timers.lock(), member.now());
-        let (mut leases, mut len) = (Vec::new(), 0);
+        let timers = self.timers.lock();
+        let now = member.now();
+        let mut leases = Vec::new();
+        let mut len = 0;
         for (id, lease) in all.range(from..) {
             if leases.len() >= max || len >= PAGE_LEN_MAX {
                 return KvResponse::Leases { leases, has_more: true };
             }
+
             let keys: Vec<_> =
                 if with_keys { lease.keys.iter().cloned().collect() } else { Vec::new() };
             len += keys.iter().map(|key| key.len() + KEY_OVERHEAD_LEN).sum::<usize>();
@@ -179,7 +189,8 @@ impl LeaseManager {
     /// Checks whether a node may have another lease. A node above its share, an eighth, leaves as many to
     /// the others.
     pub(super) fn check_share(&self, node: NodeId) -> Result<(), KvRejection> {
-        let (node, shares) = (Some(RawNodeId::from(node)), self.shares.lock());
+        let node = Some(RawNodeId::from(node));
+        let shares = self.shares.lock();
         if shares.is_fair(node, 1) || shares.has_capacity(node, 1) {
             return Ok(());
         }
@@ -192,10 +203,10 @@ impl LeaseManager {
     pub(in crate::kv) fn replace_known(
         &self,
         known: &mut OrdMap<LeaseId, Lease>,
-        now: OrdMap<LeaseId, Lease>,
+        current: OrdMap<LeaseId, Lease>,
     ) {
         let mut shares = self.shares.lock();
-        for difference in known.diff(&now) {
+        for difference in known.diff(&current) {
             match difference {
                 DiffItem::Add(_, lease) => {
                     shares.take(lease.owner, 1);
@@ -205,7 +216,7 @@ impl LeaseManager {
             }
         }
         drop(shares);
-        *known = now;
+        *known = current;
     }
 
     /// Stores the TTL of a lease-bound key, if it is the longest so far.
@@ -228,13 +239,16 @@ impl LeaseManager {
             known: OrdMap::new(),
             revoking: JoinSet::new(),
         };
-        let (mut applied, mut changes) = (member.applied(), member.changes());
+        let mut applied = member.applied();
+        let mut changes = member.changes();
+
         loop {
             applied.borrow_and_update();
             drop(changes.borrow_and_update());
             let is_settled = task.follow_leadership().await;
             task.sync_leases().await;
             task.run_outputs();
+
             let deadline = self.timers.lock().poll_timeout();
             let due = OptionFuture::from(deadline.map(|(at, _)| member.timer().until(at)));
             tokio::select! {
@@ -281,29 +295,36 @@ impl LeaseExpiryTask<'_> {
     async fn follow_leadership(&mut self) -> bool {
         let member = &self.member;
         let term = || (member.leader() == Some(member.id())).then(|| member.term());
-        let now_leads = term();
-        if now_leads == self.term {
+        let leading_term = term();
+        if leading_term == self.term {
             return true;
         }
+
         self.handle(Input::Follows);
         self.term = None;
         self.leases.replace_known(&mut self.known, OrdMap::new());
-        if now_leads.is_none() {
+        if leading_term.is_none() {
             return true;
         }
-        if member.read_index().await.is_err() || term() != now_leads {
+
+        // After the read index, the state has all leases that earlier leaders have granted.
+        if member.read_index().await.is_err() || term() != leading_term {
             return false;
         }
-        let now = member.state().lease_map().clone();
-        self.leases.replace_known(&mut self.known, now);
+
+        let current = member.state().lease_map().clone();
+        self.leases.replace_known(&mut self.known, current);
         self.leases.record_claim_ttl(self.known.values().filter_map(claim_ttl).max()).await;
+
+        // Each lease begins with its full TTL. Checkpoints shorten that, and unused leases end at once.
         let leases = self.known.iter().map(|(id, lease)| (*id, lease.ttl_ms)).collect();
         self.handle(Input::Leads(leases));
         let left = member.state().left();
         self.handle(Input::Left(left));
         let unused = self.known.iter().filter(|(_, lease)| lease.is_unused);
         self.handle(Input::Left(unused.map(|(id, _)| (*id, 0)).collect()));
-        self.term = now_leads;
+        self.term = leading_term;
+
         if member.members().is_changing {
             // A separate task, because it may take long to reach the other members.
             let resumed = self.changer.clone().resume(Arc::clone(member));
@@ -318,35 +339,44 @@ impl LeaseExpiryTask<'_> {
     /// Reports new and deleted leases to the timers, if this member leads. Each voter records the
     /// longest TTL of a lease-bound key, because it may have to continue alone.
     async fn sync_leases(&mut self) {
-        let now = self.member.state().lease_map().clone();
-        let (leads, mut longest_claim) = (self.term.is_some(), None);
-        for difference in self.known.diff(&now) {
-            let (input, lease) = match difference {
+        let current = self.member.state().lease_map().clone();
+        let leads = self.term.is_some();
+        let mut longest_claim = None;
+        for difference in self.known.diff(&current) {
+            let (id, lease) = match difference {
                 DiffItem::Add(id, lease) => {
-                    (Some(Input::Granted(*id, lease.ttl_ms)), Some((*id, lease)))
+                    if leads {
+                        self.handle(Input::Granted(*id, lease.ttl_ms));
+                    }
+                    (*id, lease)
                 }
-                DiffItem::Remove(id, _) => (Some(Input::Gone(*id)), None),
-                DiffItem::Update { new: (id, lease), .. } => (None, Some((*id, lease))),
+                DiffItem::Update { new: (id, lease), .. } => (*id, lease),
+                DiffItem::Remove(id, _) => {
+                    if leads {
+                        self.handle(Input::Gone(*id));
+                    }
+                    continue;
+                }
             };
-            if let Some(input) = input.filter(|_| leads) {
-                self.handle(input);
-            }
-            let Some((id, lease)) = lease else { continue };
+
             if leads && lease.is_unused {
                 self.handle(Input::Left(vec![(id, 0)]));
             }
             longest_claim = longest_claim.max(claim_ttl(lease));
         }
-        self.leases.replace_known(&mut self.known, now);
+
+        self.leases.replace_known(&mut self.known, current);
         self.leases.record_claim_ttl(longest_claim).await;
     }
 
+    fn poll_output(&self) -> Option<Output> {
+        self.leases.timers.lock().poll_output()
+    }
+
     fn run_outputs(&mut self) {
-        while let Some(output) = {
-            let mut timers = self.leases.timers.lock();
-            timers.poll_output()
-        } {
-            let (member, term) = (Arc::clone(&self.member), self.term);
+        while let Some(output) = self.poll_output() {
+            let member = Arc::clone(&self.member);
+            let term = self.term;
             self.revoking.spawn(async move {
                 let lease = match output {
                     Output::Revoke(lease) => lease,
@@ -356,6 +386,7 @@ impl LeaseExpiryTask<'_> {
                         return None;
                     }
                 };
+
                 let has_expired = !member.state().lease(lease).is_some_and(|lease| lease.is_unused);
                 // In a new term, all leases are counted again.
                 if Some(member.term()) != term

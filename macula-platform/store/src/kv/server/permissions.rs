@@ -3,28 +3,20 @@
 //! The voter that executes a request checks them. The replicated state does not, so voters of all
 //! releases apply each log entry in the same way.
 
-use bytes::Bytes;
 use macula_core::identity::NodeId;
-use macula_core::network::{
-    Caller, GuardedData, JOIN_CLUSTER, OPERATOR, PartPath, ReservedOperation,
-};
+use macula_core::network::{Caller, JOIN_CLUSTER, OPERATOR, PartPath, ReservedOperation};
 use macula_platform_raft::ConsensusNode;
 
 use crate::kv::claims::is_member_of;
-use crate::kv::command::{Command, Compare, KvRejection, LeaseId, Txn, TxnCondition, TxnOp};
-use crate::kv::limits::{ENTITIES, ENTITY_STORE, PLACEMENT, RESTORING};
-use crate::kv::reserved_keys::{KeyUse, KeyUsers, RESERVED, access_name, entities_of, row_of};
+use crate::kv::command::{Command, KvRejection, LeaseId, Txn, TxnOp};
+use crate::kv::entity_keys::{self, ENTITIES, KeyUse};
+use crate::kv::limits::RESTORING;
+use crate::kv::reserved_keys::{KeyUsers, RESERVED, access_name, row_of};
 use crate::kv::state::{LeaseOwner, State, after_prefix};
 use crate::kv::wire::{ClusterChange, KvErrorResponse, KvRequest, RawNodeId};
 
 /// Name for changes of elections and leases of other nodes in access rules.
 pub(super) const CHANGE_LEASE: &str = "macula.lease.change";
-
-/// Name of the entities in access rules.
-const ENTITY_SERVICE: &str = "macula.entity";
-
-/// Name of the keys of all entities in access rules.
-const ENTITY_KEYS: &str = "macula.kv.macula.entities";
 
 /// All keys.
 const ALL: PartPath<'static> = PartPath::Prefix(&[]);
@@ -45,8 +37,8 @@ pub(super) fn check_keys(
         KvRequest::Range { from, to: None, max: 0, .. } => read(PartPath::Prefix(from)),
         KvRequest::Range { from, to, .. } => {
             let prefix = PartPath::Prefix(common_prefix(from, to.as_deref()));
-            let begins_after = from > ENTITIES && !from.starts_with(ENTITIES.as_bytes());
-            if begins_after || to.as_ref().is_some_and(|to| to <= ENTITIES) {
+            // The common prefix may cover rows that the range itself leaves out.
+            if !entity_keys::range_meets_rows(from, to.as_ref()) {
                 return caller.check_path(prefix).map_err(KvErrorResponse::Forbidden);
             }
             read(prefix)
@@ -81,29 +73,11 @@ pub fn check_read(
     votes: &dyn Fn() -> bool,
 ) -> Result<(), String> {
     caller.check_path(path)?;
-    let has_entities = match path {
+    let has_rows = match path {
         PartPath::One(key) => row_of(key).is_some_and(|row| row.readers == KeyUsers::Hosts),
         PartPath::Prefix(_) => path.meets(ENTITIES),
     };
-    if has_entities { check_entities(caller, path, KeyUse::Read, votes) } else { Ok(()) }
-}
-
-/// Checks keys against the rules for the entities to which they belong.
-fn check_entities(
-    caller: &Caller,
-    path: PartPath<'_>,
-    usage: KeyUse,
-    votes: &dyn Fn() -> bool,
-) -> Result<(), String> {
-    let rights = caller.rights().filter(|rights| rights.has_rules_for(ENTITY_SERVICE) && !votes());
-    let Some(rights) = rights else { return Ok(()) };
-    let part = entities_of(path, usage);
-    let checked = rights.check_guarded(GuardedData {
-        service: ENTITY_SERVICE,
-        part: &part,
-        name: ENTITY_KEYS,
-    });
-    checked.map_err(|denial| format!("{denial}; the rules for entities also protect their keys"))
+    if has_rows { entity_keys::check_access(caller, path, KeyUse::Read, votes) } else { Ok(()) }
 }
 
 /// Checks whether a caller may use all keys of a command.
@@ -116,7 +90,7 @@ pub(super) fn check_command_keys(
     let checked = match command {
         Command::Txn(txn) => {
             let mut ops = txn.then.iter().chain(&txn.otherwise);
-            // Each operation returns the earlier value.
+            // Each operation returns the earlier value, so a write needs the right to read too.
             let mut keys = txn
                 .conditions
                 .iter()
@@ -141,12 +115,16 @@ fn check_reserved_write(
     txn: &Txn,
     op: &TxnOp,
 ) -> Result<(), String> {
-    let Some(row) = row_of(op.key()).filter(|_| !matches!(op, TxnOp::Get(_))) else {
+    if matches!(op, TxnOp::Get(_)) {
         return Ok(());
-    };
-    let (key, is_voter) = (op.key(), || votes(member, caller.node()));
-    let (is_put, is_restoring) =
-        (matches!(op, TxnOp::Put { .. }), || member.state().item(RESTORING.as_bytes()).is_some());
+    }
+    let Some(row) = row_of(op.key()) else { return Ok(()) };
+
+    let key = op.key();
+    let is_voter = || votes(member, caller.node());
+    let is_put = matches!(op, TxnOp::Put { .. });
+    let is_restoring = || member.state().item(RESTORING.as_bytes()).is_some();
+
     match row.writers {
         // The leader checks the lease.
         KeyUsers::Members | KeyUsers::LeaseOwner => Ok(()),
@@ -163,37 +141,20 @@ fn check_reserved_write(
             caller.check_operation(cluster_change(member, caller))
         }
         KeyUsers::Hosts => {
-            // Hosts name their fences, and a forced deletion has its mark.
-            let is_guarded = || {
-                txn.conditions
-                    .iter()
-                    .any(|condition| condition.key.starts_with(ENTITIES.as_bytes()))
-            };
-            if !key.starts_with(ENTITIES.as_bytes()) {
+            if !entity_keys::is_row(key) {
+                // The placement decides who hosts the rows, so it needs the right to their keys.
                 caller.check_path(PartPath::Prefix(ENTITIES.as_bytes()))?;
-            } else if !is_put && !is_guarded() && !is_restoring() {
+            } else if !is_put && !entity_keys::is_guarded(txn) && !is_restoring() {
+                // Hosts name their fences, and a forced deletion has its mark. Other deletions are for operators.
                 caller.check_operation(cluster_change(member, caller))?;
             }
+
             let is_new = is_put && member.state().item(key).is_none();
             let usage = if is_new { KeyUse::Create } else { KeyUse::Change };
-            check_entities(
-                caller,
-                PartPath::One(kind_of_first_host(txn, op).unwrap_or(key)),
-                usage,
-                &is_voter,
-            )
+            let path = PartPath::One(entity_keys::checked_key(txn, op));
+            entity_keys::check_access(caller, path, usage, &is_voter)
         }
     }
-}
-
-/// Returns a key of the kind for which an operation chooses the store of the entities, unless a host has done so.
-fn kind_of_first_host<'a>(txn: &'a Txn, op: &TxnOp) -> Option<&'a Bytes> {
-    let absent = TxnCondition { key: ENTITY_STORE.into(), holds: Compare::Absent };
-    let chooses = matches!(op, TxnOp::Put { key, lease: None, .. } if key == ENTITY_STORE)
-        && txn.conditions.contains(&absent)
-        && !txn.otherwise.contains(op);
-    let last = &txn.conditions.last()?.key;
-    (chooses && last.starts_with(PLACEMENT.as_bytes())).then_some(last)
 }
 
 /// Returns a prefix of all keys from `from` on and before `to`.
@@ -265,18 +226,19 @@ fn check_foreign_lease(
     id: LeaseId,
 ) -> Result<(), String> {
     let Some(lease) = member.state().lease(id).cloned() else { return Ok(()) };
-    let (is_new, is_reserved) = (!lease.keys.contains(key), row_of(key).is_some());
-    let first_reserved = lease.keys.get_next(RESERVED.as_bytes());
-    if is_new
-        && (is_reserved
-            || lease.is_private
-            || first_reserved.is_some_and(|key| row_of(key).is_some()))
-    {
+    let is_new = !lease.keys.contains(key);
+    let is_reserved = row_of(key).is_some();
+
+    // The keys are sorted, so if any is reserved, the first one from the prefix on is.
+    let has_reserved =
+        lease.keys.get_next(RESERVED.as_bytes()).is_some_and(|key| row_of(key).is_some());
+    if is_new && (is_reserved || lease.is_private || has_reserved) {
         let reason = format!(
             "lease {id} is for the reserved keys of another node: grant a lease of this node"
         );
         return Err(caller.deny(CHANGE_LEASE, &reason));
     }
+
     let is_separated = || {
         let owner = lease.owner.and_then(|owner| owner.node().ok());
         caller
@@ -311,6 +273,7 @@ async fn is_own(
     if member.state().lease_owner(lease) == LeaseOwner::NotGranted {
         member.read_index().await?;
     }
+
     let owner = member.state().lease_owner(lease);
     match owner {
         // The command has no effect on a lease that has ended.

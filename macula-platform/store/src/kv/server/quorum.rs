@@ -37,18 +37,22 @@ enum LoggedLeaderState {
 
 /// Logs changes, for as long as it is polled.
 pub(in crate::kv) async fn watch(service: &StoreServer, member: &ConsensusNode<State>) {
-    let (mut logged, mut reads) = (LoggedLeaderState::Nothing, 0_u32);
+    let mut logged = LoggedLeaderState::Nothing;
+    let mut reads = 0_u32;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if !member.is_in_group() {
             continue;
         }
+
         let state = if let Some(leader) = member.leader_in_contact() {
             reads = 0;
             LoggedLeaderState::Leader(leader)
         } else {
             reads += 1;
-            if reads < LOST_AFTER || !(reads - LOST_AFTER).is_multiple_of(RECOUNT_AFTER) {
+            let is_count_due =
+                reads >= LOST_AFTER && (reads - LOST_AFTER).is_multiple_of(RECOUNT_AFTER);
+            if !is_count_due {
                 continue;
             }
             // A leader may have returned meanwhile, which the next read finds.
@@ -67,6 +71,7 @@ pub(in crate::kv) async fn watch(service: &StoreServer, member: &ConsensusNode<S
                 None => LoggedLeaderState::Nothing,
             }
         };
+
         if state != logged {
             log_change(logged, state);
             logged = state;

@@ -81,15 +81,18 @@ impl ClusterChanger {
         if member.leader() != Some(member.id()) {
             return Err(KvErrorResponse::NotLeader(member.leader().map(Into::into)));
         }
+
         // An earlier leader may have added the learner for this request, and then handed over.
         let has_learner = matches!(change, ClusterChange::Replace { new, .. }
             if member.members().learners.into_iter().any(|id| RawNodeId::from(id) == new));
-        let (changer, member) = (self.clone(), Arc::clone(member));
+        let changer = self.clone();
+        let member = Arc::clone(member);
         let changed = tokio::spawn(async move {
             let _guard = guard;
             tokio::time::timeout(CHANGE_TIMEOUT, Box::pin(changer.make(&member, change, &own)))
                 .await
         });
+
         match changed.await {
             Ok(Ok(Err(refused))) if has_learner => Err(after_learner(refused)),
             Ok(Ok(made)) => made.map(|()| KvResponse::Changed),
@@ -122,6 +125,8 @@ impl ClusterChanger {
         own: &VoterReport,
     ) -> Result<(), KvErrorResponse> {
         self.finish(member).await?;
+
+        // These checks look at `change` itself, so a forced change passes all of them.
         let check = async || self.voters(member, Some(own)).change(&change).await.map_err(refusal);
         check().await?;
         check_expected(member, &change, own.expected_voters)?;
@@ -130,6 +135,7 @@ impl ClusterChanger {
         if let ClusterChange::AddVoter(node) | ClusterChange::Replace { new: node, .. } = change {
             self.check_right(member, node).await?;
         }
+
         match *unforced {
             ClusterChange::AddLearner(node) => self.add_learner(member, node, None).await.map(drop),
             ClusterChange::AddVoter(node) => {
@@ -161,7 +167,8 @@ impl ClusterChanger {
 
     /// Checks that no rule denies a node to be a voter. Its response proves its roles.
     async fn check_right(&self, member: &KvMember, node: RawNodeId) -> Result<(), KvErrorResponse> {
-        let node = self.member_of(member, node).await?.0.node().map_err(refusal)?;
+        let (id, _cluster) = self.member_of(member, node).await?;
+        let node = id.node().map_err(refusal)?;
         if self.call.voting_right_of(node) == Some(VotingRight::Denied) {
             return Err(refusal(format!(
                 "{} may not advertise `macula.consensus`, and was not added: give the node the role of voters first",
@@ -187,6 +194,7 @@ impl ClusterChanger {
                 "the node is in another cluster, founded by {theirs}, whose data on the node would be lost: if that is acceptable, stop the node, and move its `consensus` folder away first"
             )));
         }
+
         let members = member.members();
         if members.voters.contains(&id) {
             return Ok(id);
@@ -194,6 +202,8 @@ impl ClusterChanger {
         if member.state().has_shared_entries() {
             self.check_shared_entries(id).await?;
         }
+
+        // A node that has lost its files returns with another member id.
         let is_earlier = |other: &&MemberId| RawNodeId::from(**other) == node && **other != id;
         if let Some(voter) = members.voters.iter().find(is_earlier)
             && replaced != Some(node)
@@ -205,6 +215,7 @@ impl ClusterChanger {
         for earlier in members.learners.iter().filter(is_earlier) {
             member.remove_learner(*earlier).await?;
         }
+
         tokio::select! {
             biased;
             added = member.add_learner(id) => Ok(added.map(|()| id)?),
@@ -215,10 +226,12 @@ impl ClusterChanger {
 
     /// Checks that a new member can apply shared entries. Its node may respond before the mesh lists it.
     async fn check_shared_entries(&self, id: MemberId) -> Result<(), KvErrorResponse> {
-        let (node, until) = (id.node().map_err(refusal)?, timer::now() + LOOKUP_TIMEOUT);
+        let node = id.node().map_err(refusal)?;
+        let until = timer::now() + LOOKUP_TIMEOUT;
         while self.call.features_of(node).is_none() && timer::now() < until {
             tokio::time::sleep(LOOKUP_RETRY_DELAY).await;
         }
+
         match self.call.features_of(node) {
             Some(features) if features.contains(Feature::KvSharedEntries) => Ok(()),
             Some(_) => Err(refusal(
@@ -235,7 +248,8 @@ impl ClusterChanger {
         while timer::now() < contact_at + LEARNER_SILENT_MAX {
             tokio::time::sleep(LEARNER_CHECK_INTERVAL).await;
             match status_of(&*self.call, node, LOOKUP_TIMEOUT).await {
-                Some(status) if status.member != id || status.group.or(group) != group => return,
+                Some(status) if status.member != id => return,
+                Some(status) if status.group.is_some() && status.group != group => return,
                 Some(_copying) => contact_at = timer::now(),
                 None => {}
             }
@@ -256,6 +270,7 @@ impl ClusterChanger {
         if voters.contains(&member.id()) && leaves(&member.id()) {
             return Err(self.hand_over(member).await?);
         }
+
         voters.retain(|voter| !leaves(voter));
         voters.insert(id);
         Ok(member.set_voters(voters).await?)
@@ -271,6 +286,7 @@ impl ClusterChanger {
         if member.id().node() == Ok(node) {
             return Ok((member.id(), member.group()));
         }
+
         let failed = |reason: &dyn Display| refusal(format!("{}: {reason}", node.short()));
         let request = wire::write(&KvRequest::Status).map_err(|error| failed(&error))?;
         let until = timer::now() + LOOKUP_TIMEOUT;
@@ -286,6 +302,7 @@ impl ClusterChanger {
                 Err(RequestClientError::NotServed(_)) => return Err(failed(&NO_MEMBER)),
                 Err(other) => other.to_string(),
             };
+
             if timer::now() >= until {
                 return Err(refusal(format!("{} does not respond: {reason}", node.short())));
             }
@@ -313,9 +330,11 @@ impl ClusterChanger {
         for learner in members.learners.iter().filter(|learner| is_node(learner)) {
             member.remove_learner(*learner).await?;
         }
+
         if !members.voters.iter().any(is_node) {
             return Ok(());
         }
+
         members.voters.retain(|voter| !is_node(voter));
         if members.voters.is_empty() {
             return Err(refusal("the node is the last voter"));

@@ -10,14 +10,18 @@ use macula_platform_raft::{ConsensusNode, VolumeLimit, VolumePressure};
 
 use super::{KvMember, StoreServer};
 use crate::kv::command::{KvRejection, Txn, TxnOp};
-use crate::kv::limits::{ENTITIES, RESTORING};
+use crate::kv::entity_keys;
+use crate::kv::limits::RESTORING;
 use crate::kv::state::State;
-use crate::kv::state::quota::{deletes_entities, has_reserve};
+use crate::kv::state::quota::has_reserve;
 use crate::kv::wire::KvErrorResponse;
 use crate::kv::wire::report::report_of;
 
-/// Minimum and maximum interval at which the leader asks the other voters. The first applies while entries arrive.
-const INTERVALS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// Interval at which the leader asks the other voters while entries arrive.
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// Further time for which the leader waits for an entry before it asks.
+const IDLE_WAIT: Duration = Duration::from_secs(2);
 
 /// Timeout of a voter's report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -31,13 +35,15 @@ pub(super) struct MajorityBounds {
 
 impl MajorityBounds {
     fn of(voters: usize, mut others: Vec<VolumeLimit>) -> Self {
+        // The best limits come first. With the leader, a majority needs `voters / 2` others. Without it, one more.
         others.sort_unstable_by(|one, other| other.cmp(one));
         let best = others.iter().take(voters / 2).next_back().copied().unwrap_or_default();
         Self { worst: others.get(voters / 2).copied(), best }
     }
 
     fn with(self, own: VolumeLimit) -> VolumeLimit {
-        own.min(self.best).max(self.worst.unwrap_or_else(|| own.min(self.best)))
+        let with_leader = own.min(self.best);
+        self.worst.map_or(with_leader, |without_leader| with_leader.max(without_leader))
     }
 }
 
@@ -50,19 +56,25 @@ impl StoreServer {
     pub(super) async fn follow_volumes(&self, member: &KvMember) {
         let mut applied = member.applied();
         loop {
-            tokio::time::sleep(INTERVALS.0).await;
+            tokio::time::sleep(INTERVAL_MIN).await;
             if self.volume_limit(member).pressure == VolumePressure::Normal {
-                drop(tokio::time::timeout(INTERVALS.1, applied.changed()).await);
+                drop(tokio::time::timeout(IDLE_WAIT, applied.changed()).await);
             }
+
             let keeps_reserve = member.volume_limit() != VolumeLimit::default();
-            let (voters, leads) = (member.members().voters, member.leader() == Some(member.id()));
-            let others =
-                voters.iter().filter(|voter| keeps_reserve && leads && **voter != member.id());
-            let reports = others
-                .filter_map(|voter| voter.node().ok())
-                .map(|node| report_of(&*self.0.call, node, REPORT_TIMEOUT));
-            let limits =
-                join_all(reports).await.into_iter().flatten().map(|report| report.volume).collect();
+            let voters = member.members().voters;
+            let leads = member.leader() == Some(member.id());
+            let mut limits = Vec::new();
+            if keeps_reserve && leads {
+                let reports = voters
+                    .iter()
+                    .filter(|voter| **voter != member.id())
+                    .filter_map(|voter| voter.node().ok())
+                    .map(|node| report_of(&*self.0.call, node, REPORT_TIMEOUT));
+                limits.extend(
+                    join_all(reports).await.into_iter().flatten().map(|report| report.volume),
+                );
+            }
             *self.0.volumes.lock() = MajorityBounds::of(voters.len(), limits);
         }
     }
@@ -83,12 +95,13 @@ pub(super) fn check(
     let is_exempt = |key: &[u8]| {
         has_reserve(key)
             || key == RESTORING.as_bytes()
-            || (key.starts_with(ENTITIES.as_bytes()) && deletes_entities(txn))
+            || (entity_keys::is_row(key) && entity_keys::is_deletion(txn))
     };
     let is_data = |op: &TxnOp| matches!(op, TxnOp::Put { key, .. } if !is_exempt(key));
     if !txn.then.iter().chain(&txn.otherwise).any(is_data) {
         return Ok(());
     }
+
     let len = state.len().saturating_add(growth);
     let max = match limit.pressure {
         VolumePressure::Compacting => {

@@ -57,7 +57,9 @@ impl StoreServer {
     ) -> Result<KvResponse, KvErrorResponse> {
         validate::command(apply.command())?;
         member.may_propose(QUORUM_SILENCE_MAX)?;
-        let (lease_use, request) = (apply.lease_use(), KvSessionRequest::from(apply));
+
+        let lease_use = apply.lease_use();
+        let request = KvSessionRequest::from(apply);
         if request.command == Command::Open && caller.node() != self.0.node {
             self.0
                 .session_rates
@@ -66,12 +68,14 @@ impl StoreServer {
                 .map_err(rate_limited)?;
         }
         permissions::check_command(member, caller, &request.command).await?;
+
         // A retry needs no further entry. Otherwise a command would never get its response while a commit takes
         // longer than the client's attempt, and retries would add to the load that delays the commits.
         let stored = member.state().stored_result(&request);
         if let Some(result) = stored {
             return Ok(KvResponse::Applied(result));
         }
+
         let mut admission =
             self.admission(member, caller, body_len(&request).map_err(unreadable)?)?;
         admission.admit(&request.command).await?;
@@ -91,8 +95,10 @@ impl StoreServer {
         let mut admission =
             self.admission(member, caller, commands.iter().map(Bytes::len).sum())?;
         let form = self.batch_form(member, commands.len());
-        let (mut answers, mut logged) =
-            (Vec::with_capacity(commands.len()), Vec::with_capacity(commands.len()));
+
+        // `answers` has an element for each command, which is `None` if the command goes into the log.
+        let mut answers = Vec::with_capacity(commands.len());
+        let mut logged = Vec::with_capacity(commands.len());
         for encoded in commands {
             answers.push(match admission.admit_encoded(encoded, form).await {
                 Ok(Some(command)) => {
@@ -103,12 +109,15 @@ impl StoreServer {
                 Err(declined) => Some(KvResponse::Declined(declined)),
             });
         }
+
         let is_shared = form == BatchForm::Shared && !logged.is_empty();
         let committed = if is_shared {
             commit_shared(member, logged).await
         } else {
             commit(member, logged).await
         };
+
+        // The results have the order of the logged commands, so they fill the gaps one by one.
         let mut committed = committed.into_iter();
         let response =
             |answer: Option<_>| answer.or_else(|| committed.next()).unwrap_or(KvResponse::Deferred);
@@ -117,7 +126,8 @@ impl StoreServer {
 
     /// Returns the state of a feature that all voters and learners need.
     pub(in crate::kv) fn rollout(&self, member: &KvMember, feature: Feature) -> Rollout {
-        let (members, call) = (member.members(), &self.0.call);
+        let members = member.members();
+        let call = &self.0.call;
         // A member that has left the mesh may return with an earlier release, as long as that can follow the log.
         let assumed =
             if member.state().has_shared_entries() { FeatureSet::ALL } else { FeatureSet::NONE };
@@ -130,9 +140,9 @@ impl StoreServer {
     fn batch_form(&self, member: &KvMember, count: usize) -> BatchForm {
         let has_begun = member.state().has_shared_entries();
         let all_have = |feature| self.rollout(member, feature) == Rollout::Active;
-        if (has_begun || (count > 1 && !member.members().is_changing))
-            && all_have(Feature::KvSharedEntries)
-        {
+        // Earlier releases cannot follow a log with a shared entry. So the first one waits until the members are settled.
+        let may_begin = || count > 1 && !member.members().is_changing;
+        if (has_begun || may_begin()) && all_have(Feature::KvSharedEntries) {
             BatchForm::Shared
         } else if all_have(Feature::KvBatches) {
             BatchForm::Separate
@@ -149,9 +159,14 @@ impl StoreServer {
         len: usize,
     ) -> Result<WriteAdmission<'a>, KvErrorResponse> {
         let growing = &self.0.growing_len;
-        let (capacity, growth) =
-            (self.reserve(caller.node(), len)?, growing.take(caller.node(), len)?);
-        let (limit, state, len) = (self.volume_limit(member), member.state(), size(growing.used()));
+        let capacity = self.reserve(caller.node(), len)?;
+        let growth = growing.take(caller.node(), len)?;
+
+        // No command adds more than its own length. Near a limit that bound is too coarse, so it is released, and
+        // each transaction reserves its exact growth.
+        let limit = self.volume_limit(member);
+        let state = member.state();
+        let len = size(growing.used());
         let is_within_quota =
             state.is_far_from_quota(self.quota(), len) && volumes::has_space(limit, &state, len);
         let held = if is_within_quota { vec![capacity, growth] } else { vec![capacity] };
@@ -166,23 +181,29 @@ impl StoreServer {
         node: NodeId,
         txn: &Txn,
     ) -> Result<Option<CapacityInUse<'_>>, KvErrorResponse> {
-        let (state, growing) = (member.state(), &self.0.growing_len);
+        let state = member.state();
+        let growing = &self.0.growing_len;
         let growth = state.growth(&txn.then).max(state.growth(&txn.otherwise));
         let limit = self.volume_limit(member);
         volumes::check(limit, &state, txn, growth)?;
         if growth == 0 {
             return Ok(None);
         }
+
         let reserved = growing.take(node, usize::try_from(growth).unwrap_or(usize::MAX))?;
-        let [own_len, all_len] =
-            [growing.used_by(node), growing.used()].map(|len| size(len).saturating_sub(growth));
-        if state
-            .check_quota(txn, self.quota(), WriteLoad { node: node.into(), own_len, all_len })
-            .is_ok()
-            && volumes::check(limit, &state, txn, growth + all_len).is_ok()
-        {
+        // The load is that of the other writes, without the growth that was just reserved.
+        let load = WriteLoad {
+            node: node.into(),
+            own_len: size(growing.used_by(node)).saturating_sub(growth),
+            all_len: size(growing.used()).saturating_sub(growth),
+        };
+        let fits = state.check_quota(txn, self.quota(), load).is_ok()
+            && volumes::check(limit, &state, txn, growth + load.all_len).is_ok();
+        if fits {
             return Ok(Some(reserved));
         }
+
+        // The refusal is final only if the transaction does not fit without the other writes either.
         state.check_quota(txn, self.quota(), WriteLoad::idle(node.into()))?;
         Err(KvErrorResponse::Busy("the writes under way may fill the store".to_owned()))
     }
@@ -205,6 +226,7 @@ impl WriteAdmission<'_> {
             Some(put) => put.to_request(),
             None => wire::read(&encoded).map_err(unreadable)?,
         };
+
         if !wire::fits_batch(&request.command, encoded.len()) {
             return Ok(None);
         }
@@ -212,6 +234,8 @@ impl WriteAdmission<'_> {
         permissions::check_command_keys(member, caller, &request.command)?;
         permissions::check_command(member, caller, &request.command).await?;
         self.admit(&request.command).await?;
+
+        // The client's bytes are logged only if they have no further field, which voters might read as the leader's.
         let is_entry =
             form != BatchForm::Reencoded && encoded.first() == Some(&SESSION_REQUEST_MARKER);
         Ok(Some(if is_entry { encoded } else { wire::write(&request).map_err(unreadable)? }))
@@ -219,7 +243,8 @@ impl WriteAdmission<'_> {
 
     /// Checks a permitted command against the state and the limits.
     async fn admit(&mut self, command: &Command) -> Result<(), KvErrorResponse> {
-        let (server, member, node) = (self.server, self.member, self.caller.node());
+        let Self { server, member, caller, .. } = *self;
+        let node = caller.node();
         match command {
             Command::Grant { .. } => server.0.leases.check_share(node)?,
             Command::Txn(txn) if !self.is_within_quota => {
@@ -233,7 +258,8 @@ impl WriteAdmission<'_> {
 
 /// Proposes commands as one entry, and waits for their responses.
 async fn commit_shared(member: &KvMember, commands: Vec<Bytes>) -> Vec<KvResponse> {
-    let (count, entry) = (commands.len(), shared_entry(&commands));
+    let count = commands.len();
+    let entry = shared_entry(&commands);
     drop(commands);
     match commit(member, vec![entry]).await.pop() {
         Some(KvResponse::Applied(responses)) => wire::read(&responses).unwrap_or_default(),
@@ -248,13 +274,16 @@ async fn commit(member: &KvMember, entries: Vec<Bytes>) -> Vec<KvResponse> {
     for entry in entries {
         proposals.push(member.submit(entry).await);
     }
+
     // After a full disk, the commands are applied once it has space, unless the member ends before.
     let mut given_up = pin!(tokio::time::timeout(timeout, member.disk_filled()));
     let unknown =
         |reason, leader| KvResponse::Declined(KvErrorResponse::Unknown { reason, leader });
-    let (mut responses, mut failure) = (Vec::with_capacity(proposals.len()), None);
+    let mut responses = Vec::with_capacity(proposals.len());
+    let mut failure = None;
     for proposal in proposals {
         responses.push(match &failure {
+            // `given_up` has completed, and must not be polled again.
             Some(failure) => KvResponse::clone(failure),
             None => tokio::select! {
                 biased;

@@ -30,10 +30,8 @@ pub(super) type OnResult<'a> = &'a mut dyn FnMut(&StoredResult);
 impl State {
     /// Returns the result of a command that was applied before, if it is still stored.
     pub(in crate::kv) fn stored_result(&self, request: &KvSessionRequest) -> Option<Bytes> {
-        match self
-            .sessions
-            .check_duplicate(SessionHeader::of(request), request.command == Command::Open)
-        {
+        let opens = request.command == Command::Open;
+        match self.sessions.check_duplicate(SessionHeader::of(request), opens) {
             DuplicateCheck::Applied(result) => Some(result.encode()),
             DuplicateCheck::Fresh | DuplicateCheck::Forgotten => None,
         }
@@ -46,7 +44,8 @@ impl State {
         node: Option<RawNodeId>,
         on_result: OnResult<'_>,
     ) {
-        let (index, opens) = (self.index, request.command == Command::Open);
+        let index = self.index;
+        let opens = request.command == Command::Open;
         self.once(SessionHeader::of(request), opens, on_result, |state| {
             let result = match &request.command {
                 Command::Txn(txn) => return state.txn(txn),
@@ -100,12 +99,15 @@ impl State {
         let held = conditions.iter().all(|condition| self.holds(condition));
         let ops = if held { then } else { otherwise };
         self.check(ops)?;
+
+        // Nothing fails from here on, so the transaction is atomic.
         let found = ops.iter().map(|op| match op {
             TxnOp::Get(key) => self.items.get(key),
             TxnOp::Put { key, value, lease } => self.put(key, value, *lease),
             TxnOp::Delete(key) => self.change(StoredItem::deletion(key, self.index)),
         });
         let found = found.collect();
+
         self.forget_events();
         Ok(StoredResult::done(held, found, self.revision))
     }
@@ -128,6 +130,7 @@ impl State {
             let found = ops.iter().map(|op| self.items.len_of(op.key()));
             validate::check_len("answer", found.sum(), FOUND_LEN_MAX)?;
         }
+
         for op in ops.iter().filter(|op| op.key().starts_with(CLAIMS.as_bytes())) {
             validate::claim(op, self.items.view(op.key()).and_then(|item| item.lease))?;
         }
@@ -142,10 +145,11 @@ impl State {
         max: u64,
         what: &str,
     ) -> Result<(), KvRejection> {
-        // No transaction is longer.
+        // `growth` looks up each key. That is needless while even the longest transaction fits.
         if self.len + size(TXN_LEN_MAX) <= max {
             return Ok(());
         }
+
         let growth = growth();
         let len = self.len.saturating_add(growth);
         if growth > 0 && len > max {
@@ -177,7 +181,8 @@ impl State {
             *more += usize::from(!lease.keys.contains(key));
             let len = lease.keys.len() + *more;
             if *more > 0 && len > LEASE_KEYS_MAX {
-                let (what, max) = (format!("keys of lease {id}"), size(LEASE_KEYS_MAX));
+                let what = format!("keys of lease {id}");
+                let max = size(LEASE_KEYS_MAX);
                 return Err(KvRejection::Full { what, len: size(len), max });
             }
         }
@@ -186,29 +191,36 @@ impl State {
 
     /// Sets the value of a key, and returns its earlier version.
     fn put(&mut self, key: &[u8], value: &[u8], lease: Option<LeaseId>) -> Option<StoredItem> {
-        let (modified, before) = (self.index, self.items.view(key));
-        let (created, version) =
-            before.map_or((modified, 1), |item| (item.created, item.version + 1));
+        let modified = self.index;
+        let before = self.items.view(key);
+        let created = before.map_or(modified, |item| item.created);
+        let version = before.map_or(1, |item| item.version + 1);
         self.change(StoredItem::new(key, ItemView { value, created, modified, version, lease }))
     }
 
     /// Stores or deletes a key, and updates its lease, the sizes and the events. Returns its earlier version.
     fn change(&mut self, item: StoredItem) -> Option<StoredItem> {
-        let (before, is_deletion) = (self.items.apply(&item), item.is_deletion());
+        let before = self.items.apply(&item);
+        let is_deletion = item.is_deletion();
         if before.is_none() && is_deletion {
             return None;
         }
-        let (old, new) =
-            (before.as_ref().and_then(|before| before.view().lease), item.view().lease);
-        if old != new {
-            self.update_lease_keys(old, |keys| drop(keys.remove(item.key())));
-            self.update_lease_keys(new, |keys| {
+
+        let old_lease = before.as_ref().and_then(|before| before.view().lease);
+        let new_lease = item.view().lease;
+        if old_lease != new_lease {
+            self.update_lease_keys(old_lease, |keys| drop(keys.remove(item.key())));
+            self.update_lease_keys(new_lease, |keys| {
                 drop(keys.insert(Bytes::copy_from_slice(item.key())));
             });
         }
+
         let len = size(item.len());
         self.len = self.len.saturating_sub(size(before.as_ref().map_or(0, StoredItem::len)));
-        self.len += if is_deletion { 0 } else { len };
+        if !is_deletion {
+            self.len += len;
+        }
+
         self.revision = self.index;
         self.events_len += len;
         self.events.push_back(item);
@@ -250,18 +262,24 @@ impl State {
     ) -> Result<KvCommandResult, KvRejection> {
         validate::ttl(ttl_ms)?;
         if self.leases.len() >= LEASES_MAX {
-            let (what, max) = ("leases".to_owned(), size(LEASES_MAX));
+            let what = "leases".to_owned();
+            let max = size(LEASES_MAX);
             return Err(KvRejection::Full { what, len: max + 1, max });
         }
+
         self.leases.insert(index, Lease::new(ttl_ms, OrdSet::new(), owner));
         Ok(KvCommandResult::Granted(index))
     }
 
     fn apply_checkpoint(&mut self, left: &LeaseCheckpoint) -> KvCommandResult {
-        let (leaders, number) = (self.leaders, left.number);
+        let leaders = self.leaders;
+        let number = left.number;
         for (lease, left_ms) in &left.leases {
             let Some(lease) = self.leases.get_mut(lease) else { continue };
-            if lease.left.is_none_or(|before| (before.leaders, before.number) < (leaders, number)) {
+            // A leader proposes its checkpoints concurrently, so the log may have them out of order.
+            let is_newer =
+                lease.left.is_none_or(|before| (before.leaders, before.number) < (leaders, number));
+            if is_newer {
                 lease.left = Some(StoredCheckpoint { left_ms: *left_ms, leaders, number });
             }
         }

@@ -23,6 +23,8 @@ const PACKED_VALUE_LEN_MAX: usize = 512;
 pub(super) struct PackedKey(Arc<[u8]>);
 
 /// Version of a key, or its deletion. The second field is the value, if that is too long to be packed.
+///
+/// The fields have no names because snapshots encode them as a sequence.
 #[derive(Debug, Clone, Eq, Serialize, Deserialize)]
 pub(super) struct StoredItem(pub(super) PackedKey, pub(super) Option<Bytes>);
 
@@ -49,6 +51,7 @@ impl StoredItem {
         for number in [version, modified.wrapping_sub(created), lease.unwrap_or(0)] {
             leb128::write(number, |byte| packed.push(byte));
         }
+
         let long = (value.len() > PACKED_VALUE_LEN_MAX).then(|| Bytes::copy_from_slice(value));
         if long.is_none() {
             packed.extend_from_slice(value);
@@ -66,12 +69,13 @@ impl StoredItem {
     }
 
     pub(super) fn key(&self) -> &[u8] {
-        self.0.split().0
+        self.0.key()
     }
 
     pub(super) fn view(&self) -> ItemView<'_> {
-        let packed = self.0.view();
-        ItemView { value: self.1.as_deref().unwrap_or(packed.value), ..packed }
+        let Self(packed, long) = self;
+        let view = packed.view();
+        ItemView { value: long.as_deref().unwrap_or(view.value), ..view }
     }
 
     pub(super) fn revision(&self) -> Revision {
@@ -101,11 +105,17 @@ impl StoredItem {
 
 impl PartialEq for StoredItem {
     fn eq(&self, other: &Self) -> bool {
+        // `PackedKey` compares only the key, so its bytes are compared here.
         self.0.0 == other.0.0 && self.1 == other.1
     }
 }
 
 impl PackedKey {
+    fn key(&self) -> &[u8] {
+        let (key, _fields) = self.split();
+        key
+    }
+
     /// Returns the key, and the bytes after it.
     fn split(&self) -> (&[u8], &[u8]) {
         let (len, rest) = self.0.split_first_chunk().unwrap_or((&[0; 2], &[]));
@@ -114,24 +124,28 @@ impl PackedKey {
 
     /// Returns the fields. The value is empty unless it is packed.
     pub(super) fn view(&self) -> ItemView<'_> {
-        let mut rest = self.split().1;
+        let (_key, mut rest) = self.split();
         let modified = rest.try_get_u64().unwrap_or(0);
-        let [version, distance, lease] =
-            [(); 3].map(|()| leb128::read(&mut rest, leb128::BYTES_MAX).unwrap_or(0));
-        let (created, lease) = (modified.wrapping_sub(distance), (lease != 0).then_some(lease));
+        let mut next_number = || leb128::read(&mut rest, leb128::BYTES_MAX).unwrap_or(0);
+        let version = next_number();
+        let distance = next_number();
+        let lease = next_number();
+
+        let created = modified.wrapping_sub(distance);
+        let lease = (lease != 0).then_some(lease);
         ItemView { value: rest, created, modified, version, lease }
     }
 }
 
 impl Borrow<[u8]> for PackedKey {
     fn borrow(&self) -> &[u8] {
-        self.split().0
+        self.key()
     }
 }
 
 impl Ord for PackedKey {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.split().0.cmp(other.split().0)
+        self.key().cmp(other.key())
     }
 }
 

@@ -20,7 +20,15 @@ pub(super) struct ItemTable {
 
 /// Items that were unpacked for [`State::get`](super::State::get) since the last change, in a tree by the hash of the key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct LentItems(OnceLock<Box<(PackedKey, KeyValue, [Self; 4])>>);
+struct LentItems(OnceLock<Box<UnpackedItem>>);
+
+/// Node of the tree of [`LentItems`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct UnpackedItem {
+    key: PackedKey,
+    item: KeyValue,
+    children: [LentItems; 4],
+}
 
 impl ItemTable {
     pub(super) fn is_empty(&self) -> bool {
@@ -50,14 +58,24 @@ impl ItemTable {
 
     /// Returns an item in a form that lasts until the next change.
     pub(super) fn lend(&self, key: &[u8]) -> Option<&KeyValue> {
-        let (item, mut node) = (self.get(key)?, &self.lent);
+        let item = self.get(key)?;
+        let mut node = &self.lent;
+
+        // Each node is set only once, so the tree grows behind `&self` while earlier references stay valid.
+        // The hash chooses the path, and the key takes the first free node on it.
+        let StoredItem(packed, _) = &item;
         for byte in blake3::hash(key).as_bytes().iter().cycle() {
-            let unpack = || Box::new((item.0.clone(), item.to_key_value(), Default::default()));
-            let (packed, lent, children) = &**node.0.get_or_init(unpack);
-            if *packed == item.0 {
-                return Some(lent);
+            let lent = node.0.get_or_init(|| {
+                Box::new(UnpackedItem {
+                    key: packed.clone(),
+                    item: item.to_key_value(),
+                    children: Default::default(),
+                })
+            });
+            if lent.key == *packed {
+                return Some(&lent.item);
             }
-            node = children.get(usize::from(*byte) % children.len())?;
+            node = lent.children.get(usize::from(*byte) % lent.children.len())?;
         }
         None
     }
@@ -86,8 +104,10 @@ impl ItemTable {
         } else {
             self.keys.insert(packed.clone())
         };
+
         let long_before = match long {
             Some(long) => self.long.insert(packed.clone(), long.clone()),
+            // Only a key without a packed value can have had a long one.
             None if before.as_ref()?.view().value.is_empty() => self.long.remove(packed),
             None => None,
         };
@@ -95,7 +115,7 @@ impl ItemTable {
     }
 
     fn long_value(&self, packed: &PackedKey) -> Option<&Bytes> {
-        packed.view().value.is_empty().then(|| self.long.get(packed))?
+        if packed.view().value.is_empty() { self.long.get(packed) } else { None }
     }
 
     fn item(&self, packed: &PackedKey) -> StoredItem {

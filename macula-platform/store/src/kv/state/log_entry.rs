@@ -25,7 +25,8 @@ pub(in crate::kv) fn shared_entry(commands: &[Bytes]) -> Bytes {
 
 /// Returns the commands of a shared entry; `None` for any other entry.
 pub(super) fn shared_commands(entry: &[u8]) -> Option<Vec<&[u8]>> {
-    let (mut rest, mut commands) = (entry.strip_prefix(types::Command::EXTENDED)?, Vec::new());
+    let mut rest = entry.strip_prefix(types::Command::EXTENDED)?;
+    let mut commands = Vec::new();
     while let Some((len, after)) = rest.split_first_chunk() {
         rest = after;
         commands.push(rest.split_off(..usize::from(u16::from_be_bytes(*len)))?);
@@ -59,7 +60,8 @@ impl LoggedCommand {
     pub(in crate::kv) fn new(request: KvSessionRequest, node: NodeId, lease: LeaseUse) -> Self {
         let KvSessionRequest { session, opened, serial, done_below, command } = request;
         let node = matches!(command, Command::Grant { .. }).then(|| node.into());
-        let (is_for_key, is_private) = (lease == LeaseUse::Key, lease == LeaseUse::Subsystem);
+        let is_for_key = lease == LeaseUse::Key;
+        let is_private = lease == LeaseUse::Subsystem;
         Self { session, opened, serial, done_below, command, node, is_for_key, is_private }
     }
 }

@@ -7,7 +7,8 @@ use macula_core::fair_shares::SHARES;
 
 use super::State;
 use crate::kv::command::{KvRejection, Txn, TxnOp};
-use crate::kv::limits::{ALL_LEN_MAX, DEPARTED, ENTITIES, ENTITY_DELETION};
+use crate::kv::entity_keys;
+use crate::kv::limits::{ALL_LEN_MAX, DEPARTED};
 use crate::kv::reserved_keys::row_of;
 use crate::kv::validate::size;
 use crate::kv::wire::RawNodeId;
@@ -35,11 +36,6 @@ impl WriteLoad {
     }
 }
 
-/// Returns true if a transaction is a commit of entities that deletes some.
-pub(in crate::kv) fn deletes_entities(txn: &Txn) -> bool {
-    txn.conditions.last().is_some_and(|last| last.key == ENTITY_DELETION)
-}
-
 pub(in crate::kv) fn has_reserve(key: &[u8]) -> bool {
     row_of(key).is_some_and(|row| row.has_reserve)
 }
@@ -48,11 +44,12 @@ impl State {
     /// Returns true if any keys may add `len` bytes, so that their writes need no [check](Self::check_quota).
     pub(in crate::kv) fn is_far_from_quota(&self, quota: u64, len: u64) -> bool {
         let quota = quota.min(ALL_LEN_MAX - RESERVE_LEN);
-        self.len.saturating_add(len) <= quota - quota / 8
+        // No keys have a lower limit than the rows.
+        self.len.saturating_add(len) <= entity_keys::quota(quota)
     }
 
-    /// Checks that a transaction would not add to a store that is beyond `quota` bytes then. Entities leave an eighth to
-    /// other keys. Their deletions may use half of that.
+    /// Checks that a transaction would not add to a store that is beyond its limit then. The limit follows from `quota`,
+    /// in bytes, and from the keys.
     pub(in crate::kv) fn check_quota(
         &self,
         txn: &Txn,
@@ -76,13 +73,14 @@ impl State {
             self.check_growth(|| self.growth(ops), max.saturating_sub(load.all_len), what)
         };
         let all = "bytes of keys and values (consensus.quota_kib; delete keys)";
+
+        // The first key that may not use the reserve decides about the limit.
         match ops.iter().find(|op| !has_reserve(op.key())) {
             None => {
                 check(quota, all).or_else(|_full| check(quota + self.reserve_for(ops, load), all))
             }
-            Some(op) if op.key().starts_with(ENTITIES.as_bytes()) => {
-                let what = "bytes of keys and values (entities may fill seven eighths of consensus.quota_kib)";
-                check(quota - if deletes_entities(txn) { quota / 16 } else { quota / 8 }, what)
+            Some(op) if entity_keys::is_row(op.key()) => {
+                check(entity_keys::quota_for(txn, quota), entity_keys::QUOTA_NAME)
             }
             Some(_) => check(quota, all),
         }
@@ -100,9 +98,11 @@ impl State {
                 TxnOp::Get(_) | TxnOp::Delete(_) => {}
             }
         }
+
         let leases = self.leases.values().filter(|lease| lease.owner == Some(load.node));
         let keys = leases.flat_map(|lease| &lease.keys).filter(|key| has_reserve(key));
         let held_len: u64 = keys.map(|key| size(self.items.len_of(key))).sum();
-        if held_len + load.own_len + leased_len <= SHARE_LEN { RESERVE_LEN } else { 0 }
+        let is_within_share = held_len + load.own_len + leased_len <= SHARE_LEN;
+        if is_within_share { RESERVE_LEN } else { 0 }
     }
 }

@@ -41,7 +41,8 @@ impl StoredResult {
         let overhead_len = keys_len + size_of_val(found.as_slice());
         let outcome = TxnOutcome::Done { held, found, revision };
         let len = body_len(&outcome).unwrap_or(0);
-        // The limit of all results counts only the encoding.
+        // The limit of all results counts only their encodings. So the shared form is kept only while its keys and its
+        // list take no more memory than the encoding would.
         if overhead_len > len { Self::Encoded(encode(&outcome)) } else { Self::Txn(outcome, len) }
     }
 

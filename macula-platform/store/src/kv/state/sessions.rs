@@ -55,9 +55,11 @@ impl KvSessionTable {
             // An unknown session may have been evicted, unless this command opens it.
             return if opens { DuplicateCheck::Fresh } else { DuplicateCheck::Forgotten };
         };
+        // The session was evicted and opened again, and the command belongs to the earlier one.
         if !opens && request.opened != session.opened {
             return DuplicateCheck::Forgotten;
         }
+
         if let Some(result) = session.results.get(&request.serial) {
             return DuplicateCheck::Applied(result);
         }
@@ -75,6 +77,7 @@ impl KvSessionTable {
         }
         let new = || ReplicatedSession { opened: index, last_index: index, ..Default::default() };
         let session = self.by_id.entry(request.session).or_insert_with(new);
+
         // In this order, the map is never emptied and allocated again.
         self.by_index.insert(index, request.session);
         if session.last_index != index {
@@ -82,9 +85,12 @@ impl KvSessionTable {
         }
         session.last_index = index;
         session.done_below = session.done_below.max(request.done_below.min(request.serial));
+
         // A sum of all results for each command would take longer than the command.
         self.len += result.len() as u64;
         let mut removed = session.results.insert(request.serial, result).map_or(0, |old| old.len());
+
+        // Delete the results that the client has acknowledged. Beyond the limit, the oldest count as acknowledged.
         while let Some(serial) = session.results.first_key_value().map(|(serial, _)| *serial) {
             if session.results.len() > ANSWERS_MAX {
                 session.done_below = session.done_below.max(serial + 1);
@@ -95,6 +101,7 @@ impl KvSessionTable {
             removed += session.results.remove(&serial).map_or(0, |old| old.len());
         }
         self.len = self.len.saturating_sub(removed as u64);
+
         let is_full = |sessions: &Self| {
             let count = sessions.by_id.len();
             count > SESSIONS_MAX || (sessions.len > ANSWERS_LEN_MAX && count > 1)

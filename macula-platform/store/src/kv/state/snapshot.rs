@@ -80,17 +80,24 @@ fn grouped<T: Serialize>(elements: impl Iterator<Item = T>) -> impl Iterator<Ite
     let mut elements =
         elements.map(|element| (body_len(&element).unwrap_or(0), element)).peekable();
     std::iter::from_fn(move || {
-        let (mut group, mut len) = (Vec::new(), PAGE_OVERHEAD_LEN);
-        while let Some((next_len, element)) = elements.next_if(|(next_len, _)| {
-            let page_len = len.next_power_of_two().max(PAGE_LEN_MIN);
-            let may_grow = len < page_len - page_len / 8 && len + next_len <= CHUNK_LEN_MAX;
-            group.is_empty() || len + next_len <= page_len || may_grow
-        }) {
+        let mut group = Vec::new();
+        let mut len = PAGE_OVERHEAD_LEN;
+        while let Some((next_len, element)) =
+            elements.next_if(|(next_len, _)| group.is_empty() || fits_chunk(len, *next_len))
+        {
             len += next_len;
             group.push(element);
         }
         (!group.is_empty()).then_some(group)
     })
+}
+
+/// Returns true if a chunk of `len` bytes takes an element of `next_len` bytes.
+fn fits_chunk(len: usize, next_len: usize) -> bool {
+    let page_len = len.next_power_of_two().max(PAGE_LEN_MIN);
+    // A chunk that would waste more than an eighth of its page moves to a larger one.
+    let may_grow = len < page_len - page_len / 8 && len + next_len <= CHUNK_LEN_MAX;
+    len + next_len <= page_len || may_grow
 }
 
 /// Encodes a state.
@@ -113,6 +120,7 @@ pub(super) fn write(state: &State) -> impl Iterator<Item = Bytes> + Send {
                 .chain(grouped(events).map(KvSnapshotChunk::Events)),
         )
     };
+
     let leases = state.leases.iter().map(|(id, lease)| (*id, lease.clone()));
     std::iter::once(KvSnapshotChunk::Head(KvSnapshotHead::of(state)))
         .chain(grouped(state.sessions.iter()).map(KvSnapshotChunk::Sessions))

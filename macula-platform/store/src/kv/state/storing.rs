@@ -26,14 +26,17 @@ impl State {
             Ok(logged) => logged,
             Err(error) => return on_result(&KvRejection::Unreadable(error.to_string()).into()),
         };
+
         let LoggedCommand { is_for_key, is_private, .. } = logged;
         let (request, node) = logged.into();
         self.command(&request, node, on_result);
+
         // The id of a lease is the position of its grant.
         if (is_for_key || is_private)
             && let Some(lease) = self.leases.get_mut(&self.index)
         {
-            (lease.is_for_key, lease.is_private) = (is_for_key, is_private);
+            lease.is_for_key = is_for_key;
+            lease.is_private = is_private;
         }
     }
 
@@ -64,7 +67,9 @@ impl ReplicatedState for State {
             self.apply_single(index, entry, &mut |result| encoded = result.encode());
             return encoded;
         };
-        let (mut responses, mut left) = (Vec::with_capacity(commands.len()), PAGE_LEN_MAX);
+
+        let mut responses = Vec::with_capacity(commands.len());
+        let mut left = PAGE_LEN_MAX;
         for command in commands {
             let is_compact = CompactPut::decode(command).is_some();
             self.apply_shared(index, command, &mut |result| {
@@ -72,6 +77,7 @@ impl ReplicatedState for State {
                     StoredResult::Txn(TxnOutcome::Done { revision, .. }, _) if is_compact => {
                         KvResponse::Put(*revision)
                     }
+                    // The client sends this command again alone, and gets the stored result.
                     _ if result.len() > left => KvResponse::Deferred,
                     _ => {
                         left -= result.len();
@@ -105,23 +111,34 @@ impl ReplicatedState for State {
 
     fn begin(&mut self, at: Beginning) {
         self.origin = if self.index == 0 { at.index } else { 0 };
+
         // A watch with a later revision of an earlier cluster reports a gap.
-        (self.index, self.revision, self.compacted) = (at.index, at.index, at.index);
-        (self.events, self.events_len) = (Vector::new(), 0);
+        self.index = at.index;
+        self.revision = at.index;
+        self.compacted = at.index;
+        self.events = Vector::new();
+        self.events_len = 0;
+
         // The checkpoint of a lease may be older than its last acknowledged keep-alive.
         self.leaders += 1;
-        (self.offset, self.unknown, self.skipped) = (0, 0, Vector::new());
+        self.offset = 0;
+        self.unknown = 0;
+        self.skipped = Vector::new();
         self.add_unknown_lease(at);
     }
 
     fn resume(&mut self, at: Beginning) {
         self.skipped.push_back((self.index, at.index));
-        (self.index, self.revision, self.offset) = (at.index, at.index, 0);
+        self.index = at.index;
+        self.revision = at.index;
+        self.offset = 0;
+
         if self.skipped.len() > SKIPPED_MAX
             && let Some((_, end)) = self.skipped.pop_front()
         {
             self.forget_events_to(end);
         }
+
         self.add_unknown_lease(at);
     }
 

@@ -40,11 +40,14 @@ pub(crate) async fn report_of(
         let response = call.call(node, encoded, timeout + round_trips(call, node)).await?;
         Ok(read(&response).ok())
     };
+
+    // A voter of release 0.1.0 knows only the request for its status.
     let response = match send(KvRequest::Report).await {
         Err(RequestClientError::Refused(_unknown_request)) => send(KvRequest::Status).await,
         response => response,
     };
     record_denial(call, node, response.as_ref().err());
+
     let report = match response {
         Ok(Some(KvResponse::Report(report))) => *report,
         Ok(Some(KvResponse::Status(status))) => VoterReport::legacy(*status),

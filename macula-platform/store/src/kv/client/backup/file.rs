@@ -98,12 +98,14 @@ impl Backup {
         if !bytes.starts_with(MAGIC) {
             return Err(InvalidBackup::NoBackup);
         }
+
         let (content, stored) =
             bytes.split_last_chunk::<{ blake3::OUT_LEN }>().ok_or(InvalidBackup::Checksum)?;
         let checksum = blake3::hash(content);
         if checksum != *stored {
             return Err(InvalidBackup::Checksum);
         }
+
         let rest = content.strip_prefix(MAGIC).and_then(|rest| rest.strip_prefix(VERSION));
         let mut rest = rest.ok_or(InvalidBackup::Version)?;
         let header = decode_next(&mut rest).map_err(InvalidBackup::content)?;
@@ -113,10 +115,13 @@ impl Backup {
     }
 
     fn check_groups(&self) -> Result<(), InvalidBackup> {
-        let (mut keys, mut leases) = (0, 0);
+        let mut keys = 0;
+        let mut leases = 0;
         for group in self.groups() {
             let KeyGroup { ttl_ms, items } = group?;
-            ttl_ms.map_or(Ok(()), validate::ttl).map_err(InvalidBackup::content)?;
+            if let Some(ttl_ms) = ttl_ms {
+                validate::ttl(ttl_ms).map_err(InvalidBackup::content)?;
+            }
             for (key, value) in &items {
                 validate::key(key).map_err(InvalidBackup::content)?;
                 validate::check_len("value", value.len(), VALUE_LEN_MAX)
@@ -128,7 +133,8 @@ impl Backup {
             keys += size(items.len());
             leases += u64::from(ttl_ms.is_some());
         }
-        if (keys, leases) != (self.keys(), self.leases()) {
+
+        if keys != self.keys() || leases != self.leases() {
             return Err(InvalidBackup::content("the header has other numbers of keys or leases"));
         }
         Ok(())
@@ -146,11 +152,13 @@ impl Backup {
             keys: groups.iter().map(|group| size(group.items.len())).sum(),
             leases: size(groups.iter().filter(|group| group.ttl_ms.is_some()).count()),
         };
+
         let mut bytes = [MAGIC, VERSION].concat();
         bytes.extend_from_slice(&wire::write(&header).map_err(Error::encode)?);
         for group in groups {
             bytes.extend_from_slice(&wire::write(&group).map_err(Error::encode)?);
         }
+
         let checksum = blake3::hash(&bytes);
         bytes.extend_from_slice(checksum.as_bytes());
         Self::verify(bytes.into()).map_err(Error::encode)

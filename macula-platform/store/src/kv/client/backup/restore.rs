@@ -14,7 +14,8 @@ use super::file::{Backup, KeyGroup};
 use crate::kv::client::Kv;
 use crate::kv::client::error::Error;
 use crate::kv::command::{Compare, KvRejection, LeaseId, Revision, Txn, TxnCondition, TxnOp};
-use crate::kv::limits::{ENTITY_FENCES, ENTITY_STORE, OPS_MAX, PAGE_LEN_MAX, RESTORING};
+use crate::kv::entity_keys;
+use crate::kv::limits::{OPS_MAX, PAGE_LEN_MAX, RESTORING};
 use crate::kv::reserved_keys::is_data;
 use crate::kv::validate::size;
 use crate::kv::wire::LeaseUse;
@@ -96,6 +97,7 @@ impl Restore {
         let Some(max) = report.ok().and_then(|report| report.quota) else {
             return Ok(());
         };
+
         let items = self.backup.groups().flatten().flat_map(|group| group.items);
         let len = items.map(|(key, value)| size(key.len() + value.len())).sum();
         if len > max {
@@ -108,25 +110,24 @@ impl Restore {
 
     /// Marks the store as being restored, and returns the revision of the mark.
     async fn begin(&self) -> Result<Revision, Error> {
-        let (kv, checksum) = (&self.kv, self.backup.checksum());
+        let kv = &self.kv;
+        let checksum = self.backup.checksum();
         if self.is_forced {
             return kv.put(RESTORING, checksum).await;
         }
+
         if kv.get(RESTORING).await?.is_some() {
             return Err(Error::Restoring);
         }
+
         let mut pages = kv.prefix(Bytes::new());
         while let Some(page) = pages.next().await? {
-            // Hosts of entities write these keys before they have any data.
-            let is_of_hosts = |key: &[u8]| {
-                key == ENTITY_STORE.as_bytes() || key.starts_with(ENTITY_FENCES.as_bytes())
-            };
-            if let Some((key, _)) =
-                page.items.iter().find(|(key, _)| is_data(key) && !is_of_hosts(key))
-            {
+            let is_in_use = |key: &[u8]| is_data(key) && !entity_keys::precedes_data(key);
+            if let Some((key, _)) = page.items.iter().find(|(key, _)| is_in_use(key)) {
                 return Err(Error::NotEmpty { key: String::from_utf8_lossy(key).into_owned() });
             }
         }
+
         kv.compare_and_set(RESTORING, Compare::Absent, checksum).await?.or(Err(Error::Restoring))
     }
 
@@ -135,6 +136,7 @@ impl Restore {
             true => self.kv.delete_selected(Bytes::new(), &is_data, Vec::new()).await?,
             false => 0,
         };
+
         let mut leases = FuturesUnordered::new();
         for group in self.backup.groups() {
             let KeyGroup { ttl_ms, items } = group.map_err(Error::encode)?;
@@ -147,6 +149,7 @@ impl Restore {
             }
         }
         while leases.next().await.transpose()?.is_some() {}
+
         let revision = self.apply(began, vec![TxnOp::Delete(RESTORING.into())]).await?;
         Ok(RestoreReport { revision, deleted })
     }
@@ -173,7 +176,8 @@ impl Restore {
         items: Vec<(Bytes, Bytes)>,
         lease: Option<LeaseId>,
     ) -> Result<(), Error> {
-        let (mut puts, mut len) = (Vec::new(), 0);
+        let mut puts = Vec::new();
+        let mut len = 0;
         for (key, value) in items {
             let put_len = key.len() + value.len();
             if puts.len() >= OPS_MAX || (len + put_len > PAGE_LEN_MAX && !puts.is_empty()) {

@@ -50,6 +50,7 @@ fn save(kv: &Kv) -> BoxFuture<'_, Result<Backup, Error>> {
             return Err(Error::Restoring);
         }
         keys.retain(|key, _| is_data(key));
+
         let ttls = lease_ttls(kv, &keys).await?;
         let saved_at = TokioClock.since_epoch();
         let encode = move || Backup::encode(revision, saved_at, group_by_lease(keys, &ttls));
@@ -59,7 +60,8 @@ fn save(kv: &Kv) -> BoxFuture<'_, Result<Backup, Error>> {
 
 async fn read_all(kv: &Kv) -> Result<(Revision, KeysAtRevision), Error> {
     let mut watch = kv.watch(Bytes::new(), None).await?;
-    let (mut pages, mut keys) = (kv.prefix(Bytes::new()), KeysAtRevision::new());
+    let mut pages = kv.prefix(Bytes::new());
+    let mut keys = KeysAtRevision::new();
     while let Some(page) = pages.next().await? {
         keys.extend(page.items);
         catch_up(kv, &mut watch, page.revision, &mut keys).await?;
@@ -83,6 +85,8 @@ async fn catch_up(
                 None => drop(keys.remove(&key)),
             }
         }
+
+        // The time limit applies only while the watch makes no progress.
         if watch.revision() > before {
             until = kv.until();
         } else if timer::now() < until {
@@ -109,12 +113,16 @@ fn read_error(error: WatchError) -> Error {
 
 /// Returns the TTLs of the keys' leases in milliseconds, unless they have ended meanwhile.
 async fn lease_ttls(kv: &Kv, keys: &KeysAtRevision) -> Result<BTreeMap<LeaseId, u64>, Error> {
-    let (mut ttls, level) = (BTreeMap::new(), Consistency::Linearizable);
+    let mut ttls = BTreeMap::new();
+    let level = Consistency::Linearizable;
     let mut next = keys.values().filter_map(|item| item.lease).min();
     while let Some(from) = next {
         let query = LeaseQuery { from, max: size(PAGE_MAX), with_keys: false, level };
         let (leases, has_more) = kv.listed_leases(query).await?;
-        next = leases.last().filter(|_| has_more).map(|last| last.id.saturating_add(1));
+        next = match leases.last() {
+            Some(last) if has_more => Some(last.id.saturating_add(1)),
+            _ => None,
+        };
         ttls.extend(leases.iter().map(|lease| (lease.id, lease.ttl_ms)));
     }
     Ok(ttls)
@@ -122,8 +130,10 @@ async fn lease_ttls(kv: &Kv, keys: &KeysAtRevision) -> Result<BTreeMap<LeaseId, 
 
 /// Groups keys by their leases. These groups come last, so that their TTLs begin as late as possible in a restore.
 fn group_by_lease(keys: KeysAtRevision, ttls: &BTreeMap<LeaseId, u64>) -> Vec<KeyGroup> {
-    let (mut groups, mut leased) = (Vec::new(), BTreeMap::<LeaseId, KeyGroup>::new());
-    let (mut group, mut len) = (KeyGroup::default(), 0);
+    let mut groups = Vec::new();
+    let mut leased = BTreeMap::<LeaseId, KeyGroup>::new();
+    let mut group = KeyGroup::default();
+    let mut len = 0;
     for (key, KeyValue { value, lease, .. }) in keys {
         if let Some(lease) = lease {
             // A lease that has ended since the revision ends as soon as possible after a restore.
@@ -132,6 +142,7 @@ fn group_by_lease(keys: KeysAtRevision, ttls: &BTreeMap<LeaseId, u64>) -> Vec<Ke
             leased.entry(lease).or_insert_with(new).items.push((key, value));
             continue;
         }
+
         len += key.len() + value.len();
         group.items.push((key, value));
         if len >= PAGE_LEN_MAX || group.items.len() >= PAGE_MAX {
@@ -139,7 +150,10 @@ fn group_by_lease(keys: KeysAtRevision, ttls: &BTreeMap<LeaseId, u64>) -> Vec<Ke
             len = 0;
         }
     }
-    groups.extend(Some(group).filter(|group| !group.items.is_empty()));
+
+    if !group.items.is_empty() {
+        groups.push(group);
+    }
     groups.extend(leased.into_values());
     groups
 }

@@ -75,8 +75,8 @@ impl<T: Serialize + DeserializeOwned> Entries<T> {
         T: Send + Sync + 'static,
     {
         Box::pin(
-            stream::try_unfold(self, |mut all| async {
-                Ok(all.next().await?.map(|one| (one, all)))
+            stream::try_unfold(self, |mut entries| async {
+                Ok(entries.next().await?.map(|entry| (entry, entries)))
             })
             .fuse(),
         )

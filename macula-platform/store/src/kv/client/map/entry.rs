@@ -62,6 +62,7 @@ impl<T> Clone for MapOrigin<T> {
 }
 
 impl<T> MapOrigin<T> {
+    /// Returns how often the live map has read all entries. A change is shown only if no such read has overtaken it.
     fn reads(&self) -> u64 {
         self.view.as_ref().map_or(0, |view| view.borrow().reads)
     }
@@ -76,9 +77,11 @@ impl<T> MapOrigin<T> {
 
 impl<T> Clone for Entry<T> {
     fn clone(&self) -> Self {
-        let (key, record, origin) =
-            (Arc::clone(&self.key), self.record.clone(), self.origin.clone());
-        Self { key, record, origin }
+        Self {
+            key: Arc::clone(&self.key),
+            record: self.record.clone(),
+            origin: self.origin.clone(),
+        }
     }
 }
 
@@ -145,15 +148,20 @@ impl<T: Serialize + DeserializeOwned> Entry<T> {
     /// call returns `false`.
     pub async fn save(&mut self) -> Result<bool, Error> {
         let value = encode_value(&*self.record.value, self.record.stored.as_deref())?;
-        let (stored, lease) =
-            (self.record.stored.is_some().then(|| value.clone()), self.record.lease);
-        let (reads, key) = (self.origin.reads(), self.origin.client.key(&self.key));
+        let stored = self.record.stored.is_some().then(|| value.clone());
+        let lease = self.record.lease;
+
+        let reads = self.origin.reads();
+        let key = self.origin.client.key(&self.key);
         let holds = Some(Compare::ModifiedAt(self.record.revision));
         let put = TxnOp::Put { key, value, lease };
         let Some(done) = self.origin.client.change_if(holds, put).await? else { return Ok(false) };
+
         let revision = done.revision;
-        (self.record.revision, self.record.stored) = (revision, stored);
-        let (key, record) = (Arc::clone(&self.key), Some(Ok(self.record.clone())));
+        self.record.revision = revision;
+        self.record.stored = stored;
+        let key = Arc::clone(&self.key);
+        let record = Some(Ok(self.record.clone()));
         self.origin.show(reads, ReadEntry { key, revision, record });
         Ok(true)
     }
@@ -164,10 +172,12 @@ impl<T: Serialize + DeserializeOwned> Entry<T> {
     ///
     /// [`Error`].
     pub async fn remove(&self) -> Result<bool, Error> {
-        let (reads, key) = (self.origin.reads(), self.origin.client.key(&self.key));
+        let reads = self.origin.reads();
+        let key = self.origin.client.key(&self.key);
         let holds = Some(Compare::ModifiedAt(self.record.revision));
         let done = self.origin.client.change_if(holds, TxnOp::Delete(key)).await?;
         let Some(revision) = done.map(|done| done.revision) else { return Ok(false) };
+
         let key = Arc::clone(&self.key);
         self.origin.show(reads, ReadEntry { key, revision, record: None });
         Ok(true)

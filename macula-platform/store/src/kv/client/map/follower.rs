@@ -15,8 +15,11 @@ use crate::kv::client::error::{Error, WatchError};
 use crate::kv::client::watch::Watch;
 use crate::kv::command::{Event, KeyValue, Revision};
 
-/// Delay after a failed request: the first one, and the longest.
-const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+/// Delay after the first failed request.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Maximum delay after a failed request.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// Delay before a voter is asked again that is behind the last page.
 const CATCH_UP_DELAY: Duration = Duration::from_millis(10);
@@ -66,7 +69,7 @@ pub(super) async fn read_first<T: Serialize + DeserializeOwned + Send + Sync>(
                     tracing::warn!(prefix = %client.prefix, %error, "waiting for the entries of a live map");
                 }
                 failures += 1;
-                tokio::time::sleep(exponential_delay(RETRY.0, RETRY.1, failures)).await;
+                tokio::time::sleep(exponential_delay(RETRY_DELAY, RETRY_DELAY_MAX, failures)).await;
             }
             result => return result,
         }
@@ -107,7 +110,9 @@ async fn read_once(
     client: &MapClient,
     apply: &mut (dyn FnMut(&Bytes, Revision, Option<&KeyValue>) + Send),
 ) -> Result<Option<Watch>, Error> {
-    let (mut pages, mut first, mut last) = (client.kv.prefix(client.prefix_key()), None, 0);
+    let mut pages = client.kv.prefix(client.prefix_key());
+    let mut first = None;
+    let mut last = 0;
     while let Some(page) = pages.next().await.transpose() {
         let page = match page {
             // The pages so far are those of the earlier cluster.
@@ -119,8 +124,10 @@ async fn read_once(
         page.items.iter().for_each(|(key, item)| apply(key, item.modified, Some(item)));
     }
     let Some(first) = first else { return Ok(None) };
+
     // Later pages may have changes that earlier ones do not have yet.
-    let (mut watch, until) = (client.kv.watch_from(client.prefix_key(), first), client.kv.until());
+    let mut watch = client.kv.watch_from(client.prefix_key(), first);
+    let until = client.kv.until();
     while watch.revision() < last {
         let before = watch.revision();
         let events = match watch.request(false).await {
@@ -131,6 +138,7 @@ async fn read_once(
             Err(_) => return Ok(None),
         };
         events.iter().for_each(|event| apply(&event.key, event.revision, event.item.as_ref()));
+
         if watch.revision() == before {
             if timer::now() >= until {
                 return Err(Error::NotDone(format!("the voters have not reached revision {last}")));
@@ -160,9 +168,12 @@ fn read<T: Serialize + DeserializeOwned>(
 impl<T: Serialize + DeserializeOwned + Send + Sync> MapFollower<T> {
     /// Updates the map until access to it is denied.
     pub(super) async fn run(self, watch: Watch) {
-        let (mut watch, mut failures) = (Some(watch), 0);
+        let mut watch = Some(watch);
+        let mut failures = 0;
         loop {
-            match self.update(&mut watch, failures == 0).await {
+            // After a failure the request does not wait for an event, so that the map is known to be current again at once.
+            let waits = failures == 0;
+            match self.update(&mut watch, waits).await {
                 Ok(()) => failures = 0,
                 Err(error) if is_final(&error) => return self.end(error),
                 Err(error) => {
@@ -170,7 +181,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync> MapFollower<T> {
                         self.on_lost_contact(&error);
                     }
                     failures += 1;
-                    tokio::time::sleep(exponential_delay(RETRY.0, RETRY.1, failures)).await;
+                    tokio::time::sleep(exponential_delay(RETRY_DELAY, RETRY_DELAY_MAX, failures))
+                        .await;
                 }
             }
         }
@@ -187,6 +199,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync> MapFollower<T> {
             });
             return Ok(());
         };
+
         match events.request(waits).await {
             Ok(found) => self.apply(&found, events.revision()),
             Err(WatchError::NoAnswer(reason)) => {
@@ -206,6 +219,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync> MapFollower<T> {
         let decode =
             |event: &Event| read(&self.client, &event.key, event.revision, event.item.as_ref());
         let changes: Vec<_> = events.iter().map(decode).collect();
+
         self.view.send_if_modified(|view| {
             let mut is_change = false;
             for change in changes {
@@ -224,6 +238,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync> MapFollower<T> {
         );
         self.view.send_if_modified(|view| {
             view.is_current = false;
+            // No entry has changed, so the users are not woken.
             false
         });
     }

@@ -117,6 +117,7 @@ impl HandlerQueue {
             }
             None => {}
         }
+
         if let Some(revision) = change {
             self.waiting.insert((revision, Arc::clone(key)));
             self.entries.insert(Arc::clone(key), HandlerState::Waiting(revision));
@@ -227,12 +228,16 @@ where
     T: Serialize + DeserializeOwned + Send + Sync + 'static,
     Handled: Future<Output = Result<(), HandlerError>>,
 {
-    let (live, queue) = (LiveMap::read(client).await?, HandlerQueue::default());
+    let live = LiveMap::read(client).await?;
+    let queue = HandlerQueue::default();
     let mut entries = MatchingEntries { live, known: OrdMap::new(), queue, matches };
-    let (drain, prefix) = (client.kv.drain_signal(), &*client.prefix);
+    let drain = client.kv.drain_signal();
+    let prefix = &*client.prefix;
     let hold_name: Arc<str> = format!("for_each_live {prefix}").into();
-    let (mut running, mut giving_up) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let mut running = FuturesUnordered::new();
+    let mut giving_up = FuturesUnordered::new();
     let mut delays = FuturesUnordered::new();
+
     loop {
         entries.update();
         let mut is_paused = false;
@@ -240,16 +245,22 @@ where
             // The hold comes before the check, so that no drain ends between the check and the job.
             let hold = drain.hold(Arc::clone(&hold_name));
             is_paused = drain.is_draining();
-            let Some(key) = (!is_paused).then(|| entries.queue.take()).flatten() else { break };
+            if is_paused {
+                break;
+            }
+
+            let Some(key) = entries.queue.take() else { break };
             let Some(entry) = entries.entry(&key) else {
                 entries.queue.on_handled(&key);
                 continue;
             };
+
             let name = format!("{prefix}{key}").into();
             let job = EntryJob { key, revision: entry.revision(), _hold: hold };
             let attempt = named_job(name, outcome(catch_panic(|| handle(entry))));
             running.push(async move { (attempt.await, job) });
         }
+
         tokio::select! {
             changed = entries.live.changed() => changed?,
             () = drain.cancelled(), if is_paused => {}
@@ -260,7 +271,8 @@ where
                     Ok(()) => entries.finish(&job),
                     Err(error) => {
                         let failures = entries.queue.on_failed(&job.key, &error);
-                        let (key, attempts) = (Arc::clone(&job.key), failures.attempts);
+                        let key = Arc::clone(&job.key);
+                        let attempts = failures.attempts;
                         if let Some(delay) = options.retry_delay(failures, job.revision) {
                             tracing::warn!(prefix, %key, %error, retry_in = ?delay, "failed to handle an entry");
                             delays.push(tokio::time::sleep(delay).map(|()| key));

@@ -56,8 +56,11 @@ pub struct LiveMap<T> {
 
 impl<T> Clone for LiveMap<T> {
     fn clone(&self) -> Self {
-        let (changes, task) = (self.changes.clone(), Arc::clone(&self.task));
-        Self { origin: self.origin.clone(), changes, task }
+        Self {
+            origin: self.origin.clone(),
+            changes: self.changes.clone(),
+            task: Arc::clone(&self.task),
+        }
     }
 }
 

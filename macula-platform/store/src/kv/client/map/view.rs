@@ -74,6 +74,7 @@ impl<T: Serialize + DeserializeOwned> ReadEntry<T> {
                 );
                 Error::Decode { revision: item.modified, why: reason }
             });
+
             let value = Arc::new(value?);
             // A copy does not keep a whole page in memory.
             let stored =
@@ -104,18 +105,28 @@ pub(super) struct MapView<T> {
 
 impl<T> Default for MapView<T> {
     fn default() -> Self {
-        let (records, invalid, revision, deleted, reads, ended) = Default::default();
-        Self { records, invalid, revision, deleted, reads, is_current: true, ended }
+        Self {
+            records: OrdMap::new(),
+            invalid: BTreeSet::new(),
+            revision: 0,
+            deleted: BTreeMap::new(),
+            reads: 0,
+            is_current: true,
+            ended: None,
+        }
     }
 }
 
 impl<T> MapView<T> {
     /// Applies a change, unless a later one of the same key is included. Returns whether that changed anything.
     pub(super) fn apply(&mut self, ReadEntry { key, revision, record }: ReadEntry<T>) -> bool {
-        let known = self.records.get(&key).map(|record| record.revision);
-        if known.max(self.deleted.get(&key).copied()) >= Some(revision) {
+        // Changes of this node are applied before their events arrive, so an event may be outdated.
+        let is_superseded = self.records.get(&key).is_some_and(|known| known.revision >= revision)
+            || self.deleted.get(&key).is_some_and(|deleted| *deleted >= revision);
+        if is_superseded {
             return false;
         }
+
         let was_invalid = self.invalid.remove(&key);
         match record {
             Some(Ok(record)) => {
@@ -144,7 +155,9 @@ impl<T> MapView<T> {
         if reads != self.reads || change.revision <= self.revision {
             return false;
         }
-        let (key, revision) = (Arc::clone(&change.key), change.revision);
+
+        let key = Arc::clone(&change.key);
+        let revision = change.revision;
         let is_deletion = change.record.is_none();
         let is_change = self.apply(change);
         if is_deletion {

@@ -54,6 +54,7 @@ impl PresenceRenewer {
         let drain = self.kv.drain_signal();
         loop {
             drain.cancelled().await;
+            // A drain waits for this hold, and so for the deletion of the key.
             let hold = drain.hold("presence");
             tokio::select! {
                 biased;
@@ -76,7 +77,8 @@ impl PresenceRenewer {
     }
 
     async fn keep_present(&self) {
-        let (interval, mut failures) = (self.ttl / RENEWALS, 0);
+        let interval = self.ttl / RENEWALS;
+        let mut failures = 0;
         let mut degraded = None;
         loop {
             let pause = match self.renew().await {
@@ -129,6 +131,7 @@ impl PresenceRenewer {
             *self.lease.lock() = Some(lease);
             lease
         };
+
         let value = encode_value(&PresenceRecord {}, None)?;
         self.kv.put(self.key.clone(), value).lease(lease).await?;
         Ok(())

@@ -215,7 +215,7 @@ impl LogStore {
 
             for (entry, entry_len) in rows {
                 next = entry.log_id.index + 1;
-                len = len + entry_len;
+                len += entry_len;
                 found.push(entry);
             }
             if len >= len_max {

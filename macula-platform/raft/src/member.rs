@@ -2,25 +2,27 @@
 
 mod files;
 mod membership;
-mod proposal;
-mod recovery;
 
+use std::collections::BTreeSet;
 use std::fmt::{Debug, Display};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::metrics::real;
 use macula_core::network::{RequestClient, RequestHandler};
 use macula_core::random::SeededRng;
 use macula_platform_storage::media::FileStorage;
-use openraft::{Raft, ServerState};
+use openraft::error::RaftError;
+use openraft::raft::ClientWriteResult;
+use openraft::{CommittedLeaderId, Membership, Raft, ServerState, Snapshot};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::admission::RaftSenderFilter;
-use super::bootstrap::RaftCounters;
+use super::bootstrap::{Beginning, RaftCounters};
 use super::config::{Config, openraft_config};
 use super::election::election_driver::{self, ElectionDriver};
 use super::election::election_timer::ElectionTimer;
@@ -29,18 +31,16 @@ use super::election::read_index::ReadIndexBatch;
 use super::election::step_down;
 use super::error::{ConsensusStartError, ProposeError};
 use super::log::LogStore;
-use super::machine::{ReplicatedState, StateMachineStore};
+use super::machine::{ReplicatedState, StateMachineStore, write_state};
 use super::network::RaftPeerClientFactory;
 use super::restored::{RestoredVoter, exchange};
 use super::service::RaftServer;
 use super::timer::{self, Timer};
-use super::types::{MemberId, Types, Vote};
+use super::types::{Command, LogId, MemberId, SnapshotMeta, StoredMembership, Types, Vote};
 use super::volume::{VolumeLimit, VolumeMonitor, VolumeState};
 use super::{compaction, metrics};
-
 use files::MemberFiles;
 pub use membership::ClusterMembers;
-pub use proposal::Proposal;
 
 /// Number of leases without progress of the disk, though writes wait for it, after which the member fails.
 const DISK_TIMEOUT_LEASES: u32 = 20;
@@ -165,14 +165,13 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         tasks.spawn(restored.clone().resume(raft.clone(), elections.ask_within));
         tasks.spawn(exchange::run(restored.clone(), raft.clone(), machine.applied()));
 
-        let read_index = ReadIndexBatch::new(raft.clone(), Arc::clone(&network.acks));
         Ok(Self {
+            read_index: ReadIndexBatch::new(raft.clone(), Arc::clone(&network.acks)),
             raft,
             network,
             machine,
             server,
             driver,
-            read_index,
             restored,
             volume,
             transfer_to: Mutex::default(),
@@ -281,7 +280,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
 
     /// Sets the nodes that may add this member to their cluster without a proven right to vote.
     #[doc(hidden)]
-    pub fn accept_leaders(&self, nodes: std::collections::BTreeSet<NodeId>) {
+    pub fn accept_leaders(&self, nodes: BTreeSet<NodeId>) {
         *self.server.admission.accepted_leaders.lock() = nodes;
     }
 
@@ -459,6 +458,160 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             snapshots.close();
         });
         drop(closed.await);
+    }
+}
+
+/// Command that openraft has received, or the reason why it has not.
+#[derive(Debug)]
+pub struct Proposal(Result<oneshot::Receiver<ClientWriteResult<Types>>, ProposeError>);
+
+impl Proposal {
+    /// Waits until the command is applied. Returns its index, and its result.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError`].
+    pub async fn applied(self) -> Result<(u64, Bytes), ProposeError> {
+        let written = async {
+            let written =
+                self.0?.await.map_err(|_closed| ProposeError::failed("Raft has stopped"))?;
+            written.map_err(|error| ProposeError::of_write(RaftError::APIError(error)))
+        };
+        let written = written.await;
+
+        let outcome = match &written {
+            Ok(_) => "agreed",
+            Err(ProposeError::NotLeader { .. }) => "not_leader",
+            Err(ProposeError::Membership(_)) => "membership",
+            Err(ProposeError::Failed(_)) => "failed",
+        };
+        ::metrics::counter!(metrics::PROPOSALS, "outcome" => outcome).increment(1);
+        written.map(|written| (written.log_id.index, written.data))
+    }
+}
+
+/// Proposals of commands to a leader.
+impl<R: ReplicatedState> ConsensusNode<R> {
+    /// Commits a command, and applies it. Returns its index, and its result.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError`].
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the command may still be committed.
+    pub async fn propose(&self, command: Bytes) -> Result<(u64, Bytes), ProposeError> {
+        self.submit(command).await.applied().await
+    }
+
+    /// Passes a command to openraft, and does not wait for it. So many commands share a write and a request.
+    pub async fn submit(&self, command: Bytes) -> Proposal {
+        if let Err(error) = self.check_leadership().and_then(|()| self.check_disk()) {
+            return Proposal(Err(error));
+        }
+        Proposal(self.raft.client_write_ff(Command(command)).await.map_err(ProposeError::failed))
+    }
+
+    /// Checks whether a proposal is possible now. This member must lead without a pending transfer,
+    /// and a majority must have acknowledged it within `max_age`.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError::NotLeader`]; [`ProposeError::Failed`] if its disk is full.
+    pub fn may_propose(&self, max_age: Duration) -> Result<(), ProposeError> {
+        self.check_disk()?;
+        self.check_leadership()?;
+
+        let leader = self.leader();
+        if leader != Some(self.id()) {
+            return Err(ProposeError::NotLeader { leader });
+        }
+        // A new leader has no acknowledgement yet.
+        if !self.is_acknowledged(max_age) && self.network.acks.lock().has_acks(self.vote()) {
+            return Err(ProposeError::NotLeader { leader: None });
+        }
+        Ok(())
+    }
+}
+
+/// Start of a cluster by one member: a new one, or one with the data of a survivor.
+impl<R: ReplicatedState> ConsensusNode<R> {
+    /// Returns true if the member has been in a cluster, or is about to return to one.
+    #[must_use]
+    pub fn has_begun(&self) -> bool {
+        self.network.log.last().is_some() || self.group().is_some()
+    }
+
+    /// Founds a cluster of this member alone, unless it has been in one or is about to return to one.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError::Failed`].
+    pub async fn found_at(&self, at: Beginning) -> Result<(), ProposeError> {
+        if self.has_begun() {
+            return Ok(());
+        }
+        self.set_cluster_id(self.id()).await?;
+        self.begin(R::default(), 0, at).await
+    }
+
+    /// Returns the index and the term of the last entry; none if there is no entry.
+    #[must_use]
+    pub fn last_entry(&self) -> Option<(u64, u64)> {
+        self.network.log.last().map(|last| (last.index, last.leader_id.term))
+    }
+
+    /// Returns the time since this member had contact with a leader, or led with a quorum; none if
+    /// neither happened since its start.
+    #[must_use]
+    pub fn heard_ago(&self) -> Option<Duration> {
+        let contact_at = self.driver.elector().heard_at();
+        let contact_at = contact_at.max(self.quorum_contact_at(self.now()))?;
+        Some(self.now().saturating_duration_since(contact_at))
+    }
+
+    /// Creates a cluster of this member alone, with all its data: its state, and each entry of its
+    /// log, committed or not. Members of the earlier cluster are refused from then on.
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError::Failed`]. The call can be repeated.
+    pub async fn recover(&self, at: Beginning, group: MemberId) -> Result<(), ProposeError> {
+        self.check_disk()?;
+        self.set_cluster_id(group).await?;
+        let state = self.machine.state_with_uncommitted(&self.network.log).await;
+        self.begin(state.map_err(ProposeError::failed)?, self.term() + 1, at).await?;
+        self.restored.complete();
+        Ok(())
+    }
+
+    /// Installs a state as if from a leader of this term, and starts an election.
+    async fn begin(&self, mut state: R, term: u64, at: Beginning) -> Result<(), ProposeError> {
+        state.begin(at);
+        let snapshots = self.machine.snapshots().clone();
+        let reader =
+            macula_core::threads::spawn_blocking(move || write_state(&state, &snapshots)).await;
+        let reader = reader.map_err(ProposeError::failed)?.map_err(ProposeError::failed)?;
+
+        // The default id belongs to no member, so no leader has this vote.
+        let no_member = MemberId::default();
+        let last = Some(LogId::new(CommittedLeaderId::new(term, no_member), at.index));
+        let alone = Membership::new(vec![BTreeSet::from([self.id()])], ());
+        let meta = SnapshotMeta {
+            last_log_id: last,
+            last_membership: StoredMembership::new(last, alone),
+            snapshot_id: reader.id(),
+        };
+
+        let vote = Vote::new_committed(term, no_member);
+        let snapshot = Box::new(reader);
+        let taken = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
+        if taken.map_err(ProposeError::failed)?.vote != vote {
+            return Err(ProposeError::failed("another leader was elected meanwhile; try again"));
+        }
+
+        self.raft.trigger().elect().await.map_err(ProposeError::failed)
     }
 }
 

@@ -397,8 +397,8 @@ impl LogFiles {
                 if !entries.is_empty() && len + entry_len > len_max {
                     return Ok(entries);
                 }
-                next = next + 1;
-                len = len + entry_len;
+                next += 1;
+                len += entry_len;
                 entries.push((entry, entry_len));
             }
             if next == before {

@@ -163,7 +163,7 @@ impl JoinTask {
         let is_known = *self.mesh.is_known.borrow();
         let announced = self.announced(kv::NAME).await;
 
-        // All of these nodes are asked. Only the silence of an `expected` one can keep this node from founding a cluster.
+        // Both sets are asked. A missing report counts as silence only for an `expected` node.
         let mut expected: BTreeSet<NodeId> =
             announced.iter().flatten().copied().chain(own.voters()).collect();
         let mut queried = BTreeSet::new();

@@ -74,8 +74,8 @@ async fn forward<M: Send + 'static>(
             }
         }
 
-        // The incarnation has ended while it led. The end of that leadership is taken here, so that the next one does
-        // not receive it.
+        // The incarnation has ended while it led. The end of that leadership is taken here, so that the next
+        // incarnation does not receive it.
         if candidacy.reported.is_some() {
             candidacy.step_down();
             candidacy.next().await;

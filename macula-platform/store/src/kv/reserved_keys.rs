@@ -1,6 +1,7 @@
 //! Table of the keys below `macula/`: who may read and write them, and how the store treats them.
 //!
 //! The [voters](super::server::permissions) apply the table in addition to the access rules for the names of the keys.
+//! The keys whose users are `Hosts` have [further rules](super::entity_keys).
 
 use macula_core::network::PartPath;
 

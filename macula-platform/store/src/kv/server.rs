@@ -12,13 +12,12 @@ pub(crate) mod permissions;
 mod quorum;
 pub(super) mod reconfigure;
 mod shares;
-mod status;
 mod volumes;
 mod writes;
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
-
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -30,27 +29,26 @@ use macula_core::network::{
 };
 use macula_core::rate_limit::{FullTablePolicy, PeerRateLimiter, TokenRate};
 use macula_platform_raft::actor::{RaftNodeStatus, RaftSlot};
-use macula_platform_raft::timer;
 use macula_platform_raft::types::MemberId;
+use macula_platform_raft::{ConsensusNode, timer};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinError;
 
 use super::config::{Config, InvalidStoreConfig};
 use super::limits::{PAGE_MAX, SESSIONS_MAX};
-use super::metrics;
 use super::state::{Events, KvMember, State};
 use super::validate::{self, event_len, item_len};
+use super::wire::report::RETIRED;
 use super::wire::{
     self, ClusterMemberStatus, Consistency, ForeignVoter, KvErrorResponse, KvRequest, KvResponse,
+    LostVoter, VoterReport,
 };
-use crate::kv::StoreSize;
-use crate::kv::wire::report::RETIRED;
+use super::{StoreSize, metrics};
 use audit::{AuditedRequest, ChangeReporter, ResignationReader};
 use leases::LeaseManager;
 use reconfigure::{ClusterChanger, SNAPSHOT_TIMEOUT};
 use shares::{CapacityInUse, SharedCapacity};
-use status::VoterIntent;
 
 /// Interval at which a waiting watch checks its member's contact to the cluster.
 const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -371,6 +369,87 @@ impl StoreServer {
     /// Reserves capacity for `len` bytes to or from a node.
     fn reserve(&self, node: NodeId, len: usize) -> Result<CapacityInUse<'_>, KvErrorResponse> {
         self.0.in_flight_kib.take(node, len / 1024 + 1)
+    }
+}
+
+/// Plans of a voter's node, which its log does not show.
+#[derive(Debug, Default)]
+struct VoterIntent {
+    expected_voters: AtomicUsize,
+    is_draining: AtomicBool,
+}
+
+/// Status of the voter, as it reports it to other nodes.
+impl StoreServer {
+    /// Sets the number of voters that a cluster without data needs before it accepts requests.
+    pub(crate) fn expect_voters(&self, count: usize) {
+        self.0.intent.expected_voters.store(count, Ordering::Relaxed);
+    }
+
+    /// Sets the members of the mesh, whose changes may bring another cluster.
+    pub(crate) fn watch_mesh(&self, members: &watch::Receiver<BTreeSet<NodeId>>) {
+        self.0.mesh_members.get_or_init(|| members.clone());
+    }
+
+    /// Sets whether the node prepares for its stop, and returns the previous value.
+    pub fn set_draining(&self, is_draining: bool) -> bool {
+        self.0.intent.is_draining.swap(is_draining, Ordering::Relaxed)
+    }
+
+    /// Returns true if voters of another cluster were found in the realm.
+    #[must_use]
+    pub fn knows_other_cluster(&self) -> bool {
+        !self.0.foreign_voters.lock().is_empty()
+    }
+
+    /// Returns a message if the member's cluster has no data, and lacks some of the expected voters.
+    pub(crate) fn awaited_voters(&self, member: &ConsensusNode<State>) -> Option<String> {
+        let expected = self.0.intent.expected_voters.load(Ordering::Relaxed);
+        if expected <= 1 || !member.state().is_unused() || member.group().is_none() {
+            return None;
+        }
+        let count = member.members().voters.len();
+        (count < expected).then(|| format!("{count} of {expected} expected voters have joined"))
+    }
+
+    /// Returns the report of the member, or `None` while it does not run.
+    pub(in crate::kv) fn own_report(&self) -> Option<VoterReport> {
+        self.0.slot.member().map(|member| self.report(&member))
+    }
+
+    pub(crate) fn report(&self, member: &ConsensusNode<State>) -> VoterReport {
+        let is_fit = !member.is_restoring() && !member.is_behind() && member.disk_full().is_none();
+        VoterReport {
+            status: self.status_of(member),
+            is_current: is_fit && member.leader_in_contact().is_some(),
+            is_draining: self.0.intent.is_draining.load(Ordering::Relaxed),
+            expected_voters: self.0.intent.expected_voters.load(Ordering::Relaxed),
+            is_forming: self.awaited_voters(member).is_some(),
+            quota: Some(self.quota().min(self.volume_limit(member).len_max)),
+            volume: member.volume_limit(),
+            is_legacy: false,
+        }
+    }
+
+    fn status_of(&self, member: &ConsensusNode<State>) -> ClusterMemberStatus {
+        let revision = member.state().revision();
+        let (last_index, last_term) = member.last_entry().unzip();
+        let lost = |(member, silent)| LostVoter { member, silent_ms: validate::millis(silent) };
+        ClusterMemberStatus {
+            member: member.id(),
+            group: member.group(),
+            strangers: self.0.foreign_voters.lock().clone(),
+            leader: member.leader(),
+            term: member.term(),
+            members: member.members(),
+            last_term,
+            last_index,
+            applied: *member.applied().borrow(),
+            revision,
+            snapshot: member.snapshot_index(),
+            is_in_touch: member.is_healthy(),
+            lost_voters: member.lost_voters().map(|voters| voters.into_iter().map(lost).collect()),
+        }
     }
 }
 

@@ -17,7 +17,6 @@ pub(super) mod quota;
 mod results;
 mod sessions;
 mod snapshot;
-mod storing;
 #[cfg(test)]
 mod tests;
 

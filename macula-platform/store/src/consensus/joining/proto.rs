@@ -122,7 +122,7 @@ pub(in crate::consensus) enum Output {
 ///
 /// - At most one output is under way, and each round begins with `Observe`.
 /// - A member that has had its place asks for a vote again only if the cluster has the key of its orderly stop, or lists an
-///   earlier member of its node.
+///   earlier member of its node. After `Yield`, the next member is a new one.
 /// - No output begins once the node departs.
 #[derive(Debug)]
 pub(in crate::consensus) struct Joiner {

@@ -1,25 +1,36 @@
 //! Voters that a client knows, the search for more, and the next one to ask.
+//!
+//! A cluster is identified by the member that founded it. A client that has used none uses the cluster
+//! of the configured founder, or else [the best one](crate::kv::claims). It then stays with
+//! this cluster, because no other cluster has its data. Each request names the cluster, so that voters
+//! of other clusters reject it. The client changes to another cluster only if the old one cannot
+//! exist any more: when the only voter has lost its files, or when an operator has recovered a cluster
+//! from one remaining voter. Each user of the old cluster is notified once.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use macula_core::features::{Feature, Rollout};
 use macula_core::identity::NodeId;
 use macula_core::metrics::real;
-use macula_core::network::{AnnouncedProvider, NameStore, RequestClient};
+use macula_core::network::{AnnouncedProvider, NameStore, RequestClient, VotingRight};
 use macula_core::random::SeededRng;
 use macula_platform_raft::types::MemberId;
 use parking_lot::Mutex;
+use tokio::time::sleep;
 
 use super::error::Error;
-use crate::kv::claims::is_member_of;
+use crate::kv::claims::{VoterClaim, VoterPoll, is_member_of};
 use crate::kv::metrics::FOREIGN_VOTERS;
 use crate::kv::server::StoreServer;
 use crate::kv::validate::size;
-use crate::kv::voters::{self, NAME, NoVoter, VOTERS_MAX, announced_cluster};
-use crate::kv::wire::{ClusterMemberStatus, Consistency};
+use crate::kv::voters::{self, NAME, NoVoter, VOTERS_MAX, WAITING, announced_cluster};
+use crate::kv::wire::{ClusterMemberStatus, Consistency, VoterReport};
 
 /// Timeout of a leader, after which other voters are asked for a new one. Also the timeout of each
 /// of them.
@@ -33,6 +44,13 @@ pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay before the next voter is asked for the leader.
 const PROBE_DELAY: Duration = Duration::from_millis(50);
+
+/// Time that another voter has to confirm one that was found first.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// Time after which a new client uses voters that no other one confirms, if the search still goes on. Less than
+/// [`SEARCH_TIMEOUT`].
+const UNCONFIRMED_AFTER: Duration = Duration::from_millis(1_400);
 
 /// Dependencies of a client.
 #[derive(Debug, Clone)]
@@ -107,12 +125,12 @@ impl VoterDirectory {
     }
 
     /// Returns true if the configuration allows a cluster. A voter always uses its own.
-    pub(super) fn may_use(&self, cluster: Option<MemberId>) -> bool {
+    fn may_use(&self, cluster: Option<MemberId>) -> bool {
         let is_allowed = |founder| cluster.is_none() || is_member_of(founder, cluster);
         self.founder.is_none_or(is_allowed) || self.own_cluster().is_some()
     }
 
-    pub(super) fn own_cluster(&self) -> Option<MemberId> {
+    fn own_cluster(&self) -> Option<MemberId> {
         self.parts.local.as_ref().and_then(StoreServer::cluster)
     }
 
@@ -281,7 +299,7 @@ impl VoterDirectory {
                 if let Ok(found) = self.find().await {
                     self.known.lock().voters = found;
                 }
-                tokio::time::sleep(PROBE_TIMEOUT).await;
+                sleep(PROBE_TIMEOUT).await;
                 continue;
             };
             next += 1;
@@ -296,7 +314,7 @@ impl VoterDirectory {
                 self.known.lock().leader = Some(leader);
                 return leader;
             }
-            tokio::time::sleep(PROBE_DELAY).await;
+            sleep(PROBE_DELAY).await;
         }
     }
 
@@ -311,7 +329,7 @@ impl VoterDirectory {
         // that hangs. One voter more than in the previous search is enough.
         let enough = VOTERS_MAX.min(self.known.lock().voters.len() + 1);
         let partial = async {
-            tokio::time::sleep(PROBE_TIMEOUT / 2).await;
+            sleep(PROBE_TIMEOUT / 2).await;
             let found = directory.find(NAME, enough).await.ok()?;
             if found.len() < enough {
                 return None;
@@ -322,7 +340,7 @@ impl VoterDirectory {
             Some(Box::pin(self.first_choice(found)).await)
         };
         // The partial result is held back for `PROBE_TIMEOUT`, so that a complete one within that time wins.
-        let partial = async { tokio::join!(partial, tokio::time::sleep(PROBE_TIMEOUT)).0 };
+        let partial = async { tokio::join!(partial, sleep(PROBE_TIMEOUT)).0 };
 
         let found = tokio::select! {
             biased;
@@ -333,20 +351,20 @@ impl VoterDirectory {
     }
 
     /// Returns the voters that this node's own member knows, or that others have confirmed.
-    pub(super) fn confirmed_before(&self) -> BTreeSet<NodeId> {
+    fn confirmed_before(&self) -> BTreeSet<NodeId> {
         let own = self.own_status().filter(|own| own.group.is_some());
         own.map_or_else(|| self.found_voters(), |own| own.members.voter_nodes().collect())
     }
 
     /// Records the voters of a cluster.
-    pub(super) fn set_found(&self, cluster: Option<MemberId>, voters: BTreeSet<NodeId>) {
+    fn set_found(&self, cluster: Option<MemberId>, voters: BTreeSet<NodeId>) {
         let mut known = self.known.lock();
         known.found = cluster;
         known.found_voters = voters;
     }
 
     /// Changes for good to a cluster that has replaced the used one. A new client reports the other clusters.
-    pub(super) fn record_choice(
+    fn record_choice(
         &self,
         used: Option<MemberId>,
         chosen: Option<MemberId>,
@@ -440,4 +458,187 @@ impl VoterDirectory {
         }
         voters::status_of(&*self.parts.call, node, timeout).await
     }
+}
+
+/// Choice of the cluster, and of its voters, among the announced nodes.
+impl VoterDirectory {
+    /// Returns voters that a new client may use before the search is complete: one that another voter confirms, or
+    /// after a while the founder of a cluster. If there is none for long, returns all that were found.
+    async fn first_choice(&self, mut found: Vec<AnnouncedProvider>) -> Vec<AnnouncedProvider> {
+        let confirmed = async {
+            loop {
+                let checks = found.iter().cloned().map(|voter| self.if_confirmed(voter));
+                if let Some(first) =
+                    FuturesUnordered::from_iter(checks).filter_map(ready).next().await
+                {
+                    return first;
+                }
+
+                match self.parts.directory.find(NAME, found.len() + 1).await {
+                    Ok(more) if more.len() > found.len() => found = more,
+                    Ok(_) | Err(_) => return std::future::pending().await,
+                }
+            }
+        };
+        let first = tokio::time::timeout(UNCONFIRMED_AFTER, confirmed).await;
+        first.map_or(found, |first| vec![first])
+    }
+
+    /// Returns a node with a proven right if another voter confirms that it is a voter, or if it has founded its cluster.
+    async fn if_confirmed(&self, first: AnnouncedProvider) -> Option<AnnouncedProvider> {
+        let time_to_confirm = sleep(CONFIRM_TIMEOUT);
+        let claim = self.claim_of(first.node, CONFIRM_TIMEOUT).await;
+        let report = claim.filter(VoterClaim::is_proven)?.report;
+
+        let others = report.voters().filter(|voter| *voter != first.node);
+        let claims = others.map(|other| self.claim_of(other, CONFIRM_TIMEOUT));
+        let claims = FuturesUnordered::from_iter(claims).filter_map(ready);
+        let cluster = report.status.group;
+        let node = first.node;
+        let confirms = |report: VoterReport| report.status.group == cluster && report.lists(node);
+        let is_confirmed = claims.any(|claim| ready(confirms(claim.report))).await;
+        if !is_confirmed {
+            if !is_member_of(node, cluster) {
+                return None;
+            }
+            // A node can found a cluster alone. The search may find a larger one meanwhile.
+            time_to_confirm.await;
+        }
+        Some(first)
+    }
+
+    /// Returns the announced nodes that are voters of the client's cluster, and records them. Asks the nodes only if there
+    /// are new ones. Without a majority of responses, returns the voters that were confirmed before.
+    async fn select(&self, all: &[AnnouncedProvider]) -> Result<Vec<NodeId>, NoVoter> {
+        let used = self.used_cluster();
+        let current = self.cluster();
+        let known = self.confirmed_before();
+        let mut nodes: BTreeMap<_, _> =
+            all.iter().map(|voter| (voter.node, announced_cluster(voter))).collect();
+        let other = nodes.values().find_map(|cluster| *cluster);
+
+        // A known voter in another cluster may have recovered the used one.
+        let is_client = self.own_cluster().is_none();
+        nodes.retain(|node, announced| {
+            let is_used = used.is_none() || may_be_in(*announced, used);
+            self.may_use(*announced) && (is_used || (is_client && known.contains(node)))
+        });
+        if nodes.is_empty() {
+            return match (other, used) {
+                (Some(found), _) if !self.may_use(other) => Err(NoVoter::NotConfigured(found)),
+                (Some(found), Some(used)) => Err(NoVoter::Others { used, found }),
+                // Voters withdraw their announcements when they stop, and may have returned.
+                _ => Ok(Vec::from_iter(known)),
+            };
+        }
+
+        let is_unchanged = nodes
+            .iter()
+            .all(|(node, announced)| known.contains(node) && may_be_in(*announced, current));
+        if is_unchanged {
+            self.set_found(current, known);
+            return Ok(nodes.into_keys().collect());
+        }
+
+        let clusters: BTreeSet<_> = nodes.values().flatten().copied().chain(used).collect();
+        let is_disputed = clusters.len() > 1;
+        let mut poll = VoterPoll {
+            used,
+            is_used_announced: nodes.values().any(|announced| may_be_in(*announced, used)),
+            known,
+            expected: nodes.keys().copied().collect(),
+            ..VoterPoll::default()
+        };
+        if is_disputed {
+            // In a dispute the known voters are asked too, even if they are not announced.
+            poll.expected.extend(&poll.known);
+            poll.disputed =
+                nodes.iter().filter_map(|(node, announced)| Some((*node, (*announced)?))).collect();
+        }
+
+        let Some((cluster, confirmed)) = self.run_poll(&mut poll).await else {
+            if !poll.known.is_empty() {
+                return Ok(Vec::from_iter(poll.known));
+            }
+            nodes.retain(|node, _| poll.accepts_unproven || !self.is_unproven(*node));
+            if is_disputed || nodes.is_empty() || !poll.claims.0.is_empty() {
+                return Err(NoVoter::Unconfirmed(all.len()));
+            }
+            // No report is usable. The request is sent anyway, so that it fails with the reason, such as a denial.
+            self.set_found(clusters.first().copied(), poll.known);
+            return Ok(nodes.into_keys().collect());
+        };
+
+        self.record_choice(used, cluster, all);
+        self.set_found(cluster, confirmed.clone());
+        nodes.retain(|node, announced| confirmed.contains(node) && may_be_in(*announced, cluster));
+        // Without any, all announced voters were replaced just now.
+        Ok(if nodes.is_empty() { Vec::from_iter(confirmed) } else { nodes.into_keys().collect() })
+    }
+
+    /// Asks the expected nodes until the poll is decided.
+    async fn run_poll(&self, poll: &mut VoterPoll) -> Option<(Option<MemberId>, BTreeSet<NodeId>)> {
+        let query = |node: NodeId| async move { (node, self.claim_of(node, STATUS_TIMEOUT).await) };
+        let asked = poll.expected.clone();
+        let mut responses: FuturesUnordered<_> = asked.iter().copied().map(query).collect();
+        let own = self.parts.node;
+        let mut late = std::pin::pin!(sleep(PROBE_TIMEOUT));
+
+        while !responses.is_empty() && !poll.is_decided(own) {
+            tokio::select! {
+                biased;
+                Some((node, claim)) = responses.next() => {
+                    // A known voter keeps its vote. Otherwise a false voter wins while the others are unreachable.
+                    if !poll.known.contains(&node) {
+                        poll.expected.remove(&node);
+                    }
+                    if let Some(claim) = claim
+                        && self.may_use(claim.report.status.group)
+                    {
+                        poll.claims.0.insert(node, claim);
+                    }
+                }
+                () = &mut late, if !poll.is_late => poll.is_late = true,
+            }
+        }
+
+        poll.is_late = true;
+
+        // An operator can add voters without a role. They are believed only if no voter with a proven right is in sight.
+        let is_unproven = |node: &NodeId| self.is_unproven(*node);
+        if poll.outcome(own).is_none() && asked.iter().any(is_unproven) {
+            poll.expected.extend(&poll.known);
+            poll.accepts_unproven = poll.known.iter().all(is_unproven)
+                && (poll.used.is_some() || !self.finds_waiting_voter().await);
+        }
+        poll.outcome(own)
+    }
+
+    /// Returns true if a node with a proven right waits to form a cluster.
+    async fn finds_waiting_voter(&self) -> bool {
+        let found =
+            tokio::time::timeout(CONFIRM_TIMEOUT, self.parts.directory.find(WAITING, VOTERS_MAX))
+                .await;
+        let Ok(Ok(found)) = found else { return false };
+        let claims =
+            join_all(found.iter().map(|waiting| self.claim_of(waiting.node, CONFIRM_TIMEOUT)))
+                .await;
+        claims.iter().flatten().any(VoterClaim::is_proven)
+    }
+
+    fn is_unproven(&self, node: NodeId) -> bool {
+        self.parts.call.voting_right_of(node) == Some(VotingRight::Unproven)
+    }
+
+    /// Asks a node for its status. Its connection proves its right.
+    async fn claim_of(&self, node: NodeId, timeout: Duration) -> Option<VoterClaim> {
+        let report = VoterReport::legacy(self.status_of(node, timeout).await?);
+        let right = self.parts.call.voting_right_of(node).unwrap_or(VotingRight::Unproven);
+        Some(VoterClaim { right, report })
+    }
+}
+
+/// Returns true unless a node announces another cluster than this one. An announcement may name none.
+fn may_be_in(announced: Option<MemberId>, cluster: Option<MemberId>) -> bool {
+    announced.is_none() || announced == cluster
 }

@@ -82,6 +82,7 @@ pub fn worker(
         let PubSubParts { pubsub, frames, incarnation, is_alone } = &parts;
         let shared = Arc::clone(&pubsub.0);
         let inbox = InputQueue::batching(INBOX_LEN_MAX);
+
         let actor = shared.incarnations.fetch_add(1, Ordering::Relaxed) + 1;
         // Skips the sequence numbers that a crashed actor may have used in its last turn.
         let skip = if actor > 1 { TURN_MESSAGES_MAX } else { 0 };
@@ -99,10 +100,14 @@ pub fn worker(
                 access.allows_any(node, action, name)
             })),
         };
+
         // A restarted actor needs different session ids.
         let entropy = SeededRng::from_seed(entropy().next_u64().wrapping_add(actor));
         shared.trees.lock().clear();
         let machine = PubSubState::new(identity, Arc::clone(&shared.archive), entropy);
+
+        // Changes of connections and subscriptions are sent under these locks. So the new actor
+        // gets each one exactly once: either below, or as a later input.
         let connections = shared.connections.lock();
         let subscribers = shared.subscribers.lock();
         let mut tasks = JoinSet::new();
@@ -118,11 +123,15 @@ pub fn worker(
             inbox.push_unbounded(Input::Announced { prefix, depth: Some(depth) });
         }
         for (&node, &count) in connections.iter() {
-            (0..count).for_each(|_| inbox.push_unbounded(Input::Connected { node }));
+            for _ in 0..count {
+                inbox.push_unbounded(Input::Connected { node });
+            }
         }
         drop(connections);
+
         shared.reopen(lost);
         shared.publishers.turn.notify_waiters();
+
         let effects = PubSubEffects {
             shared,
             frames: frames.clone(),
@@ -134,7 +143,7 @@ pub fn worker(
             unclaimed: BTreeMap::new(),
             lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
             counts: Arc::new(Semaphore::new(COUNTS_MAX)),
-            gauges: gauges(),
+            gauges: TurnGauges::new(),
             _attached: attached,
         };
         let parts = MachineParts::new(machine, effects, TokioClock, inbox);
@@ -171,18 +180,27 @@ pub(crate) struct PubSubEffects {
     lookups: Arc<Semaphore>,
     /// Limit of concurrent lookups that count subscribers.
     counts: Arc<Semaphore>,
-    gauges: [::metrics::Gauge; 4],
+    gauges: TurnGauges,
     _attached: AttachGuard<Input>,
 }
 
-/// Returns the gauges that each turn sets.
-fn gauges() -> [::metrics::Gauge; 4] {
-    [
-        ::metrics::gauge!(metrics::SUBSCRIPTIONS),
-        ::metrics::gauge!(metrics::ARCHIVE_BYTES),
-        ::metrics::gauge!(metrics::SESSIONS, "end" => "publisher"),
-        ::metrics::gauge!(metrics::SESSIONS, "end" => "subscriber"),
-    ]
+/// Gauges that each turn sets.
+struct TurnGauges {
+    subscriptions: ::metrics::Gauge,
+    archive_bytes: ::metrics::Gauge,
+    senders: ::metrics::Gauge,
+    receivers: ::metrics::Gauge,
+}
+
+impl TurnGauges {
+    fn new() -> Self {
+        Self {
+            subscriptions: ::metrics::gauge!(metrics::SUBSCRIPTIONS),
+            archive_bytes: ::metrics::gauge!(metrics::ARCHIVE_BYTES),
+            senders: ::metrics::gauge!(metrics::SESSIONS, "end" => "publisher"),
+            receivers: ::metrics::gauge!(metrics::SESSIONS, "end" => "subscriber"),
+        }
+    }
 }
 
 /// Returns the lane of a flow.
@@ -212,9 +230,13 @@ impl PubSubEffects {
             Ok(encoded) => encoded,
             Err(error) => return tracing::error!(%error, "failed to encode a pub/sub message"),
         };
-        let (actor, unsent) = (self.shared.actor.clone(), UnsentMessage::of(message));
-        let unsent =
-            Box::new(move || actor.send_unbounded(Input::Unsent { to, session, kind: unsent }));
+
+        let unsent_kind = UnsentMessage::of(message);
+        let actor = self.shared.actor.clone();
+        let unsent = Box::new(move || {
+            actor.send_unbounded(Input::Unsent { to, session, kind: unsent_kind })
+        });
+
         let frame = OutgoingFrame { lane: lane(message), kind, id: session.0, body, unsent };
         self.frames.send(&Contact::new(to, []), frame);
     }
@@ -226,6 +248,7 @@ impl PubSubEffects {
             let Some(subscriber) = subscriber else { return };
             self.events.insert(to, (subscriber, Vec::new()));
         }
+
         if let Some((subscriber, events)) = self.events.get_mut(&to) {
             update(subscriber, events);
         }
@@ -251,27 +274,37 @@ impl PubSubEffects {
         }
     }
 
+    /// Removes the tasks that have ended, which a `JoinSet` keeps until they are joined.
+    fn remove_ended_tasks(&mut self) {
+        while self.tasks.try_join_next().is_some() {}
+    }
+
     /// Publishes the orphaned jobs of this turn again. A drain and a stop wait for that.
     fn adopt_jobs(&mut self) {
         let jobs = std::mem::take(&mut self.orphans);
-        if !jobs.is_empty() {
-            while self.tasks.try_join_next().is_some() {}
-            let hold = self.shared.host.drain.hold(ORPHANS_HOLD);
-            let pubsub = PubSub(Arc::clone(&self.shared));
-            self.tasks.spawn(async move {
-                for job in jobs {
-                    pubsub.adopt(job).await;
-                }
-                drop(hold);
-            });
+        if jobs.is_empty() {
+            return;
         }
+
+        self.remove_ended_tasks();
+        let hold = self.shared.host.drain.hold(ORPHANS_HOLD);
+        let pubsub = PubSub(Arc::clone(&self.shared));
+        self.tasks.spawn(async move {
+            for job in jobs {
+                pubsub.adopt(job).await;
+            }
+            drop(hold);
+        });
     }
 
     /// Gives back the jobs of a subscription that its reader has not taken.
     fn recall(&mut self, sub: SubId, tickets: &[Ticket]) {
+        // A job can be recalled only from the queue, so the events of this turn go there first.
         self.deliver();
         let subscriber = self.shared.subscribers.lock().get(&sub).cloned();
-        let Some((tickets, freed)) = subscriber.map(|of| of.recall(tickets)) else { return };
+        let Some(subscriber) = subscriber else { return };
+        let (tickets, freed) = subscriber.recall(tickets);
+
         let failure = Some(DeliveryFailure::Returned);
         for ticket in tickets {
             self.shared.receipt(ReaderReceipt { sub, ticket, count: 1, failure });
@@ -285,17 +318,24 @@ impl PubSubEffects {
         if *reason == DropReason::Unsubscribed {
             *self.unclaimed.entry(group.clone()).or_default() += 1;
         } else {
-            let (topic, sequence, reason) = (&message.topic, message.sequence, reason.name());
+            let topic = &message.topic;
+            let sequence = message.sequence;
+            let reason = reason.name();
             tracing::warn!(%topic, sequence, group, reason, "gave up a message that no subscriber handled");
         }
+
         self.shared.add_dead_letter(letter);
     }
 
     fn find(&mut self, prefix: Arc<str>, max: usize, inbox: &InputQueue<Input>) {
-        while self.tasks.try_join_next().is_some() {}
-        let (directory, inbox) = (Arc::clone(&self.shared.directory), inbox.clone());
+        self.remove_ended_tasks();
+
+        let directory = Arc::clone(&self.shared.directory);
+        let inbox = inbox.clone();
         let is_alone = Arc::clone(&self.is_alone);
-        let limit = Arc::clone(if max > CROWDED_AT { &self.lookups } else { &self.counts });
+        let is_for_publisher = max > CROWDED_AT;
+        let limit = Arc::clone(if is_for_publisher { &self.lookups } else { &self.counts });
+
         self.tasks.spawn(async move {
             // The semaphore is never closed.
             let _permit = limit.acquire().await;
@@ -310,6 +350,7 @@ impl PubSubEffects {
                 }
                 Err(_elapsed) => None,
             };
+
             inbox.push_unbounded(Input::Found { prefix, nodes });
         });
     }
@@ -384,18 +425,22 @@ impl Effects<PubSubState> for PubSubEffects {
         if state.holds_drain() != self.hold.is_some() {
             self.hold = state.holds_drain().then(|| self.shared.host.drain.hold("pubsub"));
         }
+
         self.deliver();
         for (group, count) in std::mem::take(&mut self.unclaimed) {
             tracing::warn!(group, count, "dropped the jobs of a queue group that has no member");
         }
+
         self.shared.has_handed_over.store(state.has_handed_over(), Ordering::Release);
         self.shared.sequence.store(state.sequence(), Ordering::Relaxed);
         self.shared.publishers.turn.notify_waiters();
+
         let (senders, receivers) = state.sessions();
-        let values = [state.subscriptions(), self.shared.archive.lock().len(), senders, receivers];
-        for (gauge, value) in self.gauges.iter().zip(values) {
-            gauge.set(gauge_value(value));
-        }
+        let archive_bytes = self.shared.archive.lock().len();
+        self.gauges.subscriptions.set(gauge_value(state.subscriptions()));
+        self.gauges.archive_bytes.set(gauge_value(archive_bytes));
+        self.gauges.senders.set(gauge_value(senders));
+        self.gauges.receivers.set(gauge_value(receivers));
     }
 }
 

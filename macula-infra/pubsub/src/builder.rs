@@ -202,9 +202,12 @@ impl<'a> IntoFuture for PublishBuilder<'a> {
                     Some(pubsub.uncertainty(&topic).unwrap_or(SubscriberUncertainty::Unsearched))
                 }
             };
+
             keep_topic(topic);
-            uncertainty
-                .map_or(Ok(()), |uncertainty| Err(PublishError::SubscribersUnknown(uncertainty)))
+            match uncertainty {
+                Some(uncertainty) => Err(PublishError::SubscribersUnknown(uncertainty)),
+                None => Ok(()),
+            }
         })
     }
 }
@@ -215,8 +218,10 @@ thread_local! {
 }
 
 fn parse_topic(text: &str) -> Result<Topic, PublishError> {
-    let last = LAST_TOPIC.try_with(Cell::take).ok().flatten().filter(|last| last.as_str() == text);
-    Ok(last.map_or_else(|| Topic::new(text), Ok)?)
+    match LAST_TOPIC.try_with(Cell::take) {
+        Ok(Some(last)) if last.as_str() == text => Ok(last),
+        _ => Ok(Topic::new(text)?),
+    }
 }
 
 fn keep_topic(topic: Topic) {
@@ -293,7 +298,8 @@ impl SubscribeBuilder<'_> {
         fn changed<T: PartialEq>(earlier: T, later: T, default: T) -> T {
             if later == default { earlier } else { later }
         }
-        let (earlier, default) = (self.options, SubscribeOptions::default());
+        let earlier = self.options;
+        let default = SubscribeOptions::default();
         let options = SubscribeOptions {
             qos: changed(earlier.qos, options.qos, default.qos),
             group: options.group.or(earlier.group),

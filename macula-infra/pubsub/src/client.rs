@@ -78,6 +78,7 @@ impl PubSub {
         let Shared { actor, publishers, has_handed_over, host, .. } = &*self.0;
         // A later call waits for what has happened since the first one.
         has_handed_over.store(false, Ordering::Release);
+
         let handed_over = async {
             loop {
                 let turn = publishers.turn.notified();
@@ -89,6 +90,7 @@ impl PubSub {
                 turn.await;
             }
         };
+
         if actor.send(Input::Leave)
             && tokio::time::timeout(LEAVE_TIMEOUT, handed_over).await.is_err()
         {
@@ -107,6 +109,7 @@ impl PubSub {
             Ok(()) => self.queue(&topic, request).await,
             Err(reason) => Err(PublishError::Forbidden(reason.to_string())),
         };
+
         if !matches!(published, Ok(PublishOutcome::Accepted { .. })) {
             tracing::warn!(%topic, %group, ?published, "dropped a job whose publisher has stopped");
         }
@@ -150,6 +153,7 @@ fn outgoing_trace(span: &Span) -> Option<Arc<str>> {
     if span.is_disabled() {
         return None;
     }
+
     let call = Context::current();
     let parent = call.as_ref().and_then(|call| call.headers().get(TRACEPARENT));
     trace::outgoing(span, parent).map(Arc::from)
@@ -169,6 +173,7 @@ impl PubSub {
         if let Err(error) = self.check(topic, &payload) {
             return Either::Left(ready(Err(error)));
         }
+
         let span = tracing::debug_span!(
             "publish",
             otel.kind = "producer",
@@ -177,11 +182,13 @@ impl PubSub {
         );
         let trace = outgoing_trace(&span);
         let mut request = PublishRequest { payload, options, trace, group: None };
+
         if span.is_disabled()
             && let Some(published) = self.queue_now(topic, &mut request)
         {
             return Either::Left(ready(Ok(published)));
         }
+
         Either::Right(
             async move {
                 let publish = self.publish_waiting(topic, request, span);
@@ -207,6 +214,7 @@ impl PubSub {
             published
         }
         .instrument(span);
+
         match options.expiry {
             None => publish.await,
             Some(timeout) => tokio::time::timeout(timeout, publish)
@@ -225,13 +233,17 @@ impl PubSub {
         self.check(topic, &payload)?;
         let mut request = PublishRequest { payload, options, ..PublishRequest::default() };
         let Some(publisher) = self.open(topic)? else { return Ok(PublishOutcome::WouldBlock) };
-        let subscribers = publisher.subscribers().map(|audience| audience.count_for(options.qos));
-        let queued = subscribers.map(|count| self.try_queue(&publisher, count, &mut request));
-        Ok(queued.and_then(Result::ok).unwrap_or_else(|| {
-            // The caller may try again without yielding.
-            self.0.actor.wake();
-            PublishOutcome::WouldBlock
-        }))
+
+        if let Some(audience) = publisher.subscribers() {
+            let subscribers = audience.count_for(options.qos);
+            if let Ok(outcome) = self.try_queue(&publisher, subscribers, &mut request) {
+                return Ok(outcome);
+            }
+        }
+
+        // The caller may try again without yielding.
+        self.0.actor.wake();
+        Ok(PublishOutcome::WouldBlock)
     }
 
     fn check(&self, topic: &Topic, payload: &[u8]) -> Result<(), PublishError> {
@@ -239,6 +251,7 @@ impl PubSub {
         if len > PAYLOAD_LEN_MAX {
             return Err(PublishError::TooLarge { len });
         }
+
         self.authorize(Action::Publish, topic.as_str())
             .map_err(|reason| PublishError::Forbidden(reason.to_string()))?;
         self.0.payloads.record(gauge_value(len));
@@ -258,6 +271,7 @@ impl PubSub {
         }
     }
 
+    /// Queues a message for its subscribers. Without any, stores or skips it, and asks for a search.
     fn try_queue(
         &self,
         publisher: &TopicPublisher,
@@ -269,17 +283,22 @@ impl PubSub {
             publisher.publish(queue, request, subscribers)?;
             return Ok(PublishOutcome::Accepted { subscribers });
         }
+
         let is_stored = request.options.retain || request.options.keep;
         let is_unknown = !is_stored
             && publisher.uncertainty().is_some_and(|uncertainty| uncertainty.is_temporary());
-        // A subscriber that is out of reach gets a gap notice later.
-        if !is_stored && (!is_unknown || request.options.qos == Qos::AtMostOnce) {
+        // A skipped message is counted, so that a subscriber that is out of reach gets a gap notice
+        // later. A refused one is left to the caller, who can publish it again.
+        let is_refused = is_unknown && request.options.qos == Qos::AtLeastOnce;
+        if !is_stored && !is_refused {
             publisher.skipped.increment();
         }
+
         publisher.request_search(&self.0.actor);
         if is_stored {
             publisher.store(queue, request.clone())?;
         }
+
         Ok(if is_unknown { PublishOutcome::WouldBlock } else { PublishOutcome::NoSubscribers })
     }
 
@@ -312,6 +331,7 @@ impl PubSub {
         }
     }
 
+    /// Opens a topic and queues a message. Tries again after each turn of a busy actor.
     async fn queue(
         &self,
         topic: &Topic,
@@ -328,6 +348,7 @@ impl PubSub {
                     Err(TryPublishError::Closed | TryPublishError::Full) => continue,
                 }
             }
+
             turn.await;
         }
     }
@@ -352,6 +373,7 @@ impl PubSub {
                 turn.await;
                 continue;
             };
+
             if let Ok(audience) = publisher.wait_for_audience(&self.0.actor).await {
                 if audience.count == 0 || audience.uncertainty.is_some() {
                     publisher.request_search(&self.0.actor);
@@ -435,14 +457,17 @@ impl PubSub {
         acknowledges: bool,
     ) -> Result<Subscription, SubscribeError> {
         self.check_subscription(pattern, options)?;
+
         let shared = &self.0;
         // The actor handles the earlier messages of this node first, so that the subscription can replay them.
         shared.publishers.queue.submit_all();
+
         let id = SubId(shared.ids.fetch_add(1, Ordering::Relaxed));
         let mut subscribers = shared.subscribers.lock();
         if subscribers.len() >= SUBSCRIPTIONS_MAX {
             return Err(SubscribeError::Full { max: SUBSCRIPTIONS_MAX });
         }
+
         let prefix = shared.announce(pattern.prefix());
         let state =
             Arc::new(SubscriberState::new(id, pattern.clone(), options, prefix, &shared.config));
@@ -451,6 +476,7 @@ impl PubSub {
         // Sent under the lock, so that each incarnation of the actor gets the subscription once.
         state.register(&shared.actor);
         drop(subscribers);
+
         Ok(Subscription::new(Arc::clone(shared), state))
     }
 
@@ -465,12 +491,14 @@ impl PubSub {
         {
             return Err(SubscribeError::Group { len });
         }
-        let queue = |what, found, max| {
+
+        let check_capacity = |what, found, max| {
             let is_legal = (1..=max).contains(&found);
             if is_legal { Ok(()) } else { Err(SubscribeError::Queue { what, found, max }) }
         };
-        queue("messages", *queue_len, QUEUE_LEN_MAX)?;
-        queue("bytes", *queue_bytes, QUEUE_BYTES_MAX)?;
+        check_capacity("messages", *queue_len, QUEUE_LEN_MAX)?;
+        check_capacity("bytes", *queue_bytes, QUEUE_BYTES_MAX)?;
+
         self.authorize(Action::Subscribe, pattern.as_str())
             .map_err(|reason| SubscribeError::Forbidden(reason.to_string()))
     }

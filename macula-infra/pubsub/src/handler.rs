@@ -96,6 +96,7 @@ impl<'a> SubscribeBuilder<'a> {
                 call?.await.map_err(|error| AttemptFailure::Failed(error.to_string()))
             })
         });
+
         let handler =
             MessageHandler { run, on_gap: None, attempts: ATTEMPTS, timeout: Duration::MAX };
         HandlerBuilder { subscribe: self, handler }
@@ -193,7 +194,8 @@ impl MessageHandler {
                 }
                 Some(Event::Gap(gap)) => self.report_gap(&subscription, gap).await,
                 Some(Event::Refused { publisher }) => {
-                    let (pattern, publisher) = (subscription.pattern(), publisher.short());
+                    let pattern = subscription.pattern();
+                    let publisher = publisher.short();
                     tracing::warn!(%pattern, publisher, "access rules of a publisher forbid a subscription");
                 }
             }
@@ -214,7 +216,8 @@ impl MessageHandler {
     /// Handles a message, and reports its end. The publisher repeats the attempts of a queue group.
     async fn handle(&self, subscription: &mut Subscription, message: &Message) {
         let retries_here = subscription.is_awaited() && !subscription.state.is_member;
-        for attempt in 1..=if retries_here { self.attempts.max(1) } else { 1 } {
+        let attempts = if retries_here { self.attempts.max(1) } else { 1 };
+        for attempt in 1..=attempts {
             if attempt > 1 {
                 tokio::time::sleep(exponential_delay(RETRY_INITIAL, RETRY_MAX, attempt - 1)).await;
             }
@@ -228,11 +231,13 @@ impl MessageHandler {
                 }
                 Err(AttemptFailure::Interrupted) => {}
                 Err(AttemptFailure::Failed(error)) => {
-                    let (topic, sequence) = (&message.topic, message.sequence);
+                    let topic = &message.topic;
+                    let sequence = message.sequence;
                     tracing::warn!(%topic, sequence, error, "message handler failed");
                 }
             }
         }
+
         subscription.settle(Some(DeliveryFailure::Failed(self.attempts)));
     }
 
@@ -241,12 +246,14 @@ impl MessageHandler {
         subscription: &Subscription,
         message: Message,
     ) -> Result<(), AttemptFailure> {
-        let (run, timeout) = (Arc::clone(&self.run), self.timeout);
+        let run = Arc::clone(&self.run);
+        let timeout = self.timeout;
         let call = async move {
             tokio::time::timeout(timeout, run(message)).await.unwrap_or_else(|_elapsed| {
                 Err(AttemptFailure::Failed(format!("timeout after {}", format_duration(timeout))))
             })
         };
+
         let Ok(permit) = subscription.shared.host.tasks.reserve() else {
             return Err(AttemptFailure::Interrupted);
         };
@@ -263,10 +270,19 @@ impl MessageHandler {
 /// Outside of queue groups, a drain waits for no later message: a steady load would hold it to its limit.
 fn hold_drain(subscription: &Subscription, backlog: &mut Option<usize>) -> Option<DrainHold> {
     let drain = &subscription.shared.host.drain;
-    *backlog = if drain.is_draining() && !subscription.state.is_member {
-        Some(backlog.map_or(subscription.len() + 1, |left| left.saturating_sub(1)))
+    if drain.is_draining() && !subscription.state.is_member {
+        let left = match *backlog {
+            Some(left) => left.saturating_sub(1),
+            // The current message has left the queue, and counts too.
+            None => subscription.len() + 1,
+        };
+        *backlog = Some(left);
+        if left == 0 {
+            return None;
+        }
     } else {
-        None
-    };
-    (*backlog != Some(0)).then(|| drain.hold("message handler"))
+        *backlog = None;
+    }
+
+    Some(drain.hold("message handler"))
 }

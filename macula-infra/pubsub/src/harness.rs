@@ -31,8 +31,12 @@ impl PubSub {
             contacts: vec![publisher],
             is_forbidden: false,
         };
-        let (session, message) = (SessionId::NONE, SessionMessage::TreeInvite(invite));
-        self.input(Input::Received { from: publisher, session, message, permit: None });
+        self.input(Input::Received {
+            from: publisher,
+            session: SessionId::NONE,
+            message: SessionMessage::TreeInvite(invite),
+            permit: None,
+        });
     }
 
     /// Reports a new connection to a node.

@@ -40,14 +40,17 @@ struct QueuedRuns {
     queued: u64,
     /// Set while the actor's inbox has a notification, or is about to get one.
     is_notified: bool,
-    /// Numbers of the submitted messages in the actor's inbox: ahead of the notification, and perhaps behind it.
-    submitted: [usize; 2],
+    /// Number of submitted messages that are ahead of the notification in the actor's inbox.
+    submitted_ahead: usize,
+    /// Number of submitted messages that may be behind the notification.
+    submitted_behind: usize,
 }
 
 impl QueuedRuns {
     fn push(&mut self, topic: TopicId, request: &mut PublishRequest, weight: Weight) {
         self.count += 1;
         self.queued += 1;
+
         match self.runs.back_mut() {
             Some(last) if is_followed(last, topic, request, weight) => {
                 last.more.push(&std::mem::take(&mut request.payload));
@@ -55,8 +58,8 @@ impl QueuedRuns {
                 last.weight.cost += 1;
             }
             _ => {
-                let (request, more) = (std::mem::take(request), <_>::default());
-                self.runs.push_back(QueuedMessage { topic, request, more, weight });
+                let request = std::mem::take(request);
+                self.runs.push_back(QueuedMessage { topic, request, more: <_>::default(), weight });
             }
         }
     }
@@ -77,17 +80,19 @@ fn is_followed(
 ) -> bool {
     let PublishOptions { expiry, retain, keep, .. } = next.options;
     let is_plain = expiry.is_none() && !retain && !keep;
+    let are_short = weight == SHORT && u64::from(last.weight.cost) == last.weight.messages;
+    let stands_alone =
+        |request: &PublishRequest| request.trace.is_some() || request.group.is_some();
+    let has_capacity =
+        last.more.len() + 1 < RUN_LEN_MAX && last.more.payload_len() < RUN_PAYLOAD_LEN;
+
     last.topic == topic
-        && weight == SHORT
-        && u64::from(last.weight.cost) == last.weight.messages
+        && are_short
         && last.request.options == next.options
         && is_plain
-        && last.request.trace.is_none()
-        && next.trace.is_none()
-        && last.request.group.is_none()
-        && next.group.is_none()
-        && last.more.len() + 1 < RUN_LEN_MAX
-        && last.more.payload_len() < RUN_PAYLOAD_LEN
+        && !stands_alone(&last.request)
+        && !stands_alone(next)
+        && has_capacity
 }
 
 /// Queue of published messages.
@@ -114,14 +119,16 @@ impl PublishQueue {
         weight: Weight,
     ) -> Option<u64> {
         let mut messages = self.messages.lock();
-        let [ahead, behind] = messages.submitted;
-        let is_known = messages.count + ahead + behind < QUEUED_MAX
-            && (messages.is_notified || self.actor.send(Input::MessagesQueued));
-        is_known.then(|| {
-            messages.is_notified = true;
-            messages.push(topic, request, weight);
-            messages.queued
-        })
+        if messages.count + messages.submitted_ahead + messages.submitted_behind >= QUEUED_MAX {
+            return None;
+        }
+        if !messages.is_notified && !self.actor.send(Input::MessagesQueued) {
+            return None;
+        }
+
+        messages.is_notified = true;
+        messages.push(topic, request, weight);
+        Some(messages.queued)
     }
 
     /// Handles a notification: moves the oldest messages to the actor's inbox with `receive`. Returns `true` if
@@ -129,9 +136,11 @@ impl PublishQueue {
     pub(super) fn take(&self, receive: impl FnOnce(Vec<QueuedMessage>)) -> bool {
         let mut messages = self.messages.lock();
         self.take_oldest(&mut messages, receive);
-        let [_handled, behind] = messages.submitted;
-        messages.submitted = [behind, 0];
-        messages.is_notified = messages.count + behind > 0;
+
+        // The inbox is in order, so the actor has handled what was ahead of this notification. What
+        // was behind it is ahead of the next one.
+        messages.submitted_ahead = std::mem::take(&mut messages.submitted_behind);
+        messages.is_notified = messages.count + messages.submitted_ahead > 0;
         messages.is_notified
     }
 
@@ -143,6 +152,7 @@ impl PublishQueue {
         {
             taken.push(run);
         }
+
         receive(taken);
         let count = u64::try_from(before - messages.count).unwrap_or_default();
         self.taken.fetch_add(count, Ordering::Release);
@@ -152,8 +162,8 @@ impl PublishQueue {
     /// count against the limit until the actor has handled them.
     pub(super) fn submit_all(&self) {
         let mut messages = self.messages.lock();
-        let [ahead, behind] = messages.submitted;
-        messages.submitted = [ahead, behind + messages.count];
+        messages.submitted_behind += messages.count;
+
         while messages.count > 0 {
             self.take_oldest(&mut messages, |messages| {
                 self.actor.send_unbounded(Input::Publish { messages });

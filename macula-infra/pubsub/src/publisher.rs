@@ -59,11 +59,18 @@ pub(super) struct TopicPublisher {
     stats: Mutex<TopicStats>,
 }
 
+/// Consecutive queued messages with the same number of subscribers.
+#[derive(Debug)]
+struct SameAudienceRun {
+    messages: u64,
+    subscribers: u64,
+}
+
 #[derive(Debug, Default)]
 struct TopicStats {
     report: DeliveryReport,
-    /// Queued messages, as runs of (number of messages, subscribers of each).
-    waiting: VecDeque<(u64, u64)>,
+    /// Queued messages, the oldest first.
+    waiting: VecDeque<SameAudienceRun>,
     /// Queue position of the last message that was only stored.
     stored: u64,
     /// Set once the topic is closed. Publishers then open it again.
@@ -73,25 +80,29 @@ struct TopicStats {
 impl TopicStats {
     fn report(&self) -> DeliveryReport {
         let mut report = self.report.clone();
-        report.accepted += self.waiting.iter().map(|(messages, each)| messages * each).sum::<u64>();
+        report.accepted +=
+            self.waiting.iter().map(|run| run.messages * run.subscribers).sum::<u64>();
         report
     }
 
     /// Counts a queued message.
     fn count_queued(&mut self, subscribers: usize) {
-        let each = u64::try_from(subscribers).unwrap_or(u64::MAX);
+        let subscribers = u64::try_from(subscribers).unwrap_or(u64::MAX);
         match self.waiting.back_mut() {
-            Some((messages, same)) if *same == each => *messages += 1,
-            _ => self.waiting.push_back((1, each)),
+            Some(run) if run.subscribers == subscribers => run.messages += 1,
+            _ => self.waiting.push_back(SameAudienceRun { messages: 1, subscribers }),
         }
     }
 
     /// Removes messages that have left the queue.
     fn count_taken(&mut self, mut messages: u64) {
-        while let Some((waiting, _)) = self.waiting.front_mut().filter(|_| messages > 0) {
-            let taken = messages.min(*waiting);
-            (*waiting, messages) = (*waiting - taken, messages - taken);
-            if *waiting == 0 {
+        while messages > 0
+            && let Some(run) = self.waiting.front_mut()
+        {
+            let taken = messages.min(run.messages);
+            run.messages -= taken;
+            messages -= taken;
+            if run.messages == 0 {
                 self.waiting.pop_front();
             }
         }
@@ -136,6 +147,7 @@ impl TopicPublisher {
             self.subscribers.send_replace(None);
             actor.send_unbounded(Input::Refresh { id: self.id });
         }
+
         if let Some(subscribers) = self.subscribers() {
             return Ok(subscribers);
         }
@@ -188,9 +200,12 @@ impl TopicPublisher {
         if stats.is_closed {
             return Err(TryPublishError::Closed);
         }
+
         let permit = self.capacity.try_acquire_many(cost).map_err(|_full| TryPublishError::Full)?;
         let weight = Weight { messages: 1, cost };
         queue.push(self.id, request, weight).ok_or(TryPublishError::Busy)?;
+
+        // `add_report` returns the capacity when the actor has released the message.
         permit.forget();
         stats.count_queued(subscribers);
         Ok(())
@@ -206,12 +221,14 @@ impl TopicPublisher {
         if stats.is_closed {
             return Err(TryPublishError::Busy);
         }
+
         let queued = queue.push(self.id, &mut request, Weight::default());
         stats.stored = queued.ok_or(TryPublishError::Busy)?;
         Ok(())
     }
 }
 
+/// Returns the capacity that a payload of `len` bytes takes: at least 1, and at most all.
 fn cost(len: usize) -> u32 {
     u32::try_from(len / COST_LEN).unwrap_or(CAPACITY - 1).saturating_add(1).min(CAPACITY)
 }
@@ -243,6 +260,7 @@ impl PastReports {
     ) -> Option<DeliveryReport> {
         let mut sum = self.take(&topic);
         sum.add(report);
+
         let key = self.order.last_key_value().map_or(0, |(key, _)| key + 1);
         self.order.insert(key, (topic.clone(), now));
         self.by_topic.insert(topic, (key, sum));
@@ -252,7 +270,8 @@ impl PastReports {
     /// Removes the oldest report if it is too old, or if there are too many.
     fn pop_expired(&mut self, now: Instant) -> Option<DeliveryReport> {
         let (oldest, closed_at) = self.order.values().next()?.clone();
-        (self.order.len() > TOPICS_MAX || now >= closed_at + UNUSED_MAX).then(|| self.take(&oldest))
+        let is_expired = self.order.len() > TOPICS_MAX || now >= closed_at + UNUSED_MAX;
+        is_expired.then(|| self.take(&oldest))
     }
 }
 
@@ -306,10 +325,13 @@ impl TopicPublishers {
         if let Some(publisher) = self.get(topic) {
             return Ok(publisher);
         }
+
+        // Another publisher may open the topic while this one waits for the lock.
         let mut swept_at = self.opening.lock();
         if let Some(publisher) = self.get(topic) {
             return Ok(publisher);
         }
+
         let now = TokioClock.now();
         if swept_at.is_none_or(|at| now >= at + SWEEP_INTERVAL) {
             *swept_at = Some(now);
@@ -321,6 +343,7 @@ impl TopicPublishers {
         if self.by_name.len() >= TOPICS_MAX {
             return Err(TryPublishError::Full);
         }
+
         let id = TopicId(self.ids.fetch_add(1, Ordering::Relaxed));
         let report = self.past.lock().take(topic);
         let publisher = Arc::new(TopicPublisher {
@@ -333,6 +356,7 @@ impl TopicPublishers {
             opened_at: now,
             stats: Mutex::new(TopicStats { report, ..TopicStats::default() }),
         });
+
         // The entry must exist before the actor learns of the topic, because the actor may report
         // subscribers at once.
         self.by_id.insert(id, Arc::clone(&publisher));
@@ -351,6 +375,7 @@ impl TopicPublishers {
         self.close_idle(TOPICS_MAX, |topic, publisher| {
             publisher.has_ended(now) && !self.archive.lock().has_messages(topic)
         });
+
         let mut past = self.past.lock();
         while let Some(report) = past.pop_expired(now) {
             self.others.lock().add(&report);
@@ -365,6 +390,7 @@ impl TopicPublishers {
                 && is_selected(topic, publisher)
                 && publisher.stats.lock().is_idle(&self.queue)
         };
+
         for topic in self.oldest(max, is_idle) {
             let removed = self.by_name.remove_if(&topic, is_idle);
             if let Some((topic, publisher)) = removed {
@@ -382,7 +408,8 @@ impl TopicPublishers {
     ) -> Vec<Topic> {
         let mut oldest = BTreeMap::new();
         for entry in &self.by_name {
-            let fits = oldest.len() < max || oldest.keys().next_back() > Some(&entry.id);
+            let fits = oldest.len() < max
+                || oldest.last_key_value().is_some_and(|(newest, _)| entry.id < *newest);
             if fits && is_selected(entry.key(), entry.value()) {
                 oldest.insert(entry.id, entry.key().clone());
                 if oldest.len() > max {
@@ -415,15 +442,20 @@ impl TopicPublishers {
         for topic in self.oldest(usize::MAX, |_, _| true) {
             let Some((topic, publisher)) = self.by_name.remove(&topic) else { continue };
             self.by_id.remove(&publisher.id);
+
             let mut stats = publisher.stats.lock();
             stats.is_closed = true;
             let mut report = stats.report();
             drop(stats);
             publisher.capacity.close();
-            lost.extend((report.pending() > 0).then(|| topic.clone()));
+
+            if report.pending() > 0 {
+                lost.push(topic.clone());
+            }
             report.ended(DeliveryOutcome::Dropped(DropReason::Restarted), report.pending());
             self.remember(topic, &report);
         }
+
         // All topics are closed, so no publisher adds messages for them.
         self.queue.clear();
         (begin(), lost)
@@ -447,6 +479,7 @@ impl TopicPublishers {
     pub(super) fn add_report(&self, id: TopicId, report: &DeliveryReport, freed: Weight) {
         let publisher = self.by_id.get(&id).map(|entry| Arc::clone(entry.value()));
         let Some(publisher) = publisher else { return self.others.lock().add(report) };
+
         let mut stats = publisher.stats.lock();
         stats.report.add(report);
         stats.count_taken(freed.messages);
@@ -473,7 +506,7 @@ impl TopicPublishers {
     /// Returns at most `max` topics that this node publishes to, with their delivery reports.
     pub(super) fn topics(&self, max: usize) -> Vec<(Topic, DeliveryReport)> {
         let topics =
-            self.oldest(max, |_, _| true).into_iter().filter_map(|of| self.by_name.get(&of));
+            self.oldest(max, |_, _| true).into_iter().filter_map(|topic| self.by_name.get(&topic));
         let mut topics: Vec<_> = topics
             .map(|entry| (entry.key().clone(), entry.value().stats.lock().report()))
             .collect();

@@ -74,37 +74,45 @@ impl PubSubLinkHandler {
     ) {
         let take = || link.memory().try_take(MemoryPurpose::Message, body.len()).ok();
         let Some(mut permit) = permit.or_else(take) else { return count_refused("no_room") };
-        match wire::decode(frame.kind, body, limits) {
-            Ok(mut message) => {
-                if permit.resize(size(&message, body.len())).is_err() {
-                    return count_refused("no_room");
-                }
-                self.authorize(link, &mut message);
-                if let SessionMessage::Refused { reason } = &message
-                    && link.may_log()
-                {
-                    tracing::warn!(
-                        peer = link.node().short(),
-                        why = reason,
-                        "peer refused the messages of this node"
-                    );
-                }
-                trace_arrival(&message);
-                let (from, session, permit) = (link.node(), SessionId(frame.id), Some(permit));
-                self.shared.actor.send(Input::Received { from, session, message, permit });
-            }
+
+        let mut message = match wire::decode(frame.kind, body, limits) {
+            Ok(message) => message,
             Err(error) => {
                 count_refused("malformed");
                 if link.may_log() {
                     tracing::warn!(peer = link.node().short(), %error, "dropped invalid pub/sub message");
                 }
+                return;
             }
+        };
+        if permit.resize(size(&message, body.len())).is_err() {
+            return count_refused("no_room");
         }
+
+        self.authorize(link, &mut message);
+        if let SessionMessage::Refused { reason } = &message
+            && link.may_log()
+        {
+            tracing::warn!(
+                peer = link.node().short(),
+                why = reason,
+                "peer refused the messages of this node"
+            );
+        }
+
+        trace_arrival(&message);
+        self.shared.actor.send(Input::Received {
+            from: link.node(),
+            session: SessionId(frame.id),
+            message,
+            permit: Some(permit),
+        });
     }
 
     /// Applies the access rules to a message, and audits the denials.
     fn authorize(&self, link: &PeerConnection, message: &mut SessionMessage) {
-        let (shared, peer) = (&self.shared, Principal::peer(link.peer()));
+        let shared = &self.shared;
+        let peer = Principal::peer(link.peer());
         let is_forbidden = |action, name: &str| {
             let decided = shared.access.authorize(peer, action, ProtectedResource::Dotted(name));
             decided.inspect_err(|_| count_refused("forbidden")).is_err()
@@ -133,6 +141,7 @@ fn trace_arrival(message: &SessionMessage) {
     if tracing::level_filters::LevelFilter::current() < tracing::Level::DEBUG {
         return;
     }
+
     let SessionMessage::Batch(batch) = message else { return };
     for entry in &batch.entries {
         if let FlowEntry::Message(RoutedMessage { topic, trace: Some(trace), .. }) = entry {

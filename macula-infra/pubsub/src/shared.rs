@@ -116,6 +116,7 @@ impl PubSub {
     ) -> Self {
         let actor = ActorSender::default();
         let archive = Arc::new(Mutex::new(Archive::new(config.kept)));
+
         let prefixes = Prefixes::default();
         let current = Arc::clone(&prefixes);
         let current = move || {
@@ -126,6 +127,7 @@ impl PubSub {
             };
             current.iter().flat_map(keys).collect::<BTreeSet<_>>()
         };
+
         let announced = RegisteredNames::new(
             Arc::clone(&directory),
             str::to_owned,
@@ -133,6 +135,7 @@ impl PubSub {
             current,
             |_| Bytes::new(),
         );
+
         Self(Arc::new(Shared {
             node,
             realm,
@@ -186,7 +189,9 @@ impl Shared {
     /// Records the end of a connection, and notifies the actor.
     pub(super) fn disconnected(&self, node: NodeId) {
         let mut connections = self.connections.lock();
-        if let Some(count @ 2..) = connections.remove(&node) {
+        if let Some(count) = connections.remove(&node)
+            && count > 1
+        {
             connections.insert(node, count - 1);
         }
         self.actor.send_unbounded(Input::Disconnected { node });
@@ -196,9 +201,11 @@ impl Shared {
     pub(super) fn announce(&self, prefix: &str) -> Arc<str> {
         let mut prefixes = self.prefixes.lock();
         let is_known = prefix.is_empty() || prefixes.contains_key(prefix);
-        let permit = (!is_known && prefixes.len() < PREFIXES_MAX).then(|| self.host.quota.take());
-        let permit = permit.flatten();
+        let may_add = !is_known && prefixes.len() < PREFIXES_MAX;
+        let permit = if may_add { self.host.quota.take() } else { None };
+        // Beyond the limits, the empty prefix stands in, because every publisher looks it up.
         let prefix: Arc<str> = if is_known || permit.is_some() { prefix } else { "" }.into();
+
         let new = Announcement { count: 0, depth: 0, _permit: permit };
         let announcement = prefixes.entry(Arc::clone(&prefix)).or_insert(new);
         announcement.count += 1;
@@ -207,6 +214,7 @@ impl Shared {
             let depth = Some(0);
             self.actor.send_unbounded(Input::Announced { prefix: Arc::clone(&prefix), depth });
         }
+
         prefix
     }
 
@@ -218,6 +226,7 @@ impl Shared {
         }
         self.actor.send_unbounded(Input::Unsubscribe { id: subscriber.id });
         drop(subscribers);
+
         let prefix = &subscriber.announced;
         let mut prefixes = self.prefixes.lock();
         let Some(announcement) = prefixes.get_mut(prefix) else { return };
@@ -225,6 +234,7 @@ impl Shared {
         if announcement.count > 0 {
             return;
         }
+
         for depth in 0..=announcement.depth {
             let key = sharding::key(prefix, self.node, depth);
             self.announced.change(RegistrationChange::Ended(key));
@@ -243,6 +253,7 @@ impl Shared {
             drop(self.publishers.open(&topic));
             self.actor.send_unbounded(Input::Lost { topic });
         }
+
         let retained = self.archive.lock().versions(REOPENED_MAX);
         for (topic, _) in retained {
             // Topics beyond the limit are opened when they are published to.
@@ -255,6 +266,7 @@ impl Shared {
         let mut prefixes = self.prefixes.lock();
         let Some(announcement) = prefixes.get_mut(prefix) else { return };
         let before = std::mem::replace(&mut announcement.depth, depth);
+
         let key = |depth| sharding::key(prefix, self.node, depth);
         for deeper in before + 1..=depth {
             self.announced.change(RegistrationChange::Served(key(deeper)));
@@ -267,7 +279,10 @@ impl Shared {
     /// Returns the announced prefixes, and their numbers of keys besides the first.
     pub(super) fn depths(&self) -> Vec<(Arc<str>, u8)> {
         let prefixes = self.prefixes.lock();
-        prefixes.iter().map(|(prefix, of)| (Arc::clone(prefix), of.depth)).collect()
+        prefixes
+            .iter()
+            .map(|(prefix, announcement)| (Arc::clone(prefix), announcement.depth))
+            .collect()
     }
 }
 

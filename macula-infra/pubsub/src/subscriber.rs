@@ -108,12 +108,14 @@ impl SubscriberState {
             replayed: <_>::default(),
             gaps: Vec::new(),
         };
+
         let queue = SubscriberQueue {
             events: VecDeque::new(),
             used: SubscriberCapacity::default(),
             dedup: DedupWindow::new(config.credit_messages, options.queue_len),
             is_closed: false,
         };
+
         Self {
             id,
             pattern,
@@ -152,6 +154,8 @@ impl SubscriberState {
                 new.push(run);
                 continue;
             }
+
+            // The run may contain duplicates, so its messages are checked one by one.
             let ticket = run.ticket;
             for event in run.into_events() {
                 let Event::Message(message) = &event else { continue };
@@ -165,6 +169,7 @@ impl SubscriberState {
                 }
             }
         }
+
         if !new.is_empty() {
             if queue.used.messages >= COPY_AT {
                 copy_payloads(&mut new);
@@ -187,6 +192,7 @@ impl SubscriberState {
         let Some(progress) = progress else {
             return replayed.retain(|node, _| *node != publisher);
         };
+
         if replayed.len() >= REPLAYED_MAX && !replayed.contains_key(&publisher) {
             replayed.pop_first();
         }
@@ -207,10 +213,13 @@ impl SubscriberState {
     /// capacity.
     pub(super) fn recall(&self, tickets: &[Ticket]) -> (Vec<Ticket>, SubscriberCapacity) {
         let SubscriberQueue { events, used, dedup, .. } = &mut *self.queue.lock();
-        let (mut recalled, mut freed) = (Vec::new(), SubscriberCapacity::default());
+        let mut recalled = Vec::new();
+        let mut freed = SubscriberCapacity::default();
         events.retain(|run| {
             let ticket = run.ticket.filter(|ticket| tickets.binary_search(ticket).is_ok());
-            let Some((ticket, message)) = ticket.zip(run.message()) else { return true };
+            let Some(ticket) = ticket else { return true };
+            let Some(message) = run.message() else { return true };
+
             if !run.is_duplicate {
                 dedup.remove(MessageId::of(message));
             }
@@ -218,6 +227,7 @@ impl SubscriberState {
             freed.add(SubscriberCapacity::of_run(run));
             false
         });
+
         *used = used.saturating_sub(freed);
         (recalled, freed)
     }
@@ -240,19 +250,26 @@ impl SubscriberState {
 
     /// Takes the next event. The subscriber is done with the previous one.
     pub(super) fn next(&self, buffer: &mut SubscriberReadBuffer) -> Option<TakenEvent> {
-        if buffer.events.is_empty() && self.is_member {
-            // The other jobs stay in the queue, from which a drain recalls them.
-            buffer.events.extend(self.queue.lock().events.pop_front());
-        } else if buffer.events.is_empty() {
-            std::mem::swap(&mut buffer.events, &mut self.queue.lock().events);
+        if buffer.events.is_empty() {
+            if self.is_member {
+                // The other jobs stay in the queue, from which a drain recalls them.
+                buffer.events.extend(self.queue.lock().events.pop_front());
+            } else {
+                std::mem::swap(&mut buffer.events, &mut self.queue.lock().events);
+            }
         }
+
         let run = buffer.events.front_mut()?;
-        let (ticket, is_duplicate) = (run.ticket, run.is_duplicate);
+        let ticket = run.ticket;
+        let is_duplicate = run.is_duplicate;
         let event = match run.take_first() {
             Some(event) => event,
             None => buffer.events.pop_front()?.into_first(),
         };
+
         let freed = self.free(buffer, &event);
+        // The first copy came earlier in the queue. If the subscriber has failed to handle it,
+        // `expect_again` has removed it from the filter, and this copy counts as new.
         let is_handled = is_duplicate
             && matches!(&event, Event::Message(message) if !self.queue.lock().dedup.is_new(message));
         Some(TakenEvent { event: (!is_handled).then_some(event), ticket, freed })
@@ -261,15 +278,19 @@ impl SubscriberState {
     /// Frees the capacity of an event. Returns all freed capacity if the actor must be notified now.
     fn free(&self, buffer: &mut SubscriberReadBuffer, event: &Event) -> Option<SubscriberCapacity> {
         buffer.read.add(SubscriberCapacity::of(event));
+        // Notifications are combined until a quarter of the capacity is read, or no event waits. A
+        // member of a queue group reports each job.
         let is_due = buffer.read.messages >= self.capacity.messages.div_ceil(4)
             || buffer.read.bytes >= self.capacity.bytes.div_ceil(4);
         if !is_due && !buffer.events.is_empty() {
             return None;
         }
+
         let mut queue = self.queue.lock();
         if !is_due && !queue.events.is_empty() && !self.is_member {
             return None;
         }
+
         let read = std::mem::take(&mut buffer.read);
         queue.used = queue.used.saturating_sub(read);
         Some(read)
@@ -286,11 +307,13 @@ fn copy_payloads(events: &mut [EventRun]) {
         if events.iter().any(|run| run.count() >= COPIES_MAX) {
             continue;
         }
+
         let mut copies = BytesMut::new();
         let firsts = events.iter().filter_map(EventRun::message).map(|first| &first.payload);
         for payload in firsts.filter(is_short) {
             copies.extend_from_slice(payload);
         }
+
         let mut copies = copies.freeze();
         for run in events {
             run.copy_payloads(|payload| match payload.len() {

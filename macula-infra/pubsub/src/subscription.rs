@@ -95,7 +95,12 @@ impl Subscription {
     /// Polling acknowledges the previous message, so an adapter that reads ahead acknowledges early.
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Event> {
-        Box::pin(stream::unfold(self, |mut all| async { Some((all.next().await?, all)) }).fuse())
+        Box::pin(
+            stream::unfold(self, |mut subscription| async {
+                Some((subscription.next().await?, subscription))
+            })
+            .fuse(),
+        )
     }
 
     /// Waits for the next message, and returns `None` once the node's pub/sub has ended. Skips the
@@ -154,7 +159,8 @@ impl Subscription {
     }
 
     pub(super) fn reject_undecodable(&mut self, message: &Message, error: &InvalidPayload) {
-        let (topic, sequence) = (&message.topic, message.sequence);
+        let topic = &message.topic;
+        let sequence = message.sequence;
         tracing::warn!(%topic, sequence, %error, "subscriber cannot decode a message");
         self.settle(Some(DeliveryFailure::Undecodable));
     }
@@ -195,12 +201,14 @@ impl Subscription {
     /// Acknowledges the last message, and takes the next event.
     fn take(&mut self) -> Option<Event> {
         self.acknowledge();
+
         let sub = self.state.id;
         loop {
             let TakenEvent { event, ticket, freed } = self.state.next(&mut self.buffer)?;
             if let Some(freed) = freed {
                 self.shared.actor.send_unbounded(Input::Consumed { id: sub, freed });
             }
+
             match (&event, ticket) {
                 (None, None) => continue,
                 (None, Some(ticket)) => {

@@ -54,6 +54,7 @@ async fn forward<M: Send + 'static>(
             event = subscription.next_unacknowledged() => event,
         };
         let Some(event) = event else { return };
+
         // The closure is user code and may panic.
         match catch_unwind(AssertUnwindSafe(|| message(event))) {
             Ok(message) => {

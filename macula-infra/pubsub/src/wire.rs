@@ -164,6 +164,7 @@ fn encode_batch(batch: &FlowBatch) -> Result<Bytes, EncodeError> {
     let payloads_len = batch.entries.iter().map(FlowEntry::payload_len).sum();
     let mut payloads = Vec::with_capacity(payloads_len);
     let mut entries: Vec<WireEntry> = Vec::new();
+
     for entry in &batch.entries {
         let entry = match entry {
             FlowEntry::Message(message) => {
@@ -172,13 +173,15 @@ fn encode_batch(batch: &FlowBatch) -> Result<Bytes, EncodeError> {
                 for len in std::iter::once(message.payload.len()).chain(message.more.lens()) {
                     leb128::write(len as u64, |byte| lens.push(byte));
                 }
+
                 let messages = u32::try_from(message.count()).unwrap_or(u32::MAX);
                 let topic = topics.index(message.topic.as_str());
                 let extra = encode_target(message);
-                if let Some(WireEntry(FlowEntryKind::Message, of, first, count, None)) =
+                // A plain message that continues the previous entry only adds to its count.
+                if let Some(WireEntry(FlowEntryKind::Message, last_topic, first, count, None)) =
                     entries.last_mut()
                     && extra.is_none()
-                    && *of == topic
+                    && *last_topic == topic
                     && first.checked_add((*count).into()) == Some(message.sequence)
                 {
                     *count = count.saturating_add(messages);
@@ -186,12 +189,17 @@ fn encode_batch(batch: &FlowBatch) -> Result<Bytes, EncodeError> {
                 }
                 WireEntry(FlowEntryKind::Message, topic, message.sequence, messages, extra)
             }
-            FlowEntry::Missing(of) => encode_missing(FlowEntryKind::Missing, of, &mut topics),
-            FlowEntry::Expired(of) => encode_missing(FlowEntryKind::Expired, of, &mut topics),
+            FlowEntry::Missing(missing) => {
+                encode_missing(FlowEntryKind::Missing, missing, &mut topics)
+            }
+            FlowEntry::Expired(missing) => {
+                encode_missing(FlowEntryKind::Expired, missing, &mut topics)
+            }
             FlowEntry::ReplayEnd(sub) => WireEntry(FlowEntryKind::ReplayEnd, 0, sub.0, 1, None),
         };
         entries.push(entry);
     }
+
     let wire = WireBatch {
         flow: batch.flow,
         first: batch.first,
@@ -229,6 +237,7 @@ impl<'a> TopicDictionary<'a> {
         {
             return index;
         }
+
         let next = u32::try_from(self.names.len()).unwrap_or(u32::MAX);
         let index = *self.indices.entry(topic).or_insert_with(|| {
             self.names.push(Cow::Borrowed(topic));
@@ -244,9 +253,15 @@ fn encode_target(message: &RoutedMessage) -> Option<Box<WireExtra>> {
     if *target == DeliveryTarget::PLAIN && version.is_none() && trace.is_none() {
         return None;
     }
+
     let DeliveryTarget { plain, groups, only } = target.clone();
-    let (version, trace) = (version.clone(), trace.clone());
-    Some(Box::new(WireExtra::Target { plain, groups, only, version, trace }))
+    Some(Box::new(WireExtra::Target {
+        plain,
+        groups,
+        only,
+        version: version.clone(),
+        trace: trace.clone(),
+    }))
 }
 
 /// Decodes the body of a frame.
@@ -264,6 +279,7 @@ pub(super) fn decode(
         RETAINED => SessionMessage::Retained(from_body(bytes, limits)?),
         _ => from_body(bytes, limits)?,
     };
+
     if let SessionMessage::Refused { reason } = &mut message {
         *reason = reason.chars().take(REASON_LEN_MAX).collect();
     }
@@ -288,8 +304,9 @@ fn check(message: &SessionMessage) -> Result<(), PubSubDecodeError> {
         }
         SessionMessage::Report { flows, .. } => {
             check_limit("flows", flows.len(), FLOWS)?;
-            let mut receipts = flows.iter().filter_map(|flow| flow.receipts.as_ref());
-            receipts.try_for_each(|of| check_limit("receipts", of.list.len(), RECEIPTS_MAX))?;
+            for receipts in flows.iter().filter_map(|flow| flow.receipts.as_ref()) {
+                check_limit("receipts", receipts.list.len(), RECEIPTS_MAX)?;
+            }
             flows
                 .iter()
                 .try_for_each(|flow| check_limit("failures", flow.failures.len(), FAILURES_MAX))
@@ -338,9 +355,11 @@ fn decode_batch(bytes: &[u8], limits: &Limits) -> Result<FlowBatch, PubSubDecode
     let counts = batch.entries.iter().map(|WireEntry(_, _, _, count, _)| number(*count));
     let count = counts.fold(0_usize, usize::saturating_add);
     check_limit("entries", count, BATCH_ENTRIES_MAX)?;
+
     let topics = batch.topics.iter().map(|topic| topic.parse());
     let topics = topics.collect::<Result<Vec<Topic>, InvalidTopic>>()?;
     let mut payloads = Payloads { lens: batch.lens, rest: Bytes::copy_from_slice(batch.payloads) };
+
     let mut entries = Vec::with_capacity(batch.entries.len());
     for WireEntry(kind, topic, first, count, extra) in batch.entries {
         let topic = usize::try_from(topic).ok().and_then(|index| topics.get(index));
@@ -350,11 +369,13 @@ fn decode_batch(bytes: &[u8], limits: &Limits) -> Result<FlowBatch, PubSubDecode
                 let is_plain = extra.is_none();
                 let message = decode_target(topic()?, extra)?;
                 first.checked_add(count.into()).ok_or(PubSubDecodeError::Invalid("number"))?;
+
                 let mut sequences = (first..).take(number(count));
                 while let Some(sequence) = sequences.next() {
                     let payload = payloads.next()?;
                     let mut message = RoutedMessage { sequence, payload, ..message.clone() };
                     if is_plain {
+                        // Plain messages stay one run, which takes all remaining numbers.
                         message.more = payloads.following(sequences.by_ref().count())?;
                     }
                     entries.push(FlowEntry::Message(message));
@@ -372,6 +393,7 @@ fn decode_batch(bytes: &[u8], limits: &Limits) -> Result<FlowBatch, PubSubDecode
             _ => return Err(PubSubDecodeError::Invalid("entry")),
         }
     }
+
     Ok(FlowBatch { flow: batch.flow, first: batch.first, known: batch.known, entries })
 }
 
@@ -392,7 +414,8 @@ impl Payloads<'_> {
     }
 
     fn following(&mut self, count: usize) -> Result<FollowingPayloads, PubSubDecodeError> {
-        let (mut ends, mut end) = (Vec::with_capacity(count), 0);
+        let mut ends = Vec::with_capacity(count);
+        let mut end = 0;
         for _ in 0..count {
             end = self.next_end(end)?;
             ends.push(end);
@@ -402,9 +425,11 @@ impl Payloads<'_> {
 
     /// Reads the length of the payload that begins at `start`, and returns its end.
     fn next_end(&mut self, start: usize) -> Result<usize, PubSubDecodeError> {
-        match leb128::read(&mut self.lens, LEN_BYTES_MAX).and_then(|len| usize::try_from(len).ok())
-        {
-            Some(len) if len <= (self.rest.len() - start).min(PAYLOAD_LEN_MAX) => Ok(start + len),
+        let len =
+            leb128::read(&mut self.lens, LEN_BYTES_MAX).and_then(|len| usize::try_from(len).ok());
+        let len_max = (self.rest.len() - start).min(PAYLOAD_LEN_MAX);
+        match len {
+            Some(len) if len <= len_max => Ok(start + len),
             _ => Err(PubSubDecodeError::Invalid("length")),
         }
     }
@@ -426,9 +451,17 @@ fn decode_target(
         }
         Some(WireExtra::Missing { .. }) => return Err(PubSubDecodeError::Invalid("route")),
     };
-    let (sequence, payload, more) = (0, Bytes::new(), FollowingPayloads::default());
-    let is_forbidden = false;
-    Ok(RoutedMessage { topic, sequence, payload, more, target, version, trace, is_forbidden })
+
+    Ok(RoutedMessage {
+        topic,
+        sequence: 0,
+        payload: Bytes::new(),
+        more: FollowingPayloads::default(),
+        target,
+        version,
+        trace,
+        is_forbidden: false,
+    })
 }
 
 #[cfg(test)]

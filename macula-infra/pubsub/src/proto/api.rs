@@ -114,7 +114,9 @@ impl Weight {
             Ok(all @ 1..) => self.cost / all * u32::try_from(messages).unwrap_or(u32::MAX),
             _ => self.cost,
         };
-        (self.messages, self.cost) = (self.messages - messages, self.cost - cost);
+
+        self.messages -= messages;
+        self.cost -= cost;
         Self { messages, cost }
     }
 }

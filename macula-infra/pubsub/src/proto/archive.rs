@@ -45,8 +45,8 @@ struct TopicHistory {
 
 impl TopicHistory {
     fn oldest(&self) -> Option<u64> {
-        let retained = self.retained.iter().chain(self.last.front());
-        retained.map(|stored| stored.sequence).min()
+        let candidates = self.retained.iter().chain(self.last.front());
+        candidates.map(|stored| stored.sequence).min()
     }
 }
 
@@ -69,9 +69,16 @@ pub(crate) struct Archive {
 
 impl Archive {
     pub(crate) fn new(limits: ArchiveLimits) -> Self {
-        let (topics, oldest, deleted, deletions, adopted) = <_>::default();
-        let shares = FairShares::new(limits.len_max / 2);
-        Self { limits, topics, oldest, len: 0, deleted, deletions, adopted, shares }
+        Self {
+            limits,
+            topics: BTreeMap::new(),
+            oldest: BTreeMap::new(),
+            len: 0,
+            deleted: BTreeMap::new(),
+            deletions: BTreeMap::new(),
+            adopted: BTreeMap::new(),
+            shares: FairShares::new(limits.len_max / 2),
+        }
     }
 
     /// Returns true if a late subscriber of a topic can get a message.
@@ -117,6 +124,7 @@ impl Archive {
         self.deleted.insert(stored.topic.clone(), Arc::clone(stored));
         let is_own = !self.adopted.contains_key(&stored.topic);
         self.deletions.insert((is_own, stored.sequence), stored.topic.clone());
+
         if self.deletions.len() > DELETED_MAX
             && let Some((_, topic)) = self.deletions.pop_first()
         {
@@ -166,9 +174,12 @@ impl Archive {
     /// Stores the value or deletion that another node has sent, and returns `true` if it fits. A topic without a
     /// value of this node is adopted.
     pub(crate) fn insert_received(&mut self, stored: &Arc<StoredMessage>, sender: NodeId) -> bool {
-        let (topic, ArchiveLimits { len_max, topics_max, .. }) = (&stored.topic, self.limits);
-        if self.retained(topic).is_none() || self.adopted.contains_key(topic) {
+        let topic = &stored.topic;
+        let ArchiveLimits { len_max, topics_max, .. } = self.limits;
+        let has_own_value = self.retained(topic).is_some() && !self.adopted.contains_key(topic);
+        if !has_own_value {
             self.forget_retained(topic);
+
             // With this minimum, the share also limits the number of topics.
             let cost = len(stored).max(len_max / topics_max.max(1));
             let is_free = self.len + len(stored) <= len_max
@@ -178,6 +189,7 @@ impl Archive {
             }
             self.adopted.insert(topic.clone(), (sender, cost));
         }
+
         self.store(stored, true, false);
         self.retained(topic).is_some()
     }
@@ -204,16 +216,25 @@ impl Archive {
             }
         }
         self.put(topic.clone(), history);
+
+        self.evict();
+    }
+
+    /// Removes adopted values, and then the oldest messages, until the limits hold.
+    fn evict(&mut self) {
         while self.exceeds_limits()
             && let Some(topic) = self.adopted.keys().next().cloned()
         {
             self.forget_retained(&topic);
         }
+
         while self.exceeds_limits()
             && let Some((_, topic)) = self.oldest.first_key_value()
         {
             let topic = topic.clone();
             let Some(mut history) = self.take(&topic) else { break };
+
+            // The oldest message can be both the retained one and one of the last.
             let oldest = history.oldest();
             history.retained.take_if(|stored| Some(stored.sequence) == oldest);
             if let Some(first) = history.last.pop_front_if(|stored| Some(stored.sequence) == oldest)
@@ -228,13 +249,17 @@ impl Archive {
         self.len > self.limits.len_max || self.topics.len() > self.limits.topics_max
     }
 
+    /// Takes a history out of the table, the index and the total length. `put` returns it after a change.
     fn take(&mut self, topic: &Topic) -> Option<TopicHistory> {
         let history = self.topics.remove(topic)?;
-        history.oldest().and_then(|oldest| self.oldest.remove(&oldest));
+        if let Some(oldest) = history.oldest() {
+            self.oldest.remove(&oldest);
+        }
         self.len -= history.len + history.retained.as_deref().map_or(0, len);
         Some(history)
     }
 
+    /// Inserts a history, unless it is empty.
     fn put(&mut self, topic: Topic, history: TopicHistory) {
         let Some(oldest) = history.oldest() else { return };
         self.len += history.len + history.retained.as_deref().map_or(0, len);
@@ -251,6 +276,7 @@ impl Archive {
             let deleted = self.deleted.values().filter(|stored| pattern.matches(&stored.topic));
             found.extend(deleted.map(|stored| (stored.sequence, Arc::clone(stored))));
         }
+
         let last_max = match last {
             Some(last) => usize::try_from(*last).unwrap_or(0),
             None if age_max_ms.is_some() => usize::MAX,
@@ -260,17 +286,20 @@ impl Archive {
             let age = now.saturating_duration_since(stored.at);
             age_max_ms.is_none_or(|max_ms| age <= Duration::from_millis(max_ms))
         };
+
+        // Topics are sorted, so those with the pattern's prefix are one range.
         let prefix = pattern.prefix();
         let from = prefix.parse::<Topic>().map_or(Bound::Unbounded, Bound::Included);
         let topics = self.topics.range((from, Bound::Unbounded));
         let below = topics.take_while(|(topic, _)| topic.as_str().starts_with(prefix));
         for (_, history) in below.filter(|(topic, _)| pattern.matches(topic)) {
             let last = history.last.iter().rev().take(last_max).take_while(is_young);
-            let retained = history.retained.iter().filter(|_| *retained);
+            let retained = if *retained { history.retained.as_ref() } else { None };
             for stored in last.chain(retained).filter(|stored| !stored.is_expired(now)) {
                 found.insert(stored.sequence, Arc::clone(stored));
             }
         }
+
         let skip = found.len().saturating_sub(usize::try_from(*max).unwrap_or(usize::MAX));
         found.into_values().skip(skip).collect()
     }

@@ -83,14 +83,18 @@ impl DedupWindow {
         if *qos == Qos::AtMostOnce && !message.is_replayed && self.is_late(message) {
             return false;
         }
+
         self.checks += 1;
         let key = (*publisher, FlowId::of(*priority, *qos));
         let sequences = self.flows.entry(key).or_default();
         sequences.last_check = self.checks;
+        // Sequence numbers are unique only within an incarnation.
         if sequences.incarnation != *incarnation {
             self.count -= sequences.last.len();
-            (sequences.incarnation, sequences.last) = (*incarnation, VecDeque::new());
+            sequences.incarnation = *incarnation;
+            sequences.last = VecDeque::new();
         }
+
         if sequences.last.back().is_none_or(|last| last < sequence) {
             sequences.last.push_back(*sequence);
         } else {
@@ -100,11 +104,12 @@ impl DedupWindow {
             }
         }
         self.count += 1;
+
         if sequences.last.len() > self.numbers_max {
             sequences.last.pop_front();
             self.count -= 1;
         }
-        self.forget(key);
+        self.evict_flows(key);
         true
     }
 
@@ -119,14 +124,17 @@ impl DedupWindow {
         if first.is_replayed || sequences.incarnation != *incarnation || !is_after {
             return false;
         }
+
         let end = sequence.saturating_add(u64::try_from(count).unwrap_or(u64::MAX));
         if *qos == Qos::AtMostOnce {
             let key = (*publisher, flow, first.topic.clone());
-            let newest =
-                self.newest.get_mut(&key).filter(|newest| **newest < (*incarnation, *sequence));
-            let Some(newest) = newest else { return false };
+            let Some(newest) = self.newest.get_mut(&key) else { return false };
+            if *newest >= (*incarnation, *sequence) {
+                return false;
+            }
             *newest = (*incarnation, end.saturating_sub(1));
         }
+
         self.checks += 1;
         sequences.last_check = self.checks;
         let before = sequences.last.len();
@@ -134,15 +142,15 @@ impl DedupWindow {
         let excess = sequences.last.len().saturating_sub(self.numbers_max);
         sequences.last.drain(..excess);
         self.count = self.count + sequences.last.len() - before;
-        self.forget((*publisher, flow));
+
+        self.evict_flows((*publisher, flow));
         true
     }
 
     /// Removes a message that the subscriber has not handled, so that it may come again.
     pub(crate) fn remove(&mut self, id: MessageId) {
-        let sequences = self.flows.get_mut(&(id.publisher, id.flow));
-        if let Some(sequences) =
-            sequences.filter(|sequences| sequences.incarnation == id.incarnation)
+        if let Some(sequences) = self.flows.get_mut(&(id.publisher, id.flow))
+            && sequences.incarnation == id.incarnation
             && let Ok(index) = sequences.last.binary_search(&id.sequence)
         {
             sequences.last.remove(index);
@@ -154,19 +162,20 @@ impl DedupWindow {
     fn is_late(&mut self, message: &Message) -> bool {
         let Message { publisher, life: incarnation, sequence, qos, priority, topic, .. } = message;
         let key = (*publisher, FlowId::of(*priority, *qos), topic.clone());
-        let now = (*incarnation, *sequence);
+        let position = (*incarnation, *sequence);
         if self.newest.len() >= FLOWS_MAX && !self.newest.contains_key(&key) {
             // The next message of the removed topic counts as new.
             self.newest.pop_first();
         }
-        let newest = self.newest.entry(key).or_insert(now);
-        let is_late = *newest > now;
-        *newest = now.max(*newest);
+
+        let newest = self.newest.entry(key).or_insert(position);
+        let is_late = *newest > position;
+        *newest = position.max(*newest);
         is_late
     }
 
     /// Removes the flows that were not checked for longest, while there are too many.
-    fn forget(&mut self, except: (NodeId, FlowId)) {
+    fn evict_flows(&mut self, except: (NodeId, FlowId)) {
         while self.count > self.numbers_max.saturating_mul(FACTOR) || self.flows.len() > FLOWS_MAX {
             let others = self.flows.iter().filter(|(key, _)| **key != except);
             let oldest =

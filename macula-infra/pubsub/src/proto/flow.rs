@@ -171,6 +171,13 @@ fn position(count: usize) -> u64 {
 }
 
 /// The sending end of a flow.
+///
+/// # Invariants
+///
+/// - The positions are in order: `done <= received <= cursor <= done + in_flight_count`.
+/// - Only `cursor` ever goes back, to send entries again.
+/// - A message is in one of `waiting`, `in_flight` and `unsettled`, which it passes in this order.
+///   The `_count` and `_len` fields are the sums of their positions and bytes.
 #[derive(Debug, Default)]
 pub(crate) struct SessionSendQueue {
     id: FlowId,
@@ -181,15 +188,18 @@ pub(crate) struct SessionSendQueue {
     in_flight: VecDeque<SessionQueueItem>,
     in_flight_count: usize,
     in_flight_len: usize,
+    /// First position that the subscriber's node has not reported as delivered.
     done: u64,
     /// Next position to send.
     cursor: u64,
     /// First position that was never sent.
     sent: u64,
+    /// First position that the subscriber's node has not reported as received.
     received: u64,
     /// Position of a long message. Later entries wait until it has arrived, because they could
     /// overtake it.
     long: Option<u64>,
+    /// Gap notifications that have no position yet.
     missing: BTreeMap<Topic, MissingMessages>,
     /// Delivered messages without a receipt, by position.
     unsettled: BTreeMap<u64, QueuedDelivery>,
@@ -275,6 +285,7 @@ impl SessionSendQueue {
             Some(before) => before.add(&missing),
             None => drop(self.missing.insert(missing.topic.clone(), missing)),
         }
+
         if self.missing.len() > MISSING_MAX {
             self.missing.pop_last();
         }
@@ -288,25 +299,36 @@ impl SessionSendQueue {
         entries_max: usize,
         ended: &mut Vec<(QueuedDelivery, DeliveryOutcome)>,
     ) -> Option<FlowBatch> {
-        if self.long.is_some_and(|long| long >= self.received && self.cursor > long) {
+        let awaits_long =
+            self.long.is_some_and(|long| (self.received..self.cursor).contains(&long));
+        if awaits_long {
             return None;
         }
         self.long = None;
-        let (first, mut count, mut len) = (self.cursor, 0, 0);
+
+        let first = self.cursor;
+        let mut count = 0;
+        let mut len = 0;
         let mut at = self.index_of(first);
         let mut entries = Vec::new();
         while count < entries_max && len < BATCH_LEN {
-            let (count_max, len_max) = (entries_max - count, BATCH_LEN - len);
+            let count_max = entries_max - count;
+            let len_max = BATCH_LEN - len;
+            // Entries that have a position go first. After a rewind, these are sent again.
             if at >= self.in_flight.len()
                 && !self.start_next(now, window, count_max, len_max, ended)
             {
                 break;
             }
+
+            // A run that exceeds the batch is split, and its rest stays for the next one.
             if let Some(front) =
                 self.in_flight.get_mut(at).and_then(|item| item.take_fitting(count_max, len_max))
             {
                 self.in_flight.insert(at, front);
             }
+
+            // An expired message keeps its position, as a placeholder without the payload.
             let Some(item) = self.in_flight.get_mut(at) else { break };
             let before = item.len();
             if let SessionQueueItem::Delivery(delivery) = item
@@ -315,21 +337,27 @@ impl SessionSendQueue {
                 *item = SessionQueueItem::Expired(delivery.clone());
             }
             self.in_flight_len -= before - item.len();
+
+            // A long message is sent alone: it begins a batch, and fills it.
             if item.len() > LONG_LEN {
                 if !entries.is_empty() {
                     break;
                 }
                 self.long = Some(self.cursor);
             }
+
             len += item.len();
             count += item.count();
             entries.push(item.entry());
             self.cursor += position(item.count());
             at += 1;
         }
+
         self.sent = self.sent.max(self.cursor);
-        let known = self.done;
-        (!entries.is_empty()).then_some(FlowBatch { flow: self.id, first, known, entries })
+        if entries.is_empty() {
+            return None;
+        }
+        Some(FlowBatch { flow: self.id, first, known: self.done, entries })
     }
 
     /// Returns the index of the entry at a position. A run that begins before it is split there.
@@ -338,6 +366,7 @@ impl SessionSendQueue {
         if left >= self.in_flight_count {
             return self.in_flight.len();
         }
+
         for (index, item) in self.in_flight.iter_mut().enumerate() {
             if left == 0 {
                 return index;
@@ -370,17 +399,20 @@ impl SessionSendQueue {
         if credit == 0 || credit_len == 0 || is_full {
             return false;
         }
+
         loop {
             // Gap notifications go first, because later messages follow the gap.
             if let Some((_, missing)) = self.missing.pop_first() {
                 self.mark_in_flight(SessionQueueItem::Missing(missing));
                 return true;
             }
+
             let Some(next) = self.waiting.front_mut() else { return false };
             let front = next.take_fitting(credit.min(count_max), credit_len.min(len_max));
             let Some(item) = front.or_else(|| self.waiting.pop_front()) else { return false };
             self.waiting_count -= item.count();
             self.waiting_len -= item.len();
+
             match item {
                 SessionQueueItem::Delivery(delivery) if delivery.run.stored.is_expired(now) => {
                     self.record_missing(&delivery.run, GapReason::Expired);
@@ -424,25 +456,27 @@ impl SessionSendQueue {
         if report.received > sent || report.done > report.received {
             return false;
         }
+
         self.received = self.received.max(report.received);
         self.cursor = self.cursor.max(self.received);
+
         let failures: BTreeMap<u64, DeliveryFailure> = report.failures.iter().copied().collect();
         while self.done < report.done {
-            let failure = failures.range(self.done..).next();
-            // The messages of a run up to the next failure end in the same way.
-            let same = match failure {
-                Some((at, _)) if *at == self.done => 1,
-                Some((at, _)) => at.min(&report.done) - self.done,
-                None => report.done - self.done,
+            // A failed message ends alone. The messages of a run up to the next failure end together.
+            let (same, failure) = match failures.range(self.done..).next() {
+                Some((at, failure)) if *at == self.done => (1, Some(*failure)),
+                Some((at, _)) => (at.min(&report.done) - self.done, None),
+                None => (report.done - self.done, None),
             };
             let same = usize::try_from(same).unwrap_or(usize::MAX);
             let Some(item) = self.take_in_flight(same) else { return false };
-            let failure = failure.filter(|(at, _)| **at == self.done).map(|(_, failure)| *failure);
             let at = self.done;
             self.done += position(item.count());
+
             if let SessionQueueItem::Delivery(delivery) | SessionQueueItem::Expired(delivery) = item
             {
-                if failure.is_none() && report.receipts.is_some() {
+                let awaits_receipt = failure.is_none() && report.receipts.is_some();
+                if awaits_receipt {
                     self.unsettled_count += delivery.run.count();
                     self.unsettled_len += delivery.len();
                     self.unsettled.insert(at, delivery);
@@ -451,6 +485,7 @@ impl SessionSendQueue {
                 }
             }
         }
+
         for receipt in report.receipts.iter().flat_map(|receipts| &receipts.list) {
             self.settle(*receipt, ended);
         }
@@ -462,7 +497,8 @@ impl SessionSendQueue {
 
     /// Ends the unsettled messages of a receipt. A repeated receipt finds none.
     fn settle(&mut self, receipt: FlowReceipt, ended: &mut ReportedDeliveries) {
-        let (first, end) = (receipt.position, receipt.position.saturating_add(receipt.count));
+        let first = receipt.position;
+        let end = receipt.position.saturating_add(receipt.count);
         self.split_unsettled(first);
         self.split_unsettled(end);
         for (_, delivery) in self.unsettled.extract_if(first..end, |_, _| true) {
@@ -488,10 +524,12 @@ impl SessionSendQueue {
     /// ones. Gap notifications stay pending, though the subscriber may have received some.
     pub(crate) fn abandon(&mut self) -> (Vec<QueuedDelivery>, Vec<QueuedDelivery>) {
         let mut old = std::mem::replace(self, Self::new(self.id));
+
         // Entries with a position that were never sent are not in flight.
         let sent = old.index_of(old.sent);
         let mut in_flight = old.in_flight;
         let unsent = in_flight.split_off(sent);
+
         let unsettled = old.unsettled.into_values().map(SessionQueueItem::Delivery);
         let in_flight = self.take_deliveries(unsettled.chain(in_flight));
         let rest = self.take_deliveries(unsent.into_iter().chain(old.waiting));

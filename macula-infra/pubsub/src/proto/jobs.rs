@@ -83,8 +83,8 @@ impl WaitingJobs {
     /// Returns `true` if a topic may have another new job. Jobs that come back always fit, and so
     /// does the first one of a topic: other topics do not stop it.
     pub(crate) fn has_capacity(&self, id: TopicId) -> bool {
-        let backlog = self.topics.get(&id);
-        backlog.is_none_or(|of| of.is_below(TOPIC_BACKLOG_MAX) && self.all.is_below(BACKLOG_MAX))
+        let Some(backlog) = self.topics.get(&id) else { return true };
+        backlog.is_below(TOPIC_BACKLOG_MAX) && self.all.is_below(BACKLOG_MAX)
     }
 
     /// Queues a job among those of its topic and group.
@@ -105,8 +105,13 @@ impl WaitingJobs {
             topic: stored.topic_id,
             flow: stored.flow(),
             groups: job.target.groups.clone(),
-            avoided: job.attempts.as_ref().map(|of| of.avoided.clone()).unwrap_or_default(),
+            avoided: job
+                .attempts
+                .as_ref()
+                .map(|attempts| attempts.avoided.clone())
+                .unwrap_or_default(),
         };
+
         let queue = self.queues.entry(key).or_default();
         let index = queue.partition_point(|other| other.run.stored.sequence < stored.sequence);
         queue.insert(index, job);
@@ -114,14 +119,16 @@ impl WaitingJobs {
 
     fn add_to_backlog(&mut self, job: &QueuedDelivery) {
         for backlog in [self.topics.entry(job.run.stored.topic_id).or_default(), &mut self.all] {
-            (backlog.count, backlog.len) = (backlog.count + 1, backlog.len + job.len());
+            backlog.count += 1;
+            backlog.len += job.len();
         }
     }
 
     fn remove_from_backlog(&mut self, job: &QueuedDelivery) {
         let id = job.run.stored.topic_id;
         for backlog in self.topics.get_mut(&id).into_iter().chain([&mut self.all]) {
-            (backlog.count, backlog.len) = (backlog.count - 1, backlog.len - job.len());
+            backlog.count -= 1;
+            backlog.len -= job.len();
         }
         if self.topics.get(&id).is_some_and(|backlog| backlog.count == 0) {
             self.topics.remove(&id);
@@ -138,6 +145,7 @@ impl WaitingJobs {
         while let Some(due) = self.delayed.first_entry().filter(|due| *due.key() <= now) {
             due.remove().into_iter().for_each(|job| self.enqueue(job));
         }
+
         let mut queues: Vec<_> = self.queues.iter().collect();
         queues
             .sort_by_key(|(key, jobs)| (key.flow, jobs.front().map(|job| job.run.stored.sequence)));
@@ -151,6 +159,7 @@ impl WaitingJobs {
         if queue.is_empty() {
             self.queues.remove(key);
         }
+
         self.remove_from_backlog(&job);
         Some(job)
     }
@@ -171,6 +180,7 @@ impl WaitingJobs {
             taken.extend(jobs.extract_if(.., |job| condition(job)));
             !jobs.is_empty()
         });
+
         taken.iter().for_each(|job| self.remove_from_backlog(job));
         taken
     }
@@ -207,9 +217,11 @@ impl MemberLoads {
         job: &QueuedDelivery,
     ) -> (u64, bool) {
         let load = self.0.get(&(node, Arc::clone(group))).copied().unwrap_or_default();
-        let (open, members) = (u64::from(load.open), u64::from(members.max(1)));
+        let open = u64::from(load.open);
+        let members = u64::from(members.max(1));
         let has_capacity = open < u64::from(load.window) * members;
-        (open * 1_000 / members, has_capacity && (load.suspects == 0 || !is_suspect(job)))
+        let is_second_suspect = load.suspects > 0 && is_suspect(job);
+        (open * 1_000 / members, has_capacity && !is_second_suspect)
     }
 
     /// Records that a node gets a job.
@@ -230,6 +242,7 @@ impl MemberLoads {
     ) -> Option<NodeId> {
         let (node, since) = job.attempts.as_mut()?.assigned.take()?;
         let load = self.0.get_mut(&(node, Arc::clone(job.target.groups.first()?)))?;
+
         let is_quick = handled_at.is_some_and(|at| at < since + QUICK_LATENCY_MAX);
         let window = if is_quick { load.window + 1 } else { load.window - 1 };
         load.open -= 1;

@@ -145,7 +145,8 @@ impl MissingMessages {
 
     /// Returns all messages of a run.
     pub(crate) fn of(run: &MessageRun, reason: GapReason) -> Self {
-        let (from, count) = (run.stored.sequence, run.deliveries());
+        let from = run.stored.sequence;
+        let count = run.deliveries();
         let to = from.saturating_add(count.saturating_sub(1));
         Self { topic: run.stored.topic.clone(), from, to, count, reason }
     }

@@ -69,7 +69,8 @@ impl TopicProgress {
 
     fn count_at(&mut self, at: Instant, count: u64) {
         let (first, last) = self.times.unwrap_or((at, at));
-        (self.count, self.times) = (self.count + count, Some((first, last.max(at))));
+        self.count += count;
+        self.times = Some((first, last.max(at)));
     }
 
     /// Records a search for subscribers.
@@ -79,9 +80,9 @@ impl TopicProgress {
     }
 
     fn count_skipped(&mut self) {
-        if let Some(at) = self.searched_at
-            && let skipped @ 1.. = self.skipped.0.swap(0, Ordering::Relaxed)
-        {
+        let Some(at) = self.searched_at else { return };
+        let skipped = self.skipped.0.swap(0, Ordering::Relaxed);
+        if skipped > 0 {
             self.count_at(at, skipped);
         }
     }
@@ -100,6 +101,7 @@ impl TopicProgress {
         age: Option<Duration>,
     ) -> Option<(u64, u64)> {
         self.count_skipped();
+
         let ago = |at| now.saturating_duration_since(at);
         // A mark says nothing about a subscription that began long after it.
         let is_older =
@@ -108,8 +110,12 @@ impl TopicProgress {
             let count = (self.count - mark.count).saturating_add(mark.lost);
             return (count > 0).then_some((mark.sequence + 1, count));
         }
-        let ((first, last), age) = self.times.zip(age)?;
+
+        let (first, last) = self.times?;
+        let age = age?;
+        let has_missed_last = ago(last) + PROPAGATION_DELAY_MAX <= age;
+        // The number is known only if the subscription is older than all messages.
         let count = if ago(first) <= age { self.count } else { 0 };
-        (ago(last) + PROPAGATION_DELAY_MAX <= age).then_some((0, count))
+        has_missed_last.then_some((0, count))
     }
 }

@@ -91,9 +91,10 @@ impl ReceiptLog {
     /// Adds a receipt for the publisher.
     pub(crate) fn push(&mut self, receipt: FlowReceipt) {
         let is_unsent = self.unconfirmed.len() > self.sent;
-        match self.unconfirmed.back_mut().filter(|_| is_unsent) {
+        match self.unconfirmed.back_mut() {
             Some(last)
-                if last.position + last.count == receipt.position
+                if is_unsent
+                    && last.position + last.count == receipt.position
                     && last.failure == receipt.failure =>
             {
                 last.count += receipt.count;
@@ -118,6 +119,7 @@ impl ReceiptLog {
     /// their first report.
     pub(crate) fn confirm(&mut self, upto: u64) -> bool {
         let count = usize::try_from(upto.saturating_sub(self.confirmed)).unwrap_or(usize::MAX);
+        // A confirmation of receipts that were never sent is ignored.
         if count <= self.sent {
             self.unconfirmed.drain(..count);
             self.sent -= count;

@@ -14,7 +14,9 @@ use super::receipt::{ReceiptLog, UNSETTLED_MAX};
 #[derive(Debug, Default)]
 pub(crate) struct SessionReceiveQueue {
     id: FlowId,
+    /// Next position to receive.
     received: u64,
+    /// Next position to deliver. At most `received`.
     done: u64,
     /// Entries at the positions from `done` to `received`.
     buffer: VecDeque<FlowEntry>,
@@ -63,16 +65,20 @@ impl SessionReceiveQueue {
 
     /// Adds the new entries of a batch.
     pub(crate) fn take(&mut self, batch: FlowBatch, window: Window) -> BatchResult {
+        // The publisher knows the outcomes before `batch.known`, so reports need not repeat them.
         if !self.failures.is_empty() {
             self.failures = self.failures.split_off(&batch.known.min(self.done));
         }
+
         if batch.first > self.received {
+            // All batches after a lost one find the same gap, and only the first causes a report.
             if self.resend_from != Some(self.received) {
                 self.resend_from = Some(self.received);
                 self.is_changed = true;
             }
             return BatchResult::Gap;
         }
+
         let known = usize::try_from(self.received - batch.first).unwrap_or(usize::MAX);
         let count_max = usize::try_from(window.messages).unwrap_or(usize::MAX) + BATCH_ENTRIES_MAX;
         let entries = without_first(batch.entries, known);
@@ -86,6 +92,7 @@ impl SessionReceiveQueue {
         {
             return BatchResult::Overrun;
         }
+
         self.buffer_count += fresh;
         self.buffer_len += fresh_len;
         self.resend_from = None;
@@ -127,7 +134,8 @@ impl SessionReceiveQueue {
     /// Records the first messages of a run as delivered, or as queued with a ticket.
     pub(crate) fn complete_many(&mut self, count: usize, ticket: Option<Ticket>) {
         if self.sends_receipts && count > 0 {
-            let (position, count) = (self.done, u64::try_from(count).unwrap_or(u64::MAX));
+            let position = self.done;
+            let count = u64::try_from(count).unwrap_or(u64::MAX);
             match ticket {
                 Some(ticket) => self.receipts.open(ticket, position, count),
                 None => self.receipts.push(FlowReceipt { position, count, failure: None }),
@@ -168,6 +176,7 @@ impl SessionReceiveQueue {
             // This failure makes an earlier release select another member.
             self.failures.insert(position, DeliveryFailure::Unsubscribed);
         }
+
         self.is_changed = true;
         true
     }
@@ -188,6 +197,7 @@ impl SessionReceiveQueue {
         if run.more.is_empty() {
             return run;
         }
+
         let first = run.first();
         run.skip(1);
         self.put_back(FlowEntry::Message(run));
@@ -199,8 +209,9 @@ impl SessionReceiveQueue {
         if !std::mem::take(&mut self.is_changed) {
             return None;
         }
+
         self.unreported = 0;
-        let first_open = self.receipts.first_open().filter(|_| !self.sends_receipts);
+        let first_open = if self.sends_receipts { None } else { self.receipts.first_open() };
         Some(FlowReport {
             flow: self.id,
             received: self.received,

@@ -27,6 +27,14 @@ const QUEUE_LEN_MAX: usize = 4_096;
 /// Overhead of a pattern, in bytes.
 const ENTRY_LEN: usize = 64;
 
+/// Interest update or replay request that waits to be sent.
+#[derive(Debug)]
+struct QueuedSessionMessage {
+    message: SessionMessage,
+    /// Prefixes whose response the message completes.
+    answered: Vec<Arc<str>>,
+}
+
 /// Subscriber's end of a session.
 #[derive(Debug, Default)]
 pub(crate) struct ReceiverSession {
@@ -44,8 +52,8 @@ pub(crate) struct ReceiverSession {
     pub(crate) version: u64,
     /// Changed interests that are not queued yet.
     changes: BTreeMap<InterestKey, InterestState>,
-    /// Messages to send in order, each with the prefixes whose response it completes.
-    queue: VecDeque<(SessionMessage, Vec<Arc<str>>)>,
+    /// Messages to send, in order.
+    queue: VecDeque<QueuedSessionMessage>,
     /// Prefixes with an incomplete response. A repeated request does not start another.
     unanswered: BTreeSet<Arc<str>>,
     /// Subscriptions that have requested a replay.
@@ -98,7 +106,8 @@ impl ReceiverSession {
             self.requested.insert(Arc::clone(prefix));
         }
         if self.requested.len() > REQUESTED_MAX {
-            (self.requested, self.requests_all) = (BTreeSet::new(), true);
+            self.requested = BTreeSet::new();
+            self.requests_all = true;
         }
     }
 
@@ -124,8 +133,10 @@ impl ReceiverSession {
         if self.queue.len() < PORTIONS_MAX {
             self.queue_changes();
         }
+
         let mut messages = Vec::new();
-        for (message, answered) in self.queue.drain(..self.queue.len().min(PORTIONS_MAX)) {
+        let count = self.queue.len().min(PORTIONS_MAX);
+        for QueuedSessionMessage { message, answered } in self.queue.drain(..count) {
             for prefix in &answered {
                 self.unanswered.remove(prefix);
             }
@@ -148,7 +159,7 @@ impl ReceiverSession {
     /// Queues an empty interest update, unless an update waits. Its version shows the publisher
     /// whether earlier ones are missing.
     pub(crate) fn queue_version(&mut self) {
-        if !self.queue.iter().any(|(message, _)| matches!(message, SessionMessage::Interest(_))) {
+        if !self.queue.iter().any(|queued| matches!(queued.message, SessionMessage::Interest(_))) {
             self.queue_interests(Vec::new(), Vec::new());
         }
     }
@@ -160,13 +171,14 @@ impl ReceiverSession {
 
     /// Queues a replay request of a subscription, after all waiting messages.
     pub(crate) fn queue_replay(&mut self, request: ReplayRequest) {
-        self.queue.push_back((SessionMessage::Replay(request), Vec::new()));
+        let message = SessionMessage::Replay(request);
+        self.queue.push_back(QueuedSessionMessage { message, answered: Vec::new() });
     }
 
     /// Returns the subscriptions whose replay request has left the queue.
     pub(crate) fn sent_replays(&self) -> BTreeSet<SubId> {
         let mut sent = self.replaying.clone();
-        for (message, _) in &self.queue {
+        for QueuedSessionMessage { message, .. } in &self.queue {
             if let SessionMessage::Replay(queued) = message {
                 sent.remove(&queued.sub);
             }
@@ -182,9 +194,11 @@ impl ReceiverSession {
     ) {
         self.unanswered.extend(replaced.iter().cloned());
         let answered = replaced.clone();
+
         let mut entries = entries.into_iter();
         loop {
-            let (mut portion, mut len) = (Vec::new(), 0);
+            let mut portion = Vec::new();
+            let mut len = 0;
             while len < PORTION_LEN
                 && let Some((key, state)) = entries.next()
             {
@@ -192,6 +206,9 @@ impl ReceiverSession {
                 len += key.pattern.as_str().len() + group_len + ENTRY_LEN;
                 portion.push(InterestEntry::new(key, state));
             }
+
+            // Only the first portion names the prefixes, and only the last one completes their
+            // response.
             self.version += 1;
             let message = SessionMessage::Interest(InterestUpdate {
                 version: self.version,
@@ -200,10 +217,11 @@ impl ReceiverSession {
                 has_more: entries.len() > 0,
                 forbidden: Vec::new(),
             });
+
             if entries.len() == 0 {
-                return self.queue.push_back((message, answered));
+                return self.queue.push_back(QueuedSessionMessage { message, answered });
             }
-            self.queue.push_back((message, Vec::new()));
+            self.queue.push_back(QueuedSessionMessage { message, answered: Vec::new() });
         }
     }
 

@@ -64,7 +64,10 @@ pub(crate) fn authorize(
         }
         SessionMessage::Replay(request) => {
             if is_forbidden(Action::Subscribe, request.pattern.as_str()) {
-                (request.last, request.age_max_ms, request.retained) = (None, None, false);
+                // The request stays, and asks for nothing, so that the replay still ends.
+                request.last = None;
+                request.age_max_ms = None;
+                request.retained = false;
             }
         }
         SessionMessage::TreeInvite(invite) => {
@@ -73,8 +76,8 @@ pub(crate) fn authorize(
         SessionMessage::TreeMessage { tree, is_forbidden: forbidden, .. } => {
             // Tree members receive the messages, so they need the right to subscribe. The publisher
             // does not. A tree of an unknown topic has no members yet.
-            let may = |topic: Topic| !is_forbidden(Action::Subscribe, topic.as_str());
-            *forbidden = from != tree.publisher && !topic_of(*tree).is_some_and(may);
+            let may_subscribe = |topic: Topic| !is_forbidden(Action::Subscribe, topic.as_str());
+            *forbidden = from != tree.publisher && !topic_of(*tree).is_some_and(may_subscribe);
         }
         SessionMessage::Retained(ReplicaMessage::Want { topics, forbidden }) => {
             let topics = topics.iter();
@@ -114,6 +117,7 @@ fn authorize_batch(batch: &mut FlowBatch, is_forbidden: impl Fn(Action, &str) ->
             // Concerns only the sender's own replay.
             FlowEntry::ReplayEnd(_) => continue,
         };
+
         let known = last.take().filter(|(topic, _)| *topic == message.topic);
         let (topic, forbidden) = known.unwrap_or_else(|| {
             (message.topic.clone(), is_forbidden(Action::Publish, message.topic.as_str()))

@@ -233,7 +233,8 @@ impl SenderSession {
 
     /// Starts another handshake.
     pub(crate) const fn restart_handshake(&mut self, now: Instant) {
-        (self.state, self.since) = (SessionState::Handshaking, now);
+        self.state = SessionState::Handshaking;
+        self.since = now;
     }
 
     /// Opens the session. Returns `false` if the other end has restarted since the session began.
@@ -246,8 +247,13 @@ impl SenderSession {
         if self.subscriber.is_some_and(|before| before != subscriber) {
             return false;
         }
-        (self.subscriber, self.window, self.attempts) = (Some(subscriber), window, 0);
-        (self.state, self.last_incarnation) = (SessionState::Open, Some(subscriber.node));
+
+        self.subscriber = Some(subscriber);
+        self.window = window;
+        self.attempts = 0;
+        self.state = SessionState::Open;
+        self.last_incarnation = Some(subscriber.node);
+
         for (flow, received) in self.flows.iter_mut().zip(received) {
             flow.rewind(*received);
         }
@@ -299,8 +305,47 @@ impl SenderSession {
         if replaced.is_empty() && !is_next {
             return false;
         }
+
         // A complete list is valid even if earlier versions were lost.
         self.version = version;
+        self.update_member_counts(&entries);
+
+        let entry =
+            |InterestEntry { pattern, group, state, .. }| (InterestKey { pattern, group }, state);
+        let mut entries: BTreeMap<InterestKey, InterestState> =
+            entries.into_iter().map(entry).collect();
+        let gone = self.replace_interests(replaced, &entries, has_more);
+        entries.extend(gone.into_iter().map(|interest| (interest, InterestState::Gone)));
+        for (interest, state) in entries {
+            let after = (state != InterestState::Gone).then_some(state);
+            let before = if state == InterestState::Gone {
+                self.members.remove(&interest);
+                self.interests.remove(&interest)
+            } else if self.interests.len() < INTERESTS_MAX || self.interests.contains_key(&interest)
+            {
+                self.interests.insert(interest.clone(), state)
+            } else {
+                self.has_skipped = true;
+                continue;
+            };
+
+            let paused = |state| usize::from(state == Some(InterestState::Paused));
+            self.paused = self.paused + paused(after) - paused(before);
+            if before != after {
+                changed(&interest, before, after);
+            }
+        }
+
+        // Skipped interests are requested again once there is capacity for many.
+        let requests_again = self.has_skipped && self.interests.len() < INTERESTS_MAX / 4 * 3;
+        if requests_again {
+            self.has_skipped = false;
+        }
+        is_next && !requests_again
+    }
+
+    /// Records the numbers of members of queue groups. A group without a record counts as one member.
+    fn update_member_counts(&mut self, entries: &[InterestEntry]) {
         let has_capacity = self.members.len() < INTERESTS_MAX;
         for entry in entries.iter().filter(|entry| entry.group.is_some()) {
             match entry.members {
@@ -310,40 +355,6 @@ impl SenderSession {
                 _ => self.members.remove(&entry.key()),
             };
         }
-        let entry =
-            |InterestEntry { pattern, group, state, .. }| (InterestKey { pattern, group }, state);
-        let mut entries: BTreeMap<InterestKey, InterestState> =
-            entries.into_iter().map(entry).collect();
-        let gone = self.replace_interests(replaced, &entries, has_more);
-        entries.extend(gone.into_iter().map(|interest| (interest, InterestState::Gone)));
-        for (interest, state) in entries {
-            let now = (state != InterestState::Gone).then_some(state);
-            let before = match now {
-                Some(now)
-                    if self.interests.len() < INTERESTS_MAX
-                        || self.interests.contains_key(&interest) =>
-                {
-                    self.interests.insert(interest.clone(), now)
-                }
-                Some(_) => {
-                    self.has_skipped = true;
-                    continue;
-                }
-                None => {
-                    self.members.remove(&interest);
-                    self.interests.remove(&interest)
-                }
-            };
-            let paused = |state| usize::from(state == Some(InterestState::Paused));
-            self.paused = self.paused + paused(now) - paused(before);
-            if before != now {
-                changed(&interest, before, now);
-            }
-        }
-        // Skipped interests are requested again once there is capacity for many.
-        let requests_again = self.has_skipped && self.interests.len() < INTERESTS_MAX / 4 * 3;
-        self.has_skipped &= !requests_again;
-        is_next && !requests_again
     }
 
     /// Processes a portion of a list that replaces interests; the first one names the prefixes. After the
@@ -361,14 +372,17 @@ impl SenderSession {
             let unlisted = self.interests.keys().filter(is_replaced).cloned().collect();
             self.replacement = Some(InterestReplacement { prefixes, unlisted });
         }
+
         if let Some(replacement) = &mut self.replacement {
             for interest in listed.keys() {
                 replacement.unlisted.remove(interest);
             }
         }
-        let Some(complete) = self.replacement.take_if(|_| !has_more) else {
+
+        if has_more {
             return BTreeSet::new();
-        };
+        }
+        let Some(complete) = self.replacement.take() else { return BTreeSet::new() };
         for prefix in &complete.prefixes {
             // The node may send prefixes that were not requested, which are not recorded.
             if let Some(answered) = self.requested.get_mut(prefix) {
@@ -422,18 +436,25 @@ impl SenderSession {
             self.has_dropped_replays = true;
             return false;
         }
+
         let pattern = request.pattern.clone();
         self.replayed.insert(request.sub);
         if self.replayed.len() > REPLAYS_MAX {
             self.replayed.pop_first();
         }
         self.replays.push_back(request);
-        !self.has_interest(&pattern)
-            && self.requested.get_mut(pattern.prefix()).is_some_and(std::mem::take)
+
+        if self.has_interest(&pattern) {
+            return false;
+        }
+        // A prefix without a response is being requested already.
+        let is_answered = self.requested.get_mut(pattern.prefix());
+        is_answered.is_some_and(|is_answered| std::mem::replace(is_answered, false))
     }
 
     /// Returns `true` if the node has an interest with this pattern, or one that covers its prefix.
     fn has_interest(&self, pattern: &Pattern) -> bool {
+        // Keys are ordered by pattern, and the one without a group is the first of its pattern.
         let first = InterestKey { pattern: pattern.clone(), group: None };
         self.interests.range(first..).next().is_some_and(|(known, _)| known.pattern == *pattern)
             || InterestKey::covering(pattern.prefix())
@@ -469,8 +490,11 @@ impl SenderSession {
 
     /// Removes and returns all interests of the node.
     pub(crate) fn take_interests(&mut self) -> BTreeMap<InterestKey, InterestState> {
-        (self.version, self.paused, self.replacement) = (0, 0, None);
-        (self.has_skipped, self.members) = (false, BTreeMap::new());
+        self.version = 0;
+        self.paused = 0;
+        self.replacement = None;
+        self.has_skipped = false;
+        self.members = BTreeMap::new();
         std::mem::take(&mut self.interests)
     }
 
@@ -481,9 +505,12 @@ impl SenderSession {
         session: SessionId,
         now: Instant,
     ) -> (Vec<QueuedDelivery>, Vec<QueuedDelivery>) {
-        (self.session, self.subscriber, self.version) = (session, None, 0);
+        self.session = session;
+        self.subscriber = None;
+        self.version = 0;
         self.replacement = None;
         self.restart_handshake(now);
+
         self.forbidden.clear();
         self.replayed.clear();
         self.replays.clear();
@@ -493,12 +520,14 @@ impl SenderSession {
 
     /// Ends all flows. Returns the messages in flight, which may be delivered, and the queued ones.
     pub(crate) fn abandon(&mut self) -> (Vec<QueuedDelivery>, Vec<QueuedDelivery>) {
-        let (mut in_flight, mut waiting) = (Vec::new(), Vec::new());
+        let mut in_flight = Vec::new();
+        let mut waiting = Vec::new();
         for flow in &mut self.flows {
             let (sent, queued) = flow.abandon();
             in_flight.extend(sent);
             waiting.extend(queued);
         }
+
         in_flight.iter_mut().for_each(|delivery| delivery.may_be_delivered = true);
         (in_flight, waiting)
     }

@@ -111,6 +111,7 @@ impl PrefixShards {
     fn count_later(&mut self, now: Instant, prefix: Arc<str>) {
         let Some(shard) = self.prefixes.get_mut(&prefix) else { return };
         shard.counts = shard.counts.saturating_add(1);
+
         let delay = exponential_delay(COUNT_INITIAL, COUNT_MAX, shard.counts);
         let micros = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
         let wait = delay / 2 + Duration::from_micros(self.entropy.gen_range(micros));
@@ -149,18 +150,23 @@ impl PrefixShards {
             return None;
         }
         shard.counting = None;
+
         let prefix: Arc<str> = prefix.into();
         let before = shard.depth;
         match nodes {
+            // The deepest key is crowded.
             Some(CROWDED_AT..) if depth == before && depth < DEPTH_MAX => shard.depth += 1,
             Some(nodes) if depth == before && depth > 0 && nodes < CROWDED_AT / 4 => {
-                // Others may not know yet that there are many.
+                // The deepest key is nearly empty, but others may not know yet that there are many.
+                // So the key above decides.
                 shard.counting = Some(depth - 1);
                 return Some(self.count(&prefix, depth - 1));
             }
+            // The key above has so few nodes that publishers do not search its halves.
             Some(nodes) if depth < before && nodes < SPLIT_AT => shard.depth = depth,
             _ => {}
         }
+
         let depth = shard.depth;
         if depth != before {
             shard.counts = 0;

@@ -1,4 +1,14 @@
 //! State machine of a node's pub/sub, which combines all components.
+//!
+//! # Invariants
+//!
+//! - Each delivery is counted once as accepted, and ends once: delivered, expired or dropped. Between
+//!   the two it is in one of `senders`, `jobs`, `unsettled` and `broadcasts`.
+//! - A parked message is no delivery yet. It keeps its publish capacity, which makes publishers wait,
+//!   and later messages of its topic are parked behind it.
+//! - `senders` has no session with this node itself. Local subscriptions get messages directly.
+//! - Each input and timeout ends with `emit_changes`, which collects the outputs of the components.
+//!   Batches and reports mostly wait in `deferred` until `flush`, so that many inputs share them.
 
 pub(super) mod assigning;
 mod discovery;
@@ -83,6 +93,14 @@ enum Timer {
     Forget(NodeId),
 }
 
+/// Changes of a topic that its publishers are not notified of yet.
+#[derive(Debug, Default)]
+struct DeferredTopicReport {
+    report: DeliveryReport,
+    /// Released publish capacity.
+    freed: Weight,
+}
+
 /// Work deferred until all current inputs are processed.
 #[derive(Debug, Default)]
 struct PubSubDeferred {
@@ -92,7 +110,7 @@ struct PubSubDeferred {
     senders: BTreeSet<NodeId>,
     /// Publishers that a report is due to.
     receivers: BTreeSet<NodeId>,
-    reports: BTreeMap<TopicId, (DeliveryReport, Weight)>,
+    reports: BTreeMap<TopicId, DeferredTopicReport>,
     /// Prefixes that have got their first subscription.
     prefixes: BTreeSet<Arc<str>>,
     /// Patterns of local subscriptions that have begun or ended.
@@ -273,7 +291,7 @@ impl PubSubState {
 
     /// Returns the report of a topic, to which outcomes can be added.
     fn report(&mut self, topic: TopicId) -> &mut DeliveryReport {
-        &mut self.deferred.reports.entry(topic).or_default().0
+        &mut self.deferred.reports.entry(topic).or_default().report
     }
 
     /// Counts ended deliveries.
@@ -289,6 +307,7 @@ impl PubSubState {
             let outcome = if is_unknown { lost } else { outcome };
             ((delivery.run.stored.topic_id, outcome), delivery.run.deliveries())
         });
+
         // Most deliveries are of one topic and end in the same way.
         for same in ended.collect::<Vec<_>>().chunk_by(|(one, _), (next, _)| one == next) {
             let Some(((id, outcome), _)) = same.first().copied() else { continue };
@@ -299,13 +318,15 @@ impl PubSubState {
 
     /// Releases the publish capacity of a message.
     fn release(&mut self, topic: TopicId, weight: Weight) {
-        let (_, freed) = self.deferred.reports.entry(topic).or_default();
+        let freed = &mut self.deferred.reports.entry(topic).or_default().freed;
         freed.messages += weight.messages;
         freed.cost += weight.cost;
     }
 
+    /// Does the deferred work.
     fn flush(&mut self, now: Instant) {
         self.update_local_recipients(now);
+
         // Parked messages become jobs, and assigned jobs make room for parked messages.
         while std::mem::take(&mut self.deferred.is_free) {
             self.assign_jobs(now);
@@ -313,6 +334,7 @@ impl PubSubState {
         }
         self.loads.forget_idle();
         self.deferred.at = None;
+
         for node in std::mem::take(&mut self.deferred.senders) {
             self.send_while(now, node, |_| true);
         }
@@ -320,7 +342,10 @@ impl PubSubState {
             self.notify_publisher(now, node);
         }
         self.announce_prefixes();
-        for (topic, (report, freed)) in std::mem::take(&mut self.deferred.reports) {
+
+        for (topic, DeferredTopicReport { report, freed }) in
+            std::mem::take(&mut self.deferred.reports)
+        {
             self.out.push_back(Output::Report { topic, report, freed });
         }
     }
@@ -333,6 +358,7 @@ impl PubSubState {
         while let Some((interest, state)) = self.subscribers.poll_change() {
             self.local_interest_changed(now, &interest, state);
         }
+
         self.drive_broadcasts(now);
         self.check_drained(now);
         if !self.deferred.reports.is_empty() {
@@ -398,6 +424,7 @@ impl Machine for PubSubState {
             Input::Exceeded { incarnation } => self.on_later_incarnation(now, incarnation),
             Input::Left { node } => self.on_departed(now, node, true),
         }
+
         self.emit_changes(now);
     }
 
@@ -405,6 +432,7 @@ impl Machine for PubSubState {
         if self.deferred.at.is_some_and(|at| at <= now) {
             self.flush(now);
         }
+
         while let Some(lookup) = self.shards.due(now) {
             self.out.push_back(lookup);
         }
@@ -431,6 +459,7 @@ impl Machine for PubSubState {
         while let Some(interest) = self.vacancies.due(now) {
             self.end_vacancy(now, interest);
         }
+
         self.broadcasts.handle_timeout(now, &mut self.subscribers);
         self.emit_changes(now);
     }

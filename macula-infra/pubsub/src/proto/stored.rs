@@ -80,11 +80,19 @@ impl<P: AsRef<[u8]>> FromIterator<P> for PayloadBuffer {
     }
 }
 
+/// Memory of the payloads of a run.
+struct SharedPayloads {
+    bytes: Bytes,
+    /// End of each payload in the bytes.
+    ends: Vec<usize>,
+}
+
 /// Payloads of the messages of a run after the first one, in one buffer. Clones and parts share the memory.
 #[derive(Clone, Default)]
 pub(crate) struct FollowingPayloads {
-    /// Bytes of all payloads, and the end of each payload in them.
-    all: Option<Arc<(Bytes, Vec<usize>)>>,
+    /// `None` if there were no payloads from the start, which needs no allocation.
+    all: Option<Arc<SharedPayloads>>,
+    /// This part has the payloads with the indices `from..to`.
     from: usize,
     to: usize,
     /// Offset of the payload `from` in the bytes.
@@ -95,11 +103,16 @@ impl FollowingPayloads {
     /// Returns the payloads that have these ascending ends in `bytes`.
     pub(crate) fn new(bytes: Bytes, ends: Vec<usize>) -> Self {
         let to = ends.len();
-        Self { all: (to > 0).then(|| Arc::new((bytes, ends))), from: 0, to, start: 0 }
+        Self {
+            all: (to > 0).then(|| Arc::new(SharedPayloads { bytes, ends })),
+            from: 0,
+            to,
+            start: 0,
+        }
     }
 
     fn ends(&self) -> &[usize] {
-        self.all.as_ref().and_then(|all| all.1.get(self.from..self.to)).unwrap_or_default()
+        self.all.as_ref().and_then(|all| all.ends.get(self.from..self.to)).unwrap_or_default()
     }
 
     /// Returns the length of each payload, in bytes.
@@ -111,7 +124,7 @@ impl FollowingPayloads {
     /// Returns the bytes of all payloads.
     pub(crate) fn bytes(&self) -> &[u8] {
         let range = self.start..self.start + self.payload_len();
-        self.all.as_ref().and_then(|all| all.0.get(range)).unwrap_or_default()
+        self.all.as_ref().and_then(|all| all.bytes.get(range)).unwrap_or_default()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = Bytes> + use<> {
@@ -147,8 +160,11 @@ impl FollowingPayloads {
     /// change, if there are fewer.
     pub(crate) fn skip(&mut self, count: usize) -> Option<Bytes> {
         let (&end, before) = self.ends().get(..count)?.split_last()?;
-        let last = self.all.as_ref()?.0.slice(before.last().copied().unwrap_or(self.start)..end);
-        (self.from, self.start) = (self.from + count, end);
+        let start = before.last().copied().unwrap_or(self.start);
+        let last = self.all.as_ref()?.bytes.slice(start..end);
+
+        self.from += count;
+        self.start = end;
         Some(last)
     }
 }
@@ -239,7 +255,9 @@ impl MessageRun {
         if self.count() <= count_max && self.len() <= len_max {
             return self.count();
         }
-        let (mut len, overhead) = (0_usize, self.overhead());
+
+        let mut len = 0_usize;
+        let overhead = self.overhead();
         let payloads = std::iter::once(self.stored.payload.len()).chain(self.more.lens());
         let fits = |payload_len: &usize| {
             let is_free = len < len_max;
@@ -271,7 +289,10 @@ impl MessageRun {
     pub(crate) fn singles(mut self) -> impl Iterator<Item = Arc<StoredMessage>> {
         let mut is_left = true;
         std::iter::from_fn(move || {
-            let next = is_left.then(|| Arc::clone(&self.stored))?;
+            if !is_left {
+                return None;
+            }
+            let next = Arc::clone(&self.stored);
             is_left = self.skip(1);
             Some(next)
         })

@@ -46,6 +46,9 @@ pub(crate) const COVER_AT: usize = 1_024;
 /// it is notified. So a sole subscriber loses nothing.
 const SHORT_AT: usize = 2;
 
+/// Number of free quarters of a queue from which its subscription is no longer short of capacity.
+const RECOVERED_AT: usize = 3;
+
 /// Maximum number of publishers and topics whose gaps a subscription without capacity remembers.
 /// Further gaps are added to one of these.
 const GAPS_MAX: usize = 64;
@@ -83,6 +86,7 @@ struct LocalSubscription {
 #[derive(Debug, Default)]
 struct InterestMembers {
     subs: BTreeSet<SubId>,
+    /// Number of these that are short of capacity.
     short: usize,
 }
 
@@ -172,6 +176,7 @@ impl Subscribers {
             gaps.map(|gap| ((gap.publisher, gap.topic.clone()), gap)).collect();
         let prefix: Arc<str> = spec.interest.pattern.prefix().into();
         let announced = self.announced_for(&spec.interest, &prefix);
+
         self.trie.insert(&spec.interest.pattern, id);
         self.members += usize::from(spec.interest.group.is_some());
         if spec.replay.is_wanted() {
@@ -180,6 +185,7 @@ impl Subscribers {
         if !gaps.is_empty() {
             self.changed_gaps.insert(id);
         }
+
         let mut sub = LocalSubscription {
             id,
             announced: announced.clone(),
@@ -194,6 +200,7 @@ impl Subscribers {
         let is_short = sub.is_short;
         sub.emit_pending(&mut self.events);
         self.subs.insert(id, sub);
+
         if !self.interests.contains_key(&prefix) {
             self.new_prefixes.push(Arc::clone(&prefix));
         }
@@ -216,6 +223,7 @@ impl Subscribers {
             members.subs.remove(&id);
             members.short -= usize::from(is_short);
         });
+
         let prefix = interest.pattern.prefix();
         if let Some(interests) = self.interests.get_mut(prefix) {
             if interests.get(interest).is_some_and(|members| members.subs.is_empty()) {
@@ -228,16 +236,20 @@ impl Subscribers {
         }
     }
 
+    /// Changes the subscriptions of an interest, and records the change if publishers need to know it.
     fn change(&mut self, interest: &InterestKey, change: impl FnOnce(&mut InterestMembers)) {
         let interests = self.interests.get_mut(interest.pattern.prefix());
         let Some(members) = interests.and_then(|interests| interests.get_mut(interest)) else {
             return;
         };
-        let (before, count) = (members.state(interest, self.is_draining), members.subs.len());
+
+        let before = members.state(interest, self.is_draining);
+        let count = members.subs.len();
         change(members);
-        let now = members.state(interest, self.is_draining);
-        if now != before || (interest.group.is_some() && members.subs.len() != count) {
-            self.changes.push_back((interest.clone(), now));
+        let after = members.state(interest, self.is_draining);
+        let is_group_resized = interest.group.is_some() && members.subs.len() != count;
+        if after != before || is_group_resized {
+            self.changes.push_back((interest.clone(), after));
         }
     }
 
@@ -247,6 +259,7 @@ impl Subscribers {
         let interests = self.interests.get(pattern.prefix()).into_iter().flatten();
         let refused = interests.filter(|(interest, _)| interest.pattern == *pattern);
         let ids: Vec<SubId> = refused.flat_map(|(_, members)| &members.subs).copied().collect();
+
         let mut covered = Vec::new();
         for id in ids {
             let Some(sub) = self.subs.get_mut(&id) else { continue };
@@ -260,8 +273,11 @@ impl Subscribers {
                 self.update_short(id);
             }
         }
+
         for (id, interest, cover, is_short) in covered {
             self.uncovered.insert(pattern.prefix().into());
+            // In this order the prefix always has an interest. Without one, `leave` would remove it
+            // from `uncovered`.
             self.join(id, interest, is_short);
             self.leave(id, &cover, is_short);
         }
@@ -297,6 +313,7 @@ impl Subscribers {
         let SubscriptionSpec { capacity, free, .. } = &mut sub.spec;
         free.messages = (free.messages + freed.messages).min(capacity.messages);
         free.bytes = (free.bytes + freed.bytes).min(capacity.bytes);
+
         if !sub.gaps.is_empty() {
             self.changed_gaps.insert(id);
         }
@@ -310,12 +327,18 @@ impl Subscribers {
     fn update_short(&mut self, id: SubId) {
         let Some(sub) = self.subs.get_mut(&id) else { return };
         let is_short = sub.is_short_now();
-        if std::mem::replace(&mut sub.is_short, is_short) == is_short {
+        if sub.is_short == is_short {
             return;
         }
+
+        sub.is_short = is_short;
         let interest = sub.announced.clone();
         self.change(&interest, |members| {
-            members.short = members.short + usize::from(is_short) - usize::from(!is_short);
+            if is_short {
+                members.short += 1;
+            } else {
+                members.short -= 1;
+            }
         });
     }
 
@@ -323,12 +346,10 @@ impl Subscribers {
     pub(crate) fn recipients(&self, topic: &Topic) -> LocalRecipients {
         let mut recipients = LocalRecipients::default();
         self.trie.matches(topic, |id| {
-            match self.subs.get(id).map(|sub| &sub.spec.interest.group) {
-                Some(Some(group)) => {
-                    recipients.groups.entry(Arc::clone(group)).or_default().push(*id);
-                }
-                Some(None) => recipients.plain.push(*id),
-                None => {}
+            let Some(sub) = self.subs.get(id) else { return };
+            match &sub.spec.interest.group {
+                Some(group) => recipients.groups.entry(Arc::clone(group)).or_default().push(*id),
+                None => recipients.plain.push(*id),
             }
         });
         recipients
@@ -341,8 +362,8 @@ impl Subscribers {
             None => Some(&recipients.plain),
             Some(group) => recipients.groups.get(group),
         };
-        let has = |id: &SubId| self.subs.get(id).is_some_and(|sub| sub.spec.free.is_free());
-        ids.into_iter().flatten().any(has)
+        let is_free = |id: &SubId| self.subs.get(id).is_some_and(|sub| sub.spec.free.is_free());
+        ids.into_iter().flatten().any(is_free)
     }
 
     /// Selects the recipients of a message among the subscriptions of its topic.
@@ -356,12 +377,17 @@ impl Subscribers {
         let DeliveryTarget { plain, groups, only } = &message.target;
         targets.clear();
         if let Some(only) = only {
-            return targets.extend(self.subs.contains_key(only).then_some(*only));
+            if self.subs.contains_key(only) {
+                targets.push(*only);
+            }
+            return;
         }
+
         let live = |id: &SubId| self.subs.get(id).filter(|sub| self.is_live(sub, origin));
         if *plain {
             targets.extend(recipients.plain.iter().filter(|id| live(id).is_some()));
         }
+
         for group in groups {
             let Some(members) = recipients.groups.get(group) else { continue };
             let count = u64::try_from(members.len()).unwrap_or(1).max(1);
@@ -369,6 +395,8 @@ impl Subscribers {
             // Members with equal load take turns, also between the attempts of one message.
             let is_job = origin.flow.qos() == Qos::AtLeastOnce;
             let turn = if is_job { self.unfinished.next.0 } else { message.sequence };
+            // The best member has capacity, then the fewest unfinished messages, then the most
+            // capacity.
             let by_capacity = members.zip(0_u64..).map(|(sub, index)| {
                 let free = sub.spec.free.messages.min(sub.spec.free.bytes);
                 (free > 0, Reverse(sub.unfinished), free, index.wrapping_add(turn) % count, sub.id)
@@ -387,6 +415,7 @@ impl Subscribers {
         if message.is_forbidden {
             return HandOff::Ended(Some(DeliveryFailure::Forbidden));
         }
+
         let mut targets = std::mem::take(&mut self.targets);
         self.select(origin, &message, recipients, &mut targets);
         let result = self.deliver_to(origin, message, &targets);
@@ -403,6 +432,7 @@ impl Subscribers {
         let Some((last, others)) = targets.split_last() else {
             return HandOff::Ended(Some(DeliveryFailure::Unsubscribed));
         };
+
         let waits = |id: &SubId| {
             let spec = self.subs.get(id).map(|sub| &sub.spec);
             spec.is_some_and(|spec| spec.qos == Qos::AtLeastOnce && !spec.free.is_free())
@@ -410,16 +440,21 @@ impl Subscribers {
         if origin.flow.qos() == Qos::AtLeastOnce && targets.iter().any(waits) {
             return HandOff::Waiting(message);
         }
+
         // A replayed message counts as delivered when it is queued.
-        let (is_awaited, mut failure) = (message.target.only.is_none(), None);
+        let is_awaited = message.target.only.is_none();
+        let mut failure = None;
         for id in others {
             let failed = self.deliver_one(origin, message.clone(), *id, is_awaited);
             failure = failure.or(failed);
         }
         let failed = self.deliver_one(origin, message, *last, is_awaited);
         let failure = failure.or(failed);
-        let ticket = is_awaited.then(|| self.expect_receipts(origin, targets, 1, failure));
-        ticket.flatten().map_or(HandOff::Ended(failure), HandOff::Queued)
+
+        if is_awaited && let Some(ticket) = self.expect_receipts(origin, targets, 1, failure) {
+            return HandOff::Queued(ticket);
+        }
+        HandOff::Ended(failure)
     }
 
     /// Delivers a message to a subscription, or records that it misses the message.
@@ -431,7 +466,8 @@ impl Subscribers {
         is_awaited: bool,
     ) -> Option<DeliveryFailure> {
         let sub = self.subs.get_mut(&id)?;
-        let ticket = sub.ticket_for(origin, self.unfinished.next).filter(|_| is_awaited);
+        let ticket = if is_awaited { sub.ticket_for(origin, self.unfinished.next) } else { None };
+
         let is_replayed = message.target.only.is_some();
         if is_replayed {
             if !sub.is_new(origin, message.sequence) {
@@ -444,6 +480,7 @@ impl Subscribers {
                 replayed,
             });
         }
+
         if let Some(latest) = &mut sub.latest {
             if is_replayed {
                 latest.collect(origin, message);
@@ -456,6 +493,7 @@ impl Subscribers {
                     sub.receive(origin, before, None, &mut self.events, &mut self.changed_gaps);
             }
         }
+
         let failure =
             sub.receive(origin, message, ticket, &mut self.events, &mut self.changed_gaps);
         if sub.is_short != sub.is_short_now() {
@@ -478,6 +516,7 @@ impl Subscribers {
             if latest.is_collecting() {
                 self.collecting.insert(id);
             }
+
             for (origin, message) in values {
                 // The publisher has already counted the message as delivered.
                 let _missed =
@@ -512,7 +551,8 @@ impl LocalSubscription {
     /// Returns `true` if the subscription is short of capacity. To end this state, more capacity
     /// must be free than to avoid it.
     const fn is_short_now(&self) -> bool {
-        self.spec.free.is_below(self.spec.capacity, if self.is_short { 3 } else { SHORT_AT })
+        let quarters = if self.is_short { RECOVERED_AT } else { SHORT_AT };
+        self.spec.free.is_below(self.spec.capacity, quarters)
     }
 
     /// Queues a message, or records that the subscription misses it.
@@ -532,6 +572,7 @@ impl LocalSubscription {
             changed_gaps.insert(self.id);
             return Some(DeliveryFailure::Slow);
         }
+
         let event = Event::Message(Message {
             is_replayed: message.target.only.is_some(),
             ..origin.message(message.topic, message.payload, message.sequence)
@@ -556,6 +597,7 @@ impl LocalSubscription {
             let event = Event::Refused { publisher: *publisher };
             self.emit(event.into(), events);
         }
+
         while self.spec.free.is_free()
             && let Some((_, gap)) = self.gaps.pop_first()
         {
@@ -563,6 +605,7 @@ impl LocalSubscription {
         }
     }
 
+    /// Adds missing messages to the pending gap of their topic, or to another one beyond [`GAPS_MAX`].
     fn miss(&mut self, publisher: NodeId, missing: &MissingMessages) {
         let key = (publisher, missing.topic.clone());
         if let Some(gap) = self.gaps.get_mut(&key) {

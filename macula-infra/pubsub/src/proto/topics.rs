@@ -147,11 +147,13 @@ impl TopicTable {
         if self.by_id.contains_key(&id) || self.by_name.contains_key(&name) {
             return false;
         }
+
         let prefixes: Vec<Arc<str>> =
             std::iter::once("").chain(name.prefixes()).map(Arc::from).collect();
         for prefix in &prefixes {
             self.prefixes.entry(Arc::clone(prefix)).or_default().topics.insert(id);
         }
+
         self.by_name.insert(name.clone(), id);
         let topic = TopicState {
             name,
@@ -175,6 +177,7 @@ impl TopicTable {
         self.by_name.remove(&topic.name);
         self.parked.remove(&id);
         self.unknown.remove(&id);
+
         for prefix in &topic.prefixes {
             if let Some(subscribers) = self.prefixes.get_mut(prefix) {
                 subscribers.topics.remove(&id);
@@ -202,6 +205,7 @@ impl TopicTable {
         subscriptions: LocalRecipients,
     ) {
         let Some(topic) = self.by_id.get_mut(&id) else { return };
+
         let mut plain: BTreeMap<NodeId, bool> = BTreeMap::new();
         let mut groups: BTreeMap<Arc<str>, BTreeMap<NodeId, bool>> = BTreeMap::new();
         self.interests.matches(&topic.name, |Interested { node, group, is_open }| {
@@ -211,16 +215,21 @@ impl TopicTable {
             };
             *nodes.entry(*node).or_default() |= is_open;
         });
+
         if subscriptions.has_plain() {
             plain.insert(local, true);
         }
         for group in subscriptions.groups() {
             groups.entry(Arc::clone(group)).or_default().insert(local, true);
         }
+
         let mut vacant = BTreeSet::new();
         self.vacancies.matches(&topic.name, |group| {
-            vacant.extend((!groups.contains_key(group)).then(|| Arc::clone(group)));
+            if !groups.contains_key(group) {
+                vacant.insert(Arc::clone(group));
+            }
         });
+
         let groups = groups.into_iter().map(|(group, nodes)| (group, nodes.into_iter().collect()));
         topic.recipients = Arc::new(Recipients {
             plain: plain.into_iter().collect(),
@@ -273,25 +282,33 @@ impl TopicTable {
         if !subscribers.lookups.remove(key) {
             return Vec::new();
         }
+
         if nodes.is_none() {
-            (subscribers.found_at, subscribers.is_answered) = (None, false);
+            subscribers.found_at = None;
+            subscribers.is_answered = false;
         } else if depth == 0 {
             subscribers.found_at = Some(now);
         }
+
         let mut next = Vec::new();
         if nodes.is_some_and(|nodes| nodes >= SPLIT_AT) && subscribers.lookups.len() < LOOKUPS_MAX {
             next = sharding::halves(key);
             subscribers.lookups.extend(next.iter().cloned());
         }
-        subscribers.is_answered |= subscribers.lookups.is_empty() && subscribers.found_at.is_some();
+
+        // A failed lookup of any key has cleared `found_at`, so all of them have succeeded.
+        if subscribers.lookups.is_empty() && subscribers.found_at.is_some() {
+            subscribers.is_answered = true;
+        }
         next
     }
 
     /// Marks the prefixes of a topic as unanswered whose last lookup is too old to rely on.
     pub(crate) fn outdate(&mut self, id: TopicId, now: Instant) {
         for prefix in self.by_id.get(&id).into_iter().flat_map(|topic| &topic.prefixes) {
-            if let Some(at) = self.prefixes.get_mut(prefix) {
-                at.is_answered &= at.found_at.is_some_and(|found| now < found + FOUND_TTL);
+            if let Some(subscribers) = self.prefixes.get_mut(prefix) {
+                subscribers.is_answered &=
+                    subscribers.found_at.is_some_and(|found| now < found + FOUND_TTL);
             }
         }
     }

@@ -59,13 +59,15 @@ impl<T: Ord + Clone> Trie<T> {
 
     /// Adds a value to a pattern. Returns `true` if it is new.
     pub(crate) fn insert(&mut self, pattern: &Pattern, value: T) -> bool {
-        let (mut at, mut is_rest) = (ROOT, false);
+        let mut at = ROOT;
+        let mut is_rest = false;
         for segment in pattern.segments() {
             match segment {
                 Segment::Rest => is_rest = true,
                 Segment::Any | Segment::Exact(_) => at = self.child_or_insert(at, segment),
             }
         }
+
         let Some(node) = self.nodes.get_mut(at) else { return false };
         let values = if is_rest { &mut node.rest } else { &mut node.values };
         values.insert(value)
@@ -73,7 +75,8 @@ impl<T: Ord + Clone> Trie<T> {
 
     /// Removes a value from a pattern. Returns `true` if it existed.
     pub(crate) fn remove(&mut self, pattern: &Pattern, value: &T) -> bool {
-        let (mut at, mut is_rest) = (ROOT, false);
+        let mut at = ROOT;
+        let mut is_rest = false;
         let mut path = Vec::new();
         for segment in pattern.segments() {
             if segment == Segment::Rest {
@@ -84,9 +87,12 @@ impl<T: Ord + Clone> Trie<T> {
             let Some(next) = self.child(at, segment) else { return false };
             at = next;
         }
+
         let Some(node) = self.nodes.get_mut(at) else { return false };
         let values = if is_rest { &mut node.rest } else { &mut node.values };
         let existed = values.remove(value);
+
+        // Nodes that have become empty are freed, from the end of the pattern towards the root.
         while let Some((parent, segment)) = path.pop() {
             if self.nodes.get(at).is_none_or(|node| !node.is_empty()) {
                 break;
@@ -116,6 +122,7 @@ impl<T: Ord + Clone> Trie<T> {
             }
             std::mem::swap(&mut current, &mut next);
         }
+
         for node in current.into_iter().filter_map(|at| self.nodes.get(at)) {
             node.rest.iter().chain(&node.values).for_each(&mut found);
         }
@@ -133,6 +140,7 @@ impl<T: Ord + Clone> Trie<T> {
         if let Some(next) = self.child(at, segment) {
             return next;
         }
+
         let next = self.free.pop().unwrap_or_else(|| {
             self.nodes.push(PatternTrieNode::default());
             self.nodes.len() - 1

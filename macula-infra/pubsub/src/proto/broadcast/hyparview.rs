@@ -63,6 +63,9 @@ pub(super) fn take_random(entropy: &mut SeededRng, nodes: &mut Vec<NodeId>) -> O
 }
 
 /// The two views of a node.
+///
+/// The views have no node in common, and neither has the node itself. They have at most
+/// [`ACTIVE_MAX`] and [`PASSIVE_MAX`] nodes.
 #[derive(Debug)]
 pub(super) struct HyParViewState {
     local: NodeId,
@@ -153,6 +156,7 @@ impl HyParViewState {
         if self.active.insert(node, now).is_some() {
             return;
         }
+
         self.changes.push_back((node, true));
         if self.active.len() > ACTIVE_MAX
             && let Some(other) = self.pick_active(node)
@@ -175,10 +179,13 @@ impl HyParViewState {
         if node == self.local || self.is_active(node) {
             return;
         }
+
         self.passive.insert(node);
         while self.passive.len() > PASSIVE_MAX {
             let other = take_random(&mut self.entropy, &mut self.passive.iter().copied().collect());
-            other.map(|other| self.passive.remove(&other));
+            if let Some(other) = other {
+                self.passive.remove(&other);
+            }
         }
     }
 
@@ -218,11 +225,11 @@ impl HyParViewState {
                 }
             }
             HyParViewMessage::Accept => {
-                self.pending_request = self.pending_request.filter(|(node, _)| *node != from);
+                self.pending_request.take_if(|(node, _)| *node == from);
                 self.add(now, from);
             }
             HyParViewMessage::Refuse => {
-                self.pending_request = self.pending_request.filter(|(node, _)| *node != from);
+                self.pending_request.take_if(|(node, _)| *node == from);
             }
             HyParViewMessage::Disconnect => {
                 self.remove(from);
@@ -259,14 +266,18 @@ impl HyParViewState {
     /// Runs the periodic work of a heartbeat: removes silent neighbours, and looks for others.
     pub(super) fn heartbeat(&mut self, now: Instant) {
         self.heartbeats += 1;
+
         let is_silent = |last: &Instant| now.saturating_duration_since(*last) > IDLE_TIMEOUT;
         let silent = self.active.iter().filter(|(_, last)| is_silent(last));
         let silent: Vec<NodeId> = silent.map(|(node, _)| *node).collect();
         silent.into_iter().for_each(|node| self.remove(node));
+
+        // A node that has not responded in time is no candidate any more.
         if let Some((node, _)) = self.pending_request.filter(|(_, until)| *until <= now) {
             self.pending_request = None;
             self.passive.remove(&node);
         }
+
         if self.active.len() < ACTIVE_MIN && self.pending_request.is_none() {
             match take_random(&mut self.entropy, &mut self.passive.iter().copied().collect()) {
                 Some(node) => {
@@ -278,6 +289,8 @@ impl HyParViewState {
                 None => {}
             }
         }
+
+        // An urgent request is not refused, so it also connects groups whose views are full.
         if self.heartbeats.is_multiple_of(REWIRE_INTERVAL) {
             let others = self.contacts.iter().chain(&self.passive).copied();
             let mut others = others.filter(|node| !self.is_active(*node)).collect();
@@ -285,6 +298,7 @@ impl HyParViewState {
                 self.send(node, HyParViewMessage::Neighbour { urgent: true });
             }
         }
+
         if self.heartbeats.is_multiple_of(SHUFFLE_INTERVAL)
             && let Some(next) = self.pick_active(self.local)
         {

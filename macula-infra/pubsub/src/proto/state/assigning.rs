@@ -53,7 +53,8 @@ impl PubSubState {
     ) {
         let mut ended = Vec::new();
         for (mut delivery, failure) in deliveries {
-            let node = self.loads.release(&mut delivery, failure.is_none().then_some(now));
+            let handled_at = failure.is_none().then_some(now);
+            let node = self.loads.release(&mut delivery, handled_at);
             match failure {
                 None => ended.push((delivery, DeliveryOutcome::Delivered)),
                 Some(failure) if delivery.is_for_any_member() => {
@@ -66,6 +67,7 @@ impl PubSubState {
                 Some(_) => ended.push((delivery, DeliveryFailure::outcome(failure))),
             }
         }
+
         self.end_deliveries(ended);
         self.capacity_freed(now);
     }
@@ -79,7 +81,8 @@ impl PubSubState {
         failure: DeliveryFailure,
     ) {
         let attempts = job.attempts.get_or_insert_default();
-        let (count, is_last) = match failure {
+        // Each kind of failure has its own count, which decides the back-off, and its own limit.
+        let (back_off_step, is_last) = match failure {
             DeliveryFailure::Returned => return self.wait_for_member(now, job, Duration::ZERO),
             DeliveryFailure::Expired => {
                 return self.end_deliveries([(job, DeliveryOutcome::Expired)]);
@@ -101,6 +104,7 @@ impl PubSubState {
             }
             DeliveryFailure::Forbidden => (0, true),
         };
+
         if is_last {
             let outcome = match failure {
                 DeliveryFailure::Interrupted => DeliveryOutcome::Dropped(DropReason::Failed),
@@ -108,12 +112,14 @@ impl PubSubState {
             };
             return self.give_up(job, outcome);
         }
-        if let Some(node) = node.filter(|_| attempts.avoided.len() < AVOIDED_MAX)
+
+        if let Some(node) = node
+            && attempts.avoided.len() < AVOIDED_MAX
             && let Err(index) = attempts.avoided.binary_search(&node)
         {
             attempts.avoided.insert(index, node);
         }
-        self.wait_for_member(now, job, exponential_delay(RETRY_INITIAL, RETRY_MAX, count));
+        self.wait_for_member(now, job, exponential_delay(RETRY_INITIAL, RETRY_MAX, back_off_step));
     }
 
     /// Queues the jobs among the deliveries to a lost node again. All others end with an outcome.
@@ -129,15 +135,20 @@ impl PubSubState {
                 ended.push((delivery, outcome));
                 continue;
             }
+
             self.loads.release(&mut delivery, None);
             let attempts = delivery.attempts.get_or_insert_default();
-            attempts.moves += u32::from(delivery.may_be_delivered);
+            // A job that was never sent cannot have crashed its member.
+            if delivery.may_be_delivered {
+                attempts.moves += 1;
+            }
             if attempts.moves > MOVES_MAX {
                 self.give_up(delivery, outcome);
             } else {
                 self.wait_for_member(now, delivery, Duration::ZERO);
             }
         }
+
         self.end_deliveries(ended);
     }
 
@@ -163,10 +174,12 @@ impl PubSubState {
 
     /// Queues an accepted job, which is assigned to a member after a delay.
     fn wait_for_member(&mut self, now: Instant, mut job: QueuedDelivery, delay: Duration) {
+        // The delivery to the lost node ends, and the next attempt counts as a new one.
         if std::mem::take(&mut job.may_be_delivered) {
             let lost = DeliveryOutcome::Dropped(DropReason::NodeLost);
             self.report(job.run.stored.topic_id).accepted_and_ended(lost, 1);
         }
+
         if job.run.stored.until.is_some() {
             self.expire_soon(now);
         }
@@ -183,11 +196,13 @@ impl PubSubState {
         for queue in self.jobs.due_queues(now) {
             while let Some(job) = self.jobs.pop(&queue) {
                 if let Err(job) = self.assign(now, job) {
+                    // The other jobs of this queue wait for the same members.
                     self.jobs.push(job);
                     break;
                 }
             }
         }
+
         match self.jobs.next_due() {
             Some(at) => self.timers.set(Timer::RetryJobs, at),
             None => self.timers.clear(Timer::RetryJobs),
@@ -210,12 +225,14 @@ impl PubSubState {
             self.give_up(job, DeliveryOutcome::Dropped(DropReason::Unsubscribed));
             return Ok(());
         }
+
         let Some(node) = self.select_for_job(&job, &recipients) else { return Err(job) };
         if node != self.identity.node {
             self.loads.assign(now, node, &mut job);
             self.queue(now, node, job);
             return Ok(());
         }
+
         match self.deliver_local(&job.run.stored, job.target.clone(), &recipients) {
             HandOff::Waiting(_) => return Err(job),
             HandOff::Queued(ticket) => {
@@ -237,26 +254,33 @@ impl PubSubState {
     fn select_for_job(&self, job: &QueuedDelivery, recipients: &Recipients) -> Option<NodeId> {
         let (group, nodes) =
             recipients.groups.iter().find(|(group, _)| job.target.groups.contains(group))?;
-        let (local, stored) = (self.identity.node, &job.run.stored);
+        let local = self.identity.node;
+        let stored = &job.run.stored;
+
         let is_last_resort = |node: &NodeId| {
             (*node == local && self.subscribers.is_draining())
                 || job.attempts.as_ref().is_some_and(|attempts| attempts.avoided.contains(node))
         };
         let has_other = nodes.iter().any(|(node, is_open)| *is_open && !is_last_resort(node));
+
         let count = u64::try_from(nodes.len()).unwrap_or(1).max(1);
         let free = nodes.iter().zip(0_u64..).filter_map(|((node, is_open), index)| {
             let members = match self.senders.get(node) {
+                // This node has no session with itself.
                 None => recipients.local.members(group),
                 Some(sender) if sender.state == SessionState::Open => sender.members(group),
                 Some(_) => return None,
             };
+
             let (load, is_free) = self.loads.load(*node, group, members, job);
             // A node that stops hands out all its jobs, which would be lost with it.
             let is_selectable = (is_free || self.is_leaving)
                 && !(has_other && is_last_resort(node))
                 && self.has_capacity(*node, *is_open, stored.flow(), recipients, Some(group));
-            is_selectable.then_some((load, (index + stored.sequence) % count, *node))
+            let turn = (index + stored.sequence) % count;
+            is_selectable.then_some((load, turn, *node))
         });
+
         free.min().map(|(_, _, node)| node)
     }
 
@@ -267,6 +291,7 @@ impl PubSubState {
         self.vacancies.set(interest.clone(), before.unwrap_or(now).max(now + time));
         self.topics.vacancies.insert(&interest.pattern, Arc::clone(group));
         self.vacancy_count += usize::from(before.is_none());
+
         if self.vacancy_count > VACANCIES_MAX
             && let Some((_, next)) = self.vacancies.next()
         {

@@ -38,9 +38,11 @@ impl PubSubState {
     /// Searches for the subscribers of a topic, while its publishers wait.
     pub(super) fn refresh(&mut self, now: Instant, id: TopicId) {
         let Some(topic) = self.topics.get_mut(id) else { return };
-        (topic.reported, topic.is_dormant) = (None, false);
+        topic.reported = None;
+        topic.is_dormant = false;
         self.topics.unknown.insert(id);
         self.topics.outdate(id, now);
+
         self.search(now, id);
         self.timers.set(Timer::SearchEnd(id), now + SEARCH_TIMEOUT);
         for node in self.topics.nodes_of(id) {
@@ -54,16 +56,19 @@ impl PubSubState {
         self.timers.clear(Timer::Search(id));
         self.timers.clear(Timer::SearchEnd(id));
         self.remove_marks(id);
+
         if self.jobs.has(id) {
             let jobs = self.jobs.take_if(|job| job.run.stored.topic_id == id).into_iter();
             self.end_deliveries(
                 jobs.map(|job| (job, DeliveryOutcome::Dropped(DropReason::Unsubscribed))),
             );
         }
+
         let Some(topic) = self.topics.close(id) else { return };
         for prefix in topic.prefixes.iter().filter(|prefix| !self.topics.has_prefix(prefix)) {
             self.senders.values_mut().for_each(|sender| sender.forget(prefix));
         }
+
         for (run, weight) in topic.parked {
             let dropped = DeliveryOutcome::Dropped(DropReason::SlowSubscriber);
             self.report(id).accepted_and_ended(dropped, run.deliveries());
@@ -77,15 +82,18 @@ impl PubSubState {
         topic.progress.on_search(now);
         self.timers.set(Timer::Search(id), now + FOUND_TTL);
         self.crashed.retain(|_, crashed| crashed.until > now);
+
         for prefix in self.topics.search(id, now) {
             self.out.push_back(Output::Find { prefix, max: FOUND_MAX });
         }
+
         // Nodes beyond the limit of sessions have none yet.
         if self.topics.get(id).is_some_and(|topic| topic.uncertainty.is_some()) {
             for node in self.topics.nodes_of(id) {
                 self.request_interests(now, node, &[id]);
             }
         }
+
         self.report_subscribers(id);
     }
 
@@ -94,7 +102,8 @@ impl PubSubState {
         // Publishers may wait for the result of a failed search.
         let is_unknown = self.topics.unknown.contains(&id);
         let Some(topic) = self.topics.get_mut(id) else { return };
-        topic.is_dormant = !std::mem::take(&mut topic.is_used) && !is_unknown;
+        let was_used = std::mem::take(&mut topic.is_used);
+        topic.is_dormant = !was_used && !is_unknown;
         if topic.is_dormant {
             self.out.push_back(Output::Dormant { topic: id });
         } else {
@@ -109,13 +118,16 @@ impl PubSubState {
         for prefix in self.topics.on_found(now, key, count) {
             self.out.push_back(Output::Find { prefix, max: FOUND_MAX });
         }
-        let prefix = Arc::from(sharding::prefix_of(key).0);
+
+        let (prefix, _depth) = sharding::prefix_of(key);
+        let prefix = Arc::from(prefix);
         if nodes.is_none() {
             self.retry_search(now, &prefix);
             for id in self.topics.with_prefix(&prefix) {
                 self.report_subscribers(id);
             }
         }
+
         self.add_nodes(now, &prefix, nodes.unwrap_or_default());
         self.check_searches(now);
     }
@@ -135,6 +147,7 @@ impl PubSubState {
         let others = nodes.into_iter().filter(|node| *node != local && !self.has_left(*node));
         let others: Vec<NodeId> = others.collect();
         let (new, topics) = self.topics.add_nodes(prefix, others);
+
         for node in new {
             self.request_interests(now, node, &topics);
         }
@@ -183,14 +196,19 @@ impl PubSubState {
         if self.topics.unknown.contains(&id) {
             return;
         }
-        let is_open =
+
+        let may_be_uncertain =
             |topic: &TopicState| topic.uncertainty.is_some() || topic.recipients.len() == 0;
-        if self.topics.get(id).is_some_and(is_open) {
+        if self.topics.get(id).is_some_and(may_be_uncertain) {
             self.update_uncertainty(id);
         }
+
         let Some(topic) = self.topics.get_mut(id) else { return };
-        let (count, vacant) = (topic.recipients.len(), topic.recipients.vacant.len());
-        let audience = TopicAudience { count, vacant, uncertainty: topic.uncertainty };
+        let audience = TopicAudience {
+            count: topic.recipients.len(),
+            vacant: topic.recipients.vacant.len(),
+            uncertainty: topic.uncertainty,
+        };
         if topic.reported.replace(audience) != Some(audience) {
             self.out.push_back(Output::Subscribers { topic: id, audience });
         }
@@ -214,24 +232,32 @@ impl PubSubState {
     /// Updates the reason why a topic may have unknown subscribers.
     fn update_uncertainty(&mut self, id: TopicId) {
         let Some(topic) = self.topics.get(id) else { return };
+
+        // A crashed node that has sent its patterns is judged by these, below.
         let is_silent = |node: &NodeId| {
             self.crashed.get(node).is_none_or(|crashed| crashed.patterns.is_none())
                 && self.senders.get(node).is_none_or(|sender| !sender.has_answered(&topic.prefixes))
         };
         let silent = self.topics.nodes_of(id).into_iter().filter(is_silent);
         // Reasons that waiting may resolve come first.
-        let reasons = silent.map(|node| match self.departed.contains_key(&node) {
-            true => SubscriberUncertainty::Dead { node },
-            false => SubscriberUncertainty::Unanswered { node },
+        let reasons = silent.map(|node| {
+            if self.departed.contains_key(&node) {
+                SubscriberUncertainty::Dead { node }
+            } else {
+                SubscriberUncertainty::Unanswered { node }
+            }
         });
+
         let crashed = self.crashed.iter().find(|(_, crashed)| {
             crashed.patterns.iter().flatten().any(|pattern| pattern.matches(&topic.name))
                 || crashed.unanswered.iter().any(|prefix| topic.prefixes.contains(prefix))
         });
         let crashed = crashed.map(|(node, _)| SubscriberUncertainty::Dead { node: *node });
-        let uncertainty = match self.topics.is_answered(id) {
-            true => reasons.min().or(crashed),
-            false => Some(SubscriberUncertainty::Unsearched),
+
+        let uncertainty = if self.topics.is_answered(id) {
+            reasons.min().or(crashed)
+        } else {
+            Some(SubscriberUncertainty::Unsearched)
         };
         if let Some(topic) = self.topics.get_mut(id) {
             topic.uncertainty = uncertainty;

@@ -25,9 +25,9 @@ impl PubSubState {
         if is_draining == self.subscribers.is_draining() {
             return;
         }
+
         self.subscribers.set_draining(is_draining);
-        (self.drain_ticket, self.is_drained) = (self.subscribers.next_ticket(), false);
-        self.timers.clear(Timer::Drained);
+        self.restart_drain_wait();
         self.hand_over_values(now, is_draining);
         if is_draining {
             self.recall_jobs();
@@ -38,7 +38,13 @@ impl PubSubState {
     pub(super) fn leave(&mut self, now: Instant) {
         self.is_leaving = true;
         self.set_draining(now, true);
-        (self.drain_ticket, self.is_drained) = (self.subscribers.next_ticket(), false);
+        self.restart_drain_wait();
+    }
+
+    /// Makes a drain wait for all messages that are queued for subscribers now.
+    fn restart_drain_wait(&mut self) {
+        self.drain_ticket = self.subscribers.next_ticket();
+        self.is_drained = false;
         self.timers.clear(Timer::Drained);
     }
 
@@ -56,13 +62,14 @@ impl PubSubState {
         for (sub, ticket, origin) in self.subscribers.unfinished_jobs() {
             let receiver = self.receivers.get_mut(&origin.publisher);
             let flow = receiver.and_then(|receiver| receiver.flow(origin.flow));
-            if flow.is_some_and(|flow| flow.expects(ticket))
-                || self.subscribers.is_orphan(ticket)
-                || self.unsettled.contains_key(&ticket)
-            {
+            let is_awaited_by_peer = flow.is_some_and(|flow| flow.expects(ticket));
+            let is_assigned_here =
+                self.subscribers.is_orphan(ticket) || self.unsettled.contains_key(&ticket);
+            if is_awaited_by_peer || is_assigned_here {
                 recalled.entry(sub).or_default().push(ticket);
             }
         }
+
         let recall = |(from, tickets)| Output::Recall { from, tickets };
         self.out.extend(recalled.into_iter().map(recall));
     }
@@ -84,11 +91,17 @@ impl PubSubState {
         if !self.subscribers.is_draining() || self.is_drained {
             return;
         }
-        let is_open = self.subscribers.first_awaited().is_some_and(|of| of < self.drain_ticket);
-        if is_open || !self.replicas.offered.is_empty() {
+
+        let has_unfinished =
+            self.subscribers.first_awaited().is_some_and(|ticket| ticket < self.drain_ticket);
+        if has_unfinished || !self.replicas.offered.is_empty() {
             return;
         }
-        self.is_drained = self.receivers.values().all(|of| !of.is_unconfirmed() && !of.has_more());
+
+        self.is_drained = self
+            .receivers
+            .values()
+            .all(|receiver| !receiver.is_unconfirmed() && !receiver.has_more());
         self.start_timer(Timer::Drained, now + CONFIRM_TIMEOUT);
     }
 

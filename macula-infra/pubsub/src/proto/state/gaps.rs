@@ -70,20 +70,29 @@ impl PubSubState {
         if is_full || self.has_left(node) {
             return;
         }
+
         let patterns = sender.plain_patterns();
-        let topics: BTreeSet<_> = patterns.flat_map(|of| self.topics.matching(of)).collect();
-        let Some(incarnation) = sender.last_incarnation.filter(|_| !topics.is_empty()) else {
+        let topics: BTreeSet<_> =
+            patterns.flat_map(|pattern| self.topics.matching(pattern)).collect();
+        if topics.is_empty() {
             return;
-        };
+        }
+        let Some(incarnation) = sender.last_incarnation else { return };
+
         let absent = self.absent.entry(node).or_default();
-        if std::mem::replace(&mut absent.incarnation, incarnation) != incarnation {
+        if absent.incarnation != incarnation {
+            absent.incarnation = incarnation;
             absent.marks.clear();
         }
+
         for id in topics {
-            absent
-                .marks
-                .extend(self.topics.get_mut(id).map(|topic| (id, topic.progress.mark(now))));
+            if let Some(topic) = self.topics.get_mut(id) {
+                absent.marks.insert(id, topic.progress.mark(now));
+            }
         }
+
+        // Of a broadcast only the number of lost messages is known. `u64::MAX` leaves the first
+        // sequence number of the mark as it is.
         for (id, count) in self.broadcasts.unacknowledged(node) {
             absent.marks.entry(id).and_modify(|mark| mark.add_lost(u64::MAX, count));
         }
@@ -100,6 +109,7 @@ impl PubSubState {
         let mut add = |id, from, count| {
             absent.marks.entry(id).and_modify(|mark| mark.add_lost(from, count));
         };
+
         for QueuedDelivery { run, .. } in deliveries.filter(|delivery| delivery.target.plain) {
             add(run.stored.topic_id, run.stored.sequence, run.deliveries());
         }
@@ -119,7 +129,9 @@ impl PubSubState {
     ) -> BTreeMap<TopicId, Option<u64>> {
         let mut topics = BTreeMap::new();
         let entries = update.entries.iter();
-        for entry in entries.filter(|of| of.group.is_none() && of.state != InterestState::Gone) {
+        for entry in
+            entries.filter(|entry| entry.group.is_none() && entry.state != InterestState::Gone)
+        {
             for id in self.topics.matching(&entry.pattern) {
                 if self.topics.get(id).is_some_and(|topic| !topic.recipients.has_plain(node)) {
                     let age_ms: &mut Option<u64> = topics.entry(id).or_default();
@@ -139,20 +151,22 @@ impl PubSubState {
         age_ms: Option<u64>,
     ) {
         let topic = self.topics.get_mut(id).filter(|topic| topic.recipients.has_plain(node));
-        let (Some(topic), Some(sender)) = (topic, self.senders.get_mut(&node)) else { return };
+        let Some(topic) = topic else { return };
+        let Some(sender) = self.senders.get_mut(&node) else { return };
+
         let absent = self.absent.get_mut(&node);
         let absent = absent.filter(|absent| Some(absent.incarnation) == sender.last_incarnation);
         let progress = &mut topic.progress;
         let mark = absent.and_then(|absent| absent.marks.remove(&id));
         let missed = progress.missed(now, mark, age_ms.map(Duration::from_millis));
+
         if let Some((from, count)) = missed
             && let Some(flow) = sender.flow(progress.flow.unwrap_or_else(default_flow))
         {
-            let (topic, to) = (topic.name.clone(), progress.sequence.max(from));
             flow.add_missing(MissingMessages {
-                topic,
+                topic: topic.name.clone(),
                 from,
-                to,
+                to: progress.sequence.max(from),
                 count,
                 reason: GapReason::OutOfReach,
             });
@@ -174,6 +188,7 @@ impl PubSubState {
             self.notify_possible_gap(node, GapReason::Restarted);
             self.known_publishers.remove(&node);
         }
+
         if self.known_publishers.len() < NODES_MAX {
             let topics = BTreeSet::new();
             self.known_publishers.entry(node).or_insert(KnownPublisher { incarnation, topics });

@@ -55,6 +55,7 @@ impl PubSubState {
         self.departed.remove(&node);
         self.crashed.remove(&node);
         self.announce_to(node);
+
         // A pending hello to the node is sent at once.
         if self.senders.get(&node).is_some_and(|sender| sender.state == SessionState::Handshaking) {
             self.timers.set(Timer::Retry(node), now);
@@ -79,6 +80,7 @@ impl PubSubState {
                 self.replicas.remove(node);
             }
         }
+
         if let Some(sender) = self.senders.get_mut(&node)
             && sender.state == SessionState::Open
         {
@@ -96,8 +98,10 @@ impl PubSubState {
         self.on_departed(now, node, false);
         self.replicas.remove(node);
         self.remember_crashed(now, node);
+
         self.drop_sender(now, node);
         self.topics.remove_node(node);
+
         if !prefixes.is_empty() {
             self.removed.insert(node, prefixes);
             if self.removed.len() > REMOVED_MAX {
@@ -134,19 +138,18 @@ impl PubSubState {
     /// Remembers the interests of a node that has not left gracefully. While its announcements may
     /// exist, its subscriptions are not known to be over.
     fn remember_crashed(&mut self, now: Instant, node: NodeId) {
-        let has_left = self.has_left(node);
-        if let Some(sender) = self.senders.get(&node).filter(|_| !has_left)
-            && self.crashed.len() < CRASHED_MAX
-        {
-            let patterns =
-                sender.subscriber.is_some().then(|| sender.patterns(CRASHED_PATTERNS_MAX));
-            let announced = self.topics.prefixes_of(node).into_iter();
-            let unanswered =
-                announced.filter(|prefix| !sender.has_answered(std::slice::from_ref(prefix)));
-            let unanswered = unanswered.take(CRASHED_PATTERNS_MAX).collect();
-            self.crashed
-                .insert(node, CrashedSubscriber { until: now + CRASHED_TTL, patterns, unanswered });
+        let Some(sender) = self.senders.get(&node) else { return };
+        if self.has_left(node) || self.crashed.len() >= CRASHED_MAX {
+            return;
         }
+
+        let patterns = sender.subscriber.is_some().then(|| sender.patterns(CRASHED_PATTERNS_MAX));
+        let announced = self.topics.prefixes_of(node).into_iter();
+        let unanswered =
+            announced.filter(|prefix| !sender.has_answered(std::slice::from_ref(prefix)));
+        let unanswered = unanswered.take(CRASHED_PATTERNS_MAX).collect();
+        self.crashed
+            .insert(node, CrashedSubscriber { until: now + CRASHED_TTL, patterns, unanswered });
     }
 
     /// Records the departure of a node, and whether it was graceful.
@@ -155,6 +158,7 @@ impl PubSubState {
             self.on_publisher_left(node);
             self.take_over_jobs(node);
         }
+
         self.forget_later(now, node);
         *self.departed.entry(node).or_default() |= has_left;
         if self.departed.len() > DEPARTED_MAX {

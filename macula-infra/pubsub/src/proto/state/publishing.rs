@@ -33,7 +33,7 @@ type Targets = Vec<(NodeId, DeliveryTarget)>;
 /// as far as they fit.
 fn add_group(targets: &mut Targets, node: NodeId, group: &Arc<str>) {
     let fits = |target: &DeliveryTarget| target.groups.len() < GROUPS_MAX;
-    match targets.iter_mut().find(|(of, target)| *of == node && fits(target)) {
+    match targets.iter_mut().find(|(recipient, target)| *recipient == node && fits(target)) {
         Some((_, target)) => target.groups.push(Arc::clone(group)),
         None => {
             let groups = vec![Arc::clone(group)];
@@ -44,7 +44,7 @@ fn add_group(targets: &mut Targets, node: NodeId, group: &Arc<str>) {
 
 /// Removes all targets of one node, and returns them as one.
 fn take_target(targets: &mut Targets, node: NodeId) -> Option<DeliveryTarget> {
-    let taken = targets.extract_if(.., |(of, _)| *of == node);
+    let taken = targets.extract_if(.., |(recipient, _)| *recipient == node);
     taken.map(|(_, target)| target).reduce(|mut all, more| {
         all.plain |= more.plain;
         all.groups.extend(more.groups);
@@ -56,30 +56,36 @@ impl PubSubState {
     pub(super) fn publish(&mut self, now: Instant, messages: Vec<QueuedMessage>) {
         self.flush_soon(now);
         self.update_local_recipients(now);
+
         // Most messages are of the topic of the one before.
         let mut last: Option<(TopicId, Option<Topic>)> = None;
         for QueuedMessage { topic: id, mut request, more, weight } in messages {
-            if last.as_ref().is_none_or(|(of, _)| *of != id) {
+            if last.as_ref().is_none_or(|(last_id, _)| *last_id != id) {
                 last = Some((id, self.use_topic(now, id)));
             }
-            if let Some(name) = last.as_ref().and_then(|(_, name)| name.clone()) {
-                let group = request.group.take();
-                let stored = self.store(now, id, name, request);
-                self.identity.sequence += u64::try_from(more.len()).unwrap_or_default();
-                let run = MessageRun::new(stored, more.into());
-                if let Some(group) = group {
-                    self.add_job(now, run, group);
-                    self.release(id, weight);
-                } else if self.is_only_stored(id, weight) {
-                    self.count_published(now, &run, 1);
-                } else {
-                    self.send_or_park(now, run, weight);
-                }
-            } else {
+
+            let Some(name) = last.as_ref().and_then(|(_, name)| name.clone()) else {
                 // The topic was closed meanwhile, which does not happen while publishers use it.
                 let dropped = DeliveryOutcome::Dropped(DropReason::Unsubscribed);
                 self.report(id).accepted_and_ended(dropped, weight.messages);
                 self.release(id, weight);
+                continue;
+            };
+
+            let group = request.group.take();
+            let stored = self.store(now, id, name, request);
+            // `store` has numbered the first message. The others of the run take the next
+            // numbers.
+            self.identity.sequence += u64::try_from(more.len()).unwrap_or_default();
+            let run = MessageRun::new(stored, more.into());
+
+            if let Some(group) = group {
+                self.add_job(now, run, group);
+                self.release(id, weight);
+            } else if self.is_only_stored(id, weight) {
+                self.count_published(now, &run, 1);
+            } else {
+                self.send_or_park(now, run, weight);
             }
         }
     }
@@ -96,13 +102,14 @@ impl PubSubState {
     fn use_topic(&mut self, now: Instant, id: TopicId) -> Option<Topic> {
         let topic = self.topics.get_mut(id)?;
         topic.is_used = true;
-        let (name, is_dormant) = (topic.name.clone(), topic.is_dormant);
-        if is_dormant {
+        let name = topic.name.clone();
+        if topic.is_dormant {
             self.search_again(now, id);
         }
         Some(name)
     }
 
+    /// Gives a message its sequence number, and puts it into the archive if its options ask for that.
     fn store(
         &mut self,
         now: Instant,
@@ -112,6 +119,7 @@ impl PubSubState {
     ) -> Arc<StoredMessage> {
         let PublishRequest { payload, options, trace, .. } = request;
         let PublishOptions { qos, priority, expiry, retain, keep } = options;
+
         self.identity.sequence += 1;
         let version = retain.then(|| Box::new(self.next_version(now, &topic)));
         let stored = Arc::new(StoredMessage {
@@ -126,6 +134,7 @@ impl PubSubState {
             version,
             trace,
         });
+
         if retain || keep {
             self.archive.lock().insert(&stored, retain, keep);
         }
@@ -139,11 +148,14 @@ impl PubSubState {
         }
     }
 
+    /// Sends a run as far as possible, and parks the rest.
     fn send_or_park(&mut self, now: Instant, run: MessageRun, weight: Weight) {
         let id = run.stored.topic_id;
+        // A message must not overtake parked ones, and waits until the subscribers are known.
         let is_behind = self.topics.parked.contains(&id) || self.topics.unknown.contains(&id);
         let left = if is_behind { Some((run, weight)) } else { self.send_run(now, run, weight) };
         let Some((run, weight)) = left else { return };
+
         if run.stored.until.is_some() {
             self.expire_soon(now);
         }
@@ -165,6 +177,7 @@ impl PubSubState {
             if count == 0 {
                 return Some((run, weight));
             }
+
             self.count_published(now, &run, count);
             self.release(run.stored.topic_id, weight.take(count));
             if !run.skip(count) {
@@ -210,6 +223,7 @@ impl PubSubState {
             may_expire |= job.run.stored.until.is_some();
             job.run.stored.is_expired(now)
         });
+
         if may_expire {
             self.expire_soon(now);
         }
@@ -217,6 +231,7 @@ impl PubSubState {
             self.end_deliveries(expired.into_iter().map(|job| (job, DeliveryOutcome::Expired)));
             self.capacity_freed(now);
         }
+
         for id in self.topics.parked.iter().copied().collect::<Vec<_>>() {
             let Some(topic) = self.topics.get_mut(id) else { continue };
             let parked = std::mem::take(&mut topic.parked).into_iter();
@@ -228,6 +243,7 @@ impl PubSubState {
             } else if topic.parked.iter().any(|(run, _)| run.stored.until.is_some()) {
                 self.expire_soon(now);
             }
+
             for (run, weight) in expired {
                 self.end_expired(now, &run);
                 self.release(id, weight);
@@ -285,19 +301,20 @@ impl PubSubState {
         stored: &StoredMessage,
     ) -> Option<NodeId> {
         let count = u64::try_from(nodes.len()).unwrap_or(1).max(1);
-        let free =
-            nodes.iter().zip(0_u64..).filter_map(|((node, is_open), index)| {
-                let (is_draining, load) = match self.senders.get(node) {
-                    Some(sender) => (!is_open && sender.members(group) == 0, sender.outstanding()),
-                    None => (
-                        self.subscribers.is_draining(),
-                        self.subscribers.backlog(&recipients.local, group),
-                    ),
-                };
-                let is_open = *is_open || is_draining;
-                self.has_capacity(*node, is_open, stored.flow(), recipients, Some(group))
-                    .then_some((is_draining, load, (index + stored.sequence) % count, *node))
-            });
+        let free = nodes.iter().zip(0_u64..).filter_map(|((node, is_open), index)| {
+            let (is_draining, load) = match self.senders.get(node) {
+                Some(sender) => (!is_open && sender.members(group) == 0, sender.outstanding()),
+                None => (
+                    self.subscribers.is_draining(),
+                    self.subscribers.backlog(&recipients.local, group),
+                ),
+            };
+            let is_open = *is_open || is_draining;
+            let turn = (index + stored.sequence) % count;
+            let has_capacity =
+                self.has_capacity(*node, is_open, stored.flow(), recipients, Some(group));
+            has_capacity.then_some((is_draining, load, turn, *node))
+        });
         free.min().map(|(.., node)| node)
     }
 
@@ -307,9 +324,14 @@ impl PubSubState {
         if run.count() == 1 || recipients.group_names().next().is_some() {
             return 1;
         }
-        let free = |(node, is_open): &(NodeId, bool)| match self.senders.get(node) {
-            _ if *node == self.identity.node => Some(1),
-            sender => sender.filter(|_| *is_open)?.capacity_for(run),
+        let free = |&(node, is_open): &(NodeId, bool)| {
+            if node == self.identity.node {
+                Some(1)
+            } else if is_open {
+                self.senders.get(&node)?.capacity_for(run)
+            } else {
+                None
+            }
         };
         recipients.plain.iter().filter_map(free).min().unwrap_or(1)
     }
@@ -321,9 +343,12 @@ impl PubSubState {
         flow: FlowId,
         recipients: &Recipients,
     ) -> bool {
-        targets.iter().any(|(node, _)| match self.senders.get(node) {
-            _ if *node == self.identity.node => self.subscribers.keeps_up(&recipients.local),
-            sender => sender.is_some_and(|sender| sender.has_credit(flow)),
+        targets.iter().any(|(node, _)| {
+            if *node == self.identity.node {
+                self.subscribers.keeps_up(&recipients.local)
+            } else {
+                self.senders.get(node).is_some_and(|sender| sender.has_credit(flow))
+            }
         })
     }
 
@@ -338,19 +363,23 @@ impl PubSubState {
         if is_at_least_once && !self.jobs.has_capacity(id) {
             return 0;
         }
+
         let Some(topic) = self.topics.get(id) else { return run.count() };
         let recipients = Arc::clone(&topic.recipients);
-        if recipients.len() == 0 && (!is_at_least_once || recipients.vacant.is_empty()) {
+        let waits_for_vacant = is_at_least_once && !recipients.vacant.is_empty();
+        if recipients.len() == 0 && !waits_for_vacant {
             let dropped = DeliveryOutcome::Dropped(DropReason::Unsubscribed);
             self.report(id).accepted_and_ended(dropped, run.deliveries());
             return run.count();
         }
+
         let is_sending = || self.senders.values().any(|sender| sender.is_sending(id));
         let key = BroadcastKey { topic: id, flow: stored.flow() };
         let mode = self.broadcasts.mode(now, key, topic, is_sending);
         if mode == TopicDeliveryMode::Waiting {
             return 0;
         }
+
         let is_broadcast = mode == TopicDeliveryMode::Broadcast;
         let count = if is_broadcast { 1 } else { self.count_sent_as_one(run, &recipients) };
         let part = run.front(count);
@@ -358,14 +387,20 @@ impl PubSubState {
         let is_sent = self.dispatch_to(now, &part, &recipients, is_broadcast, &mut targets);
         targets.clear();
         self.targets = targets;
-        if is_sent && is_at_least_once {
+
+        if !is_sent {
+            return 0;
+        }
+        if is_at_least_once {
             for group in recipients.group_names() {
                 self.add_job(now, part.clone(), Arc::clone(group));
             }
         }
-        if is_sent { count } else { 0 }
+        count
     }
 
+    /// Sends a run to its recipients. Returns `false`, with nothing sent, if the run has to wait.
+    /// `targets` is an empty buffer.
     fn dispatch_to(
         &mut self,
         now: Instant,
@@ -375,8 +410,11 @@ impl PubSubState {
         targets: &mut Targets,
     ) -> bool {
         let stored = &run.stored;
-        let (id, flow, local) = (stored.topic_id, stored.flow(), self.identity.node);
-        let broadcast = self.broadcasts.get(id, flow).filter(|_| is_broadcast);
+        let id = stored.topic_id;
+        let flow = stored.flow();
+        let local = self.identity.node;
+        let broadcast = if is_broadcast { self.broadcasts.get(id, flow) } else { None };
+
         let is_direct =
             |node| node == local || broadcast.is_none_or(|broadcast| broadcast.is_direct(node));
         let mut slow = Vec::new();
@@ -387,20 +425,27 @@ impl PubSubState {
                 slow.push(node);
             }
         }
+
         let mut unserved = 0;
         // At-least-once messages for queue groups become jobs.
-        for (group, nodes) in recipients.groups.iter().filter(|_| stored.qos == Qos::AtMostOnce) {
-            match self.select_member(recipients, group, nodes, stored) {
-                Some(node) => add_group(targets, node, group),
-                None => unserved += 1,
+        if stored.qos == Qos::AtMostOnce {
+            for (group, nodes) in &recipients.groups {
+                match self.select_member(recipients, group, nodes, stored) {
+                    Some(node) => add_group(targets, node, group),
+                    None => unserved += 1,
+                }
             }
         }
+
         let skips = unserved > 0 || !slow.is_empty();
         let may_skip = stored.qos == Qos::AtMostOnce
             && (is_broadcast || self.is_any_idle(targets, flow, recipients));
         if skips && !may_skip {
             return false;
         }
+
+        // Local subscribers come first: only they can still make the message wait, and no other
+        // node may have it by then.
         if let Some(target) = take_target(targets, local) {
             match self.deliver_local(stored, target, recipients) {
                 HandOff::Waiting(_) => return false,
@@ -414,6 +459,7 @@ impl PubSubState {
             }
             self.report(id).accepted += 1;
         }
+
         if is_broadcast {
             let deliveries = self.broadcasts.publish(now, stored);
             self.report(id).accepted += deliveries;
@@ -421,6 +467,7 @@ impl PubSubState {
         for (node, target) in targets.drain(..) {
             self.accept(now, node, QueuedDelivery::new(run.clone(), target));
         }
+
         let skipped = unserved + u64::try_from(slow.len()).unwrap_or(u64::MAX);
         let dropped = skipped * run.deliveries();
         self.report(id).accepted += dropped;
@@ -428,6 +475,7 @@ impl PubSubState {
             let slow = DeliveryOutcome::Dropped(DropReason::SlowSubscriber);
             self.report(id).ended(slow, dropped);
         }
+
         for node in slow {
             self.notify_missing(node, run, GapReason::SlowSubscriber);
         }
@@ -436,8 +484,7 @@ impl PubSubState {
 
     /// Accepts a delivery, and puts it into the queue for a node.
     pub(super) fn accept(&mut self, now: Instant, node: NodeId, delivery: QueuedDelivery) {
-        let (id, count) = (delivery.run.stored.topic_id, delivery.run.deliveries());
-        self.report(id).accepted += count;
+        self.report(delivery.run.stored.topic_id).accepted += delivery.run.deliveries();
         self.queue(now, node, delivery);
     }
 
@@ -456,8 +503,7 @@ impl PubSubState {
 
     /// Returns the origin of this node's own messages.
     pub(super) const fn local_origin(&self, flow: FlowId) -> MessageOrigin {
-        let (publisher, incarnation) = (self.identity.node, self.incarnation);
-        MessageOrigin { publisher, incarnation, flow }
+        MessageOrigin { publisher: self.identity.node, incarnation: self.incarnation, flow }
     }
 
     /// Delivers a message to local subscribers.

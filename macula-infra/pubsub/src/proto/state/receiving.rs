@@ -113,6 +113,7 @@ impl PubSubState {
             return self.send(from, session, SessionMessage::Reset);
         };
         receiver.is_active = true;
+
         match message {
             SessionMessage::InterestRequest { prefixes } => {
                 self.on_interest_request(now, from, prefixes);
@@ -120,7 +121,9 @@ impl PubSubState {
             SessionMessage::Batch(batch) => self.receive_batch(now, from, batch),
             SessionMessage::Forbidden { patterns } => {
                 let rights = &self.identity.rights;
-                for pattern in patterns.iter().filter(|of| rights.may_publish(from, of.as_str())) {
+                for pattern in
+                    patterns.iter().filter(|pattern| rights.may_publish(from, pattern.as_str()))
+                {
                     self.subscribers.on_refused(from, pattern);
                 }
             }
@@ -129,6 +132,7 @@ impl PubSubState {
                     self.report_soon(now, from, false);
                 }
             }
+            // `Bye` is the only other message that `receive` passes here.
             _ => self.drop_receiver(now, from),
         }
     }
@@ -138,13 +142,17 @@ impl PubSubState {
         let ReceivedHello { session, incarnation, is_new, wants_receipts } = hello;
         let known = self.receivers.get(&from);
         if known.is_none_or(|receiver| receiver.session != session) {
-            if !is_new || known.is_some_and(|receiver| receiver.incarnation > incarnation) {
+            // An unknown session cannot be resumed, and an earlier incarnation replaces no later
+            // one.
+            let is_outdated = known.is_some_and(|receiver| receiver.incarnation > incarnation);
+            if !is_new || is_outdated {
                 return self.send(from, session, SessionMessage::Reset);
             }
             if known.is_none() && self.receivers.len() >= SESSIONS_MAX {
                 // The publisher repeats its hello, and may find capacity then.
                 return;
             }
+
             self.broadcasts.end_all(from, Some(incarnation));
             self.record_publisher(from, incarnation);
             self.receivers.insert(from, ReceiverSession::new(session, incarnation, wants_receipts));
@@ -152,15 +160,19 @@ impl PubSubState {
             self.timers.set(Timer::Idle(from), now + IDLE_TIMEOUT);
             self.blocked.remove(&from);
         }
+
         // Replay requests may be lost with a connection.
         self.repeat_replays(from);
         let Some(receiver) = self.receivers.get_mut(&from) else { return };
         receiver.is_active = true;
         receiver.resend_report();
-        let (version, received) = (receiver.version, receiver.received());
-        let incarnation = self.identity.incarnation;
-        let window = Window::new(&self.identity.config);
-        let welcome = SessionMessage::Welcome { incarnation, window, version, received };
+
+        let welcome = SessionMessage::Welcome {
+            incarnation: self.identity.incarnation,
+            window: Window::new(&self.identity.config),
+            version: receiver.version,
+            received: receiver.received(),
+        };
         self.send(from, session, welcome);
         self.notify_publisher(now, from);
     }
@@ -178,7 +190,9 @@ impl PubSubState {
 
     /// Ends the session of a publisher that has sent nothing since the last check.
     pub(super) fn check_idle(&mut self, now: Instant, node: NodeId) {
-        if self.receivers.get_mut(&node).is_some_and(|of| std::mem::take(&mut of.is_active)) {
+        let receiver = self.receivers.get_mut(&node);
+        let was_active = receiver.is_some_and(|receiver| std::mem::take(&mut receiver.is_active));
+        if was_active {
             self.timers.set(Timer::Idle(node), now + IDLE_TIMEOUT);
         } else {
             self.drop_receiver(now, node);
@@ -191,6 +205,7 @@ impl PubSubState {
             self.timers.set(Timer::GapNotice(node), now + GAP_NOTICE_DELAY);
             self.forget_later(now, node);
         }
+
         self.timers.clear(Timer::Idle(node));
         self.blocked.remove(&node);
         self.timers.clear(Timer::Report(node));
@@ -200,7 +215,9 @@ impl PubSubState {
     fn on_interest_request(&mut self, now: Instant, from: NodeId, prefixes: Vec<Arc<str>>) {
         let Some(receiver) = self.receivers.get_mut(&from) else { return };
         let prefixes = receiver.needing_response(prefixes);
-        let (mut entries, mut replays) = (Vec::new(), Vec::new());
+
+        let mut entries = Vec::new();
+        let mut replays = Vec::new();
         for prefix in &prefixes {
             receiver.add_requested(prefix);
             let interests = self.subscribers.interests_in(prefix);
@@ -209,6 +226,7 @@ impl PubSubState {
             let requests = self.subscribers.pending_replays_in(prefix, from, incarnation);
             replays.extend(requests.filter(|request| receiver.replaying.insert(request.sub)));
         }
+
         if !prefixes.is_empty() {
             receiver.queue_interests(prefixes, entries);
         }
@@ -252,6 +270,7 @@ impl PubSubState {
             receiver.queue_version();
             self.repeat_replays(node);
         }
+
         let Some(receiver) = self.receivers.get_mut(&node) else { return };
         let session = receiver.session;
         let mut messages = receiver.next_messages();
@@ -259,6 +278,7 @@ impl PubSubState {
         if receiver.has_more() {
             self.timers.set(Timer::Report(node), now + PORTION_DELAY);
         }
+
         for mut message in messages {
             if let SessionMessage::Interest(update) = &mut message {
                 update.entries.iter_mut().for_each(|entry| self.subscribers.describe(now, entry));
@@ -292,6 +312,7 @@ impl PubSubState {
         self.blocked.remove(&from);
         let Some(receiver) = self.receivers.get_mut(&from) else { return };
         let incarnation = receiver.incarnation;
+
         // Most messages are of the topic of the one before.
         let mut last: Option<(Topic, LocalRecipients)> = None;
         for id in FlowId::all() {
@@ -353,18 +374,24 @@ fn deliver_front(
     if !run.skip(count) {
         return true;
     }
+
+    // The next message could not be delivered as part of the run, so it goes alone.
     let message = flow.take_first(run);
     let is_job = origin.flow.qos() == Qos::AtLeastOnce && !message.target.groups.is_empty();
     if is_job && subscribers.is_draining() {
+        // This failure makes the publisher select another member.
         flow.complete(Some(DeliveryFailure::Unsubscribed));
         return true;
     }
-    let job = is_job.then(|| received_job(origin, &message)).flatten();
+
+    let job = if is_job { received_job(origin, &message) } else { None };
     match subscribers.deliver(origin, message, recipients) {
         HandOff::Ended(failure) => flow.complete(failure),
         HandOff::Queued(ticket) if is_job => {
             flow.complete_job(ticket);
-            job.into_iter().for_each(|job| subscribers.store_job(ticket, job));
+            if let Some(job) = job {
+                subscribers.store_job(ticket, job);
+            }
         }
         HandOff::Queued(ticket) => flow.complete_many(1, Some(ticket)),
         HandOff::Waiting(message) => {
@@ -377,9 +404,15 @@ fn deliver_front(
 
 /// Returns the copy of a job. Returns `None` if an earlier release has sent the message for several recipients.
 fn received_job(origin: MessageOrigin, message: &RoutedMessage) -> Option<ReceivedJob> {
-    let ([group], false) = (message.target.groups.as_slice(), message.target.plain) else {
+    let [group] = message.target.groups.as_slice() else { return None };
+    if message.target.plain {
         return None;
-    };
-    let (topic, payload) = (message.topic.clone(), message.payload.clone());
-    Some(ReceivedJob { topic, payload, priority: origin.flow.priority(), group: Arc::clone(group) })
+    }
+
+    Some(ReceivedJob {
+        topic: message.topic.clone(),
+        payload: message.payload.clone(),
+        priority: origin.flow.priority(),
+        group: Arc::clone(group),
+    })
 }

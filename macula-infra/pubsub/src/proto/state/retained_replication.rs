@@ -80,8 +80,10 @@ impl PubSubState {
         let rights = &self.identity.rights;
         let known: Vec<_> =
             versions.iter().filter(|(topic, _)| rights.may_know(to, topic)).collect();
+
         for versions in known.chunks(TOPICS_MAX) {
-            let versions = versions.iter().map(|(topic, of)| (topic.clone(), of.at, of.by));
+            let versions =
+                versions.iter().map(|(topic, version)| (topic.clone(), version.at, version.by));
             self.send_retained(to, ReplicaMessage::Have { versions: versions.collect(), is_offer });
         }
     }
@@ -141,19 +143,25 @@ impl PubSubState {
         if let Some(at) = versions.iter().map(|(_, at, _)| *at).max() {
             self.replicas.observe(now, at);
         }
-        let (mut topics, mut later) = (Vec::new(), Vec::new());
+
+        let mut wanted = Vec::new();
+        let mut later = Vec::new();
         let archive = self.archive.lock();
         for (topic, at, by) in versions {
             let theirs = Version { at, by };
-            if !is_offer
+            // A node that makes an offer drains too, so its copy does not keep the value.
+            let confirms_offer = !is_offer
                 && self.replicas.offered.get(&topic).is_some_and(|own| *own <= theirs)
-                && rights.may_adopt(from, &topic)
-            {
+                && rights.may_adopt(from, &topic);
+            if confirms_offer {
                 self.replicas.offered.remove(&topic);
-                (self.replicas.offers, self.replicas.passed) = (0, 0);
+                self.replicas.offers = 0;
+                self.replicas.passed = 0;
             }
+
             match archive.version(&topic) {
-                Some(own) if own < theirs => topics.push(topic),
+                Some(own) if own < theirs => wanted.push(topic),
+                // In response to an offer, an equal version confirms it.
                 Some(own) if own > theirs || adopts => later.push((topic, own)),
                 None if adopts && rights.may_adopt(self.identity.node, &topic) => {
                     let requested = self.replicas.requested.entry(from).or_default();
@@ -162,14 +170,18 @@ impl PubSubState {
                         requested.clear();
                     }
                     requested.insert(topic.clone());
-                    topics.push(topic);
+                    wanted.push(topic);
                 }
                 Some(_) | None => {}
             }
         }
         drop(archive);
-        if !topics.is_empty() {
-            self.send_retained(from, ReplicaMessage::Want { topics, forbidden: Vec::new() });
+
+        if !wanted.is_empty() {
+            self.send_retained(
+                from,
+                ReplicaMessage::Want { topics: wanted, forbidden: Vec::new() },
+            );
         }
         self.send_versions(from, &later, false);
     }
@@ -184,6 +196,7 @@ impl PubSubState {
                 wanted.insert(topic, withheld);
             }
         }
+
         self.send_values(now, from);
     }
 
@@ -194,6 +207,7 @@ impl PubSubState {
             let stored = self.archive.lock().retained(&topic).cloned();
             let Some(stored) = stored else { continue };
             let Some(Version { at, by }) = stored.version.as_deref().copied() else { continue };
+
             let has_value = !withheld && !stored.is_expired(now);
             let payload = if has_value { stored.payload.clone() } else { Bytes::new() };
             let cost = u32::try_from(payload.len() + VALUE_LEN).unwrap_or(u32::MAX);
@@ -202,6 +216,7 @@ impl PubSubState {
                 self.replicas.wanted.insert(to, wanted);
                 return self.timers.set(Timer::SendValues(to), now + wait.max(ANNOUNCE_DELAY));
             }
+
             let left = stored.until.map(|until| until.saturating_duration_since(now));
             let value = RetainedValue {
                 is_offered: self.replicas.offered.contains_key(&topic),
@@ -235,10 +250,16 @@ impl PubSubState {
         } = value;
         let version = Version { at, by };
         self.replicas.observe(now, at);
+
         let own = self.archive.lock().version(&topic);
         let is_requested =
-            self.replicas.requested.get_mut(&from).is_some_and(|of| of.remove(&topic));
-        if own.map_or(!(is_offered && is_requested), |own| own >= version) {
+            self.replicas.requested.get_mut(&from).is_some_and(|topics| topics.remove(&topic));
+        let is_accepted = match own {
+            Some(own) => own < version,
+            // A node takes over a new topic only from an offer that it has responded to.
+            None => is_offered && is_requested,
+        };
+        if !is_accepted {
             return;
         }
         if withheld {
@@ -246,6 +267,7 @@ impl PubSubState {
             self.archive.lock().forget_retained(&topic);
             return;
         }
+
         self.identity.sequence += 1;
         let stored = Arc::new(StoredMessage {
             topic_id: NO_TOPIC,
@@ -262,6 +284,7 @@ impl PubSubState {
         if !self.archive.lock().insert_received(&stored, from) {
             return;
         }
+
         if own.is_none() {
             self.out.push_back(Output::Adopted { topic: topic.clone() });
             self.become_replica(now);
@@ -272,9 +295,8 @@ impl PubSubState {
     /// Announces this node as a replica with a later clock: at once, or with the next announcement.
     fn become_replica(&mut self, now: Instant) {
         self.replicas.is_clock_due = true;
-        if !std::mem::replace(&mut self.replicas.is_replica, true)
-            || self.timers.get(Timer::AnnounceClock).is_none()
-        {
+        let was_replica = std::mem::replace(&mut self.replicas.is_replica, true);
+        if !was_replica || self.timers.get(Timer::AnnounceClock).is_none() {
             self.announce_clock(now);
         }
     }
@@ -283,11 +305,15 @@ impl PubSubState {
     pub(super) fn hand_over_values(&mut self, now: Instant, is_draining: bool) {
         let archive = self.archive.lock();
         let mut versions = if is_draining { archive.versions(usize::MAX) } else { Vec::new() };
-        versions
-            .retain(|(topic, _)| archive.retained(topic).is_some_and(|of| !of.payload.is_empty()));
+        // Deletions are not offered.
+        versions.retain(|(topic, _)| {
+            archive.retained(topic).is_some_and(|value| !value.payload.is_empty())
+        });
         drop(archive);
+
         self.replicas.offered = versions.into_iter().collect();
-        (self.replicas.offers, self.replicas.passed) = (0, 0);
+        self.replicas.offers = 0;
+        self.replicas.passed = 0;
         self.offer_values(now);
     }
 
@@ -297,6 +323,7 @@ impl PubSubState {
         if count == 0 {
             return;
         }
+
         let (offers, checked) = self.next_offers();
         let has_no_taker = offers.is_empty() && checked == self.connected.len();
         if self.replicas.offers >= OFFERS_MAX || has_no_taker {
@@ -312,6 +339,7 @@ impl PubSubState {
             }
             return self.replicas.offered.clear();
         }
+
         self.replicas.offers += 1;
         self.replicas.passed += checked;
         self.timers.set(Timer::OfferValues, now + OFFER_INTERVAL);
@@ -322,14 +350,22 @@ impl PubSubState {
 
     /// Returns the next nodes with the values that each may take over, and the number of nodes that were checked.
     fn next_offers(&self) -> (BTreeMap<NodeId, Vec<(Topic, Version)>>, usize) {
-        let (offered, rights) = (&self.replicas.offered, &self.identity.rights);
+        let offered = &self.replicas.offered;
+        let rights = &self.identity.rights;
         let nodes_max = (CHECKED_MAX / offered.len()).max(OFFERED_NODES).min(self.connected.len());
-        let (mut offers, mut checked) = (BTreeMap::new(), 0);
+
+        let mut offers = BTreeMap::new();
+        let mut checked = 0;
         for node in self.connected.keys().cycle().skip(self.replicas.passed).take(nodes_max) {
             checked += 1;
             let allowed = offered.iter().filter(|(topic, _)| rights.may_adopt(*node, topic));
-            let versions = allowed.take(OFFERED_MAX).map(|(topic, of)| (topic.clone(), *of));
-            offers.extend(Some((*node, Vec::from_iter(versions))).filter(|(_, of)| !of.is_empty()));
+            let versions: Vec<_> = allowed
+                .take(OFFERED_MAX)
+                .map(|(topic, version)| (topic.clone(), *version))
+                .collect();
+            if !versions.is_empty() {
+                offers.insert(*node, versions);
+            }
             if offers.len() == OFFERED_NODES {
                 break;
             }

@@ -45,6 +45,7 @@ impl PubSubState {
             if self.senders.len() >= SESSIONS_MAX {
                 return None;
             }
+
             let session = SessionId(self.entropy.next_u64());
             let sender = SenderSession::new(session, now, self.identity.config);
             self.senders.insert(node, sender);
@@ -59,8 +60,12 @@ impl PubSubState {
     }
 
     fn send_hello(&mut self, node: NodeId, session: SessionId, is_new: bool) {
-        let (realm, incarnation) = (self.identity.realm, self.incarnation);
-        let hello = SessionMessage::Hello { realm, incarnation, is_new, wants_receipts: true };
+        let hello = SessionMessage::Hello {
+            realm: self.identity.realm,
+            incarnation: self.incarnation,
+            is_new,
+            wants_receipts: true,
+        };
         self.send(node, session, hello);
     }
 
@@ -74,7 +79,8 @@ impl PubSubState {
             }
             SessionState::Handshaking => {
                 let delay = sender.back_off().max(RESPONSE_TIMEOUT);
-                let (session, is_new) = (sender.session, sender.subscriber.is_none());
+                let session = sender.session;
+                let is_new = sender.subscriber.is_none();
                 self.timers.set(Timer::Retry(node), now + delay);
                 self.send_hello(node, session, is_new);
                 self.check_searches(now);
@@ -89,10 +95,13 @@ impl PubSubState {
         let Some(sender) = sender.filter(|sender| sender.state == SessionState::Open) else {
             return;
         };
-        let (session, unanswered) = (sender.session, sender.unanswered());
+
+        let session = sender.session;
+        let unanswered = sender.unanswered();
         if unanswered.is_empty() {
             return self.timers.clear(Timer::Retry(node));
         }
+
         self.timers.set(Timer::Retry(node), now + RESPONSE_TIMEOUT);
         for prefixes in unanswered {
             self.send(node, session, SessionMessage::InterestRequest { prefixes });
@@ -112,10 +121,12 @@ impl PubSubState {
         if sender.state != SessionState::Open {
             return;
         }
+
         if sender.is_unacknowledged() {
             sender.restart_handshake(now);
             return self.advance_handshake(now, node);
         }
+
         let session = sender.session;
         self.send_hello(node, session, false);
         self.probe_later(now, node);
@@ -138,9 +149,11 @@ impl PubSubState {
         is_due: impl Fn(&SenderSession) -> bool,
     ) {
         let Some(sender) = self.senders.get_mut(&node) else { return };
-        let (session, mut ended) = (sender.session, Vec::new());
+        let session = sender.session;
+        let mut ended = Vec::new();
         let next = || if is_due(sender) { sender.batch(now, &mut ended) } else { None };
         let batches: Vec<_> = std::iter::from_fn(next).collect();
+
         if !batches.is_empty() {
             self.probe_later(now, node);
         }
@@ -176,19 +189,23 @@ impl PubSubState {
         let ReceivedWelcome { incarnation, window, version, received } = welcome;
         let never_resends = planted!(self.identity.config.bug, PubSubDefect::NeverSendsAgain);
         let received = if never_resends { &[u64::MAX; FLOWS] } else { received };
+
         let Some(sender) = self.senders.get_mut(&node) else { return };
         let was_lost = sender.state == SessionState::Handshaking;
         if !sender.open(incarnation, window, received) {
             return self.restart_session(now, node, Some(incarnation));
         }
+
         if sender.misses(version) {
             sender.mark_unanswered();
         }
         if was_lost {
             // The refusals may have been lost.
-            let (session, patterns) = (sender.session, sender.forbidden());
+            let session = sender.session;
+            let patterns = sender.forbidden();
             self.forbid(node, session, patterns);
         }
+
         self.send_interest_requests(now, node);
         self.timers.clear(Timer::Probe(node));
         self.probe_later(now, node);
@@ -209,22 +226,27 @@ impl PubSubState {
         let session = SessionId(self.entropy.next_u64());
         let resends = planted!(self.identity.config.bug, PubSubDefect::ResendsWhatMayBeThere);
         let forgets_gaps = planted!(self.identity.config.bug, PubSubDefect::ForgetsGaps);
+
         let Some(sender) = self.senders.get_mut(&node) else { return };
+        // Unless the node is known to have restarted, only its actor has, and the subscriptions
+        // last.
         let is_same_node =
-            incarnation.zip(sender.subscriber).is_none_or(|(now, before)| now.node == before.node);
+            incarnation.zip(sender.subscriber).is_none_or(|(new, before)| new.node == before.node);
         let (in_flight, waiting) = sender.restart(session, now);
         if !is_same_node || forgets_gaps {
             sender.flows().iter_mut().for_each(|flow| drop(flow.take_missing()));
         }
+
         let mut lost = Vec::new();
         for delivery in in_flight {
             // An at-least-once message may be delivered again.
             let is_at_least_once = delivery.run.stored.qos == Qos::AtLeastOnce || resends;
-            let Some(flow) = sender.flow(delivery.run.stored.flow()).filter(|_| is_same_node)
-            else {
+            let flow = if is_same_node { sender.flow(delivery.run.stored.flow()) } else { None };
+            let Some(flow) = flow else {
                 lost.push(delivery);
                 continue;
             };
+
             if is_at_least_once {
                 flow.push(delivery);
                 continue;
@@ -234,6 +256,9 @@ impl PubSubState {
             }
             lost.push(delivery);
         }
+
+        // Queued messages were never sent, so they stay. Only the jobs of a restarted node go to
+        // other members.
         for delivery in waiting {
             if !is_same_node && delivery.is_for_any_member() {
                 lost.push(delivery);
@@ -241,6 +266,7 @@ impl PubSubState {
                 flow.push(delivery);
             }
         }
+
         let outcome = DeliveryOutcome::Dropped(DropReason::NodeLost);
         if is_same_node {
             self.broadcasts.restart_node(node);
@@ -250,6 +276,7 @@ impl PubSubState {
             self.remove_interests(now, node);
             self.reroute(now, lost, outcome);
         }
+
         self.advance_handshake(now, node);
         self.capacity_freed(now);
     }
@@ -296,8 +323,10 @@ impl PubSubState {
     fn update_interests(&mut self, now: Instant, node: NodeId, mut update: InterestUpdate) {
         let new_topics = self.new_topics(node, &update);
         let Some(sender) = self.senders.get_mut(&node) else { return };
-        let (session, forbidden) = (sender.session, std::mem::take(&mut update.forbidden));
+        let session = sender.session;
+        let forbidden = std::mem::take(&mut update.forbidden);
         sender.forbid(&forbidden);
+
         let mut changes = Vec::new();
         let is_complete = sender.update_interests(update, |interest, before, after| {
             changes.push((interest.clone(), before, after));
@@ -309,6 +338,7 @@ impl PubSubState {
             self.request_interests_soon(now, node);
         }
         self.forbid(node, session, forbidden);
+
         for (interest, before, after) in changes {
             if after.is_none() {
                 // A draining node pauses its groups before its subscriptions end.
@@ -318,9 +348,11 @@ impl PubSubState {
             }
             self.update_interest(now, node, &interest, before, after);
         }
+
         for (id, age_ms) in new_topics {
             self.notify_absence(now, node, id, age_ms);
         }
+
         if self.jobs.count() > 0 {
             // The node may have more members.
             self.capacity_freed(now);
@@ -343,15 +375,17 @@ impl PubSubState {
     fn replay(&mut self, now: Instant, node: NodeId) {
         while let Some(request) = self.senders.get_mut(&node).and_then(SenderSession::next_replay) {
             let stored = self.archive.lock().replay(now, &request);
-            let ReplayRequest { sub, .. } = request;
+            let sub = request.sub;
             for stored in stored {
                 let delivery = QueuedDelivery::new(stored, DeliveryTarget::one(sub));
                 self.accept(now, node, delivery);
             }
+
             let Some(sender) = self.senders.get_mut(&node) else { return };
             sender.flows().iter_mut().for_each(|flow| flow.end_replay(sub));
             self.send_soon(now, node);
         }
+
         if let Some(sender) = self.senders.get_mut(&node)
             && sender.state == SessionState::Open
             && sender.take_dropped_replays()
@@ -373,22 +407,25 @@ impl PubSubState {
         if sender.subscriber != Some(incarnation) {
             return;
         }
-        let (session, mut ended) = (sender.session, Vec::new());
+
+        let session = sender.session;
+        let mut ended = Vec::new();
         if !sender.report(reports, &mut ended) {
             let reason = "reported messages that were not sent";
             self.out.push_back(Output::Misbehaved { peer: node, reason });
         }
         self.timers.clear(Timer::Probe(node));
         self.probe_later(now, node);
+
         for FlowReport { flow, receipts, .. } in reports {
-            if let Some(receipts) = receipts.as_ref().filter(|of| !of.list.is_empty()) {
-                self.send(
-                    node,
-                    session,
-                    SessionMessage::Confirm { flow: *flow, upto: receipts.upto },
-                );
+            if let Some(receipts) = receipts
+                && !receipts.list.is_empty()
+            {
+                let confirm = SessionMessage::Confirm { flow: *flow, upto: receipts.upto };
+                self.send(node, session, confirm);
             }
         }
+
         self.settle(now, ended);
         self.send_soon(now, node);
         self.replay(now, node);
@@ -397,11 +434,13 @@ impl PubSubState {
     fn on_refused(&mut self, now: Instant, node: NodeId) {
         self.broadcasts.remove_node(now, node);
         self.remove_interests(now, node);
+
         let Some(sender) = self.senders.get_mut(&node) else { return };
         sender.state = SessionState::Refused;
         let (in_flight, waiting) = sender.abandon();
         let forbidden = DeliveryOutcome::Dropped(DropReason::Forbidden);
         self.reroute(now, in_flight.into_iter().chain(waiting), forbidden);
+
         self.check_searches(now);
         self.flush_soon(now);
     }
@@ -421,11 +460,11 @@ impl PubSubState {
             UnsentMessage::Subscriber => self.repeat_report(now, to, session),
             UnsentMessage::Interest => self.repeat_interests(now, to, session),
             UnsentMessage::Publisher => {
-                let sender = self.senders.get_mut(&to);
-                let sender = sender.filter(|sender| {
-                    sender.session == session && sender.state != SessionState::Refused
-                });
-                let Some(sender) = sender else { return };
+                let Some(sender) = self.senders.get_mut(&to) else { return };
+                if sender.session != session || sender.state == SessionState::Refused {
+                    return;
+                }
+
                 if sender.state == SessionState::Open {
                     sender.restart_handshake(now);
                 }
@@ -442,13 +481,16 @@ impl PubSubState {
         self.forget_later(now, node);
         self.broadcasts.remove_node(now, node);
         self.remove_interests(now, node);
+
         let Some(mut sender) = self.senders.remove(&node) else { return };
         self.timers.clear(Timer::Retry(node));
         self.timers.clear(Timer::Probe(node));
+
         let (in_flight, waiting) = sender.abandon();
         self.mark_lost(node, &mut sender, in_flight.iter().chain(&waiting));
         self.reroute(now, in_flight, DeliveryOutcome::Dropped(DropReason::NodeLost));
         self.reroute(now, waiting, DeliveryOutcome::Dropped(DropReason::NodeGone));
+
         self.topics.remove_node(node);
         self.check_searches(now);
         self.capacity_freed(now);

@@ -17,14 +17,17 @@ use crate::proto::bug::PubSubDefect;
 
 impl PubSubState {
     pub(super) fn subscribe(&mut self, now: Instant, id: SubId, spec: SubscriptionSpec) {
-        let (pattern, is_replay) = (spec.interest.pattern.clone(), spec.replay.is_wanted());
+        let pattern = spec.interest.pattern.clone();
+        let is_replay = spec.replay.is_wanted();
         self.subscribers.add(id, spec);
         self.deferred.patterns.insert(pattern.clone());
         self.flush_soon(now);
+
         if !is_replay {
             return;
         }
         self.replay_local(now, id);
+
         // The interest is sent before the replay request, so that no message is missed between the
         // two.
         self.emit_changes(now);
@@ -37,6 +40,7 @@ impl PubSubState {
                 publishers.push(*node);
             }
         }
+
         for node in publishers {
             self.notify_publisher(now, node);
         }
@@ -58,6 +62,7 @@ impl PubSubState {
             let HandOff::Ended(failure) = result else { break };
             self.report(stored.topic_id).accepted_and_ended(DeliveryFailure::outcome(failure), 1);
         }
+
         for flow in FlowId::all() {
             self.subscribers.end_replay(self.local_origin(flow), id);
         }
@@ -68,6 +73,7 @@ impl PubSubState {
         self.subscribers.give_back(id, (!acknowledges).then_some(DeliveryFailure::Returned));
         self.deferred.patterns.extend(self.subscribers.remove(id));
         self.flush_soon(now);
+
         for receiver in self.receivers.values_mut() {
             receiver.replaying.remove(&id);
         }
@@ -87,8 +93,14 @@ impl PubSubState {
         let mut has_broadcast = false;
         while let Some(settlement) = self.subscribers.poll_settlement() {
             let Settlement { origin, ticket, count, failure } = settlement;
-            let orphan = self.subscribers.take_orphan(ticket).filter(|_| failure.is_some());
-            self.out.extend(orphan.map(Output::Orphan));
+            // The copy of a job is removed in any case, and needed only if the job has failed.
+            if let Some(orphan) = self.subscribers.take_orphan(ticket)
+                && failure.is_some()
+            {
+                self.out.push_back(Output::Orphan(orphan));
+            }
+
+            // A ticket belongs to a session, to a message of this node, or to a broadcast.
             let receiver = self.receivers.get_mut(&origin.publisher);
             let flow = receiver.and_then(|receiver| receiver.flow(origin.flow));
             if flow.is_some_and(|flow| flow.settle(ticket, count, failure)) {
@@ -99,6 +111,7 @@ impl PubSubState {
                 has_broadcast |= self.broadcasts.settle(settlement);
             }
         }
+
         if has_broadcast {
             self.broadcasts.retry(now, &mut self.subscribers);
         }
@@ -110,6 +123,7 @@ impl PubSubState {
             self.deliver_received(node);
             self.report_at_once(now, node);
         }
+
         self.broadcasts.retry(now, &mut self.subscribers);
         if !self.topics.parked.is_empty() || self.jobs.count() > 0 {
             self.capacity_freed(now);
@@ -131,9 +145,11 @@ impl PubSubState {
                 self.deferred.receivers.insert(*node);
             }
         }
+
         let free = PREFIXES_MAX.saturating_sub(self.deferred.prefixes.len());
         let new = self.subscribers.take_new_prefixes().into_iter().take(free);
         self.deferred.prefixes.extend(new);
+
         if state == InterestState::Gone {
             self.mark_vacant(now, interest, VACANT_AFTER_DROP);
         }

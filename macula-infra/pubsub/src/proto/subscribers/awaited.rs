@@ -33,13 +33,21 @@ struct AwaitedRun {
     failures: BTreeMap<u64, DeliveryFailure>,
 }
 
+/// Copy of a queued job of another node.
+#[derive(Debug)]
+struct AwaitedJob {
+    job: ReceivedJob,
+    /// Set once the publisher has stopped gracefully.
+    is_orphan: bool,
+}
+
 /// Messages that wait for receipts. The queues of the subscriptions limit their number.
 #[derive(Debug, Default)]
 pub(super) struct AwaitedMessages {
     pub(super) next: Ticket,
     runs: BTreeMap<Ticket, AwaitedRun>,
-    /// Jobs of other nodes among them, each with `true` once its publisher has stopped gracefully.
-    jobs: BTreeMap<Ticket, (ReceivedJob, bool)>,
+    /// Jobs of other nodes among them.
+    jobs: BTreeMap<Ticket, AwaitedJob>,
     settlements: VecDeque<Settlement>,
 }
 
@@ -61,10 +69,16 @@ impl Subscribers {
         count: u64,
         failure: Option<DeliveryFailure>,
     ) -> Option<Ticket> {
-        let (ticket, mut readers) = (self.unfinished.next, Vec::new());
-        for id in targets.iter().filter(|_| origin.flow.qos() == Qos::AtLeastOnce) {
-            let sub = self.subs.get_mut(id);
-            if let Some(sub) = sub.filter(|sub| sub.ticket_for(origin, ticket).is_some()) {
+        if origin.flow.qos() != Qos::AtLeastOnce {
+            return None;
+        }
+
+        let ticket = self.unfinished.next;
+        let mut readers = Vec::new();
+        for id in targets {
+            if let Some(sub) = self.subs.get_mut(id)
+                && sub.ticket_for(origin, ticket).is_some()
+            {
                 sub.unfinished += count;
                 readers.push((*id, 0));
             }
@@ -72,6 +86,7 @@ impl Subscribers {
         if readers.is_empty() {
             return None;
         }
+
         let failures = failure.map(|failure| (0, failure)).into_iter().collect();
         let run = AwaitedRun { origin, count, settled: 0, readers, failures };
         self.unfinished.runs.insert(ticket, run);
@@ -84,7 +99,9 @@ impl Subscribers {
         let ReaderReceipt { sub, ticket, count, failure } = receipt;
         let Some(run) = self.unfinished.runs.get_mut(&ticket) else { return };
         let Some((_, done)) = run.readers.iter_mut().find(|(id, _)| *id == sub) else { return };
-        let (first, end) = (*done, done.saturating_add(count).min(run.count));
+
+        let first = *done;
+        let end = done.saturating_add(count).min(run.count);
         *done = end;
         if let Some(failure) = failure {
             for index in first..end {
@@ -94,6 +111,9 @@ impl Subscribers {
         if let Some(sub) = self.subs.get_mut(&sub) {
             sub.unfinished -= end - first;
         }
+
+        // Messages end when the slowest reader is done with them: a failed one alone, and the
+        // others together up to the next failure.
         let done = run.readers.iter().map(|(_, done)| *done).min().unwrap_or(run.count);
         while run.settled < done {
             let failure = run.failures.remove(&run.settled);
@@ -103,6 +123,7 @@ impl Subscribers {
             let origin = run.origin;
             self.unfinished.settlements.push_back(Settlement { origin, ticket, count, failure });
         }
+
         if run.settled == run.count {
             self.unfinished.runs.remove(&ticket);
         }
@@ -113,6 +134,7 @@ impl Subscribers {
         if self.subs.get(&sub).is_none_or(|sub| sub.unfinished == 0) {
             return;
         }
+
         let has_sub = |run: &AwaitedRun| run.readers.iter().any(|(id, _)| *id == sub);
         let runs = self.unfinished.runs.iter().filter(|(_, run)| has_sub(run));
         for ticket in runs.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
@@ -122,25 +144,25 @@ impl Subscribers {
 
     /// Keeps a copy of a queued job until its settlement, in case its publisher stops.
     pub(crate) fn store_job(&mut self, ticket: Ticket, job: ReceivedJob) {
-        self.unfinished.jobs.insert(ticket, (job, false));
+        self.unfinished.jobs.insert(ticket, AwaitedJob { job, is_orphan: false });
     }
 
     /// Marks the unfinished jobs of a publisher that has stopped gracefully.
     pub(crate) fn orphan_jobs(&mut self, publisher: NodeId) {
         let AwaitedMessages { runs, jobs, .. } = &mut self.unfinished;
-        for (ticket, (_, is_orphan)) in jobs {
+        for (ticket, AwaitedJob { is_orphan, .. }) in jobs {
             *is_orphan |= runs.get(ticket).is_some_and(|run| run.origin.publisher == publisher);
         }
     }
 
     /// Returns true if the publisher of a job has stopped gracefully.
     pub(crate) fn is_orphan(&self, ticket: Ticket) -> bool {
-        self.unfinished.jobs.get(&ticket).is_some_and(|(_, is_orphan)| *is_orphan)
+        self.unfinished.jobs.get(&ticket).is_some_and(|job| job.is_orphan)
     }
 
     /// Removes the copy of a settled job, and returns it if its publisher has stopped gracefully.
     pub(crate) fn take_orphan(&mut self, ticket: Ticket) -> Option<ReceivedJob> {
-        let (job, is_orphan) = self.unfinished.jobs.remove(&ticket)?;
+        let AwaitedJob { job, is_orphan } = self.unfinished.jobs.remove(&ticket)?;
         is_orphan.then_some(job)
     }
 
@@ -163,8 +185,8 @@ impl Subscribers {
     pub(crate) fn unfinished_jobs(&self) -> impl Iterator<Item = (SubId, Ticket, MessageOrigin)> {
         self.unfinished.runs.iter().filter_map(|(ticket, run)| {
             let (id, _) = run.readers.first()?;
-            self.subs.get(id)?.spec.interest.group.as_ref()?;
-            Some((*id, *ticket, run.origin))
+            let is_member = self.subs.get(id)?.spec.interest.group.is_some();
+            is_member.then_some((*id, *ticket, run.origin))
         })
     }
 }

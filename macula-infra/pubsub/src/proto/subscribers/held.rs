@@ -28,7 +28,9 @@ impl HeldMessages {
     }
 
     fn pop(&mut self) -> Option<(MessageOrigin, RoutedMessage)> {
-        self.messages.pop_front().inspect(|(_, message)| self.len -= message.payload.len())
+        let (origin, message) = self.messages.pop_front()?;
+        self.len -= message.payload.len();
+        Some((origin, message))
     }
 }
 
@@ -45,8 +47,10 @@ impl Subscribers {
         if waiting.is_empty() {
             return self.deliver(origin, message, recipients);
         }
+
         let result = match self.deliver(origin, message.clone(), recipients) {
             waiting @ HandOff::Waiting(_) => return waiting,
+            // No subscription is live yet, but the waiting ones get the message later.
             HandOff::Ended(Some(DeliveryFailure::Unsubscribed)) => HandOff::Ended(None),
             result @ (HandOff::Ended(_) | HandOff::Queued(_)) => result,
         };
@@ -70,12 +74,13 @@ impl Subscribers {
         while let Some(sub) = self.subs.get_mut(&id) {
             let SubscriberCapacity { messages, bytes } = sub.spec.capacity;
             let is_full = sub.held.messages.len() >= messages || sub.held.len >= bytes;
-            let Some((of, oldest)) = is_full.then(|| sub.held.pop()).flatten() else {
+            let evicted = if is_full { sub.held.pop() } else { None };
+            let Some((oldest_origin, oldest)) = evicted else {
                 return sub.held.push(origin, message);
             };
             let missing =
                 MissingMessages::one(&oldest.topic, oldest.sequence, GapReason::SlowSubscriber);
-            self.record_gap(id, of, &missing);
+            self.record_gap(id, oldest_origin, &missing);
         }
     }
 
@@ -88,6 +93,7 @@ impl Subscribers {
         for (origin, message) in std::mem::take(&mut sub.held).messages {
             let Some(sub) = self.subs.get_mut(&id) else { return };
             match sub.spec.replay_end(origin) {
+                // The replay has reached this message.
                 Some(last) if message.sequence <= last => {}
                 Some(_) if sub.spec.free.is_free() => {
                     // The publisher has already counted the message as delivered.

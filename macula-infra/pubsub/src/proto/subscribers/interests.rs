@@ -53,7 +53,9 @@ impl Subscribers {
     /// Adds the number of members, or the age, to an entry that is sent now.
     pub(crate) fn describe(&self, now: Instant, entry: &mut InterestEntry) {
         let interests = self.interests.get(entry.pattern.prefix());
-        let Some(members) = interests.and_then(|of| of.get(&entry.key())) else { return };
+        let Some(members) = interests.and_then(|interests| interests.get(&entry.key())) else {
+            return;
+        };
         if entry.group.is_some() {
             let count = if self.is_draining { 0 } else { members.subs.len() };
             entry.members = u32::try_from(count).ok();

@@ -38,6 +38,7 @@ impl Latest {
         let version = version_of(origin.publisher, &message);
         let delivered = self.delivered.get(&message.topic);
         let waiting = self.waiting.get(&message.topic);
+
         // A value that is withheld from the other node arrives empty, and ranks below the value
         // itself.
         let is_better = waiting.is_none_or(|value| {

@@ -24,6 +24,7 @@ impl Subscribers {
     ) -> Option<ReplayRequest> {
         let replayed = self.subs.get(&id)?.spec.replayed.get(&publisher);
         let is_complete = replayed.is_some_and(|replayed| {
+            // `flows` has a bit for each of the eight flows.
             replayed.incarnation == incarnation.node && replayed.flows == u8::MAX
         });
         if is_complete { None } else { self.replay_request(id) }
@@ -62,13 +63,19 @@ impl Subscribers {
         let Some(sub) = self.subs.get_mut(&id) else { return };
         let replayed = sub.replayed_by(origin);
         replayed.flows |= origin.flow.bit();
-        let (publisher, replayed) = (origin.publisher, *replayed);
+        let replayed = *replayed;
+
         if !sub.gaps.is_empty() {
             self.changed_gaps.insert(id);
             sub.emit_pending(&mut self.events);
         }
+
         sub.held.is_due = true;
-        self.replays.push_back(Output::Replayed { to: id, publisher, replayed: Some(replayed) });
+        self.replays.push_back(Output::Replayed {
+            to: id,
+            publisher: origin.publisher,
+            replayed: Some(replayed),
+        });
         self.release_held(id);
     }
 }
@@ -81,6 +88,7 @@ impl LocalSubscription {
         if all.len() >= REPLAYED_MAX && !all.contains_key(&publisher) {
             all.pop_first();
         }
+
         let replayed = all.entry(publisher).or_insert_with(|| Replayed::new(incarnation.node));
         if replayed.incarnation != incarnation.node {
             *replayed = Replayed::new(incarnation.node);
@@ -92,7 +100,8 @@ impl LocalSubscription {
     pub(super) fn is_new(&mut self, origin: MessageOrigin, sequence: u64) -> bool {
         let replayed = self.replayed_by(origin);
         let Some(last) = replayed.last.get_mut(origin.flow.index()) else { return false };
-        let is_new = sequence > *last && replayed.flows & origin.flow.bit() == 0;
+        let is_complete = replayed.flows & origin.flow.bit() != 0;
+        let is_new = sequence > *last && !is_complete;
         *last = sequence.max(*last);
         is_new
     }

@@ -26,11 +26,17 @@ impl Subscribers {
         if run.more.is_empty() || run.is_forbidden || run.target != DeliveryTarget::PLAIN {
             return (0, None);
         }
+
         let mut targets = std::mem::take(&mut self.targets);
         self.select(origin, run, recipients, &mut targets);
         let free = |id: &SubId| self.subs.get(id).map_or(0, |sub| sub.capacity_for(run));
         let count = targets.iter().map(free).min().unwrap_or(0);
-        for id in targets.iter().filter(|_| count > 0) {
+        if count == 0 {
+            self.targets = targets;
+            return (0, None);
+        }
+
+        for id in &targets {
             let Some(sub) = self.subs.get_mut(id) else { continue };
             let ticket = sub.ticket_for(origin, self.unfinished.next);
             sub.receive_run(origin, run, count, ticket, &mut self.events);
@@ -38,8 +44,9 @@ impl Subscribers {
                 self.update_short(*id);
             }
         }
-        let awaited = u64::try_from(count).ok().filter(|count| *count > 0);
-        let ticket = awaited.and_then(|count| self.expect_receipts(origin, &targets, count, None));
+        let awaited = u64::try_from(count).unwrap_or(u64::MAX);
+        let ticket = self.expect_receipts(origin, &targets, awaited, None);
+
         self.targets = targets;
         (count, ticket)
     }

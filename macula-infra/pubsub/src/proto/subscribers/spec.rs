@@ -86,7 +86,10 @@ impl SubscriptionSpec {
         let replayed = self.replayed.get(&origin.publisher)?;
         let is_complete = replayed.incarnation == origin.incarnation.node
             && replayed.flows & origin.flow.bit() != 0;
-        replayed.last.get(origin.flow.index()).copied().filter(|_| is_complete)
+        if !is_complete {
+            return None;
+        }
+        replayed.last.get(origin.flow.index()).copied()
     }
 }
 
@@ -140,9 +143,16 @@ pub(crate) struct MessageOrigin {
 impl MessageOrigin {
     /// Returns a live message of this publisher and flow, as a subscriber reads it.
     pub(crate) fn message(self, topic: Topic, payload: Bytes, sequence: u64) -> Message {
-        let Self { publisher, incarnation, flow } = self;
-        let (life, qos, priority) = (incarnation.node, flow.qos(), flow.priority());
-        Message { topic, payload, publisher, life, sequence, qos, priority, is_replayed: false }
+        Message {
+            topic,
+            payload,
+            publisher: self.publisher,
+            life: self.incarnation.node,
+            sequence,
+            qos: self.flow.qos(),
+            priority: self.flow.priority(),
+            is_replayed: false,
+        }
     }
 }
 

@@ -37,7 +37,7 @@ use super::message::{
     BroadcastOrigin, GossipDigest, LIST_LEN_MAX, PlumtreeMessage, UndeliveredCounts,
 };
 pub(crate) use progress::STORED_LEN_MAX;
-use progress::{BufferedTreeMessage, PublisherProgress};
+use progress::{BufferedTreeMessage, MissingTreeMessage, PublisherProgress};
 
 /// Heartbeat interval, at which neighbours compare their messages.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -196,7 +196,8 @@ impl Plumtree {
 
     fn publish(&mut self, now: Instant, message: BufferedTreeMessage) {
         let sequence = self.progress.have + 1;
-        (self.progress.have, self.progress.seen) = (sequence, sequence);
+        self.progress.have = sequence;
+        self.progress.seen = sequence;
         self.progress.store.insert(sequence, message.clone(), sequence);
         self.forward(now, None, sequence, &message);
     }
@@ -214,6 +215,7 @@ impl Plumtree {
         for to in eager {
             self.send(to, message.gossip(now, self.publisher, sequence));
         }
+
         self.unannounced.push(sequence);
         if self.timers.get(Timer::Announce).is_none() {
             self.timers.set(Timer::Announce, now + ANNOUNCE_DELAY);
@@ -241,25 +243,30 @@ impl Plumtree {
         message: &BufferedTreeMessage,
     ) {
         let progress = &mut self.progress;
+        // A duplicate shows that the link to its sender is not needed in the tree.
         if progress.has(sequence) {
             if self.eager.remove(&from) {
                 self.send(from, PlumtreeMessage::Prune);
             }
             return;
         }
+
         progress.seen = progress.seen.max(sequence);
         progress.proven = progress.proven.max(sequence);
-        let (have, is_next) = (progress.have, sequence == progress.have + 1);
+        let have = progress.have;
+        let is_next = sequence == progress.have + 1;
         if sequence > have + AHEAD_MAX || !progress.store.has_capacity(message, have, is_next) {
             // Earlier messages come first. This one is requested again then.
             return self.request_missing(now, from);
         }
+
         progress.store.insert(sequence, message.clone(), have);
         progress.missing.remove(&sequence);
         self.timers.clear(Timer::Graft(sequence));
         if self.view.is_active(from) {
             self.eager.insert(from);
         }
+
         self.deliver();
         self.forward(now, Some(from), sequence, message);
         self.request_missing(now, from);
@@ -281,7 +288,7 @@ impl Plumtree {
         let absent = (*have + 1..=*seen).filter(|sequence| store.get(*sequence).is_none());
         for sequence in absent.take(MISSING_MAX) {
             if missing.len() < MISSING_MAX && !missing.contains_key(&sequence) {
-                missing.insert(sequence, (from, 0));
+                missing.insert(sequence, MissingTreeMessage { holder: from, requests: 0 });
                 self.timers.set(Timer::Graft(sequence), now + GRAFT_DELAY);
             }
         }
@@ -290,42 +297,50 @@ impl Plumtree {
     /// Requests a missing message, with others whose request is due.
     fn graft(&mut self, now: Instant, sequence: u64) {
         let PublisherProgress { missing, is_at_least_once, proven, .. } = &mut self.progress;
-        let (is_at_least_once, is_proven) = (*is_at_least_once, sequence <= *proven);
-        let Some((holder, requests)) = missing.get_mut(&sequence) else { return };
-        *requests += 1;
-        let (holder, requests) = (*holder, *requests);
+        let is_at_least_once = *is_at_least_once;
+        let is_proven = sequence <= *proven;
+        let Some(message) = missing.get_mut(&sequence) else { return };
+        message.requests += 1;
+        let MissingTreeMessage { holder, requests } = *message;
+
+        // Only an at-least-once message that certainly exists is requested without end.
         if requests > REQUESTS_MAX && !is_proven {
             return self.forget_unproven();
         }
         if requests > REQUESTS_MAX && !is_at_least_once {
             return self.skip(now, sequence + 1);
         }
+
         let mut messages = vec![sequence];
-        for (other, (by, other_requests)) in missing {
-            let is_due = self.timers.get(Timer::Graft(*other)).is_some_and(|at| at <= now);
-            let is_alike = *by == holder || requests > GRAFTS_MAX;
-            if is_due && is_alike && *other_requests < requests && messages.len() < GRAFT_LEN_MAX {
-                *other_requests += 1;
-                messages.push(*other);
+        for (other_sequence, other) in missing {
+            let is_due = self.timers.get(Timer::Graft(*other_sequence)).is_some_and(|at| at <= now);
+            let is_alike = other.holder == holder || requests > GRAFTS_MAX;
+            if is_due && is_alike && other.requests < requests && messages.len() < GRAFT_LEN_MAX {
+                other.requests += 1;
+                messages.push(*other_sequence);
             }
         }
+
         let rounds = if is_at_least_once { (requests / GRAFTS_MAX).max(1) } else { 1 };
         let again = now + exponential_delay(GRAFT_RETRY_INITIAL, GRAFT_RETRY_MAX, rounds);
         for sequence in &messages {
             self.timers.set(Timer::Graft(*sequence), again);
         }
+
         // The last requests go to the publisher. For at-least-once messages neighbours are asked as
         // well, because the publisher may be unreachable.
-        let is_any = requests <= GRAFTS_MAX || (is_at_least_once && requests.is_multiple_of(2));
+        let asks_neighbour =
+            requests <= GRAFTS_MAX || (is_at_least_once && requests.is_multiple_of(2));
         let origin = self.publisher;
-        let to = match requests {
-            0 | 1 if self.view.is_active(holder) => holder,
-            _ if is_any => {
-                let mut neighbours = self.view.active().collect();
-                take_random(&mut self.entropy, &mut neighbours).unwrap_or(origin.node)
-            }
-            _ => origin.node,
+        let to = if requests <= 1 && self.view.is_active(holder) {
+            holder
+        } else if asks_neighbour {
+            let mut neighbours = self.view.active().collect();
+            take_random(&mut self.entropy, &mut neighbours).unwrap_or(origin.node)
+        } else {
+            origin.node
         };
+
         if self.view.is_active(to) {
             self.eager.insert(to);
         }
@@ -337,13 +352,16 @@ impl Plumtree {
         if self.view.is_active(from) {
             self.eager.insert(from);
         }
-        let (origin, oldest) = (self.publisher, self.progress.oldest());
+
+        let origin = self.publisher;
+        let oldest = self.progress.oldest();
         for sequence in messages.iter().take(GRAFT_LEN_MAX) {
             let stored = self.progress.store.get(*sequence);
             if let Some(message) = stored.map(|stored| stored.gossip(now, origin, *sequence)) {
                 self.send(from, message);
             }
         }
+
         if self.is_publisher() && messages.iter().any(|sequence| *sequence < oldest) {
             self.send(from, PlumtreeMessage::LowWatermark { origin, oldest });
         }
@@ -366,6 +384,7 @@ impl Plumtree {
         if oldest <= first {
             return;
         }
+
         let before = progress.store.take_before(oldest);
         let missing = progress.missing.split_off(&oldest);
         for sequence in std::mem::replace(&mut progress.missing, missing).into_keys() {
@@ -373,7 +392,9 @@ impl Plumtree {
         }
         progress.have = oldest - 1;
         progress.proven = progress.proven.max(progress.have);
-        // A new member has missed nothing.
+
+        // The messages that have arrived are delivered, with the gaps between them. A new member has
+        // missed nothing.
         let is_member = |next: u64| next > 1 || progress.has_begun;
         let mut next = first;
         for (sequence, message) in before.range(first..) {
@@ -386,6 +407,7 @@ impl Plumtree {
         if next < oldest && is_member(next) {
             self.out.push_back(Output::Gap { from: next, to: oldest - 1 });
         }
+
         self.deliver();
         self.request_missing(now, self.publisher.node);
     }
@@ -394,16 +416,20 @@ impl Plumtree {
         self.timers.set(Timer::Heartbeat, now + HEARTBEAT_INTERVAL);
         self.view.heartbeat(now);
         self.progress.store.empty_expired(now);
+
         let PublisherProgress { have, seen, .. } = self.progress;
-        let (origin, oldest) = (self.publisher, self.progress.oldest());
+        let origin = self.publisher;
+        let oldest = self.progress.oldest();
         let neighbours: Vec<NodeId> = self.view.active().collect();
         for to in neighbours {
             let digests = vec![GossipDigest { origin, oldest, have, seen }];
             self.send(to, PlumtreeMessage::Heartbeat { digests });
         }
+
         let progress = &mut self.progress;
         if progress.upto() > progress.acked {
-            (progress.acked, progress.acks) = (progress.upto(), ACKS_MAX);
+            progress.acked = progress.upto();
+            progress.acks = ACKS_MAX;
         }
         // Acknowledgements can be lost and are not confirmed, so each is repeated.
         if progress.acks > 0 {
@@ -415,7 +441,8 @@ impl Plumtree {
     fn acknowledge(&mut self) {
         if !self.is_publisher() {
             let PublisherProgress { from, failed, .. } = self.progress;
-            let (origin, upto) = (self.publisher, self.progress.upto());
+            let origin = self.publisher;
+            let upto = self.progress.upto();
             self.send(origin.node, PlumtreeMessage::Ack { origin, from, upto, failed });
         }
     }
@@ -424,23 +451,31 @@ impl Plumtree {
         let progress = &mut self.progress;
         if !progress.has_begun {
             let before = from.saturating_sub(1);
-            (progress.has_begun, progress.is_at_least_once) = (true, is_at_least_once);
-            (progress.have, progress.seen) = (progress.have.max(before), progress.seen.max(before));
-            (progress.done, progress.acked) = (before, before);
+            progress.has_begun = true;
+            progress.is_at_least_once = is_at_least_once;
+            progress.have = progress.have.max(before);
+            progress.seen = progress.seen.max(before);
+            progress.done = before;
+            progress.acked = before;
             progress.proven = progress.proven.max(before);
         }
+
         if from > progress.from {
-            (progress.from, progress.failed) = (from, UndeliveredCounts::default());
+            progress.from = from;
+            progress.failed = UndeliveredCounts::default();
         }
+
         // The publisher does not know yet that this node is a member.
         progress.acks = ACKS_MAX;
     }
 
     fn on_done(&mut self, upto: u64, failed: UndeliveredCounts) {
         let progress = &mut self.progress;
-        (progress.done, progress.failed) = (progress.done.max(upto), failed);
+        progress.done = progress.done.max(upto);
+        progress.failed = failed;
         if progress.done >= progress.acked + ACK_AT {
-            (progress.acked, progress.acks) = (progress.done, ACKS_MAX);
+            progress.acked = progress.done;
+            progress.acks = ACKS_MAX;
             self.acknowledge();
         }
     }
@@ -454,6 +489,7 @@ impl Plumtree {
         if self.is_publisher() {
             return;
         }
+
         let progress = &mut self.progress;
         if from == self.publisher.node {
             progress.proven = progress.proven.max(sequence);
@@ -503,8 +539,11 @@ impl Plumtree {
     /// Applies the neighbour changes of the view, and forwards its messages.
     fn apply_view(&mut self) {
         while let Some((node, is_neighbour)) = self.view.changes.pop_front() {
-            let _changed =
-                if is_neighbour { self.eager.insert(node) } else { self.eager.remove(&node) };
+            if is_neighbour {
+                self.eager.insert(node);
+            } else {
+                self.eager.remove(&node);
+            }
         }
         while let Some((to, message)) = self.view.out.pop_front() {
             self.out.push_back(Output::Send { to, message: PlumtreeMessage::View(message) });
@@ -537,6 +576,7 @@ impl Machine for Plumtree {
             Input::Received { from, message } => self.receive(now, from, message),
             Input::Gone(node) => self.view.remove(node),
         }
+
         self.apply_view();
     }
 

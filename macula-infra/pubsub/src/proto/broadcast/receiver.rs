@@ -106,10 +106,11 @@ impl BroadcastReceiver {
     }
 
     fn push(&mut self, pending: PendingDelivery) {
-        self.last = self.last.max(match &pending {
+        let sequence = match &pending {
             PendingDelivery::Message(message, _) => message.sequence,
             PendingDelivery::Missing(missing) => missing.to,
-        });
+        };
+        self.last = self.last.max(sequence);
         self.waiting_len += pending.len();
         self.waiting.push_back(pending);
     }
@@ -133,22 +134,30 @@ impl BroadcastReceiver {
 
     /// Records that subscribers are done with a message. Returns `false` if it is not of this tree.
     pub(super) fn settle(&mut self, ticket: Ticket, outcome: DeliveryOutcome) -> bool {
-        let is_ticket = |passed: &&mut PassedMessages| matches!(passed, PassedMessages::Queued(of) if *of == ticket);
-        let passed = self.passed.iter_mut().find(is_ticket);
-        passed.map(|passed| *passed = PassedMessages::Ended(1, outcome)).is_some()
+        for passed in &mut self.passed {
+            if matches!(*passed, PassedMessages::Queued(queued) if queued == ticket) {
+                *passed = PassedMessages::Ended(1, outcome);
+                return true;
+            }
+        }
+        false
     }
 
     /// Queues a gap. The sequence numbers of its messages among all of the publisher are unknown,
     /// so the gap gets the lowest possible ones.
     fn add_gap(&mut self, count: u64, reason: GapReason) {
-        let (from, to) = (self.last.saturating_add(1), self.last.saturating_add(count));
+        let from = self.last.saturating_add(1);
+        let to = self.last.saturating_add(count);
         if self.waiting.len() > WAITING_MAX
             && let Some(PendingDelivery::Missing(gap)) = self.waiting.back_mut()
         {
             // The publisher exceeds its window, and must not make the queue grow.
-            (gap.to, gap.count, self.last) = (to, gap.count.saturating_add(count), to);
+            gap.to = to;
+            gap.count = gap.count.saturating_add(count);
+            self.last = to;
             return;
         }
+
         let topic = self.topic.clone();
         self.push(PendingDelivery::Missing(MissingMessages { topic, from, to, count, reason }));
     }
@@ -160,6 +169,7 @@ impl BroadcastReceiver {
             self.add_gap(1, GapReason::Expired);
             return true;
         }
+
         let has_capacity = self.waiting.len() < WAITING_MAX
             && (self.waiting.is_empty() || self.waiting_len + payload.len() <= WAITING_LEN_MAX);
         // The publisher's sequence number precedes the payload.
@@ -168,6 +178,7 @@ impl BroadcastReceiver {
             self.add_gap(1, GapReason::OutOfReach);
             return false;
         };
+
         let message = RoutedMessage {
             topic: self.topic.clone(),
             sequence,
@@ -214,9 +225,13 @@ impl BroadcastReceiver {
     /// Delivers waiting messages to local subscribers, as far as these have capacity.
     pub(super) fn deliver(&mut self, now: Instant, subscribers: &mut Subscribers) {
         let before = self.done;
-        let (publisher, incarnation, flow) = (self.id.publisher, self.incarnation, self.id.flow());
-        let origin = MessageOrigin { publisher, incarnation, flow };
+        let origin = MessageOrigin {
+            publisher: self.id.publisher,
+            incarnation: self.incarnation,
+            flow: self.id.flow(),
+        };
         let recipients = subscribers.recipients(&self.topic);
+
         self.advance();
         while self.passed.len() < WAITING_MAX
             && let Some(pending) = self.waiting.pop_front()
@@ -246,6 +261,7 @@ impl BroadcastReceiver {
                 }
                 PendingDelivery::Missing(missing) => missing,
             };
+
             subscribers.missing_in_broadcast(origin, &missing);
             let outcome = match missing.reason {
                 GapReason::Expired => DeliveryOutcome::Expired,
@@ -256,9 +272,9 @@ impl BroadcastReceiver {
             };
             self.pass(PassedMessages::Ended(missing.count, outcome));
         }
+
         if self.done > before {
-            let (upto, failed) = (self.done, self.failed);
-            self.tree.handle(now, plumtree::Input::Done { upto, failed });
+            self.tree.handle(now, plumtree::Input::Done { upto: self.done, failed: self.failed });
         }
     }
 }

@@ -46,8 +46,13 @@ pub(super) struct TreeMember {
 impl TreeMember {
     /// Creates a member that gets the messages after `published`.
     fn after(published: u64) -> Self {
-        let (from, failed) = (published + 1, UndeliveredCounts::default());
-        Self { from, acked: published, failed, lost: 0, has_responded: false }
+        Self {
+            from: published + 1,
+            acked: published,
+            failed: UndeliveredCounts::default(),
+            lost: 0,
+            has_responded: false,
+        }
     }
 
     /// Restarts the member after a message.
@@ -65,19 +70,26 @@ impl TreeMember {
     ) -> DeliveryReport {
         let mut report = DeliveryReport::default();
         if from != self.from {
+            // The acknowledgement belongs to an earlier invitation.
             return report;
         }
-        (self.has_responded, self.lost) = (true, 0);
+
+        self.has_responded = true;
+        self.lost = 0;
         let Some(mut ended) = upto.checked_sub(self.acked) else { return report };
-        for ((outcome, now), (_, before)) in
+
+        // The member sends totals, so their growth is new. The remaining messages were delivered.
+        for ((outcome, total), (_, before)) in
             failed.outcomes().into_iter().zip(self.failed.outcomes())
         {
-            let count = now.saturating_sub(before).min(ended);
+            let count = total.saturating_sub(before).min(ended);
             ended -= count;
             report.ended(outcome, count);
         }
         report.ended(DeliveryOutcome::Delivered, ended);
-        (self.acked, self.failed) = (upto, failed);
+
+        self.acked = upto;
+        self.failed = failed;
         report
     }
 }
@@ -157,11 +169,13 @@ impl BroadcastSender {
     /// Adds a message to the next batch.
     pub(super) fn publish(&mut self, payload: Bytes, until: Option<Instant>) {
         self.published += 1;
+
         let all = self.lens.back().copied().unwrap_or_default();
         self.lens.push_back(all.saturating_add(u64::try_from(payload.len()).unwrap_or(u64::MAX)));
         if u64::try_from(self.lens.len()).is_ok_and(|len| len > WINDOW + 1) {
             self.lens.pop_front();
         }
+
         self.unsigned.push((payload, until));
     }
 
@@ -173,6 +187,7 @@ impl BroadcastSender {
             Leaf::new(sequence, until.is_some(), payload)
         };
         let leaves: Vec<Leaf> = batch.iter().zip(before + 1..).map(leaf).collect();
+
         for ((payload, until), proof) in batch.into_iter().zip(sign(key, self.id, &leaves)) {
             self.tree.handle(now, plumtree::Input::Publish { payload, until, proof });
         }
@@ -185,13 +200,14 @@ impl BroadcastSender {
     ) -> (Vec<NodeId>, Vec<NodeId>) {
         let former = self.members.keys().filter(|node| !subscribers.contains(node));
         let former = former.copied().collect();
+
         // A node that subscribes again is invited again.
         self.declined.retain(|node| subscribers.contains(node));
         self.direct.retain(|node| subscribers.contains(node));
         let mut new = Vec::new();
         for node in subscribers {
-            let is_none = self.declined.contains(node) || self.direct.contains(node);
-            if !self.members.contains_key(node) && !is_none {
+            let stays_outside = self.declined.contains(node) || self.direct.contains(node);
+            if !self.members.contains_key(node) && !stays_outside {
                 self.members.insert(*node, TreeMember::after(self.published));
                 new.push(*node);
             }
@@ -213,6 +229,7 @@ impl BroadcastSender {
         entropy: &mut SeededRng,
     ) -> Option<TreeInvite> {
         let TreeMember { from, lost, .. } = *self.members.get(&node)?;
+
         let others = self.members.iter();
         let others = others.filter(|(other, member)| member.has_responded && **other != node);
         let mut others: Vec<NodeId> = others.map(|(other, _)| *other).collect();
@@ -225,8 +242,15 @@ impl BroadcastSender {
         {
             contacts.push(other);
         }
-        let (number, topic) = (self.id.number, self.topic.clone());
-        let is_forbidden = false;
-        Some(TreeInvite { number, incarnation, topic, from, lost, contacts, is_forbidden })
+
+        Some(TreeInvite {
+            number: self.id.number,
+            incarnation,
+            topic: self.topic.clone(),
+            from,
+            lost,
+            contacts,
+            is_forbidden: false,
+        })
     }
 }

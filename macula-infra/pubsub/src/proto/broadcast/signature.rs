@@ -72,6 +72,8 @@ pub(crate) fn sign(key: &Keypair, tree: TreeId, batch: &[Leaf]) -> Vec<Bytes> {
     let mut height = 0;
     while level.len() > 1 {
         for (index, path) in paths.iter_mut().enumerate() {
+            // `index >> height` is the leaf's ancestor on this level, whose sibling differs in the
+            // last bit.
             path.extend(level.get((index >> height) ^ 1));
         }
         let pairs = level.chunks(2).map(|pair| match pair {
@@ -82,9 +84,11 @@ pub(crate) fn sign(key: &Keypair, tree: TreeId, batch: &[Leaf]) -> Vec<Bytes> {
         level = pairs.collect();
         height += 1;
     }
+
     let count = u8::try_from(batch.len()).unwrap_or(u8::MAX);
     let root = level.first().copied().unwrap_or_default();
     let signature = key.sign(&signed_data(&root, count));
+
     let indices = paths.iter().zip(0_u8..);
     indices
         .zip(batch)
@@ -120,24 +124,22 @@ impl SignatureVerifier {
     ) -> bool {
         let mut proof = proof.clone();
         let has_expiry = left_ms.is_some();
-        let (Ok(expiry), Ok(index), Ok(count)) =
-            (proof.try_get_u8(), proof.try_get_u8(), proof.try_get_u8())
-        else {
-            return false;
-        };
+        let Ok(expiry) = proof.try_get_u8() else { return false };
+        let Ok(index) = proof.try_get_u8() else { return false };
+        let Ok(count) = proof.try_get_u8() else { return false };
         if expiry != u8::from(has_expiry) {
             return false;
         }
-        let leaf = match left_ms {
-            Some(0) => {
-                <_>::try_from(payload).ok().map(|digest| Leaf { sequence, has_expiry, digest })
-            }
-            _ => Some(Leaf::new(sequence, has_expiry, payload)),
+
+        let leaf = if left_ms == Some(0) {
+            let Ok(digest) = Hash::try_from(payload) else { return false };
+            Leaf { sequence, has_expiry, digest }
+        } else {
+            Leaf::new(sequence, has_expiry, payload)
         };
-        let Some(root) = leaf.and_then(|leaf| root(leaf.hash(tree), index, count, &mut proof))
-        else {
-            return false;
-        };
+        let Some(root) = root(leaf.hash(tree), index, count, &mut proof) else { return false };
+
+        // `root` has read the path, and left the signature.
         self.is_signed(tree.publisher, root, count, &proof)
     }
 
@@ -147,6 +149,7 @@ impl SignatureVerifier {
         if self.roots.contains(&signed) {
             return true;
         }
+
         let signature = Signature::from_bytes(signature);
         let is_valid = publisher.verify(&signed_data(&root, count), &signature).is_ok();
         if is_valid {
@@ -164,14 +167,17 @@ fn root(mut hash: Hash, mut index: u8, mut count: u8, proof: &mut Bytes) -> Opti
     if index >= count || usize::from(count) > BATCH_MAX {
         return None;
     }
+
     while count > 1 {
-        if index ^ 1 < count {
+        let has_sibling = index ^ 1 < count;
+        if has_sibling {
             let mut other = Hash::default();
             proof.try_copy_to_slice(&mut other).ok()?;
             let is_right = index % 2 == 1;
             hash = if is_right { parent(&other, &hash) } else { parent(&hash, &other) };
         }
-        (index, count) = (index / 2, count.div_ceil(2));
+        index /= 2;
+        count = count.div_ceil(2);
     }
     Some(hash)
 }

@@ -141,6 +141,14 @@ impl Broadcasts {
         self.emit(Output::Send { to, session: SessionId::NONE, message });
     }
 
+    /// Returns the key of a tree, if it is a broadcast of this node.
+    fn own_key(&self, id: TreeId) -> Option<BroadcastKey> {
+        if id.publisher != self.local {
+            return None;
+        }
+        self.numbers.get(&id.number).copied()
+    }
+
     fn tree(&mut self, id: TreeId) -> Option<&mut Plumtree> {
         if id.publisher == self.local {
             let sender = self.numbers.get(&id.number).and_then(|key| self.senders.get_mut(key));
@@ -166,7 +174,7 @@ impl Broadcasts {
 
     /// Carries out the outputs of a tree.
     fn drive(&mut self, now: Instant, id: TreeId, subscribers: &mut Subscribers) {
-        match self.numbers.get(&id.number).filter(|_| id.publisher == self.local).copied() {
+        match self.own_key(id) {
             Some(key) => self.drive_sender(key),
             None => self.drive_receiver(now, id, subscribers),
         }

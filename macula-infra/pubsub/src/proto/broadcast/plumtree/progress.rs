@@ -54,8 +54,8 @@ impl BufferedTreeMessage {
         // Rounded up, because zero means expired.
         let left_ms =
             left.map(|left| u64::try_from(left.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX));
-        let (payload, proof) = (self.content(left_ms == Some(0)), self.proof.clone());
-        PlumtreeMessage::Gossip { origin, sequence, left_ms, payload, proof }
+        let payload = self.content(left_ms == Some(0));
+        PlumtreeMessage::Gossip { origin, sequence, left_ms, payload, proof: self.proof.clone() }
     }
 }
 
@@ -81,12 +81,12 @@ impl TreeMessageBuffer {
     /// removed if necessary. The next message to deliver is always accepted.
     pub(super) fn has_capacity(
         &mut self,
-        one: &BufferedTreeMessage,
+        message: &BufferedTreeMessage,
         have: u64,
-        next: bool,
+        is_next: bool,
     ) -> bool {
-        self.remove_while(have, |this| this.len + one.len() > STORED_LEN_MAX);
-        next || self.len + one.len() <= STORED_LEN_MAX
+        self.remove_while(have, |this| this.len + message.len() > STORED_LEN_MAX);
+        is_next || self.len + message.len() <= STORED_LEN_MAX
     }
 
     pub(super) fn insert(&mut self, sequence: u64, message: BufferedTreeMessage, have: u64) {
@@ -129,10 +129,20 @@ impl TreeMessageBuffer {
         };
         for message in self.messages.values_mut().filter(is_expired) {
             self.len -= message.len();
-            (message.payload, message.is_emptied) = (message.content(true), true);
+            message.payload = message.content(true);
+            message.is_emptied = true;
             self.len += message.len();
         }
     }
+}
+
+/// Message that another node has named, and that has not arrived.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MissingTreeMessage {
+    /// Node that is asked first.
+    pub(super) holder: NodeId,
+    /// Number of requests so far.
+    pub(super) requests: u32,
 }
 
 /// Progress of a member.
@@ -145,6 +155,7 @@ pub(super) struct PublisherProgress {
     pub(super) seen: u64,
     /// Last message that certainly exists: it has arrived, or its publisher has named it.
     pub(super) proven: u64,
+    /// Last message for which an acknowledgement was begun.
     pub(super) acked: u64,
     /// Set if the member acknowledges processed messages, and not received ones.
     pub(super) has_begun: bool,
@@ -152,12 +163,13 @@ pub(super) struct PublisherProgress {
     pub(super) is_at_least_once: bool,
     /// First message for this node.
     pub(super) from: u64,
+    /// Last message that the member has processed.
     pub(super) done: u64,
     pub(super) failed: UndeliveredCounts,
     /// Remaining repetitions of the acknowledgement.
     pub(super) acks: u32,
-    /// Missing messages: the node that named each last, and the number of requests.
-    pub(super) missing: BTreeMap<u64, (NodeId, u32)>,
+    /// Missing messages by sequence number.
+    pub(super) missing: BTreeMap<u64, MissingTreeMessage>,
 }
 
 impl PublisherProgress {

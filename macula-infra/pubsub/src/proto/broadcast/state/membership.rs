@@ -47,15 +47,18 @@ impl Broadcasts {
             let reason = TreeDecline::Forbidden;
             return self.send(from, SessionMessage::TreeDecline { tree: id, reason });
         }
+
         let is_at_least_once = id.flow().qos() == Qos::AtLeastOnce;
         let begin = plumtree::Input::Begin { from: first, is_at_least_once };
         if let Some(receiver) = self.receivers.get_mut(&id) {
             // The publisher repeats an invitation if it does not know that this node is a member,
             // or has removed it meanwhile.
             if first > receiver.from {
-                (receiver.from, receiver.failed) = (first, <_>::default());
+                receiver.from = first;
+                receiver.failed = <_>::default();
                 receiver.tree.handle(now, begin);
             }
+
             let message = PlumtreeMessage::Ack {
                 origin: id.origin(),
                 from: receiver.from,
@@ -64,14 +67,17 @@ impl Broadcasts {
             };
             return self.send(from, SessionMessage::to_member(id, message));
         }
+
         self.end_all(from, Some(incarnation));
         if !self.shares.take(from, 1) {
             let reason = TreeDecline::Full;
             return self.send(from, SessionMessage::TreeDecline { tree: id, reason });
         }
+
         let mut tree = Plumtree::new(self.local, id.origin(), self.entropy.split());
         tree.handle(now, begin);
         tree.handle(now, plumtree::Input::Join(contacts));
+
         if lost > 0 {
             let origin = MessageOrigin { publisher: from, incarnation, flow: id.flow() };
             // The sequence numbers of the lost messages are unknown.
@@ -84,6 +90,7 @@ impl Broadcasts {
             };
             subscribers.notify_missing(origin, &missing);
         }
+
         self.emit(Output::Tree { id, topic: Some(topic.clone()) });
         let receiver = BroadcastReceiver::new(id, incarnation, topic, tree, first);
         self.receivers.insert(id, receiver);
@@ -126,9 +133,10 @@ impl Broadcasts {
         if self.exceeds_limit(id, &message) {
             return;
         }
+
         let is_heartbeat = matches!(message, PlumtreeMessage::Heartbeat { .. });
         let is_own = id.publisher == self.local;
-        let is_signed = is_forbidden || self.is_signed(id, &message);
+        let is_forged = !is_forbidden && !self.is_signed(id, &message);
         let Some(tree) = self.tree(id) else {
             // A sender may still regard this node as a member after its restart.
             if is_heartbeat && !is_own {
@@ -137,16 +145,18 @@ impl Broadcasts {
             }
             return;
         };
-        if is_signed && !is_forbidden {
+
+        if !is_forged && !is_forbidden {
             tree.handle(now, plumtree::Input::Received { from, message });
         } else {
             // The sender is not a valid neighbour.
             tree.handle(now, plumtree::Input::Gone(from));
         }
-        if !is_signed {
+        if is_forged {
             let reason = "forwarded a broadcast that its publisher has not signed";
             self.emit(Output::Misbehaved { peer: from, reason });
         }
+
         self.drive(now, id, subscribers);
     }
 
@@ -231,6 +241,7 @@ impl Broadcasts {
         // The tree acknowledges the delivered messages.
         let outputs = std::iter::from_fn(|| receiver.poll_output(now));
         self.out.extend(outputs.map(BroadcastOutput::Actor));
+
         let expires = receiver.next_expires();
         if expires.is_some() {
             self.stalled.insert(id);
@@ -240,10 +251,12 @@ impl Broadcasts {
         if expires == Some(true) && self.timers.get(Timer::Expire).is_none() {
             self.timers.set(Timer::Expire, now + EXPIRE_INTERVAL);
         }
+
         if self.len >= TREES_LEN_MAX {
             // The publisher has the messages as long as one member may need them.
             receiver.tree.forget(u64::MAX);
         }
+
         let due = receiver.tree.poll_timeout();
         let len = receiver.tree.stored_len() + receiver.waiting_len;
         let before = std::mem::replace(&mut receiver.stored_len, len);

@@ -38,10 +38,13 @@ impl Broadcasts {
         if self.senders.is_empty() && subscribers.len() <= self.direct_max {
             return TopicDeliveryMode::Direct;
         }
+
         if !self.senders.contains_key(&key) {
             let others = subscribers.iter().filter(|(node, _)| *node != self.local).count();
+            // Once a topic has a broadcast, its other flows get one too.
             let is_broadcast = self.senders.keys().any(|other| other.topic == key.topic);
-            if (others <= self.direct_max && !is_broadcast) || self.senders.len() >= TREES_MAX {
+            let needs_tree = others > self.direct_max || is_broadcast;
+            if !needs_tree || self.senders.len() >= TREES_MAX {
                 return TopicDeliveryMode::Direct;
             }
             if is_sending() {
@@ -49,6 +52,7 @@ impl Broadcasts {
             }
             self.start(now, key, topic);
         }
+
         // Beyond the limit of all broadcasts, only one without messages in flight has capacity.
         let has_capacity = self.senders.get(&key).is_some_and(|sender| {
             let is_idle = sender.acked() == sender.published;
@@ -61,11 +65,13 @@ impl Broadcasts {
         let id = TreeId::new(self.local, self.entropy.next_u64(), key.flow);
         let mut tree = Plumtree::new(self.local, id.origin(), self.entropy.split());
         tree.handle(now, plumtree::Input::Join(Vec::new()));
+
         let sender = BroadcastSender::new(id, topic.name.clone(), tree);
         self.senders.insert(key, sender);
         self.numbers.insert(id.number, key);
         self.emit(Output::Tree { id, topic: Some(topic.name.clone()) });
         self.timers.set(Timer::Invite(key), now + INVITE_INTERVAL);
+
         self.update_members(now, key.topic, topic);
         self.drive_sender(key);
     }
@@ -74,10 +80,13 @@ impl Broadcasts {
     pub(crate) fn publish(&mut self, now: Instant, stored: &StoredMessage) -> u64 {
         let key = BroadcastKey { topic: stored.topic_id, flow: stored.flow() };
         let Some(sender) = self.senders.get_mut(&key) else { return 0 };
+
+        // The tree has numbers of its own, so the publisher's sequence number precedes the payload.
         let mut payload = BytesMut::with_capacity(stored.payload.len() + 8);
         payload.put_u64(stored.sequence);
         payload.extend_from_slice(&stored.payload);
         sender.publish(payload.freeze(), stored.until);
+
         let members = u64::try_from(sender.members.len()).unwrap_or(u64::MAX);
         let is_full = sender.unsigned.len() >= BATCH_MAX;
         self.unsigned.insert(key);
@@ -110,6 +119,7 @@ impl Broadcasts {
             let subscribers = topic.recipients.plain.iter().map(|(node, _)| *node);
             let subscribers = subscribers.filter(|node| *node != self.local).collect();
             let (former, new) = sender.update_members(&subscribers);
+
             for node in former {
                 self.remove_member(now, key, node, DropReason::Unsubscribed);
             }
@@ -133,6 +143,7 @@ impl Broadcasts {
         let Some(sender) = self.senders.get_mut(&key) else { return };
         let Some(member) = sender.members.remove(&node) else { return };
         sender.tree.handle(now, plumtree::Input::Gone(node));
+
         let mut report = DeliveryReport::default();
         report.ended(DeliveryOutcome::Dropped(reason), sender.published - member.acked);
         let tree = sender.id;
@@ -168,6 +179,7 @@ impl Broadcasts {
     pub(super) fn restart_member(&mut self, key: BroadcastKey, node: NodeId) {
         let Some(sender) = self.senders.get_mut(&key) else { return };
         let Some(member) = sender.members.get_mut(&node) else { return };
+
         let unknown = sender.published - member.acked;
         match key.flow.qos() {
             Qos::AtLeastOnce => member.restart_after(member.acked),
@@ -179,6 +191,7 @@ impl Broadcasts {
                 self.out.push_back(BroadcastOutput::Report(key.topic, report));
             }
         }
+
         self.invite(key, node);
     }
 
@@ -190,6 +203,7 @@ impl Broadcasts {
             for node in sender.members.keys().copied().collect::<Vec<_>>() {
                 self.remove_member(now, key, node, DropReason::Unsubscribed);
             }
+
             let Some(BroadcastSender { id, stored_len, .. }) = self.senders.remove(&key) else {
                 continue;
             };
@@ -209,12 +223,12 @@ impl Broadcasts {
         id: TreeId,
         reason: TreeDecline,
     ) {
-        let key = self.numbers.get(&id.number).filter(|_| id.publisher == self.local).copied();
-        let Some(key) = key else { return };
+        let Some(key) = self.own_key(id) else { return };
         let Some(sender) = self.senders.get_mut(&key) else { return };
         if !sender.has_member(from) {
             return;
         }
+
         match reason {
             TreeDecline::Forbidden => {
                 sender.declined.insert(from);
@@ -231,20 +245,22 @@ impl Broadcasts {
         let Some(member) = sender.members.remove(&node) else { return };
         sender.direct.insert(node);
         sender.tree.handle(now, plumtree::Input::Gone(node));
+
         let mut report = DeliveryReport::default();
         for position in member.acked + 1..=sender.published {
-            let stored = sender.tree.stored(position);
-            if stored.as_ref().is_some_and(|(_, until)| until.is_some_and(|until| until <= now)) {
-                report.ended(DeliveryOutcome::Expired, 1);
-                continue;
-            }
-            let read = stored.and_then(|(mut payload, until)| {
-                Some((payload.try_get_u64().ok()?, payload, until))
-            });
-            let Some((sequence, payload, until)) = read else {
+            let Some((mut payload, until)) = sender.tree.stored(position) else {
                 report.ended(DeliveryOutcome::Dropped(DropReason::OutOfReach), 1);
                 continue;
             };
+            if until.is_some_and(|until| until <= now) {
+                report.ended(DeliveryOutcome::Expired, 1);
+                continue;
+            }
+            let Ok(sequence) = payload.try_get_u64() else {
+                report.ended(DeliveryOutcome::Dropped(DropReason::OutOfReach), 1);
+                continue;
+            };
+
             let stored = StoredMessage {
                 topic_id: key.topic,
                 topic: sender.topic.clone(),
@@ -259,6 +275,7 @@ impl Broadcasts {
             };
             self.out.push_back(BroadcastOutput::Direct(node, stored));
         }
+
         self.out.push_back(BroadcastOutput::Report(key.topic, report));
         self.drive_sender(key);
     }
@@ -293,11 +310,14 @@ impl Broadcasts {
                 plumtree::Output::Deliver { .. } | plumtree::Output::Gap { .. } => {}
             }
         }
+
         if self.len >= TREES_LEN_MAX {
             // The other messages may be needed by a member.
             sender.tree.forget(sender.acked());
         }
-        let (id, due) = (sender.id, sender.tree.poll_timeout());
+
+        let id = sender.id;
+        let due = sender.tree.poll_timeout();
         let len = sender.tree.stored_len();
         let before = std::mem::replace(&mut sender.stored_len, len);
         self.update(id, before, len, due);

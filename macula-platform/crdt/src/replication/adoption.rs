@@ -43,15 +43,14 @@ impl Replica {
         let mut slot = BudgetShare::new(&self.budgets.adopted_buckets, inviter);
         let mut weight = BudgetShare::new(&self.budgets.adopted_weight, inviter);
         let fits = slot.resize(1) && weight.resize(self.adopted_weight());
-        let is_confirmed = !self.bucket.is_empty();
-        let (has_refused, has_overflowed, overflow) = (false, false, None);
+
         self.adoption = Some(BucketAdoption {
             slot,
             weight,
-            is_confirmed,
-            has_refused,
-            has_overflowed,
-            overflow,
+            is_confirmed: !self.bucket.is_empty(),
+            has_refused: false,
+            has_overflowed: false,
+            overflow: None,
         });
         self.settle_adoption();
         fits
@@ -59,7 +58,9 @@ impl Replica {
 
     /// Counts the replica as the node's own, unless it has left and is about to be removed.
     pub(crate) fn end_adoption(&mut self) {
-        self.adoption = self.adoption.take().filter(|_| self.has_left());
+        if !self.has_left() {
+            self.adoption = None;
+        }
     }
 
     /// Returns the inviter of an adopted replica.
@@ -87,22 +88,30 @@ impl Replica {
 
     /// Takes the budget for data that is about to be joined, if the replica is adopted.
     pub(super) fn reserve(&mut self, more: impl FnOnce() -> usize) -> Result<(), UpdateRefused> {
-        let before = self.adoption.is_some().then(|| self.adopted_weight());
-        let Some((adoption, before)) = self.adoption.as_mut().zip(before) else { return Ok(()) };
+        if self.adoption.is_none() {
+            return Ok(());
+        }
+        let before = self.adopted_weight();
+        let Some(adoption) = &mut self.adoption else { return Ok(()) };
+
         let weight = before.saturating_add(more());
         if weight == before || adoption.weight.resize(weight) {
             return Ok(());
         }
+
         adoption.has_refused = true;
         Err(UpdateRefused::WeightMax { weight, weight_max: before })
     }
 
     /// Releases the budget that was reserved and not used, or whose data is gone.
     pub(super) fn settle_adoption(&mut self) {
+        if self.adoption.is_none() {
+            return;
+        }
+
         // Other buckets need the budget of a replica that has left before that replica is dropped.
-        let held = || if self.has_left() { 0 } else { self.adopted_weight() };
-        let weight = self.adoption.is_some().then(held);
-        if let Some((adoption, weight)) = self.adoption.as_mut().zip(weight) {
+        let weight = if self.has_left() { 0 } else { self.adopted_weight() };
+        if let Some(adoption) = &mut self.adoption {
             adoption.weight.approach(weight);
         }
     }
@@ -126,12 +135,18 @@ impl Replica {
 
     /// Tells the sender of refused data that this replica is full. A provisional replica leaves.
     pub(super) fn handle_overflow(&mut self, now: Instant, sender: u64) {
-        let Some(adoption) = self.adoption.as_mut().filter(|one| one.has_refused) else { return };
+        let Some(adoption) = &mut self.adoption else { return };
+        if !adoption.has_refused {
+            return;
+        }
+
         let leaves = !adoption.is_confirmed && self.leaving.is_none();
         if leaves || !adoption.has_overflowed {
             adoption.overflow = Some(leaves);
         }
-        (adoption.has_refused, adoption.has_overflowed) = (false, true);
+        adoption.has_refused = false;
+        adoption.has_overflowed = true;
+
         self.send(sender, &Message::Close { session: 0, refused: true });
         if leaves {
             self.leave(now, NO_TICKET, ConsistencyLevel::Local, Duration::MAX);

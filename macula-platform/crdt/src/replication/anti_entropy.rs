@@ -63,14 +63,17 @@ impl Replica {
         let initiated = self.initiated.as_ref().map(|session| &session.theirs);
         let claims = responding.into_iter().chain(initiated).filter(|claims| !claims.is_empty());
         let claims: Vec<&DotSet> = claims.collect();
+
+        if claims.is_empty() {
+            return false;
+        }
+
+        let seen = self.bucket.context();
         let mut is_early = false;
-        if !claims.is_empty() {
-            let seen = self.bucket.context();
-            states.for_each(|state| {
-                state.visit(&mut |dot| {
-                    let is_claimed = claims.iter().any(|claims| claims.contains(dot));
-                    is_early |= is_claimed && !seen.contains(dot);
-                });
+        for state in states {
+            state.visit(&mut |dot| {
+                let is_claimed = claims.iter().any(|claims| claims.contains(dot));
+                is_early |= is_claimed && !seen.contains(dot);
             });
         }
         is_early
@@ -92,7 +95,8 @@ impl Replica {
     /// Returns the states of some keys, as many as fit into one response, but at least the first.
     fn states_of(&self, keys: impl Iterator<Item = Arc<str>>) -> Vec<KeyStates> {
         let len_max = (4 * self.config.frame_len_max).min(self.config.message_len_max / 2);
-        let (mut slots, mut len) = (Vec::new(), 0);
+        let mut slots = Vec::new();
+        let mut len = 0;
         for key in keys {
             let weights = self.bucket.slot(&key).iter().map(|entry| entry.state().weight());
             len += key.len() + weights.sum::<usize>();

@@ -31,7 +31,8 @@ impl ReplicaBudgets {
     pub(crate) fn new(config: &Config, adopted_max: usize) -> Self {
         let budget =
             |max, peer_max| Arc::new(PeerBudget { shares: FairShares::new(max).into(), peer_max });
-        let (weight, len) = (config.limits.weight_max, config.message_len_max.max(MIB));
+        let weight = config.limits.weight_max;
+        let len = config.message_len_max.max(MIB);
         Self {
             adopted_buckets: budget(adopted_max, usize::MAX),
             adopted_weight: budget(weight.saturating_add(weight / ADOPTED_EXTRA_PART), usize::MAX),
@@ -64,11 +65,13 @@ impl BudgetShare {
 
     /// Sets the size. Returns `false` and changes nothing if the peer may not have that much.
     pub(super) fn resize(&mut self, len: usize) -> bool {
-        let (mut shares, more) = (self.budget.shares.lock(), len.saturating_sub(self.len));
+        let mut shares = self.budget.shares.lock();
+        let more = len.saturating_sub(self.len);
         let is_within = shares.used_by(self.peer).saturating_add(more) <= self.budget.peer_max;
         if more > 0 && !(is_within && shares.take(self.peer, more)) {
             return false;
         }
+
         shares.release(self.peer, self.len.saturating_sub(len));
         self.len = len;
         true

@@ -118,6 +118,7 @@ impl Buffer {
             self.len += item.len;
             return number;
         }
+
         self.last += 1;
         self.unsent.insert(Arc::clone(&change.key), self.last);
         self.len += len;
@@ -133,7 +134,9 @@ impl Buffer {
         except: &SeqSet,
         len_max: usize,
     ) -> (Vec<Arc<KeyDelta>>, SeqSet) {
-        let (mut changes, mut numbers, mut len) = (Vec::new(), SeqSet::default(), 0);
+        let mut changes = Vec::new();
+        let mut numbers = SeqSet::default();
+        let mut len = 0;
         for (&number, item) in self.items.range(after.saturating_add(1)..) {
             if except.has(number) {
                 continue;
@@ -141,6 +144,7 @@ impl Buffer {
             if !changes.is_empty() && len + item.len > len_max {
                 break;
             }
+
             len += item.len;
             numbers.insert(number);
             if self.unsent.get(&item.change.key) == Some(&number) {

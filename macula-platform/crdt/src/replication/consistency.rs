@@ -65,8 +65,9 @@ impl CausalToken {
         }
         while self.0.len() > EPOCHS_MAX {
             // Merge the two oldest epochs, since fewer updates are required of old epochs.
-            let second = self.0.keys().nth(1).copied().and_then(|second| self.0.remove(&second));
-            let Some((mut oldest, second)) = self.0.first_entry().zip(second) else { break };
+            let Some(second) = self.0.keys().nth(1).copied() else { break };
+            let Some(second) = self.0.remove(&second) else { break };
+            let Some(mut oldest) = self.0.first_entry() else { break };
             oldest.get_mut().join(&second);
         }
     }
@@ -155,7 +156,7 @@ pub(super) enum QuorumGoal {
     Write { number: u64, token: CausalToken },
     /// Enough members have all earlier changes: the write itself changed nothing.
     Nothing(CausalToken),
-    /// Enough members have answered a query of a key. The query is repeated at `again`.
+    /// Enough members have answered a query of a key. The query is repeated at `retry_at`.
     Read { key: Arc<str>, answered: BTreeSet<u64>, retry_at: Instant },
     /// All updates of a token were seen here.
     Cover(CausalToken),

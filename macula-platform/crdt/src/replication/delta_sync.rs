@@ -50,6 +50,7 @@ impl Replica {
             self.buffer.drop_before(last + 1);
             return;
         }
+
         let ready = self.peers.iter().filter(|(_, peer)| peer.active && peer.in_flight.is_empty());
         for node in ready.map(|(node, _)| *node).collect::<Vec<_>>() {
             self.push(now, node);
@@ -65,6 +66,7 @@ impl Replica {
             self.timers.clear(Timer::Push(to));
             return;
         }
+
         peer.in_flight = numbers.clone();
         let retry = ms(self.config.push_retry_ms);
         let wait = exponential_delay(retry, Duration::MAX, peer.tries + 1);
@@ -86,7 +88,7 @@ impl Replica {
     /// Records that a member does not answer any more.
     pub(super) fn mark_unresponsive(&mut self, now: Instant, node: u64) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            (peer.active, peer.hellos, peer.hello_at) = (false, 0, None);
+            peer.disconnect();
         }
         self.timers.clear(Timer::Push(node));
         self.trim_buffer();
@@ -99,8 +101,9 @@ impl Replica {
         peer.settled.join(numbers);
         peer.settled.join(refused);
         peer.needs_sync |= !refused.is_empty();
-        if peer.acked.0.spans_len().max(peer.settled.0.spans_len()) > ACK_SPANS_MAX {
-            (peer.acked, peer.settled) = Default::default();
+
+        if peer.acked.0.spans_len() > ACK_SPANS_MAX || peer.settled.0.spans_len() > ACK_SPANS_MAX {
+            peer.forget_acks();
             peer.needs_sync = true;
         }
         self.push_next(now, from);
@@ -118,9 +121,12 @@ impl Replica {
     /// Sends a member the next changes, if it has all that were sent.
     fn push_next(&mut self, now: Instant, node: u64) {
         self.pending.stale = true;
-        let peer = self.peers.get_mut(&node).filter(|peer| peer.settled.includes(&peer.in_flight));
-        if let Some(peer) = peer.filter(|peer| peer.active) {
-            (peer.in_flight, peer.tries) = (SeqSet::default(), 0);
+        if let Some(peer) = self.peers.get_mut(&node)
+            && peer.active
+            && peer.settled.includes(&peer.in_flight)
+        {
+            peer.in_flight = SeqSet::default();
+            peer.tries = 0;
             self.push(now, node);
         }
         self.trim_buffer();
@@ -147,9 +153,11 @@ impl Replica {
             }
             return;
         }
+
         let wall = self.wall(now);
-        let (mut taken, mut refused) = (SeqSet::default(), SeqSet::default());
-        let skewed = self.bucket.stamps().refused();
+        let mut taken = SeqSet::default();
+        let mut refused = SeqSet::default();
+        let skewed_before = self.bucket.stamps().refused();
         for (change, number) in changes.iter().zip(numbers.iter()) {
             let reserved = self.reserve(|| change.weight());
             match reserved.and_then(|()| self.bucket.join(change, wall)) {
@@ -164,9 +172,11 @@ impl Replica {
             }
             taken.insert(number);
         }
-        if self.bucket.stamps().refused() != skewed {
+
+        if self.bucket.stamps().refused() != skewed_before {
             self.notify_skew(now, from, &changes);
         }
+
         self.pending.stale = true;
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.needs_sync |= !refused.is_empty();
@@ -184,13 +194,14 @@ impl Replica {
 
     /// Drops changes that all connected members have.
     fn trim_buffer(&mut self) {
-        let (first, last) = (self.buffer.first(), self.buffer.last());
-        let lacks = |peer: &CrdtPeerState| {
+        let first = self.buffer.first();
+        let last = self.buffer.last();
+        let first_lacking = |peer: &CrdtPeerState| {
             let mut numbers = first.max(peer.from + 1)..=last;
             numbers.find(|number| !peer.settled.has(*number)).unwrap_or(last + 1)
         };
         let active = self.peers.values().filter(|peer| peer.active);
-        let needed = active.map(lacks).min().unwrap_or(last + 1);
+        let needed = active.map(first_lacking).min().unwrap_or(last + 1);
         self.buffer.drop_before(needed);
     }
 
@@ -199,13 +210,15 @@ impl Replica {
         if self.buffer.len() <= self.config.buffer_len_max {
             return;
         }
+
         self.buffer.shrink(self.config.buffer_len_max);
         let first = self.buffer.first();
         for peer in self.peers.values_mut().filter(|peer| peer.active && peer.from + 1 < first) {
             let mut dropped = SeqSet::default();
             dropped.insert_to(first - 1);
             if !peer.settled.includes(&dropped) {
-                (peer.from, peer.needs_sync) = (first - 1, true);
+                peer.from = first - 1;
+                peer.needs_sync = true;
             }
         }
     }

@@ -24,6 +24,7 @@ pub(super) fn split(message: &[u8], frame_len_max: usize) -> Vec<Bytes> {
     if message.len() < frame_len_max {
         return vec![Bytes::from([&[WHOLE], message].concat())];
     }
+
     let part_len_max = frame_len_max.saturating_sub(PART_HEAD_LEN).max(1);
     let parts = u32::try_from(message.len().div_ceil(part_len_max)).unwrap_or(u32::MAX);
     let name: [u8; 8] = hash(&[message]);
@@ -69,31 +70,20 @@ impl Fragments {
             PART => {}
             _ => return Err(InvalidCrdtFrame),
         }
+
         let (&name, rest) = rest.split_first_chunk().ok_or(InvalidCrdtFrame)?;
         let (parts, rest) = rest.split_first_chunk().ok_or(InvalidCrdtFrame)?;
         let (index, part) = rest.split_first_chunk().ok_or(InvalidCrdtFrame)?;
         let number = |bytes: &[u8; 4]| usize::try_from(u32::from_be_bytes(*bytes));
-        let (Ok(parts), Ok(index)) = (number(parts), number(index)) else {
-            return Err(InvalidCrdtFrame);
-        };
+        let Ok(parts) = number(parts) else { return Err(InvalidCrdtFrame) };
+        let Ok(index) = number(index) else { return Err(InvalidCrdtFrame) };
         let part_len_max = frame_len_max.saturating_sub(PART_HEAD_LEN).max(1);
         if index >= parts || parts > message_len_max.div_ceil(part_len_max).saturating_add(1) {
             return Err(InvalidCrdtFrame);
         }
-        let found = self.partial.iter().position(|partial| partial.name == name);
-        let at = found.unwrap_or_else(|| {
-            if self.partial.len() >= MESSAGES_MAX {
-                self.partial.pop_front();
-            }
-            self.partial.push_back(Partial {
-                name,
-                parts: vec![None; parts],
-                missing: parts,
-                len: 0,
-                is_idle: false,
-            });
-            self.partial.len() - 1
-        });
+
+        let at = self.find_or_begin(name, parts);
+
         let partial = self.partial.get_mut(at).ok_or(InvalidCrdtFrame)?;
         let slot = partial.parts.get_mut(index).ok_or(InvalidCrdtFrame)?;
         if slot.is_none() {
@@ -103,6 +93,7 @@ impl Fragments {
             // A slice would keep the whole buffer of its request alive.
             *slot = Some(Bytes::copy_from_slice(part));
         }
+
         if partial.len > message_len_max {
             self.partial.remove(at);
             return Err(InvalidCrdtFrame);
@@ -110,6 +101,7 @@ impl Fragments {
         if partial.missing > 0 {
             return Ok(None);
         }
+
         let partial = self.partial.remove(at).ok_or(InvalidCrdtFrame)?;
         let parts: Vec<Bytes> = partial.parts.into_iter().flatten().collect();
         let message = parts.concat();
@@ -118,6 +110,25 @@ impl Fragments {
         } else {
             Err(InvalidCrdtFrame)
         }
+    }
+
+    /// Returns the index of an incomplete message. A new one may replace the oldest.
+    fn find_or_begin(&mut self, name: [u8; 8], parts: usize) -> usize {
+        if let Some(index) = self.partial.iter().position(|partial| partial.name == name) {
+            return index;
+        }
+
+        if self.partial.len() >= MESSAGES_MAX {
+            self.partial.pop_front();
+        }
+        self.partial.push_back(Partial {
+            name,
+            parts: vec![None; parts],
+            missing: parts,
+            len: 0,
+            is_idle: false,
+        });
+        self.partial.len() - 1
     }
 
     /// Returns the size in bytes, which is 0 without incomplete messages.

@@ -64,9 +64,11 @@ impl Replica {
 
     pub(crate) fn plan_survey(&mut self, now: Instant) {
         if !self.runs_surveys() {
-            (self.stability.round, self.stability.compaction) = (None, None);
+            self.stability.round = None;
+            self.stability.compaction = None;
             self.timers.clear(Timer::Compact);
         }
+
         if !self.runs_surveys() && !self.runs_evictions() {
             self.timers.clear(Timer::Survey);
         } else if self.timers.get(Timer::Survey).is_none() {
@@ -88,6 +90,7 @@ impl Replica {
         self.timers.clear(Timer::Compact);
     }
 
+    /// Evicts members that are away for too long, and begins or continues a survey.
     pub(crate) fn survey(&mut self, now: Instant) {
         let interval = ms(self.config.collect_ms);
         if self.runs_evictions() {
@@ -96,22 +99,30 @@ impl Replica {
         if !self.runs_surveys() {
             return self.plan_survey(now);
         }
+
         let members = self.group.members.hash();
         let round = self.stability.round.as_ref();
-        if !round.is_some_and(|round| round.members == members && now < round.began + interval) {
+        let is_current =
+            round.is_some_and(|round| round.members == members && now < round.began + interval);
+        if !is_current {
             self.begin_survey(now, members);
         }
         let Some(round) = &self.stability.round else {
             return self.timers.set(Timer::Survey, now + interval);
         };
-        let (departed, missing) = (round.departed.clone(), self.missing_reports());
+
+        let departed = round.departed.clone();
+        let missing = self.missing_reports();
         let all_reachable = missing.iter().all(|member| self.reachable.contains(member));
         let wait = if all_reachable { ms(self.config.step_ms) } else { interval };
         self.timers.set(Timer::Survey, now + wait);
-        let round = self.stability.rounds;
+
         // The survey has no result while a member is unreachable.
-        for member in missing.into_iter().filter(|_| all_reachable) {
-            self.send(member, &Message::Survey { round, members, departed: departed.clone() });
+        if all_reachable {
+            let round = self.stability.rounds;
+            for member in missing {
+                self.send(member, &Message::Survey { round, members, departed: departed.clone() });
+            }
         }
         self.conclude_survey(now);
     }
@@ -120,10 +131,13 @@ impl Replica {
     fn begin_survey(&mut self, now: Instant, members: u64) {
         let own = self.bucket.context();
         let last = self.stability.compacted.as_ref();
-        let is_needed = !last.is_some_and(|(of, stable)| *of == members && stable == own);
-        self.stability.round =
-            is_needed.then(|| SurveyRound::new(now, &self.bucket, &self.group.members));
-        self.stability.rounds += u64::from(is_needed);
+        let is_unchanged = last.is_some_and(|(table, stable)| *table == members && stable == own);
+        if is_unchanged {
+            self.stability.round = None;
+        } else {
+            self.stability.round = Some(SurveyRound::new(now, &self.bucket, &self.group.members));
+            self.stability.rounds += 1;
+        }
     }
 
     /// Returns the members that have not reported yet that they have seen everything.
@@ -146,7 +160,9 @@ impl Replica {
         if members != theirs {
             self.send_members(now, from);
         }
-        let (context, live) = (self.bucket.context().clone(), self.bucket.live_of(departed));
+
+        let context = self.bucket.context().clone();
+        let live = self.bucket.live_of(departed);
         self.send(from, &Message::Report { round, members, context, live });
     }
 
@@ -162,8 +178,11 @@ impl Replica {
         if members != self.group.members.hash() {
             return self.send_members(now, from);
         }
-        let round = self.stability.round.as_mut().filter(|round| round.members == members);
-        if let Some(round) = round.filter(|_| number == self.stability.rounds) {
+
+        if let Some(round) = &mut self.stability.round
+            && round.members == members
+            && number == self.stability.rounds
+        {
             round.add(from, report);
             self.conclude_survey(now);
         }
@@ -194,19 +213,22 @@ impl Replica {
         });
         let Some(round) = round else { return };
         self.timers.set(Timer::Survey, now + ms(self.config.collect_ms));
+
         let departed = round.collectable();
         if departed.is_empty() {
             self.stability.compaction = Some(round.into_compaction(&self.group.members));
             return self.compact(now);
         }
+
         let others = self.group.members.holders().filter(|member| *member != self.node);
         let others: Vec<u64> = others.collect();
-        let (before, by) = (self.group.epoch, count(others.len()) + 1);
-        let collection = GcRound { before, by, departed };
+        let before = self.group.epoch;
+        let collection = GcRound { before, by: count(others.len()) + 1, departed };
         if collection.epoch() <= before {
             // No later epoch exists.
             return;
         }
+
         self.collect(now, &collection);
         let message = Message::Collect { collection, ancestry: self.group.ancestry.clone() };
         others.into_iter().for_each(|member| self.send(member, &message));
@@ -219,6 +241,7 @@ impl Replica {
             // The member table has changed, so the contexts of all members are no longer known.
             return;
         }
+
         let from = compaction.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let keys: Vec<Arc<str>> = self.bucket.keys(from).take(KEYS_MAX).cloned().collect();
         let wall = self.wall(now);
@@ -228,6 +251,7 @@ impl Replica {
                 self.record_compaction(Arc::new(change));
             }
         }
+
         compaction.after = keys.last().cloned();
         if keys.len() == KEYS_MAX {
             self.stability.compaction = Some(compaction);

@@ -25,6 +25,7 @@ impl Replica {
         let usual = COPIES.min(self.group.members.holders().count());
         let copies = usual.max(self.receivers_len() + spare);
         let copies = if self.bucket.is_empty() { 0 } else { copies };
+
         let number = self.buffer.seal();
         self.sync_with_all(now);
         let progress = HandOverProgress { number, copies, invited: Vec::new(), retry_at: now };
@@ -34,7 +35,8 @@ impl Replica {
     /// Records that a node has no capacity for the data of this replica.
     pub(super) fn on_full(&mut self, node: u64) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            (peer.is_full, self.pending.stale) = (true, true);
+            peer.is_full = true;
+            self.pending.stale = true;
         }
     }
 
@@ -69,6 +71,8 @@ impl Replica {
         let has_all = |node: &u64| self.is_up_to_date(*node, progress.number);
         let members = self.group.members.holders().filter(|node| self.may_hold(*node));
         let (done, behind): (Vec<u64>, Vec<u64>) = members.partition(has_all);
+
+        // Further copies are waited for only as long as a node is left that may take one.
         let may_follow = self.candidates(progress).next().is_some()
             || progress.invited.iter().any(|node| self.may_hold(*node) && !has_all(node));
         let lacking = if may_follow { progress.copies.saturating_sub(done.len()) } else { 0 };
@@ -104,6 +108,7 @@ impl Replica {
         if self.receivers_len() >= progress.copies {
             return;
         }
+
         // Former members come last, since they may be stopping. Random order spreads the buckets of a node.
         let salt = self.rng.next_u64();
         let rank = |node: &u64| (self.group.members.entry(*node).is_some(), node ^ salt);

@@ -53,9 +53,11 @@ impl ReplicaMetadata {
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, InvalidEncoding> {
         let from = &mut Decoder::new(bytes)?;
-        let (incarnation, epoch) = (from.number()?, GcGeneration::decode(from)?);
+        let incarnation = from.number()?;
+        let epoch = GcGeneration::decode(from)?;
         let ancestry = GroupAncestry::decode(from)?;
-        let (members, collection) = (BucketMemberTable::decode(from)?, GcRound::decode(from)?);
+        let members = BucketMemberTable::decode(from)?;
+        let collection = GcRound::decode(from)?;
         let removed = if from.has_more() { from.context()? } else { DotSet::default() };
         from.finish()?;
         Ok(Self { incarnation, epoch, ancestry, members, collection, removed })
@@ -133,8 +135,12 @@ impl Journal {
 
     /// Returns the number of the batch that must be on disk before the next message is sent.
     pub(super) fn barrier(&self) -> u64 {
-        let is_clean = self.records.is_empty() && !self.is_checkpoint_due && !self.is_group_dirty;
-        self.emitted + u64::from(!is_clean)
+        if self.is_clean() { self.emitted } else { self.emitted + 1 }
+    }
+
+    /// Returns `true` if no data waits for the next batch.
+    fn is_clean(&self) -> bool {
+        self.records.is_empty() && !self.is_checkpoint_due && !self.is_group_dirty
     }
 
     /// Returns the number of the last batch that is on disk.
@@ -152,9 +158,11 @@ impl Journal {
         bucket: &Bucket,
         group: &ReplicaMetadata,
     ) -> Option<BucketWriteBatch> {
-        if self.done < self.emitted || self.barrier() == self.emitted {
+        let is_writing = self.done < self.emitted;
+        if is_writing || self.is_clean() {
             return None;
         }
+
         self.emitted += 1;
         let mut batch = BucketWriteBatch {
             ticket: self.emitted,
@@ -162,6 +170,7 @@ impl Journal {
             checkpoint: None,
             records: std::mem::take(&mut self.records).into(),
         };
+
         if self.log_len >= LOG_LEN_MAX || self.is_checkpoint_due {
             // The checkpoint includes all records.
             batch.records = Vec::new();
@@ -179,6 +188,7 @@ impl Journal {
             dirty = bucket.keys(Bound::Unbounded).cloned().collect();
         }
         let rows = dirty.into_iter().map(|key| (Arc::clone(&key), row(bucket, &key))).collect();
+
         let mut out = Encoder::default();
         out.context(bucket.context());
         Checkpoint { replaces_all, rows, context: out.finish() }
@@ -187,7 +197,8 @@ impl Journal {
 
 /// Encodes the states of a key. Returns `None` if there are none.
 fn row(bucket: &Bucket, key: &str) -> Option<Vec<u8>> {
-    let (slot, mut out) = (bucket.slot(key), Encoder::default());
+    let slot = bucket.slot(key);
+    let mut out = Encoder::default();
     out.list(slot, |out, entry| put_state(out, key, entry.state()));
     (!slot.is_empty()).then(|| out.finish())
 }
@@ -208,11 +219,13 @@ pub(super) fn restore(
         }
         from.finish()?;
     }
+
     if let Some(context) = &saved.context {
         let from = &mut Decoder::new(context)?;
         bucket.claim(&from.context()?);
         from.finish()?;
     }
+
     for record in &saved.records {
         journal.log_len += record.len();
         replay(journal, bucket, &kinds, record)?;

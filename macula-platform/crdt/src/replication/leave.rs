@@ -32,6 +32,7 @@ impl Replica {
         if let Some(failed) = self.has_no_successor(level) {
             return self.complete(ticket, Err(failed));
         }
+
         let step = LeaveStep::HandingOver;
         self.leaving = Some(Leaving { ticket, level, until: deadline_after(now, timeout), step });
         if level != ConsistencyLevel::Local {
@@ -51,6 +52,7 @@ impl Replica {
         if !self.bucket.is_empty() || self.buffer.last() > 0 {
             return self.complete(ticket, Err(UpdateFailure::Used));
         }
+
         // Connected members are notified until one has confirmed, so that none waits for this
         // member.
         let is_alone = self.active_peers().is_empty();
@@ -99,22 +101,30 @@ impl Replica {
         if step == LeaveStep::Gone {
             return;
         }
+
         let (reached, wanted) = self.up_to_date_counts(level);
-        let (members, knows_members) = (self.members_at(level), self.knows_members_at(level));
-        let failed = match now >= until {
-            true if knows_members => Some(UpdateFailure::NotReached { reached, wanted, members }),
-            true => Some(UpdateFailure::MembersUnknown { reached }),
-            false if step == LeaveStep::HandingOver => self.has_no_successor(level),
+        let members = self.members_at(level);
+        let knows_members = self.knows_members_at(level);
+        let not_reached = UpdateFailure::NotReached { reached, wanted, members };
+        let failed = if now >= until {
+            Some(if knows_members {
+                not_reached
+            } else {
+                UpdateFailure::MembersUnknown { reached }
+            })
+        } else if step == LeaveStep::HandingOver {
+            self.has_no_successor(level)
+        } else if !self.group.members.holders().any(|node| self.is_successor(node)) {
             // All members with the data are leaving too.
-            false if !self.group.members.holders().any(|node| self.is_successor(node)) => {
-                Some(UpdateFailure::NotReached { reached, wanted, members })
-            }
-            false => None,
+            Some(not_reached)
+        } else {
+            None
         };
         if let Some(failed) = failed {
             self.abort_leaving(now);
             return self.complete(ticket, Err(failed));
         }
+
         if step == LeaveStep::HandingOver && knows_members && reached >= wanted {
             self.announce_leaving(now, level);
         } else if self.timers.get(Timer::Leave).is_none() {
@@ -125,11 +135,13 @@ impl Replica {
     /// Announces that this node is no longer a member.
     fn announce_leaving(&mut self, now: Instant, level: ConsistencyLevel) {
         let known = known_of_member(self.bucket.context(), self.node);
-        let (last, members) = (self.buffer.last(), self.group.members.holders());
+        let last = self.buffer.last();
+        let members = self.group.members.holders();
         let successors: Vec<u64> = members.filter(|node| self.is_up_to_date(*node, last)).collect();
         for (node, peer) in &mut self.peers {
             peer.is_successor = successors.contains(node);
         }
+
         self.set_leave_step(LeaveStep::Notifying);
         self.group.members.retire(self.node, known);
         self.on_members_changed(now);
@@ -179,7 +191,8 @@ impl Replica {
         self.timers.clear(Timer::Leave);
         if let Some(Leaving { ticket, level, .. }) = self.leaving {
             let members = self.group.members.holders().count();
-            let (reached, token) = (self.up_to_date_counts(level).0, CausalToken::default());
+            let (reached, _wanted) = self.up_to_date_counts(level);
+            let token = CausalToken::default();
             self.complete(ticket, Ok(UpdateOutcome { reached, members, token }));
         }
     }

@@ -41,6 +41,7 @@ impl Replica {
     pub(super) fn update_loading(&mut self, now: Instant) {
         let LoadState::Waiting(until) = &mut self.loading else { return };
         let until = *until.get_or_insert(now + ms(self.config.step_ms) * LOAD_WAIT_STEPS);
+
         let is_settled = |node: &u64| {
             self.peers.get(node).is_some_and(|peer| {
                 peer.has_synced || peer.lacks_bucket || (!peer.active && peer.hellos >= HELLOS_MAX)
@@ -48,6 +49,7 @@ impl Replica {
         };
         let has_synced = || self.peers.values().any(|peer| peer.has_synced);
         let has_data = || self.bucket.context().replicas().any(|writer| writer.node != self.node);
+
         if self.knows_mesh && self.reachable.iter().all(is_settled) {
             let is_isolated = !has_synced() && self.known_members().any(|node| node != self.node);
             self.loading = if is_isolated { LoadState::Isolated } else { LoadState::Loaded };

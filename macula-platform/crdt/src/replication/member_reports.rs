@@ -39,14 +39,18 @@ impl Replica {
     ) -> BucketMemberTable {
         let members = &self.group.members;
         self.reports.unconfirmed.retain(|node, _| members.holds(*node));
-        let (mut accepted, mut absent) = (BucketMemberTable::default(), BTreeMap::new());
+
+        let mut accepted = BucketMemberTable::default();
+        let mut absent = BTreeMap::new();
         let absent_max = share(self.config.members_max);
         for (node, entry) in table.entries() {
             let own = self.group.members.entry(node);
             let version = own.map_or(0, |own| own.version);
             let is_member = own.is_some_and(|own| own.incarnation().is_some());
             let is_first_hand = node == from || node == self.node;
+
             let is_accepted = if is_first_hand || entry.version < version {
+                // An older entry does no harm, because the join keeps the later one.
                 true
             } else if entry.version > version.saturating_add(VERSION_STEP_MAX) {
                 false
@@ -62,15 +66,18 @@ impl Replica {
             } else if self.reachable.contains(&node) {
                 self.reports.admit(node, from, self.config.members_max)
             } else {
+                // `admit_absent` accepts an unreachable node once most members report it.
                 if absent.len() < absent_max {
                     absent.insert(node, entry.clone());
                 }
                 false
             };
+
             if is_accepted {
                 accepted.join_entry(node, entry, usize::MAX);
             }
         }
+
         if absent.is_empty() {
             self.reports.absent.remove(&from);
         } else {
@@ -100,7 +107,8 @@ impl Replica {
         let is_repeated = peer.members_difference == difference;
         let interval = if is_repeated { self.config.collect_ms } else { self.config.step_ms };
         if peer.members_sent_at.is_none_or(|at| now >= at + ms(interval)) {
-            (peer.members_difference, peer.members_sent_at) = (difference, Some(now));
+            peer.members_difference = difference;
+            peer.members_sent_at = Some(now);
             let table = self.group.members.clone();
             self.send(to, &Message::Members { table });
         }
@@ -111,24 +119,31 @@ impl Replica {
         if self.reports.absent.is_empty() {
             return;
         }
+
         let members = &self.group.members;
         let is_reachable_member =
             |node: &u64| self.reachable.contains(node) && members.holds(*node);
         self.reports.absent.retain(|node, _| is_reachable_member(node));
         let reporters =
             members.holders().filter(is_reachable_member).count() + self.unanswered_nodes().count();
+
         let mut reports = BTreeMap::<u64, (usize, BucketMemberEntry)>::new();
         for (node, entry) in self.reports.absent.values().flatten() {
             let (count, latest) = reports.entry(*node).or_insert_with(|| (0, entry.clone()));
             *count += 1;
             latest.join(entry);
         }
-        let is_known = |(_, (count, _)): &(u64, (usize, BucketMemberEntry))| *count * 2 > reporters;
+
         let mut has_changed = false;
-        for (node, (_, entry)) in reports.into_iter().filter(is_known) {
+        for (node, (count, entry)) in reports {
+            let has_majority = count * 2 > reporters;
+            if !has_majority {
+                continue;
+            }
             self.reports.absent.values_mut().for_each(|absent| drop(absent.remove(&node)));
             has_changed |= self.group.members.join_entry(node, &entry, self.config.members_max);
         }
+
         if has_changed {
             self.on_members_changed(now);
             self.record_unreachable(now);

@@ -79,6 +79,7 @@ impl BucketMemberEntry {
             }
             return later;
         }
+
         match (&mut self.status, &other.status) {
             (BucketMemberStatus::Holds(own), BucketMemberStatus::Holds(theirs)) => {
                 let later = *own < *theirs;
@@ -211,6 +212,7 @@ impl BucketMemberTable {
         if let Some(own) = self.entries.get_mut(&node) {
             return own.join(entry);
         }
+
         if entry.incarnation().is_some() && self.holders().count() >= members_max {
             return false;
         }
@@ -220,8 +222,11 @@ impl BucketMemberTable {
 
     /// Merges another table. Returns `true` if anything changed.
     pub(crate) fn join(&mut self, other: &Self, members_max: usize) -> bool {
-        let entries = other.entries.iter();
-        entries.fold(false, |new, (&node, entry)| self.join_entry(node, entry, members_max) || new)
+        let mut has_changed = false;
+        for (node, entry) in other.entries() {
+            has_changed |= self.join_entry(node, entry, members_max);
+        }
+        has_changed
     }
 
     /// Records a node itself as a member, whatever the table had before. Returns `true` if anything
@@ -230,6 +235,7 @@ impl BucketMemberTable {
         if self.incarnation(node) == Some(incarnation) {
             return false;
         }
+
         let version = self.entries.get(&node).map_or(1, |entry| entry.version.saturating_add(1));
         let status = BucketMemberStatus::Holds(incarnation);
         self.entries.insert(node, BucketMemberEntry { version, status });
@@ -281,7 +287,8 @@ impl BucketMemberTable {
 
     pub(crate) fn decode(from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
         let entries = from.list(|from| {
-            let ([node], version) = (from.words()?, from.number()?);
+            let [node] = from.words()?;
+            let version = from.number()?;
             let status = match from.byte()? {
                 0 => BucketMemberStatus::Holds(from.number()?),
                 1 => BucketMemberStatus::Retired(from.context()?),

@@ -92,9 +92,13 @@ impl Replica {
         if peer.hello_at.is_some_and(|at| at > now) {
             return false;
         }
+
         peer.hellos = peer.hellos.saturating_add(1);
         peer.hello_at = Some(now + exponential_delay(interval, interval_max, peer.hellos));
-        self.pending.stale |= peer.hellos == HELLOS_MAX;
+        if peer.hellos == HELLOS_MAX {
+            // The node no longer counts as a possible member, which may complete operations.
+            self.pending.stale = true;
+        }
         true
     }
 
@@ -148,11 +152,16 @@ impl Replica {
             }
             self.timers.clear(Timer::Push(*node));
         }
+
         for node in reachable.difference(&self.reachable) {
             let peer = self.peers.entry(*node).or_default();
-            (peer.hellos, peer.hello_at, peer.unreachable_since) = (0, None, None);
-            (peer.has_reported, peer.lacks_bucket) = (false, false);
+            peer.hellos = 0;
+            peer.hello_at = None;
+            peer.unreachable_since = None;
+            peer.has_reported = false;
+            peer.lacks_bucket = false;
         }
+
         self.reachable = reachable;
         self.reachable.remove(&self.node);
         self.pending.stale = true;
@@ -164,7 +173,8 @@ impl Replica {
 
     /// Drops the state of nodes that are neither reachable nor members.
     fn drop_departed_peers(&mut self) {
-        let (table, remembered) = (&self.group.members, &self.remembered.members);
+        let table = &self.group.members;
+        let remembered = &self.remembered.members;
         let stays = |node| self.reachable.contains(&node) || table.holds(node);
         self.peers.retain(|node, _| stays(*node) || remembered.contains(node));
     }
@@ -189,6 +199,7 @@ impl Replica {
         if self.group.members.entry(from).is_none() {
             peer.hello_at = Some(now + pause);
         }
+
         let keeps_denying = peer.hellos >= HELLOS_MAX;
         self.on_declined(from);
         if keeps_denying {
@@ -202,7 +213,8 @@ impl Replica {
     /// Records that a node accepts no frames, so that it is no member.
     pub(super) fn on_declined(&mut self, from: u64) {
         let peer = self.peers.entry(from).or_default();
-        (peer.has_reported, peer.lacks_bucket) = (true, true);
+        peer.has_reported = true;
+        peer.lacks_bucket = true;
         self.forget_remembered(from);
         self.pending.stale = true;
     }
@@ -240,6 +252,7 @@ impl Replica {
         if self.has_missed_too_much(epoch, &ancestry) {
             return self.send_epoch(from, epoch, &ancestry);
         }
+
         let entry = BucketMemberEntry { version, status: BucketMemberStatus::Holds(incarnation) };
         if self.group.members.is_outdated(from, &entry) {
             // The message is from an earlier incarnation. Or the peer's wall clock was set back:
@@ -249,19 +262,23 @@ impl Replica {
             }
             return self.send_members(now, from);
         }
+
         if self.group.members.join_entry(from, &entry, self.config.members_max) {
             self.on_members_changed(now);
         }
         if epoch == self.group.epoch {
             self.join_ancestry(&ancestry);
         }
-        if self.peers.get(&from).is_some_and(|peer| peer.start != Some(start)) {
+        let has_restarted = self.peers.get(&from).is_some_and(|peer| peer.start != Some(start));
+        if has_restarted {
             self.end_sessions_with(now, from);
         }
+
         let holds = self.group.members.holds(from);
         let is_evicted = self.group.members.known_of(from).is_some();
         let differs = self.summary() != summary;
         let last = self.buffer.seal();
+
         let peer = self.peers.entry(from).or_default();
         peer.identify(start, incarnation);
         // An evicted node joins again once it has learned of its eviction, and is a member then.
@@ -273,6 +290,7 @@ impl Replica {
         }
         peer.needs_sync |= differs;
         let needs_sync = peer.needs_sync;
+
         if wants_reply {
             self.greet(now, from, false);
         }
@@ -285,6 +303,7 @@ impl Replica {
             // A node in another epoch would ignore the table.
             self.send_members(now, from);
         }
+
         if needs_sync {
             self.sync_soon(now, SYNC_SOON_MS);
         }
@@ -314,11 +333,17 @@ impl Replica {
     ) {
         let before = self.group.members.hash();
         let version = |table: &BucketMemberTable| table.entry(self.node).map(|entry| entry.version);
-        let is_current = version(table) >= version(&self.group.members);
-        if is_current && table.known_of(self.node).is_some() && !self.has_announced_leave() {
+        let is_current = match (version(table), version(&self.group.members)) {
+            (Some(theirs), Some(own)) => theirs >= own,
+            (None, Some(_)) => false,
+            (_, None) => true,
+        };
+        let is_evicted = is_current && table.known_of(self.node).is_some();
+        if is_evicted && !self.has_announced_leave() {
             // While this node was no member, the others may have dropped the entries of further ones.
             self.unconfirm_members(|node| table.entry(node).is_none());
         }
+
         self.review_remembered(table);
         let holders: Vec<u64> = self.group.members.holders().collect();
         let accepted = self.accepted_entries(now, from, may_evict, table);
@@ -329,6 +354,7 @@ impl Replica {
                     self.record_eviction(from, member);
                 }
             }
+
             let own = self.group.members.incarnation(self.node);
             if let Some(own) = own.filter(|own| *own > self.group.incarnation) {
                 // An earlier start of this node has written as that incarnation. The wall clock was
@@ -339,6 +365,7 @@ impl Replica {
                 self.on_members_changed(now);
             }
         }
+
         if table.hash() != self.group.members.hash() {
             self.reply_with_members(now, from, table.hash());
         }
@@ -348,16 +375,21 @@ impl Replica {
         }
     }
 
+    /// Adjusts the replica to a changed member table.
     pub(super) fn on_members_changed(&mut self, now: Instant) {
+        // A node that others have evicted joins again, unless it leaves.
         let stays = !self.has_announced_leave();
         let was_evicted = stays && self.group.members.join_self(self.node, self.group.incarnation);
         self.group.members.trim(self.config.retired_max);
         if self.is_table_known_to_all(now) {
             self.group.members.drop_left(self.bucket.context());
         }
+
         self.remembered.members.retain(|node| !self.group.members.holds(*node));
         self.journal.group_changed();
-        (self.have_members_changed, self.pending.stale) = (true, true);
+        self.have_members_changed = true;
+        self.pending.stale = true;
+
         let mut restarted = Vec::new();
         for (node, peer) in &mut self.peers {
             let incarnation = self.group.members.incarnation(*node);
@@ -368,10 +400,11 @@ impl Replica {
                 restarted.push(*node);
             }
             if peer.active && (incarnation.is_none() || peer.start.is_none()) {
-                (peer.active, peer.hellos, peer.hello_at) = (false, 0, None);
+                peer.disconnect();
                 self.timers.clear(Timer::Push(*node));
             }
         }
+
         self.set_hello_timer(now);
         restarted.into_iter().for_each(|node| self.end_sessions_with(now, node));
         if was_evicted {
@@ -398,11 +431,14 @@ impl Replica {
     /// Evicts members that are unreachable for too long, as long as most are reachable. So a few
     /// disconnected members do not evict all others.
     pub(super) fn evict_unreachable(&mut self, now: Instant) {
-        let (members, reachable) = (&self.group.members, &self.reachable);
+        let members = &self.group.members;
+        let reachable = &self.reachable;
         let connected = 1 + members.holders().filter(|node| reachable.contains(node)).count();
-        if self.config.retire_ms == 0 || connected * 2 <= self.known_members().count() {
+        let has_majority = connected * 2 > self.known_members().count();
+        if self.config.retire_ms == 0 || !has_majority {
             return;
         }
+
         // One member evicts after the other, so that usually only the first one does. The first one may not
         // know a member that was away when it joined.
         let timeout = ms(self.config.retire_ms);
@@ -423,15 +459,18 @@ impl Replica {
             self.group.members.join_entry(node, &entry, usize::MAX);
             self.pending.stale = true;
         }
+
         let known = self.bucket.context().of_node(node);
         if node == self.node || !self.group.members.retire(node, known) {
             return;
         }
+
         self.record_eviction(self.node, node);
         self.on_members_changed(now);
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.active = false;
         }
+
         let message = Message::Members { table: self.group.members.clone() };
         self.active_peers().into_iter().for_each(|member| self.send(member, &message));
         self.plan_survey(now);

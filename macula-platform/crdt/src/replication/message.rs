@@ -206,8 +206,10 @@ impl Message {
         let mut from = Decoder::new(bytes)?;
         let elements = (message_len_max / ELEMENT_LEN).max(limits.key_weight_max / ELEMENT_WEIGHT);
         from.limit_elements(count(elements.saturating_add(limits.spans_max)));
+
         let tag = from.byte()?;
-        let (epoch, start) = (GcGeneration::decode(&mut from)?, from.number()?);
+        let epoch = GcGeneration::decode(&mut from)?;
+        let start = from.number()?;
         let [lineage] = from.words()?;
         let message = Self::read(tag, kinds, &mut from)?;
         from.finish()?;
@@ -222,57 +224,177 @@ trait MessageField: Sized {
     fn read(kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding>;
 }
 
-/// Declares how fields of each type are written and read.
-macro_rules! fields {
-    ($($of:ty: |$value:ident, $out:ident| $write:expr, |$kinds:ident, $from:ident| $read:expr;)*) => {
-        $(impl MessageField for $of {
-            fn write(&self, $out: &mut Encoder) {
-                let $value = self;
-                $write;
-            }
+impl MessageField for bool {
+    fn write(&self, out: &mut Encoder) {
+        out.flag(*self);
+    }
 
-            fn read($kinds: &Kinds, $from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
-                $read
-            }
-        })*
-    };
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        from.flag()
+    }
 }
 
-fields! {
-    bool: |value, out| out.flag(*value), |_kinds, from| from.flag();
-    u64: |value, out| out.number(*value), |_kinds, from| from.number();
-    DotSet: |value, out| out.context(value), |_kinds, from| from.context();
-    SeqSet: |value, out| out.context(&value.0), |_kinds, from| from.context().map(Self);
-    BucketMemberTable: |value, out| value.encode(out), |_kinds, from| Self::decode(from);
-    GcRound: |value, out| value.encode(out), |_kinds, from| Self::decode(from);
-    GroupAncestry: |value, out| value.encode(out), |_kinds, from| Self::decode(from);
-    SymbolRange: |value, out| value.encode(out), |_kinds, from| Self::decode(from);
-    Arc<str>: |value, out| out.bytes(value.as_bytes()), |_kinds, from| read_key(from);
-    Vec<u64>: |value, out| out.words(value), |_kinds, from| from.word_list(IDS_LEN_MAX);
-    Vec<StateDigest>:
-        |value, out| out.bytes(&value.concat()),
-        |_kinds, from| Ok(from.bytes("digests", 16 * DIGESTS_MAX)?.as_chunks().0.to_vec());
-    Vec<ReplicaId>:
-        |value, out| out.list(value, |out, replica| out.replica(*replica)),
-        |_kinds, from| from.list(Decoder::replica);
-    Vec<Arc<KeyDelta>>:
-        |value, out| out.list(value, |out, change| change.encode(out)),
-        |kinds, from| from.list(|from| KeyDelta::decode(kinds, from).map(Arc::new));
-    Vec<KeyStates>:
-        |value, out| out.list(value, |out, states| states.encode(out)),
-        |kinds, from| from.list(|from| KeyStates::decode(kinds, from));
-    Option<Arc<str>>:
-        |value, out| out.option(value.as_ref(), |out, key| out.bytes(key.as_bytes())),
-        |_kinds, from| from.option(read_key);
-    Option<DotSet>:
-        |value, out| out.option(value.as_ref(), Encoder::context),
-        |_kinds, from| from.option(Decoder::context);
-    Option<(KeyStates, DotSet)>:
-        |value, out| out.option(value.as_ref(), |out, (states, context)| {
+impl MessageField for u64 {
+    fn write(&self, out: &mut Encoder) {
+        out.number(*self);
+    }
+
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        from.number()
+    }
+}
+
+impl MessageField for DotSet {
+    fn write(&self, out: &mut Encoder) {
+        out.context(self);
+    }
+
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        from.context()
+    }
+}
+
+impl MessageField for SeqSet {
+    fn write(&self, out: &mut Encoder) {
+        out.context(&self.0);
+    }
+
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        from.context().map(Self)
+    }
+}
+
+impl MessageField for BucketMemberTable {
+    fn write(&self, out: &mut Encoder) {
+        self.encode(out);
+    }
+
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        Self::decode(from)
+    }
+}
+
+impl MessageField for GcRound {
+    fn write(&self, out: &mut Encoder) {
+        self.encode(out);
+    }
+
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        Self::decode(from)
+    }
+}
+
+impl MessageField for GroupAncestry {
+    fn write(&self, out: &mut Encoder) {
+        self.encode(out);
+    }
+
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        Self::decode(from)
+    }
+}
+
+impl MessageField for SymbolRange {
+    fn write(&self, out: &mut Encoder) {
+        self.encode(out);
+    }
+
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        Self::decode(from)
+    }
+}
+
+impl MessageField for Arc<str> {
+    fn write(&self, out: &mut Encoder) {
+        out.bytes(self.as_bytes());
+    }
+
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        read_key(from)
+    }
+}
+
+impl MessageField for Vec<u64> {
+    fn write(&self, out: &mut Encoder) {
+        out.words(self);
+    }
+
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        from.word_list(IDS_LEN_MAX)
+    }
+}
+
+impl MessageField for Vec<StateDigest> {
+    fn write(&self, out: &mut Encoder) {
+        out.bytes(&self.concat());
+    }
+
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        Ok(from.bytes("digests", 16 * DIGESTS_MAX)?.as_chunks().0.to_vec())
+    }
+}
+
+impl MessageField for Vec<ReplicaId> {
+    fn write(&self, out: &mut Encoder) {
+        out.list(self, |out, replica| out.replica(*replica));
+    }
+
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        from.list(Decoder::replica)
+    }
+}
+
+impl MessageField for Vec<Arc<KeyDelta>> {
+    fn write(&self, out: &mut Encoder) {
+        out.list(self, |out, change| change.encode(out));
+    }
+
+    fn read(kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        from.list(|from| KeyDelta::decode(kinds, from).map(Arc::new))
+    }
+}
+
+impl MessageField for Vec<KeyStates> {
+    fn write(&self, out: &mut Encoder) {
+        out.list(self, |out, states| states.encode(out));
+    }
+
+    fn read(kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        from.list(|from| KeyStates::decode(kinds, from))
+    }
+}
+
+impl MessageField for Option<Arc<str>> {
+    fn write(&self, out: &mut Encoder) {
+        out.option(self.as_ref(), |out, key| out.bytes(key.as_bytes()));
+    }
+
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        from.option(read_key)
+    }
+}
+
+impl MessageField for Option<DotSet> {
+    fn write(&self, out: &mut Encoder) {
+        out.option(self.as_ref(), Encoder::context);
+    }
+
+    fn read(_kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        from.option(Decoder::context)
+    }
+}
+
+impl MessageField for Option<(KeyStates, DotSet)> {
+    fn write(&self, out: &mut Encoder) {
+        out.option(self.as_ref(), |out, (states, context)| {
             states.encode(out);
             out.context(context);
-        }),
-        |kinds, from| from.option(|from| Ok((KeyStates::decode(kinds, from)?, from.context()?)));
+        });
+    }
+
+    fn read(kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
+        from.option(|from| Ok((KeyStates::decode(kinds, from)?, from.context()?)))
+    }
 }
 
 fn read_key(from: &mut Decoder<'_>) -> Result<Arc<str>, InvalidEncoding> {
@@ -312,13 +434,18 @@ impl KeyStates {
     fn decode(kinds: &Kinds, from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
         let mut key = None;
         let states = from.list(|from| {
-            let (of, state) = take_state(kinds, from)?;
-            if *key.get_or_insert_with(|| Arc::clone(&of)) != of {
+            let (state_key, state) = take_state(kinds, from)?;
+            if *key.get_or_insert_with(|| Arc::clone(&state_key)) != state_key {
                 return Err(from.form("states of several keys in one entry"));
             }
             Ok(state)
         })?;
-        Ok(Self { key: key.map_or_else(|| read_key(from), Ok)?, states })
+
+        let key = match key {
+            Some(key) => key,
+            None => read_key(from)?,
+        };
+        Ok(Self { key, states })
     }
 }
 
@@ -348,7 +475,8 @@ impl SymbolRange {
     }
 
     fn decode(decoder: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
-        let (from, keys) = (decoder.number()?, decoder.number()?);
+        let from = decoder.number()?;
+        let keys = decoder.number()?;
         let mut symbols = Vec::new();
         for step in 0..decoder.number()? {
             let sum = u64::from_be_bytes(decoder.array()?);

@@ -65,21 +65,44 @@ pub(super) struct CrdtPeerState {
 impl CrdtPeerState {
     /// Records a hello message of the peer, with its start number and its incarnation.
     pub(super) fn identify(&mut self, start: u64, incarnation: u64) {
-        (self.hellos, self.hello_at, self.unreachable_since) = (0, None, None);
-        (self.incarnation, self.lacks_bucket) = (incarnation, false);
+        self.hellos = 0;
+        self.hello_at = None;
+        self.unreachable_since = None;
+        self.incarnation = incarnation;
+        self.lacks_bucket = false;
+
         if self.start != Some(start) {
             // The peer may have lost what it had acknowledged.
-            (self.start, self.active, self.is_successor) = (Some(start), false, false);
-            (self.acked, self.settled, self.members_sent_at) = Default::default();
+            self.start = Some(start);
+            self.active = false;
+            self.is_successor = false;
+            self.members_sent_at = None;
+            self.forget_acks();
         }
     }
 
     /// Begins to push changes after `from`. The peer gets earlier ones by anti-entropy.
     pub(super) fn connect(&mut self, now: Instant, from: u64) {
         self.connected_at = Some(now);
-        (self.active, self.from, self.tries) = (true, from, 0);
-        (self.in_flight, self.needs_sync) = (SeqSet::default(), true);
+        self.active = true;
+        self.from = from;
+        self.tries = 0;
+        self.in_flight = SeqSet::default();
+        self.needs_sync = true;
         self.resume();
+    }
+
+    /// Stops pushing changes. Hello messages begin again at once.
+    pub(super) const fn disconnect(&mut self) {
+        self.active = false;
+        self.hellos = 0;
+        self.hello_at = None;
+    }
+
+    /// Forgets which local changes the peer has acknowledged or refused.
+    pub(super) fn forget_acks(&mut self) {
+        self.acked = SeqSet::default();
+        self.settled = SeqSet::default();
     }
 
     /// Returns `true` if an anti-entropy session with the peer is due.
@@ -89,7 +112,7 @@ impl CrdtPeerState {
 
     /// Returns the end of the pause, if the peer needs anti-entropy.
     pub(super) fn pause_end(&self) -> Option<Instant> {
-        self.paused_until.filter(|_| self.active && self.needs_sync)
+        if self.active && self.needs_sync { self.paused_until } else { None }
     }
 
     /// Records that one side had no capacity for the other's data.
@@ -103,12 +126,15 @@ impl CrdtPeerState {
 
     /// Allows the next anti-entropy session at once.
     pub(super) const fn resume(&mut self) {
-        (self.refusals, self.paused_until) = (0, None);
+        self.refusals = 0;
+        self.paused_until = None;
     }
 
     /// Records that the peer has the same data as this replica.
     pub(super) const fn set_synced(&mut self) {
-        (self.needs_sync, self.has_synced, self.is_full) = (false, true, false);
+        self.needs_sync = false;
+        self.has_synced = true;
+        self.is_full = false;
         self.resume();
     }
 }

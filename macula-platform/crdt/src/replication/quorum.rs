@@ -64,21 +64,27 @@ impl Replica {
         now: Instant,
     ) -> Option<Result<UpdateOutcome, UpdateFailure>> {
         let holds = |node: &u64| self.group.members.holds(*node);
-        let (level, is_late) = (operation.level, now >= operation.until);
+        let level = operation.level;
+        let is_late = now >= operation.until;
+
+        // Writes and reads count the members that they have reached, with this one. The other goals
+        // have no level.
         let (reached, token) = match &operation.goal {
             QuorumGoal::Write { number, token } => {
                 let has = self.peers.iter().filter(|(_, peer)| peer.acked.has(*number));
                 (1 + has.filter(|(node, _)| holds(node)).count(), token.clone())
             }
-            QuorumGoal::Nothing(token) => (self.up_to_date_counts(level).0, token.clone()),
+            QuorumGoal::Nothing(token) => {
+                let (reached, _wanted) = self.up_to_date_counts(level);
+                (reached, token.clone())
+            }
             QuorumGoal::Read { answered, .. } => {
                 (1 + answered.iter().filter(|node| holds(node)).count(), CausalToken::default())
             }
-            QuorumGoal::Cover(token) => {
-                let done = UpdateOutcome { reached: 1, members, token: CausalToken::default() };
-                let covered = self.has_covered(token).then_some(Ok(done));
-                return covered.or_else(|| is_late.then_some(Err(UpdateFailure::NotCovered)));
+            QuorumGoal::Cover(token) if self.has_covered(token) => {
+                return Some(Ok(UpdateOutcome { reached: 1, members, ..Default::default() }));
             }
+            QuorumGoal::Cover(_) => return is_late.then_some(Err(UpdateFailure::NotCovered)),
             QuorumGoal::Load if self.is_loaded() => return Some(Ok(UpdateOutcome::default())),
             QuorumGoal::Load => return is_late.then_some(Err(UpdateFailure::NotLoaded)),
             QuorumGoal::HandOver(progress) => {
@@ -90,6 +96,7 @@ impl Replica {
                 return is_late.then_some(Err(failure));
             }
         };
+
         if !self.knows_members_at(level) {
             return is_late.then_some(Err(UpdateFailure::MembersUnknown { reached }));
         }
@@ -107,7 +114,8 @@ impl Replica {
     }
 
     fn has_covered_epoch(&self, epoch: GcGeneration, context: &DotSet) -> bool {
-        let (seen, last) = (self.bucket.context(), &self.group.collection);
+        let seen = self.bucket.context();
+        let last = &self.group.collection;
         let mut missing = context.minus(seen);
         let is_collected = |replica: &ReplicaId| {
             if epoch >= self.group.epoch {
@@ -119,6 +127,7 @@ impl Replica {
                 seen.last(*replica) == 0
             }
         };
+
         let collected: Vec<ReplicaId> = missing.replicas().filter(is_collected).collect();
         collected.into_iter().for_each(|replica| missing.forget(replica));
         missing.is_empty()
@@ -130,12 +139,14 @@ impl Replica {
         if !std::mem::take(&mut self.pending.stale) {
             return;
         }
+
         self.admit_absent(now);
         self.update_loading(now);
         self.continue_leaving(now);
         if self.pending.operations.is_empty() {
             return self.timers.clear(Timer::Wait);
         }
+
         // Operations of level `Local` completed at once, or wait for no members.
         let members = self.members_at(ConsistencyLevel::All);
         for (ticket, mut operation) in std::mem::take(&mut self.pending.operations) {
@@ -147,6 +158,7 @@ impl Replica {
                 }
             }
         }
+
         let next = self.pending.operations.values().map(|operation| match &operation.goal {
             QuorumGoal::Read { retry_at, .. } => operation.until.min(*retry_at),
             QuorumGoal::HandOver(progress) => operation.until.min(progress.retry_at),
@@ -170,12 +182,14 @@ impl Replica {
         if now < *retry_at {
             return;
         }
+
         *retry_at = now + ms(self.config.step_ms);
         let digests: Vec<StateDigest> =
             self.bucket.slot(key).iter().map(CrdtEntry::digest).collect();
         for node in self.active_peers().into_iter().filter(|node| !answered.contains(node)) {
-            let (key, digests) = (Arc::clone(key), digests.clone());
-            self.send(node, &Message::Read { read: ticket, key, digests });
+            let read =
+                Message::Read { read: ticket, key: Arc::clone(key), digests: digests.clone() };
+            self.send(node, &read);
         }
     }
 
@@ -184,6 +198,7 @@ impl Replica {
         if self.has_announced_leave() {
             return;
         }
+
         let own = self.bucket.slot(&key).iter().map(CrdtEntry::digest);
         let differs = !own.eq(digests.iter().copied());
         let other =
@@ -203,20 +218,27 @@ impl Replica {
         let Some(QuorumGoal::Read { key, .. }) = operation.map(|operation| &operation.goal) else {
             return;
         };
+
         if let Some((found, context)) = other {
+            if *key != found.key {
+                return;
+            }
             // The query is repeated after the current anti-entropy session.
-            let is_early = *key != found.key || self.is_early(found.states.iter());
+            let is_early = self.is_early(found.states.iter());
             if is_early || self.join_states(now, &found, &context).is_err() {
                 return;
             }
+
             // The peer gets what it lacks by the next anti-entropy session.
             let differs = !found.are_in(&self.bucket);
-            if let Some(peer) = self.peers.get_mut(&from).filter(|_| differs) {
+            if differs && let Some(peer) = self.peers.get_mut(&from) {
                 peer.needs_sync = true;
             }
         }
-        let operation = self.pending.operations.get_mut(&read);
-        if let Some(QuorumGoal::Read { answered, .. }) = operation.map(|one| &mut one.goal) {
+
+        if let Some(operation) = self.pending.operations.get_mut(&read)
+            && let QuorumGoal::Read { answered, .. } = &mut operation.goal
+        {
             answered.insert(from);
             self.pending.stale = true;
         }

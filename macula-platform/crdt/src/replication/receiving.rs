@@ -37,6 +37,7 @@ impl Replica {
         if from == self.node {
             return;
         }
+
         let Config { frame_len_max, message_len_max, .. } = self.config;
         let mut fragments = self.fragments.remove(&from).unwrap_or_default();
         let message = fragments.take(frame, frame_len_max, message_len_max);
@@ -45,6 +46,7 @@ impl Replica {
             let next = self.timers.get(Timer::Fragments).unwrap_or(now + FRAGMENTS_INTERVAL);
             self.timers.set(Timer::Fragments, next);
         }
+
         let message = match message {
             Ok(Some(message)) => Message::decode(self.bucket.kinds(), &self.config, &message).ok(),
             Ok(None) => return,
@@ -83,13 +85,15 @@ impl Replica {
             Message::Hello { .. } => self.on_hello(now, from, header, message),
             Message::NotMember => self.on_not_member(now, from),
             _ if !self.may_be_member(from) => self.greet(now, from, true),
-            Message::Collect { ref collection, .. } | Message::Resync { ref collection, .. }
-                if self.reserve(|| SPAN_WEIGHT * collection.departed.len()).is_err() => {}
             Message::Collect { collection, ancestry } => {
-                self.on_collect(now, from, &collection, &ancestry);
+                if self.reserve(|| SPAN_WEIGHT * collection.departed.len()).is_ok() {
+                    self.on_collect(now, from, &collection, &ancestry);
+                }
             }
             Message::Resync { collection, known, ancestry } => {
-                self.resync(now, collection, known.as_ref(), &ancestry);
+                if self.reserve(|| SPAN_WEIGHT * collection.departed.len()).is_ok() {
+                    self.resync(now, collection, known.as_ref(), &ancestry);
+                }
             }
             other => self.on_member_message(now, from, header, other),
         }
@@ -101,7 +105,9 @@ impl Replica {
         let spans_max = self.config.limits.spans_max.max(TABLE_SPANS_MIN);
         let fits = more == 0 || self.group.members.spans_len() + more <= spans_max;
         let is_admitted = fits && self.reserve(|| SPAN_WEIGHT * more).is_ok();
-        self.stats.refused += u64::from(!is_admitted);
+        if !is_admitted {
+            self.stats.refused += 1;
+        }
         is_admitted
     }
 
@@ -113,19 +119,24 @@ impl Replica {
             return self.greet(now, from, true);
         }
         if header.epoch < self.group.epoch {
+            // A peer that has missed just the last collection gets it. For any other, `send_epoch`
+            // needs the ancestry from a hello message.
             if header.epoch != self.group.collection.before {
                 return self.greet(now, from, true);
             }
             return self.send_epoch(from, header.epoch, &GroupAncestry::default());
         }
+
         if header.lineage != 0 && self.group.ancestry.add_current(header.lineage) {
             self.journal.group_changed();
         }
+
         match message {
             Message::Push { changes, numbers } => self.on_push(now, from, changes, numbers),
             Message::Ack { start, numbers, refused } if start == self.start => {
                 self.on_ack(now, from, &numbers, &refused);
             }
+            // The numbers of changes begin again with each start, so this one is outdated.
             Message::Ack { .. } => {}
             Message::Survey { round, members, departed } => {
                 self.on_survey(now, from, round, members, &departed);
@@ -156,6 +167,7 @@ impl Replica {
         let deferred = self.deferred.iter().map(|push| (push.from, push.weight));
         let spans = self.session_spans().chain(self.report_spans());
         let contexts = spans.map(|(from, spans)| (from, SPAN_WEIGHT * spans));
+
         let mut weights = BTreeMap::new();
         for (from, weight) in fragments.chain(deferred).chain(contexts) {
             *weights.entry(from).or_default() += weight;
@@ -166,6 +178,7 @@ impl Replica {
     /// Updates the use of all budgets, and drops the buffers of senders that exceed theirs.
     pub(super) fn settle_budgets(&mut self, now: Instant) {
         self.settle_adoption();
+
         let weights = self.buffer_weights();
         self.buffer_shares.retain(|from, _| weights.contains_key(from));
         for (from, weight) in weights {

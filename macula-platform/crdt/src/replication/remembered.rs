@@ -65,12 +65,14 @@ impl Replica {
         if self.remembered.members.is_empty() {
             return;
         }
+
         // A table without an entry proves nothing, unless enough later departures have displaced it.
         let has_dropped = table.left_after(self.remembered.last_departure) >= DEPARTURES_RETAINED;
         let is_gone =
             |node| table.entry(node).map_or(has_dropped, |entry| entry.incarnation().is_none());
         self.remembered.members.retain(|node| !is_gone(*node));
-        (self.have_members_changed, self.pending.stale) = (true, true);
+        self.have_members_changed = true;
+        self.pending.stale = true;
     }
 
     /// Requests the table of a member, as long as there are remembered ones.

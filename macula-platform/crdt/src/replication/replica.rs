@@ -1,4 +1,15 @@
 //! State of a replica, and the dispatch of its inputs.
+//!
+//! # Invariants
+//!
+//! - Each change of the bucket, its context or the metadata goes to the `journal`. Messages and results
+//!   pass `emit`, which holds them until the earlier changes are on disk.
+//! - Each start writes as a new incarnation, so no dot is used twice.
+//! - The context of a peer is claimed only after all differing states are joined, because a dot that is
+//!   seen and not live counts as removed.
+//! - Changes and states are accepted only from members in the same epoch.
+//! - A step that may complete a waiting operation sets `pending.stale`. Each input and timeout then
+//!   checks the operations once, at its end.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -196,6 +207,7 @@ impl Replica {
     pub fn new(parts: ReplicaParts) -> Result<Self, ReplicaStartError> {
         let ReplicaParts { config, kinds, node, life: start, seed, saved } = parts;
         config.check()?;
+
         let stamps = WriteClock::new(ms(config.skew_ms_max));
         let mut journal = Journal::new(saved.is_some());
         let saved = saved.unwrap_or_default();
@@ -203,11 +215,13 @@ impl Replica {
         let mut rng = SeededRng::from_seed(seed);
         let mut group = group.unwrap_or_default();
         group.incarnation = next_incarnation(group.incarnation, start, &mut rng);
+
         let replica = ReplicaId { node, incarnation: group.incarnation };
         let bucket = Bucket::new(replica, config.limits).map_err(BucketConfigError::Limit)?;
         let mut bucket = bucket.with_kinds(kinds).with_stamps(stamps);
         restore(&mut journal, &mut bucket, &saved)?;
         bucket.write_as(replica, 0, u64::MAX);
+
         let has_left = group.members.has_left(node);
         let has_data = !bucket.context().is_empty();
         let mut replica = Self {
@@ -249,6 +263,7 @@ impl Replica {
             #[cfg(test)]
             bug: None,
         };
+
         if has_left {
             replica.unconfirm_members(|_| true);
         }
@@ -285,7 +300,8 @@ impl Replica {
     /// Returns the size and the statistics of the replica.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        let (bucket, stamps) = (&self.bucket, self.bucket.stamps());
+        let bucket = &self.bucket;
+        let stamps = self.bucket.stamps();
         Stats {
             epoch: self.group.epoch.number(),
             keys: bucket.len(),
@@ -322,12 +338,14 @@ impl Replica {
     ) -> Result<(u64, CausalToken), UpdateRefused> {
         self.wall_clock = Some((now, wall));
         let changes = (change.0)(&mut self.bucket, key, wall)?;
+
         let mut seen = DotSet::default();
         let mut number = 0;
         for change in changes {
             seen.join(&change.delta.context);
             number = self.record_local_change(Arc::new(change));
         }
+
         self.push_all(now);
         self.flush_outputs();
         Ok((number, CausalToken::of(self.group.epoch, seen)))
@@ -335,11 +353,13 @@ impl Replica {
 
     /// Records a local change, and returns its sequence number.
     pub(super) fn record_local_change(&mut self, change: Arc<KeyDelta>) -> u64 {
+        // The first write names the group.
         if self.group.ancestry.name().is_none() {
             let lineage = self.rng.next_u64();
             self.group.ancestry.add_current(lineage);
             self.journal.group_changed();
         }
+
         self.stats.written += 1;
         self.record_change(&change, true);
         self.buffer.push(change)
@@ -376,13 +396,21 @@ impl Replica {
         let is_absent = |own: &&State| states.iter().all(|state| state.kind() != own.kind());
         let own = self.bucket.slot(key).iter().map(|entry| entry.state());
         let bottoms: Vec<State> = own.filter(is_absent).map(State::bottom).collect();
+
         for theirs in states.iter().chain(&bottoms) {
             let before = self.dots_of(key, theirs);
             let wall = self.wall(now);
             let weight = || weight_of(key, theirs) + SPAN_WEIGHT * theirs.dots().spans_len();
-            let joined = if theirs.is_bottom() { Ok(()) } else { self.reserve(weight) };
-            let joined = joined.and_then(|()| self.bucket.join_state(key, theirs, context, wall));
-            if joined.inspect_err(|_refused| self.stats.refused += 1)? {
+            let reserved = if theirs.is_bottom() { Ok(()) } else { self.reserve(weight) };
+            let joined = reserved.and_then(|()| self.bucket.join_state(key, theirs, context, wall));
+            if joined.is_err() {
+                self.stats.refused += 1;
+            }
+            let has_changed = joined?;
+
+            if has_changed {
+                // The journal and subscribers need a delta: their state, with its dots and those that
+                // the join has removed.
                 let mut dots = before.minus(&self.dots_of(key, theirs));
                 dots.join(&theirs.dots());
                 let delta = Delta { state: theirs.clone(), context: dots };
@@ -402,14 +430,19 @@ impl Replica {
 
     /// Records that everything was seen that another replica had seen.
     pub(super) fn claim(&mut self, context: &DotSet) -> Result<(), UpdateRefused> {
-        if !self.bucket.context().includes(context) {
-            let more = self.bucket.check_claim(context);
-            let reserved = more.and_then(|spans| self.reserve(|| SPAN_WEIGHT * spans));
-            reserved.inspect_err(|_refused| self.stats.refused += 1)?;
-            self.bucket.claim(context);
-            self.journal.claim(context);
-            self.pending.stale = true;
+        if self.bucket.context().includes(context) {
+            return Ok(());
         }
+
+        let more = self.bucket.check_claim(context);
+        if let Err(refused) = more.and_then(|spans| self.reserve(|| SPAN_WEIGHT * spans)) {
+            self.stats.refused += 1;
+            return Err(refused);
+        }
+
+        self.bucket.claim(context);
+        self.journal.claim(context);
+        self.pending.stale = true;
         Ok(())
     }
 
@@ -436,6 +469,7 @@ impl Replica {
         if self.is_provisional() && self.is_confirmation(to, message) {
             self.confirm_adoption();
         }
+
         let lineage = self.group.ancestry.name().unwrap_or(0);
         let header = CrdtHeader { epoch: self.group.epoch, start: self.start, lineage };
         let message = message.encode(header);
@@ -444,6 +478,8 @@ impl Replica {
         }
     }
 
+    /// Emits an output once all earlier changes are on disk. Beyond [`BLOCKED_MAX`], a message is dropped,
+    /// as the network could drop it. A result is never dropped.
     pub(super) fn emit(&mut self, output: Output) {
         let barrier = self.journal.barrier();
         if barrier <= self.journal.done() && self.blocked.is_empty() {
@@ -460,6 +496,7 @@ impl Replica {
         if let Some(batch) = self.journal.next(&self.bucket, &self.group) {
             self.out.push_back(Output::Persist(batch));
         }
+
         let done = self.journal.done();
         while let Some((_, output)) = self.blocked.pop_front_if(|(barrier, _)| *barrier <= done) {
             self.out.push_back(output);
@@ -534,9 +571,9 @@ impl Machine for Replica {
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        let mut any = false;
+        let mut has_fired = false;
         while let Some(timer) = self.timers.due(now) {
-            any = true;
+            has_fired = true;
             match timer {
                 Timer::Hello => self.greet_silent(now),
                 Timer::Push(node) => self.retry_push(now, node),
@@ -550,7 +587,8 @@ impl Machine for Replica {
                 Timer::Fragments => self.expire_fragments(now),
             }
         }
-        if any {
+
+        if has_fired {
             self.settle_budgets(now);
             self.check_pending(now);
             self.flush_outputs();

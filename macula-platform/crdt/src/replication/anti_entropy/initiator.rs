@@ -52,6 +52,8 @@ impl Replica {
         if self.active_response().is_some() {
             return self.sync_soon(now, RETRY_DELAY_MS_MAX);
         }
+
+        // A member with a known difference comes first. Otherwise a periodic session takes any.
         let is_due = *self.sync_at.get_or_insert(now) <= now;
         let needs_sync = self.peers.iter().filter(|(_, peer)| peer.is_due(now));
         let mut candidates: Vec<u64> = needs_sync.map(|(node, _)| *node).collect();
@@ -61,15 +63,21 @@ impl Replica {
         }
         let index = usize::try_from(self.rng.gen_range(count(candidates.len())));
         let peer = index.ok().and_then(|index| candidates.get(index).copied());
+
         if is_due {
+            // The interval is random, between a half and one and a half of `sync_ms`.
             let half = self.config.sync_ms / 2;
             let wait = half + self.rng.gen_range(self.config.sync_ms.max(1)) + 1;
             self.sync_at = Some(now + ms(wait));
         }
+
         let Some(peer) = peer else {
             return self.plan_sync();
         };
-        self.syncs += u64::from(!has_cause);
+
+        if !has_cause {
+            self.syncs += 1;
+        }
         let is_forced = !has_cause && self.syncs.is_multiple_of(FORCED_SYNC_INTERVAL);
         let session = self.rng.next_u64();
         let number = self.buffer.seal();
@@ -82,7 +90,8 @@ impl Replica {
     /// is paused.
     fn plan_sync(&mut self) {
         let paused = self.peers.values().filter_map(CrdtPeerState::pause_end).min();
-        let regular = self.sync_at.filter(|_| self.peers.values().any(|peer| peer.active));
+        let has_active_peer = self.peers.values().any(|peer| peer.active);
+        let regular = if has_active_peer { self.sync_at } else { None };
         self.schedule(Timer::Sync, regular.into_iter().chain(paused).min());
     }
 
@@ -90,7 +99,8 @@ impl Replica {
     fn request_step(&mut self, now: Instant) {
         let summary = self.summary();
         let Some(session) = &self.initiated else { return };
-        let (peer, request) = (session.peer, session.request(count(self.bucket.len()), summary));
+        let peer = session.peer;
+        let request = session.request(count(self.bucket.len()), summary);
         self.send(peer, &request);
         self.timers.set(Timer::SyncStep, now + ms(self.config.step_ms));
     }
@@ -103,6 +113,7 @@ impl Replica {
         if session.tries <= tries_max {
             return self.request_step(now);
         }
+
         let peer = session.peer;
         self.finish_sync(now, false);
         self.mark_unresponsive(now, peer);
@@ -111,16 +122,22 @@ impl Replica {
     /// Proceeds to another step.
     fn proceed(&mut self, now: Instant, step: SyncStep) {
         if let Some(session) = &mut self.initiated {
-            (session.step, session.tries) = (step, 0);
+            session.step = step;
+            session.tries = 0;
             self.request_step(now);
         }
     }
 
+    /// Ends the session that this replica has started, and schedules the next one.
     fn finish_sync(&mut self, now: Instant, success: bool) {
         let Some(session) = self.initiated.take() else { return };
         self.timers.clear(Timer::SyncStep);
-        let finished = if success { &mut self.stats.compared } else { &mut self.stats.given_up };
-        *finished += 1;
+        if success {
+            self.stats.compared += 1;
+        } else {
+            self.stats.given_up += 1;
+        }
+
         if let Some(peer) = self.peers.get_mut(&session.peer) {
             if success {
                 peer.set_synced();
@@ -129,15 +146,15 @@ impl Replica {
             }
         }
         self.pending.stale = true;
+
         if self.peers.values().any(|peer| peer.is_due(now)) {
-            self.sync_soon(
-                now,
-                if success && self.is_sync_awaited() { 0 } else { RETRY_DELAY_MS_MAX },
-            );
+            let is_urgent = success && self.is_sync_awaited();
+            self.sync_soon(now, if is_urgent { 0 } else { RETRY_DELAY_MS_MAX });
         } else {
             self.plan_sync();
         }
         self.replay_deferred(now);
+
         if success {
             self.confirm_adoption();
             self.catches_up_until = None;
@@ -149,8 +166,9 @@ impl Replica {
     /// less and less frequent.
     fn on_sync_refused(&mut self, now: Instant) {
         let pause_max = ms(self.config.sync_ms);
-        let peer = self.initiated.as_ref().map(|session| session.peer);
-        if let Some(peer) = peer.and_then(|peer| self.peers.get_mut(&peer)) {
+        if let Some(session) = &self.initiated
+            && let Some(peer) = self.peers.get_mut(&session.peer)
+        {
             peer.refuse(now, pause_max);
         }
         self.finish_sync(now, false);
@@ -219,9 +237,8 @@ impl Replica {
 
     fn on_equal(&mut self, now: Instant) {
         let session = self.initiated.as_ref().filter(|session| session.is_open());
-        let Some((peer, number)) = session.map(|session| (session.peer, session.number)) else {
-            return;
-        };
+        let Some(&SyncInitiator { peer, number, .. }) = session else { return };
+
         self.mark_synced_to(now, peer, number);
         self.finish_sync(now, true);
     }
@@ -233,19 +250,21 @@ impl Replica {
         if pages {
             return self.proceed(now, SyncStep::Page(None));
         }
+
         session.number = self.buffer.seal();
         session.ours = self.bucket.context().clone();
         session.snapshot = KeyHashIndex::of(&self.bucket, session.session);
         session.decoder = SymbolDecoder::new(session.snapshot.sketch());
-        let (ours, theirs) = (&session.ours, &session.theirs);
+
+        // The dots that only one side has seen estimate the number of differing keys. Decoding
+        // takes about 1.4 symbols for each.
+        let SyncInitiator { ours, theirs, .. } = &*session;
         let differing =
             dot_count(&ours.minus(theirs)).saturating_add(dot_count(&theirs.minus(ours)));
         let keys = keys.saturating_add(count(self.bucket.len()));
         let to = differing.min(keys).saturating_mul(11) / 8;
-        self.proceed(
-            now,
-            SyncStep::Decode { to: to.clamp(REQUEST_SYMBOLS_MIN, REQUEST_SYMBOLS_MAX) },
-        );
+        let to = to.clamp(REQUEST_SYMBOLS_MIN, REQUEST_SYMBOLS_MAX);
+        self.proceed(now, SyncStep::Decode { to });
     }
 
     fn decode_symbols(&mut self, now: Instant, range: &SymbolRange) {
@@ -256,17 +275,22 @@ impl Replica {
         if !is_next {
             return;
         }
+
         // A peer with more keys sends pages, and no symbols.
         let keys_max = count(self.bucket.len() + 1).saturating_mul(PAGING_DIVISOR);
         if count(session.decoder.len() + range.symbols.len()) > symbols_max(keys_max) {
             return self.finish_sync(now, false);
         }
+
         session.decoder.take(&range.symbols);
         let len = count(session.decoder.len());
         if !session.decoder.is_done() {
             let to = len + (len / 8).clamp(REQUEST_SYMBOLS_MIN, REQUEST_SYMBOLS_MAX);
             return self.proceed(now, SyncStep::Decode { to });
         }
+
+        // The peer later compares `common` with its own sum, which shows a wrong result of
+        // decoding.
         let (theirs, ours) = session.decoder.found();
         session.decoder = SymbolDecoder::default();
         session.common = session.snapshot.sum();
@@ -277,6 +301,7 @@ impl Replica {
             session.only_ours.insert(Arc::clone(key), id);
             session.common = session.common.wrapping_sub(rest);
         }
+
         session.wanted = WantedKeys::new(theirs);
         self.fetch(now);
     }
@@ -288,6 +313,9 @@ impl Replica {
         if !session.wanted.is_empty() {
             return self.proceed(now, SyncStep::Fetch);
         }
+
+        // The peer does not have the keys that are left in `only_ours`. What it had seen of them it
+        // has removed, which the join with no states repeats here. The rest is offered.
         let theirs = session.theirs.clone();
         for (key, id) in std::mem::take(&mut session.only_ours) {
             let absent = KeyStates { key: Arc::clone(&key), states: Vec::new() };
@@ -295,7 +323,7 @@ impl Replica {
                 return self.on_sync_refused(now);
             }
             let is_left = !self.bucket.slot(&key).is_empty();
-            if let Some(session) = self.initiated.as_mut().filter(|_| is_left) {
+            if is_left && let Some(session) = &mut self.initiated {
                 session.offers.insert(id, key);
             }
         }
@@ -308,10 +336,13 @@ impl Replica {
             return;
         }
         let Some(ids) = session.wanted.take_answered(first, slots.len()) else { return };
+
         let theirs = session.theirs.clone();
         if self.join_received(now, slots.iter().take(ids.len()), &theirs).is_err() {
             return self.on_sync_refused(now);
         }
+
+        // A key that still differs after the join has updates that the peer lacks.
         let Some(session) = self.initiated.as_mut() else { return };
         for (id, found) in ids.into_iter().zip(slots) {
             session.only_ours.remove(&found.key);
@@ -319,6 +350,7 @@ impl Replica {
                 session.offers.insert(id, Arc::clone(&found.key));
             }
         }
+
         self.fetch(now);
     }
 
@@ -327,8 +359,11 @@ impl Replica {
         let Some(own) = self.initiated.as_mut() else { return };
         own.tries = 0;
         let peer = own.peer;
+
         let keys: Option<Vec<_>> = ids.iter().map(|id| own.offers.get(id).cloned()).collect();
-        if let (Some(keys), Some(&first)) = (keys, ids.first()) {
+        if let Some(keys) = keys
+            && let Some(&first) = ids.first()
+        {
             let slots = self.states_of(keys.into_iter());
             self.send(peer, &Message::Slots { session, first, slots });
             self.timers.set(Timer::SyncStep, now + ms(self.config.step_ms));
@@ -340,7 +375,9 @@ impl Replica {
         let Some(session) = session.filter(|own| matches!(own.step, SyncStep::Offer)) else {
             return;
         };
-        let (peer, number) = (session.peer, session.number);
+
+        let peer = session.peer;
+        let number = session.number;
         if success {
             let theirs = std::mem::take(&mut session.theirs);
             if self.claim(&theirs).is_err() {
@@ -357,8 +394,13 @@ impl Replica {
         if !is_next || (slots.is_empty() && !last) {
             return;
         }
-        let (peer, theirs) = (session.peer, session.theirs.clone());
-        let end = slots.last().map(|found| Arc::clone(&found.key)).filter(|_| !last);
+
+        let peer = session.peer;
+        let theirs = session.theirs.clone();
+
+        // A page has all keys of the peer up to its last one, and the last page has all remaining
+        // ones. So the peer does not have the other local keys in that range.
+        let end = if last { None } else { slots.last().map(|found| Arc::clone(&found.key)) };
         let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let own = self.bucket.keys(from).cloned();
         let own = own.take_while(|key| end.as_ref().is_none_or(|end| key <= end));
@@ -366,16 +408,19 @@ impl Replica {
             .filter(|key| slots.binary_search_by(|found| found.key.cmp(key)).is_err())
             .map(|key| KeyStates { key, states: Vec::new() })
             .collect();
+
         if self.join_received(now, slots.iter().chain(&absent), &theirs).is_err() {
             return self.on_sync_refused(now);
         }
         if end.is_some() {
             return self.proceed(now, SyncStep::Page(end));
         }
+
         if self.claim(&theirs).is_err() {
             return self.on_sync_refused(now);
         }
         self.finish_sync(now, true);
+
         // Paging does not send the peer what it lacks.
         if let Some(peer) = self.peers.get_mut(&peer) {
             peer.needs_sync = true;

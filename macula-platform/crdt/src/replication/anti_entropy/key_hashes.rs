@@ -28,7 +28,8 @@ pub(super) struct KeyHashIndex {
 impl KeyHashIndex {
     pub(super) fn of(bucket: &Bucket, session: u64) -> Self {
         let salt = hash(&[b"macula crdt snapshot", &session.to_be_bytes()]);
-        let (mut items, mut sum) = (Vec::with_capacity(bucket.len()), 0_u64);
+        let mut items = Vec::with_capacity(bucket.len());
+        let mut sum = 0_u64;
         let mut entries = bucket.entries(Bound::Unbounded).peekable();
         while let Some((key, entry)) = entries.next() {
             let mut hasher = blake3::Hasher::new_keyed(&salt);
@@ -37,6 +38,7 @@ impl KeyHashIndex {
                 hasher.update(&entry.digest());
             }
             hasher.update(key.as_bytes());
+
             let mut both = [0; 16];
             hasher.finalize_xof().fill(&mut both);
             let both = u128::from_be_bytes(both);
@@ -45,6 +47,7 @@ impl KeyHashIndex {
             sum = sum.wrapping_add(rest);
             items.push(KeyHash { id, rest, key: Arc::clone(key) });
         }
+
         items.sort_unstable_by_key(|item| item.id);
         Self { items, sum }
     }

@@ -67,16 +67,19 @@ impl Replica {
             }
             return self.send(id.peer, &Message::Equal { session: id.session });
         }
+
         if !self.responding.contains_key(&id) {
             // A peer has one session with this replica at a time.
             self.responding.retain(|other, _| other.peer != id.peer);
             let ours = count(self.bucket.len());
             let pages = keys.saturating_mul(PAGING_DIVISOR) < ours;
+            // Paging changes nothing here, so it can run beside another session.
             let is_busy =
                 !pages && (self.active_response().is_some() || !self.yield_session(now, id.peer));
             if is_busy || self.responding.len() >= self.config.sessions_max {
                 return self.send(id.peer, &Message::Close { session: id.session, refused: false });
             }
+
             let response = SyncResponder {
                 last_message_at: now,
                 context: self.bucket.context().clone(),
@@ -90,9 +93,15 @@ impl Replica {
             };
             self.responding.insert(id, response);
         }
+
         if let Some(own) = self.refresh_session(now, id) {
-            let (keys, pages, context) = (own.keys, own.pages, own.context.clone());
-            self.send(id.peer, &Message::Begin { session: id.session, context, keys, pages });
+            let begin = Message::Begin {
+                session: id.session,
+                context: own.context.clone(),
+                keys: own.keys,
+                pages: own.pages,
+            };
+            self.send(id.peer, &begin);
         }
     }
 
@@ -102,6 +111,7 @@ impl Replica {
             self.send(id.peer, &Message::Close { session: id.session, refused: false });
             return None;
         }
+
         if self.timers.get(Timer::SyncSessions).is_none() {
             self.timers.set(Timer::SyncSessions, now + self.idle_timeout());
         }
@@ -125,7 +135,7 @@ impl Replica {
     pub(crate) fn drop_sessions(&mut self, now: Instant) {
         let timeout = self.idle_timeout();
         self.responding.retain(|_, session| session.last_message_at + timeout > now);
-        if let Some(first) = self.responding.values().map(|one| one.last_message_at).min() {
+        if let Some(first) = self.responding.values().map(|session| session.last_message_at).min() {
             self.timers.set(Timer::SyncSessions, first + timeout);
         }
         self.replay_deferred(now);
@@ -142,9 +152,11 @@ impl Replica {
             return;
         }
         let Some(own) = self.responding.get_mut(&id) else { return };
+        // The first request has the peer's context, and a request after the offer is outdated.
         if own.offer.is_some() || (own.snapshot.is_none() && theirs.is_none()) {
             return;
         }
+
         if let Some(theirs) = theirs {
             own.theirs = theirs;
         }
@@ -155,12 +167,14 @@ impl Replica {
             let sketch = snapshot.sketch();
             (snapshot, sketch)
         });
+
         let keys = own.keys;
-        let bounds = (usize::try_from(range.start), usize::try_from(range.end));
-        let (Ok(start), Ok(end)) = bounds else { return };
+        let Ok(start) = usize::try_from(range.start) else { return };
+        let Ok(end) = usize::try_from(range.end) else { return };
         if start >= end || range.end > symbols_max(keys) {
             return self.abort(now, id, false);
         }
+
         let symbols =
             SymbolRange { from: range.start, keys, symbols: sketch.symbols(start..end).to_vec() };
         self.send(id.peer, &Message::Symbols { session: id.session, symbols });
@@ -172,12 +186,14 @@ impl Replica {
             // Repeated request that was already answered.
             return;
         }
+
         let snapshot = own.snapshot.as_ref().map(|(snapshot, _)| snapshot);
-        let found = |key_id: &u64| Some(Arc::clone(snapshot?.find(*key_id)?.0));
+        let found = |key_id: &u64| snapshot?.find(*key_id).map(|(key, _)| Arc::clone(key));
         let keys: Option<Vec<Arc<str>>> = ids.iter().map(found).collect();
         let (Some(keys), Some(&first)) = (keys, ids.first()) else {
             return self.abort(now, id, false);
         };
+
         own.requested.extend(ids);
         let slots = self.states_of(keys.into_iter());
         self.send(id.peer, &Message::Slots { session: id.session, first, slots });
@@ -206,17 +222,22 @@ impl Replica {
         if count(ids.len()) > symbols_max(own.keys) {
             return self.abort(now, id, false);
         }
+
         if own.offer.is_none() {
+            // The keys that the peer has not requested must be equal on both sides. Otherwise it
+            // has not found the whole difference, and neither side may claim the other's context.
             let Some((snapshot, _)) = own.snapshot.take() else { return };
             let requested = own.requested.iter().filter_map(|key_id| snapshot.find(*key_id));
             let both = requested.fold(snapshot.sum(), |sum, (_, rest)| sum.wrapping_sub(rest));
             let success = both == common;
             own.offer = Some(SyncOffer { wanted: WantedKeys::new(ids), success });
+
             let number = own.number;
             if success {
                 self.mark_synced_to(now, id.peer, number);
             }
         }
+
         self.request_offered(now, id);
     }
 
@@ -228,6 +249,7 @@ impl Replica {
             let ids = offer.wanted.next();
             return self.send(id.peer, &Message::Want { session: id.session, ids });
         }
+
         let (success, context) = (offer.success, own.theirs.clone());
         if success {
             if self.claim(&context).is_err() {
@@ -238,6 +260,7 @@ impl Replica {
                 peer.set_synced();
             }
         }
+
         self.send(id.peer, &Message::Done { session: id.session, success });
         self.replay_deferred(now);
     }
@@ -253,6 +276,7 @@ impl Replica {
         let ids =
             own.offer.as_mut().and_then(|offer| offer.wanted.take_answered(first, slots.len()));
         let Some(ids) = ids else { return };
+
         let context = own.theirs.clone();
         if self.join_received(now, slots.iter().take(ids.len()), &context).is_err() {
             return self.abort(now, id, true);

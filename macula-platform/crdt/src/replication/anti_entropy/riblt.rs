@@ -139,6 +139,7 @@ impl SymbolDecoder {
 
     /// Adds the next symbols of the other side.
     pub(crate) fn take(&mut self, theirs: &[Symbol]) {
+        // The numbers that both sides have cancel out.
         let from = self.left.len();
         let range = from..from + theirs.len();
         let ours = self.ours.symbols(range);
@@ -147,10 +148,14 @@ impl SymbolDecoder {
             check: theirs.check ^ ours.check,
             count: theirs.count.wrapping_sub(ours.count),
         }));
+
+        // Numbers that were recovered earlier are taken out of the new symbols too.
         let end = u64::try_from(self.left.len()).unwrap_or(u64::MAX);
         for (walker, sign) in &mut self.found {
             add_number(&mut self.left, walker, -*sign, end, |_| {});
         }
+
+        // Taking out a recovered number may leave a single one in other symbols.
         let mut ready: Vec<usize> = (0..self.left.len()).collect();
         while let Some(at) = ready.pop() {
             let Some((number, sign)) = self.left.get(at).and_then(Symbol::single) else { continue };
@@ -158,6 +163,7 @@ impl SymbolDecoder {
             if self.found.len() > self.left.len() {
                 return;
             }
+
             let mut walker = Walker::new(number);
             add_number(&mut self.left, &mut walker, -sign, end, |index| ready.push(index));
             self.found.push((walker, sign));

@@ -41,7 +41,9 @@ impl GcGeneration {
     }
 
     pub(crate) fn decode(from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
-        let (number, by, [tag]) = (from.number()?, from.number()?, from.words()?);
+        let number = from.number()?;
+        let by = from.number()?;
+        let [tag] = from.words()?;
         Ok(Self { number, by, tag })
     }
 }
@@ -75,7 +77,8 @@ impl GcRound {
     }
 
     pub(crate) fn decode(from: &mut Decoder<'_>) -> Result<Self, InvalidEncoding> {
-        let (before, by) = (GcGeneration::decode(from)?, from.number()?);
+        let before = GcGeneration::decode(from)?;
+        let by = from.number()?;
         let departed = from.list(|from| Ok((from.replica()?, from.number()?)))?;
         Ok(Self { before, by, departed })
     }
@@ -126,6 +129,7 @@ impl GroupAncestry {
         other: &Self,
     ) -> bool {
         let is_past = |lineage| match self.0.get(&lineage) {
+            // This group continues the lineage.
             Some(None) => true,
             Some(Some(Crossing { left, entered })) => {
                 epoch < *left || (*entered != now && *entered != last)
@@ -154,22 +158,29 @@ impl GroupAncestry {
 
     /// Adds all lineages that another member knows. Returns `true` if anything changed.
     pub(crate) fn join(&mut self, other: &Self) -> bool {
-        other
-            .0
-            .iter()
-            .fold(false, |changed, (lineage, left)| self.join_lineage(*lineage, *left) || changed)
+        let mut has_changed = false;
+        for (lineage, left) in &other.0 {
+            has_changed |= self.join_lineage(*lineage, *left);
+        }
+        has_changed
     }
 
     fn join_lineage(&mut self, lineage: u64, left: Option<Crossing>) -> bool {
         let is_last = self.current().nth(1).is_none();
         if let Some(own) = self.0.get_mut(&lineage) {
-            // A group keeps at least one current lineage, whatever a peer sends.
-            let is_later = *own < left && !(own.is_none() && is_last);
+            // A crossing replaces a current lineage or an earlier crossing. But a group keeps at least
+            // one current lineage, whatever a peer sends.
+            let is_later = match (*own, left) {
+                (_, None) => false,
+                (None, Some(_)) => !is_last,
+                (Some(own), Some(left)) => own < left,
+            };
             if is_later {
                 *own = left;
             }
             return is_later;
         }
+
         if self.0.len() >= LINEAGES_MAX {
             // Drop the lineage that was left longest ago.
             let past = self.0.iter().filter_map(|(lineage, left)| Some(((*left)?, *lineage)));
@@ -197,11 +208,13 @@ impl GroupAncestry {
         if len > count(LINEAGES_MAX) {
             return Err(from.form("too many lineages"));
         }
+
         let mut lineages = BTreeMap::new();
         for _ in 0..len {
             let [lineage] = from.words()?;
             let crossing = from.option(|from| {
-                let (left, entered) = (GcGeneration::decode(from)?, GcGeneration::decode(from)?);
+                let left = GcGeneration::decode(from)?;
+                let entered = GcGeneration::decode(from)?;
                 Ok(Crossing { left, entered })
             })?;
             if lineages.last_key_value().is_some_and(|(before, _)| *before >= lineage) {

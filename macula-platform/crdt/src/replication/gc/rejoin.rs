@@ -64,16 +64,21 @@ impl Replica {
 
     /// Sends a node that is in an earlier epoch what it has missed.
     pub(crate) fn send_epoch(&mut self, to: u64, epoch: GcGeneration, theirs: &GroupAncestry) {
-        let (collection, ancestry) = (self.group.collection.clone(), self.group.ancestry.clone());
+        let collection = self.group.collection.clone();
+        let ancestry = self.group.ancestry.clone();
         if !self.has_missed_too_much(epoch, theirs) {
             return self.send(to, &Message::Collect { collection, ancestry });
         }
+
         let now = self.wall_clock.map(|(now, _)| now);
-        if self.catches_up_until.is_some_and(|until| now < Some(until)) {
+        let is_catching_up =
+            self.catches_up_until.is_some_and(|until| now.is_none_or(|now| now < until));
+        if is_catching_up {
             // Other members know which updates of the peer are known. A replica that is still
             // catching up does not.
             return;
         }
+
         // The known updates of a node that is not in the member table cannot be determined.
         let known = self.group.members.entry(to).map(|_| {
             let context = self.bucket.context();
@@ -116,11 +121,13 @@ impl Replica {
         let replicas: Vec<ReplicaId> =
             collection.departed.iter().map(|(replica, _)| *replica).collect();
         self.buffer.forget(&replicas);
+
         self.group.epoch = collection.epoch();
         self.group.collection = collection.clone();
         if replicas.contains(&self.bucket.replica()) {
             self.begin_incarnation(now);
         }
+
         self.journal.rewrite(Some(changed));
         self.discard_previous_epoch(now);
     }
@@ -149,6 +156,7 @@ impl Replica {
         if removed.is_empty() {
             return;
         }
+
         self.journal.group_changed();
         for change in self.bucket.remove_updates(&removed).unwrap_or_default() {
             self.record_local_change(Arc::new(change));
@@ -170,6 +178,8 @@ impl Replica {
         {
             return;
         }
+
+        // Without `known`, all local updates count as known, so that none of them comes back.
         let mut all = self.bucket.context().clone();
         if known.is_none() {
             // The others have dropped the entry of this node, and maybe those of further members.
@@ -179,21 +189,27 @@ impl Replica {
                 all.forget(self.bucket.replica());
             }
         }
+
         (self.bucket, self.group.removed) =
             retained_part(&self.bucket, self.node, known.unwrap_or(&all));
         self.stats.resyncs += 1;
         self.loading = LoadState::Waiting(None);
         self.catch_up(now);
+
         self.group.epoch = collection.epoch();
         self.group.ancestry.clone_from(ancestry);
         self.group.collection = collection;
         self.begin_incarnation(now);
+
         // The remaining changes are sent by anti-entropy.
         self.buffer = Buffer::after(self.buffer.last());
         self.journal.rewrite(None);
         self.discard_previous_epoch(now);
+
         for peer in self.peers.values_mut() {
-            (peer.active, peer.needs_sync, peer.has_synced) = (false, true, false);
+            peer.active = false;
+            peer.needs_sync = true;
+            peer.has_synced = false;
         }
         let peers: Vec<u64> = self.peers.keys().copied().collect();
         peers.into_iter().for_each(|node| self.mark_unresponsive(now, node));

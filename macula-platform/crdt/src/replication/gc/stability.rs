@@ -44,6 +44,9 @@ impl SurveyRound {
             current.is_none_or(|current| replica.incarnation < current)
         };
         let departed: Vec<ReplicaId> = replicas.iter().copied().filter(writes_no_more).collect();
+
+        // A replica can be collected if it has no live dots, and is not the last writer of a
+        // member.
         let live = bucket.live_of(&departed);
         let is_last = |replica: &ReplicaId| {
             let after = replicas.partition_point(|other| other <= replica);
@@ -52,8 +55,8 @@ impl SurveyRound {
         };
         let is_clean = |replica: &ReplicaId| !live.contains(replica) && !is_last(replica);
         let clean = departed.iter().copied().filter(is_clean).collect();
-        let (members, reports) = (table.hash(), BTreeMap::new());
-        Self { began: now, members, own, departed, clean, reports }
+
+        Self { began: now, members: table.hash(), own, departed, clean, reports: BTreeMap::new() }
     }
 
     /// Returns `true` if a member has reported that it has seen everything.
@@ -97,10 +100,12 @@ impl SurveyRound {
             (table.holds(replica.node) || table.has_ended(*replica)) && self.is_known(*replica)
         };
         let departed: Vec<ReplicaId> = self.departed.iter().copied().filter(is_over).collect();
+
         let mut stable = self.own.clone();
         for replica in departed.iter().copied().filter(|replica| table.has_ended(*replica)) {
             stable.insert(Dot { replica, counter: ALL_BEFORE });
         }
+
         Compaction {
             members: self.members,
             is_settled: self.clean.is_empty(),

@@ -2,6 +2,7 @@
 
 mod disk;
 mod hand_over;
+mod loader;
 mod members_file;
 mod open_bucket;
 mod outputs;
@@ -30,6 +31,7 @@ use super::replication::{
 use super::state::Kinds;
 use disk::BucketFile;
 use hand_over::adopted_max;
+use loader::BucketLoader;
 use members_file::{MembersByBucket, MembersFile, RememberedBucket};
 use open_bucket::RESULT_GRACE;
 
@@ -58,19 +60,47 @@ pub(super) struct BucketStore(Arc<Shared>);
 
 type Buckets = BTreeMap<Arc<str>, Arc<OpenBucket>>;
 
+/// Buckets that are open from the start: the configured ones, and those on disk.
+struct InitialBuckets {
+    names: Vec<Arc<str>>,
+    /// Buckets among these that the node has left.
+    left: Mutex<BTreeSet<Arc<str>>>,
+}
+
+impl InitialBuckets {
+    fn new(mut names: Vec<Arc<str>>) -> Self {
+        names.sort();
+        names.dedup();
+        Self { names, left: Mutex::default() }
+    }
+
+    fn contains(&self, name: &Arc<str>) -> bool {
+        self.names.contains(name)
+    }
+
+    /// Returns the buckets that the node has not left.
+    fn held(&self) -> Vec<Arc<str>> {
+        let left = self.left.lock();
+        self.names.iter().filter(|name| !left.contains(*name)).cloned().collect()
+    }
+
+    fn on_opened(&self, name: &Arc<str>) {
+        self.left.lock().remove(name);
+    }
+
+    fn on_left(&self, name: &Arc<str>) {
+        if self.contains(name) {
+            self.left.lock().insert(Arc::clone(name));
+        }
+    }
+}
+
 struct Shared {
     settings: ReplicationConfig,
     kinds: Arc<Kinds>,
     node: u64,
-    /// File of the durable buckets, or the reason why it cannot be used.
-    disk: Option<Result<BucketFile, StoreError>>,
     buckets: RwLock<Buckets>,
-    /// Held while a bucket is read from disk, by a thread that may block.
-    loading: Mutex<()>,
-    /// Buckets that are being read from disk.
-    opening: Mutex<Vec<Arc<str>>>,
-    /// Latest bucket that could not be read from disk, with the error.
-    unreadable: Mutex<Option<(Arc<str>, String)>>,
+    loader: BucketLoader,
     outputs: Arc<ReplicaOutputs>,
     /// True once the node has discovered its mesh.
     knows_mesh: AtomicBool,
@@ -78,10 +108,7 @@ struct Shared {
     mesh_update: Mutex<()>,
     /// Start number with which buckets are opened.
     start: AtomicU64,
-    /// Buckets that are open from the start: the configured ones, and those on disk.
-    initial: Vec<Arc<str>>,
-    /// Buckets among these that the node has left.
-    left: Mutex<BTreeSet<Arc<str>>>,
+    initial: InitialBuckets,
     /// File of the members, if the node has one. Locked by threads that may block.
     members_file: OnceLock<Mutex<MembersFile>>,
     /// Members from before the start, of the buckets that are not open yet.
@@ -141,38 +168,25 @@ impl BucketStore {
         storage: Option<&dyn FileStorage>,
     ) -> Result<Self, CrdtConfigError> {
         settings.check()?;
-        let disk = storage.map(|storage| {
-            BucketFile::open(storage).inspect_err(|error| {
-                tracing::error!(%error, "failed to open the replicated data on disk, durable buckets are not available; to use another folder, set crdt.folder");
-            })
-        });
+        let loader = BucketLoader::new(storage);
+
         let mut initial: Vec<Arc<str>> =
             settings.hold.iter().map(|name| Arc::from(name.as_str())).collect();
-        if let Some(Ok(disk)) = &disk {
-            let stored = disk.buckets().unwrap_or_else(|error| {
-                tracing::error!(%error, "failed to list the buckets on disk, each is opened on first use");
-                Vec::new()
-            });
-            initial.extend(stored.into_iter().filter(|name| settings.is_durable(name)));
-        }
-        initial.sort();
-        initial.dedup();
+        initial
+            .extend(loader.stored_buckets().into_iter().filter(|name| settings.is_durable(name)));
+
         Ok(Self(Arc::new(Shared {
             budgets: ReplicaBudgets::new(&settings.bucket, adopted_max(&settings)),
             settings,
             kinds: Arc::new(kinds),
             node: number_of(origin.node),
-            disk,
             buckets: RwLock::default(),
-            loading: Mutex::default(),
-            opening: Mutex::default(),
-            unreadable: Mutex::default(),
+            loader,
             outputs: Arc::default(),
             knows_mesh: AtomicBool::new(false),
             mesh_update: Mutex::default(),
             start: AtomicU64::new(origin.new_life),
-            initial,
-            left: Mutex::default(),
+            initial: InitialBuckets::new(initial),
             members_file: OnceLock::new(),
             remembered: Mutex::default(),
             is_stopping: AtomicBool::new(false),
@@ -212,13 +226,7 @@ impl BucketStore {
     }
 
     pub(super) fn disk_failure(&self) -> Option<String> {
-        let unreadable = self.0.unreadable.lock().clone();
-        match self.0.disk.as_ref()? {
-            Ok(disk) => disk
-                .failure()
-                .or_else(|| unreadable.map(|(name, error)| format!("{name}: {error}"))),
-            Err(error) => Some(error.to_string()),
-        }
+        self.0.loader.failure()
     }
 
     /// Writes the files again that the next start would not find. Waits for the disk.
@@ -226,7 +234,7 @@ impl BucketStore {
         if let Some(file) = self.0.members_file.get() {
             file.lock().restore();
         }
-        self.0.disk.iter().flatten().try_for_each(BucketFile::check)
+        self.0.loader.check_file()
     }
 
     /// Forgets a remembered bucket that cannot be opened.
@@ -252,10 +260,13 @@ impl BucketStore {
         if self.0.members_file.get().is_none() {
             return;
         }
+
         let store = self.clone();
         let save = move || {
             let Some(mut file) = store.0.members_file.get().map(Mutex::lock) else { return };
             let is_final = last.is_some();
+            // A node that stops leaves its buckets, and has to remember the members from before
+            // that.
             if is_final || !store.is_stopping() {
                 file.save(last.unwrap_or_else(|| store.members_to_remember()));
                 file.is_final |= is_final;
@@ -271,7 +282,9 @@ impl BucketStore {
 
     /// Opens a bucket for the use of this node. An adopted bucket becomes its own.
     pub(super) async fn open(&self, name: &Arc<str>) -> Result<Arc<OpenBucket>, Error> {
-        self.hold(name, None).await.inspect(|bucket| bucket.end_adoption())
+        let bucket = self.hold(name, None).await?;
+        bucket.end_adoption();
+        Ok(bucket)
     }
 
     /// Opens a bucket, with its data from disk if it is stored there. The access rules of this node must
@@ -285,11 +298,14 @@ impl BucketStore {
         if let Some(bucket) = self.get(name) {
             return Ok(bucket);
         }
+
         check_name(name)?;
         if self.is_stopping() {
             return Err(UpdateFailure::Leaving.into());
         }
+
         if !self.0.settings.is_durable(name) {
+            // Another caller may have opened the bucket since the check above.
             let buckets = self.0.buckets.write();
             if let Some(bucket) = buckets.get(name) {
                 return Ok(Arc::clone(bucket));
@@ -299,31 +315,26 @@ impl BucketStore {
             let replica = self.new_replica(name, None, inviter)?;
             return Ok(self.insert(buckets, name, replica, None));
         }
-        let (store, name) = (self.clone(), Arc::clone(name));
+
+        let store = self.clone();
+        let name = Arc::clone(name);
         let opened = macula_core::threads::spawn_blocking(move || store.load(&name, inviter)).await;
         opened.unwrap_or(Err(Error::NoAnswer))
     }
 
     /// Opens a bucket with its data from disk. The other buckets are available meanwhile.
     fn load(&self, name: &Arc<str>, inviter: Option<u64>) -> Result<Arc<OpenBucket>, Error> {
-        let _opening = OpeningGuard::of(self, name);
-        let _one_at_a_time = self.0.loading.lock();
+        let turn = self.0.loader.wait_for_turn(name);
         if let Some(bucket) = self.get(name) {
             return Ok(bucket);
         }
+
         self.check_capacity(name, &self.0.buckets.read())?;
-        let disk = match &self.0.disk {
-            Some(Ok(disk)) => disk.clone(),
-            Some(Err(error)) => return Err(Error::closed(name, error)),
-            None => return Err(Error::closed(name, "no folder is configured")),
-        };
-        let saved = disk.load(name).map_err(|error| {
-            tracing::error!(%error, bucket = &**name, "failed to load the bucket from disk");
-            *self.0.unreadable.lock() = Some((Arc::clone(name), error.to_string()));
-            Error::closed(name, error)
-        })?;
-        self.0.unreadable.lock().take_if(|(bucket, _)| bucket == name);
+        let (disk, saved) = turn.load()?;
+
         let replica = self.new_replica(name, Some(saved), inviter)?;
+
+        // Buckets in memory may have been opened while the disk was read.
         let buckets = self.0.buckets.write();
         self.check_capacity(name, &buckets)?;
         Ok(self.insert(buckets, name, replica, Some(disk)))
@@ -370,14 +381,17 @@ impl BucketStore {
         let len_max = self.0.settings.changes_len_max;
         let bucket = OpenBucket::new(Arc::clone(name), replica, disk, outputs, len_max);
         let bucket = Arc::new(bucket);
+
         // No caller may find a replica that assumes it is the only member.
         bucket.send_event(Event::KnowsMesh(false));
         let remembered = self.0.remembered.lock().get(name).cloned();
         bucket.send_event(Event::Remembered(remembered.unwrap_or_default().others));
+
         buckets.insert(Arc::clone(name), Arc::clone(&bucket));
         drop(buckets);
         self.forget_remembered(name);
-        self.0.left.lock().remove(name);
+        self.0.initial.on_opened(name);
+
         let _in_order = self.0.mesh_update.lock();
         bucket.send_event(Event::Near(self.0.outputs.reachable()));
         bucket.send_event(Event::KnowsMesh(self.knows_mesh()));
@@ -387,8 +401,7 @@ impl BucketStore {
     /// Returns `true` if a bucket is about to be opened. Peers then get no response that it is not
     /// held.
     fn is_opening(&self, bucket: &str) -> bool {
-        let opening = self.0.opening.lock().iter().any(|name| **name == *bucket);
-        opening || self.initial().iter().any(|name| **name == *bucket)
+        self.0.loader.is_loading(bucket) || self.initial().iter().any(|name| **name == *bucket)
     }
 
     /// Leaves a bucket once enough other members have the data of this node, and deletes it from
@@ -412,6 +425,7 @@ impl BucketStore {
         if is_configured || bucket.has_subscribers() {
             return Ok(false);
         }
+
         match bucket.request(RESULT_GRACE, |ticket| Event::LeaveUnused { ticket }).await {
             Ok(_left) => self.remove(name, &bucket).await.map(|()| true),
             Err(Error::Failed(UpdateFailure::Used | UpdateFailure::Leaving)) => Ok(false),
@@ -424,13 +438,13 @@ impl BucketStore {
         let has_metrics = !bucket.with_replica_mut(|replica| replica.is_provisional());
         bucket.close("this node is leaving the bucket".to_owned());
         bucket.erase().await?;
+
         // If the bucket is joined again, the replica must not write as the same incarnation.
         let wall_ms = millis(TokioClock.since_epoch());
         let before = self.0.start.fetch_add(1, Ordering::Relaxed);
         self.0.start.fetch_max(wall_ms.max(before.saturating_add(1)), Ordering::Relaxed);
-        if self.0.initial.contains(name) {
-            self.0.left.lock().insert(Arc::clone(name));
-        }
+
+        self.0.initial.on_left(name);
         self.0.buckets.write().remove(name);
         self.0.outputs.notify_members_change();
         if has_metrics {
@@ -442,9 +456,9 @@ impl BucketStore {
     /// Returns the buckets that the node opens without a request.
     pub(super) fn initial(&self) -> Vec<Arc<str>> {
         let remembered: Vec<Arc<str>> = self.0.remembered.lock().keys().cloned().collect();
-        let left = self.0.left.lock();
-        let configured = self.0.initial.iter().filter(|name| !left.contains(*name));
-        configured.cloned().chain(remembered).collect()
+        let mut initial = self.0.initial.held();
+        initial.extend(remembered);
+        initial
     }
 
     /// Records that a node accepts no frames of a bucket.
@@ -511,25 +525,6 @@ impl BucketStore {
             bucket.wake(now);
         }
         true
-    }
-}
-
-/// Guard that marks a bucket as being read from disk.
-struct OpeningGuard<'a>(&'a BucketStore, &'a Arc<str>);
-
-impl<'a> OpeningGuard<'a> {
-    fn of(store: &'a BucketStore, name: &'a Arc<str>) -> Self {
-        store.0.opening.lock().push(Arc::clone(name));
-        Self(store, name)
-    }
-}
-
-impl Drop for OpeningGuard<'_> {
-    fn drop(&mut self) {
-        let mut opening = self.0.0.opening.lock();
-        if let Some(index) = opening.iter().position(|name| name == self.1) {
-            opening.swap_remove(index);
-        }
     }
 }
 

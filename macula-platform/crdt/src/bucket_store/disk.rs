@@ -77,6 +77,7 @@ impl BucketFile {
             Err(TableError::TableDoesNotExist(_)) => Ok(true),
             Err(error) => Err(error.into()),
         })?;
+
         if is_new {
             store.write(create_tables)?;
         }
@@ -144,6 +145,7 @@ impl BucketFile {
         if self.full_reason().is_some() && self.0.store.probe(FREE_LEN_MIN).is_err() {
             return false;
         }
+
         loop {
             let (jobs, has_failed) = {
                 let mut queue = self.0.queue.lock();
@@ -153,6 +155,7 @@ impl BucketFile {
                 }
                 (std::mem::take(&mut queue.jobs), queue.failure.is_some())
             };
+
             // After a failed write, the content of the file is unknown.
             let written = if has_failed {
                 Err(StoreError::Failed { file: FILE })
@@ -165,12 +168,14 @@ impl BucketFile {
                 self.wait_for_space(jobs, error);
                 return false;
             }
+
             if let Err(error) = &written {
                 tracing::error!(%error, "failed to write replicated data to disk");
                 self.0.queue.lock().failure.get_or_insert_with(|| error.to_string());
             } else if self.0.queue.lock().full_reason.take().is_some() {
                 tracing::info!("the disk takes writes again, wrote the waiting replicated data");
             }
+
             let error = written.err().map(Arc::new);
             for BucketWrite { batch, on_written, .. } in jobs {
                 let ticket = batch.map_or(0, |batch| batch.ticket);
@@ -216,19 +221,24 @@ fn read_bucket(read: &ReadTransaction, bucket: &str) -> Result<SavedBucket, Stor
         let what = format!("{table} of {bucket:?}, {}", String::from_utf8_lossy(key));
         open_bytes(&what, &checked_key(table, bucket, key), row).map(<[u8]>::to_vec)
     };
+
     let mut saved = SavedBucket::default();
     let metadata = read.open_table(METADATA)?;
     for (name, to) in [(GROUP, &mut saved.group), (CONTEXT, &mut saved.context)] {
         let row = metadata.get((bucket, name))?;
         *to = row.map(|row| verify("facts", name.as_bytes(), row.value())).transpose()?;
     }
+
     for row in read.open_table(ROWS)?.range((bucket, "")..(&*next_name(bucket), ""))? {
         let (at, row) = row?;
-        saved.rows.push(verify("rows", at.value().1.as_bytes(), row.value())?);
+        let (_bucket, key) = at.value();
+        saved.rows.push(verify("rows", key.as_bytes(), row.value())?);
     }
+
     for row in read.open_table(LOG)?.range((bucket, 0)..=(bucket, u64::MAX))? {
         let (at, row) = row?;
-        saved.records.push(verify("log", &at.value().1.to_be_bytes(), row.value())?);
+        let (_bucket, number) = at.value();
+        saved.records.push(verify("log", &number.to_be_bytes(), row.value())?);
     }
     Ok(saved)
 }
@@ -243,6 +253,7 @@ fn write_job(write: &WriteTransaction, job: &BucketWrite) -> Result<(), StoreErr
     let mut metadata = write.open_table(METADATA)?;
     let mut log = write.open_table(LOG)?;
     let records = (bucket, 0)..=(bucket, u64::MAX);
+
     let Some(batch) = &job.batch else {
         for name in [GROUP, CONTEXT] {
             metadata.remove((bucket, name))?;
@@ -250,6 +261,7 @@ fn write_job(write: &WriteTransaction, job: &BucketWrite) -> Result<(), StoreErr
         log.retain_in(records, |_, _| false)?;
         return remove_states(write, bucket);
     };
+
     let mut put_metadata = |name: &str, body: &[u8]| {
         let row = seal_bytes(&checked_key("facts", bucket, name.as_bytes()), body);
         metadata.insert((bucket, name), row.as_slice()).map(drop)
@@ -262,6 +274,7 @@ fn write_job(write: &WriteTransaction, job: &BucketWrite) -> Result<(), StoreErr
         log.retain_in(records.clone(), |_, _| false)?;
         put_states(write, bucket, checkpoint)?;
     }
+
     let last = log.range(records)?.next_back().transpose()?;
     let last = last.map_or(0, |(at, _)| at.value().1);
     for (number, record) in (last + 1..).zip(&batch.records) {
@@ -298,7 +311,9 @@ fn remove_states(write: &WriteTransaction, bucket: &str) -> Result<(), StoreErro
     let mut rows = write.open_table(ROWS)?;
     let mut keys = Vec::new();
     for row in rows.range((bucket, "")..(&*next_name(bucket), ""))? {
-        keys.push(row?.0.value().1.to_owned());
+        let (at, _) = row?;
+        let (_bucket, key) = at.value();
+        keys.push(key.to_owned());
     }
     for key in keys {
         rows.remove((bucket, key.as_str()))?;

@@ -44,20 +44,27 @@ impl BucketStore {
     /// Refuses further writes, hands all buckets over, and leaves them. Returns as `hand_over` does.
     pub(crate) async fn leave_all(&self, timeout: Duration) -> Vec<Arc<str>> {
         let until = deadline_after(TokioClock.now(), timeout);
+
         // Members that leave at the same time may return too, and then count again.
         let mut members = self.members_to_remember();
         let is_alone = self.outputs().reachable().iter().all(|node| *node == self.0.node);
-        self.0.is_stopping.fetch_or(!is_alone, Ordering::AcqRel);
+        if !is_alone {
+            self.0.is_stopping.store(true, Ordering::Release);
+        }
+
         let buckets = self.open_buckets();
-        let reached = match is_alone {
-            true => vec![1; buckets.len()],
-            false => join_all(buckets.iter().map(|bucket| leave(bucket, until))).await,
+        let reached = if is_alone {
+            vec![1; buckets.len()]
+        } else {
+            join_all(buckets.iter().map(|bucket| leave(bucket, until))).await
         };
+
         for (name, later) in self.members_to_remember() {
             let entry = members.entry(name).or_default();
             entry.others.join(later.others);
             entry.inviter = later.inviter;
         }
+
         // A bucket without data that the node has left need not be opened after the next start.
         let has_ended = |replica: &Replica| replica.has_left() && replica.bucket().is_empty();
         members.retain(|name, _| {
@@ -65,6 +72,7 @@ impl BucketStore {
                 || self.0.settings.is_durable(name)
                 || self.get(name).is_none_or(|bucket| bucket.with_replica(has_ended) != Ok(true))
         });
+
         self.save_members(Some(members)).await;
         self.report_stranded(&buckets, reached)
     }
@@ -80,6 +88,7 @@ impl BucketStore {
         if self.is_stopping() || (is_full && self.get(&name).is_none()) {
             return false;
         }
+
         let is_held = self.hold(&name, Some(number_of(inviter))).await.is_ok();
         if is_held {
             tracing::info!(bucket = &*name, "took over a bucket from a node that stops");
@@ -92,10 +101,16 @@ impl BucketStore {
     pub(super) fn adopt(&self, name: &str, replica: &mut Replica, inviter: Option<u64>) -> bool {
         let ReplicationConfig { hold, durable, .. } = &self.0.settings;
         let is_configured = hold.iter().chain(durable).any(|named| named == name && named != "*");
+        if is_configured {
+            return true;
+        }
+
         let is_new = inviter.is_some() && !self.initial().iter().any(|own| **own == *name);
         let earlier = self.0.remembered.lock().get(name).and_then(|bucket| bucket.inviter);
-        let inviter = if is_new { inviter } else { earlier }.filter(|_| !is_configured);
-        inviter.is_none_or(|inviter| replica.adopt(inviter) || !is_new)
+        let inviter = if is_new { inviter } else { earlier };
+        let Some(inviter) = inviter else { return true };
+        let fits_budget = replica.adopt(inviter);
+        fits_budget || !is_new
     }
 
     /// Logs that an adopted bucket exceeds its budget, and removes the bucket if its replica has left.
@@ -106,12 +121,17 @@ impl BucketStore {
             bucket = &**bucket.name(),
             "the buckets that other nodes have handed over exceed their budget, so this node {result}: name the bucket in `crdt.hold`, or raise `crdt.limits.weight_max`"
         );
+
         if has_left {
             let store = self.clone();
             tokio::spawn(async move {
                 // The result follows the last messages of the replica, which may wait for the disk.
-                let (token, within) = (CausalToken::default(), LEAVE_TIMEOUT);
-                drop(bucket.request(within, |ticket| Event::Cover { ticket, token, within }).await);
+                let cover = |ticket| Event::Cover {
+                    ticket,
+                    token: CausalToken::default(),
+                    within: LEAVE_TIMEOUT,
+                };
+                drop(bucket.request(LEAVE_TIMEOUT, cover).await);
                 // The writer logs a failure of the disk.
                 drop(store.remove(bucket.name(), &bucket).await);
             });
@@ -124,9 +144,11 @@ impl BucketStore {
         let matters = |replica: &Replica| {
             !replica.bucket().is_empty() && (has_peers || replica.members().len() > 1)
         };
+        // The number includes this node.
         let stranded = buckets.iter().zip(reached).filter(|(_, reached)| *reached < 2);
         let stranded = stranded.filter(|(bucket, _)| bucket.with_replica(matters) == Ok(true));
         let names: Vec<Arc<str>> = stranded.map(|(bucket, _)| Arc::clone(bucket.name())).collect();
+
         if !names.is_empty() {
             tracing::warn!(
                 buckets = ?names,
@@ -146,10 +168,8 @@ async fn hand_over_bucket(bucket: &Arc<OpenBucket>, spare: usize, until: Instant
     bucket.with_replica_mut(Replica::forget_full_peers);
     loop {
         let timeout = time_left(until).min(ALL_MEMBERS_TIMEOUT);
-        match bucket
-            .request(timeout, |ticket| Event::HandOver { ticket, spare, within: timeout })
-            .await
-        {
+        let hand_over = |ticket| Event::HandOver { ticket, spare, within: timeout };
+        match bucket.request(timeout, hand_over).await {
             Ok(outcome) => return outcome.reached,
             Err(Error::Failed(UpdateFailure::NotReached { reached, .. })) => {
                 if reached > 1 || time_left(until).is_zero() {
@@ -172,18 +192,17 @@ async fn leave(bucket: &Arc<OpenBucket>, until: Instant) -> usize {
         if reached < level.wanted(members).max(2) {
             break;
         }
+
         let timeout = time_left(until).min(LEAVE_TIMEOUT);
-        if bucket
-            .request(timeout, |ticket| Event::Leave { ticket, level, within: timeout })
-            .await
-            .is_ok()
-        {
+        let leave = |ticket| Event::Leave { ticket, level, within: timeout };
+        if bucket.request(timeout, leave).await.is_ok() {
             return reached;
         }
         if time_left(until).is_zero() {
             break;
         }
     }
+
     if bucket.with_replica(|replica| replica.members().len() > 1) == Ok(true) {
         tracing::info!(
             bucket = &**bucket.name(),

@@ -55,6 +55,7 @@ impl MembersFile {
             );
             BTreeMap::new()
         });
+
         Self {
             version: FileVersion::of(&path).ok(),
             path,
@@ -87,7 +88,10 @@ impl MembersFile {
             .map_err(|error| error.to_string())
             .and_then(|bytes| write_public(&self.path, &bytes).map_err(|error| error.to_string()));
         match &written {
-            Ok(()) => (self.saved, self.version) = (members, FileVersion::of(&self.path).ok()),
+            Ok(()) => {
+                self.saved = members;
+                self.version = FileVersion::of(&self.path).ok();
+            }
             Err(_logged) if self.has_failed => {}
             Err(error) => tracing::warn!(
                 error,

@@ -94,6 +94,7 @@ impl OpenBucket {
         if is_ready() {
             return Ok(());
         }
+
         let loaded =
             self.request(timeout, |ticket| Event::Load { ticket, within: timeout }).await.map(drop);
         if loaded == Err(UpdateFailure::NotLoaded.into())
@@ -104,6 +105,7 @@ impl OpenBucket {
                 "the other nodes have not sent the bucket in time: local values may be incomplete, and reads of other keys fail"
             );
         }
+
         if is_ready() { Ok(()) } else { loaded }
     }
 
@@ -114,6 +116,8 @@ impl OpenBucket {
         if entries.map(|entry| entry.state().weight()).sum::<usize>() < INDEXED_WEIGHT_MIN {
             return ElementIndex::shared(normalize);
         }
+
+        // An index is kept up to date by the reported changes.
         state.replica.set_reports_changes(true);
         state.indexes.get(key, normalize)
     }
@@ -184,11 +188,16 @@ impl OpenBucket {
     ) -> Result<UpdateOutcome, Error> {
         let ticket = self.outputs.next_ticket();
         let event = event(ticket);
-        if let (Event::Write { .. }, Some(full)) = (&event, self.disk_full()) {
+        if matches!(event, Event::Write { .. })
+            && let Some(full) = self.disk_full()
+        {
             return Err(full);
         }
+
         let (done, mut waiting) = oneshot::channel();
         self.handle(event, Some((ticket, done)));
+
+        // A request that waits for neither the disk nor other members has its result already.
         let closed = || self.with_replica(|_| ()).err().unwrap_or(Error::NoAnswer);
         match waiting.try_recv() {
             Ok(result) => return Ok(result?),
@@ -196,6 +205,7 @@ impl OpenBucket {
             Err(oneshot::error::TryRecvError::Closed) => return Err(closed()),
             Err(oneshot::error::TryRecvError::Empty) => {}
         }
+
         let _cancel = CancelGuard { bucket: self, ticket };
         // The replica reports a timeout itself, unless no actor wakes it.
         match tokio::time::timeout(timeout.saturating_add(RESULT_GRACE), waiting).await {
@@ -211,15 +221,18 @@ impl OpenBucket {
         event: Event,
         caller: Option<(u64, oneshot::Sender<OperationResult>)>,
     ) {
-        let (wall, now) = (TokioClock.since_epoch(), TokioClock.now());
+        let wall = TokioClock.since_epoch();
+        let now = TokioClock.now();
         let mut state = self.state.lock();
         if state.closed.is_some() {
             return;
         }
+
         if let Event::Cancel(ticket) = event {
             state.waiting.remove(&ticket);
         }
         state.waiting.extend(caller);
+
         state.replica.handle(now, Input { wall, event });
         self.apply_outputs(&mut state);
     }
@@ -251,12 +264,14 @@ impl OpenBucket {
                 }
                 Output::Changed { change, is_local } => {
                     state.indexes.record_change(&change);
-                    if self.changes.send((change, is_local)).is_err() && state.indexes.is_empty() {
+                    let has_subscribers = self.changes.send((change, is_local)).is_ok();
+                    if !has_subscribers && state.indexes.is_empty() {
                         state.replica.set_reports_changes(false);
                     }
                 }
             }
         }
+
         if state.replica.take_members_change() {
             self.outputs.notify_members_change();
         }
@@ -272,6 +287,7 @@ impl OpenBucket {
         for eviction in state.replica.take_evictions() {
             self.outputs.report_eviction(&self.name, eviction);
         }
+
         if let Some((at, _)) = state.replica.poll_timeout()
             && state.timer.is_none_or(|timer| at < timer)
         {

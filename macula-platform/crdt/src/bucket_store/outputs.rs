@@ -139,9 +139,9 @@ impl ReplicaOutputs {
         let Some((node, audit)) = self.audit.get() else { return };
         let by = self.reachable.lock().get(&by).copied();
         let member = NodeId::short_of(member.to_be_bytes());
-        let (action, name) = ("crdt_retire", format!("member {member} of the bucket {bucket}"));
+        let name = format!("member {member} of the bucket {bucket}");
         let origin = RequestOrigin::Node(by.unwrap_or(*node));
-        audit.record(RequestedChange { origin, action, name, refusal: None });
+        audit.record(RequestedChange { origin, action: "crdt_retire", name, refusal: None });
     }
 
     /// Logs that a clock is ahead, at a limited rate for all buckets together.
@@ -154,6 +154,7 @@ impl ReplicaOutputs {
         }
         skews.insert((is_own, node), now);
         drop(skews);
+
         let peer =
             self.reachable.lock().get(&node).map_or_else(|| node.to_string(), |id| id.short());
         let clock = if is_own { "this node's clock" } else { "the clock of a member" };

@@ -61,15 +61,21 @@ async fn run(store: BucketStore, transport: ReplicationTransport) {
     let ReplicationTransport { call, near: mut reachable, mut knows_mesh } = transport;
     let (sender, mut frames) = mpsc::channel(FRAMES_MAX);
     store.outputs().connect(sender);
+
+    // `knows_mesh` means that the reachable nodes are complete. So it is read before them, and set
+    // after them.
     let knows = *knows_mesh.borrow_and_update();
     store.set_reachable(&reachable.borrow_and_update().clone());
     store.set_knows_mesh(knows);
+
     let mut tasks = JoinSet::new();
     tasks.spawn(open_initial(store.clone()));
     tasks.spawn(report_metrics(store.clone()));
     tasks.spawn(save_members(store.clone()));
+
     let mut queues: BTreeMap<NodeId, mpsc::Sender<BucketFrame>> = BTreeMap::new();
-    let (mut is_reachable_open, mut is_mesh_open) = (true, true);
+    let mut is_reachable_open = true;
+    let mut is_mesh_open = true;
     loop {
         let timer = store.outputs().next_timer();
         let timer = timer.map(|at| tokio::time::sleep_until(at.into()));

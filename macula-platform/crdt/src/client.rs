@@ -167,7 +167,8 @@ impl Crdts {
         level: ConsistencyLevel,
         timeout: Duration,
     ) -> Result<(), Error> {
-        let (store, bucket) = (self.0.clone(), Arc::from(bucket));
+        let store = self.0.clone();
+        let bucket = Arc::from(bucket);
         let leaving = async move { store.leave(&bucket, level, timeout).await };
         tokio::spawn(leaving).await.unwrap_or(Err(Error::NoAnswer))
     }
@@ -185,7 +186,8 @@ impl Crdts {
     /// The operation continues if the future is dropped.
     #[doc(hidden)]
     pub async fn release_unused(&self, bucket: &str) -> Result<bool, Error> {
-        let (store, bucket) = (self.0.clone(), Arc::from(bucket));
+        let store = self.0.clone();
+        let bucket = Arc::from(bucket);
         let leaving = async move { store.leave_unused(&bucket).await };
         tokio::spawn(leaving).await.unwrap_or(Err(Error::NoAnswer))
     }
@@ -239,6 +241,7 @@ impl Crdts {
             bucket.keys(Bound::Included(prefix)).next().is_some_and(|key| key.starts_with(prefix))
         };
         bucket.load(Duration::from_millis(self.0.settings().within_ms), has_local_data).await?;
+
         bucket.with_replica(|replica| {
             let entries = replica.bucket().entries(Bound::Included(prefix));
             let entries = entries.take_while(|(key, _)| key.starts_with(prefix));
@@ -252,6 +255,7 @@ impl Crdts {
     ///
     /// [`Error`].
     pub async fn remove(&self, key: &str, level: ConsistencyLevel) -> Result<UpdateOutcome, Error> {
+        // A removal does not look at the type, so any type will do.
         let key: ReplicatedKey<types::EwFlag, ()> = self.key(key);
         key.with_level(level).remove().await
     }
@@ -287,6 +291,7 @@ impl Crdts {
         if !members.contains(&member) && !self.0.knows_mesh() {
             return Err(UpdateFailure::MembersUnknown { reached: members.len() }.into());
         }
+
         bucket.send_event(Event::Retire(member));
         Ok(())
     }
@@ -412,6 +417,7 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     pub async fn read<R>(&self, reader: impl FnOnce(&C) -> R) -> Result<R, Error> {
         let UntypedKey { bucket: name, key, session, .. } = &self.untyped;
         let (bucket, before) = self.untyped.prepare_read().await?;
+
         let (result, token) = bucket.with_replica(|replica| {
             let result = replica.bucket().read::<C>(key).map(|state| match state {
                 Some(state) => reader(state),
@@ -419,6 +425,7 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
             });
             (result, session.as_ref().map(|_| replica.token()))
         })?;
+
         if let Some((session, token)) = session.as_ref().zip(token) {
             session.record_read(name, before.as_ref(), token);
         }
@@ -462,17 +469,21 @@ impl UntypedKey {
     /// Waits for all that a read has to see. Returns the bucket, and the session's token before the read.
     async fn prepare_read(&self) -> Result<(Arc<OpenBucket>, Option<CausalToken>), Error> {
         let bucket = self.open().await?;
-        let (level, timeout) = (self.level, self.timeout);
+        let level = self.level;
+        let timeout = self.timeout;
+
         let before = self.session.as_ref().and_then(|session| session.token(&self.bucket));
         if let Some(token) = before.clone() {
             let cover = |ticket| Event::Cover { ticket, token, within: timeout };
             bucket.request(timeout, cover).await?;
         }
+
         if level != ConsistencyLevel::Local {
             let key = Arc::clone(&self.key);
             let read = |ticket| Event::Read { ticket, key, level, within: timeout };
             bucket.request(timeout, read).await?;
         }
+
         bucket.load(timeout, |bucket| self.is_in(bucket)).await?;
         Ok((bucket, before))
     }
@@ -502,9 +513,13 @@ impl UntypedKey {
         if self.store.is_stopping() {
             return Err(UpdateFailure::Leaving.into());
         }
-        let (key, level, timeout) = (Arc::clone(&self.key), self.level, self.timeout);
+
+        let key = Arc::clone(&self.key);
+        let level = self.level;
+        let timeout = self.timeout;
         let write = |ticket| Event::Write { ticket, key, change, level, within: timeout };
         let done = bucket.request(timeout, write).await?;
+
         if let Some(session) = &self.session {
             session.add(&self.bucket, &done.token);
         }
@@ -586,7 +601,12 @@ impl KeySubscription {
     /// Returns a stream of what [`next`](Self::next) returns.
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, ChangeEvent> {
-        Box::pin(stream::unfold(self, |mut all| async { Some((all.next().await?, all)) }).fuse())
+        Box::pin(
+            stream::unfold(self, |mut subscription| async {
+                Some((subscription.next().await?, subscription))
+            })
+            .fuse(),
+        )
     }
 
     /// Receives one change of the bucket, and returns it if its key has the prefix.

@@ -100,9 +100,12 @@ impl Config {
     pub fn check(&self) -> Result<(), BucketConfigError> {
         self.limits.check()?;
         self.check_ranges()?;
-        let (key, value, min) = ("message_len_max", self.message_len_max, self.frame_len_max);
-        if value < min {
-            return Err(BucketConfigError::TooSmall { key, value, min });
+        if self.message_len_max < self.frame_len_max {
+            return Err(BucketConfigError::TooSmall {
+                key: "message_len_max",
+                value: self.message_len_max,
+                min: self.frame_len_max,
+            });
         }
         Ok(())
     }

@@ -85,8 +85,10 @@ impl ElementQuery {
 
     /// Returns the variant that a write uses: the caller's own, unless the state has only others.
     pub(super) fn target(&self, variants: &[Arc<[u8]>]) -> Arc<[u8]> {
-        let other = variants.first().filter(|_| !variants.contains(&self.bytes));
-        Arc::clone(other.unwrap_or(&self.bytes))
+        match variants.first() {
+            Some(other) if !variants.contains(&self.bytes) => Arc::clone(other),
+            _ => Arc::clone(&self.bytes),
+        }
     }
 }
 
@@ -107,8 +109,18 @@ pub(super) struct ElementIndex {
 
 impl ElementIndex {
     pub(super) fn shared(normalize: Normalize) -> SharedElementIndex {
-        let (variants, pending) = (BTreeMap::new(), Vec::new());
-        Arc::new(Mutex::new(Self { normalize, variants, capacity: 0, pending, pending_weight: 0 }))
+        Arc::new(Mutex::new(Self::empty(normalize)))
+    }
+
+    /// Returns an index that the next search builds.
+    fn empty(normalize: Normalize) -> Self {
+        Self {
+            normalize,
+            variants: BTreeMap::new(),
+            capacity: 0,
+            pending: Vec::new(),
+            pending_weight: 0,
+        }
     }
 
     fn update<C: HasElements>(&mut self, state: &C) {
@@ -116,6 +128,7 @@ impl ElementIndex {
         self.pending_weight = 0;
         let deltas = pending.iter().filter_map(|change| change.delta.state.of::<C>());
         deltas.flat_map(C::all_elements).for_each(|element| self.add(element));
+
         if self.capacity == 0 {
             self.variants.clear();
             state.all_elements().for_each(|element| self.add(element));
@@ -141,7 +154,7 @@ impl ElementIndex {
     }
 
     fn discard(&mut self) {
-        (self.variants, self.capacity, self.pending, self.pending_weight) = Default::default();
+        *self = Self::empty(self.normalize);
     }
 }
 
@@ -157,12 +170,14 @@ impl ElementIndexes {
     /// Returns the index of a key for a type.
     pub(super) fn get(&mut self, key: &Arc<str>, normalize: Normalize) -> SharedElementIndex {
         // A type whose function has two addresses has two indexes, which is only slower.
-        let position = self.0.iter().position(|(of, index)| {
-            of == key && std::ptr::fn_addr_eq(index.lock().normalize, normalize)
+        let position = self.0.iter().position(|(indexed_key, index)| {
+            indexed_key == key && std::ptr::fn_addr_eq(index.lock().normalize, normalize)
         });
+
         let found = position.and_then(|position| self.0.remove(position));
         let index = found.map_or_else(|| ElementIndex::shared(normalize), |(_, index)| index);
         self.0.push_front((Arc::clone(key), Arc::clone(&index)));
+
         if self.0.len() > INDEXES_MAX
             && let Some((_, oldest)) = self.0.pop_back()
         {

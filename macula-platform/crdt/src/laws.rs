@@ -92,8 +92,8 @@ fn same<T: Debug + PartialEq>(law: &str, one: &T, other: &T) -> Result<(), Strin
     Err(format!("{law}:\n  {one:?}\n  {other:?}"))
 }
 
-fn holds(law: &str, it: bool) -> Result<(), String> {
-    if it { Ok(()) } else { Err(law.to_owned()) }
+fn holds(law: &str, is_true: bool) -> Result<(), String> {
+    if is_true { Ok(()) } else { Err(law.to_owned()) }
 }
 
 fn bytes<C: Crdt>(state: &C) -> Vec<u8> {
@@ -137,6 +137,7 @@ fn check<C: ModeledCrdt>(world: &ReplicaGroup<C>) -> Result<(), String> {
     for event in &world.events {
         comes_back(&event.delta.state)?;
     }
+
     if let [x, y, z, ..] = &world.replicas[..] {
         merges(&x.causal, &y.causal, &z.causal)?;
         forwards(&x.causal, &y.causal)?;
@@ -150,11 +151,13 @@ fn check<C: ModeledCrdt>(world: &ReplicaGroup<C>) -> Result<(), String> {
 
 /// Merging is commutative, associative, idempotent and inflationary.
 fn merges<C: Crdt>(x: &Causal<C>, y: &Causal<C>, z: &Causal<C>) -> Result<(), String> {
-    let (xy, yx) = (x.joined(y), y.joined(x));
+    let xy = x.joined(y);
+    let yx = y.joined(x);
     same("merging is commutative", &xy, &yx)?;
     same("merged states have the same bytes", &bytes(&xy.state), &bytes(&yx.state))?;
     same("merging is associative", &xy.joined(z), &x.joined(&y.joined(z)))?;
     same("merging is idempotent", &x.joined(x), x)?;
+
     let mut again = xy.clone();
     let changed = again.state.join(&xy.context, &x.state, &x.context);
     holds("a merge without a change returns false", !changed)?;
@@ -164,10 +167,13 @@ fn merges<C: Crdt>(x: &Causal<C>, y: &Causal<C>, z: &Causal<C>) -> Result<(), St
 
 /// Nothing that is gone comes back, nothing comes from nowhere, and nothing goes unseen.
 fn forwards<C: Crdt>(x: &Causal<C>, y: &Causal<C>) -> Result<(), String> {
-    let (live, of_x, of_y) = (x.joined(y).state.dots(), x.state.dots(), y.state.dots());
+    let live = x.joined(y).state.dots();
+    let of_x = x.state.dots();
+    let of_y = y.state.dots();
     let came = live.minus(&of_x);
     holds("a merge adds only dots of the other state", of_y.includes(&came))?;
     holds("a merge restores no removed dot", came.meet(&x.context).is_empty())?;
+
     let went = of_x.minus(&live);
     holds("a merge removes only dots that the other context has", y.context.includes(&went))
 }
@@ -178,6 +184,7 @@ fn resets<C: Crdt>(x: &Causal<C>, y: &Causal<C>) -> Result<(), String> {
     let emptied = x.applied(&reset);
     holds("a reset empties the state", emptied.state.is_bottom())?;
     same("a reset state is bottom", &emptied.state, &C::default())?;
+
     let merged = x.joined(y);
     let left = merged.applied(&reset);
     let expected = merged.state.dots().minus(&x.state.dots());
@@ -190,14 +197,16 @@ fn foreign<C: Crdt>(x: &Causal<C>, y: &Causal<C>) -> Result<(), String> {
     let as_nodes = |causal: &Causal<C>| -> Result<Causal<UntypedState>, String> {
         Ok(Causal { state: read(&bytes(&causal.state))?, context: causal.context.clone() })
     };
-    let (known, unknown) = (x.joined(y), as_nodes(x)?.joined(&as_nodes(y)?));
+    let known = x.joined(y);
+    let unknown = as_nodes(x)?.joined(&as_nodes(y)?);
     same("untyped states merge like typed ones", &bytes(&unknown.state), &bytes(&known.state))?;
     pieces(&as_nodes(x)?, &as_nodes(y)?, 0)
 }
 
 /// A state that is joined piece by piece is joined.
 fn pieces<C: Crdt>(x: &Causal<C>, y: &Causal<C>, weight_max: usize) -> Result<(), String> {
-    let (mut z, mut path) = (x.clone(), Some(StatePath::new()));
+    let mut z = x.clone();
+    let mut path = Some(StatePath::new());
     while let Some(from) = path {
         let StateChunk { state, next } = y.state.piece(&from, weight_max);
         z.state.join(&z.context, &state, &y.context);
@@ -208,6 +217,7 @@ fn pieces<C: Crdt>(x: &Causal<C>, y: &Causal<C>, weight_max: usize) -> Result<()
         }
         path = next;
     }
+
     z.context.join(&y.context);
     same("all chunks together equal the state", &z, &x.joined(y))
 }
@@ -220,8 +230,10 @@ fn deltas<C: ModeledCrdt>(world: &ReplicaGroup<C>) -> Result<(), String> {
         in_order = before.applied(&event.delta);
         same("applying a delta is idempotent", &in_order.applied(&event.delta), &in_order)?;
     }
+
     let mut shuffled = Causal::default();
-    let (mut group, mut grouped) = (Delta::<C>::default(), Causal::default());
+    let mut group = Delta::<C>::default();
+    let mut grouped = Causal::default();
     for (index, event) in world.shuffled().enumerate() {
         shuffled.join(&event.delta.state, &event.delta.context);
         if index % 3 == 0 {
@@ -235,6 +247,7 @@ fn deltas<C: ModeledCrdt>(world: &ReplicaGroup<C>) -> Result<(), String> {
     grouped.join(&group.state, &group.context);
     same("deltas converge in any order", &shuffled, &in_order)?;
     same("deltas can be joined in groups", &grouped, &in_order)?;
+
     let merged =
         world.replicas.iter().fold(Causal::default(), |all, replica| all.joined(&replica.causal));
     let all: Vec<Delta<C>> = world.known().map(|event| event.delta.clone()).collect();

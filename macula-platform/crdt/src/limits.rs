@@ -61,8 +61,9 @@ impl Limits {
     pub fn check(&self) -> Result<(), InvalidLimit> {
         let invalid = |setting: &SettingSpec<Self>| {
             let bounds = setting.bounds.as_ref()?;
-            let (value, (_, cap)) = ((bounds.get)(self), (bounds.range)());
-            let (value, cap) = (usize::from_value(value)?, usize::from_value(cap)?);
+            let value = usize::from_value((bounds.get)(self))?;
+            let (_, cap) = (bounds.range)();
+            let cap = usize::from_value(cap)?;
             let is_valid = (1..=cap).contains(&value);
             (!is_valid).then_some(InvalidLimit { limit: setting.name, value, cap })
         };
@@ -71,7 +72,8 @@ impl Limits {
 
     /// Checks that a key is neither empty nor too long.
     pub(crate) const fn check_key(&self, key: &str) -> Result<(), UpdateRefused> {
-        let (len, len_max) = (key.len(), self.key_len_max);
+        let len = key.len();
+        let len_max = self.key_len_max;
         match len {
             0 => Err(UpdateRefused::KeyEmpty),
             _ if len > len_max => Err(UpdateRefused::KeyTooLong { len, len_max }),
@@ -80,7 +82,8 @@ impl Limits {
     }
 
     pub(crate) const fn check_element(&self, element: &[u8]) -> Result<(), UpdateRefused> {
-        let (len, len_max) = (element.len(), self.element_len_max);
+        let len = element.len();
+        let len_max = self.element_len_max;
         if len > len_max {
             return Err(UpdateRefused::ElementTooLong { len, len_max });
         }
@@ -88,7 +91,8 @@ impl Limits {
     }
 
     pub(crate) const fn check_value(&self, value: &[u8]) -> Result<(), UpdateRefused> {
-        let (len, len_max) = (value.len(), self.value_len_max);
+        let len = value.len();
+        let len_max = self.value_len_max;
         if len > len_max {
             return Err(UpdateRefused::ValueTooLong { len, len_max });
         }

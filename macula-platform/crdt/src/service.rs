@@ -47,17 +47,21 @@ impl BucketFrameHandler {
         let invalid = || RequestRefusal::Failed("invalid replication frame".to_owned());
         let (bucket, frame) = parse_request(request).ok_or_else(invalid)?;
         let from = caller.node();
+
         if let Err(denial) = check_bucket(caller, bucket) {
             // A member that may no longer use the bucket gets no further changes.
             self.0.receive(from, bucket, Replica::not_member_frame());
             return Err(RequestRefusal::Forbidden(denial.to_string()));
         }
+
         if frame.is_empty() {
-            let (store, bucket) = (self.0.clone(), bucket.into());
+            let store = self.0.clone();
+            let bucket = bucket.into();
             return Ok(Box::pin(
                 async move { response(store.accept_invitation(from, bucket).await) },
             ));
         }
+
         let is_held = if may_evict(caller) {
             self.0.receive(from, bucket, frame)
         } else {

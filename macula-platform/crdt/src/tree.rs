@@ -87,6 +87,7 @@ pub fn worker(parts: ReplicatorParts) -> Result<(ChildSpec, Replicator), BuildEr
     if let Some(rights) = wiring.call.own_rights() {
         store.own_rights().connect(Caller::new(node, rights));
     }
+
     let (spec, actor) = actor::worker(store.clone(), wiring)?.split();
     let service = Arc::new(BucketFrameHandler(store.clone()));
     Ok((spec, Replicator { crdts: Crdts(store), service, actor }))

@@ -56,7 +56,8 @@ impl<C: Crdt, T: Serialize + DeserializeOwned> ReplicatedKey<C, T> {
 
     /// Returns the first of each group of equal elements.
     fn distinct(&self, all: impl Iterator<Item = Result<T, Error>>) -> Result<Vec<T>, Error> {
-        let (mut seen, mut distinct) = (BTreeSet::new(), Vec::new());
+        let mut seen = BTreeSet::new();
+        let mut distinct = Vec::new();
         for element in all {
             let element = element?;
             if seen.insert(self.encode_result(normal_form(&element))?) {

@@ -63,11 +63,14 @@ impl<'a> ByteCursor<'a> {
             let byte = self.byte()?;
             let digits = u64::from(byte & 0x7f);
             let shifted = digits << (7 * index);
-            if shifted >> (7 * index) != digits {
+            let overflows = shifted >> (7 * index) != digits;
+            if overflows {
                 break;
             }
             number |= shifted;
+
             if byte & 0x80 == 0 {
+                // A last byte of zero adds nothing, so a shorter form exists.
                 if byte == 0 && index > 0 {
                     break;
                 }
@@ -88,13 +91,14 @@ impl<'a> ByteCursor<'a> {
         let Some(len) = first.checked_sub(ORDERED_BYTE_MAX).filter(|len| *len > 0) else {
             return Ok(first.into());
         };
+
         let bytes = self.take(len.into())?;
         let number = bytes.iter().fold(0, |number: u64, byte| number << 8 | u64::from(*byte));
-        let is_short = bytes.first() == Some(&0) || number <= u64::from(ORDERED_BYTE_MAX);
-        match is_short {
-            true => Err(InvalidEncoding::Form { offset, what: "number not in its shortest form" }),
-            false => Ok(number),
+        let has_shorter_form = bytes.first() == Some(&0) || number <= u64::from(ORDERED_BYTE_MAX);
+        if has_shorter_form {
+            return Err(InvalidEncoding::Form { offset, what: "number not in its shortest form" });
         }
+        Ok(number)
     }
 
     /// Reads a length of at most `len_max`, and that many bytes. `what` names the item in errors.

@@ -45,12 +45,14 @@ impl<'a> Decoder<'a> {
         if found != VERSION {
             return Err(InvalidEncoding::Version { found });
         }
+
         let len = cursor.number()?;
         let mut replicas = Vec::new();
         for _ in 0..len {
             let node = u64::from_be_bytes(cursor.array()?);
             replicas.push(ReplicaId { node, incarnation: cursor.number()? });
         }
+
         // A duplicate replica would allow two encodings of the same data.
         let mut sorted = replicas.clone();
         sorted.sort_unstable();
@@ -59,9 +61,17 @@ impl<'a> Decoder<'a> {
             let offset = cursor.offset();
             return Err(InvalidEncoding::Form { offset, what: "duplicate replica" });
         }
-        let (kinds, kinds_named) = (Vec::new(), BTreeSet::new());
-        let (named, depth, elements_left) = (0, 0, None);
-        Ok(Self { cursor, replicas, named, kinds, kinds_named, depth, whole: false, elements_left })
+
+        Ok(Self {
+            cursor,
+            replicas,
+            named: 0,
+            kinds: Vec::new(),
+            kinds_named: BTreeSet::new(),
+            depth: 0,
+            whole: false,
+            elements_left: None,
+        })
     }
 
     /// Limits the number of all elements together: dots, spans, and the entries of maps and lists.
@@ -162,6 +172,7 @@ impl<'a> Decoder<'a> {
         if index > self.kinds.len() {
             return Err(self.form("unknown kind index"));
         }
+
         let kind = Kind::checked(self.cursor.bytes("a kind", KIND_LEN_CAP)?);
         let kind = kind.ok_or_else(|| self.form("invalid name of a kind"))?;
         if !self.kinds_named.insert(kind.clone()) {
@@ -194,17 +205,23 @@ impl<'a> Decoder<'a> {
         let mut before = None;
         for _ in 0..self.number()? {
             let replica = self.replica()?;
-            if before.replace(replica) >= Some(replica) {
+            if before.is_some_and(|before| before >= replica) {
                 return Err(self.form("replicas out of order"));
             }
+            before = Some(replica);
+
             let spans = self.number()?;
             if spans == 0 {
                 return Err(self.form("replica without a span"));
             }
             self.count_elements(spans)?;
+
+            // `free` is the least counter at which the next span can begin. Spans never touch, so
+            // that is 2 after the previous end.
             let mut free = Some(1_u64);
             for _ in 0..spans {
-                let (gap, more) = (self.number()?, self.number()?);
+                let gap = self.number()?;
+                let more = self.number()?;
                 let first = free.and_then(|free| free.checked_add(gap));
                 let last = first.and_then(|first| first.checked_add(more));
                 let (Some(counter), Some(last)) = (first, last) else {
@@ -276,14 +293,15 @@ impl<'a> Decoder<'a> {
     /// Reads the type of the next node and the number of its parts. Bottom has none.
     pub(crate) fn node(&mut self) -> Result<(Tag, u64), InvalidEncoding> {
         let number = self.number()?;
-        let (tag, len) = (Tag::of(number), number >> 3);
-        let tag = tag.ok_or_else(|| self.form("no node"))?;
+        let tag = Tag::of(number).ok_or_else(|| self.form("no node"))?;
+        let len = number >> 3;
         if len == 0 && !matches!(tag, Tag::Dots | Tag::Range) {
             return Err(self.form("bottom in a non-canonical form"));
         }
         if self.whole && matches!(tag, Tag::Part | Tag::Range) {
             return Err(self.form("partial map inside a whole map"));
         }
+
         self.count_elements(len)?;
         Ok((tag, len))
     }
@@ -299,11 +317,13 @@ impl<'a> Decoder<'a> {
             return Err(InvalidEncoding::TooDeep { offset, depth_max: DEPTH_CAP });
         }
         self.count_elements(MAP_ELEMENTS)?;
-        let (depth, whole) = (self.depth, self.whole);
+
+        let was_whole = self.whole;
         self.depth += 1;
         self.whole |= matches!(tag, Tag::Map | Tag::Range);
         let result = read(self);
-        (self.depth, self.whole) = (depth, whole);
+        self.depth -= 1;
+        self.whole = was_whole;
         result
     }
 

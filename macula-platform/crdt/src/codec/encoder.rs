@@ -50,8 +50,12 @@ impl Encoder {
     /// Returns the current position.
     #[must_use]
     pub const fn mark(&self) -> RewindPoint {
-        let (replicas, kinds, body) = (self.replicas.len(), self.kinds.len(), self.body.len());
-        RewindPoint { replicas, replicas_len: self.replicas_len, kinds, body }
+        RewindPoint {
+            replicas: self.replicas.len(),
+            replicas_len: self.replicas_len,
+            kinds: self.kinds.len(),
+            body: self.body.len(),
+        }
     }
 
     /// Discards everything that was written after a mark. A mark beyond the current position has no
@@ -61,6 +65,7 @@ impl Encoder {
         if ahead || mark.body > self.body.len() {
             return;
         }
+
         for replica in self.replicas.drain(mark.replicas..) {
             self.replica_indexes.remove(&replica);
         }
@@ -140,11 +145,13 @@ impl Encoder {
         let spans: Vec<(Dot, u64)> = context.spans().collect();
         let by_replica = || spans.chunk_by(|(one, _), (next, _)| one.replica == next.replica);
         self.number(count(by_replica().count()));
+
         for spans in by_replica() {
             if let [(first, _), ..] = spans {
                 self.replica(first.replica);
             }
             self.number(count(spans.len()));
+
             // The first span begins at 1 or later, and each further one at least 2 after the
             // previous end.
             let mut free = 1;

@@ -39,7 +39,8 @@ pub(crate) fn count(len: usize) -> u64 {
 
 /// Returns the first bytes of the BLAKE3 hash of all parts together.
 pub(crate) fn hash<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
-    let (mut hasher, mut first) = (blake3::Hasher::new(), [0; N]);
+    let mut hasher = blake3::Hasher::new();
+    let mut first = [0; N];
     for part in parts {
         hasher.update(part);
     }

@@ -40,8 +40,10 @@ pub(super) struct History<O> {
 
 impl<O: std::fmt::Debug + Clone + 'static> History<O> {
     pub(super) fn any(op: BoxedStrategy<O>) -> impl Strategy<Value = Self> {
-        let (one, other) = (0..REPLICAS, 1..REPLICAS);
+        let one = 0..REPLICAS;
+        let other = 1..REPLICAS;
         let act = prop_oneof![9 => op.prop_map(Act::Do), 1 => Just(Act::Reset)];
+
         let step = prop_oneof![
             6 => (one.clone(), act, 0..4_u64).prop_map(|(at, act, now)| ReplicaStep::Do(at, act, now)),
             2 => (one.clone(), other).prop_map(|(at, by)| ReplicaStep::Merge(at, (at + by) % REPLICAS)),
@@ -96,8 +98,13 @@ impl<C: ModeledCrdt> ReplicaGroup<C> {
             causal: Causal::default(),
             seen: EventSet::default(),
         });
-        let (replicas, seed) = (replicas.collect(), history.seed);
-        let mut world = Self { replicas, events: Vec::new(), limits: Limits::default(), bug, seed };
+        let mut world = Self {
+            replicas: replicas.collect(),
+            events: Vec::new(),
+            limits: Limits::default(),
+            bug,
+            seed: history.seed,
+        };
         for step in &history.steps {
             world.step(step);
         }
@@ -108,8 +115,8 @@ impl<C: ModeledCrdt> ReplicaGroup<C> {
         match step {
             ReplicaStep::Do(at, act, now) => self.act(*at, act, *now),
             ReplicaStep::Merge(at, from) => {
-                let (causal, seen) =
-                    (self.replicas[*from].causal.clone(), self.replicas[*from].seen);
+                let causal = self.replicas[*from].causal.clone();
+                let seen = self.replicas[*from].seen;
                 let replica = &mut self.replicas[*at];
                 replica.causal.join(&causal.state, &causal.context);
                 replica.seen = replica.seen.and(seen);
@@ -126,12 +133,16 @@ impl<C: ModeledCrdt> ReplicaGroup<C> {
             ReplicaStep::Restart(at, forgets) => {
                 let replica = &mut self.replicas[*at];
                 if *forgets {
-                    (replica.causal, replica.seen) = (Causal::default(), EventSet::default());
+                    replica.causal = Causal::default();
+                    replica.seen = EventSet::default();
                 }
                 match self.bug {
                     Some(CrdtLawDefect::ReusedDot) if *forgets => replica.counter = 0,
                     Some(CrdtLawDefect::ReusedDot) => {}
-                    _ => (replica.id, replica.counter) = (replica.id.next_incarnation(), 0),
+                    _ => {
+                        replica.id = replica.id.next_incarnation();
+                        replica.counter = 0;
+                    }
                 }
             }
         }
@@ -139,17 +150,21 @@ impl<C: ModeledCrdt> ReplicaGroup<C> {
 
     /// A replica does something. Wall clocks are arbitrary, and so are timestamps.
     fn act(&mut self, at: usize, act: &Act<C::Op>, now: u64) {
-        let (id, replica) = (self.events.len(), &mut self.replicas[at]);
-        let (stamps, now) = (WriteClock::default(), Duration::from_millis(now));
+        let id = self.events.len();
+        let replica = &mut self.replicas[at];
+        let stamps = WriteClock::default();
+        let now = Duration::from_millis(now);
         let range = (replica.counter, u64::MAX);
         let mut write = MutationContext::new(replica.id, range, stamps, now, &self.limits);
         let stamp = WriteClock::default().tick(now);
+
         let delta = match act {
             Act::Do(op) => replica.causal.state.mutate(op, &mut write).unwrap(),
             Act::Reset => replica.causal.state.reset(),
         };
         (replica.counter, _) = write.spent();
         replica.causal.join(&delta.state, &delta.context);
+
         let seen = replica.seen;
         replica.seen.insert(id);
         let viewed = Viewed { id, replica: replica.id, stamp, act: act.clone(), seen };

@@ -100,6 +100,7 @@ impl<O: Clone> EventView<O> {
             let there = self.events.iter().filter(|event| seen.contains(event.id));
             there.filter(|event| event.op().is_some_and(&puts) && !taken(event.id)).collect()
         };
+
         for event in &self.events {
             let before = among(&takes, event.seen);
             let taken = before.into_iter().filter(|earlier| replaces(event, earlier));
@@ -107,6 +108,7 @@ impl<O: Clone> EventView<O> {
             takes.push((event.id, taken));
         }
         let there = among(&takes, self.seen);
+
         if self.is_closed() {
             let seen: Vec<_> =
                 self.events.iter().filter(|event| self.seen.contains(event.id)).collect();

@@ -268,7 +268,8 @@ fn counted(view: &EventView<i8>) -> Option<i128> {
         of.iter().all(|other| other.replica != event.replica || other.id <= event.id)
     };
     let total = |event: &Viewed<i8>| {
-        let (mut sum, mut at) = (0, Some(event.clone()));
+        let mut sum = 0;
+        let mut at = Some(event.clone());
         while let Some(event) = at {
             sum += i128::from(*event.op().unwrap());
             let before = view.before(&event);
@@ -278,6 +279,7 @@ fn counted(view: &EventView<i8>) -> Option<i128> {
         }
         sum
     };
+
     let value =
         there.iter().filter(|event| last(&there, event)).map(|event| total(event)).sum::<i128>();
     if view.is_closed() && view.seen().all(|event| event.op().is_some()) {
@@ -444,7 +446,8 @@ impl<A: ModeledCrdt, B: ModeledCrdt> ModeledCrdt for Pair<A, B> {
     }
 
     fn value(&self) -> Self::Value {
-        let (first, second) = (self.first(), self.second());
+        let first = self.first();
+        let second = self.second();
         ((!first.is_bottom()).then(|| first.value()), (!second.is_bottom()).then(|| second.value()))
     }
 

@@ -55,13 +55,16 @@ impl KeyDelta {
     /// Merges a later delta of the same key and kind into this one. Returns `false` and changes
     /// nothing if key or kind differ.
     pub fn join(&mut self, later: &Self) -> bool {
-        let (own, later_delta) = (&mut self.delta, &later.delta);
-        let joined = self.key == later.key
-            && own.state.join(&own.context, &later_delta.state, &later_delta.context).is_some();
-        if joined {
-            own.context.join(&later_delta.context);
+        if self.key != later.key {
+            return false;
         }
-        joined
+
+        let Delta { state, context } = &mut self.delta;
+        let is_same_kind = state.join(context, &later.delta.state, &later.delta.context).is_some();
+        if is_same_kind {
+            context.join(&later.delta.context);
+        }
+        is_same_kind
     }
 
     /// Divides the change into deltas whose states and contexts weigh `weight_max` each at most, as far
@@ -74,15 +77,20 @@ impl KeyDelta {
         if state.weight() <= weight_max && context.spans_len() <= spans_max {
             return vec![Self { key, delta: Delta { state, context } }];
         }
+
         let mut all = Vec::new();
-        let mut path = Some(StatePath::new());
-        while let Some(from) = path.filter(|_| !state.is_bottom()) {
+        let mut path = if state.is_bottom() { None } else { Some(StatePath::new()) };
+        while let Some(from) = path {
             let StateChunk { state: piece, next } = state.piece(&from, weight_max);
             path = next;
             let context = piece.dots();
             let delta = Delta { state: piece, context };
-            all.extend((!delta.is_empty()).then(|| Self { key: Arc::clone(&key), delta }));
+            if !delta.is_empty() {
+                all.push(Self { key: Arc::clone(&key), delta });
+            }
         }
+
+        // The dots of the context that are not live are the removals.
         for context in context.minus(&state.dots()).parts(spans_max) {
             let delta = Delta { state: state.bottom(), context };
             all.push(Self { key: Arc::clone(&key), delta });
@@ -349,11 +357,14 @@ impl Bucket {
                 (Arc::from(key), &bottom, 0)
             }
         };
+
         let mut write = self.mutation(now);
         let delta = with_own_dot(change(state, &mut write)?, self.counter, &mut write)?;
+
         // Updates that only remove data always pass.
         if !delta.state.is_bottom() {
-            let (weight, Limits { weight_max, key_weight_max, .. }) = (self.weight, self.limits);
+            let weight = self.weight;
+            let Limits { weight_max, key_weight_max, .. } = self.limits;
             if weight > weight_max {
                 return Err(UpdateRefused::WeightMax { weight, weight_max });
             }
@@ -361,9 +372,11 @@ impl Bucket {
                 return Err(UpdateRefused::KeyWeightMax { weight: key_weight, key_weight_max });
             }
         }
+
         (_, self.stamps) = write.spent();
         // A dot that was drawn and is not in the delta was never used, and leaves no gap.
         self.counter = self.counter.max(delta.context.last(self.replica));
+
         let change = KeyDelta { key, delta: delta.map(State::new) };
         if !change.delta.is_empty() {
             self.apply(&change);
@@ -398,7 +411,8 @@ impl Bucket {
         keys: (Bound<&str>, Bound<&str>),
         is_removed: impl Fn(Dot) -> bool,
     ) -> Result<Vec<KeyDelta>, UpdateRefused> {
-        let (mut removed, mut write) = (Vec::new(), self.mutation(Duration::ZERO));
+        let mut removed = Vec::new();
+        let mut write = self.mutation(Duration::ZERO);
         for (key, slot) in self.slots.range::<str, _>(keys) {
             for entry in slot {
                 let mut context = entry.state.dots_where(&is_removed);
@@ -409,6 +423,7 @@ impl Bucket {
                 }
             }
         }
+
         (self.counter, _) = write.spent();
         removed.iter().for_each(|change| self.apply(change));
         Ok(removed)
@@ -418,16 +433,19 @@ impl Bucket {
     /// replicas.
     pub fn tidy(&mut self, key: &str, tidy: &Tidy<'_>, now: Duration) -> Vec<KeyDelta> {
         let Some((key, slot)) = self.slots.get_key_value(key) else { return Vec::new() };
-        let (mut deltas, mut write) = (Vec::new(), self.mutation(now));
+        let mut deltas = Vec::new();
+        let mut write = self.mutation(now);
         for entry in slot {
             let before = write.last();
             let Some(mut delta) = entry.state.tidy(tidy, &mut write) else { continue };
+            // Each change needs a dot of its own, also one that only removes data.
             if write.last() == before {
                 let Ok(dot) = write.dot() else { break };
                 delta.context.insert(dot);
             }
             deltas.push(KeyDelta { key: Arc::clone(key), delta });
         }
+
         (self.counter, self.stamps) = write.spent();
         deltas.iter().for_each(|change| self.apply(change));
         deltas
@@ -492,11 +510,13 @@ impl Bucket {
     pub(crate) fn check_claim(&self, context: &DotSet) -> Result<usize, UpdateRefused> {
         let mut joined = self.context.clone();
         joined.join(context);
-        let (spans, spans_max) = (joined.spans_len(), self.limits.spans_max);
-        match spans.saturating_sub(self.context.spans_len()) {
-            1.. if spans > spans_max => Err(UpdateRefused::SpansMax { spans, spans_max }),
-            more => Ok(more),
+        let spans = joined.spans_len();
+        let spans_max = self.limits.spans_max;
+        let added = spans.saturating_sub(self.context.spans_len());
+        if added > 0 && spans > spans_max {
+            return Err(UpdateRefused::SpansMax { spans, spans_max });
         }
+        Ok(added)
     }
 
     fn join_checked(
@@ -510,8 +530,10 @@ impl Bucket {
         if self.weight > weight_max && !theirs.is_bottom() {
             return Err(UpdateRefused::WeightMax { weight: self.weight, weight_max });
         }
+
         let changed = self.join_slot(key, theirs, context);
         let changed = changed.ok_or_else(|| UpdateRefused::UnknownKind(theirs.kind()))?;
+
         if let Some(latest) = theirs.latest() {
             self.stamps.observe(latest, now);
         }
@@ -521,24 +543,24 @@ impl Bucket {
 
     /// Joins a state with that of its key and kind. Returns `None` if they cannot be joined.
     fn join_slot(&mut self, key: &Arc<str>, theirs: &State, context: &DotSet) -> Option<bool> {
-        let found = self.slots.get_mut(key).and_then(|slot| {
-            slot.iter_mut().find_map(|entry| {
-                let before = weight_of(key, &entry.state);
-                let changed = entry.state.join(&self.context, theirs, context)?;
-                let after = weight_of(key, &entry.state);
-                self.weight = (self.weight + after).saturating_sub(before);
-                if changed {
-                    self.summary.change(key, entry);
-                }
-                Some((changed, entry.state.is_bottom()))
-            })
-        });
-        if let Some((changed, gone)) = found {
-            if gone {
+        for entry in self.slots.get_mut(key).into_iter().flatten() {
+            let before = weight_of(key, &entry.state);
+            // An entry of another kind refuses the join.
+            let Some(changed) = entry.state.join(&self.context, theirs, context) else { continue };
+
+            let after = weight_of(key, &entry.state);
+            self.weight = (self.weight + after).saturating_sub(before);
+            if changed {
+                self.summary.change(key, entry);
+            }
+            if entry.state.is_bottom() {
                 self.drop_bottom(key);
             }
             return Some(changed);
         }
+
+        // The key has no such entry. The join with bottom leaves out what this replica has seen and
+        // removed.
         let mut state = theirs.bottom();
         let changed = state.join(&self.context, theirs, context)?;
         if !state.is_bottom() {
@@ -549,9 +571,11 @@ impl Bucket {
 
     /// Adds an entry. Returns `None` if the key has one of that kind, which stays as it is.
     pub(crate) fn insert(&mut self, key: &Arc<str>, state: State) -> Option<()> {
-        let (kind, weight) = (state.kind(), weight_of(key, &state));
+        let kind = state.kind();
+        let weight = weight_of(key, &state);
         let slot = self.slots.entry(Arc::clone(key)).or_default();
         let index = slot.binary_search_by_key(&kind, |entry| entry.state.kind()).err()?;
+
         slot.insert(index, CrdtEntry::new(state));
         self.summary.add(key);
         self.weight += weight;
@@ -569,6 +593,7 @@ impl Bucket {
             }
             stays
         });
+
         if slot.is_empty() {
             self.slots.remove(key);
             self.summary.remove_key(key);
@@ -587,7 +612,8 @@ impl Bucket {
 
     fn check_new(&self, key: &str, kind: Kind) -> Result<(), UpdateRefused> {
         self.limits.check_key(key)?;
-        let (keys, keys_max) = (self.slots.len(), self.limits.keys_max);
+        let keys = self.slots.len();
+        let keys_max = self.limits.keys_max;
         if keys >= keys_max {
             return Err(UpdateRefused::KeysMax { keys, keys_max });
         }

@@ -81,7 +81,10 @@ impl DotSet {
         if last < first.counter {
             return false;
         }
-        let (mut start, mut end) = (first, last);
+
+        let mut start = first;
+        let mut end = last;
+        // An earlier span that overlaps or touches the new one is extended.
         if let Some((before, until)) = self.before(first)
             && until >= first.counter.saturating_sub(1)
         {
@@ -90,20 +93,26 @@ impl DotSet {
             }
             start = before;
         }
-        // Merge adjacent spans.
+
+        // Later spans that the new one overlaps or touches are merged into it.
         let touched = Dot { replica: first.replica, counter: last.saturating_add(1) };
         let after = (Bound::Excluded(start), Bound::Included(touched));
         while let Some((&next, &until)) = self.spans.range(after).next() {
             self.spans.remove(&next);
             end = end.max(until);
         }
+
         self.spans.insert(start, end);
         true
     }
 
     /// Adds all dots of `other`. Returns `true` if any of them is new.
     pub fn join(&mut self, other: &Self) -> bool {
-        other.spans().fold(false, |new, (first, last)| self.insert_span(first, last) || new)
+        let mut has_new = false;
+        for (first, last) in other.spans() {
+            has_new |= self.insert_span(first, last);
+        }
+        has_new
     }
 
     /// Returns the dots that are in both contexts.
@@ -118,14 +127,18 @@ impl DotSet {
         let mut rest = Self::default();
         for (first, last) in self.spans() {
             let replica = first.replica;
+            // `from` is the first counter after the spans of `other` so far, or `None` beyond the
+            // greatest counter. `insert_span` ignores an empty range.
             let mut from = Some(first.counter);
             let inside = Dot { replica, counter: last };
             let start = other.before(first).map_or(first, |(start, _)| start);
             for (&seen, &until) in other.spans.range(start..=inside) {
-                if let (Some(counter), Some(end)) = (from, seen.counter.checked_sub(1)) {
+                if let Some(counter) = from
+                    && let Some(end) = seen.counter.checked_sub(1)
+                {
                     rest.insert_span(Dot { replica, counter }, end);
                 }
-                from = from.max(until.checked_add(1)).filter(|_| until < u64::MAX);
+                from = until.checked_add(1).map(|next| next.max(first.counter));
             }
             if let Some(counter) = from {
                 rest.insert_span(Dot { replica, counter }, last);

@@ -57,11 +57,13 @@ impl<'a, C: Crdt> DeltaBuilder<'a, C> {
             self.delta = Some(change(self.before)?);
             return Ok(());
         };
+
         let after = self.after.get_or_insert_with(|| {
             let mut after = self.before.clone();
             apply(&mut after, delta);
             after
         });
+
         let more = change(after)?;
         apply(after, &more);
         delta.join(&more);

@@ -43,8 +43,10 @@ impl Kind {
 
     /// Parses a received name. Returns `None` if the name is invalid.
     pub(crate) fn checked(name: &[u8]) -> Option<Self> {
-        let is_valid = !name.is_empty() && name.iter().all(u8::is_ascii_graphic);
-        let name = std::str::from_utf8(name).ok().filter(|_| is_valid)?;
+        if name.is_empty() || !name.iter().all(u8::is_ascii_graphic) {
+            return None;
+        }
+        let name = std::str::from_utf8(name).ok()?;
         Some(Self(NameRepr::Owned(name.into())))
     }
 

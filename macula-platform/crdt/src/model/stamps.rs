@@ -48,7 +48,9 @@ impl WriteClock {
     /// Observes a remote timestamp. Returns `true` if the clock follows it.
     pub fn observe(&mut self, stamp: Timestamp, now: Duration) -> bool {
         let followed = self.clock.observe(stamp, now).is_ok();
-        self.refused += u64::from(!followed);
+        if !followed {
+            self.refused += 1;
+        }
         followed
     }
 

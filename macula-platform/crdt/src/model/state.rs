@@ -44,7 +44,8 @@ impl State {
     /// Returns the typed state, if it is a `C`.
     #[must_use]
     pub fn of<C: Crdt>(&self) -> Option<&C> {
-        Some(&(&*self.0 as &dyn Any).downcast_ref::<ErasedValue<C>>()?.state)
+        let value = (&*self.0 as &dyn Any).downcast_ref::<ErasedValue<C>>()?;
+        Some(&value.state)
     }
 
     /// Returns bottom of the same kind.

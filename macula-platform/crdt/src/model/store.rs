@@ -106,7 +106,7 @@ impl<P: Payload> DotFun<P> {
     ) -> Result<Delta<Self>, UpdateRefused> {
         let dot = write.dot()?;
         let mut context: DotSet =
-            self.iter().map(|(dot, _)| dot).filter(|&d| replaces(d)).collect();
+            self.iter().map(|(dot, _)| dot).filter(|&dot| replaces(dot)).collect();
         context.insert(dot);
         Ok(Delta { state: Self { live: SmallVec::from_buf([(dot, payload)]) }, context })
     }
@@ -119,10 +119,13 @@ impl<P: Payload> DotFun<P> {
     /// Each of `groups` is the dots, in order, and the payload.
     #[must_use]
     pub fn folded(groups: impl IntoIterator<Item = (Vec<Dot>, P)>) -> Delta<Self> {
-        let (mut live, mut context) = (SmallVec::new(), DotSet::default());
+        let mut live = SmallVec::new();
+        let mut context = DotSet::default();
         for (dots, payload) in groups {
             context.extend(dots.iter().copied());
-            live.extend(dots.last().map(|dot| (*dot, payload)));
+            if let Some(last) = dots.last() {
+                live.push((*last, payload));
+            }
         }
         live.sort_unstable_by_key(|(dot, _)| *dot);
         Delta { state: Self { live }, context }
@@ -130,14 +133,17 @@ impl<P: Payload> DotFun<P> {
 
     /// See [`Crdt::join`](super::traits::Crdt::join).
     pub fn join(&mut self, ours: &DotSet, theirs: &Self, context: &DotSet) -> bool {
+        // A dot that the other side has seen, and does not have, was removed there.
         let before = self.live.len();
         self.live.retain(|(dot, _)| !context.contains(*dot) || theirs.index_of(*dot).is_ok());
         let mut changed = self.live.len() < before;
+
+        // Likewise, a dot of theirs is new only if this side has not seen it.
         for (dot, payload) in &theirs.live {
             match self.index_of(*dot) {
                 Ok(index) => {
-                    if let Some((_, own)) =
-                        self.live.get_mut(index).filter(|(_, own)| own < payload)
+                    if let Some((_, own)) = self.live.get_mut(index)
+                        && *own < *payload
                     {
                         *own = payload.clone();
                         changed = true;
@@ -181,6 +187,7 @@ impl<P: Payload> DotFun<P> {
             (false, true) => out.node(Tag::Dots, self.live.len()),
             (false, false) => out.node(Tag::Payloads, self.live.len()),
         }
+
         for (dot, payload) in &self.live {
             out.dot(*dot);
             if !P::UNIT {
@@ -210,9 +217,11 @@ impl<P: Payload> DotFun<P> {
             if live.last().is_some_and(|(before, _)| *before >= dot) {
                 return Err(from.form("dots out of order"));
             }
-            let mut payload = match P::UNIT {
-                true => ByteCursor::new(&[]),
-                false => from.payload(VALUE_LEN_CAP + PAYLOAD_EXTRA_LEN_MAX)?,
+
+            let mut payload = if P::UNIT {
+                ByteCursor::new(&[])
+            } else {
+                from.payload(VALUE_LEN_CAP + PAYLOAD_EXTRA_LEN_MAX)?
             };
             live.push((dot, P::decode(&mut payload)?));
             payload.finish()?;

@@ -91,6 +91,7 @@ impl Actor for RegisterServer {
         // Once the bucket is open, requests complete at once. If it cannot be opened, the request
         // itself returns the reason.
         drop(self.crdts.open(BUCKET).await);
+
         let crdts = self.crdts.clone();
         match message {
             Message::Write(name, value, port) => {
@@ -135,6 +136,7 @@ impl RegisterServer {
         if let Some(result) = operation.as_mut().now_or_never() {
             return drop(port.send(result));
         }
+
         let capacity = Arc::clone(&self.pending).acquire_owned();
         match tokio::time::timeout(CAPACITY_TIMEOUT, capacity).await {
             Ok(Ok(permit)) => drop(tokio::spawn(async move {
@@ -160,13 +162,15 @@ fn key(crdts: &Crdts, name: &str) -> Result<ReplicatedKey<LwwRegister, ()>, Erro
 }
 
 async fn write(crdts: Crdts, name: Arc<str>, value: Arc<[u8]>) -> Result<ReplicaTimestamp, Error> {
-    let (register, (sender, mut stamp)) = (key(&crdts, &name)?, oneshot::channel());
+    let register = key(&crdts, &name)?;
+    let (sender, mut stamp) = oneshot::channel();
     let written = register.update(move |register, write| {
         let delta = register.set(value, write)?;
         // The receiver is gone if the caller has stopped waiting.
         sender.send(delta.state.stamp()).unwrap_or_default();
         Ok(delta)
     });
+
     written.await?;
     stamp.try_recv().ok().flatten().ok_or(Error::Types(crate::Error::NoAnswer))
 }

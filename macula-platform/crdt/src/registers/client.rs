@@ -77,7 +77,8 @@ impl Registers {
         key: impl Into<Arc<str>>,
         value: impl Into<Arc<[u8]>>,
     ) -> Result<ReplicaTimestamp, Error> {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         self.handle.call(|port| Message::Write(key, value, port)).await?
     }
 

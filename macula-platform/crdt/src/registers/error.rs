@@ -47,6 +47,7 @@ impl From<crate::Error> for Error {
                 len,
                 len_max,
             })) => {
+                // The caller knows the key without the bucket and its slash.
                 let own = |len: usize| len.saturating_sub(BUCKET.len() + 1);
                 Self::Refused(UpdateRefused::KeyTooLong { len: own(len), len_max: own(len_max) })
             }

@@ -107,6 +107,8 @@ impl RegisterSubscription {
                     continue;
                 }
             };
+
+            // The change stays in `pending` during this wait, in case the future is dropped.
             let change = self.register_change(&change, is_local).await;
             self.pending = None;
             if let Some(change) = change {
@@ -118,19 +120,26 @@ impl RegisterSubscription {
     /// Returns a stream of what [`next`](Self::next) returns.
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, RegisterChangeEvent> {
-        Box::pin(stream::unfold(self, |mut all| async { Some((all.next().await?, all)) }).fuse())
+        Box::pin(
+            stream::unfold(self, |mut subscription| async {
+                Some((subscription.next().await?, subscription))
+            })
+            .fuse(),
+        )
     }
 
     /// Returns the change to report, or `None` if the key is used for another type.
     async fn register_change(&self, change: &KeyDelta, is_local: bool) -> Option<RegisterChange> {
         let key = name_of(&change.key)?;
         let register = Register::of(change.delta.state.of::<LwwRegister>()?);
+
         // A read would open a bucket again that is no longer held.
         let is_held = self.crdts.buckets().iter().any(|held| **held == *BUCKET);
         if is_local || !is_held {
             let origin = if is_local { ChangeOrigin::Local } else { ChangeOrigin::Remote };
             return Some(RegisterChange { key, register, origin });
         }
+
         let current = self.crdts.register::<()>(&change.key).read(Register::of).await;
         let register = current.unwrap_or(register);
         Some(RegisterChange { key, register, origin: ChangeOrigin::Remote })

@@ -20,8 +20,10 @@ use crate::write::MutationContext;
 
 /// Returns the join of the values under all variants of a key, or `None` if there are none.
 fn joined<'a, V: Crdt>(map: &'a OrMap<V>, variants: &[Arc<[u8]>]) -> Option<Cow<'a, V>> {
-    let (mut values, unseen) = (variants.iter().filter_map(|key| map.get(key)), DotSet::default());
+    let mut values = variants.iter().filter_map(|key| map.get(key));
+    let unseen = DotSet::default();
     let mut all = Cow::Borrowed(values.next()?);
+    // With empty contexts, a join removes nothing.
     for value in values {
         all.to_mut().join(&unseen, value, &unseen);
     }
@@ -44,11 +46,13 @@ impl<V: Crdt, K: Serialize + DeserializeOwned> ReplicatedKey<OrMap<V>, K> {
         let query = self.query(key).await?;
         self.update(move |map, write| {
             let variants = query.variants(map);
-            let (target, value) = (query.target(&variants), joined(map, &variants));
+            let target = query.target(&variants);
+            let value = joined(map, &variants);
             let change = |bottom: &V, write: &mut MutationContext<'_>| {
                 change(value.as_deref().unwrap_or(bottom), write)
             };
             let mut delta = map.update(Arc::clone(&target), write, change)?;
+
             // The change also replaces updates under the other variants.
             for other in variants.into_iter().filter(|other| *other != target) {
                 let replaced = map.update(other, write, |value, _| {
@@ -89,8 +93,10 @@ impl<V: Crdt, K: Serialize + DeserializeOwned> ReplicatedKey<OrMap<V>, K> {
         for (bytes, _) in map.iter() {
             let key: K = self.decode(bytes)?;
             let normal = self.encode_result(normal_form(&key))?;
-            keys.entry(normal).or_insert((key, Vec::new())).1.push(Arc::clone(bytes));
+            let (_, variants) = keys.entry(normal).or_insert((key, Vec::new()));
+            variants.push(Arc::clone(bytes));
         }
+
         let read = |(key, variants): (K, Vec<_>)| Some((key, reader(&*joined(&map, &variants)?)));
         Ok(keys.into_values().filter_map(read).collect())
     }

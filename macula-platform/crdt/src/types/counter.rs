@@ -60,8 +60,7 @@ impl Payload for PnTotal {
 
 impl ReplicaTotal for PnTotal {
     fn plus(self, more: Self) -> Option<Self> {
-        let (up, down) = (self.up.checked_add(more.up), self.down.checked_add(more.down));
-        Some(Self { up: up?, down: down? })
+        Some(Self { up: self.up.checked_add(more.up)?, down: self.down.checked_add(more.down)? })
     }
 
     fn largest(self) -> u64 {
@@ -71,54 +70,59 @@ impl ReplicaTotal for PnTotal {
 
 /// Returns the total of each replica. Reordered deltas can leave several dots of one replica, of
 /// which the last includes the others.
-fn totals<T: ReplicaTotal>(of: &DotFun<T>) -> impl Iterator<Item = (Dot, T)> {
-    let mut live = of.iter().peekable();
+fn totals<T: ReplicaTotal>(state: &DotFun<T>) -> impl Iterator<Item = (Dot, T)> {
+    let mut live = state.iter().peekable();
     std::iter::from_fn(move || {
         let (mut dot, mut total) = live.next()?;
         while let Some((later, more)) = live.next_if(|(next, _)| next.replica == dot.replica) {
-            (dot, total) = (later, more);
+            dot = later;
+            total = more;
         }
         Some((dot, *total))
     })
 }
 
-fn total_of<T: ReplicaTotal>(replica: ReplicaId, of: &DotFun<T>) -> T {
-    let own = of.iter().rev().find(|(dot, _)| dot.replica == replica);
+fn total_of<T: ReplicaTotal>(replica: ReplicaId, state: &DotFun<T>) -> T {
+    let own = state.iter().rev().find(|(dot, _)| dot.replica == replica);
     own.map_or_else(T::default, |(_, total)| *total)
 }
 
 fn count<T: ReplicaTotal>(
-    of: &DotFun<T>,
+    state: &DotFun<T>,
     more: T,
     write: &mut MutationContext<'_>,
 ) -> Result<Delta<DotFun<T>>, UpdateRefused> {
     let replica = write.replica();
-    let before = total_of(replica, of);
+    let before = total_of(replica, state);
     let full = UpdateRefused::CounterFull { counted: before.largest(), more: more.largest() };
     let after = before.plus(more).ok_or(full)?;
-    of.put(after, write, |dot| dot.replica == replica)
+    state.put(after, write, |dot| dot.replica == replica)
 }
 
 /// Returns a delta that adds up the totals of each node's departed incarnations, under the last of
 /// them. All nodes that have left the bucket count as one.
-fn fold<T: ReplicaTotal>(of: &DotFun<T>, tidy: &Tidy<'_>) -> Option<Delta<DotFun<T>>> {
+fn fold<T: ReplicaTotal>(state: &DotFun<T>, tidy: &Tidy<'_>) -> Option<Delta<DotFun<T>>> {
     let mut by_node: BTreeMap<Option<u64>, Vec<(Vec<Dot>, T)>> = BTreeMap::new();
-    for (dot, total) in totals(of).filter(|(dot, _)| tidy.departed.contains(&dot.replica)) {
+    for (dot, total) in totals(state).filter(|(dot, _)| tidy.departed.contains(&dot.replica)) {
         // All dots of the replica, of which the last includes the others.
-        let of_replica = of.iter().map(|(dot, _)| dot).filter(|one| one.replica == dot.replica);
-        let node = Some(dot.replica.node).filter(|_| !tidy.has_left(dot.replica));
+        let of_replica = state.iter().map(|(dot, _)| dot).filter(|one| one.replica == dot.replica);
+        let node = if tidy.has_left(dot.replica) { None } else { Some(dot.replica.node) };
         let groups = by_node.entry(node).or_default();
+
         // Totals whose sum would overflow stay separate.
-        match groups.last_mut().and_then(|group| Some((group.1.plus(total)?, group))) {
-            Some((sum, group)) => {
-                group.1 = sum;
-                group.0.extend(of_replica);
-            }
-            None => groups.push((of_replica.collect(), total)),
+        if let Some((dots, sum)) = groups.last_mut()
+            && let Some(new_sum) = sum.plus(total)
+        {
+            *sum = new_sum;
+            dots.extend(of_replica);
+        } else {
+            groups.push((of_replica.collect(), total));
         }
     }
+
     let groups = by_node.into_values().flatten().filter(|(dots, _)| dots.len() > 1);
-    Some(DotFun::folded(groups)).filter(|delta| !delta.is_empty())
+    let delta = DotFun::folded(groups);
+    (!delta.is_empty()).then_some(delta)
 }
 
 /// Counter that only grows.

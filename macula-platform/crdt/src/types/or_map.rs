@@ -181,6 +181,7 @@ impl<V: Crdt> OrMap<V> {
             Tag::Range => Self::decode_range(from)?,
             Tag::Map | Tag::Dots | Tag::Payloads => KeyCoverage::Whole,
         };
+
         from.nested(tag, |from| {
             let mut map = Self { extent, ..Self::default() };
             for _ in 0..len {
@@ -188,6 +189,7 @@ impl<V: Crdt> OrMap<V> {
                 if map.entries.last_key_value().is_some_and(|(before, _)| *before >= key) {
                     return Err(from.form("elements out of order"));
                 }
+
                 let value = V::decode(from)?;
                 if map.extent != KeyCoverage::Part && value.is_bottom() {
                     return Err(from.form("element without a live dot"));
@@ -197,6 +199,7 @@ impl<V: Crdt> OrMap<V> {
                 {
                     return Err(from.form("element outside its range"));
                 }
+
                 map.weight += Self::weight_of(&key, &value);
                 map.entries.insert(key, value);
             }
@@ -212,7 +215,12 @@ impl<V: Crdt> OrMap<V> {
             1 => Some(from.bytes("an element", ELEMENT_LEN_CAP + 1)?.into()),
             _ => return Err(from.form("invalid end of a range")),
         };
-        if end.as_ref().map_or(start.is_empty(), |end| *end <= start) {
+        let is_valid = match &end {
+            Some(end) => start < *end,
+            // A range of all keys is encoded as a whole map.
+            None => !start.is_empty(),
+        };
+        if !is_valid {
             return Err(from.form("invalid range"));
         }
         Ok(KeyCoverage::Range(start, end))
@@ -226,12 +234,15 @@ impl<V: Crdt> OrMap<V> {
         context: &DotSet,
         range: (Bound<&[u8]>, Bound<&[u8]>),
     ) -> bool {
-        let (bottom, keeps_bottom) = (V::default(), self.extent == KeyCoverage::Part);
-        let (mut changed, mut gone) = (false, Vec::new());
+        let bottom = V::default();
+        let keeps_bottom = self.extent == KeyCoverage::Part;
+        let mut changed = false;
+        let mut gone = Vec::new();
         for (key, value) in self.entries.range_mut::<[u8], _>(range) {
             if theirs.entries.contains_key(key) {
                 continue;
             }
+
             let before = Self::weight_of(key, value);
             changed |= value.join(ours, &bottom, context);
             self.weight = (self.weight + Self::weight_of(key, value)).saturating_sub(before);
@@ -240,6 +251,7 @@ impl<V: Crdt> OrMap<V> {
                 gone.push(Arc::clone(key));
             }
         }
+
         for key in gone {
             self.entries.remove(&key);
         }
@@ -248,26 +260,32 @@ impl<V: Crdt> OrMap<V> {
 
     /// Returns a chunk of the value of one key, if nothing more fits.
     fn piece_of_one(&self, from: &[Arc<[u8]>], weight_max: usize) -> Option<StateChunk<Self>> {
-        let (start, inside) =
-            from.split_first().map_or((None, from), |(key, rest)| (Some(key), rest));
-        let start: &[u8] = start.map_or(&[], |key| key);
+        // A path is a key of this map, and then a path inside the value of that key.
+        let (start, inside): (&[u8], _) = match from.split_first() {
+            Some((key, inside)) => (key, inside),
+            None => (&[], from),
+        };
         let (key, value) = self.entries.range::<[u8], _>(from_key(start)).next()?;
         let is_continued = !inside.is_empty() && **key == *start;
         if !is_continued && Self::weight_of(key, value) <= weight_max {
             return None;
         }
-        let (inside, overhead) =
-            (if is_continued { inside } else { &[] }, ENTRY_WEIGHT + key.len());
+
+        let inside = if is_continued { inside } else { &[] };
+        let overhead = ENTRY_WEIGHT + key.len();
         let StateChunk { state, next } = value.piece(inside, weight_max.saturating_sub(overhead));
         if next.is_none() && !is_continued {
+            // The value cannot be divided, so it goes into an ordinary chunk.
             return None;
         }
+
         if **key != *start && self.extent != KeyCoverage::Part {
             // The range before the key is a separate chunk.
             let extent = KeyCoverage::Range(start.into(), Some(Arc::clone(key)));
             let state = Self { extent, ..Self::default() };
             return Some(StateChunk { state, next: Some(vec![Arc::clone(key)]) });
         }
+
         // The next greater key follows the last chunk of this value.
         let after: Arc<[u8]> = [key, &[0][..]].concat().into();
         let is_last = self.extent == KeyCoverage::Part
@@ -287,6 +305,7 @@ impl<V: Crdt> Crdt for OrMap<V> {
     }
 
     fn join(&mut self, ours: &DotSet, theirs: &Self, context: &DotSet) -> bool {
+        // The context of a whole map or a range also removes dots under the keys that it lacks.
         let mut changed = match &theirs.extent {
             KeyCoverage::Part => false,
             // An empty context removes nothing.
@@ -300,6 +319,7 @@ impl<V: Crdt> Crdt for OrMap<V> {
                 self.join_absent(ours, theirs, context, (Bound::Included(from), to))
             }
         };
+
         for (key, value) in &theirs.entries {
             changed |= self.join_entry(ours, key, value, context);
         }
@@ -339,6 +359,7 @@ impl<V: Crdt> Crdt for OrMap<V> {
                 out.option(to.as_deref(), Encoder::bytes);
             }
         }
+
         for (key, value) in &self.entries {
             out.bytes(key);
             value.encode(out);
@@ -358,8 +379,10 @@ impl<V: Crdt> Crdt for OrMap<V> {
         if let Some(piece) = self.piece_of_one(from, weight_max) {
             return piece;
         }
+
         let start: Arc<[u8]> = from.first().cloned().unwrap_or_default();
-        let (mut piece, mut end) = (Self::default(), None);
+        let mut piece = Self::default();
+        let mut end = None;
         for (key, value) in self.entries.range::<[u8], _>(from_key(&start)) {
             let weight = Self::weight_of(key, value);
             let next_weight = piece.weight + weight + RANGE_WEIGHT + start.len() + key.len();
@@ -370,6 +393,7 @@ impl<V: Crdt> Crdt for OrMap<V> {
             piece.weight += weight;
             piece.entries.insert(Arc::clone(key), value.clone());
         }
+
         let next = end.clone().map(|end| vec![end]);
         piece.extent = match &self.extent {
             KeyCoverage::Part => KeyCoverage::Part,

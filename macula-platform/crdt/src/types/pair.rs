@@ -25,9 +25,21 @@ const KEYS_WEIGHT: usize = 8;
 pub struct Pair<A, B> {
     first: A,
     second: B,
-    /// For each value, whether the context has its dots. `None` if the pair is whole: then it has the
-    /// dots of both.
-    covered: Option<(bool, bool)>,
+    /// Values whose dots the context has. `None` if the pair is whole: then it has the dots of both.
+    covered: Option<PairParts>,
+}
+
+/// Selection among the two values of a pair.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct PairParts {
+    first: bool,
+    second: bool,
+}
+
+impl PairParts {
+    const FIRST: Self = Self { first: true, second: false };
+    const SECOND: Self = Self { first: false, second: true };
+    const BOTH: Self = Self { first: true, second: true };
 }
 
 impl<A: Crdt, B: Crdt> Pair<A, B> {
@@ -70,29 +82,27 @@ impl<A: Crdt, B: Crdt> Pair<A, B> {
     }
 
     fn of_first(delta: Delta<A>) -> Delta<Self> {
-        delta.map(|first| Self { first, second: B::default(), covered: Some((true, false)) })
+        delta.map(|first| Self { first, second: B::default(), covered: Some(PairParts::FIRST) })
     }
 
     fn of_second(delta: Delta<B>) -> Delta<Self> {
-        delta.map(|second| Self { first: A::default(), second, covered: Some((false, true)) })
+        delta.map(|second| Self { first: A::default(), second, covered: Some(PairParts::SECOND) })
     }
 }
 
 /// Joins one of the two values. A delta that does not cover it copies the other side's value.
 fn join_one<C: Crdt>(
-    own: (&mut C, bool),
+    own: &mut C,
+    is_covered: bool,
     ours: &DotSet,
-    theirs: (&C, bool),
+    theirs: &C,
     context: &DotSet,
 ) -> bool {
-    match (own, theirs) {
-        ((own, true), (theirs, true)) => own.join(ours, theirs, context),
-        ((own, false), (theirs, true)) => {
-            *own = theirs.clone();
-            true
-        }
-        (_, (_, false)) => false,
+    if is_covered {
+        return own.join(ours, theirs, context);
     }
+    *own = theirs.clone();
+    true
 }
 
 impl<A: Crdt, B: Crdt> Crdt for Pair<A, B> {
@@ -101,14 +111,24 @@ impl<A: Crdt, B: Crdt> Crdt for Pair<A, B> {
     }
 
     fn join(&mut self, ours: &DotSet, theirs: &Self, context: &DotSet) -> bool {
-        let (first, second) = self.covered.unwrap_or((true, true));
-        let (their_first, their_second) = theirs.covered.unwrap_or((true, true));
-        let one = join_one((&mut self.first, first), ours, (&theirs.first, their_first), context);
-        let two =
-            join_one((&mut self.second, second), ours, (&theirs.second, their_second), context);
-        let covered = self.covered.zip(theirs.covered);
-        self.covered = covered.map(|_| (first || their_first, second || their_second));
-        one || two
+        let own = self.covered.unwrap_or(PairParts::BOTH);
+        let other = theirs.covered.unwrap_or(PairParts::BOTH);
+
+        let mut changed = false;
+        if other.first {
+            changed |= join_one(&mut self.first, own.first, ours, &theirs.first, context);
+        }
+        if other.second {
+            changed |= join_one(&mut self.second, own.second, ours, &theirs.second, context);
+        }
+
+        let is_whole = self.covered.is_none() || theirs.covered.is_none();
+        self.covered = if is_whole {
+            None
+        } else {
+            Some(PairParts { first: own.first || other.first, second: own.second || other.second })
+        };
+        changed
     }
 
     fn visit(&self, each: &mut dyn FnMut(Dot)) {
@@ -125,13 +145,15 @@ impl<A: Crdt, B: Crdt> Crdt for Pair<A, B> {
     }
 
     fn encode(&self, out: &mut Encoder) {
-        let (tag, (first, second)) = match self.covered {
-            None => (Tag::Map, (!self.first.is_bottom(), !self.second.is_bottom())),
-            Some(covered) => (Tag::Part, covered),
-        };
+        let tag = if self.covered.is_some() { Tag::Part } else { Tag::Map };
+        let PairParts { first, second } = self.covered.unwrap_or_else(|| PairParts {
+            first: !self.first.is_bottom(),
+            second: !self.second.is_bottom(),
+        });
         if !first && !second {
             return out.bottom();
         }
+
         out.node(tag, usize::from(first) + usize::from(second));
         let [first_key, second_key] = KEYS;
         if first {
@@ -159,19 +181,22 @@ impl<A: Crdt, B: Crdt> Crdt for Pair<A, B> {
         if from.is_empty() && self.weight() <= weight_max {
             return StateChunk { state: self.clone(), next: None };
         }
+
         let [first_key, second_key] = KEYS;
         let prefixed = |key: &[u8], path: StatePath| [key.into()].into_iter().chain(path).collect();
-        let (has_first, has_second) = self.covered.unwrap_or((true, true));
+        let covered = self.covered.unwrap_or(PairParts::BOTH);
         let (key, inside) = from.split_first().map_or((first_key, from), |(key, rest)| (key, rest));
-        if key == first_key && has_first {
+
+        if key == first_key && covered.first {
             let StateChunk { state, next } = self.first.piece(inside, weight_max);
             let state = Self::of_first(Delta { state, context: DotSet::default() }).state;
             let next = match next {
                 Some(next) => Some(prefixed(first_key, next)),
-                None => has_second.then(|| prefixed(second_key, StatePath::new())),
+                None => covered.second.then(|| prefixed(second_key, StatePath::new())),
             };
             return StateChunk { state, next };
         }
+
         let inside = if key == second_key { inside } else { &[] };
         let StateChunk { state, next } = self.second.piece(inside, weight_max);
         let state = Self::of_second(Delta { state, context: DotSet::default() }).state;
@@ -192,7 +217,8 @@ impl<A: Crdt, B: Crdt> Crdt for Pair<A, B> {
 impl<A: Crdt, B: Crdt> Pair<A, B> {
     fn decode_parts(from: &mut Decoder<'_>, tag: Tag, len: u64) -> Result<Self, InvalidEncoding> {
         let mut pair = Self::default();
-        let (mut has_first, mut has_second) = (false, false);
+        let mut has_first = false;
+        let mut has_second = false;
         let [first_key, second_key] = KEYS;
         for _ in 0..len {
             let key = from.bytes("a key of a pair", 1)?;
@@ -211,8 +237,9 @@ impl<A: Crdt, B: Crdt> Pair<A, B> {
                 return Err(from.form("element without a live dot"));
             }
         }
+
         if tag == Tag::Part {
-            pair.covered = Some((has_first, has_second));
+            pair.covered = Some(PairParts { first: has_first, second: has_second });
         }
         Ok(pair)
     }

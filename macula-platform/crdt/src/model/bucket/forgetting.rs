@@ -20,6 +20,7 @@ impl Bucket {
         for &(replica, last) in departed {
             dead.insert_span(Dot { replica, counter: 1 }, last);
         }
+
         let changed = self.retain_dots(|dot| !dead.contains(dot));
         for &(replica, _) in departed {
             self.context.forget(replica);
@@ -31,7 +32,8 @@ impl Bucket {
     /// that others had seen: where these are live, the copy lacks them and their dots.
     #[must_use]
     pub fn own_part(&self, node: u64, known: &DotSet) -> Self {
-        self.new_part(node, |dot| !known.contains(dot)).0
+        let (own, _removed) = self.new_part(node, |dot| !known.contains(dot));
+        own
     }
 
     /// Returns a copy with only the updates of one node for which `is_new` is true, and the removed
@@ -39,15 +41,19 @@ impl Bucket {
     #[must_use]
     pub fn new_part(&self, node: u64, is_new: impl Fn(Dot) -> bool) -> (Self, DotSet) {
         let stays = |dot: Dot| dot.replica.node == node && is_new(dot);
-        let (mut live, mut dropped, mut own) = (DotSet::default(), DotSet::default(), self.clone());
+        let mut live = DotSet::default();
+        let mut dropped = DotSet::default();
+        let mut own = self.clone();
         for entry in self.slots.values().flatten() {
             live.join(&entry.state.dots());
             dropped.join(&entry.state.dots_where(|dot| !stays(dot)));
         }
+
         own.retain_dots(stays);
         let of_node = self.context.of_node(node);
         own.context = of_node.minus(&dropped);
-        (own, self.context.minus(&of_node).minus(&live))
+        let removed_of_others = self.context.minus(&of_node).minus(&live);
+        (own, removed_of_others)
     }
 
     /// Returns those of the given replicas that have live dots.
@@ -78,20 +84,24 @@ impl Bucket {
                 if gone.is_empty() {
                     continue;
                 }
+
                 self.summary.change(&key, entry);
                 // Joining bottom with the context `gone` removes exactly these dots.
-                let (seen, bottom) = (entry.state.dots(), entry.state.bottom());
+                let seen = entry.state.dots();
+                let bottom = entry.state.bottom();
                 entry.state.join(&seen, &bottom, &gone);
                 if changed.last() != Some(&key) {
                     changed.push(Arc::clone(&key));
                 }
             }
+
             slot.retain(|entry| !entry.state.is_bottom());
             self.weight += slot.iter().map(|entry| weight_of(&key, &entry.state)).sum::<usize>();
             if !slot.is_empty() {
                 retained.insert(key, slot);
             }
         }
+
         self.slots = retained;
         changed
     }

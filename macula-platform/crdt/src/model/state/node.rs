@@ -66,6 +66,7 @@ impl Crdt for UntypedState {
         if matches!(self, Self::Bottom) {
             *self = theirs.emptied();
         }
+
         match (&mut *self, theirs) {
             (Self::Dots(own), Self::Dots(theirs)) => own.join(ours, theirs, context),
             (Self::Payloads(own), Self::Payloads(theirs)) => own.join(ours, theirs, context),

@@ -234,7 +234,7 @@ impl PubSubEffects {
         let unsent_kind = UnsentMessage::of(message);
         let actor = self.shared.actor.clone();
         let unsent = Box::new(move || {
-            actor.send_unbounded(Input::Unsent { to, session, kind: unsent_kind })
+            actor.send_unbounded(Input::Unsent { to, session, kind: unsent_kind });
         });
 
         let frame = OutgoingFrame { lane: lane(message), kind, id: session.0, body, unsent };

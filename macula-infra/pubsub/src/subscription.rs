@@ -95,12 +95,10 @@ impl Subscription {
     /// Polling acknowledges the previous message, so an adapter that reads ahead acknowledges early.
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Event> {
-        Box::pin(
-            stream::unfold(self, |mut subscription| async {
-                Some((subscription.next().await?, subscription))
-            })
-            .fuse(),
-        )
+        let events = stream::unfold(self, |mut subscription| async {
+            Some((subscription.next().await?, subscription))
+        });
+        Box::pin(events.fuse())
     }
 
     /// Waits for the next message, and returns `None` once the node's pub/sub has ended. Skips the

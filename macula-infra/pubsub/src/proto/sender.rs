@@ -448,8 +448,8 @@ impl SenderSession {
             return false;
         }
         // A prefix without a response is being requested already.
-        let is_answered = self.requested.get_mut(pattern.prefix());
-        is_answered.is_some_and(|is_answered| std::mem::replace(is_answered, false))
+        let Some(is_answered) = self.requested.get_mut(pattern.prefix()) else { return false };
+        std::mem::replace(is_answered, false)
     }
 
     /// Returns `true` if the node has an interest with this pattern, or one that covers its prefix.

@@ -1,5 +1,15 @@
 //! State machine of a node's pub/sub, which combines all components.
 //!
+//! | module | responsibility |
+//! |---|---|
+//! | `publishing` | dispatch of this node's messages to their recipients |
+//! | `assigning` | jobs of queue groups, and the ends of deliveries |
+//! | `sending` | discovery of subscribers, and the publisher's ends of sessions |
+//! | `receiving` | the subscriber's ends of sessions, and local subscriptions |
+//! | `peers` | nodes that come and go, and gap notices |
+//! | `retained_replication` | retained values |
+//! | `draining` | drain and orderly stop |
+//!
 //! # Invariants
 //!
 //! - Each delivery is counted once as accepted, and ends once: delivered, expired or dropped. Between
@@ -11,15 +21,12 @@
 //!   Batches and reports mostly wait in `deferred` until `flush`, so that many inputs share them.
 
 pub(super) mod assigning;
-mod discovery;
 mod draining;
-pub(super) mod gaps;
 pub(super) mod peers;
 mod publishing;
 pub(super) mod receiving;
 mod retained_replication;
 mod sending;
-mod subscribing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -48,7 +55,7 @@ use super::subscribers::Subscribers;
 use super::topics::TopicTable;
 
 pub(crate) use assigning::{RETRY_INITIAL, RETRY_MAX};
-use gaps::{AbsentSubscriber, KnownPublisher};
+use peers::{AbsentSubscriber, CrashedSubscriber, KnownPublisher};
 
 /// Reason for refusing a node of another realm, for the node and for the audit log.
 pub(crate) const OTHER_REALM: &str = "the node belongs to another realm";
@@ -159,7 +166,7 @@ pub(crate) struct PubSubState {
     /// Nodes that have left the mesh, and whether gracefully.
     departed: BTreeMap<NodeId, bool>,
     /// Subscriptions of crashed nodes.
-    crashed: BTreeMap<NodeId, peers::CrashedSubscriber>,
+    crashed: BTreeMap<NodeId, CrashedSubscriber>,
     deferred: PubSubDeferred,
     /// Buffer for the recipients of a message, reused to avoid allocations.
     targets: Vec<(NodeId, DeliveryTarget)>,

@@ -354,6 +354,6 @@ mod tests {
         assert_eq!(part.skip(2).unwrap().len(), 3);
         let copy = part.copied();
         assert!(copy.lens().eq([4, 5]));
-        assert_eq!(copy.all.unwrap().0.len(), 9);
+        assert_eq!(copy.all.unwrap().bytes.len(), 9);
     }
 }

@@ -7,33 +7,32 @@
 //! without capacity, which are notified of the gap once they have some.
 
 mod awaited;
-mod held;
-mod interests;
 mod latest;
 mod replay;
-mod run;
 mod spec;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Instant;
 
 use macula_core::identity::NodeId;
 use macula_core::topic::{Pattern, Topic};
 
-use super::super::message::{Event, Gap, GapReason, Message, Qos};
 use super::api::Output;
 use super::event_run::EventRun;
 use super::ids::{ById, SubId, Ticket};
 use super::message::{
-    DeliveryFailure, DeliveryTarget, InterestKey, InterestState, MissingMessages, RoutedMessage,
+    DeliveryFailure, DeliveryTarget, InterestEntry, InterestKey, InterestState, MissingMessages,
+    RoutedMessage,
 };
 use super::trie::Trie;
-
+use crate::message::{Event, Gap, GapReason, Message, Qos};
 use awaited::AwaitedMessages;
-pub(crate) use awaited::Settlement;
-use held::HeldMessages;
 use latest::Latest;
+use replay::HeldMessages;
+
+pub(crate) use awaited::Settlement;
 pub(crate) use spec::{
     HandOff, LocalRecipients, MessageOrigin, Replayed, SubscriberCapacity, SubscriptionSpec,
 };
@@ -119,6 +118,18 @@ pub(crate) struct Subscribers {
     /// Number of subscriptions in queue groups.
     members: usize,
     is_draining: bool,
+}
+
+impl InterestMembers {
+    /// Returns the state that publishers get. The queue groups of a draining node are paused.
+    fn state(&self, interest: &InterestKey, is_draining: bool) -> InterestState {
+        let is_closed = is_draining && interest.group.is_some();
+        match self.subs.len() {
+            0 => InterestState::Gone,
+            len if len == self.short || is_closed => InterestState::Paused,
+            _ => InterestState::Open,
+        }
+    }
 }
 
 impl Subscribers {
@@ -545,6 +556,93 @@ impl Subscribers {
             sub.emit_pending(&mut self.events);
         }
     }
+
+    /// Returns `true` if a subscription is not short of capacity, so that its reader keeps up.
+    pub(crate) fn keeps_up(&self, recipients: &LocalRecipients) -> bool {
+        let ids = recipients.plain.iter().chain(recipients.groups.values().flatten());
+        ids.filter_map(|id| self.subs.get(id)).any(|sub| !sub.is_short)
+    }
+
+    /// Delivers the first messages of a run, as far as all recipients have capacity, and returns
+    /// their number and their ticket. The next message has to be delivered alone.
+    pub(crate) fn deliver_run(
+        &mut self,
+        origin: MessageOrigin,
+        run: &RoutedMessage,
+        recipients: &LocalRecipients,
+    ) -> (usize, Option<Ticket>) {
+        if run.more.is_empty() || run.is_forbidden || run.target != DeliveryTarget::PLAIN {
+            return (0, None);
+        }
+
+        let mut targets = std::mem::take(&mut self.targets);
+        self.select(origin, run, recipients, &mut targets);
+        let free = |id: &SubId| self.subs.get(id).map_or(0, |sub| sub.capacity_for(run));
+        let count = targets.iter().map(free).min().unwrap_or(0);
+        if count == 0 {
+            self.targets = targets;
+            return (0, None);
+        }
+
+        for id in &targets {
+            let Some(sub) = self.subs.get_mut(id) else { continue };
+            let ticket = sub.ticket_for(origin, self.unfinished.next);
+            sub.receive_run(origin, run, count, ticket, &mut self.events);
+            if sub.is_short != sub.is_short_now() {
+                self.update_short(*id);
+            }
+        }
+        let awaited = u64::try_from(count).unwrap_or(u64::MAX);
+        let ticket = self.expect_receipts(origin, &targets, awaited, None);
+
+        self.targets = targets;
+        (count, ticket)
+    }
+
+    /// Returns true if a subscription of a topic, outside of queue groups, holds back its publishers.
+    pub(crate) fn is_behind(&self, topic: &Topic) -> bool {
+        let is_short = |id| self.subs.get(id).is_some_and(|sub| sub.is_short);
+        self.recipients(topic).plain.iter().any(is_short)
+    }
+
+    pub(crate) const fn is_draining(&self) -> bool {
+        self.is_draining
+    }
+
+    /// Returns `true` if a subscription is a member of a queue group.
+    pub(crate) const fn has_members(&self) -> bool {
+        self.members > 0
+    }
+
+    /// Returns the number of queued events of the least loaded member of a group.
+    pub(crate) fn backlog(&self, recipients: &LocalRecipients, group: &str) -> usize {
+        let members = recipients.groups.get(group).into_iter().flatten();
+        let specs = members.filter_map(|id| self.subs.get(id)).map(|sub| &sub.spec);
+        specs.map(|spec| spec.capacity.messages - spec.free.messages).min().unwrap_or(0)
+    }
+
+    /// Pauses or resumes all queue groups.
+    pub(crate) fn set_draining(&mut self, is_draining: bool) {
+        self.is_draining = is_draining;
+        let groups = self.interests.values().flatten().filter(|(key, _)| key.group.is_some());
+        let changes = groups.map(|(key, members)| (key.clone(), members.state(key, is_draining)));
+        self.changes.extend(changes);
+    }
+
+    /// Adds the number of members, or the age, to an entry that is sent now.
+    pub(crate) fn describe(&self, now: Instant, entry: &mut InterestEntry) {
+        let interests = self.interests.get(entry.pattern.prefix());
+        let Some(members) = interests.and_then(|interests| interests.get(&entry.key())) else {
+            return;
+        };
+        if entry.group.is_some() {
+            let count = if self.is_draining { 0 } else { members.subs.len() };
+            entry.members = u32::try_from(count).ok();
+        } else if let Some(oldest) = members.subs.first().and_then(|id| self.subs.get(id)) {
+            let age = oldest.spec.since.map(|since| now.saturating_duration_since(since));
+            entry.age_ms = age.and_then(|age| u64::try_from(age.as_millis()).ok());
+        }
+    }
 }
 
 impl LocalSubscription {
@@ -621,5 +719,26 @@ impl LocalSubscription {
             let MissingMessages { topic, from, to, count, reason } = missing.clone();
             self.gaps.insert(key, Gap { topic, publisher, from, to, count, why: reason });
         }
+    }
+
+    /// Returns how many messages of a run fit. 0 if they have to be delivered one by one.
+    fn capacity_for(&self, run: &RoutedMessage) -> usize {
+        let SubscriberCapacity { messages, bytes } = self.spec.free;
+        let fits = self.latest.is_none() && bytes > run.payload_len();
+        if fits { messages.min(run.count()) } else { 0 }
+    }
+
+    /// Queues the first messages of a run.
+    fn receive_run(
+        &mut self,
+        origin: MessageOrigin,
+        run: &RoutedMessage,
+        count: usize,
+        ticket: Option<Ticket>,
+        events: &mut SubscriberEvents,
+    ) {
+        let first = origin.message(run.topic.clone(), run.payload.clone(), run.sequence);
+        let run = EventRun::new(first, run.more.front(count.saturating_sub(1))).with_ticket(ticket);
+        self.emit(run, events);
     }
 }

@@ -296,7 +296,7 @@ impl TopicTable {
             subscribers.lookups.extend(next.iter().cloned());
         }
 
-        // A failed lookup of any key has cleared `found_at`, so all of them have succeeded.
+        // A failed lookup of any key clears `found_at`, so it is set only if all have succeeded.
         if subscribers.lookups.is_empty() && subscribers.found_at.is_some() {
             subscribers.is_answered = true;
         }

@@ -74,8 +74,7 @@ impl PubSubState {
 
             let group = request.group.take();
             let stored = self.store(now, id, name, request);
-            // `store` has numbered the first message. The others of the run take the next
-            // numbers.
+            // `store` has numbered the first message. The others of the run take the next numbers.
             self.identity.sequence += u64::try_from(more.len()).unwrap_or_default();
             let run = MessageRun::new(stored, more.into());
 

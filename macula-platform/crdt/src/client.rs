@@ -601,12 +601,10 @@ impl KeySubscription {
     /// Returns a stream of what [`next`](Self::next) returns.
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, ChangeEvent> {
-        Box::pin(
-            stream::unfold(self, |mut subscription| async {
-                Some((subscription.next().await?, subscription))
-            })
-            .fuse(),
-        )
+        let events = stream::unfold(self, |mut subscription| async {
+            Some((subscription.next().await?, subscription))
+        });
+        Box::pin(events.fuse())
     }
 
     /// Receives one change of the bucket, and returns it if its key has the prefix.

@@ -4,15 +4,13 @@
 //! |---|---|
 //! | `api` | inputs, outputs and constructor arguments |
 //! | `replica`, `receiving` | the state, and the dispatch of inputs and of messages |
-//! | `membership`, `members` | hello messages, and the member table |
-//! | `remembered` | members from before a restart |
+//! | `membership`, `members` | hello messages, the member table, and members from before a restart |
 //! | `member_reports` | what members report about others |
 //! | `delta_sync`, `buffer` | delta push and acknowledgements |
 //! | `anti_entropy` | two members find their differences, and exchange them |
 //! | `gc` | causal stability, garbage collection, and members that missed one |
-//! | `quorum`, `consistency` | writes and reads that wait for other members |
-//! | `loading` | the first data of a replica that starts empty |
-//! | `hand_over`, `leave` | handover of the data, and leaving the bucket |
+//! | `quorum`, `consistency` | writes and reads that wait for other members, or for the first data |
+//! | `leave` | handover of the data, and leaving the bucket |
 //! | `budgets`, `adoption` | limits for what other nodes make this one hold |
 //! | `journal` | data that must be on disk before messages depend on it |
 //! | `message`, `fragments` | encoding, and messages longer than a frame |
@@ -32,10 +30,8 @@ mod fragments;
 #[doc(hidden)]
 pub mod fuzz;
 mod gc;
-mod hand_over;
 mod journal;
 mod leave;
-mod loading;
 mod member_reports;
 mod members;
 mod membership;
@@ -43,7 +39,6 @@ mod message;
 mod peer;
 mod quorum;
 mod receiving;
-mod remembered;
 mod replica;
 
 pub use api::{

@@ -30,14 +30,15 @@ async fn bucket_store_serves_other_buckets_while_one_loads_from_disk() {
     let holder = store.clone();
     // Keeps the disk busy until the test releases it.
     let disk = std::thread::spawn(move || {
-        let _loading = holder.0.loading.lock();
+        let busy = "busy".into();
+        let _loading = holder.0.loader.wait_for_turn(&busy);
         begun.send(()).unwrap();
         end.blocking_recv().unwrap();
     });
     loading.await.unwrap();
     let (kept, taking) = ("kept".into(), store.clone());
     let held = tokio::spawn(async move { taking.open(&kept).await.map(drop) });
-    until(async || !store.0.opening.lock().is_empty()).await;
+    until(async || store.0.loader.is_loading("kept")).await;
     assert!(store.open(&"others".into()).now_or_never().unwrap().is_ok());
     assert_eq!(store.buckets(), ["others".into()]);
     for (bucket, is_known) in [("others", true), ("kept", true), ("later", true), ("no", false)] {
@@ -47,7 +48,7 @@ async fn bucket_store_serves_other_buckets_while_one_loads_from_disk() {
     held.await.unwrap().unwrap();
     disk.join().unwrap();
     assert_eq!(store.buckets(), ["kept".into(), "others".into()]);
-    assert!(store.0.opening.lock().is_empty());
+    assert!(!store.0.loader.is_loading("kept"));
 }
 
 /// Returns the store of a node without peers, whose buckets are durable if it has a disk.
@@ -71,7 +72,7 @@ fn mesh_change_does_not_overtake_earlier_state_for_new_bucket() {
     let store = store_on(None);
     std::thread::scope(|scope| {
         // Stops the opening thread after it has published the bucket.
-        let left = store.0.left.lock();
+        let left = store.0.initial.left.lock();
         scope.spawn(|| store.open(&"a".into()).now_or_never().unwrap().unwrap());
         wait_until(|| store.get("a").is_some());
         // The replica is locked, so the opening thread reads the state and cannot deliver it.

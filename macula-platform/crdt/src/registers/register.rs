@@ -120,12 +120,10 @@ impl RegisterSubscription {
     /// Returns a stream of what [`next`](Self::next) returns.
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, RegisterChangeEvent> {
-        Box::pin(
-            stream::unfold(self, |mut subscription| async {
-                Some((subscription.next().await?, subscription))
-            })
-            .fuse(),
-        )
+        let events = stream::unfold(self, |mut subscription| async {
+            Some((subscription.next().await?, subscription))
+        });
+        Box::pin(events.fuse())
     }
 
     /// Returns the change to report, or `None` if the key is used for another type.

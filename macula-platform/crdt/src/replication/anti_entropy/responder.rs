@@ -250,7 +250,8 @@ impl Replica {
             return self.send(id.peer, &Message::Want { session: id.session, ids });
         }
 
-        let (success, context) = (offer.success, own.theirs.clone());
+        let success = offer.success;
+        let context = own.theirs.clone();
         if success {
             if self.claim(&context).is_err() {
                 return self.abort(now, id, true);

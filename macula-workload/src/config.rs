@@ -51,8 +51,6 @@ mod tests;
 
 pub use crate::identity::Tls;
 #[doc(hidden)]
-pub use crate::setting::Setting;
-#[doc(hidden)]
 pub use address::{dialled, listened};
 #[doc(hidden)]
 pub use error::FAULTS_MAX;
@@ -60,6 +58,8 @@ pub use error::{Diagnostic, Error, NoChildrenReason, Problem, SourceLocation};
 #[doc(hidden)]
 pub use layers::FILE_LEN_MAX;
 pub use macula_core::features::{Feature, Rollout};
+#[doc(hidden)]
+pub use macula_workload_operations::setting::Setting;
 pub(crate) use sections::CONSENSUS;
 pub use sections::{
     AdminEndpointSection, AdminSection, AnonymousSection, Config, ConsensusSection, CrdtSection,

@@ -18,32 +18,10 @@
 //!
 //! A check never waits for a disk or for another node. Background tasks observe those, and report what they find.
 
-mod certificates;
-mod check;
-mod conditions;
-mod disk;
-mod files;
-mod finding;
-mod kind;
-mod limits;
-mod metrics;
-mod monitor;
-pub(crate) mod queues;
-mod store;
 #[cfg(test)]
 mod tests;
-mod threads;
 
-pub(crate) use certificates::endpoint_certificate;
-pub(crate) use check::HealthCheck;
-pub use disk::DiskSpace;
-pub(crate) use disk::WatchedFolder;
-pub(crate) use files::StoredFiles;
-pub(crate) use finding::ReportedFindings;
-pub use finding::{Health, NodeFinding};
-pub use kind::FindingKind;
-pub(crate) use limits::NodeLimits;
-pub(crate) use metrics::METRICS;
-pub(crate) use monitor::monitor;
+#[doc(inline)]
+pub use macula_workload_operations::health::{DiskSpace, FindingKind, Health, NodeFinding};
 #[doc(hidden)]
-pub use threads::{check_thread_limit, start_runtime};
+pub use macula_workload_operations::health::{check_thread_limit, start_runtime};

@@ -18,7 +18,7 @@ use macula_infra::transport::tls::{
     RealmAuthorities, Trust,
 };
 
-use crate::os::disk::HAS_ADVISORY_LOCKS;
+use crate::os::HAS_ADVISORY_LOCKS;
 
 pub use macula_core::identity::{Keypair, SpkiPin};
 

@@ -52,9 +52,9 @@ pub use macula_platform::jobs::{
     JobReport, JobState, Jobs, Queue, QueueRef, QueueStatus, ScheduleStatus, StoredJob, limits,
 };
 use macula_platform::jobs::{QueueBehavior, QueueSpec};
+use macula_workload_operations::health::queues;
 use tokio::sync::oneshot;
 
-use crate::health::queues;
 use crate::node::{JOB_WORKERS, Node, WORKLOAD_BACKOFF, WORKLOADS_MAX};
 
 /// Delay before a supervisor is asked again to stop a worker.

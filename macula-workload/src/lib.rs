@@ -514,7 +514,6 @@ pub mod admin;
 mod api;
 mod compat;
 pub mod config;
-mod drain;
 pub mod entity;
 mod error;
 mod error_text;
@@ -526,7 +525,6 @@ mod manual;
 pub mod node;
 mod os;
 pub mod prelude;
-mod setting;
 pub mod telemetry;
 #[cfg(feature = "test-util")]
 pub mod test;

@@ -6,6 +6,8 @@ mod entities;
 mod entity_topics;
 mod error;
 mod hand_over;
+#[cfg(feature = "test-util")]
+pub(crate) mod harness;
 mod notices;
 mod operation;
 mod presence;
@@ -14,7 +16,6 @@ mod run;
 mod runtime;
 mod saved;
 mod signals;
-mod systemd;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -57,22 +58,23 @@ use macula_platform::kv::Kv;
 use macula_platform::registers::Registers;
 use macula_platform::singleton::Singleton;
 use macula_platform::tier::Platform;
+use macula_workload_operations::admin::{self, http};
+use macula_workload_operations::drain::NodeDrain;
+use macula_workload_operations::health::{Health, HealthCheck};
 use ractor::Actor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, OnceCell, broadcast};
 use tokio::task::JoinSet;
 
-use crate::admin::{self, http};
 use crate::config::{self, Config};
-use crate::drain::NodeDrain;
-use crate::health::{Health, HealthCheck};
 
-pub use crate::drain::{CancelDrainError, Drained};
 pub use builder::Builder;
 use error::BOOTSTRAP;
 pub use error::{Error, RunError, SingletonError, StopError};
 pub use macula_core::stopping::{DrainHold, DrainSignal};
+#[doc(inline)]
+pub use macula_workload_operations::drain::{CancelDrainError, Drained};
 use operation::AdminInterfaces;
 use reload::{CertificateFiles, ReloadedTree, Reloader};
 use runtime::{NodeRuntime, RuntimeLease};

@@ -1,23 +1,13 @@
 //! Code that depends on the operating system. [`macula_core::os`] has that for file permissions and folders.
-//!
-//! The modules `unix` and `windows` have the same functions, and so have `procfs` and `portable`.
 
-mod common;
-#[cfg(not(target_os = "linux"))]
-mod portable;
-#[cfg(target_os = "linux")]
-mod procfs;
+mod signal;
 #[cfg(unix)]
 mod unix;
 #[cfg(windows)]
 mod windows;
 
-pub(crate) use common::{ProcessSignal, SOCKET_PATH_LEN_MAX};
-#[cfg(not(target_os = "linux"))]
-pub(crate) use portable::{open_files, process_usage};
-#[cfg(target_os = "linux")]
-pub(crate) use procfs::{open_files, process_usage};
+pub(crate) use signal::ProcessSignal;
 #[cfg(unix)]
-pub(crate) use unix::{disk, process, socket};
+pub(crate) use unix::{HAS_ADVISORY_LOCKS, UnixSignals as Signals};
 #[cfg(windows)]
-pub(crate) use windows::{disk, process, socket};
+pub(crate) use windows::{ConsoleEvents as Signals, HAS_ADVISORY_LOCKS};

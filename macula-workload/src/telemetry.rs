@@ -7,29 +7,10 @@
 //! process, from which the admin endpoint serves Prometheus; `macula run` does so. A program with a
 //! recorder of its own keeps that one.
 
-pub(crate) mod admin;
-mod buckets;
-mod events;
+#[doc(inline)]
+pub use macula_workload_operations::telemetry::{AlreadyInstalled, install, on_log_level};
 #[cfg(feature = "log")]
-mod log;
-mod log_level;
-mod members;
-mod process;
-mod recorder;
-mod runtime;
-mod store;
-mod supervision;
-
-pub(crate) use events::{EventLog, SequencedEvent};
-#[cfg(feature = "log")]
-pub use log::{LogGuard, LogSetupError, log_layer, start_log};
+#[doc(inline)]
+pub use macula_workload_operations::telemetry::{LogGuard, LogSetupError, log_layer, start_log};
 #[doc(hidden)]
-pub use log_level::name_log;
-pub use log_level::on_log_level;
-pub(crate) use log_level::set_log_level;
-#[doc(hidden)]
-pub use members::log_members;
-pub use recorder::{AlreadyInstalled, install};
-#[doc(hidden)]
-pub use recorder::{declared, set_recording};
-pub(crate) use recorder::{render, upkeep};
+pub use macula_workload_operations::telemetry::{declared, log_members, name_log, set_recording};

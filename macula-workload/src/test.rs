@@ -65,3 +65,6 @@ pub use error::{BoxError, Failure, NodeDown, NotReached, StartFailed, TestResult
 #[cfg(feature = "postgres")]
 pub use macula_postgres::harness::PostgresServer;
 pub use mesh::LocalMesh;
+
+#[doc(hidden)]
+pub use crate::node::harness::admin_context;

@@ -6,7 +6,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use macula_core::random::SeededRng;
+use macula_workload_operations::admin::harness;
 use parking_lot::Mutex;
+use serde_json::Value;
 
 use crate::pubsub::{PublishOptions, SubscribeOptions, Subscription};
 use crate::{Config, Node};
@@ -48,6 +50,11 @@ pub(crate) fn config_of(toml: &str) -> Config {
 
 pub(crate) async fn node_with(toml: &str) -> Node {
     Node::builder().config(config_of(toml)).start().await.unwrap()
+}
+
+/// Handles an admin request, and returns its response or its failure.
+pub(crate) async fn ask(node: &Node, command: &str, fields: Value) -> Result<Value, Value> {
+    harness::ask(&crate::test::admin_context(node), command, fields).await
 }
 
 #[track_caller]

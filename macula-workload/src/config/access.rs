@@ -2,13 +2,13 @@
 
 use macula_core::topic::{Pattern, pattern_here};
 use macula_infra::access::{Action, PermissionRule, RULES_MAX, RuleEffect, RuleSet};
+use macula_workload_operations::admin::{AdminToken, AnonymousReads, SCOPES};
 use serde_json::json;
 
 use super::entry::{ConfigEntry, node_id, set};
 use super::error::{Error, Problem};
 use super::sections::{AdminEndpointSection, AnonymousSection};
 use super::table::{Table, WIDTH, doc};
-use crate::admin::{AdminScope, AdminToken, AnonymousReads};
 
 /// Maximum number of `[[admin.tokens]]`.
 const TOKENS_MAX: usize = 256;
@@ -54,7 +54,7 @@ fn rule_keys() -> Table<PermissionRule> {
 
 /// Returns the keys of `[admin]` for HTTP clients.
 pub(super) fn endpoint_keys() -> Table<AdminEndpointSection> {
-    let scopes = AdminScope::ALL.map(|scope| (scope.name(), scope));
+    let scopes = SCOPES.map(|scope| (scope.name(), scope));
     let token = Table::<AdminToken>::new()
         .key("file", "\"none\"", |token, entry| set(&mut token.file, entry.file_or_none()))
         .key("scopes", "[]", move |token, entry| {

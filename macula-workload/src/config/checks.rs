@@ -5,13 +5,12 @@ use std::ffi::OsStr;
 use macula_core::settings::InvalidValue;
 use macula_infra::membership::update::MemberRole;
 use macula_platform::consensus::{ClusterRole, InvalidClusterConfig};
+use macula_workload_operations::admin::http::PublicUrl;
+use macula_workload_operations::admin::{SOCKET_LEN_MAX, SOCKET_PATH_LEN_MAX};
 
 use super::error::{Diagnostic, Error, Problem};
 use super::sections::{AdminEndpointSection, AdminSection, Config, DataPath, Listen};
 use super::table::join;
-use crate::admin::SOCKET_LEN_MAX;
-use crate::admin::http::PublicUrl;
-use crate::os::SOCKET_PATH_LEN_MAX;
 
 /// Table, result of its check, and kind of the problem.
 type TableCheck = (&'static str, Result<(), InvalidValue>, fn(InvalidValue) -> Problem);

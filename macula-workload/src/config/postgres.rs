@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use macula_platform::entity::{EntityStore, StoreFinding};
+use macula_workload_operations::admin::op::entity_store::DatabaseReport;
 
 use super::sections::EntitiesSection;
-use crate::admin::op::entity_store::DatabaseReport;
 
 impl EntitiesSection {
     /// Checks the database of a configuration without a node, and so not its owner.

@@ -12,13 +12,15 @@ use macula_core::settings::{GIB, KIB, MIB, secs};
 use macula_infra::membership::update::MemberRole;
 use macula_infra::{access, bootstrap, dht, membership, nat, pool, pubsub, relay, transport};
 use macula_platform::{consensus, crdt, entity};
+use macula_workload_operations::admin::{
+    AdminToken, AnonymousReads, CONNECTIONS_MIN, SOCKET, http,
+};
+use macula_workload_operations::setting::Setting;
 
 use super::entry::DURATION_MAX;
 use super::sources::Sources;
 use super::supervision::Section;
-use crate::admin::{AdminToken, AnonymousReads, CONNECTIONS_MIN, SOCKET, http};
 use crate::identity::Tls;
-use crate::setting::Setting;
 
 /// Name of the Raft folder in the data folder.
 pub(crate) const CONSENSUS: &str = "consensus";

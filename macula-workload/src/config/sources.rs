@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use macula_core::settings::Settings;
+use macula_workload_operations::setting::{Setting, quoted};
 use serde_json::Value;
 use toml::de::{DeTable, DeValue};
 
 use super::error::{HIDDEN, SourceLocation, may_be_secret};
 use super::table::{Table, join};
 use super::text::{Text, to_json};
-use crate::setting::{Setting, quoted};
 
 /// Source locations and values, by the full path of each key.
 #[derive(Debug, Clone, PartialEq, Default)]

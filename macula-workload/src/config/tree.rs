@@ -8,6 +8,7 @@ use macula_core::supervision::policy::IllegalPolicy;
 use macula_core::supervision::{
     AutoShutdown, Backoff, ChildPolicy, ChildSpec, Override, Overrides, Restart, SupervisorFlags,
 };
+use macula_workload_operations::setting::section_path;
 
 use super::error::{Diagnostic, Error, NoChildrenReason, Problem, SourceLocation};
 use super::sections::Config;
@@ -15,7 +16,6 @@ use super::sources::Sources;
 use super::suggest::nearest;
 use super::supervision::{Section, child_keys, supervisor_keys};
 use super::table::join;
-use crate::setting::section_path;
 
 /// Id of the supervisor that has the children of the program.
 const WORKLOAD: &str = "workload";

@@ -23,9 +23,9 @@ use test_needs::needs;
 
 use self::cart::{Add, Cart, CartOp, Items, carts};
 use super::{Entities, Entity, EntityContext, Error, Request};
-use crate::admin::tests::ask;
 use crate::health::FindingKind;
 use crate::test::{self, LocalMesh};
+use crate::tests::ask;
 use crate::tests::{assert_contains, node_with, until};
 use crate::{Config, Node};
 

@@ -1,8 +1,6 @@
 //! Codes of the public errors of this crate, and conversions of the errors that have no variant of their own.
 
-use macula_core::error_code::ErrorCode::{
-    Conflict, Failed, Forbidden, Invalid, Unavailable, Unknown,
-};
+use macula_core::error_code::ErrorCode::{Conflict, Failed, Invalid};
 
 use super::Error;
 use crate::admin::nodes;
@@ -14,21 +12,12 @@ use crate::{
 };
 
 macula_core::error_codes! {
-    admin::Error + may_have_run {
-        Self::Failed { code, .. } => *code,
-        Self::Wrong(_) => Invalid,
-        Self::NotYours { .. } => Forbidden,
-        Self::NotThere { .. } | Self::Hangs { .. } => Unavailable,
-        Self::TimedOut { .. } | Self::Unfinished { .. } | Self::CutOff { .. } | Self::Ended { .. }
-        | Self::NoAnswer { .. } | Self::Refused(_) => Unknown,
-    }
     config::Error { _ => Invalid }
     identity::Error {
         Self::InUse { .. } => Conflict,
         Self::File(_) | Self::NoEntropy(_) => Failed,
         _ => Invalid,
     }
-    node::CancelDrainError + may_have_run { _ => Conflict }
     node::Error {
         Self::Identity(error) => error.code(),
         Self::Policies(error) => error.code(),
@@ -42,8 +31,6 @@ macula_core::error_codes! {
     }
     node::StopError { _ => Failed }
     node::UnusedVoterFiles { _ => Invalid }
-    nodes::NodeResolveError { _ => Invalid }
-    telemetry::AlreadyInstalled { _ => Conflict }
     Error + may_have_run {
         Self::Config(error) => error.code(),
         Self::Identity(error) => error.code(),
@@ -81,15 +68,6 @@ macula_core::error_codes! {
         Self::Dht(error) => error.code(),
         Self::Subsystem(code, _) => *code,
         Self::Io(_) | Self::Other(_) => Failed,
-    }
-}
-
-#[cfg(feature = "log")]
-macula_core::error_codes! {
-    telemetry::LogSetupError {
-        Self::Invalid { .. } => Invalid,
-        Self::Thread(_) => Failed,
-        Self::Installed => Conflict,
     }
 }
 

@@ -12,16 +12,20 @@ use macula_infra::mesh::Mesh;
 use macula_platform::entity::EntityRuntime;
 use macula_platform::jobs::Jobs;
 use macula_platform::tier::Platform;
+use macula_workload_operations::admin::{
+    self, AdminEndpointAddress, AdminLimits, NodeContext, http,
+};
+use macula_workload_operations::drain::NodeDrain;
+use macula_workload_operations::health::{
+    self, HealthCheck, NodeLimits, ReportedFindings, StoredFiles, WatchedFolder,
+};
+use macula_workload_operations::telemetry::EventLog;
 use tokio::task::JoinSet;
 
 use super::error::Error;
 use super::reload::{CertificateFiles, ConfigReader, ReloadedTree, Reloader};
 use super::signals::Hangups;
-use crate::admin::{self, AdminEndpointAddress, AdminLimits, NodeContext, http};
 use crate::config::{Config, DataPath};
-use crate::drain::NodeDrain;
-use crate::health::{self, HealthCheck, NodeLimits, ReportedFindings, StoredFiles, WatchedFolder};
-use crate::telemetry::EventLog;
 
 /// State that the admin socket and the admin endpoint share with their node.
 #[derive(Debug)]
@@ -52,7 +56,7 @@ impl AdminInterfaces {
     pub(super) fn workers(&self, config: &Config) -> Result<Vec<ChildSpec>, Error> {
         let mut children = Vec::new();
         if let Some(path) = config.admin_socket() {
-            children.push(admin::worker(path, Arc::clone(&self.context))?.into());
+            children.push(admin::worker(path, Arc::clone(&self.context))?);
         }
         if let Some(settings) = config.admin_endpoint() {
             let parts = http::AdminEndpointParts {
@@ -63,7 +67,7 @@ impl AdminInterfaces {
                 certificate: self.certificate.clone(),
                 reported: self.reported.clone(),
             };
-            children.push(http::worker(parts)?.into());
+            children.push(http::worker(parts)?);
         }
         Ok(children)
     }
@@ -92,7 +96,7 @@ impl AdminInterfaces {
             crdts: platform.types.crdts.clone(),
             entities: entities.clone(),
             jobs: jobs.clone(),
-            drain: NodeDrain::new(mesh, platform, &tree),
+            drain: NodeDrain::new(mesh, consensus, &platform.types.crdts, &tree),
             tree,
             health,
             limits: self.limits.clone(),

@@ -9,14 +9,14 @@ use macula_core::os::FileVersion;
 use macula_core::supervision::{ChildSpec, Observer};
 use macula_core::threads::spawn_blocking;
 use macula_infra::mesh::Mesh;
+use macula_workload_operations::admin::NodeSettingsMap;
+use macula_workload_operations::admin::http::EndpointCertificate;
+use macula_workload_operations::health::{self, FindingKind, NodeFinding, ReportedFindings};
 use parking_lot::Mutex;
 
 use super::error::Error;
 use super::signals::Hangups;
-use crate::admin::NodeSettingsMap;
-use crate::admin::http::EndpointCertificate;
 use crate::config::{self, Config, Tls};
-use crate::health::{self, FindingKind, NodeFinding, ReportedFindings};
 
 /// Interval at which the files are compared with those in use.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -96,7 +96,7 @@ impl WatchedFiles {
 }
 
 fn failure(what: &str, error: &impl Display) -> NodeFinding {
-    NodeFinding::new(FindingKind::ReloadFailed, format!("cannot reload {what}: {error}"))
+    health::new_finding(FindingKind::ReloadFailed, format!("cannot reload {what}: {error}"))
 }
 
 /// Certificate files of a node, with the versions that are in use.
@@ -211,7 +211,7 @@ impl Reloader {
             let reason =
                 "ignored configuration changes outside of [tls], [access] and [supervision]";
             tracing::warn!("{reason}: restart the node to apply them");
-            NodeFinding::new(FindingKind::RestartRequired, reason)
+            health::new_finding(FindingKind::RestartRequired, reason)
         });
         self.reported.set("ignored changes", ignored);
         Ok(())

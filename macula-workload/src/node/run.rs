@@ -7,15 +7,15 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::supervision::{ExitReason, StopWatchdog};
+use macula_workload_operations::drain::OpenWork;
+use macula_workload_operations::systemd::ServiceManager;
 use tokio::task::{JoinError, JoinSet};
 
 use super::reload::ConfigReader;
 use super::runtime::{NodeRuntime, RuntimeLease, can_isolate};
 use super::signals::{self, SignalHandler, StopSignal, UnattendedStop};
-use super::systemd::ServiceManager;
 use super::{Builder, Error, Node, RunError, RunningNode, StopError};
 use crate::config::{self, Config};
-use crate::drain::OpenWork;
 use crate::telemetry;
 
 /// Time limit for open calls after Ctrl-C: a person waits at the terminal.

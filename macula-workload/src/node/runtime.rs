@@ -15,11 +15,10 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_workload_operations::health::{check_thread_limit, start_runtime};
 use parking_lot::Mutex;
 use tokio::runtime::{self, Handle, Runtime, RuntimeFlavor};
 use tokio::sync::oneshot;
-
-use crate::health::{check_thread_limit, start_runtime};
 
 /// Time in which the tasks that are left after the last node can end by themselves.
 const TASKS_END_TIMEOUT: Duration = Duration::from_secs(10);

@@ -15,8 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::os::ProcessSignal;
-use crate::os::process::Signals;
+use crate::os::{ProcessSignal, Signals};
 
 /// Time before the thread ends the process, in which the program can report why and the log is written.
 const EXIT_DELAY: Duration = Duration::from_millis(300);

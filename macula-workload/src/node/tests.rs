@@ -12,34 +12,13 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use test_needs::needs;
 
-use super::{AdminInterfaces, Node, RunningNode};
-use crate::admin::NodeContext;
+use super::Node;
 use crate::config::{Config, DataPath};
 use crate::health::FindingKind;
 use crate::identity::EphemeralRealm;
 
 /// Far longer than any finding takes.
 const WITHIN: Duration = Duration::from_secs(60);
-
-impl Node {
-    /// Returns the context in which admin operations run on this node.
-    pub(crate) fn admin_context(&self) -> NodeContext {
-        let RunningNode { config, platform, entities, health, drain, .. } = &*self.0;
-        let new = AdminInterfaces::new(config, TokioClock.now()).connect(
-            config,
-            self.mesh(),
-            platform,
-            entities,
-            self.jobs(),
-        );
-        NodeContext {
-            tree: health.tree.clone(),
-            health: health.clone(),
-            drain: drain.clone(),
-            ..new
-        }
-    }
-}
 
 /// Repeats `cause` until a node has a finding, and checks that the node is ready all the same.
 async fn warns(node: &Node, kind: FindingKind, cause: impl AsyncFn()) {

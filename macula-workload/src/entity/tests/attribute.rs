@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::cart::{Add, Cart, CartOp, Items, carts};
-use crate::admin::tests::ask;
 use crate::entity::{Entity, EntityContext, Error, Request, request};
 use crate::path::ChildId;
 use crate::test::{self, LocalMesh};
+use crate::tests::ask;
 use crate::tests::{assert_contains, until};
 use crate::{ErrorCode, Node, Result, entity};
 
@@ -99,7 +99,7 @@ impl Basket {
 
 async fn call_with_json(node: &Node, name: &str, body: Value) -> Result<Value, Value> {
     let fields = json!({ "kind": "shelf", "id": "tea", "request": name, "body": body });
-    ask(node, "entity_call", fields).await.map_err(|failure| json!(failure))
+    ask(node, "entity_call", fields).await
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,11 +9,11 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::state::EarlierRelease;
-use crate::admin::tests::ask;
 use crate::entity::EntityContext;
 use crate::job::Cron;
 use crate::path::ChildId;
 use crate::test::{self, LocalMesh};
+use crate::tests::ask;
 use crate::tests::assert_contains;
 use crate::{Result, entity};
 

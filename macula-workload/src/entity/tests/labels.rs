@@ -8,10 +8,10 @@ use macula_core::wire;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::admin::tests::ask;
 use crate::entity::{Entities, EntityAddress, EntityRepair, Error, LabelQuery};
 use crate::health::{FindingKind, Health};
 use crate::test::{self, LocalMesh};
+use crate::tests::ask;
 use crate::tests::assert_contains;
 use crate::{Config, Node, entity};
 

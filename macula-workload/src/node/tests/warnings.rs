@@ -86,7 +86,7 @@ fn notify_socket_with_too_long_a_name_is_logged() {
     let folder = TestFolder::new();
     let path = folder.0.join("x".repeat(200));
     in_own_process(&[("NOTIFY_SOCKET", path.to_str().unwrap())], async || {
-        assert!(crate::node::systemd::ServiceManager::from_environment().is_none());
+        assert!(macula_workload_operations::systemd::ServiceManager::from_environment().is_none());
         assert_eq!(logged("cannot notify systemd").len(), 1);
     });
 }

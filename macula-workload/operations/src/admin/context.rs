@@ -1,0 +1,69 @@
+//! Parts of the node that admin requests can query.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use macula_core::supervision::Observer;
+use macula_infra::mesh::Mesh;
+use macula_platform::consensus::Consensus;
+use macula_platform::crdt::Crdts;
+use macula_platform::entity::EntityRuntime;
+use macula_platform::jobs::Jobs;
+use parking_lot::Mutex;
+
+use super::limits::AdminLimits;
+use crate::drain::NodeDrain;
+use crate::health::HealthCheck;
+use crate::setting::Setting;
+use crate::telemetry::EventLog;
+
+/// Current address of a node's endpoint. Clones share the address.
+#[derive(Debug, Clone, Default)]
+pub struct AdminEndpointAddress(Arc<Mutex<Option<String>>>);
+
+impl AdminEndpointAddress {
+    /// Returns the URL, if the endpoint listens.
+    pub(crate) fn url(&self) -> Option<String> {
+        self.0.lock().clone()
+    }
+
+    /// Sets the address, or clears it when the endpoint stops.
+    pub(super) fn set(&self, url: Option<String>) {
+        *self.0.lock() = url;
+    }
+}
+
+/// Keys of the configuration that are set. A reload replaces those of policies.
+pub type NodeSettingsMap = Arc<Mutex<BTreeMap<String, Setting>>>;
+
+/// Parts of the node that admin requests can query.
+#[derive(Debug, Clone)]
+pub struct NodeContext {
+    /// Network of the node.
+    pub mesh: Mesh,
+    /// Key-value store, elections and the node's voter.
+    pub consensus: Consensus,
+    /// Replicated data types.
+    pub crdts: Crdts,
+    /// Runtime of the entities.
+    pub entities: EntityRuntime,
+    /// Queues of jobs.
+    pub jobs: Jobs,
+    /// The node's supervision tree, once it has started.
+    pub tree: Arc<OnceLock<Observer>>,
+    /// Source of the node's health.
+    pub health: HealthCheck,
+    /// Drain of the node.
+    pub drain: NodeDrain,
+    /// Limits of the admin interfaces.
+    pub limits: AdminLimits,
+    /// The latest events.
+    pub events: EventLog,
+    /// The address of the admin endpoint.
+    pub endpoint: AdminEndpointAddress,
+    /// The keys of the configuration that are set.
+    pub settings: NodeSettingsMap,
+    /// The time at which the node began to start.
+    pub started_at: Instant,
+}

@@ -1,0 +1,216 @@
+//! Rights of the clients of the admin interfaces.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::error_code::ErrorCode;
+use macula_core::network::{Caller, PartPath};
+use macula_infra::access::{Action, Authorizer, ServiceRights};
+use macula_platform::entity::EntityAddress;
+use macula_platform::kv::check_read;
+use macula_platform::kv::command::LeaseId;
+
+use super::failure::{RequestFailure, shortened};
+
+use super::token_leases::TokenLeases;
+
+/// First segment of the names and keys of Macula itself.
+const INTERNAL: &str = "macula";
+
+/// Group of admin operations that a token may allow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AdminScope {
+    /// Reading the state of the node and the mesh.
+    Read,
+    /// Reading and changing the data of programs: keys, leases, buckets, messages and calls.
+    Data,
+    /// Changing the node, the voters and the elections.
+    Operate,
+}
+
+/// All scopes.
+pub const SCOPES: [AdminScope; 3] = [AdminScope::Read, AdminScope::Data, AdminScope::Operate];
+
+impl AdminScope {
+    /// Returns the name in the configuration.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Data => "data",
+            Self::Operate => "operate",
+        }
+    }
+}
+
+/// Data that a request without a token may read on a loopback address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum AnonymousReads {
+    /// Only the probes.
+    None,
+    /// The metrics, and the node's own state: its status, its tree, its peers and connections.
+    Node,
+    /// All state, and all data of programs.
+    All,
+}
+
+/// Data that a request uses.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum DataResource<'a> {
+    /// Procedure, topic or pattern.
+    Name(Action, &'a str),
+    /// The key-value store, without a key.
+    Store,
+    Key(&'a str),
+    Lease(LeaseId),
+    /// All keys with a prefix.
+    Prefix(&'a str),
+    /// Bucket; `None` for the list of buckets.
+    Bucket(Option<&'a str>),
+    Entity {
+        kind: &'a str,
+        id: &'a str,
+    },
+    /// All entities of a kind whose ids have a prefix.
+    Entities {
+        kind: &'a str,
+        prefix: &'a str,
+    },
+}
+
+/// Rights of a client.
+#[derive(Debug, Clone)]
+pub(super) enum Grant {
+    /// All that the node itself may do.
+    All,
+    /// Operations of some scopes, on the data that the access rules allow to some roles.
+    Limited { scopes: Vec<AdminScope>, roles: Vec<String>, leases: Arc<TokenLeases> },
+}
+
+impl Grant {
+    /// Checks that the client has a scope.
+    pub(super) fn check_scope(&self, scope: AdminScope) -> Result<(), RequestFailure> {
+        match self {
+            Self::Limited { scopes, .. } if !scopes.contains(&scope) => Err(forbidden(format!(
+                "the token lacks the scope {:?}: add the scope in admin.tokens, or use another token",
+                scope.name()
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Records that a lease was granted to the client, or renewed by it.
+    pub(super) fn lease_granted(&self, lease: LeaseId, ttl: Duration) {
+        if let Self::Limited { leases, .. } = self {
+            leases.insert(lease, ttl, TokioClock.now());
+        }
+    }
+
+    /// Records that the client has revoked a lease.
+    pub(super) fn lease_revoked(&self, lease: LeaseId) {
+        if let Self::Limited { leases, .. } = self {
+            leases.remove(lease);
+        }
+    }
+
+    /// Checks that the client may use the data of a request.
+    pub(super) fn check_data(
+        &self,
+        access: &Authorizer,
+        changes: bool,
+        resources: &[DataResource<'_>],
+    ) -> Result<(), RequestFailure> {
+        let Self::Limited { roles, leases, .. } = self else {
+            return Ok(());
+        };
+        if resources.is_empty() {
+            return Err(forbidden("this request needs the token in admin.token_file".to_owned()));
+        }
+
+        let check = |action: Action, name: &str| {
+            access.check_roles(roles, action, name).map_err(|reason| {
+                forbidden(format!(
+                    "the roles of the token may not {action} {:?}: {reason}",
+                    shortened(name)
+                ))
+            })
+        };
+        let caller_of = |service: &str| {
+            let rights = ServiceRights::of_token(access.clone(), &service.replace('.', "/"), roles);
+            check(Action::Call, service).map(|()| Caller::new(access.node(), Arc::new(rights)))
+        };
+        let check_keys =
+            |keys| check_read(&caller_of("macula.kv")?, keys, &|| false).map_err(forbidden);
+        let check_entities = |part: String| {
+            let caller = caller_of("macula.entity")?;
+            if caller.has_part_rules() {
+                caller.check_part(&part).map_err(forbidden)
+            } else {
+                Ok(())
+            }
+        };
+        // The node itself may do more with these than any role.
+        if changes && resources.iter().any(|resource| resource.is_internal()) {
+            return Err(forbidden(format!(
+                "only the token in admin.token_file may change data below {INTERNAL:?}"
+            )));
+        }
+        resources.iter().try_for_each(|resource| match *resource {
+            DataResource::Name(action, name) => check(action, name),
+            DataResource::Store => check(Action::Call, "macula.kv"),
+            DataResource::Lease(lease) if leases.contains(lease) => check(Action::Call, "macula.kv"),
+            DataResource::Lease(lease) => Err(forbidden(format!(
+                "lease {lease} has ended, or was not granted to this token since the node's start: request a new one"
+            ))),
+            DataResource::Key(key) => check_keys(PartPath::One(key.as_bytes())),
+            DataResource::Prefix(prefix) => check_keys(PartPath::Prefix(prefix.as_bytes())),
+            DataResource::Entity { kind, id } => check_entities(EntityAddress::new(kind, id)?.access_name()),
+            DataResource::Entities { kind, prefix } => check_entities(EntityAddress::access_pattern(kind, prefix)),
+            DataResource::Bucket(None) => check(Action::Call, "macula.crdt"),
+            DataResource::Bucket(Some(name)) => {
+                caller_of("macula.crdt")?.check_path(PartPath::One(name.as_bytes())).map_err(forbidden)
+            }
+        })
+    }
+}
+
+impl DataResource<'_> {
+    /// Returns true if the resource may include data of Macula itself.
+    fn is_internal(self) -> bool {
+        match self {
+            Self::Prefix(prefix) if INTERNAL.starts_with(prefix) => true,
+            Self::Key(key) | Self::Prefix(key) => key.split('/').next() == Some(INTERNAL),
+            Self::Name(_, name) | Self::Bucket(Some(name)) => {
+                name.split(['.', '/']).next() == Some(INTERNAL)
+            }
+            Self::Store
+            | Self::Lease(_)
+            | Self::Bucket(None)
+            | Self::Entity { .. }
+            | Self::Entities { .. } => false,
+        }
+    }
+}
+
+fn forbidden(message: String) -> RequestFailure {
+    RequestFailure::new(ErrorCode::Forbidden, message)
+}
+
+macula_core::settings! {
+    /// Token with limited rights for clients of the admin endpoint.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    #[non_exhaustive]
+    pub struct AdminToken {
+        /// File of the token, which the node creates with mode 0600 if it is missing. Required.
+        pub file: Option<PathBuf> = None;
+        /// Operations that the token allows: "read" (the state of the node and the mesh), "data" (keys, leases,
+        /// buckets, entities, messages and calls) and "operate" (changes of the node, the voters and the elections).
+        pub scopes: Vec<AdminScope> = Vec::new();
+        /// Roles by which the access rules limit the scope "data".
+        pub roles: Vec<String> = Vec::new();
+    }
+}

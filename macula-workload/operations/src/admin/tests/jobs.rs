@@ -1,0 +1,165 @@
+//! Operations, findings and gauges of queues, in virtual time.
+
+use macula_workload::health::FindingKind as Kind;
+use macula_workload::job::{Job, JobError, Queue};
+
+use super::*;
+
+type Outcome = Result<(), Box<dyn std::error::Error + Send + Sync>>;
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Mail(String);
+
+impl Job for Mail {
+    const QUEUE: &str = "mail";
+    type Output = ();
+}
+
+/// Spawns a queue whose jobs all become dead letters.
+async fn spawn(mesh: &LocalMesh, queue: Queue<Mail>) -> Outcome {
+    let node = mesh.node(0);
+    node.spawn_queue(queue.handle(async |mail: Mail, _| Err(JobError::permanent(mail.0)))).await?;
+    mesh.until_ok(async || mail(&node, "queue_get", json!({})).await).await?;
+    Ok(())
+}
+
+async fn mail(node: &Node, command: &str, mut fields: Value) -> Answer {
+    fields["queue"] = "mail".into();
+    ask(node, command, fields).await
+}
+
+async fn until_findings(mesh: &LocalMesh, index: usize, expected: &[Kind]) -> Outcome {
+    let is_expected = |health: &macula_workload::health::Health| {
+        health.warnings().filter(|it| it.subsystem == "jobs").map(|it| &it.kind).eq(expected)
+    };
+    mesh.until(async || mesh.node(index).health().await, is_expected).await?;
+    Ok(())
+}
+
+#[test]
+fn pages_have_each_job_once_in_the_order_of_the_states() -> test::Result {
+    LocalMesh::simulated(1).run(async |mesh| {
+        spawn(&mesh, Queue::new()).await?;
+        let (node, mut ids) = (mesh.node(0), Vec::new());
+        let mut add =
+            async |fields| ids.push(mail(&node, "job_add", fields).await.unwrap()["id"].take());
+        add(json!({ "body": "" })).await;
+        until_findings(&mesh, 0, &[Kind::DeadLetters]).await?;
+        node.jobs().queue("mail").pause().await?;
+        for (delay_ms, key) in
+            [(0, "a"), (0, "b"), (0, "c"), (u64::MAX, "d:/"), (0, "d:/"), (0, "d:/")]
+        {
+            add(json!({ "body": "", "delay_ms": delay_ms, "key": key })).await;
+        }
+        for (state, expected) in [(None, &ids[..]), (Some("ready"), &ids[1..4])] {
+            for max in [1, 2, 100] {
+                let mut after = Value::Null;
+                for expected in expected.chunks(max) {
+                    let fields = json!({ "state": state, "max": max, "after": after });
+                    let mut page = mail(&node, "job_list", fields).await.unwrap();
+                    let jobs = page["jobs"].as_array().unwrap();
+                    assert!(jobs.iter().map(|job| &job["id"]).eq(expected), "{page}");
+                    after = page["next"].take();
+                }
+                assert_eq!(after, Value::Null);
+            }
+        }
+        let page = mail(&node, "job_list", json!({ "state": "ready", "after": "dead:" })).await;
+        assert_eq!(page.unwrap()["jobs"][0]["id"], ids[1]);
+        let foreign = mail(&node, "job_list", json!({ "id": "other-1" })).await;
+        assert_fails(foreign, ErrorCode::NotFound, "no job other-1");
+        for after in ["", "lost:", "ready:x"] {
+            let page = mail(&node, "job_list", json!({ "state": "ready", "after": after })).await;
+            assert_fails(page, ErrorCode::Invalid, "no cursor");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn page_of_large_jobs_ends_early() -> test::Result {
+    LocalMesh::simulated(1).run(async |mesh| {
+        let node = mesh.node(0);
+        node.spawn_queue(Queue::<Mail>::new()).await?;
+        for _ in 0..30 {
+            node.enqueue(&Mail("a".repeat(100_000))).await?;
+        }
+        assert!(mail(&node, "job_list", json!({})).await.unwrap()["next"].is_string());
+        Ok(())
+    })
+}
+
+#[test]
+fn findings_of_a_queue_begin_and_end_and_quote_no_job() -> test::Result {
+    LocalMesh::simulated(1).run(async |mesh| {
+        spawn(&mesh, Queue::new().bytes_max(100_000)).await?;
+        let node = mesh.node(0);
+        mail(&node, "job_add", json!({ "body": "secret" })).await.unwrap();
+        mail(&node, "job_add", json!({ "body": 4711.25 })).await.unwrap();
+        until_findings(&mesh, 0, &[Kind::DeadLetters, Kind::JobsUndecodable]).await?;
+        let listed = ask(&node, "queue_list", json!({})).await.unwrap().to_string();
+        assert!(!listed.contains("secret") && !listed.contains("4711.25"), "{listed}");
+        node.jobs().queue("mail").pause().await?;
+        mesh.until(
+            async || node.jobs().queue("mail").status().await.unwrap(),
+            |it| it.running == 0,
+        )
+        .await?;
+        for state in ["dead", "delayed", "ready"] {
+            mail(&node, "job_repair", json!({ "repair": "delete", "jobs": state })).await.unwrap();
+        }
+        assert_eq!(mail(&node, "queue_get", json!({})).await.unwrap()["findings"], json!([]));
+
+        mesh.set_clock(0, 130_000).await;
+        node.enqueue(&Mail("a".repeat(91_000))).await?;
+        until_findings(&mesh, 0, &[Kind::QueueSizeLimit]).await?;
+        mesh.set_clock(0, 730_000).await;
+        until_findings(&mesh, 0, &[Kind::JobBacklog, Kind::QueueSizeLimit]).await?;
+        let health = node.health().await;
+        assert_contains(
+            format!("{health:?}"),
+            "is paused, and has a job that has waited for 10 min",
+        );
+        assert!(health.is_ready());
+        Ok(())
+    })
+}
+
+#[test]
+fn worker_warns_while_its_queue_is_unreachable() -> test::Result {
+    LocalMesh::simulated(2).voters(1).run(async |mesh| {
+        mesh.cut(0, 1).await;
+        mesh.node(1).spawn_queue(Queue::<Mail>::new()).await?;
+        until_findings(&mesh, 1, &[Kind::QueueUnreachable]).await?;
+        mesh.heal_all().await;
+        until_findings(&mesh, 1, &[]).await
+    })
+}
+
+#[test]
+fn operation_does_not_wait_for_a_host_of_queues() -> test::Result {
+    LocalMesh::simulated(1).run(async |mesh| {
+        let refused = mail(&mesh.node(0), "queue_get", json!({})).await;
+        assert_fails(refused, ErrorCode::Unavailable, "no node hosts queues");
+        Ok(())
+    })
+}
+
+#[test]
+fn rebuild_keeps_a_healthy_queue_and_creates_none() -> test::Result {
+    LocalMesh::simulated(1).run(async |mesh| {
+        let node = mesh.node(0);
+        node.spawn_queue(Queue::<Mail>::new()).await?;
+        for _ in 0..3 {
+            node.enqueue(&Mail(String::new())).key("a").await?;
+        }
+
+        let before = node.jobs().queues("").await?;
+        let rebuilt = mail(&node, "queue_rebuild", json!({})).await.unwrap();
+        assert_eq!(rebuilt["deleted"], 0);
+        let absent = ask(&node, "queue_rebuild", json!({ "queue": "other" })).await;
+        assert_fails(absent, ErrorCode::NotFound, "no queue");
+        assert_eq!(node.jobs().queues("").await?, before);
+        Ok(())
+    })
+}

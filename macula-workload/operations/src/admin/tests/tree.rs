@@ -1,0 +1,54 @@
+//! Admin operations on the supervision tree, and the drain.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use macula_workload::ErrorCode;
+use macula_workload::prelude::*;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use serde_json::json;
+
+use super::{NodeContext, ask, assert_fails, call, respond};
+use crate::tests::{context_of, until};
+
+struct Starter;
+
+impl Actor for Starter {
+    type Msg = ();
+    type State = ();
+    type Arguments = bool;
+
+    async fn pre_start(&self, _: ActorRef<()>, fails: bool) -> Result<(), ActorProcessingErr> {
+        if fails { Err("no database".into()) } else { Ok(()) }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_names_why_the_actor_does_not_run_again() {
+    let (node, has_run) = (Node::start().await.unwrap(), AtomicBool::new(false));
+    let once = Worker::new("once", move || (Starter, has_run.swap(true, Ordering::Relaxed)));
+    node.spawn(once.unwrap()).await.unwrap();
+    let answer = ask(&node, "restart_actor", json!({ "path": "workload/once" })).await;
+    assert_fails(answer, ErrorCode::Failed, "not running again after 10 s: error: no database");
+
+    let job = Worker::task("job", pending::<Result<(), String>>).unwrap();
+    node.spawn(job.restart(Restart::Temporary)).await.unwrap();
+    let answer = ask(&node, "restart_actor", json!({ "path": "workload/job" })).await;
+    assert_eq!(answer.unwrap_err().message, "child job is temporary and cannot be restarted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn drain_fails_during_the_start_and_when_it_is_cancelled() {
+    let node = Node::start().await.unwrap();
+    let starting = NodeContext { tree: Arc::default(), ..context_of(&node) };
+    let answer = respond(call(&starting, "drain"), json!({})).await;
+    assert_fails(answer, ErrorCode::Unavailable, "the node is starting");
+
+    let _job = node.drain_signal().hold("job");
+    let (answer, ()) = tokio::join!(ask(&node, "drain", json!({ "force": true })), async {
+        until(async || node.mesh().is_draining()).await;
+        node.cancel_drain().await.unwrap();
+    });
+    assert_fails(answer, ErrorCode::Failed, "the drain was cancelled");
+}

@@ -1,0 +1,95 @@
+//! Findings and gauges of the queues of jobs.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock, millis};
+use macula_platform::jobs::{Jobs, QueueStatus};
+
+use super::finding::{NodeFinding, ReportedFindings};
+use super::kind::FindingKind as Kind;
+use super::metrics::record_queue;
+
+/// Interval at which a node reads the queues that it owns.
+const READ_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time for which a ready job may wait without a finding, in seconds.
+const BACKLOG_MAX_S: u64 = 600;
+
+/// Duration of the finding about a job that was not decoded, in seconds. The job is offered again before that.
+const UNDECODABLE_S: u64 = 120;
+
+/// Returns the seconds since a time in milliseconds since the Unix epoch.
+pub(crate) fn age_s(since_ms: u64) -> u64 {
+    millis(TokioClock.since_epoch()).saturating_sub(since_ms) / 1_000
+}
+
+/// Returns the findings of a queue. Clients without a token read them, so they omit errors, which may quote a job.
+pub(crate) fn findings(queue: &QueueStatus) -> Vec<NodeFinding> {
+    let (QueueStatus { name, dead, bytes, bytes_max, .. }, mut all) = (queue, Vec::new());
+    let mut add = |kind, is: &str| all.push(NodeFinding::new(kind, format!("queue {name:?} {is}")));
+    if queue.is_record_undecodable {
+        add(Kind::QueueUndecodable, "has a record that cannot be decoded, so its jobs are unknown");
+        return all;
+    }
+
+    if !queue.undecodable_rows.is_empty() {
+        // The rest of a row's key may name a customer.
+        let tables: BTreeSet<_> =
+            queue.undecodable_rows.iter().filter_map(|row| row.split('/').next()).collect();
+        let tables = Vec::from_iter(tables).join(", ");
+        add(Kind::QueueRowsUndecodable, &format!("has rows that cannot be decoded, in: {tables}"));
+    }
+    if *dead > 0 {
+        let letters = if *dead == 1 { "letter" } else { "letters" };
+        add(Kind::DeadLetters, &format!("has {dead} dead {letters}"));
+    }
+    if let Some(age_s) = queue.ready_since_ms.map(age_s).filter(|it| *it >= BACKLOG_MAX_S) {
+        let paused = if queue.is_paused { "is paused, and " } else { "" };
+        add(Kind::JobBacklog, &format!("{paused}has a job that has waited for {} min", age_s / 60));
+    }
+    if *bytes >= bytes_max - bytes_max / 10 {
+        add(Kind::QueueSizeLimit, &format!("has {bytes} of at most {bytes_max} bytes"));
+    }
+    let has_jobs = queue.ready + queue.running + queue.delayed > 0;
+    if has_jobs && queue.undecodable.as_ref().is_some_and(|it| age_s(it.0) < UNDECODABLE_S) {
+        add(Kind::JobsUndecodable, "has a job that a worker could not decode");
+    }
+    all
+}
+
+/// Reports the findings and the gauges of the queues that this node owns, until the future is dropped.
+pub async fn watch(jobs: Jobs, reported: ReportedFindings) {
+    let mut owned = BTreeSet::<String>::new();
+    loop {
+        tokio::time::sleep(READ_INTERVAL).await;
+        // The last values stay. A host that cannot use the store has a finding of its own, and gives its shards up.
+        let Ok(queues) = jobs.owned_queues().await else { continue };
+        let names = queues.iter().map(|queue| queue.name.clone()).collect();
+        // The crate `metrics` cannot end a series, and zeros keep the sums over all nodes right.
+        owned.difference(&names).for_each(|name| record_queue(name, &QueueStatus::default(), 0));
+        // Zeros would show a queue as empty whose counts are unknown.
+        for queue in queues.iter().filter(|queue| !queue.is_record_undecodable) {
+            record_queue(&queue.name, queue, queue.ready_since_ms.map_or(0, age_s));
+        }
+        reported.set("queues", queues.iter().flat_map(findings));
+        owned = names;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Kind, QueueStatus, findings};
+
+    #[test]
+    fn findings_name_undecodable_data_without_its_keys() {
+        let mut queue = QueueStatus::default();
+        queue.is_record_undecodable = true;
+        assert!(findings(&queue).iter().map(|it| it.kind).eq([Kind::QueueUndecodable]));
+
+        queue.is_record_undecodable = false;
+        queue.bytes_max = 100;
+        queue.undecodable_rows = vec!["key/ada".into(), "key/bob".into(), "ready/1".into()];
+        assert!(findings(&queue)[0].reason.ends_with("in: key, ready"));
+    }
+}

@@ -1,0 +1,6 @@
+//! Linux and macOS.
+
+pub(crate) mod disk;
+pub(crate) mod process;
+mod short;
+pub(crate) mod socket;

@@ -1,0 +1,5 @@
+//! Windows.
+
+pub(crate) mod disk;
+pub(crate) mod process;
+pub(crate) mod socket;

@@ -26,10 +26,5 @@ pub use macula_workload_operations::admin::{
 #[doc(hidden)]
 pub use macula_workload_operations::admin::fuzz;
 
-// Names of release 0.1.0.
 #[doc(hidden)]
-#[expect(deprecated, reason = "programs may still use them")]
-pub use macula_workload_operations::admin::{
-    CrdtUpdate as Deed,
-    compat::{Request, ask, follow},
-};
+pub use crate::compat::paths::admin::*;

@@ -30,6 +30,7 @@
 mod access;
 mod address;
 mod checks;
+mod compat;
 mod entry;
 mod error;
 mod keys;
@@ -66,10 +67,5 @@ pub use sections::{
     DataPath, DhtSection, EntitiesSection, Listen, MeshSection, NodeSection, RuntimeSection,
 };
 
-// Names of release 546fc10.
 #[doc(hidden)]
-pub use self::{
-    AdminSection as Admin, ConsensusSection as Consensus, CrdtSection as Crdt, DataPath as Spot,
-    DhtSection as Dht, Diagnostic as Fault, MeshSection as Mesh, NoChildrenReason as Childless,
-    NodeSection as Node, SourceLocation as Place,
-};
+pub use self::compat::*;

@@ -1,5 +1,7 @@
 //! Identity of a node and its trust in peers: from the files of a directory, or generated.
 
+mod compat;
+
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -22,9 +24,8 @@ use crate::os::HAS_ADVISORY_LOCKS;
 
 pub use macula_core::identity::{Keypair, SpkiPin};
 
-// Names of release 546fc10.
 #[doc(hidden)]
-pub use self::TrustMode as Mode;
+pub use self::compat::*;
 
 /// The file of a node's key.
 #[doc(hidden)]

@@ -1,6 +1,7 @@
 //! A node: its supervision tree of three tiers, and the handles of its subsystems.
 
 mod builder;
+mod compat;
 mod drain;
 mod entities;
 mod entity_topics;
@@ -85,6 +86,9 @@ pub use tiers::WORKLOADS_MAX;
 pub(crate) use tiers::{JOB_WORKERS, WORKLOAD_BACKOFF};
 use tiers::{TierTree, WORKLOAD, tree};
 pub use voter::UnusedVoterFiles;
+
+#[doc(hidden)]
+pub use self::compat::*;
 
 /// Realm of nodes without a configured one.
 const REALM: &str = "default";
@@ -267,12 +271,6 @@ fn next_incarnation(counters: &Counters, credentials: &Credentials) -> u64 {
 #[doc(hidden)]
 pub fn tree_spec() -> Result<ChildSpec, Error> {
     declared_tree_with(Vec::new())
-}
-
-#[doc(hidden)]
-#[deprecated(note = "renamed to `tree_spec`")]
-pub fn declared_tree() -> Result<ChildSpec, Error> {
-    tree_spec()
 }
 
 /// Returns the tree that every node has, with these children in the workload tier.

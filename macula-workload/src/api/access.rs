@@ -23,13 +23,5 @@ pub use macula_infra::access::Authorizer;
 #[doc(no_inline)]
 pub use macula_infra::access::{Action, PermissionRule, RuleEffect, RuleSet};
 
-// Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::access::{AUDITED_MAX, Audit, ChangeRecord, DenialRecord, RULES_MAX};
-
-// Names of release 546fc10.
-#[doc(hidden)]
-pub use macula_infra::access::{
-    Authorizer as Access, DenialRecord as Audited, PermissionRule as Rule, RuleEffect as Effect,
-    RuleSet as Rules,
-};
+pub use crate::compat::paths::access::*;

@@ -15,6 +15,5 @@ pub use macula_infra::bootstrap::Seed;
 #[doc(no_inline)]
 pub use macula_infra::bootstrap::{Config, InvalidSeed};
 
-// Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::bootstrap::needs_zone;
+pub use crate::compat::paths::bootstrap::*;

@@ -21,16 +21,5 @@ pub use macula_platform::consensus::{
 #[doc(hidden)]
 pub use macula_platform::consensus::{RebuildError, RecoverError, Recovery};
 
-// Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_platform::consensus::{
-    Consensus, MeshView, RaftKvParts, VoterHandles, VoterProblem, VoterServices, has_voter_files,
-    supervisor,
-};
-
-// Names of release 546fc10.
-#[doc(hidden)]
-pub use macula_platform::consensus::{
-    ClusterRole as Role, InvalidClusterConfig as InvalidConfig, RaftKvParts as Parts,
-    VoterHandles as Voter, VoterServices as Services,
-};
+pub use crate::compat::paths::consensus::*;

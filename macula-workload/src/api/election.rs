@@ -32,20 +32,5 @@ pub use macula_platform::election::{
     LossReason, Options,
 };
 
-// Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_platform::election::{CandidateParts, actor, limits, proto};
-
-// Names of release 546fc10.
-#[doc(hidden)]
-pub use macula_platform::election::{
-    ActorCampaign as Nomination, CandidateParts as Parts, FencingToken as Token,
-    LeaderDeposed as Over, LossReason as Why,
-};
-
-#[doc(hidden)]
-pub mod observation {
-    pub use macula_platform::election::observation::{
-        ElectionPage as Page, ElectionPage, Leader, LeaderUpdate, Observation, Observed,
-    };
-}
+pub use crate::compat::paths::election::*;

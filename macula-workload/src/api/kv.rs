@@ -41,22 +41,8 @@ pub use macula_platform::kv::{
     ClusterMemberStatus, Config, ForeignVoter, InvalidStoreConfig, LostVoter, VoterHealth,
 };
 
-// Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_platform::kv::{
-    NAME, StoreClientParts, StoreServer, TtlPutResponse, access_name, access_pattern, actor,
-    lease_timers,
-};
-
-// Names of release 546fc10.
-#[doc(hidden)]
-pub use macula_platform::compat::{TypedStore, TypedStore as Typed};
-#[doc(hidden)]
-pub use macula_platform::kv::{
-    ClusterAdmin as Operator, ClusterMemberStatus as Status, Consistency as Level,
-    ForeignVoter as Stranger, InvalidStoreConfig as InvalidConfig, LeaseGrant as Held,
-    StoreClientParts as Parts, StoreServer as Service, TxnResponse as Done,
-};
+pub use crate::compat::paths::kv::*;
 
 /// Limits of keys, values, transactions and leases.
 pub mod limits {
@@ -67,10 +53,7 @@ pub mod limits {
     };
 
     #[doc(hidden)]
-    pub use macula_platform::kv::limits::{
-        ANSWERS_LEN_MAX, ANSWERS_MAX, CLAIMS, DEPARTED, DEPARTED_MAX, EVENTS_LEN_MAX, EVENTS_MAX,
-        EVENTS_SCAN_MAX, PAGE_LEN_MAX, PRESENCE, PRESENCE_TTL_MS, RESTORING, SESSIONS_MAX,
-    };
+    pub use crate::compat::paths::kv::limits::*;
 }
 
 /// Values, transactions and events.
@@ -81,23 +64,5 @@ pub mod command {
     };
 
     #[doc(hidden)]
-    pub use macula_platform::kv::command::{
-        Command, Compare as Holds, KeyValue as Item, KvCommandResult, KvCommandResult as Answer,
-        KvRejection as Refusal, KvSessionRequest, KvSessionRequest as Once, LeaseCheckpoint,
-        NOBODY, TxnCondition as Condition, TxnOp as Op,
-    };
-}
-
-#[doc(hidden)]
-pub mod expiry {
-    pub use macula_platform::kv::lease_timers::{
-        Input, LeaseTimers as Expiry, LeaseTimers, Output,
-    };
-}
-
-#[doc(hidden)]
-pub mod state {
-    pub use macula_platform::kv::state::{
-        Events, KeyPage as Page, KeyPage, Lease, State, after_prefix,
-    };
+    pub use crate::compat::paths::kv::command::*;
 }

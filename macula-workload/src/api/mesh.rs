@@ -9,10 +9,5 @@
 #[doc(inline)]
 pub use macula_infra::mesh::Mesh;
 
-// Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::mesh::ShutdownGuard;
-
-// Names of release 546fc10.
-#[doc(hidden)]
-pub use macula_infra::mesh::ShutdownGuard as Ending;
+pub use crate::compat::paths::mesh::*;

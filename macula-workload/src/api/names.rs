@@ -20,10 +20,5 @@ pub use macula_infra::names::service::{ActorService, ServiceClient, ServiceReque
 #[doc(inline)]
 pub use macula_infra::names::{LocateError, NamedHandle};
 
-// Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::names::Resolver;
-
-// Names of release 546fc10.
-#[doc(hidden)]
-pub use macula_infra::names::Resolver as Names;
+pub use crate::compat::paths::names::*;

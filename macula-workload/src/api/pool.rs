@@ -8,10 +8,5 @@ pub use macula_infra::pool::Pool;
 #[doc(no_inline)]
 pub use macula_infra::pool::{Config, ConnectError, ProtectReason, Stats};
 
-// Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::pool::{AddressBook, config, proto};
-
-// Names of release 546fc10.
-#[doc(hidden)]
-pub use macula_infra::pool::{ConnectError as LinkError, ProtectReason as Class};
+pub use crate::compat::paths::pool::*;

@@ -30,13 +30,5 @@ pub use macula_infra::pubsub::{
     PublishOutcome, Qos, SubscribeBuilder, SubscribeError, SubscriberUncertainty, Subscription,
 };
 
-// Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::pubsub::{config, proto};
-
-// Names of release 546fc10.
-#[doc(hidden)]
-pub use macula_infra::pubsub::{
-    ActorSubscription as Subscribing, DeliveryReport as Report, DropReason as Reason,
-    GapReason as Missed, PublishOutcome as Published, SubscriberUncertainty as Doubt,
-};
+pub use crate::compat::paths::pubsub::*;

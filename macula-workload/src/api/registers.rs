@@ -8,13 +8,5 @@ pub use macula_platform::registers::{
     RegisterSubscription, Registers,
 };
 
-// Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_platform::registers::{BUCKET, worker};
-
-// Names of release 546fc10.
-#[doc(hidden)]
-pub use macula_platform::registers::{
-    ChangeOrigin as Origin, RegisterChange as Change, RegisterChangeEvent as Delivery,
-    RegisterSubscription as Changes,
-};
+pub use crate::compat::paths::registers::*;

@@ -36,12 +36,5 @@ pub use macula_infra::remote::{
     HEADERS_LEN_MAX, HEADERS_MAX, TRACEPARENT, TRACESTATE, TooManyHeaders,
 };
 
-// Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::remote::ServiceRegistry;
-
-// Names of release 546fc10.
-#[doc(hidden)]
-pub use macula_infra::remote::{
-    CallRefusal as Refusal, ServiceRegistration as Serving, ServiceRegistry as Served,
-};
+pub use crate::compat::paths::remote::*;

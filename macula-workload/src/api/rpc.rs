@@ -30,6 +30,5 @@ pub use macula_infra::rpc::{CallOptions, Options};
 #[doc(no_inline)]
 pub use macula_infra::rpc::{METADATA_LEN_MAX, TASKS_MAX};
 
-// Names of release 546fc10.
 #[doc(hidden)]
-pub use macula_infra::rpc::{Advertisement as Advertised, ProcedureProvider as Provider};
+pub use crate::compat::paths::rpc::*;

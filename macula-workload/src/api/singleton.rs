@@ -23,6 +23,5 @@ pub use macula_platform::singleton::ElectedChildError;
 #[doc(inline)]
 pub use macula_platform::singleton::Singleton;
 
-// Names of release 546fc10.
 #[doc(hidden)]
-pub use macula_platform::singleton::ElectedChildError as Invalid;
+pub use crate::compat::paths::singleton::*;

@@ -71,42 +71,5 @@ pub use macula_core::supervision::{
     TaskWorker, TreeOptions,
 };
 
-// Internals, which programs could reach in release 546fc10.
 #[doc(hidden)]
-pub use macula_core::supervision::{
-    BlockingDetector, ChildKey, TreeEnvironment, error, exit, path_of, watched,
-};
-
-// Names of release 546fc10.
-#[doc(hidden)]
-pub use macula_core::supervision::{
-    ActorCallError as CallError, Availability as Presence, ChildCounts as Counts, ChildKey as Key,
-    CrashReport as Report, RunningTree as Root, SupervisorFlags as Flags, TreeEventKind as What,
-    WhileRestarting as Absence,
-};
-
-#[doc(hidden)]
-pub mod event {
-    pub use macula_core::supervision::event::{
-        CrashReport, CrashReport as Report, DeadLetterReason, DeadLetterReason as DeadReason,
-        Event, Offender, TreeEventKind, TreeEventKind as What,
-    };
-}
-
-#[doc(hidden)]
-pub mod policy {
-    pub use macula_core::supervision::policy::{
-        AutoShutdown, Backoff, ChildKind, ChildPolicy, IllegalPolicy, LIVENESS_MIN, Restart,
-        Shutdown, Strategy, SupervisorFlags as Flags, SupervisorFlags,
-    };
-}
-
-#[doc(hidden)]
-pub mod proto {
-    pub use macula_core::supervision::proto::{
-        AdminReply, AdminRequestId, ChildCounts, ChildFate, ChildInfo, ChildKey, ChildState,
-        FailureRow, HELD_MAX, Input, KILL_GRACE, LifecycleChange, LifecycleChange as Change,
-        Output, ReportContext, ReportContext as Context, Request, STOP_WAVE_MAX, Spec,
-        SupervisorMachine, Target,
-    };
-}
+pub use crate::compat::paths::supervision::*;

@@ -92,9 +92,11 @@ impl NodeDrain {
         Box::pin(async move {
             let began = TokioClock.now();
             drop(tokio::time::timeout(timeout, self.finish_work()).await);
+
             // The work that has just ended may have written replicated data.
             let took = TokioClock.now().saturating_duration_since(began);
             let buckets = self.crdts.hand_over(timeout.saturating_sub(took)).await;
+
             let mut holds = self.signal().holds();
             holds.extend(buckets.iter().map(|bucket| (format!("bucket {bucket}").into(), 1)));
             self.open_work(holds)
@@ -113,10 +115,12 @@ impl NodeDrain {
             if *is_final {
                 return Err(CancelDrainError);
             }
+
             let was_draining = self.signal().is_draining();
             self.consensus.cancel_drain();
             self.mesh.cancel_drain();
-            if let Some((supervisor, id)) = self.election_actor().filter(|_| was_draining) {
+
+            if was_draining && let Some((supervisor, id)) = self.election_actor() {
                 // An operator may have restarted the actor meanwhile.
                 drop(supervisor.restart_child(id).await);
             }
@@ -125,6 +129,7 @@ impl NodeDrain {
     }
 
     async fn finish_work(&self) {
+        // A cancellation takes the same lock, so it undoes either all of these steps or none.
         let order = self.is_final.lock().await;
         self.mesh.drain();
         self.consensus.begin_drain();
@@ -133,11 +138,13 @@ impl NodeDrain {
             drop(supervisor.terminate_child(id).await);
         }
         drop(order);
+
         // Elections are resigned by writes, so the store changes its leader after them. Without a transfer the other
         // voters elect a leader when the lease has run out.
         if let Err(error) = self.consensus.kv.operator().resign().await {
             tracing::info!(%error, "no other voter took over the leadership of the key-value store");
         }
+
         while self.signal().is_draining()
             && !self.open_work(self.signal().holds()).left.is_complete()
         {

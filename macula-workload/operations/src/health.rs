@@ -23,7 +23,7 @@ pub use disk::DiskSpace;
 pub use disk::WatchedFolder;
 pub use files::StoredFiles;
 pub use finding::{Health, NodeFinding};
-pub use finding::{ReportedFindings, new_finding};
+pub use finding::{ReportedFindings, new_finding, only_waits_for_peers};
 pub use kind::FindingKind;
 pub use limits::NodeLimits;
 pub(crate) use metrics::METRICS;

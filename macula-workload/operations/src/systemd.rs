@@ -7,15 +7,15 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::escape;
 use tokio::time::{sleep, timeout};
 
-use crate::health::{Health, HealthCheck};
+use crate::health::{Health, HealthCheck, only_waits_for_peers};
 use crate::os::process::NotifySocket;
 
 /// Time for which the start waits for other nodes. Their units may be waiting for this one.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Range of the interval at which a starting node checks its health.
-const START_CHECK_INTERVAL: (Duration, Duration) =
-    (Duration::from_millis(50), Duration::from_secs(2));
+/// Bounds of the interval at which a starting node checks its health.
+const START_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const START_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// Notification that keeps the start from timing out for a minute.
 const EXTEND_START: &str = "EXTEND_TIMEOUT_USEC=60000000";
@@ -57,13 +57,15 @@ impl ServiceManager {
         let mut reported = loop {
             let health = check.now().await;
             let waited = TokioClock.now().saturating_duration_since(began);
-            let (is_started, status) = (is_started(&health, waited), status(&health));
+            let is_started = is_started(&health, waited);
+            let status = status(&health);
             let state = if is_started { "READY=1" } else { EXTEND_START };
             if self.notify(&format!("{state}\n{status}")) && is_started {
                 break status;
             }
-            sleep((waited / 10).clamp(START_CHECK_INTERVAL.0, START_CHECK_INTERVAL.1)).await;
+            sleep((waited / 10).clamp(START_CHECK_INTERVAL_MIN, START_CHECK_INTERVAL_MAX)).await;
         };
+
         let report_change = |health: &Health| {
             let status = status(health);
             if status != reported && self.notify(&status) {
@@ -91,12 +93,15 @@ impl ServiceManager {
 fn watchdog_limit() -> Option<Duration> {
     let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     let is_own = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
-    number("WATCHDOG_USEC").filter(|micros| is_own && *micros > 0).map(Duration::from_micros)
+    if !is_own {
+        return None;
+    }
+    number("WATCHDOG_USEC").filter(|micros| *micros > 0).map(Duration::from_micros)
 }
 
 /// Returns true if the start of the unit is complete.
 fn is_started(health: &Health, waited: Duration) -> bool {
-    health.is_ready() || (waited >= PEERS_TIMEOUT && health.only_waits_for_peers())
+    health.is_ready() || (waited >= PEERS_TIMEOUT && only_waits_for_peers(health))
 }
 
 /// Returns the notification with the line that `systemctl status` shows.

@@ -1,5 +1,6 @@
 //! Readiness of nodes that host entities.
 
+use macula_workload_operations::health::only_waits_for_peers;
 use serde::{Deserialize, Serialize};
 
 use super::FindingKind;
@@ -60,11 +61,11 @@ fn host_is_ready_only_with_voters_store_and_decodable_states() -> test::Result {
         mesh.cut(0, 1).await;
         new.spawn_entities(Entities::<Price<String>>::new()).await?;
         until_problems(&mesh, 1, &[FindingKind::EntityHostWaiting]).await?;
-        assert!(new.health().await.only_waits_for_peers());
+        assert!(only_waits_for_peers(&new.health().await));
 
         mesh.heal_all().await;
         until_problems(&mesh, 1, &[FindingKind::EntityStoreUnreached]).await?;
-        assert!(!new.health().await.only_waits_for_peers());
+        assert!(!only_waits_for_peers(&new.health().await));
         until_problems(&mesh, 0, &[]).await?;
 
         old.kv().delete(key).await?;

@@ -108,6 +108,7 @@ impl Actor for AdminSocket {
                 let degraded = context
                     .get()
                     .map(|node| node.mesh.access().conditions().degrade("admin", reason, remedy));
+                // The task holds the condition, which so ends with this incarnation.
                 listening.spawn(std::future::pending().map(|()| drop(degraded)));
                 return Ok(State { path: None, _listening: listening });
             }
@@ -148,6 +149,7 @@ async fn listen(listener: &Listener, context: &Arc<OnceLock<NodeContext>>) {
     let queue = Arc::new(RequestQueue::new());
     let mut clients = JoinSet::new();
     let mut logged_at = None;
+
     // The semaphore is never closed.
     while let Ok(permit) = Arc::clone(&connections).acquire_owned().await {
         let client = match listener.accept().await {
@@ -163,6 +165,7 @@ async fn listen(listener: &Listener, context: &Arc<OnceLock<NodeContext>>) {
                 continue;
             }
         };
+
         while clients.try_join_next().is_some() {}
         if let Err(reason) = listener.admit(&client) {
             if let Some(context) = context.get() {
@@ -174,7 +177,9 @@ async fn listen(listener: &Listener, context: &Arc<OnceLock<NodeContext>>) {
             drop(client.try_write(&refusal));
             continue;
         }
-        let (context, queue) = (Arc::clone(context), Arc::clone(&queue));
+
+        let context = Arc::clone(context);
+        let queue = Arc::clone(&queue);
         let serving = async move {
             if let Err(error) = Box::pin(serve(client, &context, permit, &queue)).await {
                 tracing::debug!(%error, "connection of an admin client failed");
@@ -208,12 +213,16 @@ pub(super) fn parse(
 ) -> Result<(&'static OperationEntry, ParsedRequest, Resumption), RequestFailure> {
     ExactValue::check_text(line).map_err(malformed)?;
     let mut fields: Map<String, Value> = serde_json::from_slice(line).map_err(malformed)?;
+
     let command = fields.remove("command").unwrap_or_default();
     let command = command.as_str().ok_or_else(|| malformed("missing field `command`"))?;
     let entry = OperationEntry::find(command)
         .ok_or_else(|| malformed(format!("unknown command {:?}", shortened(command))))?;
+
+    // Only a stream has these fields. In any other request they stay, and its parser refuses them.
+    let is_stream = entry.event_schema.is_some();
     let mut take =
-        |name| entry.event_schema.and_then(|_is_stream| fields.remove(name)).unwrap_or_default();
+        |name| if is_stream { fields.remove(name).unwrap_or_default() } else { Value::Null };
     let resumption = Resumption::new(take(LAST_EVENT_ID).as_str(), take(NOTICES) == true);
     let request = (entry.parse)(fields.into()).map_err(malformed)?;
     Ok((entry, request, resumption))
@@ -232,9 +241,11 @@ async fn serve(
 ) -> std::io::Result<()> {
     let client = requester(&stream);
     let (read, mut write) = split(stream);
-    let (mut read, mut line) = (BufReader::new(read.take(LINE_LEN_MAX)), Vec::new());
+    let mut read = BufReader::new(read.take(LINE_LEN_MAX));
+    let mut line = Vec::new();
     let received = tokio::time::timeout(REQUEST_TIMEOUT, read.read_until(b'\n', &mut line)).await;
     received.map_err(|_elapsed| std::io::Error::other("the client sent no request in time"))??;
+
     let (entry, request, resumption) = match parse(&line) {
         Ok(parsed) => parsed,
         Err(_) if read.get_ref().limit() == 0 && !line.ends_with(b"\n") => {
@@ -243,15 +254,19 @@ async fn serve(
         }
         Err(failure) => return fail(&mut write, failure).await,
     };
-    let waits = !entry.has_reserve && matches!(request, ParsedRequest::Single(_));
-    let slot = if waits { queue.acquire_slot().await } else { None };
-    if waits && slot.is_none() {
-        context.get().inspect(|node| node.limits.count_refusal("requests"));
+
+    let needs_slot = !entry.has_reserve && matches!(request, ParsedRequest::Single(_));
+    let slot = if needs_slot { queue.acquire_slot().await } else { None };
+    if needs_slot && slot.is_none() {
+        if let Some(node) = context.get() {
+            node.limits.count_refusal("requests");
+        }
         return fail(&mut write, too_many_requests(QUEUED_MAX)).await;
     }
     let Some(node) = context.get() else {
         return fail(&mut write, RequestFailure::unavailable("the node is not up yet")).await;
     };
+
     // A request names the length of the bytes that follow it.
     read.get_mut().set_limit(u64::MAX);
     let mut call =
@@ -269,11 +284,11 @@ async fn serve(
             }
         }
         ParsedRequest::Stream(request) => {
+            // A stream can last for days, so it counts against the limit of streams and not that of clients.
             drop(connection_permit);
             let opening = async {
-                request
-                    .follow(&mut call, resumption, node.limits.socket_stream(entry.has_reserve)?)
-                    .await
+                let permit = node.limits.socket_stream(entry.has_reserve)?;
+                request.follow(&mut call, resumption, permit).await
             };
             match opening.await {
                 Ok((first, events)) => follow(read, write, first, events).await,

@@ -159,6 +159,7 @@ impl AdminRequest {
     /// [`Error`].
     pub fn exchange(&self, socket: &Path, upload: &[u8]) -> Result<(Value, Vec<u8>), Error> {
         let (response, mut client) = SocketClient::begin(socket, self, upload)?;
+
         let mut download = Vec::new();
         if self.command() == KvBackup::COMMAND {
             let len = response.get("len").and_then(Value::as_u64).unwrap_or_default();
@@ -184,6 +185,7 @@ impl AdminRequest {
         let (mut item, mut client) = SocketClient::begin(socket, self, &[])?;
         let stream = client.read.get_ref().get_ref();
         stream.set_read_timeout(None).map_err(|source| client.io_error(source))?;
+
         while on_item(item) {
             item = client.next()?;
         }
@@ -231,6 +233,7 @@ impl<'a> SocketClient<'a> {
         })?;
         let read = BufReader::new(stream.take(RESPONSE_LEN_MAX));
         let mut client = Self { path, read, timeout };
+
         let line = serde_json::to_string(&request.0);
         let line = line.map_err(|error| client.invalid_response(error.to_string()))?;
         let stream = client.read.get_mut().get_mut();
@@ -245,6 +248,7 @@ impl<'a> SocketClient<'a> {
             return Err(client.io_error(source));
         }
         drop(client.read.get_mut().get_mut().write_all(upload));
+
         Ok((client.next()?, client))
     }
 
@@ -266,9 +270,10 @@ impl<'a> SocketClient<'a> {
         self.read.get_mut().set_limit(RESPONSE_LEN_MAX);
         let mut line = String::new();
         self.read.read_line(&mut line).map_err(|source| self.io_error(source))?;
-        if !line.ends_with('\n')
-            && line.len() < usize::try_from(RESPONSE_LEN_MAX).unwrap_or(usize::MAX)
-        {
+
+        // A line without its end is either too long, which the parser reports, or cut off.
+        let is_at_limit = line.len() >= usize::try_from(RESPONSE_LEN_MAX).unwrap_or(usize::MAX);
+        if !line.ends_with('\n') && !is_at_limit {
             return Err(Error::Ended { path: self.path.to_owned() });
         }
         macula_core::json_scan::parse(line.as_bytes())

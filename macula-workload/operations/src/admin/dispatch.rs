@@ -41,9 +41,10 @@ impl AdminCall<'_> {
         if self.entry.scope != AdminScope::Data {
             return Ok(());
         }
+
         let mesh = &self.node.mesh;
-        let changes =
-            is_change || self.entry.route.as_ref().is_none_or(|(method, _)| !method.is_safe());
+        let has_safe_method = self.entry.route.as_ref().is_some_and(|(method, _)| method.is_safe());
+        let changes = is_change || !has_safe_method;
         let checked = self.grant.check_data(mesh.access(), changes, resources);
         checked.inspect_err(|denial| deny(mesh, self.entry.command, &self.client, &denial.message))
     }
@@ -86,7 +87,11 @@ impl<O: Handler> SingleRequest for O {
     }
 
     fn audited_fields(&self, scope: AdminScope) -> Option<Map<String, Value>> {
-        let mut fields = self.is_audited(scope).then(|| fields_of(self))?;
+        if !self.is_audited(scope) {
+            return None;
+        }
+
+        let mut fields = fields_of(self);
         fields.retain(|name, _| !O::UNAUDITED.contains(&name.as_str()));
         Some(fields)
     }
@@ -114,6 +119,8 @@ impl dyn SingleRequest {
         call: &mut AdminCall<'_>,
     ) -> Result<AdminResponse, RequestFailure> {
         call.check_data(&self.used_data(), false)?;
+
+        // The action exists before the first wait, so it is also audited if the client disconnects during the resolution.
         let mut action =
             self.audited_fields(call.entry.scope).map(|fields| AuditedAction::new(call, fields));
         let resolved =
@@ -121,6 +128,7 @@ impl dyn SingleRequest {
         if let Some(action) = &mut action {
             action.begin(self.audited_fields(call.entry.scope).unwrap_or_default());
         }
+
         let response = match resolved {
             Ok(()) => self.run(call).await,
             Err(failure) => Err(failure),
@@ -217,16 +225,17 @@ impl Drop for AuditedAction<'_> {
             .map(|(name, value)| format!("{name}={}", text(value)))
             .collect::<Vec<_>>()
             .join(" ");
+
         if let Some(reason) = &self.refusal {
             self.fields.insert("error".to_owned(), reason.as_str().into());
             self.node.events.push("action", self.event());
         }
-        let (origin, refusal) = (RequestOrigin::Operator(self.client.clone()), self.refusal.take());
+
         self.node.mesh.access().audit().record(RequestedChange {
-            origin,
+            origin: RequestOrigin::Operator(self.client.clone()),
             action: self.command,
             name,
-            refusal,
+            refusal: self.refusal.take(),
         });
     }
 }

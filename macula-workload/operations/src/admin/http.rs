@@ -163,8 +163,10 @@ impl Actor for HttpServer {
         myself: ActorRef<AdminEndpointStopped>,
         parts: AdminEndpointParts,
     ) -> Result<State, ActorProcessingErr> {
-        let (mut serving, endpoint_address) = (JoinSet::new(), parts.endpoint_address.clone());
+        let mut serving = JoinSet::new();
+        let endpoint_address = parts.endpoint_address.clone();
         serving.spawn(telemetry::upkeep().boxed());
+
         let server = async move {
             let Err(error) = serve(parts).await;
             drop(myself.cast(AdminEndpointStopped(error.to_string())));
@@ -190,23 +192,24 @@ async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
     let listener = listener(settings.listen, &reported).await;
     reported.set(LISTENER, None);
     let address = listener.local_addr()?;
-    let public =
-        match (certificate.is_some() || address.ip().is_loopback(), settings.public_metrics) {
-            (false, true) => PublicAccess::MetricsOnly,
-            (true, true) => PublicAccess::Metrics,
-            (_, false) => PublicAccess::Probes,
-        };
-    let guard = Guard::new(
-        address,
-        token::load_all(settings.token_file.as_deref(), &settings.tokens, &reported),
-        public,
-        settings.anonymous,
-    )
-    .behind(&settings.public_urls);
+
+    let is_confidential = certificate.is_some() || address.ip().is_loopback();
+    let public = match (is_confidential, settings.public_metrics) {
+        (false, true) => PublicAccess::MetricsOnly,
+        (true, true) => PublicAccess::Metrics,
+        (_, false) => PublicAccess::Probes,
+    };
+    let tokens = token::load_all(settings.token_file.as_deref(), &settings.tokens, &reported);
+    let guard =
+        Guard::new(address, tokens, public, settings.anonymous).behind(&settings.public_urls);
     let router = routes::router(context, guard, limits.clone());
-    certificate.iter().try_for_each(EndpointCertificate::load)?;
+
+    if let Some(certificate) = &certificate {
+        certificate.load()?;
+    }
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
+
     let url = format!("{}://{address}", if certificate.is_some() { "https" } else { "http" });
     if public == PublicAccess::MetricsOnly {
         tracing::info!(metrics = format!("{url}/metrics"), "admin endpoint is listening");
@@ -214,6 +217,7 @@ async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
         tracing::info!(console = format!("{url}/console"), "admin endpoint is listening");
     }
     endpoint_address.set(Some(url));
+
     let mut clients = ClientTable::default();
     loop {
         let accepted = tokio::select! {
@@ -227,6 +231,7 @@ async fn serve(parts: AdminEndpointParts) -> std::io::Result<Infallible> {
                     limits.count_refusal("connections");
                     continue;
                 }
+
                 let tls = certificate.as_ref().and_then(EndpointCertificate::acceptor);
                 let urls = Arc::clone(&settings.public_urls);
                 clients.spawn(|client| connection(stream, from, tls, router.clone(), urls, client));
@@ -268,6 +273,7 @@ async fn connection(
             Err(_elapsed) => return,
         },
     };
+
     let router = TowerToHyperService::new(router);
     let service = service_fn(|mut request| {
         if let Some(target) = public_url::without_prefix(&public_urls, request.uri()) {
@@ -285,6 +291,7 @@ async fn connection(
             response.map(routes::with_common_headers)
         }
     });
+
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(REQUEST_TIMEOUT)
@@ -295,6 +302,7 @@ async fn connection(
         tracing::debug!(%from, %error, "connection of an admin client failed");
         return;
     }
+
     // A socket that is closed with unread bytes is reset, and a client that still sends a refused body loses the response.
     drop(timeout(LINGER, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await);
 }
@@ -307,12 +315,15 @@ async fn listener(configured: Option<SocketAddr>, reported: &ReportedFindings) -
             Ok(listener) => return listener,
             Err(error) => error,
         };
+
         if configured.is_none()
             && let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
         {
             return listener;
         }
-        if !std::mem::replace(&mut was_logged, true) {
+
+        if !was_logged {
+            was_logged = true;
             let address = configured.unwrap_or(ADDRESS);
             tracing::warn!(%address, %error, "admin endpoint cannot listen and retries: set admin.listen to a free address");
             let reason = format!("the admin endpoint cannot listen at {address}: {error}");

@@ -62,8 +62,10 @@ impl ExactValue {
     /// The message for the user, with the exact form of the integer.
     pub fn check_text(json: &[u8]) -> Result<(), String> {
         json_scan::check_nesting(json, usize::MAX).map_err(|error| error.to_string())?;
-        let is_large = |it: &&str| it.parse::<u64>().is_err() && it.parse::<i64>().is_err();
+        let is_large =
+            |digits: &&str| digits.parse::<u64>().is_err() && digits.parse::<i64>().is_err();
         let Some(large) = json_scan::integers(json).find(is_large) else { return Ok(()) };
+
         let exact = parse_int128(large).map(|_bits| format!(r#"{{"$int128": "{large}"}}, or "#));
         let shown: String = large.chars().take(DIGITS_SHOWN_MAX).collect();
         Err(format!(
@@ -80,8 +82,10 @@ fn parse_int128(text: &str) -> Option<u128> {
 
 /// Returns the name of the form that an object has, its content, and the description of valid content.
 fn form_of(fields: &Map<String, Value>) -> Option<(&'static str, &Value, &'static str)> {
-    let mut forms = FORMS.into_iter().filter(|_| fields.len() == 1);
-    forms.find_map(|(name, needs)| Some((name, fields.get(name)?, needs)))
+    if fields.len() != 1 {
+        return None;
+    }
+    FORMS.into_iter().find_map(|(name, needs)| Some((name, fields.get(name)?, needs)))
 }
 
 impl Serialize for AnyValue {
@@ -108,9 +112,8 @@ impl Serialize for JsonArgument<'_> {
                     .unwrap_or_else(|| {
                         Err(S::Error::custom(format!("`{name}` needs {needs}, found {content}")))
                     }),
-                None => {
-                    serializer.collect_map(fields.iter().map(|(name, it)| (name, JsonArgument(it))))
-                }
+                None => serializer
+                    .collect_map(fields.iter().map(|(name, value)| (name, JsonArgument(value)))),
             },
             plain => plain.serialize(serializer),
         }
@@ -136,11 +139,14 @@ fn serialize_form<S: Serializer>(
         "$map" => {
             let entries = content.as_array()?.iter().map(pair);
             let entries = entries.collect::<Option<Vec<_>>>()?.into_iter();
-            serializer.collect_map(entries.map(|(key, it)| (JsonArgument(key), JsonArgument(it))))
+            serializer
+                .collect_map(entries.map(|(key, value)| (JsonArgument(key), JsonArgument(value))))
         }
+        // `$ext` is the only other name in `FORMS`.
         _ => {
             let (kind, hex) = pair(content)?;
-            let (kind, bytes) = (i8::try_from(kind.as_i64()?).ok()?, bytes(hex)?);
+            let kind = i8::try_from(kind.as_i64()?).ok()?;
+            let bytes = bytes(hex)?;
             serializer.serialize_newtype_struct(EXTENSION, &(kind, Bytes::from(bytes)))
         }
     })

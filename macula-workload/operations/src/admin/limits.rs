@@ -144,6 +144,8 @@ impl AdminLimits {
     ) -> Option<LimitPermit> {
         let reserve = RESERVE_MAX.min(self.connections_max() / CONNECTIONS_MIN);
         let max = if has_reserve { max + reserve } else { max };
+
+        // The count rises in any case. After a refusal, the drop of the permit lowers it again.
         let permit = LimitPermit(Arc::clone(used));
         if used.fetch_add(1, Ordering::Relaxed) < max {
             return Some(permit);

@@ -25,6 +25,7 @@ pub(super) async fn resolve_all(
     if fields.iter().all(|node| node.parse::<NodeId>().is_ok()) {
         return Ok(());
     }
+
     let known = known(context, command.starts_with("raft_")).await;
     for node in fields {
         *node = resolve(node, &known)?.to_string();
@@ -38,11 +39,13 @@ async fn known(NodeContext { mesh, consensus, .. }: &NodeContext, with_cluster: 
     let members = mesh.membership().members().into_iter().map(|member| member.contact.node);
     let mut nodes: Vec<NodeId> = members.chain(mesh.known_peers().into_keys()).collect();
     nodes.push(mesh.node());
+
     // Without a response only the nodes of the mesh are known.
     if with_cluster && let Ok(status) = consensus.kv.operator().status(None).await {
         let members = status.members.voters.iter().chain(&status.members.learners);
         nodes.extend(members.filter_map(|member| member.node().ok()));
     }
+
     let name = |node: NodeId| (node, names.get(&node).cloned());
     nodes
         .into_iter()

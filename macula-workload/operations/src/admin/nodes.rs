@@ -42,12 +42,14 @@ pub fn resolve(text: &str, known: &NodeNames) -> Result<NodeId, NodeResolveError
     if let Ok(node) = text.parse() {
         return Ok(node);
     }
+
     let named = known.iter().filter(|(_, name)| name.as_deref() == Some(text));
     let mut found: Vec<NodeId> = named.map(|(node, _)| *node).collect();
     if found.is_empty() && text.len() >= PREFIX_LEN_MIN {
         let prefix = text.to_lowercase();
         found = known.keys().copied().filter(|id| id.to_string().starts_with(&prefix)).collect();
     }
+
     match found[..] {
         [] => Err(NodeResolveError::Unknown(text.to_owned())),
         [node] => Ok(node),

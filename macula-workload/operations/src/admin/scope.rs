@@ -153,12 +153,14 @@ impl Grant {
                 Ok(())
             }
         };
+
         // The node itself may do more with these than any role.
         if changes && resources.iter().any(|resource| resource.is_internal()) {
             return Err(forbidden(format!(
                 "only the token in admin.token_file may change data below {INTERNAL:?}"
             )));
         }
+
         resources.iter().try_for_each(|resource| match *resource {
             DataResource::Name(action, name) => check(action, name),
             DataResource::Store => check(Action::Call, "macula.kv"),

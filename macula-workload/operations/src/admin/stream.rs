@@ -67,12 +67,20 @@ impl Resumption {
         permit: StreamPermit,
     ) -> (Value, EventStream) {
         let has_notices = self.has_notices;
-        let gap = gap.filter(|_| has_notices && self.last_id.is_some());
-        let gap = gap.map(|reason| Ok(StreamItem::<()>::gap(reason).into_json(true)));
+        let is_resumed = self.last_id.is_some();
+        let gap = match gap {
+            Some(reason) if has_notices && is_resumed => {
+                Some(Ok(StreamItem::<()>::gap(reason).into_json(true)))
+            }
+            _ => None,
+        };
+
+        // The permit is a part of the stream's state, so it is released with the stream.
         let items = unfold((source, permit), move |(mut source, permit)| async move {
             loop {
                 let item = source.next_item().await?;
-                if has_notices || !item.as_ref().is_ok_and(|item| item.notice.is_some()) {
+                let is_notice = item.as_ref().is_ok_and(|item| item.notice.is_some());
+                if has_notices || !is_notice {
                     return Some((item.map(|item| item.into_json(has_notices)), (source, permit)));
                 }
             }
@@ -125,7 +133,7 @@ impl<E> StreamItem<E> {
 
     /// Returns the data, with the fields `notice` and `event_id` if the client gets these.
     fn into_json(mut self, has_notices: bool) -> Value {
-        if let Some(fields) = self.data.as_object_mut().filter(|_| has_notices) {
+        if has_notices && let Some(fields) = self.data.as_object_mut() {
             fields.extend(self.notice.map(|notice| ("notice".to_owned(), notice.into())));
             fields.extend(self.id.map(|id| ("event_id".to_owned(), id.into())));
         }

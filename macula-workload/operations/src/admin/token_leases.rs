@@ -27,6 +27,7 @@ impl TokenLeases {
     /// Records a grant or a renewal.
     pub(super) fn insert(&self, lease: LeaseId, ttl: Duration, now: Instant) {
         let mut leases = self.0.lock();
+        // A removal visits all leases, so it waits until their number has doubled.
         if leases.until.len() >= PRUNE_THRESHOLD.max(2 * leases.pruned_len) {
             leases.until.retain(|_, until| *until > now);
             leases.pruned_len = leases.until.len();

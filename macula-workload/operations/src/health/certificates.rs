@@ -16,13 +16,16 @@ const WARNING_PERIOD: Duration = DAY.saturating_mul(30);
 /// Returns the findings about the certificates of the node and of its realm, and records their ends.
 pub(super) fn findings(mesh: &Mesh) -> Vec<NodeFinding> {
     let credentials = mesh.credentials();
-    let (now, mut findings) = (credentials.now(), Vec::new());
+    let now = credentials.now();
+    let mut findings = Vec::new();
+
     let until = credentials.valid_until();
     metrics::record_expiry("node", until);
     let is_expired = until < now;
     let kind =
         if is_expired { FindingKind::CertificateExpired } else { FindingKind::CertificateExpiring };
     findings.extend(expiry_finding(kind, "this node", until, now));
+
     // Without enforcement the nodes accept certificates that they do not trust.
     if !is_expired
         && mesh.access().requires_authentication()
@@ -31,6 +34,7 @@ pub(super) fn findings(mesh: &Mesh) -> Vec<NodeFinding> {
         let reason = format!("the realm's nodes refuse this node: {refusal}");
         findings.push(NodeFinding::new(FindingKind::CertificateRefused, reason));
     }
+
     if let Some(until) = credentials.realm_valid_until() {
         metrics::record_expiry("realm", until);
         // Nodes still trust an authority that has expired.
@@ -56,8 +60,8 @@ fn expiry_finding(
     now: Duration,
 ) -> Option<NodeFinding> {
     (until < now.saturating_add(WARNING_PERIOD)).then(|| {
-        let (verb, date) =
-            (if until < now { "expired" } else { "expires" }, format_date(until.as_secs()));
+        let verb = if until < now { "expired" } else { "expires" };
+        let date = format_date(until.as_secs());
         NodeFinding::new(kind, format!("the certificate of {owner} {verb} on {date}"))
     })
 }

@@ -82,21 +82,26 @@ impl HealthCheck {
 
     fn findings(&self, tree: &TreeNode) -> Vec<NodeFinding> {
         let mut findings = self.reported.all();
+
         let is_draining = self.mesh.is_draining();
         if is_draining {
             let reason = "the node is drained and refuses new calls";
             findings.push(NodeFinding::new(FindingKind::Draining, reason));
         }
+
         for tier in &tree.children {
-            match REQUIRED_TIERS.contains(&tier.path.name()) {
-                true => add_stopped_actors(tier, is_draining, &mut findings),
-                false => findings.extend(workload_findings(tier)),
+            if REQUIRED_TIERS.contains(&tier.path.name()) {
+                add_stopped_actors(tier, is_draining, &mut findings);
+            } else {
+                findings.extend(workload_findings(tier));
             }
         }
+
         if !*self.mesh.membership().is_known().borrow() {
             let reason = "the node has not found its mesh yet";
             findings.push(NodeFinding::new(FindingKind::MeshNotFound, reason));
         }
+
         if let Some(voter) = &self.consensus.voter {
             // A voter waits for displaced files as it does for space, which is no remedy then.
             let has_cause = findings.iter().any(|finding| finding.kind == FindingKind::DiskFailing);
@@ -106,6 +111,7 @@ impl HealthCheck {
             );
             findings.extend(voter_warnings(voter));
         }
+
         findings.extend(entity_findings(&self.entities));
         findings.extend(self.jobs.problems().into_iter().map(|(queue, error)| {
             NodeFinding::new(FindingKind::QueueUnreachable, format!("queue {queue:?}: {error}"))
@@ -130,6 +136,8 @@ fn entity_findings(entities: &EntityRuntime) -> impl Iterator<Item = NodeFinding
         };
         NodeFinding::new(FindingKind::EntityFailing, format!("{first}{others}: {reason}"))
     });
+
+    // A problem of the store that is also an obstacle is reported once, as the obstacle.
     let obstacles = entities.obstacles();
     let store = entities
         .store_problem()
@@ -140,6 +148,7 @@ fn entity_findings(entities: &EntityRuntime) -> impl Iterator<Item = NodeFinding
         HostObstacle::Store(reason) => NodeFinding::new(FindingKind::EntityStoreUnreached, reason),
         HostObstacle::States(reason) => NodeFinding::new(FindingKind::EntitiesUndecodable, reason),
     });
+
     let labels = entities.label_problems().into_iter();
     let labels = labels.map(|reason| NodeFinding::new(FindingKind::LabelsPartial, reason));
     failing.into_iter().chain(store).chain(obstacles).chain(labels)
@@ -168,12 +177,14 @@ fn voter_warnings(voter: &VoterHandles) -> impl Iterator<Item = NodeFinding> {
             "this node is configured as a client, and has the files of a voter",
         )
     });
+
     let second = voter.service.knows_other_cluster().then(|| {
         NodeFinding::new(
             FindingKind::SecondCluster,
             "this realm has another cluster, with data of its own",
         )
     });
+
     let emptied = voter.group.has_founded_again().then(|| {
         NodeFinding::degraded(
             "consensus",
@@ -181,6 +192,7 @@ fn voter_warnings(voter: &VoterHandles) -> impl Iterator<Item = NodeFinding> {
             "if the data should exist, stop the node, and check `consensus.folder` and its mount. Otherwise a restart ends this warning",
         )
     });
+
     unconfigured.into_iter().chain(second).chain(emptied)
 }
 
@@ -202,12 +214,15 @@ fn add_stopped_actors(node: &TreeNode, is_draining: bool, findings: &mut Vec<Nod
 fn workload_findings(tier: &TreeNode) -> impl Iterator<Item = NodeFinding> {
     let failing = first(tier, |node| node.state == ChildState::Restarting)
         .map(|node| NodeFinding::new(FindingKind::WorkloadFailing, state_of(node)));
+
     let given_up = first(tier, |node| {
-        (node.kind, node.state) == (ChildKind::Worker, ChildState::Down)
+        node.kind == ChildKind::Worker
+            && node.state == ChildState::Down
             && matches!(node.last_exit, Some(ExitReason::Meltdown { .. }))
     });
     let given_up =
         given_up.map(|node| NodeFinding::new(FindingKind::WorkloadGivenUp, state_of(node)));
+
     // A supervisor that is starting waits for one of its children.
     let starting =
         first(tier, |node| is_slow_start(node) && !node.children.iter().any(is_slow_start));
@@ -216,6 +231,7 @@ fn workload_findings(tier: &TreeNode) -> impl Iterator<Item = NodeFinding> {
             format!("{} has been starting for {} s", node.path, node.up_ms.unwrap_or(0) / 1_000);
         NodeFinding::new(FindingKind::WorkloadStarting, reason)
     });
+
     [failing, given_up, starting].into_iter().flatten()
 }
 
@@ -225,9 +241,10 @@ fn is_slow_start(node: &TreeNode) -> bool {
 
 /// Returns the first actor at or below a node of the tree for which a condition holds.
 fn first(node: &TreeNode, holds: fn(&TreeNode) -> bool) -> Option<&TreeNode> {
-    holds(node)
-        .then_some(node)
-        .or_else(|| node.children.iter().find_map(|child| first(child, holds)))
+    if holds(node) {
+        return Some(node);
+    }
+    node.children.iter().find_map(|child| first(child, holds))
 }
 
 fn state_of(node: &TreeNode) -> String {

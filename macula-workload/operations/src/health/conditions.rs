@@ -10,8 +10,10 @@ use super::kind::FindingKind as Kind;
 
 /// Adds conditions to the findings of a node.
 pub(super) fn add(conditions: Vec<NodeCondition>, findings: &mut Vec<NodeFinding>) {
-    let misses_peers =
-        findings.iter().any(|it| waits_for_peers(it.kind) || it.kind == Kind::MembersUnreachable);
+    let misses_peers = findings
+        .iter()
+        .any(|finding| waits_for_peers(finding.kind) || finding.kind == Kind::MembersUnreachable);
+
     for NodeCondition { kind, reason } in conditions {
         let kind = match kind {
             ConditionKind::Degraded { subsystem, remedy } => {
@@ -21,8 +23,8 @@ pub(super) fn add(conditions: Vec<NodeCondition>, findings: &mut Vec<NodeFinding
             ConditionKind::Unresolved | ConditionKind::Unreachable => {
                 let alone = findings
                     .iter_mut()
-                    .filter(|it| matches!(it.kind, Kind::MeshNotFound | Kind::NoPeers));
-                if let Some(finding) = alone.min_by_key(|it| it.kind) {
+                    .filter(|finding| matches!(finding.kind, Kind::MeshNotFound | Kind::NoPeers));
+                if let Some(finding) = alone.min_by_key(|finding| finding.kind) {
                     finding.reason.extend(["; ", &reason]);
                 }
                 continue;
@@ -31,6 +33,8 @@ pub(super) fn add(conditions: Vec<NodeCondition>, findings: &mut Vec<NodeFinding
             ConditionKind::Refused => Kind::ConnectionRefused,
             ConditionKind::Denied => Kind::AccessDenied,
         };
-        findings.extend(misses_peers.then(|| NodeFinding::new(kind, reason)));
+        if misses_peers {
+            findings.push(NodeFinding::new(kind, reason));
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Findings about the disks of a node: a small write shows whether each one still works.
 
 use std::io::{self, ErrorKind, Write as _};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(5);
 const FULL_BELOW_BYTES: u64 = 2 << 20;
 
 /// Range of the free space below which a disk is low, in bytes. Within it, a tenth of the disk applies.
-const LOW_BELOW_BYTES: (u64, u64) = (64 << 20, 1 << 30);
+const LOW_BELOW_BYTES: RangeInclusive<u64> = (64 << 20)..=(1 << 30);
 
 /// Name of the test file, on file systems without unnamed files.
 const TEST_FILE: &str = "health.tmp";
@@ -48,7 +49,9 @@ impl DiskSpace {
     /// Returns true if less than 64 MiB are free, or less than both 1 GiB and a tenth of the disk.
     #[must_use]
     pub fn is_low(&self) -> bool {
-        self.free_bytes < (self.total_bytes / 10).clamp(LOW_BELOW_BYTES.0, LOW_BELOW_BYTES.1)
+        let threshold =
+            (self.total_bytes / 10).clamp(*LOW_BELOW_BYTES.start(), *LOW_BELOW_BYTES.end());
+        self.free_bytes < threshold
     }
 }
 
@@ -70,14 +73,17 @@ pub(super) async fn watch(
     write: fn(&Path) -> io::Result<()>,
 ) {
     loop {
-        let (mut findings, mut devices) = (Vec::new(), Vec::new());
+        let mut findings = Vec::new();
+        let mut devices = Vec::new();
         for folder in &folders {
-            let (tested, known) = (folder.clone(), devices.clone());
+            let tested = folder.clone();
+            let known = devices.clone();
             let mut test =
                 macula_core::threads::spawn_blocking(move || examine(&tested, &known, write));
             let done = match tokio::time::timeout(STALLED_AFTER, &mut test).await {
                 Ok(done) => done,
                 Err(_elapsed) => {
+                    // The write may never return, so the stall is reported before the wait goes on.
                     reported.set(SOURCE, findings.iter().cloned().chain([stalled(folder)]));
                     let done = test.await;
                     // A disk whose every write takes this long stays stalled.
@@ -85,18 +91,21 @@ pub(super) async fn watch(
                     done
                 }
             };
+
             if let Ok(Some((device, finding))) = done {
                 devices.push(device);
                 findings.extend(finding);
             }
         }
+
         reported.set(SOURCE, findings);
         tokio::time::sleep(WRITE_INTERVAL).await;
     }
 }
 
 fn stalled(folder: &WatchedFolder) -> NodeFinding {
-    let (path, seconds) = (folder.path.display(), STALLED_AFTER.as_secs());
+    let path = folder.path.display();
+    let seconds = STALLED_AFTER.as_secs();
     let reason = format!("a write to {path} takes more than {seconds} s");
     NodeFinding::new(FindingKind::DiskStalled, reason)
 }
@@ -112,13 +121,16 @@ fn examine(
         Err(error) if error.kind() == ErrorKind::NotFound => return None,
         device => device.unwrap_or(0),
     };
+
     let space = DiskSpace::of(&folder.path);
     if let Some(space) = space {
         metrics::record_free_space(folder.name, space.free_bytes);
     }
+
     if tested.contains(&device) {
         return None;
     }
+
     let written = write(&folder.path);
     let is_read_only = written.as_ref().is_err_and(|error| {
         matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied)
@@ -149,6 +161,7 @@ fn finding(
         }
         return Some(finding);
     }
+
     let free_bytes = space.filter(DiskSpace::is_low)?.free_bytes;
     let kind =
         if free_bytes < FULL_BELOW_BYTES { FindingKind::DiskFull } else { FindingKind::DiskLow };

@@ -39,11 +39,13 @@ impl StoredFiles {
 
     fn check(&self) -> Vec<NodeFinding> {
         self.counters.restore();
+
         let mut findings = Vec::new();
         let mut add = |kind, reason: String, remedy: &str| {
             findings
                 .push(NodeFinding { remedy: remedy.to_owned(), ..NodeFinding::new(kind, reason) });
         };
+
         if let Some(Err(error)) = self.voter.as_ref().map(GuardedFolder::check_files) {
             add(
                 FindingKind::DiskFailing,
@@ -51,6 +53,7 @@ impl StoredFiles {
                 VOTER_REMEDY,
             );
         }
+
         if let Some(Err(error)) = self.voter.as_ref().map(GuardedFolder::restore_ballast) {
             let reason =
                 format!("no ballast file, so keys cannot be deleted if the disk fills: {error}");
@@ -60,6 +63,7 @@ impl StoredFiles {
                 "let the node write `ballast` in `consensus.folder`, or lower `consensus.ballast_kib`",
             );
         }
+
         if let Err(error) = self.crdts.check_files() {
             add(FindingKind::DiskFailing, error.to_string(), BUCKETS_REMEDY);
         }

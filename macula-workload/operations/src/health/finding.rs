@@ -35,8 +35,12 @@ pub struct NodeFinding {
 impl NodeFinding {
     /// Creates a finding with the usual subsystem and remedy of its kind.
     pub(crate) fn new(kind: FindingKind, reason: impl Into<String>) -> Self {
-        let (subsystem, remedy) = (kind.subsystem().to_owned(), kind.remedy().to_owned());
-        Self { kind, subsystem, reason: reason.into(), remedy }
+        Self {
+            kind,
+            subsystem: kind.subsystem().to_owned(),
+            reason: reason.into(),
+            remedy: kind.remedy().to_owned(),
+        }
     }
 
     /// Creates the finding of a subsystem that runs, and cannot do a part of its work.
@@ -63,10 +67,12 @@ pub struct Health(Vec<NodeFinding>);
 impl Health {
     pub(crate) fn new(mut findings: Vec<NodeFinding>) -> Self {
         use FindingKind as Kind;
+        // The kinds are declared with problems before warnings, and with causes before their effects.
         findings.sort_by_key(|finding| finding.kind);
         let of_kinds = findings.chunk_by(|one, other| one.kind == other.kind);
         let mut findings: Vec<_> =
             of_kinds.flat_map(|of_kind| of_kind.iter().take(PER_KIND_MAX)).cloned().collect();
+
         let is_refused = findings.iter().any(|finding| {
             matches!(finding.kind, Kind::CertificateExpired | Kind::CertificateRefused)
         });
@@ -76,6 +82,7 @@ impl Health {
                 Kind::DuplicateIdentity | Kind::ConnectionRefused | Kind::AccessDenied
             )
         });
+
         // A refused node sees all others as lost. A repair of the cluster would only do harm.
         for finding in findings.iter_mut().filter(|finding| waits_for_peers(finding.kind)) {
             if is_refused {
@@ -116,11 +123,12 @@ impl Health {
     pub fn warnings(&self) -> impl Iterator<Item = &NodeFinding> {
         self.0.iter().filter(|finding| !finding.kind.affects_readiness())
     }
+}
 
-    /// Returns true if the node has no problem but those that the start of other nodes may solve.
-    pub(crate) fn only_waits_for_peers(&self) -> bool {
-        self.problems().all(|problem| waits_for_peers(problem.kind))
-    }
+/// Returns true if a node has no problem but those that the start of other nodes may solve.
+#[must_use]
+pub fn only_waits_for_peers(health: &Health) -> bool {
+    health.problems().all(|problem| waits_for_peers(problem.kind))
 }
 
 /// Returns true for the findings of a node that does not reach the others.

@@ -109,6 +109,7 @@ pub(super) async fn watch(check: HealthCheck, limits: NodeLimits) {
                 "the node has refused or evicted records or providers at a limit of its DHT store";
             findings.push(NodeFinding::new(Kind::DhtLimit, reason));
         }
+
         for (kind, reason, holds) in states(&check, &limits) {
             if histories.entry(reason).or_default().lasts(holds) {
                 findings.push(NodeFinding::new(kind, reason));
@@ -119,14 +120,13 @@ pub(super) async fn watch(check: HealthCheck, limits: NodeLimits) {
                 findings.push(NodeFinding::new(kind, reason));
             }
         }
-        if histories
-            .entry(OTHER_REALM)
-            .or_default()
-            .lasts(limits.has_seeds && has_only_foreign_peers(&check))
-        {
+
+        let is_among_foreigners = limits.has_seeds && has_only_foreign_peers(&check);
+        if histories.entry(OTHER_REALM).or_default().lasts(is_among_foreigners) {
             let remedy = "give mesh.realm the same value on all nodes, or start the other nodes of this realm".to_owned();
             findings.push(NodeFinding { remedy, ..NodeFinding::new(Kind::NoPeers, OTHER_REALM) });
         }
+
         findings.extend(limits.crdts.disk_failure().map(|error| {
             let remedy = "check the disk, and restart the node. If the file is damaged, first move crdt.folder away: the node then gets only the data that other members have";
             NodeFinding::degraded("crdt", format!("durable buckets are not available: {error}"), remedy)
@@ -135,6 +135,7 @@ pub(super) async fn watch(check: HealthCheck, limits: NodeLimits) {
         let clocks = check.mesh.dht().clock_warnings().into_iter();
         findings.extend(clocks.map(|warning| NodeFinding::new(Kind::ClockSkew, warning)));
         findings.extend(check.consensus.voter.iter().flat_map(store::near_limits));
+
         check.reported.set("limits", findings);
         tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
@@ -147,7 +148,9 @@ fn has_only_foreign_peers(HealthCheck { mesh, .. }: &HealthCheck) -> bool {
 
 /// Returns the finding about members to which the node has failed to connect.
 fn unreachable(check: &HealthCheck) -> Option<NodeFinding> {
-    let (nodes, names) = (check.mesh.nat().unreachable(), check.mesh.membership().names());
+    let nodes = check.mesh.nat().unreachable();
+    let names = check.mesh.membership().names();
+
     let name = |node: &NodeId| names.get(node).map_or_else(|| node.short(), ToString::to_string);
     let named: Vec<String> = nodes.iter().take(NAMED_MAX).map(name).collect();
     let more = if nodes.len() > NAMED_MAX {
@@ -161,10 +164,12 @@ fn unreachable(check: &HealthCheck) -> Option<NodeFinding> {
 
 /// Returns the states that are a finding if they last, each with whether it holds now.
 fn states(check: &HealthCheck, limits: &NodeLimits) -> [(Kind, &'static str, bool); 9] {
-    let (mesh, relay_limits) = (&check.mesh, &limits.relay.gives);
-    let (is_alone, relayed) =
-        (mesh.membership().peers().borrow().is_empty(), mesh.relay().carried());
+    let mesh = &check.mesh;
+    let relay_limits = &limits.relay.gives;
+    let is_alone = mesh.membership().peers().borrow().is_empty();
+    let relayed = mesh.relay().carried();
     let needs_relay = mesh.listening().is_empty() && limits.relay.uses != relay::ClientMode::Never;
+
     [
         (Kind::NoPeers, "the node has seeds, but no other member", limits.has_seeds && is_alone),
         (

@@ -38,7 +38,9 @@ pub fn monitor(
     if let Some(sync_interval) = sync_interval {
         tasks.spawn(store::watch_voters(check.clone(), sync_interval).boxed());
     }
-    let (check, mut log) = (check.clone(), FindingLog::default());
+
+    let check = check.clone();
+    let mut log = FindingLog::default();
     tasks.spawn(async move { check.periodically(|health| log.update(health)).await }.boxed());
 }
 
@@ -54,13 +56,16 @@ impl FindingLog {
         let findings =
             health.findings().iter().filter(|finding| !NOT_LOGGED.contains(&finding.kind));
         let current: BTreeSet<FindingKind> = findings.clone().map(|finding| finding.kind).collect();
+
         for finding in findings {
             if self.previous.contains(&finding.kind) && self.logged.insert(finding.kind) {
                 let state = if finding.kind.affects_readiness() { "not ready: " } else { "" };
-                let (reason, remedy) = (&finding.reason, &finding.remedy);
+                let reason = &finding.reason;
+                let remedy = &finding.remedy;
                 tracing::warn!(finding = finding.kind.name(), "{state}{reason}: {remedy}");
             }
         }
+
         for ended in self.logged.difference(&current) {
             tracing::info!(finding = ended.name(), ready = health.is_ready(), "finding has ended");
         }

@@ -26,8 +26,10 @@ pub(crate) fn age_s(since_ms: u64) -> u64 {
 
 /// Returns the findings of a queue. Clients without a token read them, so they omit errors, which may quote a job.
 pub(crate) fn findings(queue: &QueueStatus) -> Vec<NodeFinding> {
-    let (QueueStatus { name, dead, bytes, bytes_max, .. }, mut all) = (queue, Vec::new());
+    let QueueStatus { name, dead, bytes, bytes_max, .. } = queue;
+    let mut all = Vec::new();
     let mut add = |kind, is: &str| all.push(NodeFinding::new(kind, format!("queue {name:?} {is}")));
+
     if queue.is_record_undecodable {
         add(Kind::QueueUndecodable, "has a record that cannot be decoded, so its jobs are unknown");
         return all;
@@ -40,19 +42,27 @@ pub(crate) fn findings(queue: &QueueStatus) -> Vec<NodeFinding> {
         let tables = Vec::from_iter(tables).join(", ");
         add(Kind::QueueRowsUndecodable, &format!("has rows that cannot be decoded, in: {tables}"));
     }
+
     if *dead > 0 {
         let letters = if *dead == 1 { "letter" } else { "letters" };
         add(Kind::DeadLetters, &format!("has {dead} dead {letters}"));
     }
-    if let Some(age_s) = queue.ready_since_ms.map(age_s).filter(|it| *it >= BACKLOG_MAX_S) {
+    let backlog_s = queue.ready_since_ms.map(age_s);
+    if let Some(age_s) = backlog_s
+        && age_s >= BACKLOG_MAX_S
+    {
         let paused = if queue.is_paused { "is paused, and " } else { "" };
         add(Kind::JobBacklog, &format!("{paused}has a job that has waited for {} min", age_s / 60));
     }
     if *bytes >= bytes_max - bytes_max / 10 {
         add(Kind::QueueSizeLimit, &format!("has {bytes} of at most {bytes_max} bytes"));
     }
+
     let has_jobs = queue.ready + queue.running + queue.delayed > 0;
-    if has_jobs && queue.undecodable.as_ref().is_some_and(|it| age_s(it.0) < UNDECODABLE_S) {
+    if has_jobs
+        && let Some((at_ms, _error)) = &queue.undecodable
+        && age_s(*at_ms) < UNDECODABLE_S
+    {
         add(Kind::JobsUndecodable, "has a job that a worker could not decode");
     }
     all
@@ -65,6 +75,7 @@ pub async fn watch(jobs: Jobs, reported: ReportedFindings) {
         tokio::time::sleep(READ_INTERVAL).await;
         // The last values stay. A host that cannot use the store has a finding of its own, and gives its shards up.
         let Ok(queues) = jobs.owned_queues().await else { continue };
+
         let names = queues.iter().map(|queue| queue.name.clone()).collect();
         // The crate `metrics` cannot end a series, and zeros keep the sums over all nodes right.
         owned.difference(&names).for_each(|name| record_queue(name, &QueueStatus::default(), 0));
@@ -72,6 +83,7 @@ pub async fn watch(jobs: Jobs, reported: ReportedFindings) {
         for queue in queues.iter().filter(|queue| !queue.is_record_undecodable) {
             record_queue(&queue.name, queue, queue.ready_since_ms.map_or(0, age_s));
         }
+
         reported.set("queues", queues.iter().flat_map(findings));
         owned = names;
     }

@@ -30,11 +30,14 @@ const WARN_FROM_PERCENT: u8 = 80;
 ///
 /// A client asks less and less often while all voters respond and no member joins or departs.
 pub(super) async fn watch_voters(check: HealthCheck, sync_interval: Duration) {
-    let (mut pause, mut has_found_cluster) = (POLL_INTERVAL_MIN, false);
+    let mut pause = POLL_INTERVAL_MIN;
+    let mut has_found_cluster = false;
     let mut peers = check.mesh.membership().peers();
     loop {
         let members = u32::try_from(peers.borrow_and_update().len()).unwrap_or(u32::MAX);
         let pause_min = POLL_INTERVAL_MIN.max(PER_MEMBER.saturating_mul(members));
+
+        // A change of the members ends only the part of the pause that exceeds the minimum.
         tokio::time::sleep(pause_min).await;
         let has_changed = tokio::select! {
             biased;
@@ -51,6 +54,7 @@ pub(super) async fn watch_voters(check: HealthCheck, sync_interval: Duration) {
         let operator = check.consensus.kv.operator();
         let voters = tokio::time::timeout(RESPONSE_TIMEOUT, operator.health()).await.ok().flatten();
         has_found_cluster |= voters.is_some();
+
         pause = pause.saturating_mul(2);
         if has_found_cluster {
             let finding = lost_voters(voters.as_ref());
@@ -70,6 +74,7 @@ fn lost_voters(health: Option<&VoterHealth>) -> Option<NodeFinding> {
         let reason = "no voter of the key-value store responds";
         return Some(NodeFinding::new(FindingKind::StoreWithoutQuorum, reason));
     };
+
     let responding = voters.saturating_sub(lost.len());
     let has_quorum = responding > voters / 2;
     let kind = if has_quorum { FindingKind::VotersLost } else { FindingKind::StoreWithoutQuorum };
@@ -84,6 +89,7 @@ pub(super) fn near_limits(voter: &VoterHandles) -> Vec<NodeFinding> {
         let state = member.state();
         (state.len(), state.leases().count())
     };
+
     let mut findings = usage(len, voter.service.quota(), leases);
     findings.extend(near_volume_limit(len, member.volume_limit()));
     findings

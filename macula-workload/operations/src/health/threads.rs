@@ -30,6 +30,8 @@ pub fn start_runtime(builder: &mut Builder) -> io::Result<Runtime> {
         .thread_keep_alive(Duration::from_secs(u32::MAX.into()))
         .enable_all()
         .build()?;
+
+    // Each task blocks until this function returns, so each one makes the runtime start a thread.
     let gate = Arc::new(RwLock::new(()));
     let _closed = gate.write();
     for gate in std::iter::repeat_n(Arc::clone(&gate), BLOCKING_THREADS_MIN) {
@@ -47,7 +49,8 @@ pub fn start_runtime(builder: &mut Builder) -> io::Result<Runtime> {
 /// If the system refuses a thread. The text names the remedy.
 #[doc(hidden)]
 pub fn check_thread_limit(workers: usize) -> io::Result<()> {
-    let (count, gate) = (workers.saturating_add(SPARE_THREADS), RwLock::new(()));
+    let count = workers.saturating_add(SPARE_THREADS);
+    let gate = RwLock::new(());
     std::thread::scope(|scope| {
         // The closed gate keeps all threads alive together.
         let closed = gate.write();

@@ -20,7 +20,8 @@ pub(crate) fn open_files() -> Option<u64> {
 }
 
 fn inspect<T>(parts: ProcessRefreshKind, get: impl FnOnce(&Process) -> T) -> Option<T> {
-    let (mut system, own) = (System::new().ok()?, Pid::from_u32(std::process::id()));
+    let mut system = System::new().ok()?;
+    let own = Pid::from_u32(std::process::id());
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[own]), false, parts);
     system.process(own).map(get)
 }

@@ -6,7 +6,8 @@ use super::common::ProcessUsage;
 
 pub(crate) fn process_usage() -> Option<ProcessUsage> {
     let stat = ProcessStat::parse(&std::fs::read_to_string("/proc/self/stat").ok()?)?;
-    let (ticks, page) = (clock_ticks_per_second().max(1), u64::try_from(page_size()).unwrap_or(0));
+    let ticks = clock_ticks_per_second().max(1);
+    let page = u64::try_from(page_size()).unwrap_or(0);
     Some(ProcessUsage {
         cpu_s: stat.cpu_ticks / ticks,
         threads: Some(stat.threads),

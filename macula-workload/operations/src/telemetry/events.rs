@@ -89,6 +89,7 @@ impl EventLog {
             fields.entry("at_ms").or_insert_with(|| now_ms().into());
         }
         let json = event.to_string().into();
+
         let mut events = self.0.events.lock();
         let sequence = self.last() + 1;
         if events.len() == EVENTS_MAX {
@@ -108,17 +109,20 @@ impl EventLog {
     fn first_after(&self, sequence: u64, max: usize) -> Vec<SequencedEvent> {
         let events = self.0.events.lock();
         let last = self.last();
-        let dropped = events.front().map_or(last, |oldest| oldest.sequence - 1);
-        if sequence == 0 || (dropped..=last).contains(&sequence) {
+        let last_dropped = events.front().map_or(last, |oldest| oldest.sequence - 1);
+
+        if sequence == 0 || (last_dropped..=last).contains(&sequence) {
             let later = events.iter().filter(|event| event.sequence > sequence);
             return later.take(max).map(StoredEvent::decode).collect();
         }
+
+        // A number that this process has not given out is from another one, so the client has no event of this process.
         let has_restarted = !(self.0.origin..=last).contains(&sequence);
-        let missed = dropped - if has_restarted { self.0.origin } else { sequence };
+        let missed = last_dropped - if has_restarted { self.0.origin } else { sequence };
         let event = json!({
             "kind": "missed", "at_ms": now_ms(), "events": missed, "restarted": has_restarted,
         });
-        let gap = SequencedEvent { sequence: dropped, event };
+        let gap = SequencedEvent { sequence: last_dropped, event };
         std::iter::once(gap).chain(events.iter().take(max).map(StoredEvent::decode)).collect()
     }
 

@@ -91,7 +91,8 @@ pub struct LogGuard(SyncSender<LogEntry>);
 
 impl Drop for LogGuard {
     fn drop(&mut self) {
-        let (lines, (done, is_done)) = (self.0.clone(), sync_channel(1));
+        let lines = self.0.clone();
+        let (done, is_done) = sync_channel(1);
         if let Err(TrySendError::Full(end)) = lines.try_send(LogEntry::End(done)) {
             // A full queue holds up the sender until the log is read. Without a thread, the last lines are lost.
             drop(std::thread::Builder::new().spawn(move || drop(lines.send(end))));
@@ -143,6 +144,7 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
     let filter = select(variable("MACULA_LOG"), variable("RUST_LOG"), filter)?;
+
     let format = match variable("MACULA_LOG_FORMAT").as_deref() {
         None | Some("text") => Format::Text { is_colored: std::io::stderr().is_terminal() },
         Some("json") => Format::Json,
@@ -152,8 +154,10 @@ where
             )));
         }
     };
+
     let lines = start_writer().map_err(LogSetupError::Thread)?;
     let (layer, change) = filtered_layer(filter.clone(), format, lines.clone());
+
     on_log_level(move |text| {
         let is_reset = text.trim() == RESET_FILTER;
         let filter = if is_reset { filter.clone() } else { parse(text)? };
@@ -182,6 +186,7 @@ where
         Format::Text { .. } => layer.boxed(),
         Format::Json => layer.fmt_fields(JsonFields).boxed(),
     };
+
     let (filter, change) = reload::Layer::new(filter);
     // If a library asks whether a level is enabled, `tracing-subscriber` keeps a refusal for the thread's next event.
     // Only a new check clears it, and a dynamic filter causes one for each event that is logged.
@@ -246,12 +251,14 @@ fn directives(text: &str) -> Vec<String> {
 fn targets(directives: &[String]) -> Result<Targets, String> {
     let names_library = directives.iter().any(|directive| directive.starts_with("openraft"));
     let default = (!names_library).then_some(LIBRARY_DEFAULT);
+
     // Of two directives with the same target, the later one counts.
     let mut general_first: Vec<_> = directives.iter().collect();
     general_first.sort_by_key(|directive| directive.contains("::"));
     let moved = general_first.into_iter().flat_map(|directive| in_subject_crates(directive));
     let directives: Vec<String> =
         default.map(str::to_owned).into_iter().chain(moved).chain(directives.to_vec()).collect();
+
     let mut filter = directives.join(",").parse::<Targets>().map_err(|error| error.to_string())?;
     for library in LIBRARIES_WITH_SECRETS {
         // A directive for a part of the library is more specific than the limit, and takes precedence.
@@ -271,6 +278,7 @@ fn in_subject_crates(directive: &str) -> Vec<String> {
     if directive.split('=').next() == Some("macula_core") {
         return vec![directive.replacen("core", "supervision", 1)];
     }
+
     let Some((tier, module)) = directive.split_once("::") else { return Vec::new() };
     let (prefix, subjects): (_, &[_]) = match tier {
         "macula_core" => ("macula", &["supervision"]),
@@ -279,6 +287,7 @@ fn in_subject_crates(directive: &str) -> Vec<String> {
         "macula_workload" => (tier, &["operations"]),
         _ => return Vec::new(),
     };
+
     let as_module = subjects.iter().map(|subject| format!("{prefix}_{subject}::{module}"));
     // The root of the crate `nat` has the module `nat`, and is not that module.
     let as_root = (!module.starts_with("nat")).then(|| format!("{prefix}_{module}"));

@@ -83,11 +83,13 @@ pub fn install() -> Result<(), AlreadyInstalled> {
     if SUMMARIES.get().is_some() {
         return Ok(());
     }
+
     let recorder = SwitchableRecorder(PrometheusBuilder::new().build_recorder());
     let handle = recorder.0.handle();
     for metric in declared().chain(process::METRICS) {
         STORE.describe(&KeyName::from_const_str(metric.name), metric.help.trim().into());
     }
+
     metrics::set_global_recorder(recorder).map_err(|_other| AlreadyInstalled)?;
     drop(SUMMARIES.set(handle));
     Ok(())
@@ -107,6 +109,7 @@ pub fn declared() -> impl Iterator<Item = &'static Metric> {
 /// Returns all metrics in the text format of Prometheus, or `None` if the program records them elsewhere.
 pub(crate) fn render(mesh: &Mesh, tree: Option<&TreeNode>, is_ready: bool) -> Option<String> {
     let handle = SUMMARIES.get()?;
+
     process::record();
     runtime::record();
     metrics::gauge!(supervision::READY).set(u8::from(is_ready));
@@ -114,6 +117,7 @@ pub(crate) fn render(mesh: &Mesh, tree: Option<&TreeNode>, is_ready: bool) -> Op
         supervision::record(tree);
     }
     macula_infra::metrics::record(mesh);
+
     let mut text = handle.render();
     STORE.end_idle(TokioClock.now());
     STORE.render(&mut text);

@@ -111,7 +111,9 @@ impl MetricStore {
     pub(super) fn children(&self) -> Option<BTreeSet<String>> {
         let mut all = BTreeSet::new();
         self.registry.visit_counters(|key, _| all.extend(own_label(key, CHILD).map(str::to_owned)));
-        (all.remove(OTHER_CHILDREN) || !all.is_empty()).then_some(all)
+        let has_other = all.remove(OTHER_CHILDREN);
+        let is_recorded_here = has_other || !all.is_empty();
+        is_recorded_here.then_some(all)
     }
 
     /// Ends the series of buckets and queues that the process no longer holds.
@@ -124,6 +126,7 @@ impl MetricStore {
             *at = now;
             !self.has_handle(key)
         };
+
         let mut recorded_at = self.recorded_at.lock();
         for (key, _) in recorded_at.extract_if(.., has_ended) {
             self.registry.delete_counter(&key);
@@ -149,6 +152,7 @@ impl MetricStore {
             CHILD => Label::new(CHILD, OTHER_CHILDREN),
             _ => label.clone(),
         };
+
         let mut counters = Vec::new();
         self.registry.visit_counters(|key, count| counters.push((key.clone(), Arc::clone(count))));
         for (key, count) in counters {
@@ -166,10 +170,12 @@ impl MetricStore {
         let mut add = |kind: &'static str,
                        key: &Key,
                        write: &dyn Fn(&mut String, &str, &LabelSet)| {
-            let (name, mut lines) = (sanitize_metric_name(key.name()), String::new());
+            let name = sanitize_metric_name(key.name());
+            let mut lines = String::new();
             write(&mut lines, &name, &LabelSet::from_key_and_global(key, &Default::default()));
             metrics.entry((name, kind)).or_default().insert(key.labels().cloned().collect(), lines);
         };
+
         self.registry.visit_counters(|key, count| {
             add("counter", key, &sample(count.load(Ordering::Relaxed)));
         });
@@ -179,6 +185,7 @@ impl MetricStore {
         self.registry.visit_histograms(|key, counts| {
             add("histogram", key, &|out, name, labels| counts.render(out, name, labels));
         });
+
         for ((name, kind), series) in metrics {
             if let Some(help) = self.descriptions.lock().get(&name) {
                 write_help_line(out, &name, None, None, help);

@@ -48,6 +48,7 @@ impl ChildLabels {
             |part: &str| part.trim_start_matches('#').chars().all(|digit| digit.is_ascii_digit());
         let parts = path.as_str().split('/').take_while(|part| !is_number(part));
         let child = parts.collect::<Vec<_>>().join("/");
+
         if self.children.len() >= CHILDREN_MAX && !self.children.contains(&child) {
             // The series of actors that have ended no longer count against the limit.
             let recorded = STORE.children();

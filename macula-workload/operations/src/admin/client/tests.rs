@@ -75,7 +75,7 @@ fn deprecated_follow_passes_events_and_ends_without_a_code() {
         (crate::admin::compat::Request::Events { after: Some(3) }, Vec::new());
     let lines = "{\"ok\":1}\n{\"ok\":2}\n{\"error\":\"lost\"}\n{\"code\":\"gap\"}\n";
     let (sent, result) = served(lines, |path| {
-        crate::admin::follow(path, &request, |event| {
+        crate::admin::compat::follow(path, &request, |event| {
             events.push(event);
             true
         })

@@ -30,13 +30,23 @@ impl ClientActivity {
     pub(super) fn busy(&self) -> Arc<()> {
         Arc::clone(&self.busy)
     }
+
+    fn is_idle(&self) -> bool {
+        Arc::strong_count(&self.busy) == 1
+    }
 }
 
 /// Tasks of the open connections, which end with the table.
 #[derive(Debug, Default)]
 pub(super) struct ClientTable {
     tasks: JoinSet<()>,
-    clients: HashMap<Id, (AbortHandle, Arc<ClientActivity>)>,
+    clients: HashMap<Id, ClientTask>,
+}
+
+#[derive(Debug)]
+struct ClientTask {
+    task: AbortHandle,
+    activity: Arc<ClientActivity>,
 }
 
 impl ClientTable {
@@ -45,10 +55,13 @@ impl ClientTable {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (connected_at, used_at) = (TokioClock.now(), Mutex::default());
-        let activity = Arc::new(ClientActivity { connected_at, used_at, busy: Arc::default() });
+        let activity = Arc::new(ClientActivity {
+            connected_at: TokioClock.now(),
+            used_at: Mutex::default(),
+            busy: Arc::default(),
+        });
         let task = self.tasks.spawn(serve(Arc::clone(&activity)).boxed());
-        self.clients.insert(task.id(), (task, activity));
+        self.clients.insert(task.id(), ClientTask { task, activity });
         metrics::record_connections(self.clients.len());
     }
 
@@ -74,14 +87,16 @@ impl ClientTable {
     /// Returns the idle connection that was unused for the longest time. Those without any request come first, unless
     /// they are few: a probe that has just connected is one of them.
     fn eviction_candidate(&self, max: usize) -> Option<&AbortHandle> {
-        let idle =
-            || self.clients.values().filter(|(_, activity)| Arc::strong_count(&activity.busy) == 1);
-        let silent = idle().filter(|(_, activity)| activity.used_at.lock().is_none()).count();
-        let oldest = idle().min_by_key(|(_, activity)| {
-            let used_at = *activity.used_at.lock();
-            (silent > max / 8 && used_at.is_some(), used_at.unwrap_or(activity.connected_at))
+        let idle = || self.clients.values().filter(|client| client.activity.is_idle());
+        let silent = idle().filter(|client| client.activity.used_at.lock().is_none()).count();
+        let has_many_silent = silent > max / 8;
+
+        let oldest = idle().min_by_key(|client| {
+            let used_at = *client.activity.used_at.lock();
+            let comes_last = has_many_silent && used_at.is_some();
+            (comes_last, used_at.unwrap_or(client.activity.connected_at))
         });
-        oldest.map(|(task, _)| task)
+        oldest.map(|client| &client.task)
     }
 }
 

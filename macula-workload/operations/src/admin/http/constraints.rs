@@ -56,7 +56,8 @@ pub(super) fn of_field(owner: &str, name: &str) -> Value {
         "KvTransaction" | "KeyCondition" | "KeyOperation" | "KeyPredicate" => "kv",
         _ => owner.split('_').next().unwrap_or_default(),
     };
-    let (dht, dots) = (Limits::default(), SEGMENTS_MAX - 1);
+    let dht = Limits::default();
+    let dots = SEGMENTS_MAX - 1;
     match (subject, name) {
         (_, "within_ms") => json!({ "maximum": WITHIN_MAX.as_millis() }),
         (_, "max") => json!({ "minimum": 1, SOFT: true }),

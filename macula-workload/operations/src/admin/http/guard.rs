@@ -143,8 +143,10 @@ impl Guard {
         if !is_monitoring {
             self.serves_all_paths()?;
         }
+
         let is_public =
             |name: &str| self.public_urls.iter().any(|url| url.host.eq_ignore_ascii_case(name));
+        // `own_host` is the host that an `Origin` may name. The host of a proxy is none: its whole origin has to be listed.
         let own_host = match text(headers, HOST) {
             Some(host) if !is_local || is_loopback(host) => Some(host),
             Some(host) if is_public(without_port(host)) => None,
@@ -157,21 +159,24 @@ impl Guard {
             }
             Some(_) | None => return Err(HttpDenyReason::Host),
         };
+
         if let Some(origin) = headers.get(ORIGIN)
             && !self.public_urls.iter().any(|url| url.origin == *origin)
         {
             let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-            if !origin
+            let is_same_origin = origin
                 .zip(own_host)
-                .is_some_and(|((_scheme, origin), host)| origin.eq_ignore_ascii_case(host))
-            {
+                .is_some_and(|((_scheme, origin), host)| origin.eq_ignore_ascii_case(host));
+            if !is_same_origin {
                 return Err(HttpDenyReason::Origin);
             }
         }
+
         // An image or a script of another site has no `Origin`. To a browser, another port of this host is the same site.
         if matches!(text(headers, FETCH_SITE), Some("cross-site" | "same-site")) {
             return Err(HttpDenyReason::Origin);
         }
+
         let needs_token = match access {
             RequestEffect::Probe => false,
             RequestEffect::Metrics => {
@@ -205,6 +210,7 @@ impl Guard {
         if self.tokens.is_empty() {
             return Err(HttpDenyReason::ReadOnly);
         }
+
         // A shell copies the byte order mark of a token's file into the header.
         let sent = headers
             .get(AUTHORIZATION)
@@ -212,6 +218,7 @@ impl Guard {
         let (_scheme, sent) = sent
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
             .ok_or(HttpDenyReason::NoToken)?;
+
         self.tokens
             .iter()
             .find(|token| token.digest.matches(macula_core::text::unmarked(sent)))

@@ -23,7 +23,7 @@ pub(super) fn parse(value: &Value, range: RangeInclusive<i128>) -> Option<Number
         _ if value.is_f64() => value.as_f64()?.to_string().parse().ok().filter(is_safe)?,
         _ => value.as_number()?.as_i128()?,
     };
-    Number::from_i128(number).filter(|_| range.contains(&number))
+    if range.contains(&number) { Number::from_i128(number) } else { None }
 }
 
 /// Replaces each integer that a float would round by a text with its digits.
@@ -31,7 +31,9 @@ pub(super) fn quote_large(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(quote_large),
         Value::Object(fields) => fields.values_mut().for_each(quote_large),
-        Value::Number(it) if !it.as_i128().iter().all(is_safe) => *value = it.to_string().into(),
+        Value::Number(number) if number.as_i128().is_some_and(|integer| !is_safe(&integer)) => {
+            *value = number.to_string().into();
+        }
         _ => {}
     }
 }

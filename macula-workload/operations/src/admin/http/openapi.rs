@@ -60,11 +60,13 @@ pub(super) fn document(public_urls: &[PublicUrl]) -> Value {
         .with(|settings| settings.definitions_path = "/components/schemas".into());
     let mut requests = settings.clone().for_deserialize().into_generator();
     let mut responses = settings.for_serialize().into_generator();
+
     let mut paths = Map::new();
     for route in OPERATIONS.iter().filter_map(|entry| ApiRoute::of(entry, &mut requests)) {
         let methods = paths.entry(route.path.replace("{*", "{")).or_insert_with(|| json!({}));
         insert(methods, &route.method.as_str().to_lowercase(), operation(&route, &mut responses));
     }
+
     let text = response("The response.", "text/plain", json!({ "type": "string" }));
     let mut readiness = |description| {
         response(description, JSON, responses.subschema_for::<Readiness>().to_value())
@@ -83,6 +85,7 @@ pub(super) fn document(public_urls: &[PublicUrl]) -> Value {
             json!({ "get": { "operationId": name, "summary": summary, "responses": responses } }),
         );
     }
+
     let mut schemas = responses.take_definitions(true);
     schemas.values_mut().for_each(add_names);
     for (name, mut schema) in requests.take_definitions(true) {
@@ -98,6 +101,7 @@ pub(super) fn document(public_urls: &[PublicUrl]) -> Value {
     }
     schemas.values_mut().for_each(|schema| use_known_formats(schema, false));
     schemas.insert("ProgramValue".to_owned(), constraints::program_value());
+
     let mut document = json!({
         "openapi": "3.1.0",
         "info": { "title": "Macula admin endpoint", "version": env!("CARGO_PKG_VERSION"), "description": DESCRIPTION },
@@ -151,6 +155,7 @@ fn responses(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
             stream
         }
     };
+
     let mut responses = json!({ "200": success });
     for (status, description) in FAILURES {
         let mut response = response(description, JSON, failure.clone());
@@ -181,15 +186,23 @@ fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
             "description": parameter.description(), "schema": schema,
         })
     });
+
     let notation = WITH_LARGE_INTEGERS.contains(&route.entry.command).then(|| {
         let description = "With `text`, integers beyond 2^53 - 1 are strings in the response; by default numbers.";
         let schema = json!({ "type": "string", "enum": ["text"], "description": description });
         json!({ "name": LARGE_INTEGERS, "in": "query", "required": false, "description": description, "schema": schema })
     });
+
     let scope = [route.entry.scope.name()];
     let mut security = vec![json!({ "token": scope })];
-    security.extend(route.entry.event_schema.map(|_is_stream| json!({ "stream_token": scope })));
-    security.extend(route.method.is_safe().then(|| json!({})));
+    if route.entry.event_schema.is_some() {
+        security.push(json!({ "stream_token": scope }));
+    }
+    if route.method.is_safe() {
+        // An empty requirement makes the token optional.
+        security.push(json!({}));
+    }
+
     let mut operation = json!({
         "operationId": route.entry.command,
         "summary": route.description,
@@ -197,6 +210,7 @@ fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
         "responses": responses(route, generator),
         "security": security,
     });
+
     if !in_body.is_empty() {
         let properties: Map<_, _> = in_body
             .iter()
@@ -217,6 +231,7 @@ fn operation(route: &ApiRoute, generator: &mut SchemaGenerator) -> Value {
             json!({ "required": !required.is_empty(), "content": { JSON: { "schema": schema } } }),
         );
     }
+
     use_known_formats(&mut operation, true);
     operation
 }

@@ -85,6 +85,7 @@ impl ApiRoute {
         let (method, path) = entry.route.as_ref()?;
         let schema = (entry.request_schema)(generator);
         let required = schema.get("required").and_then(Value::as_array);
+
         let mut fields =
             schema.get("properties").and_then(Value::as_object).cloned().unwrap_or_default();
         if entry.event_schema.is_some() {
@@ -94,6 +95,7 @@ impl ApiRoute {
                 json!({ "type": "string", "description": description }),
             );
         }
+
         let parameters = fields.into_iter().map(|(name, mut schema)| {
             constraints::add(entry.command, &mut schema);
             constraints::merge(&mut schema, constraints::of_field(entry.command, &name));
@@ -108,6 +110,7 @@ impl ApiRoute {
                 required.is_some_and(|required| required.iter().any(|field| *field == name));
             RouteParameter { name, location, is_required, schema }
         });
+
         let description =
             schema.get("description").and_then(Value::as_str).unwrap_or_default().to_owned();
         Some(Self { entry, method, path, description, parameters: parameters.collect() })
@@ -123,7 +126,9 @@ impl ApiRoute {
         let invalid = |reason: String| Err(RequestFailure::invalid(reason));
         let json = macula_core::text::decode(json)
             .map_err(|why| RequestFailure::invalid(why).of_field("body"))?;
-        let (mut fields, mut body) = (Map::new(), parse_body(json.as_bytes())?);
+
+        let mut fields = Map::new();
+        let mut body = parse_body(json.as_bytes())?;
         for parameter in &self.parameters {
             let name = &parameter.name;
             let value = match parameter.location {
@@ -145,7 +150,10 @@ impl ApiRoute {
                 None => {}
             }
         }
+
         ExactValue::check_text(json.as_bytes()).map_err(RequestFailure::invalid)?;
+
+        // The loop has removed each parameter from its proper place, so all others are misplaced or unknown.
         let unknown = query.0.first().map(|(name, _)| name);
         match unknown.or_else(|| body.keys().next()) {
             None => Ok(fields),

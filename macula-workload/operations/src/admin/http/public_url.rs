@@ -21,13 +21,20 @@ impl PublicUrl {
 
     /// Parses a URL. Returns `None` unless it is [legal](Self::LEGAL).
     pub fn parse(text: &str) -> Option<Self> {
-        let url: Uri = text.parse().ok().filter(|_| !text.contains(['@', '?', '#', '*']))?;
-        let (scheme, host) = (url.scheme_str()?, url.host()?.to_ascii_lowercase());
-        let origin = match (scheme, url.authority()?.as_str().get(host.len()..)?) {
+        if text.contains(['@', '?', '#', '*']) {
+            return None;
+        }
+        let url: Uri = text.parse().ok()?;
+
+        let scheme = url.scheme_str()?;
+        let host = url.host()?.to_ascii_lowercase();
+        let port_suffix = url.authority()?.as_str().get(host.len()..)?;
+        let origin = match (scheme, port_suffix) {
             ("http", "" | ":80") | ("https", "" | ":443") => format!("{scheme}://{host}"),
             ("http" | "https", _) => format!("{scheme}://{host}:{}", url.port_u16()?),
             _ => return None,
         };
+
         let prefix = url.path().trim_end_matches('/').to_owned();
         let is_own = prefix.split('/').nth(1).is_some_and(|first| OWN_SEGMENTS.contains(&first));
         (!is_own && !host.is_empty() && text.is_ascii()).then_some(Self { origin, host, prefix })

@@ -70,7 +70,16 @@ struct EndpointState {
 type SharedState = State<Arc<EndpointState>>;
 
 /// Error response.
-struct HttpFailure(StatusCode, RequestFailure);
+struct HttpFailure {
+    status: StatusCode,
+    failure: RequestFailure,
+}
+
+impl HttpFailure {
+    const fn new(status: StatusCode, failure: RequestFailure) -> Self {
+        Self { status, failure }
+    }
+}
 
 impl From<RequestFailure> for HttpFailure {
     /// Programs for release 0.1.0 expect 503 for a valid request that fails. The code tells more.
@@ -81,7 +90,7 @@ impl From<RequestFailure> for HttpFailure {
             ErrorCode::Forbidden => StatusCode::FORBIDDEN,
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
-        Self(status, failure)
+        Self { status, failure }
     }
 }
 
@@ -94,11 +103,12 @@ impl From<HttpDenyReason> for HttpFailure {
 impl IntoResponse for HttpFailure {
     fn into_response(self) -> Response {
         let challenge =
-            (self.0 == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
+            (self.status == StatusCode::UNAUTHORIZED).then_some([(WWW_AUTHENTICATE, "Bearer")]);
         // Some clients repeat each request that gets this header, so only failures without an effect have it.
-        let is_temporary = matches!(self.1.code, ErrorCode::Overloaded | ErrorCode::Unavailable);
+        let is_temporary =
+            matches!(self.failure.code, ErrorCode::Overloaded | ErrorCode::Unavailable);
         let retry = is_temporary.then_some([(RETRY_AFTER, RETRY_AFTER_S)]);
-        (challenge, retry, json_response(self.0, &json!(self.1))).into_response()
+        (challenge, retry, json_response(self.status, &json!(self.failure))).into_response()
     }
 }
 
@@ -114,21 +124,31 @@ pub(super) fn router(
         .route("/readyz", get(readyz).options(readyz))
         .route("/metrics", get(metrics))
         .route("/api/v1/openapi.json", get(document));
-    let mut schemas =
-        SchemaSettings::default().with(|it| it.inline_subschemas = true).into_generator();
+
+    let mut schemas = SchemaSettings::default()
+        .with(|settings| settings.inline_subschemas = true)
+        .into_generator();
     for route in OPERATIONS.iter().filter_map(|entry| ApiRoute::of(entry, &mut schemas)) {
         let Ok(method) = MethodFilter::try_from(route.method.clone()) else { continue };
-        let (path, route) = (route.path, Arc::new(route));
+        let path = route.path;
+        let route = Arc::new(route);
         let handler = move |state, client, path, request| {
             Box::pin(api(Arc::clone(&route), state, client, path, request))
         };
         router = router.route(path, on(method, handler));
     }
-    let (probes, scrapes) = (Semaphore::new(MONITORING_MAX), Semaphore::new(MONITORING_MAX));
+
+    let state = EndpointState {
+        node,
+        guard,
+        limits,
+        probes: Semaphore::new(MONITORING_MAX),
+        scrapes: Semaphore::new(MONITORING_MAX),
+    };
     router
         .method_not_allowed_fallback(async || other_method())
         .fallback(page)
-        .with_state(Arc::new(EndpointState { node, guard, limits, probes, scrapes }))
+        .with_state(Arc::new(state))
 }
 
 /// Adds the headers that all responses have: nothing is cached, guessed, or shown in a frame.
@@ -157,7 +177,7 @@ fn counted_response(status: StatusCode, value: &Value, permit: impl Send + 'stat
 }
 
 fn other_method() -> HttpFailure {
-    HttpFailure(
+    HttpFailure::new(
         StatusCode::METHOD_NOT_ALLOWED,
         RequestFailure::invalid("this path has other methods: see /api/v1/openapi.json"),
     )
@@ -183,15 +203,19 @@ impl EndpointState {
             }
             _ => Ok(token),
         });
+
         let name = token.ok().flatten().and_then(|token| token.name.as_ref());
         let client = format!(
             "HTTP from {from}{}",
             name.map(|name| format!(" with {name}")).unwrap_or_default()
         );
-        let grant = token
-            .map(|token| token.map_or(&Grant::All, |token| &token.grant))
-            .map_err(RequestFailure::from);
-        let grant = grant.and_then(|grant| grant.check_scope(route.entry.scope).map(|()| grant));
+
+        let grant = match token {
+            Ok(Some(token)) => token.grant.check_scope(route.entry.scope).map(|()| &token.grant),
+            // The guard has found that a request with this effect needs no token.
+            Ok(None) => Ok(&Grant::All),
+            Err(reason) => Err(RequestFailure::from(reason)),
+        };
         if let (Err(denial), Some(node)) = (&grant, self.node.get()) {
             deny(&node.mesh, route.entry.command, &client, &denial.message);
         }
@@ -214,6 +238,7 @@ async fn readyz(State(state): SharedState, headers: HeaderMap) -> Result<Respons
         Some(node) => node.health.now().await,
         None => Health::starting(),
     };
+
     let status = if health.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let may_read = state.guard.check_read(&headers, RequestEffect::OwnState).is_ok();
     Ok(json_response(status, &json!(Readiness::new(&health, may_read))))
@@ -225,7 +250,7 @@ async fn metrics(State(state): SharedState, headers: HeaderMap) -> Result<Respon
     let text = render_metrics(state.node()?).await.ok_or_else(|| {
         let reason =
             "this program has another metrics recorder, or has not called telemetry::install";
-        HttpFailure(
+        HttpFailure::new(
             StatusCode::NOT_IMPLEMENTED,
             RequestFailure::new(ErrorCode::Unsupported, reason),
         )
@@ -245,13 +270,15 @@ async fn page(
     uri: Uri,
 ) -> Result<Response, HttpFailure> {
     state.guard.serves_all_paths()?;
+
     // Relative references need the slash after a prefix.
     if let Some(url) = state.guard.public_urls.iter().find(|url| url.prefix == uri.path()) {
         return Ok(Redirect::temporary(&format!("{}/", url.prefix)).into_response());
     }
+
     let file = console::file(uri.path()).ok_or_else(|| {
         let reason = "unknown path: see /console and /api/v1/openapi.json";
-        HttpFailure(StatusCode::NOT_FOUND, RequestFailure::new(ErrorCode::NotFound, reason))
+        HttpFailure::new(StatusCode::NOT_FOUND, RequestFailure::new(ErrorCode::NotFound, reason))
     })?;
     if matches!(method, Method::GET | Method::HEAD) {
         return Ok(file);
@@ -278,12 +305,14 @@ async fn api(
     path: Result<RawPathParams, RawPathParamsRejection>,
     request: Request,
 ) -> Result<Response, HttpFailure> {
-    let (entry, (mut head, body)) = (route.entry, request.into_parts());
+    let entry = route.entry;
+    let (mut head, body) = request.into_parts();
     let effect = match route.method.is_safe() {
         true if entry.is_own_state() => RequestEffect::OwnState,
         true => RequestEffect::Read,
         false => RequestEffect::Change,
     };
+
     let mut query = QueryPairs::parse(head.uri.query().unwrap_or_default())?;
     let is_in_url =
         entry.event_schema.is_some() && take_query_token(&mut query, &mut head.headers)?;
@@ -291,11 +320,13 @@ async fn api(
     let authorize =
         |effect| state.authorize(&route, connection.address, &head.headers, effect, is_in_url);
     let (grant, client) = authorize(effect)?;
+
     // The permit also limits the memory of bodies.
-    let overloaded = |failure| HttpFailure(StatusCode::TOO_MANY_REQUESTS, failure);
+    let overloaded = |failure| HttpFailure::new(StatusCode::TOO_MANY_REQUESTS, failure);
     let permit = state.limits.http_request(entry.has_reserve).map_err(overloaded)?;
     let _busy = connection.activity.busy();
     let body = read_body(body).await?;
+
     let path = path.map_err(|rejection| RequestFailure::invalid(rejection.body_text()))?;
     let adapt: fn(&mut Value) = match query.take(LARGE_INTEGERS)?.as_deref() {
         None => |_exact| {},
@@ -303,8 +334,9 @@ async fn api(
         Some(_) => return Err(RequestFailure::invalid("large_integers must be `text`").into()),
     };
     let mut fields = route.fields(&path.iter().collect::<Vec<_>>(), query, &body)?;
-    let in_query = fields.remove(LAST_EVENT_ID).unwrap_or_default();
+    let id_in_query = fields.remove(LAST_EVENT_ID).unwrap_or_default();
     let request = (entry.parse)(fields.into()).map_err(RequestFailure::invalid)?;
+
     let mut call =
         AdminCall { node: state.node()?, entry, client, grant, upload: None, download: None };
     match request {
@@ -318,13 +350,16 @@ async fn api(
             Ok(counted_response(StatusCode::SERVICE_UNAVAILABLE, &json, permit))
         }
         ParsedRequest::Stream(request) => {
+            // The first check knew only the method. The fields can turn a `GET` into a change, as a queue group does.
             if request.is_change() {
                 authorize(RequestEffect::Change)?;
             }
-            let in_header = only("Last-Event-ID", head.headers.get_all("last-event-id").iter())?;
-            let in_header = in_header.map(|id| String::from_utf8_lossy(id.as_bytes()));
+
+            let id_in_header = only("Last-Event-ID", head.headers.get_all("last-event-id").iter())?;
+            let id_in_header = id_in_header.map(|id| String::from_utf8_lossy(id.as_bytes()));
             let resumption =
-                Resumption::new(in_header.as_deref().or_else(|| in_query.as_str()), true);
+                Resumption::new(id_in_header.as_deref().or_else(|| id_in_query.as_str()), true);
+
             let permit = state.limits.http_stream(entry.has_reserve, connection.activity.busy())?;
             let (first, events) = request.follow(&mut call, resumption, permit).await?;
             Ok(sse::response(first, events, adapt))
@@ -338,13 +373,16 @@ async fn read_body(body: axum::body::Body) -> Result<bytes::Bytes, HttpFailure> 
     let body = body.map_err(|_elapsed| {
         let reason =
             format!("the request body was incomplete after {} s", REQUEST_TIMEOUT.as_secs());
-        HttpFailure(StatusCode::REQUEST_TIMEOUT, RequestFailure::unavailable(reason))
+        HttpFailure::new(StatusCode::REQUEST_TIMEOUT, RequestFailure::unavailable(reason))
     })?;
     let body = body.map_err(|error| {
         if error.is::<LengthLimitError>() {
             let reason =
                 format!("the request body exceeds the length limit of {BODY_LEN_MAX} bytes");
-            return HttpFailure(StatusCode::PAYLOAD_TOO_LARGE, RequestFailure::invalid(reason));
+            return HttpFailure::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                RequestFailure::invalid(reason),
+            );
         }
         RequestFailure::invalid(format!("cannot read the request body: {error}")).into()
     })?;

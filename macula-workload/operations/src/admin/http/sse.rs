@@ -13,6 +13,7 @@ use crate::admin::stream::EventStream;
 
 /// Streams events until the client disconnects or the stream ends. The first event describes the stream.
 pub(super) fn response(first: Value, events: EventStream, adapt: fn(&mut Value)) -> Response {
+    // The state is `None` after a failure, which ends the stream.
     let rest = unfold(Some(events), move |events| async move {
         let mut events = events?;
         Some(match events.next().await? {
@@ -23,6 +24,7 @@ pub(super) fn response(first: Value, events: EventStream, adapt: fn(&mut Value))
             Err(failure) => (event("failure", json!(failure)), None),
         })
     });
+
     let events = once(ready(event("begin", first))).chain(rest).map(Ok::<_, Infallible>);
     // Comments in an idle stream keep proxies from closing the connection.
     let events = Sse::new(events).keep_alive(KeepAlive::new());
@@ -33,9 +35,13 @@ pub(super) fn response(first: Value, events: EventStream, adapt: fn(&mut Value))
 /// Converts an item of a stream. A notice has its own name.
 fn event(name: &str, mut item: Value) -> Event {
     let mut take = |field| Some(item.as_object_mut()?.remove(field)?.as_str()?.to_owned());
-    let (notice, id) = (take("notice"), take("event_id"));
+    let notice = take("notice");
+    let id = take("event_id");
     let event = Event::default()
         .event(notice.as_deref().unwrap_or(name))
         .data(escape::json(&item.to_string()));
-    id.into_iter().fold(event, Event::id)
+    match id {
+        Some(id) => event.id(id),
+        None => event,
+    }
 }

@@ -43,6 +43,7 @@ pub(super) fn load_all(
 ) -> Vec<BearerToken> {
     let mut findings = Vec::new();
     let mut load = |path| load(path).map_err(|finding| findings.push(finding)).ok();
+
     let unlimited = unlimited.and_then(&mut load);
     let limited = limited.iter().filter_map(|AdminToken { file, scopes, roles }| {
         let file = file.as_deref()?;
@@ -56,11 +57,13 @@ pub(super) fn load_all(
             name: file.file_name().map(|name| name.to_string_lossy().into_owned()),
         })
     });
+
     // The first match counts, so a copy of a limited token gains no rights.
     let tokens: Vec<_> = limited
         .chain(unlimited.map(|digest| BearerToken { digest, grant: Grant::All, name: None }))
         .collect();
     reported.set("admin tokens", findings);
+
     for (index, token) in tokens.iter().enumerate() {
         if tokens.iter().skip(index + 1).any(|later| later.digest == token.digest) {
             tracing::warn!(
@@ -79,6 +82,7 @@ fn load(path: &Path) -> Result<BearerDigest, NodeFinding> {
         Ok(text) => return Ok(BearerDigest::new(&text)),
         Err(error) => error.to_string(),
     };
+
     let remedy =
         "delete the file, or choose a path that the node may write to; then restart the node";
     tracing::warn!(path = %path.display(), error, "no admin token in this file, so its HTTP clients are refused: {remedy}");
@@ -92,6 +96,7 @@ fn read_or_make(path: &Path) -> std::io::Result<String> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         read => return read.map(|text| text.to_string()),
     }
+
     let mut bytes = [0_u8; 32];
     getrandom::fill(&mut bytes).map_err(|error| std::io::Error::other(error.to_string()))?;
     let text = data_encoding::HEXLOWER.encode(&bytes);

@@ -17,16 +17,19 @@ pub(super) fn check(path: &str, schema: &Value, value: &mut Value) -> Result<(),
         if let Some(variant) = variants.iter().find(|variant| is_named(tag_of(variant))) {
             return check(path, variant, value);
         }
+
         let tags = variants.iter().map(tag_of);
         let tags = tags.map(|(name, tag)| {
             tag.as_str().map_or_else(|| name.to_owned(), |tag| format!("{name}={tag}"))
         });
         return must(format!("be an object with one of: {}", Vec::from_iter(tags).join(", ")));
     }
+
     let Some(expected) = json_type(schema) else {
         return ExactValue::check_forms(value).map_err(|reason| format!("{path}: {reason}"));
     };
-    let limit = |keyword| schema.get(keyword).filter(|_| schema.get(SOFT).is_none())?.as_u64();
+    let has_soft_limits = schema.get(SOFT).is_some();
+    let limit = |keyword| if has_soft_limits { None } else { schema.get(keyword)?.as_u64() };
     let check_len = |len: usize, min, max, unit| match (limit(min), limit(max)) {
         (Some(1), _) if len == 0 => must("not be empty".to_owned()),
         (_, Some(max)) if len as u64 > max => {
@@ -34,16 +37,15 @@ pub(super) fn check(path: &str, schema: &Value, value: &mut Value) -> Result<(),
         }
         _ => Ok(()),
     };
+
     match (expected, value) {
         (_, Value::Null) if schema["type"].is_array() => Ok(()),
         ("boolean", Value::Bool(_)) => Ok(()),
         ("boolean", _) => must("be `true` or `false`".to_owned()),
         ("integer", value) => {
             let (min, max) = integers::range(schema);
-            let (min, max) = (
-                limit("minimum").map_or(min, i128::from),
-                limit("maximum").map_or(max, i128::from),
-            );
+            let min = limit("minimum").map_or(min, i128::from);
+            let max = limit("maximum").map_or(max, i128::from);
             let Some(number) = integers::parse(value, min..=max) else {
                 let found = shortened(&value.to_string());
                 return must(format!("be a whole number from {min} to {max}, and is {found}"));
@@ -84,6 +86,7 @@ fn check_fields(path: &str, schema: &Value, fields: &mut Map<String, Value>) -> 
         };
         check(&format!("{path}.{name}"), schema, value)?;
     }
+
     let required = schema["required"].as_array().into_iter().flatten();
     let missing = required.filter_map(Value::as_str).find(|name| !fields.contains_key(*name));
     missing.map_or(Ok(()), |name| Err(format!("{path}.{name} is missing")))

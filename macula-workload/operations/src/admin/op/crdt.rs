@@ -70,10 +70,11 @@ impl Handler for CrdtGet {
     const HAS_USER_DATA: bool = true;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let (crdts, level) =
-            (&call.node.crdts, ReplicationLevel::parse(&self.level, self.within_ms)?);
+        let crdts = &call.node.crdts;
+        let level = ReplicationLevel::parse(&self.level, self.within_ms)?;
         let key = &self.key;
         crdts.check(key)?;
+
         let read = async {
             fetch(crdts, key, level).await?;
             let mut found = Vec::new();
@@ -142,6 +143,7 @@ impl Handler for CrdtKeys {
             };
             let mut names = crdts.buckets();
             names.retain(may_read);
+
             for bucket in names {
                 let stats = crdts.stats(&bucket).await?;
                 buckets.push(BucketStatus {
@@ -153,6 +155,7 @@ impl Handler for CrdtKeys {
             }
             return Ok(CrdtListing { buckets: Some(buckets), keys: None });
         };
+
         let keys =
             with_bucket(crdts, &bucket, async { Ok(crdts.keys(&bucket, &self.prefix).await?) })
                 .await?;
@@ -191,12 +194,9 @@ impl Handler for CrdtRelease {
         let ReplicationLevel { level, timeout } =
             ReplicationLevel::parse(&self.level, self.within_ms)?;
         let was_held = Some(is_held(&call.node.crdts, &self.bucket));
-        match call
-            .node
-            .crdts
-            .leave_bucket(&self.bucket, level, timeout.unwrap_or(RELEASE_TIMEOUT))
-            .await
-        {
+        let timeout = timeout.unwrap_or(RELEASE_TIMEOUT);
+
+        match call.node.crdts.leave_bucket(&self.bucket, level, timeout).await {
             Ok(()) => Ok(ReleasedBucket { bucket: self.bucket, was_held }),
             Err(Error::Failed(UpdateFailure::NotReached { members: ..=1, .. })) => {
                 Err(RequestFailure::new(
@@ -234,7 +234,8 @@ pub struct EvictedMember {
 impl Handler for CrdtRetire {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let NodeContext { mesh, crdts, .. } = call.node;
-        let (bucket, node) = (self.bucket, parse_node(&self.node)?);
+        let bucket = self.bucket;
+        let node = parse_node(&self.node)?;
         if !is_held(crdts, &bucket) {
             return Err(RequestFailure::new(
                 ErrorCode::NotFound,
@@ -247,9 +248,11 @@ impl Handler for CrdtRetire {
                 "the member is alive and would join the bucket again: release the bucket on that node (macula crdt release), or use --alive",
             ));
         }
+
         let member = number_of(node);
         let was_member = Some(crdts.members(&bucket).await?.contains(&member));
         crdts.evict_member(&bucket, member).await?;
+
         let members = crdts.members(&bucket).await?;
         if members.contains(&member) {
             return Err(RequestFailure::invalid(
@@ -308,8 +311,10 @@ impl StreamHandler for CrdtWatch {
         _resumption: &Resumption,
     ) -> Result<(StreamItem<Self>, Self::Source), RequestFailure> {
         let crdts = node.crdts.clone();
-        let temporary = || TemporaryBucket { crdts: crdts.clone(), bucket: self.bucket.clone() };
-        let temporary = (!is_held(&crdts, &self.bucket)).then(temporary);
+        let is_new = !is_held(&crdts, &self.bucket);
+        let temporary =
+            is_new.then(|| TemporaryBucket { crdts: crdts.clone(), bucket: self.bucket.clone() });
+
         hold(&crdts, &self.bucket).await?;
         let subscription = crdts.subscribe(&self.bucket, &self.prefix).await?;
         Ok((
@@ -332,10 +337,20 @@ impl EventSource for BucketChangeStream {
                 "the client reads too slowly, and may have missed changes: read the keys again";
             return Some(Ok(StreamItem::gap(reason)));
         };
-        let (key, kind) = (Arc::clone(&event.change.key), event.change.delta.state.kind());
-        Some(value_of(&self.crdts, &key, &kind).await.map_err(Into::into).map(|value| {
-            let (kind, local) = (kind.as_str().to_owned(), event.is_local);
-            StreamItem::event(&CrdtEvent { key, kind, value, local, lost: event.lost })
-        }))
+
+        let key = Arc::clone(&event.change.key);
+        let kind = event.change.delta.state.kind();
+        let value = match value_of(&self.crdts, &key, &kind).await {
+            Ok(value) => value,
+            Err(error) => return Some(Err(error.into())),
+        };
+        let event = CrdtEvent {
+            key,
+            kind: kind.as_str().to_owned(),
+            value,
+            local: event.is_local,
+            lost: event.lost,
+        };
+        Some(Ok(StreamItem::event(&event)))
     }
 }

@@ -56,6 +56,7 @@ impl Handler for DhtGet {
         if got.record.is_none() && got.answered == 0 {
             expect_mesh(mesh)?;
         }
+
         let record =
             got.record.as_ref().map(|verified| verified.record()).map(|record| DhtRecordFields {
                 value: std::str::from_utf8(&record.value).ok().map(str::to_owned),
@@ -123,6 +124,7 @@ impl Handler for DhtPut {
         };
         let quorum = parse_quorum(&self.quorum)?;
         let ttl = Duration::from_secs(self.ttl_s);
+
         let (sequence, stored) = call
             .node
             .mesh
@@ -139,6 +141,7 @@ impl Handler for DhtPut {
                 }
                 _ => error.into(),
             })?;
+
         let nodes = stored.nodes.iter().map(|(node, status)| DhtStoreOutcome {
             node: node.to_string(),
             outcome: status.to_string(),
@@ -212,6 +215,7 @@ impl Handler for DhtProviders {
         if found.providers.is_empty() && found.answered == 0 {
             expect_mesh(mesh)?;
         }
+
         let providers =
             found.providers.iter().map(|verified| verified.provider()).map(|provider| {
                 DhtProviderFields {
@@ -231,9 +235,10 @@ impl Handler for DhtProviders {
 /// Fails until the node has found its mesh: before that, a missing record proves nothing.
 fn expect_mesh(mesh: &Mesh) -> Result<(), RequestFailure> {
     let is_known = *mesh.membership().is_known().borrow();
-    is_known.then_some(()).ok_or_else(|| {
-        RequestFailure::unavailable("this node has not found its mesh yet: try again")
-    })
+    if !is_known {
+        return Err(RequestFailure::unavailable("this node has not found its mesh yet: try again"));
+    }
+    Ok(())
 }
 
 /// Nodes closest to the key of a name.
@@ -270,6 +275,7 @@ impl Handler for DhtLookup {
         let dht = call.node.mesh.dht();
         let key = dht.checked_key(&self.space, self.name.as_bytes())?;
         let found = dht.lookup(key).await?;
+
         let nodes =
             found.closest.iter().map(|peer| peer.contact()).map(|contact| DhtContactFields {
                 node: contact.node.to_string(),

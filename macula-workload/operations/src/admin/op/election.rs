@@ -96,12 +96,13 @@ pub struct ResignResult {
 
 impl Handler for ElectionResign {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let (elections, within) =
-            (&call.node.consensus.elections, self.within_ms.map(timeout).transpose()?);
+        let elections = &call.node.consensus.elections;
+        let within = self.within_ms.map(timeout).transpose()?;
         let token = elections.resign(&self.name).await?;
         let (Some(token), Some(within)) = (token, within) else {
             return Ok(ResignResult { token, resigned: false });
         };
+
         let ended = async {
             let mut observation = elections.observe(&self.name)?;
             loop {
@@ -112,7 +113,9 @@ impl Handler for ElectionResign {
                 }
             }
         };
+
         let ended = tokio::time::timeout(within, ended).await.ok().transpose();
+        // The leader has been asked, so the code of a failure must say that the request may have run.
         let ended =
             ended.map_err(|failure| RequestFailure::new(ErrorCode::Failed, failure.message))?;
         Ok(ResignResult { token: Some(token), resigned: ended.is_some() })
@@ -282,6 +285,7 @@ impl EventSource for CampaignSource {
             // The event of the end has been sent.
             self.leadership = None;
         }
+
         let event = loop {
             tokio::select! {
                 biased;
@@ -293,6 +297,7 @@ impl EventSource for CampaignSource {
                 }
             }
         };
+
         let event = match event {
             Event::Elected(leadership) => {
                 let token = Some(self.leadership.insert(leadership).token());

@@ -115,6 +115,7 @@ fn kind_status(kind: KindShards, local: &[KindStatus]) -> EntityKindStatus {
         problem: host.problem,
         shards: host.shards,
     };
+
     EntityKindStatus {
         kind: kind.kind,
         hosts: kind.hosts.into_iter().map(host).collect(),
@@ -126,8 +127,8 @@ fn kind_status(kind: KindShards, local: &[KindStatus]) -> EntityKindStatus {
 
 impl Handler for EntityKinds {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let (placement, local) =
-            (call.node.entities.placement().await?, call.node.entities.local_kinds());
+        let placement = call.node.entities.placement().await?;
+        let local = call.node.entities.local_kinds();
         let status = |moved: ShardMove| ShardMoveStatus {
             kind: moved.kind,
             shard: moved.shard,
@@ -135,11 +136,14 @@ impl Handler for EntityKinds {
             to: MoveEnd { node: moved.to.to_string() },
             at_ms: moved.at_ms,
         };
+
         let unhosted = Box::pin(call.node.entities.unhosted_kinds());
         let unhosted = tokio::time::timeout(UNHOSTED_TIMEOUT, unhosted).await;
         let unhosted = unhosted.ok().and_then(Result::ok).map(|all| {
-            all.into_iter().map(|it| UnhostedKindStatus { kind: it.kind, has_work: it.has_work })
+            all.into_iter()
+                .map(|kind| UnhostedKindStatus { kind: kind.kind, has_work: kind.has_work })
         });
+
         Ok(EntityKindList {
             unhosted: unhosted.map(Iterator::collect),
             store: placement.store,
@@ -223,12 +227,18 @@ impl Handler for EntityFind {
     const HAS_USER_DATA: bool = true;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let query = call.node.entities.find(self.kind, self.label).max(self.max);
-        let range =
-            (self.from.map_or(Unbounded, Included), self.before.map_or(Unbounded, Excluded));
-        let query =
-            if let Some(value) = self.equals { query.equals(value) } else { query }.range(range);
-        let page = if let Some(cursor) = self.after { query.after(cursor) } else { query }.await?;
+        let mut query = call.node.entities.find(self.kind, self.label).max(self.max);
+        if let Some(value) = self.equals {
+            query = query.equals(value);
+        }
+        let start = self.from.map_or(Unbounded, Included);
+        let end = self.before.map_or(Unbounded, Excluded);
+        query = query.range((start, end));
+        if let Some(cursor) = self.after {
+            query = query.after(cursor);
+        }
+
+        let page = query.await?;
         Ok(FoundEntityPage { ids: page.ids, next: page.next, partial: page.is_partial })
     }
 
@@ -294,6 +304,7 @@ impl Handler for EntityInvoke {
             let reason = "a queue cannot be called as an entity: see `macula job --help`";
             return Err(RequestFailure::new(ErrorCode::Forbidden, reason));
         }
+
         let body = wire::encode(&AnyValue(self.body)).map_err(RequestFailure::invalid)?;
         let request = EntityRequest {
             to: EntityAddress::new(&self.kind, &self.id)?,
@@ -301,6 +312,7 @@ impl Handler for EntityInvoke {
             once: self.once,
             timeout: timeout(self.within_ms)?,
         };
+
         call.node.entities.check_spelling(&self.kind).await?;
         to_json(&call.node.entities.call(request).await?, ErrorCode::Unknown)
     }

@@ -100,24 +100,27 @@ impl Handler for EntityGet {
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let stored = read(call, &self.kind, &self.id).await?;
+
         let body = |bytes: &[u8]| to_json(bytes, ErrorCode::Undecodable).unwrap_or_default();
-        let reminder = |it: StoredReminder| ReminderStatus {
-            name: it.name,
-            request: it.request,
-            body: body(&it.body),
-            due_ms: it.due_ms,
-            period_ms: it.period_ms,
-            failure: it.failure.map(failure_status),
+        let reminder = |reminder: StoredReminder| ReminderStatus {
+            name: reminder.name,
+            request: reminder.request,
+            body: body(&reminder.body),
+            due_ms: reminder.due_ms,
+            period_ms: reminder.period_ms,
+            failure: reminder.failure.map(failure_status),
         };
-        let message = |it: InboxMessage| InboxMessageStatus {
-            id: it.id,
-            sender: it.sender.map(String::from),
-            sent_ms: it.sent_ms,
-            request: it.request,
-            body: body(&it.body),
-            failure: it.failure.map(failure_status),
+        let message = |message: InboxMessage| InboxMessageStatus {
+            id: message.id,
+            sender: message.sender.map(String::from),
+            sent_ms: message.sent_ms,
+            request: message.request,
+            body: body(&message.body),
+            failure: message.failure.map(failure_status),
         };
-        let crashed = |(request, it)| CrashedCallStatus { request, failure: failure_status(it) };
+        let crashed =
+            |(request, failure)| CrashedCallStatus { request, failure: failure_status(failure) };
+
         Ok(EntityData {
             has_default_state: stored.state.is_none(),
             state: stored
@@ -193,19 +196,24 @@ pub struct WaitingEntity {
 
 impl Handler for EntityWaiting {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let (runtime, mut entities) = (&call.node.entities, Vec::new());
-        let after = self.after.as_deref().map(|id| EntityAddress::new("any", id)).transpose();
-        after.map_err(|error| RequestFailure::from(error).of_field("after"))?;
+        let runtime = &call.node.entities;
+        let mut entities = Vec::new();
+        if let Some(id) = &self.after {
+            // With a kind that is valid, an error is about the id.
+            EntityAddress::new("any", id)
+                .map_err(|error| RequestFailure::from(error).of_field("after"))?;
+        }
+
         let found = runtime.waiting(&self.kind, self.after.as_deref(), WAITING_MAX).await?;
         let reads: Vec<_> = found.iter().map(|address| runtime.stored(address).boxed()).collect();
-        let (mut reads, mut addresses) =
-            (stream::iter(reads).buffered(READS_MAX).boxed(), found.iter());
+        let mut reads = stream::iter(reads).buffered(READS_MAX).boxed();
+        let mut addresses = found.iter();
         while let Some((stored, address)) = reads.next().await.zip(addresses.next()) {
             let (messages, error) = match stored {
                 Ok(Some(StoredEntity { inbox, reminders, problem, .. })) => {
-                    let of_reminders = reminders.iter().map(|it| &it.failure);
-                    let first =
-                        inbox.iter().map(|it| &it.failure).chain(of_reminders).flatten().next();
+                    let of_messages = inbox.iter().map(|message| &message.failure);
+                    let of_reminders = reminders.iter().map(|reminder| &reminder.failure);
+                    let first = of_messages.chain(of_reminders).flatten().next();
                     (inbox.len(), first.map(|failure| failure.error.clone()).or(problem))
                 }
                 Ok(None) => continue,
@@ -214,6 +222,8 @@ impl Handler for EntityWaiting {
             };
             entities.push(WaitingEntity { id: address.id().to_owned(), messages, error });
         }
+
+        // Only a full page can have a successor.
         let next = found.get(WAITING_MAX - 1).map(|last| last.id().to_owned());
         Ok(WaitingEntityPage { entities, next })
     }

@@ -63,10 +63,11 @@ pub(super) fn parse_hex(field: &str, hex: &str) -> Result<Bytes, RequestFailure>
 
 /// Converts the timeout of a request, unless it is longer than the client waits.
 pub(super) fn timeout(within_ms: u64) -> Result<Duration, RequestFailure> {
-    let timeout = Some(Duration::from_millis(within_ms)).filter(|timeout| *timeout <= WITHIN_MAX);
-    timeout.ok_or_else(|| {
-        RequestFailure::invalid(format!("the timeout must be at most {WITHIN_MAX:?}"))
-    })
+    let timeout = Duration::from_millis(within_ms);
+    if timeout > WITHIN_MAX {
+        return Err(RequestFailure::invalid(format!("the timeout must be at most {WITHIN_MAX:?}")));
+    }
+    Ok(timeout)
 }
 
 pub(super) fn parse_node(text: &str) -> Result<NodeId, RequestFailure> {

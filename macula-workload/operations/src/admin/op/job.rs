@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use macula_core::error_code::ErrorCode;
 use macula_core::wire;
-use macula_platform::jobs::{Enqueue, Enqueued, JobState, StoredJob};
+use macula_platform::jobs::{Enqueued, JobState, StoredJob};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -76,22 +76,32 @@ impl Handler for JobList {
             let job = queue.get(own_id(&self.queue, id)?).await?.ok_or_else(|| missing(id))?;
             return Ok(JobListPage { jobs: vec![fields(job)], next: None });
         }
+
         // A cursor is a state, a colon, and the cursor of the queue within that state.
         let cursor = self.after.as_deref().unwrap_or("dead:").split_once(':');
         let is_wanted = |state: &str| self.state.as_ref().is_none_or(|only| only == state);
-        let Some((first, after)) = cursor.filter(|it| STATES.contains(&it.0)) else {
+        let Some((first, after)) = cursor.filter(|(state, _)| STATES.contains(state)) else {
             let reason = "`after` is no cursor of this list: use `next` of the page before";
             return Err(RequestFailure::invalid(reason));
         };
+
         let counts = [status.dead, status.running, status.ready, status.delayed, status.blocked];
-        let (mut jobs, mut len, max) = (Vec::new(), 0, self.max.clamp(1, PAGE_JOBS_MAX));
-        for (name, count) in STATES.into_iter().zip(counts).skip_while(|it| it.0 != first) {
-            let state = parse_state(name).filter(|_| count > 0 && is_wanted(name));
-            let mut next = Some(if name == first { after } else { "" }.to_owned());
-            while let Some((state, after)) = state.zip(next) {
+        let mut jobs = Vec::new();
+        let mut len = 0;
+        let max = self.max.clamp(1, PAGE_JOBS_MAX);
+        for (name, count) in STATES.into_iter().zip(counts).skip_while(|(name, _)| *name != first) {
+            let Some(state) = parse_state(name) else { continue };
+            if count == 0 || !is_wanted(name) {
+                continue;
+            }
+
+            let start = if name == first { after } else { "" };
+            let mut next = Some(start.to_owned());
+            while let Some(after) = next {
                 if jobs.len() >= max || len >= PAGE_LEN {
                     return Ok(JobListPage { jobs, next: Some(format!("{name}:{after}")) });
                 }
+
                 let page = queue.list(state, Some(&after), max - jobs.len()).await?;
                 len += page.jobs.iter().map(|job| job.body.len()).sum::<usize>();
                 jobs.extend(page.jobs.into_iter().map(fields));
@@ -137,15 +147,24 @@ pub struct AddedJob {
 impl Handler for JobAdd {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let body = wire::encode(&AnyValue(self.body)).map_err(RequestFailure::invalid)?;
-        let mut job = open(call.node, &self.queue).await?.0.add(body);
+        let (queue, _) = open(call.node, &self.queue).await?;
+        let mut job = queue.add(body);
+
         if let Some(at_ms) = self.at_ms {
             let at = UNIX_EPOCH.checked_add(Duration::from_millis(at_ms));
             job = job.at(at.ok_or_else(|| RequestFailure::invalid("at_ms is too large"))?);
         }
         job = job.delay(Duration::from_millis(self.delay_ms.unwrap_or(0)));
-        job = self.key.into_iter().fold(job, Enqueue::key);
-        job = self.once.into_iter().fold(job, Enqueue::once);
-        job = self.unique.into_iter().fold(job, Enqueue::unique);
+        if let Some(key) = self.key {
+            job = job.key(key);
+        }
+        if let Some(key) = self.once {
+            job = job.once(key);
+        }
+        if let Some(key) = self.unique {
+            job = job.unique(key);
+        }
+
         let Enqueued { id, is_duplicate, .. } = job.await?;
         Ok(AddedJob { id, duplicate: is_duplicate })
     }
@@ -191,10 +210,16 @@ impl Handler for JobChange {
 }
 
 fn fields(job: StoredJob) -> JobFields {
-    let StoredJob { id, key, due_ms, error, .. } = job;
-    let body = to_json(&job.body, ErrorCode::Undecodable).unwrap_or_default();
-    let (state, report_to) = (variant_name(job.state), job.report_to.map(String::from));
-    JobFields { id, state, body, key, due_ms, attempts: job.attempts.into(), error, report_to }
+    JobFields {
+        id: job.id,
+        state: variant_name(job.state),
+        body: to_json(&job.body, ErrorCode::Undecodable).unwrap_or_default(),
+        key: job.key,
+        due_ms: job.due_ms,
+        attempts: job.attempts.into(),
+        error: job.error,
+        report_to: job.report_to.map(String::from),
+    }
 }
 
 fn parse_state(name: &str) -> Option<JobState> {

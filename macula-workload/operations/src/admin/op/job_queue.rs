@@ -60,10 +60,10 @@ pub struct ScheduleFields {
 
 impl From<QueueStatus> for QueueFields {
     fn from(status: QueueStatus) -> Self {
-        let schedule = |it: ScheduleStatus| ScheduleFields {
-            cron: it.cron.to_string(),
-            name: it.name,
-            next_ms: it.next_ms,
+        let schedule = |schedule: ScheduleStatus| ScheduleFields {
+            cron: schedule.cron.to_string(),
+            name: schedule.name,
+            next_ms: schedule.next_ms,
         };
         Self {
             findings: queues::findings(&status).iter().map(FindingFields::from).collect(),
@@ -100,7 +100,8 @@ pub struct QueueGet {
 
 impl Handler for QueueGet {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        Ok(open(call.node, &self.queue).await?.1.into())
+        let (_, status) = open(call.node, &self.queue).await?;
+        Ok(status.into())
     }
 
     fn resources(&self) -> Vec<DataResource<'_>> {
@@ -121,7 +122,11 @@ pub struct QueuePause {
 impl Handler for QueuePause {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let (queue, mut status) = open(call.node, &self.queue).await?;
-        if self.paused { queue.pause().await } else { queue.resume().await }?;
+        if self.paused {
+            queue.pause().await?;
+        } else {
+            queue.resume().await?;
+        }
         status.is_paused = self.paused;
         Ok(status.into())
     }

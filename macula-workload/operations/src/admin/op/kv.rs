@@ -64,7 +64,10 @@ impl KeyFields {
 /// Returns a client of the store for one request.
 fn client(node: &NodeContext, within_ms: Option<u64>) -> Result<Kv, RequestFailure> {
     let kv = node.consensus.kv.for_new_user();
-    Ok(within_ms.map(timeout).transpose()?.map_or_else(|| kv.clone(), |within| kv.timeout(within)))
+    match within_ms {
+        Some(within_ms) => Ok(kv.timeout(timeout(within_ms)?)),
+        None => Ok(kv),
+    }
 }
 
 fn linearizable() -> String {
@@ -150,8 +153,11 @@ impl Handler for KvPut {
                 "a key has one lease: give either `lease` or a TTL (`ttl_ms`)",
             ));
         }
-        let (kv, key) = (client(call.node, within_ms)?, Bytes::from(key));
+
+        let kv = client(call.node, within_ms)?;
+        let key = Bytes::from(key);
         let value = value_bytes(value, value_hex.as_deref())?;
+
         let (done, lease) = if let Some(ttl) = ttl_ms.map(Duration::from_millis) {
             let TtlPutResponse { done, lease, .. } =
                 kv.put_with_ttl_if(key, value, ttl, expected).await?;
@@ -162,6 +168,7 @@ impl Handler for KvPut {
         } else {
             (kv.txn(conditional(TxnOp::Put { key, value, lease }, expected)).await?, lease)
         };
+
         Ok(KvPutResult {
             done: done.held,
             revision: done.revision,

@@ -58,7 +58,8 @@ pub struct PeerStatus {
 impl Handler for Peers {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let mesh = &call.node.mesh;
-        let (links, paths) = (mesh.links(), mesh.paths());
+        let links = mesh.links();
+        let paths = mesh.paths();
         let peers = mesh.membership().members().into_iter().map(|member| {
             let node = member.contact.node;
             PeerStatus {
@@ -78,6 +79,7 @@ impl Handler for Peers {
                 addresses: member.contact.addresses,
             }
         });
+
         let carried = mesh.relay().carried();
         Ok(PeerList {
             node: mesh.node().to_string(),
@@ -123,7 +125,8 @@ impl Handler for Connections {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let mesh = &call.node.mesh;
         let connections = mesh.links().into_iter().map(|link| {
-            let (peer, path) = (link.peer(), mesh.nat().path(&link));
+            let peer = link.peer();
+            let path = mesh.nat().path(&link);
             ConnectionStatus {
                 node: link.node().to_string(),
                 path: path.kind.name().into(),

@@ -116,8 +116,10 @@ impl Handler for Status {
         let voters =
             if health.may_poll_voters() { voter_summary(&consensus.kv).await } else { None };
         let health = health.now().await;
+
         let voter = consensus.voter.as_ref().map(|voter| &voter.service);
         let leader = voter.and_then(|voter| voter.leader()).and_then(|leader| leader.node().ok());
+
         let feature_status = |feature: &Feature| {
             let (state, nodes) = match consensus.kv.operator().rollout(*feature) {
                 Rollout::Active => ("active", Vec::new()),
@@ -130,6 +132,7 @@ impl Handler for Status {
                 waiting_for: nodes.into_iter().map(Into::into).collect(),
             }
         };
+
         let reachability = mesh.nat().reachability();
         Ok(NodeStatus {
             node: mesh.node().to_string(),
@@ -326,6 +329,7 @@ impl Handler for NodeAudit {
             name: entry.name,
             reason: entry.why,
         });
+
         let changes = audit.changes().into_iter().map(|entry| {
             let RequestedChange { origin, action, name, refusal: reason } = entry.change;
             let (node, operator) = match origin {
@@ -342,6 +346,7 @@ impl Handler for NodeAudit {
                 reason,
             }
         });
+
         Ok(AuditPage { refused: refused.collect(), changes: changes.collect() })
     }
 }

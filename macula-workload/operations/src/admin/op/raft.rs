@@ -147,13 +147,15 @@ async fn status(
     let operator = context.consensus.kv.operator();
     let status = operator.status(reporter).await?;
     let reports = operator.status_all(&status.members).await;
+
     let voters = &status.members.voters;
     let silent =
         reports.iter().filter(|(id, report)| report.is_none() && voters.contains(id)).count();
     let has_majority =
         (!voters.is_empty()).then(|| voters.len().saturating_sub(silent) > voters.len() / 2);
     // Without a majority there is no leader, whichever node led last.
-    let leader = status.leader.filter(|_last| has_majority != Some(false));
+    let leader = if has_majority == Some(false) { None } else { status.leader };
+
     let learners = status.members.learners.iter().map(|learner| (learner, "learner"));
     let members =
         voters.iter().map(|voter| (voter, "voter")).chain(learners).map(|(member, role)| {
@@ -174,10 +176,12 @@ async fn status(
                 applied: report.map(|report| report.applied),
             }
         });
+
     let others = status.strangers.iter().map(|other| ForeignVoterFields {
         node: other.node().map_or_else(|_none| "?".to_owned(), |node| node.to_string()),
         cluster: other.group.to_string(),
     });
+
     Ok(ClusterStatus {
         member: node_of(&status.member),
         cluster: status.group.map(|cluster| cluster.to_string()),
@@ -369,6 +373,7 @@ impl Handler for RaftRecover {
             let status = status_after_change(call.node, Some(consensus.node)).await?;
             return Ok(RecoveryResult::Recovered(Box::new(status)));
         }
+
         let found = consensus.recovery().await?;
         let voters = found.voters.iter().map(|(voter, responds)| FormerVoter {
             node: node_of(voter),

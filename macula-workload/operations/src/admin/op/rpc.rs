@@ -84,9 +84,12 @@ impl Handler for RpcProviders {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let mesh = &call.node.mesh;
         let (found, lookup_error) = mesh.rpc().list_known_providers(&parse(&self.procedure)?).await;
-        if let Some(error) = lookup_error.as_ref().filter(|_| found.is_empty()) {
+        if found.is_empty()
+            && let Some(error) = &lookup_error
+        {
             return Err(with_cause(mesh, &self.procedure, RequestFailure::unavailable(error)));
         }
+
         let members = mesh.membership().members();
         let status = |node: NodeId| match members.iter().find(|member| member.contact.node == node)
         {
@@ -99,6 +102,7 @@ impl Handler for RpcProviders {
             status: status(provider.node),
             metadata: String::from_utf8_lossy(&provider.metadata).into_owned(),
         });
+
         let uncertainty = lookup_error.map(|error| error.to_string()).or_else(|| {
             let is_known = *mesh.membership().is_known().borrow();
             (!is_known).then(|| "this node has not found its mesh yet".to_owned())
@@ -130,7 +134,9 @@ impl Handler for RpcCall {
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let options = CallOptions { within: timeout(self.within_ms)?, ..CallOptions::default() };
-        let (procedure, argument) = (parse(&self.procedure)?, AnyValue(self.argument));
+        let procedure = parse(&self.procedure)?;
+        let argument = AnyValue(self.argument);
+
         let mesh = &call.node.mesh;
         let response = mesh.rpc().request(&procedure, &argument).options(options).await;
         let AnyValue(response) =

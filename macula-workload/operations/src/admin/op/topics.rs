@@ -112,10 +112,14 @@ impl Handler for Publish {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let Self { topic, value, value_hex, at_least_once, retain, keep } = self;
         let payload = value_bytes(value, value_hex.as_deref())?;
-        let topic = Topic::new(&topic).map_err(|why| RequestFailure::from(why).of_field("topic"));
-        let (pubsub, topic) = (call.node.mesh.pubsub(), topic?);
+        let topic =
+            Topic::new(&topic).map_err(|why| RequestFailure::from(why).of_field("topic"))?;
+        let pubsub = call.node.mesh.pubsub();
+
         let deadline = TokioClock.now() + WITHIN_MAX;
         let uncertainty = await_subscribers(pubsub, &topic, at_least_once).await?;
+
+        // Reports count all messages of a topic, so the result of this one is the difference to an earlier report.
         let before = pubsub.delivery_report_of(&topic).unwrap_or_default();
         let qos = if at_least_once { Qos::AtLeastOnce } else { Qos::AtMostOnce };
         let options = PublishOptions { qos, retain, keep, ..PublishOptions::default() };
@@ -129,16 +133,13 @@ impl Handler for Publish {
                 format!("the publish queue had no capacity within {} s", PUBLISH_TIMEOUT.as_secs());
             RequestFailure::new(ErrorCode::Overloaded, reason)
         })?;
+
         match outcome? {
             PublishOutcome::Accepted { subscribers } if at_least_once => {
                 let settled =
                     tokio::time::timeout_at(deadline.into(), pubsub.flush_topic(&topic)).await;
-                let report = report_since(
-                    settled
-                        .unwrap_or_else(|_elapsed| pubsub.delivery_report_of(&topic))
-                        .unwrap_or_default(),
-                    &before,
-                );
+                let after = settled.unwrap_or_else(|_elapsed| pubsub.delivery_report_of(&topic));
+                let report = report_since(after.unwrap_or_default(), &before);
                 check_delivery(&report, uncertainty)?;
                 Ok(PublishResult {
                     subscribers,
@@ -186,12 +187,10 @@ async fn await_subscribers(
 ) -> Result<Option<SubscriberUncertainty>, RequestFailure> {
     let deadline = TokioClock.now() + DISCOVERY_TIMEOUT;
     loop {
-        let is_known = pubsub.subscriber_count(topic).await? > 0 && !wants_all;
+        let has_enough = pubsub.subscriber_count(topic).await? > 0 && !wants_all;
         let uncertainty = pubsub.uncertainty(topic);
-        if is_known
-            || !uncertainty.is_some_and(|reason| reason.is_temporary())
-            || TokioClock.now() >= deadline
-        {
+        let may_find_more = uncertainty.is_some_and(|reason| reason.is_temporary());
+        if has_enough || !may_find_more || TokioClock.now() >= deadline {
             return Ok(uncertainty);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -230,25 +229,29 @@ fn check_delivery(
     uncertainty: Option<SubscriberUncertainty>,
 ) -> Result<(), RequestFailure> {
     let DeliveryReport { accepted, delivered, expired, dropped } = report;
-    let ends = [("pending", report.pending()), ("expired", *expired)].into_iter();
-    let ends = ends.chain(dropped.iter().map(|(reason, count)| (reason.name(), *count)));
-    let ends: Vec<_> = ends.filter(|(_, count)| *count > 0).collect();
-    let reason = if ends
-        .iter()
-        .all(|(label, _)| *delivered > 0 && *label == DropReason::Unsubscribed.name())
-    {
+    let undelivered = [("pending", report.pending()), ("expired", *expired)].into_iter();
+    let undelivered =
+        undelivered.chain(dropped.iter().map(|(reason, count)| (reason.name(), *count)));
+    let undelivered: Vec<_> = undelivered.filter(|(_, count)| *count > 0).collect();
+
+    let is_harmless = |label: &str| *delivered > 0 && label == DropReason::Unsubscribed.name();
+    let reason = if undelivered.iter().all(|(label, _)| is_harmless(label)) {
         // A dead subscriber does not count if there are others.
         let Some(uncertainty) = uncertainty.filter(SubscriberUncertainty::is_temporary) else {
             return Ok(());
         };
         format!("{delivered} copies were delivered, but {uncertainty}")
     } else {
-        let ends: Vec<_> = ends.iter().map(|(label, count)| format!("{count} {label}")).collect();
+        let undelivered: Vec<_> =
+            undelivered.iter().map(|(label, count)| format!("{count} {label}")).collect();
         let cause = match dropped.contains_key(&DropReason::Forbidden) {
             true => ": the access rules of a subscriber's node forbid the message",
             false => "",
         };
-        format!("{delivered} of {accepted} copies were delivered, {}{cause}", ends.join(", "))
+        format!(
+            "{delivered} of {accepted} copies were delivered, {}{cause}",
+            undelivered.join(", ")
+        )
     };
     Err(RequestFailure::new(ErrorCode::Failed, reason))
 }
@@ -321,6 +324,7 @@ impl StreamHandler for Subscribe {
         let Self { pattern, group, last, retained } = self;
         let pattern =
             Pattern::new(&pattern).map_err(|why| RequestFailure::from(why).of_field("pattern"))?;
+
         let replay = Replay { last, within: None, retained };
         let options = SubscribeOptions { group, replay, ..SubscribeOptions::default() };
         let subscription = node.mesh.pubsub().receive(pattern.as_str()).options(options).await?;

@@ -105,16 +105,18 @@ impl Handler for ActorPolicy {
                 format!("no actor has the path {}: {HINT}", self.path),
             )
         })?;
+
         let settings = call.node.settings.lock();
         let fields = |PolicyValue { key, value, source, .. }| {
             let source = match source {
                 PolicySource::Default => "default".to_owned(),
                 PolicySource::Override(path) => {
-                    let (section, own_key) =
-                        (section_path(&path), key.trim_start_matches("supervisor."));
+                    let section = section_path(&path);
+                    let own_key = key.trim_start_matches("supervisor.");
                     let setting = settings.get(&format!("{section}.{own_key}"));
-                    let location =
-                        setting.map(|it| format!(" in {}", it.source)).unwrap_or_default();
+                    let location = setting
+                        .map(|setting| format!(" in {}", setting.source))
+                        .unwrap_or_default();
                     format!("[{section}]{location}")
                 }
                 _ => "code".to_owned(),
@@ -145,6 +147,7 @@ impl Handler for RestartActor {
         let (supervisor, id) = child(call.node, &path)?;
         let before = supervisor.which_child(id.clone()).await.map_err(with_hint)?.incarnation;
         supervisor.restart_running(id.clone()).await.map_err(with_hint)?;
+
         let deadline = TokioClock.now() + RESTART_TIMEOUT;
         loop {
             let now = supervisor.which_child(id.clone()).await;
@@ -202,16 +205,21 @@ fn parse(text: &str) -> Result<Path, RequestFailure> {
 fn child(node: &NodeContext, text: &str) -> Result<(SupervisorHandle, ChildId), RequestFailure> {
     let path = parse(text)?;
     let (parent, id) = text.rsplit_once('/').unwrap_or(("", text));
-    let id = ChildId::new(id).ok().filter(|_| path != Path::root());
-    let id = id.ok_or_else(|| {
-        RequestFailure::invalid("the root cannot be stopped alone: stop the process")
-    })?;
+    let id = match ChildId::new(id) {
+        Ok(id) if path != Path::root() => id,
+        _ => {
+            let reason = "the root cannot be stopped alone: stop the process";
+            return Err(RequestFailure::invalid(reason));
+        }
+    };
+
     let admin = parse(ADMIN_PATH)?;
     if path.contains(&admin) || admin.contains(&path) {
         let reason =
             format!("{text} serves this request and cannot stop itself: restart the process");
         return Err(RequestFailure::invalid(reason));
     }
+
     let parent = parse(parent)?;
     let supervisor = node.tree.get().and_then(|tree| tree.supervisor(&parent));
     let unknown =
@@ -243,10 +251,12 @@ pub struct DrainResult {
 
 impl Handler for Drain {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let (node, within) = (call.node, timeout(self.within_ms)?);
+        let node = call.node;
+        let within = timeout(self.within_ms)?;
         if node.tree.get().is_none() {
             return Err(RequestFailure::unavailable("the node is starting"));
         }
+
         if !self.force {
             node.consensus.try_begin_drain().await.map_err(|reason| {
                 let reason =
@@ -254,6 +264,7 @@ impl Handler for Drain {
                 RequestFailure::new(ErrorCode::Conflict, reason)
             })?;
         }
+
         let OpenWork { left, holds } = node.drain.run(within).await;
         if !node.mesh.is_draining() {
             return Err(RequestFailure::new(
@@ -261,6 +272,7 @@ impl Handler for Drain {
                 "the drain was cancelled, and the node takes work again",
             ));
         }
+
         Ok(DrainResult {
             complete: left.is_complete(),
             calls: left.calls,

@@ -22,6 +22,7 @@ pub(crate) fn temporary_file(folder: &Path, name: &str) -> io::Result<File> {
             return Ok(file.into());
         }
     }
+
     let path = folder.join(name);
     let file =
         create_file(File::options().write(true).create(true).truncate(true), &path, PRIVATE_MODE)?;

@@ -49,6 +49,7 @@ impl FolderAlias {
                 open: Some(open),
             });
         }
+
         // In `/tmp` only its owner can replace the link. `TMPDIR` is too long on macOS.
         let path = format!("/tmp/macula-{:016x}", getrandom::u64().map_err(io::Error::other)?);
         std::os::unix::fs::symlink(folder.canonicalize()?, &path).map_err(|error| {

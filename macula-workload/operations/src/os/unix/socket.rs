@@ -34,6 +34,7 @@ impl OwnerSocket {
     pub(crate) fn bind(path: &Path) -> io::Result<Self> {
         let short = ShortPath::of(path)?;
         let path = short.path();
+
         match std::fs::symlink_metadata(path) {
             Ok(existing) if !existing.file_type().is_socket() => {
                 return Err(io::Error::other("the path exists and is not a socket"));
@@ -45,11 +46,13 @@ impl OwnerSocket {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
+
         // The process id may be that of the killed process: in a container it is always 1.
         remove_temporary_files(path);
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(format!(".{}.new", std::process::id()));
         let temporary = PathBuf::from(temporary);
+
         let listener = UnixListener::bind(&temporary)?;
         let named = std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(0o600))
             .and_then(|()| std::fs::rename(&temporary, path))
@@ -66,10 +69,12 @@ impl OwnerSocket {
 
     /// Refuses a client of another user, which may have connected before the mode was set.
     pub(crate) fn admit(&self, client: &Stream) -> Result<(), String> {
-        let (user, owner) = (client.peer_cred().ok().map(|peer| peer.uid()), self.owner);
+        let user = client.peer_cred().ok().map(|peer| peer.uid());
+        let owner = self.owner;
         if [Some(owner), Some(ROOT)].contains(&user) {
             return Ok(());
         }
+
         tracing::warn!(
             target: "macula_workload_operations::admin::actor",
             ?user, "refused a client of another user at the admin socket"

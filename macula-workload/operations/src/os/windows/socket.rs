@@ -67,11 +67,13 @@ impl OwnerPipe {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
+
         let name = format!("{PREFIX}{:016x}", getrandom::u64().map_err(io::Error::other)?);
         // Until the restriction, other users cannot write to the pipe. Later instances share the restriction.
         let mut first =
             ServerOptions::new().first_pipe_instance(true).write_dac(true).create(&name)?;
         restrict_pipe(&mut first)?;
+
         let mut file =
             create_file(File::options().write(true).create_new(true), path, PRIVATE_MODE)?;
         file.write_all(name.as_bytes())?;
@@ -106,6 +108,7 @@ pub(crate) fn connect(path: &Path) -> io::Result<BlockingPipe> {
     if !has_writer(path) {
         return Err(ErrorKind::ConnectionRefused.into());
     }
+
     let pipe = block_on(Some(CONNECT_TIMEOUT), async move {
         loop {
             match ClientOptions::new().open(&name) {
@@ -144,7 +147,8 @@ impl BlockingPipe {
 
 impl Read for BlockingPipe {
     fn read(&mut self, mut buffer: &mut [u8]) -> io::Result<usize> {
-        let (pipe, mut chunk) = (Arc::clone(&self.pipe), vec![0; buffer.len().min(CHUNK_LEN_MAX)]);
+        let pipe = Arc::clone(&self.pipe);
+        let mut chunk = vec![0; buffer.len().min(CHUNK_LEN_MAX)];
         let chunk = block_on(self.read_timeout.get(), async move {
             let len = pipe.lock().await.read(&mut chunk).await?;
             chunk.truncate(len);
@@ -156,8 +160,8 @@ impl Read for BlockingPipe {
 
 impl Write for BlockingPipe {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let (pipe, chunk) =
-            (Arc::clone(&self.pipe), bytes.get(..CHUNK_LEN_MAX).unwrap_or(bytes).to_vec());
+        let pipe = Arc::clone(&self.pipe);
+        let chunk = bytes.get(..CHUNK_LEN_MAX).unwrap_or(bytes).to_vec();
         block_on(self.write_timeout.get(), async move { pipe.lock().await.write(&chunk).await })
     }
 
@@ -178,6 +182,7 @@ fn block_on<T: Send + 'static>(
             .enable_all()
             .build()
     });
+
     let (done, result) = sync_channel(1);
     RUNTIME.as_ref().map_err(io::Error::other)?.spawn(async move {
         drop(done.send(tokio::time::timeout(timeout.unwrap_or(Duration::MAX), operation).await));

@@ -47,6 +47,7 @@ where
         let at = humantime::format_rfc3339_micros(at);
         let level = *event.metadata().level();
         let (path, spans) = path_and_spans(context);
+
         if let Self::Text { is_colored } = self {
             let (dim, color, plain) = match is_colored {
                 true => ("\u{1b}[2m", color(level), "\u{1b}[0m"),
@@ -60,6 +61,7 @@ where
             let text = escape::line(&text);
             return writeln!(writer, "{dim}{at}{plain} {color}{level:>5}{plain} {text}");
         }
+
         let mut line = Map::new();
         line.insert("at".to_owned(), at.to_string().into());
         line.insert("level".to_owned(), level.as_str().to_lowercase().into());
@@ -69,6 +71,7 @@ where
         if !spans.is_empty() {
             line.insert("spans".to_owned(), spans.into());
         }
+
         let mut fields = Fields::default();
         event.record(&mut fields);
         line.insert("message".to_owned(), fields.0.remove("message").unwrap_or_default());
@@ -95,7 +98,8 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    let (mut path, mut spans) = (None, Vec::new());
+    let mut path = None;
+    let mut spans = Vec::new();
     for span in context.event_scope().into_iter().flat_map(Scope::from_root) {
         let extensions = span.extensions();
         let fields = extensions.get::<FormattedFields<N>>();

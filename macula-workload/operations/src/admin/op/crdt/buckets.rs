@@ -87,6 +87,7 @@ pub(super) async fn hold(crdts: &Crdts, bucket: &str) -> Result<(), Error> {
     if !is_new {
         return Ok(());
     }
+
     // A write does not depend on the result, and a read reports it later.
     drop(
         crdts
@@ -120,7 +121,8 @@ pub(super) struct TemporaryBucket {
 
 impl Drop for TemporaryBucket {
     fn drop(&mut self) {
-        let (crdts, bucket) = (self.crdts.clone(), std::mem::take(&mut self.bucket));
+        let crdts = self.crdts.clone();
+        let bucket = std::mem::take(&mut self.bucket);
         // Without a runtime the node ends, and holds nothing more.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             drop(runtime.spawn(async move { release_if_unused(&crdts, &bucket).await }.boxed()));

@@ -80,9 +80,10 @@ pub struct CrdtChangeResult {
 
 impl Handler for CrdtChange {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let (crdts, level) =
-            (&call.node.crdts, ReplicationLevel::parse(&self.level, self.within_ms)?);
+        let crdts = &call.node.crdts;
+        let level = ReplicationLevel::parse(&self.level, self.within_ms)?;
         crdts.check(&self.key)?;
+
         let key = NamedCrdtKey { crdts, key: &self.key, level };
         with_bucket(crdts, bucket_of(&self.key)?, key.apply(self.kind.as_deref(), self.update))
             .await
@@ -128,6 +129,7 @@ impl CrdtUpdate {
             (None, Some(kind)) => (kind.as_str(), true),
             (None, None) => (kinds.first().copied().unwrap_or_default(), false),
         };
+
         known(name).ok_or_else(|| match exists {
             true => RequestFailure::new(
                 ErrorCode::Conflict,
@@ -168,6 +170,7 @@ impl NamedCrdtKey<'_> {
         if matches!(update, CrdtUpdate::Remove {} | CrdtUpdate::Take { .. }) {
             fetch(crdts, key, ReplicationLevel { level: ConsistencyLevel::Local, ..level }).await?;
         }
+
         let existing = kinds_of(crdts, key).await?;
         let (kind, existed) = match &update {
             CrdtUpdate::Remove {} => ("", Some(!existing.is_empty())),
@@ -177,6 +180,7 @@ impl NamedCrdtKey<'_> {
             }
             _ => (update.kind(kind, &existing)?, None),
         };
+
         let done = match update {
             CrdtUpdate::Count { by } if kind == "pn-counter" => {
                 level.apply_to(crdts.counter(key)).increment(by).await
@@ -208,6 +212,7 @@ impl NamedCrdtKey<'_> {
             }
             CrdtUpdate::Remove {} => self.typed::<EwFlag>().remove().await,
         };
+
         match done {
             Ok(UpdateOutcome { reached, members, .. }) => {
                 Ok(CrdtChangeResult { reached, members, wanted: None, existed })

@@ -73,23 +73,30 @@ pub struct RestoreResult {
 
 impl Handler for KvRestore {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let Some(upload) = call.upload.take().filter(|_| self.len <= BACKUP_LEN_MAX) else {
-            return Err(RequestFailure::invalid(format!(
-                "a backup has at most {BACKUP_LEN_MAX} bytes"
-            )));
+        let upload = match call.upload.take() {
+            Some(upload) if self.len <= BACKUP_LEN_MAX => upload,
+            _ => {
+                let reason = format!("a backup has at most {BACKUP_LEN_MAX} bytes");
+                return Err(RequestFailure::invalid(reason));
+            }
         };
-        let (_permit, mut bytes) = (acquire_permit().await?, Vec::new());
+
+        let _permit = acquire_permit().await?;
+        let mut bytes = Vec::new();
         let received =
             timeout(TRANSFER_TIMEOUT, upload.take(self.len).read_to_end(&mut bytes)).await;
         let late =
             |_elapsed| RequestFailure::unavailable("the client did not send the backup in time");
         received.map_err(late)?.map_err(RequestFailure::unavailable)?;
+
         let verified =
             macula_core::threads::spawn_blocking(move || Backup::from_bytes(bytes)).await;
-        let (kv, backup) =
-            (client(call.node, None)?, verified.map_err(RequestFailure::unavailable)??);
+        let kv = client(call.node, None)?;
+        let backup = verified.map_err(RequestFailure::unavailable)??;
+
         let restore = kv.restore(&backup);
-        let report = if self.force { restore.force() } else { restore }.await?;
+        let restore = if self.force { restore.force() } else { restore };
+        let report = restore.await?;
         Ok(RestoreResult {
             keys: backup.keys(),
             leases: backup.leases(),

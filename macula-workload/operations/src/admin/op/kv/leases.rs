@@ -162,24 +162,28 @@ impl Handler for KvLeases {
         if max == Some(0) {
             return Err(RequestFailure::invalid("max must be at least 1"));
         }
-        let (kv, mut leases) = (client(call.node, None)?, Vec::new());
+
+        let kv = client(call.node, None)?;
+        let mut leases = Vec::new();
         loop {
             let page = match kv.leases(after).await {
                 Err(Error::Unsupported(_)) if after.is_none() => return leases_of_keys(&kv).await,
                 page => page?,
             };
+
             let len = max.unwrap_or(usize::MAX).min(page.leases.len());
             let has_more = page.has_more || len < page.leases.len();
             for lease in page.leases.iter().take(len) {
                 leases.push(lease.into());
                 after = Some(lease.lease);
             }
+
             if max.is_some() || !has_more {
                 return Ok(LeaseListPage {
                     leases,
                     has_more,
                     complete: true,
-                    next_after: after.filter(|_last| has_more),
+                    next_after: if has_more { after } else { None },
                 });
             }
         }

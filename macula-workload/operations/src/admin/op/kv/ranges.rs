@@ -57,17 +57,18 @@ pub struct KvRangePage {
 impl Handler for KvRange {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let Self { prefix, from, after, after_hex, keys_only, max, level, within_ms } = self;
-        let (kv, level, prefix) =
-            (client(call.node, within_ms)?, parse_consistency(&level)?, Bytes::from(prefix));
+        let kv = client(call.node, within_ms)?;
+        let level = parse_consistency(&level)?;
+        let prefix = Bytes::from(prefix);
+
         let to = after_prefix(&prefix);
         let after_hex = after_hex.map(|hex| parse_hex("after_hex", &hex)).transpose()?;
         let after = after.map(Bytes::from).max(after_hex);
-        let first = after
-            .as_deref()
-            .map(next_key)
-            .max(from.map(Bytes::from))
-            .unwrap_or_default()
-            .max(prefix);
+        // The greatest lower bound applies. A missing bound is empty, and so less than any key.
+        let past_cursor = after.as_deref().map(next_key).unwrap_or_default();
+        let from = from.map(Bytes::from).unwrap_or_default();
+        let first = past_cursor.max(from).max(prefix);
+
         let mut page = kv.range(first.clone(), to.clone(), max, level).await?;
         while let Some(next) = continuation_key(&page, max, keys_only, &first) {
             let more = kv.range(next, to.clone(), max - page.items.len(), level).await?;
@@ -77,6 +78,7 @@ impl Handler for KvRange {
                 page.items.iter_mut().for_each(|(_, item)| item.value = Bytes::new());
             }
         }
+
         let items =
             page.items.iter().map(|(key, item)| KeyFields::new(key, (!keys_only).then_some(item)));
         // After an empty page, the cursor stays where it was. No key is empty.
@@ -105,7 +107,11 @@ fn next_key(key: &[u8]) -> Bytes {
 /// Returns the key to continue from if a page has too few keys. Keys alone take few bytes, and a
 /// page that ends with its first key would repeat itself.
 fn continuation_key(page: &KeyPage, max: usize, keys_only: bool, first: &Bytes) -> Option<Bytes> {
-    let (last, _) = page.items.last().filter(|_last| page.has_more && page.items.len() < max)?;
+    if !page.has_more || page.items.len() >= max {
+        return None;
+    }
+
+    let (last, _) = page.items.last()?;
     let is_short = page.items.len() == 1 && last == first;
     let has_capacity = keys_only && page.items.len() < max.min(100 * PAGE_MAX);
     (is_short || has_capacity).then(|| next_key(last))
@@ -138,10 +144,10 @@ impl Handler for KvDeletePrefix {
                 "the prefix is empty, and nothing was deleted: force the deletion (--force) to delete all keys",
             ));
         }
+
         let operator = client(call.node, self.within_ms)?.operator();
-        let deleted = if self.force { operator.force() } else { operator }
-            .delete_prefix(self.prefix.clone())
-            .await?;
+        let operator = if self.force { operator.force() } else { operator };
+        let deleted = operator.delete_prefix(self.prefix.clone()).await?;
         Ok(KvDeletePrefixResult { prefix: self.prefix, deleted })
     }
 

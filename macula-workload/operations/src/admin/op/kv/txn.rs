@@ -43,13 +43,12 @@ struct KeyOperationResult {
 impl Handler for KvTxn {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let KvTxnRequest { conditions, then, otherwise } = self.txn;
-        let [then, otherwise] =
-            [then, otherwise].map(|ops| ops.into_iter().map(Into::into).collect());
         let txn = command::Txn {
             conditions: conditions.into_iter().map(Into::into).collect(),
-            then,
-            otherwise,
+            then: then.into_iter().map(Into::into).collect(),
+            otherwise: otherwise.into_iter().map(Into::into).collect(),
         };
+
         let done = client(call.node, self.within_ms)?.txn(txn.clone()).await?;
         let ops = if done.held { &txn.then } else { &txn.otherwise };
         let results = ops.iter().zip(&done.found).map(|(op, found)| KeyOperationResult {

@@ -85,9 +85,9 @@ impl StreamHandler for KvWatch {
         resumption: &Resumption,
     ) -> Result<(StreamItem<Self::Begin>, Self::Source), RequestFailure> {
         let last = resumption.last_id.as_deref().map(WatchPosition::parse).transpose()?;
-        let watch = client(node, None)?
-            .watch(self.prefix, last.map(|last| last.revision).or(self.after))
-            .await?;
+        let after = last.map(|last| last.revision).or(self.after);
+        let watch = client(node, None)?.watch(self.prefix, after).await?;
+
         let read = WatchPosition { revision: watch.revision(), events: 0 };
         let sent = last.unwrap_or(read);
         let first = StreamItem::event(&StreamPosition { after: read.revision }).with_id(sent.id());
@@ -116,11 +116,13 @@ impl EventSource for KeyChangeStream {
         if let Some(failure) = self.failure.take() {
             return Some(Err(failure));
         }
+
         loop {
             let update = match self.wants_progress {
                 true => self.watch.next_update().await,
                 false => self.watch.next().await.map(WatchUpdate::Event),
             };
+
             return Some(match update {
                 Ok(update) => match self.advance(update) {
                     Some(item) => Ok(item),
@@ -137,7 +139,11 @@ impl EventSource for KeyChangeStream {
                     continue;
                 }
                 Err(error @ WatchError::Refused(_)) => Err(error.into()),
-                Err(gap) => Ok(StreamItem::gap(&self.failure.insert(gap.into()).message)),
+                Err(gap) => {
+                    // The client gets the notice now, and the failure with the next call.
+                    let failure = self.failure.insert(gap.into());
+                    Ok(StreamItem::gap(&failure.message))
+                }
             });
         }
     }
@@ -146,6 +152,7 @@ impl EventSource for KeyChangeStream {
 impl KeyChangeStream {
     /// Converts an update, unless the client has it already.
     fn advance(&mut self, update: WatchUpdate) -> Option<StreamItem<KeyEvent>> {
+        // The watch names the last revision whose events are complete. So further events follow one of a later revision.
         let revision = self.watch.revision();
         let events = match &update {
             WatchUpdate::Event(event) if event.revision > revision => {
@@ -154,10 +161,12 @@ impl KeyChangeStream {
             _ => 0,
         };
         self.read = WatchPosition { revision, events };
+
         if self.read <= self.sent {
             return None;
         }
         self.sent = self.read;
+
         Some(match update {
             WatchUpdate::Event(event) => {
                 let key = KeyFields::new(&event.key, event.item.as_ref());

@@ -261,6 +261,7 @@ impl Tls {
         if self.directory.is_none() && self.trust == TrustMode::Realm {
             return ephemeral();
         }
+
         let identity = match &self.directory {
             Some(folder) => read_identity(folder)?,
             None => {
@@ -294,14 +295,15 @@ impl Tls {
     /// [`Error::InUse`].
     pub fn lock(&self) -> Result<Option<Lock>, Error> {
         let Some(folder) = &self.directory else { return Ok(None) };
+
         let mut locked = Lock { files: Vec::new() };
         let mut refused = None;
         // A mandatory lock would keep even this node from reading its key.
         let key = HAS_ADVISORY_LOCKS.then_some((NODE_KEY, false));
-        for (name, is_ours) in [(NODE_LOCK, true)].into_iter().chain(key) {
+        for (name, is_lock_file) in [(NODE_LOCK, true)].into_iter().chain(key) {
             let path = folder.join(name);
             let mut options = File::options();
-            options.read(true).write(is_ours).create(is_ours).truncate(false);
+            options.read(true).write(is_lock_file).create(is_lock_file).truncate(false);
             let file = create_file(&options, &path, PRIVATE_MODE).map_err(TryLockError::Error);
             match file.and_then(|file| file.try_lock().map(|()| file)) {
                 Ok(file) => locked.files.push(file),
@@ -309,7 +311,10 @@ impl Tls {
                 Err(TryLockError::Error(error)) => refused = Some((path, error)),
             }
         }
-        if let (true, Some((path, error))) = (locked.files.is_empty(), refused) {
+
+        if locked.files.is_empty()
+            && let Some((path, error)) = refused
+        {
             tracing::warn!(
                 path = %path.display(), %error,
                 "cannot lock the node's identity: make sure that no other process runs as this node"
@@ -356,6 +361,7 @@ impl Tls {
     fn realm(&self) -> Result<RealmAuthorities, Error> {
         let folder = self.directory.clone().unwrap_or_default();
         let authorities = certificates(&folder.join(REALM_CERTIFICATES))?;
+
         let path = folder.join(REVOKED);
         // A dangling link does not count as a missing file.
         let revocation_lists = if path.symlink_metadata().is_ok() {
@@ -376,6 +382,7 @@ impl Tls {
             }
             other => other,
         })?;
+
         // Nodes up to release 0.2.0 with the same file expect its mark in the proof.
         let mark = if has_utf8_mark(path) { BYTE_ORDER_MARK } else { "" };
         let token = JoinToken::new([mark, text.trim()].concat());

@@ -101,7 +101,8 @@ impl Node {
     ///
     /// If the future is dropped, the worker stops.
     pub async fn attach_worker<J: Job>(&self, queue: Queue<J>) -> crate::Result<AttachedWorker> {
-        let ((_stop, stop), is_lost) = (oneshot::channel(), Arc::default());
+        let (_stop, stop) = oneshot::channel();
+        let is_lost = Arc::default();
         self.attach_spec(queue.into_spec(), Arc::clone(&is_lost), stop)
             .await
             .map_err(crate::Error::other)??;
@@ -136,7 +137,8 @@ impl Node {
         is_lost: Arc<AtomicBool>,
         stop: oneshot::Receiver<()>,
     ) -> oneshot::Receiver<crate::Result<()>> {
-        let (node, (started, result)) = (self.clone(), oneshot::channel());
+        let node = self.clone();
+        let (started, result) = oneshot::channel();
         let start = async move {
             let worker = node.jobs().further_worker(spec, node.program_runtime(), is_lost)?;
             let workers = node.job_workers().get_or_try_init(|| node.start_jobs()).await?;
@@ -144,12 +146,16 @@ impl Node {
             workers.start_child(worker).await?;
             Ok((workers.clone(), id))
         };
+
         tokio::spawn(async move {
             let (workers, id) = match Box::pin(start).await {
                 Ok(running) => running,
                 Err(error) => return drop(started.send(Err(error))),
             };
-            drop((started.send(Ok(())), stop.await));
+            drop(started.send(Ok(())));
+            // No value is ever sent: the wait ends when the caller drops the sender.
+            drop(stop.await);
+
             // A supervisor that restarts starts its workers again.
             while matches!(
                 workers.terminate_child(id.clone()).await,
@@ -167,11 +173,14 @@ impl Node {
         if self.entities().check_kind_access(QUEUE_KIND).is_ok() {
             let behavior = Arc::new(QueueBehavior(self.entities().clone()));
             self.host_kind(QUEUE_KIND, KindOptions::default(), behavior).await?;
-            let (jobs, reported) = (self.jobs().clone(), self.health_check().reported.clone());
+
+            let jobs = self.jobs().clone();
+            let reported = self.health_check().reported.clone();
             let watch = move || queues::watch(jobs.clone(), reported.clone());
             self.spawn(background::worker("macula-queue-monitor", "the monitor has ended", watch)?)
                 .await?;
         }
+
         let workers = Supervisor::dynamic(JOB_WORKERS, WORKLOADS_MAX)?.restart_dynamic_children();
         Ok(self.spawn_supervisor(workers.backoff(WORKLOAD_BACKOFF).intensity_per_child()).await?)
     }

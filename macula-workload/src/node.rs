@@ -116,17 +116,25 @@ impl Builder {
         let detector = detector.transpose().map_err(Error::Threads)?;
         let config = Arc::new(config);
         let hangups = simulation.is_none().then(Hangups::from_now);
+
         let certificates = CertificateFiles::new(&config, credentials.is_some());
         let (credentials, lock) = match credentials {
             Some(credentials) => (credentials, None),
             None => (config.tls.credentials()?, config.tls.lock()?),
         };
         // After the lock: no other process uses the files.
-        (!self.ignores_voter_files).then(|| voter::check_files(&config)).transpose()?;
+        if !self.ignores_voter_files {
+            voter::check_files(&config)?;
+        }
         operation::prepare_data_folder(&config)?;
+
         let counters = counters.unwrap_or_else(|| stored_counters(&config));
-        let (simulated, seed) = simulation.as_ref().map(|it| (it.incarnation, it.seed)).unzip();
-        let incarnation = simulated.unwrap_or_else(|| next_incarnation(&counters, &credentials));
+        let seed = simulation.as_ref().map(|simulation| simulation.seed);
+        let incarnation = match &simulation {
+            Some(simulation) => simulation.incarnation,
+            None => next_incarnation(&counters, &credentials),
+        };
+
         let admin = AdminInterfaces::new(&config, TokioClock.now());
         let infrastructure = macula_infra::stack::Config {
             telemetry: admin.workers(&config)?,
@@ -141,21 +149,24 @@ impl Builder {
             seed,
             access: config.access.clone(),
         };
+
         let TierTree { root, infrastructure, platform, entities, job_seed, workload } =
             tree(&config, infrastructure, kinds, workloads)?;
         let mesh = &infrastructure.mesh;
         connect_audit(&config, mesh.access().audit(), &platform);
         let jobs = Jobs::new(entities.clone(), mesh.drain_signal().clone(), job_seed);
         let context = admin.connect(&config, mesh, &platform, &entities, &jobs);
+
         // A node that does not vote has less in its tree, and one configuration may be for both.
         let declared = ChildSpec::from(root.clone());
         let (overrides, awaited) = config.overrides_here(&declared, tree_spec)??;
         let options = TreeOptions { overrides, entropy: seed.map(SeededRng::from_seed) };
         let root = root.start_in(options, tree_environment(mesh, lease.as_deref())?).await?;
+
         let runtime = NodeRuntime::new(lease.as_ref());
-        let ending = (mesh.ending(), entities::Closer(entities.clone()));
-        let guards = NodeGuards { _ending: ending, _detector: detector, _lease: lease };
+        let guards = NodeGuards::new(mesh, &entities, detector, lease);
         tokio::spawn(end(root.events(), guards).boxed());
+
         AdminInterfaces::observe(&context, &root);
         notices::start(&config, mesh.access(), awaited, || root.events());
         let table = config.table_file().map(|path| RoutingTableSaver::start(path, mesh.clone()));
@@ -166,6 +177,7 @@ impl Builder {
             hangups.map(|hangups| admin.start_tasks(&reloader, hangups, &context, &counters));
         let files =
             OpenFiles { tasks, table, _counters: CountersSaver::start(counters), _lock: lock };
+
         Ok(Node(Arc::new(RunningNode {
             root,
             infrastructure,
@@ -197,9 +209,11 @@ fn tree_environment(mesh: &Mesh, lease: Option<&RuntimeLease>) -> Result<TreeEnv
 fn connect_audit(config: &Config, audit: &Audit, platform: &Platform) {
     let changes: Arc<dyn ChangeRecorder> = Arc::new(audit.clone());
     platform.report_changes_to(&changes);
+
     let len_max = u64::try_from(config.admin.audit_file_len_max).unwrap_or(u64::MAX);
-    let files = config.audit_folder().map(|folder| audit.write_to(folder, len_max));
-    if let Some(Err(error)) = files {
+    if let Some(folder) = config.audit_folder()
+        && let Err(error) = audit.write_to(folder, len_max)
+    {
         tracing::warn!(%error, "no audit files are written: the system starts no thread");
     }
 }
@@ -228,9 +242,26 @@ fn discovery(config: &Config) -> Result<Discovery, Error> {
 
 /// Resources that a node holds until its tree has ended.
 struct NodeGuards {
-    _ending: (ShutdownGuard, entities::Closer),
+    _mesh: ShutdownGuard,
+    _entities: entities::Closer,
     _detector: Option<BlockingDetector>,
     _lease: Option<Arc<RuntimeLease>>,
+}
+
+impl NodeGuards {
+    fn new(
+        mesh: &Mesh,
+        entities: &EntityRuntime,
+        detector: Option<BlockingDetector>,
+        lease: Option<Arc<RuntimeLease>>,
+    ) -> Self {
+        Self {
+            _mesh: mesh.ending(),
+            _entities: entities::Closer(entities.clone()),
+            _detector: detector,
+            _lease: lease,
+        }
+    }
 }
 
 /// Ends a node once its tree has ended, or the runtime in which it is.
@@ -283,6 +314,7 @@ pub fn declared_tree_with(workloads: Vec<ChildSpec>) -> Result<ChildSpec, Error>
         listen: config::Listen::At(http::ADDRESS),
         ..config::AdminSection::default()
     };
+
     let infrastructure = macula_infra::stack::Config {
         telemetry: AdminInterfaces::new(&config, TokioClock.now()).workers(&config)?,
         transport: config.transport.clone(),

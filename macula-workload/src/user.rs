@@ -36,7 +36,7 @@ pub struct User {
     expires_at: Option<SystemTime>,
 }
 
-/// Id and claims.
+/// Id and claims. Calls carry them as a JSON array, so the fields have no names.
 #[derive(Clone, Serialize, Deserialize)]
 struct UserProfile(String, Map<String, Value>);
 
@@ -59,7 +59,8 @@ impl User {
     ///
     /// [`ErrorCode::Unauthenticated`] outside of such a call.
     pub fn current() -> Result<Self> {
-        Self::decode(Context::current().and_then(|it| it.headers().get(USER_HEADER).map(Arc::from)))
+        let context = Context::current();
+        Self::decode(context.and_then(|context| context.headers().get(USER_HEADER).map(Arc::from)))
     }
 
     /// Adds a claim, or replaces its value.

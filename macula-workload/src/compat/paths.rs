@@ -2,6 +2,8 @@
 //!
 //! Each public module re-exports the module of its name from here. No name may be removed.
 
+#![expect(clippy::module_name_repetitions, reason = "the names are released")]
+
 pub(crate) mod admin {
     // Names of release 0.1.0.
     #[doc(hidden)]

@@ -61,18 +61,21 @@ pub(super) fn endpoint_keys() -> Table<AdminEndpointSection> {
             set(&mut token.scopes, entry.each(|entry, name| entry.one_of(name, &scopes)))
         })
         .key("roles", "[]", |token, entry| set(&mut token.roles, entry.each(role)));
+
     let schema = json!({ "items": token.to_schema() });
     let description = format!(
         "{} Each can be a table of its own, with these keys:\n\n[[admin.tokens]]\n{}",
         doc::<AdminEndpointSection>("tokens"),
         token.reference("", WIDTH - 2).trim_end()
     );
+
     let anonymous = Table::<AnonymousSection>::new().word(
         "reads",
         "all",
         ANONYMOUS_READS,
         |anonymous, reads| anonymous.reads = reads,
     );
+
     Table::<AdminEndpointSection>::declared()
         .key("public_urls", "[]", |endpoint, entry| set(&mut endpoint.public_urls, entry.strings()))
         .key("tokens", "[]", move |endpoint, entry| {
@@ -95,9 +98,10 @@ fn action(entry: &ConfigEntry<'_>, text: &str) -> Result<Action, Error> {
 fn pattern(entry: &ConfigEntry<'_>, text: &str) -> Result<Pattern, Error> {
     // `#` alone is a legal name here, and a rule with it would have no effect.
     let is_foreign = text.split(['.', '/']).any(|part| part == "#");
-    if let Some(here) = pattern_here(text).filter(|_here| is_foreign) {
+    if is_foreign && let Some(here) = pattern_here(text) {
         return Err(entry.fault(Problem::ForeignPattern { found: text.to_owned(), here }));
     }
+
     let has_paths = ["macula.kv.", "macula.crdt."].iter().any(|service| text.starts_with(service));
     let parsed = if has_paths { Pattern::for_rule(text) } else { text.parse() };
     parsed.map_err(|source| entry.fault(Problem::NotPattern { found: text.to_owned(), source }))

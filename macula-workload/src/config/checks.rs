@@ -19,6 +19,7 @@ impl Config {
     /// Checks that the values are consistent. Each value alone is valid already.
     pub(super) fn checked(mut self) -> Result<Self, Error> {
         self.apply_metered();
+
         let dht = self.dht.node.check().and_then(|()| self.dht.limits.check());
         let checks: [TableCheck; 11] = [
             ("transport", self.transport.check(), Problem::Transport),
@@ -40,6 +41,7 @@ impl Config {
                 Some((table, invalid.key, problem(invalid)))
             })
             .collect();
+
         problems.extend(self.socket_problem().map(|problem| ("admin", "socket", problem)));
         let has_folder = matches!(self.consensus.folder, DataPath::At(_));
         let is_client = self.consensus.group.role == ClusterRole::Client;
@@ -50,6 +52,7 @@ impl Config {
         if let Err(invalid) = self.crdt().check() {
             problems.push(("crdt", invalid.key(), Problem::Crdt(invalid)));
         }
+
         let mut faults = Error::none();
         for (table, key, problem) in problems {
             let location = self.sources.innermost(&join(table, key));
@@ -90,6 +93,7 @@ impl AdminSection {
             let found = format!("invalid in element {}", at + 1);
             return Err(InvalidValue { key: "public_urls", found, legal: PublicUrl::LEGAL.into() });
         }
+
         if self.certificate.is_some() != self.key.is_some() {
             let (key, missing) = match self.key {
                 None => ("certificate", "key"),
@@ -98,6 +102,7 @@ impl AdminSection {
             let legal = format!("set together with admin.{missing}");
             return Err(InvalidValue { key, found: "set alone".to_owned(), legal });
         }
+
         match self.listen {
             Listen::At(address)
                 if !address.ip().is_loopback()

@@ -89,6 +89,7 @@ impl ConfigEntry<'_> {
         if let Some(value) = value.as_bool() {
             return Ok(value);
         }
+
         if !self.text.is_assignment() {
             return Err(self.wrong("true or false"));
         }
@@ -120,6 +121,7 @@ impl ConfigEntry<'_> {
         let DeValue::Integer(number) = self.value.get_ref() else {
             return Err(self.wrong("a whole number"));
         };
+
         let read = u64::from_str_radix(number.as_str(), number.radix()).ok();
         read.filter(|number| (min..=max).contains(number)).ok_or_else(|| {
             let found = self.text.slice(self.value.span()).to_owned();
@@ -200,8 +202,12 @@ impl ConfigEntry<'_> {
         meaning.map(|(_, meaning)| *meaning).ok_or_else(|| {
             let legal = words.iter().map(|(word, _)| format!("\"{word}\"")).collect();
             let near = nearest(found, words.iter().map(|(word, _)| *word)).map(str::to_owned);
-            let (key, found) = (self.name().to_owned(), found.to_owned());
-            self.fault(Problem::NotOneOf { key, legal, found, near })
+            self.fault(Problem::NotOneOf {
+                key: self.name().to_owned(),
+                legal,
+                found: found.to_owned(),
+                near,
+            })
         })
     }
 
@@ -281,8 +287,8 @@ impl ConfigEntry<'_> {
             if address.port() != 0 && !address.ip().is_unspecified() {
                 return Ok(address);
             }
-            let (key, found) = (entry.name().to_owned(), text.to_owned());
-            Err(entry.fault(Problem::NotDiallable { key, found }))
+            let key = entry.name().to_owned();
+            Err(entry.fault(Problem::NotDiallable { key, found: text.to_owned() }))
         })
     }
 
@@ -296,8 +302,7 @@ impl ConfigEntry<'_> {
 
     fn address(&self, text: &str) -> Result<SocketAddr, Error> {
         address::read(text).ok_or_else(|| {
-            let (key, found) = (self.name().to_owned(), text.to_owned());
-            self.fault(Problem::NotAddress { key, found })
+            self.fault(Problem::NotAddress { key: self.name().to_owned(), found: text.to_owned() })
         })
     }
 

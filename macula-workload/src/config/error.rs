@@ -63,13 +63,19 @@ impl Error {
         }
     }
 
+    pub(super) fn push_all(&mut self, faults: Vec<Diagnostic>) {
+        for fault in faults {
+            self.push(fault);
+        }
+    }
+
     /// Collects the problems of a result, or returns its value.
     pub(super) fn absorb<T>(&mut self, result: Result<T, Self>) -> Option<T> {
         match result {
             Ok(value) => Some(value),
             Err(error) => {
                 self.omitted += error.omitted;
-                error.faults.into_iter().for_each(|fault| self.push(fault));
+                self.push_all(error.faults);
                 None
             }
         }
@@ -86,6 +92,7 @@ impl Error {
         });
     }
 
+    /// Returns the value, unless a problem has been collected.
     pub(super) fn or<T>(self, value: T) -> Result<T, Self> {
         if self.faults.is_empty() { Ok(value) } else { Err(self) }
     }
@@ -546,6 +553,7 @@ pub(super) fn may_be_secret(key: &str, text: &str) -> bool {
             && word.parse::<NodeId>().is_err()
             && humantime::parse_duration(word).is_err()
     };
+
     let key = key.to_ascii_lowercase();
     let has_secret_key = !text.is_empty() && SECRET_KEY_PARTS.iter().any(|part| key.contains(part));
     let has_credentials = text.contains("-----BEGIN")
@@ -558,6 +566,7 @@ pub(super) fn may_be_secret(key: &str, text: &str) -> bool {
         && is_random(text, PASSWORD_LEN_MIN);
     let mut words = text.split(|c: char| !c.is_ascii_alphanumeric());
     let has_token = words.any(|word| is_random(word, TOKEN_LEN_MIN));
+
     has_secret_key || has_credentials || is_password || has_token
 }
 

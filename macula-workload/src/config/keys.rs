@@ -66,11 +66,15 @@ pub(super) static CONFIG: LazyLock<Table<Config>> = LazyLock::new(|| {
     let peers = Table::<Config>::new().other(addresses, |config, entry| {
         let mut faults = Error::none();
         let node = faults.absorb(entry.key_node_id());
-        config.peers.extend(node.zip(faults.absorb(entry.dialled_addresses())));
+        let addresses = faults.absorb(entry.dialled_addresses());
+        if let (Some(node), Some(addresses)) = (node, addresses) {
+            config.peers.insert(node, addresses);
+        }
         faults.or(())
     });
     let supervision = Table::<Config>::new()
         .other(SECTION.to_schema(), |config, entry| parse_section(&mut config.supervision, entry));
+
     // Programs construct the released sections by their fields, so further keys are fields of `Config`.
     let node = Table::<Config>::new().part(|config| &mut config.node, node());
     let node = node
@@ -78,6 +82,7 @@ pub(super) static CONFIG: LazyLock<Table<Config>> = LazyLock::new(|| {
         .part(|config| &mut config.runtime, runtime());
     let admin = Table::<Config>::new().part(|config| &mut config.admin, admin());
     let admin = admin.part(|config| &mut config.endpoint, endpoint_keys());
+
     Table::<Config>::new()
         .table("node", |config| config, node)
         .table("transport", |config| &mut config.transport, transport())
@@ -160,7 +165,8 @@ fn dht() -> Table<DhtSection> {
     let node = Table::<node::Config>::new()
         .key("k", "20", |node, entry| {
             let k = usize::try_from(entry.integer(1, K_MAX)?).unwrap_or(usize::MAX);
-            (node.table.k, node.lookup.k) = (k, k);
+            node.table.k = k;
+            node.lookup.k = k;
             Ok(())
         })
         .description(doc::<table::Config>("k") + " Range: 1 to 64.")
@@ -252,7 +258,8 @@ fn entities() -> Table<EntitiesSection> {
         .settings(|entities| &mut entities.settings)
         .key("version", AUTO, |entities, entry| {
             let version = entry.string("a text in quotes, or \"auto\"")?;
-            set(&mut entities.version, Ok((version != "auto").then(|| version.to_owned())))
+            entities.version = (version != "auto").then(|| version.to_owned());
+            Ok(())
         })
         .key("postgres_url_file", NONE, |entities, entry| {
             set(&mut entities.postgres_url_file, entry.file_or_none())

@@ -48,7 +48,9 @@ impl Config {
         env: impl IntoIterator<Item = (String, String)>,
         sets: &[String],
     ) -> Result<Self, Error> {
-        let (mut config, mut faults) = (Self::default(), Error::none());
+        let mut config = Self::default();
+        let mut faults = Error::none();
+
         if let Some(path) = file {
             faults.absorb(parse_file(&mut config, path));
         }
@@ -56,6 +58,7 @@ impl Config {
         for set in sets {
             faults.absorb(flag(&mut config, set));
         }
+
         faults.or(())?;
         config.checked()
     }
@@ -91,15 +94,18 @@ fn parse_file(config: &mut Config, path: &std::path::Path) -> Result<(), Error> 
     let name: Arc<str> = path.display().to_string().into();
     let whole =
         |problem| Diagnostic { place: SourceLocation::WholeFile(Arc::clone(&name)), problem };
+
     // Relative paths in the file start at the folder in `name`.
     if path.to_str().is_none() {
         let error = io::Error::other("the path is not valid UTF-8: rename the file or its folder");
         return Err(whole(Problem::Unreadable { error }).into());
     }
+
     let bytes = read(path).map_err(|error| whole(Problem::Unreadable { error }))?;
     if u64::try_from(bytes.len()).unwrap_or(u64::MAX) > FILE_LEN_MAX {
         return Err(whole(Problem::TooLarge { max: FILE_LEN_MAX }).into());
     }
+
     let Ok(body) = decode(&bytes) else {
         let good = unmarked(bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid()));
         let place = Text::new(ConfigSource::File(name), good).location(good.len());
@@ -132,15 +138,16 @@ pub(super) fn environment(
     config: &mut Config,
     variables: impl IntoIterator<Item = (String, String)>,
 ) -> Result<(), Error> {
-    let ours = |(name, value): &(String, String)| {
+    let is_ours = |(name, value): &(String, String)| {
         name.starts_with(PREFIX) && !OTHERS.contains(&name.as_str()) && !value.trim().is_empty()
     };
     let (mut ours, ignored): (Vec<_>, Vec<_>) = variables
         .into_iter()
-        .filter(ours)
+        .filter(is_ours)
         .partition(|(name, _)| name == SET || name.contains(SEPARATOR));
     config.warnings.extend(ignored.iter().filter_map(|(name, _)| mistyped(name)));
-    ours.sort_by(|a, b| (a.0 == SET, &a.0).cmp(&(b.0 == SET, &b.0)));
+
+    ours.sort_by_cached_key(|(name, _)| (name == SET, name.clone()));
     let mut faults = Error::none();
     for (name, value) in ours {
         let result =
@@ -157,6 +164,7 @@ fn mistyped(name: &str) -> Option<String> {
     if key.ends_with("_SERVICE_HOST") || key.split('_').any(|word| word == "PORT") {
         return None;
     }
+
     let plain = |key: &str| key.trim_start_matches(PREFIX).replace(SEPARATOR, "_");
     let keys: Vec<(String, String)> =
         variables().into_iter().map(|(key, _)| (plain(&key), key)).collect();
@@ -212,13 +220,14 @@ fn set(
     let key = split_unquoted(text, '=').first().copied().unwrap_or_default();
     let value = text.get(key.len() + 1..);
     let key = key.trim();
+
     // The key is valid if TOML accepts it on a line of its own.
     let alone = format!("{key} = 0");
-    let table = DeTable::parse(&alone).ok().filter(|_| !key.contains(['\n', '\r']));
+    let is_key = !key.contains(['\n', '\r'])
+        && DeTable::parse(&alone).is_ok_and(|table| !table.get_ref().is_empty());
+
     match value {
-        Some(value) if table.is_some_and(|table| !table.get_ref().is_empty()) => {
-            assign(config, key, value, location(key))
-        }
+        Some(value) if is_key => assign(config, key, value, location(key)),
         _ => {
             // Another separator may stand for the `=`.
             let (key, value) = text.split_once([' ', ':']).unwrap_or(("", text));
@@ -237,10 +246,10 @@ fn assign(
 ) -> Result<(), Error> {
     let value = value.trim();
     // An address of IPv6 begins like an array.
-    let addresses = value.split(',').all(|part| part.trim().parse::<SocketAddr>().is_ok());
-    let toml = value.starts_with(['"', '\'', '[', '{']) || DeValue::parse(value).is_ok();
-    let toml = toml && !addresses;
-    let body = if toml {
+    let is_address_list = value.split(',').all(|part| part.trim().parse::<SocketAddr>().is_ok());
+    let looks_like_toml = value.starts_with(['"', '\'', '[', '{']) || DeValue::parse(value).is_ok();
+
+    let body = if looks_like_toml && !is_address_list {
         format!("{key} = {value}")
     } else {
         format!("{key} = {}", toml::Value::String(value.to_owned()))
@@ -250,7 +259,8 @@ fn assign(
 
 /// Splits a text at the separators outside of quotes.
 fn split_unquoted(text: &str, separator: char) -> Vec<&str> {
-    let (mut quote, mut escaped) = (None, false);
+    let mut quote = None;
+    let mut escaped = false;
     let split = |c: char| {
         let after_escape = std::mem::take(&mut escaped);
         match quote {

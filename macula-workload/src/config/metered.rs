@@ -16,6 +16,7 @@ impl Config {
         } else {
             MINUTE
         };
+
         // Each of the six neighbours is heard within 24 s, and many NATs forget a silent flow after 30 s.
         let defaults = [
             ("membership.probe_interval", &mut membership.probe_interval, secs(4)),

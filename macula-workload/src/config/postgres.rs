@@ -37,7 +37,8 @@ impl EntitiesSection {
             None => Ok(None),
             #[cfg(feature = "postgres")]
             Some(url_file) => {
-                let (ca_file, max) = (self.postgres_ca_file.as_deref(), self.postgres_connections_max);
+                let ca_file = self.postgres_ca_file.as_deref();
+                let max = self.postgres_connections_max;
                 let store = macula_postgres::PostgresStore::open(url_file, ca_file, max);
                 Ok(Some(Arc::new(store.map_err(|error| error.to_string())?)))
             }

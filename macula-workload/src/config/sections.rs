@@ -440,17 +440,15 @@ impl Config {
             Listen::Auto | Listen::None => return None,
             Listen::At(address) => Some(*address),
         };
-        let tls = certificate.clone().zip(key.clone());
-        let (token_file, public_metrics) = (self.admin_token_file(), self.endpoint.public_metrics);
-        let (tokens, anonymous) = (self.endpoint.tokens.clone(), self.endpoint.anonymous.reads);
+
         let urls = self.endpoint.public_urls.iter();
         Some(http::AdminEndpointSettings {
             listen,
-            token_file,
-            tokens,
-            tls,
-            public_metrics,
-            anonymous,
+            token_file: self.admin_token_file(),
+            tokens: self.endpoint.tokens.clone(),
+            tls: certificate.clone().zip(key.clone()),
+            public_metrics: self.endpoint.public_metrics,
+            anonymous: self.endpoint.anonymous.reads,
             public_urls: urls.filter_map(|url| http::PublicUrl::parse(url)).collect(),
         })
     }
@@ -475,7 +473,7 @@ impl Config {
     pub fn crdt(&self) -> crdt::ReplicationConfig {
         let CrdtSection { folder, settings } = &self.crdt;
         let is_durable = !settings.durable.is_empty();
-        let folder = is_durable.then(|| self.at(folder, CRDT)).flatten();
+        let folder = if is_durable { self.at(folder, CRDT) } else { None };
         crdt::ReplicationConfig { folder, ..settings.clone() }
     }
 

@@ -35,9 +35,12 @@ impl Sources {
             let known = keys.and_then(|keys| keys.resolve(key.get_ref()));
             let name: &str = key.get_ref();
             // A path in the tree may begin with the root.
-            let name =
-                name.strip_prefix("root/").filter(|_| above == "supervision").unwrap_or(name);
+            let name = match name.strip_prefix("root/") {
+                Some(below_root) if above == "supervision" => below_root,
+                _ => name,
+            };
             let path = join(above, &quoted(known.map_or(name, |(name, _)| name)));
+
             let location = text.location(key.span().start);
             if let DeValue::Table(inner) = value.get_ref() {
                 self.add(&path, known.and_then(|(_, table)| table), text, inner);
@@ -70,7 +73,8 @@ fn setting_value(key: &str, text: &Text<'_>, value: &DeValue<'_>) -> Value {
     let is_file = |name: &str| text.folder().unwrap_or_else(|| Path::new("")).join(name).exists();
     let name = value.as_str().filter(|name| key.ends_with("token_file") && may_be_secret("", name));
     let is_token = name.is_some_and(|name| {
-        !name.contains(['.', '/', '\\']) || !is_file(name) && key.starts_with("tls.")
+        let looks_like_path = name.contains(['.', '/', '\\']);
+        !looks_like_path || (key.starts_with("tls.") && !is_file(name))
     });
     if is_token { HIDDEN.into() } else { to_json(value) }
 }

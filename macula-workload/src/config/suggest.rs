@@ -1,7 +1,5 @@
 //! Suggestions for mistyped words.
 
-use std::cmp::Ordering;
-
 /// Maximum length of a compared word, in characters. Longer ones are no typing errors.
 const WORD_LEN_MAX: usize = 256;
 
@@ -16,6 +14,7 @@ pub(super) fn nearest<'a>(
     if word.len() > WORD_LEN_MAX {
         return None;
     }
+
     let near = candidates.into_iter().filter_map(|candidate| {
         let letters: Vec<char> = candidate.chars().collect();
         // The parents in a path are mostly correct, and their length would hide that the name is a
@@ -25,12 +24,14 @@ pub(super) fn nearest<'a>(
         let distance = distance(&word, &letters);
         (distance <= distance_max).then_some((distance, candidate))
     });
-    near.min_by(|a, b| a.0.cmp(&b.0).then(Ordering::Less)).map(|(_, candidate)| candidate)
+    near.min_by_key(|(distance, _)| *distance).map(|(_, candidate)| candidate)
 }
 
 /// Returns the number of insertions, deletions, substitutions and swaps of neighbouring letters:
 /// the restricted Damerau-Levenshtein distance.
 fn distance(a: &[char], b: &[char]) -> usize {
+    // A row has the distances of one prefix of `a` to all prefixes of `b`. `above` is the last row, and `before` the one
+    // before that, which a swap needs.
     let mut before: Vec<usize> = Vec::new();
     let mut above: Vec<usize> = (0..=b.len()).collect();
     let mut last_a = None;

@@ -201,6 +201,7 @@ pub(super) fn parse(
     let path = path.map_err(|source| {
         entry.key_fault(Problem::NotPath { path: entry.name().to_owned(), source })
     })?;
+
     let table = entry.as_table("a table of settings for the path")?;
     let mut faults = Error::none();
     for (key, value) in table {
@@ -212,5 +213,6 @@ pub(super) fn parse(
         }
     }
     faults.or(())?;
+
     SECTION.parse(sections.entry(path).or_default(), entry.text, table)
 }

@@ -73,6 +73,7 @@ impl<T: Settings> Table<T> {
         }
         schema.insert("type".to_owned(), kind.into());
         schema.insert("default".to_owned(), value);
+
         let kind = KeyKind::Value { default: default.to_owned(), schema, parse: Box::new(parse) };
         self.keys.push(Key { name, description: doc::<T>(name), kind });
         self
@@ -101,6 +102,7 @@ impl<T: Settings> Table<T> {
             let Some(SettingBounds { key: Some(key), range, get, set }) = &setting.bounds else {
                 continue;
             };
+
             let (min, max) = range();
             let max = match max {
                 SettingValue::Duration(max) => SettingValue::Duration(max.min(DURATION_MAX)),
@@ -111,10 +113,12 @@ impl<T: Settings> Table<T> {
                 SettingValue::Flag(_) => (String::new(), json!({})),
                 SettingValue::Duration(_) => (range, duration_schema("")),
                 SettingValue::Integer(_) | SettingValue::Number(_) => {
-                    let (min, max) = (toml_to_json(&to_toml(min)), toml_to_json(&to_toml(max)));
+                    let min = toml_to_json(&to_toml(min));
+                    let max = toml_to_json(&to_toml(max));
                     (range, json!({ "minimum": min, "maximum": max }))
                 }
             };
+
             let parse = move |target: &mut T, entry: &ConfigEntry<'_>| {
                 set(part(target), entry.setting(min, max)?);
                 Ok(())
@@ -262,10 +266,12 @@ impl<T: Settings> Table<T> {
             return Err(entry.wrong("an array of tables"));
         };
         if elements.len() > max {
-            let (key, found) = (entry.name().to_owned(), elements.len());
-            return Err(entry.fault(Problem::TooMany { key, max, found }));
+            let key = entry.name().to_owned();
+            return Err(entry.fault(Problem::TooMany { key, max, found: elements.len() }));
         }
-        let (mut targets, mut faults) = (Vec::new(), Error::none());
+
+        let mut targets = Vec::new();
+        let mut faults = Error::none();
         for value in elements {
             let element = ConfigEntry { text: entry.text, key: entry.key, value };
             let mut target = T::default();
@@ -295,7 +301,8 @@ impl<T: Settings> Table<T> {
         width: usize,
         selects: fn(&str) -> bool,
     ) -> String {
-        let (mut values, mut tables) = (String::new(), String::new());
+        let mut values = String::new();
+        let mut tables = String::new();
         for Key { name, description, kind } in &self.keys {
             let description = comment(description, width);
             let path = join(path, name);
@@ -329,6 +336,7 @@ impl<T: Settings> Table<T> {
             }
             properties.insert((*name).to_owned(), schema);
         }
+
         let other = self.other.as_ref().map_or(Value::Bool(false), |(schema, _)| schema.clone());
         json!({ "type": "object", "properties": properties, "additionalProperties": other })
     }

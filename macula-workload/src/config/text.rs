@@ -45,6 +45,7 @@ impl<'a> Text<'a> {
             ConfigSource::Assignment(location) => return location.clone(),
             ConfigSource::File(name) => Arc::clone(name),
         };
+
         let line = self.lines.partition_point(|start| *start <= byte);
         let start = line.checked_sub(1).and_then(|before| self.lines.get(before)).copied();
         let before = self.body.get(start.unwrap_or(0)..byte).unwrap_or_default();

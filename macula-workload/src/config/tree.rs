@@ -61,6 +61,7 @@ impl Config {
         if self.supervision.is_empty() {
             return Ok(Ok((Overrides::default(), Vec::new())));
         }
+
         let elsewhere = elsewhere()?;
         let overrides = overrides(&self.supervision, &self.sources, root, Some(&elsewhere));
         let declared = declared(root);
@@ -81,10 +82,12 @@ fn overrides(
     for (path, child) in elsewhere.into_iter().flat_map(self::declared) {
         declared.entry(path).or_insert(child);
     }
-    let (mut overrides, mut faults) = (Overrides::default(), Error::none());
+
+    let mut overrides = Overrides::default();
+    let mut faults = Error::none();
     for (path, section) in sections {
         if let Some(child) = declared.get(path) {
-            misplaced(path, sources, child).into_iter().for_each(|fault| faults.push(fault));
+            faults.push_all(misplaced(path, sources, child));
         } else if !starts_at_run_time(path, &declared) && !fits_declared_workload(path, &declared) {
             let location = sources.innermost(&section_path(path));
             faults.push(Diagnostic { place: location, problem: unknown_path(path, &declared) });
@@ -92,20 +95,19 @@ fn overrides(
         overrides.set(path.clone(), section.to_override());
         overrides.set_backoff(path.clone(), section.to_backoff_override());
     }
+
     faults.sort();
     // Settings that are invalid alone would only cause more errors below.
     faults.or(())?;
+
     let mut faults = Error::none();
     for (path, child) in &declared {
-        illegal(path, child, sources, &overrides, &declared)
-            .into_iter()
-            .for_each(|fault| faults.push(fault));
+        faults.push_all(illegal(path, child, sources, &overrides, &declared));
     }
     for path in sections.keys().filter(|path| starts_at_run_time(path, &declared)) {
-        illegal_at_run_time(path, sources, &overrides, &declared)
-            .into_iter()
-            .for_each(|fault| faults.push(fault));
+        faults.push_all(illegal_at_run_time(path, sources, &overrides, &declared));
     }
+
     faults.sort();
     faults.or(overrides)
 }
@@ -115,8 +117,9 @@ fn declared(root: &ChildSpec) -> DeclaredChildren<'_> {
     let mut pending = vec![(Path::root(), DeclaredChild { spec: root, parent: None })];
     while let Some((path, child)) = pending.pop() {
         for spec in child.spec.children() {
-            let parent = Some(path.clone());
-            pending.extend(spec.id().map(|id| (path.join(id), DeclaredChild { spec, parent })));
+            if let Some(id) = spec.id() {
+                pending.push((path.join(id), DeclaredChild { spec, parent: Some(path.clone()) }));
+            }
         }
         declared.insert(path, child);
     }
@@ -152,9 +155,11 @@ fn fits_declared_workload(pattern: &Path, declared: &DeclaredChildren<'_>) -> bo
 
 /// Returns the errors for keys that have no meaning for the child at the path.
 fn misplaced(path: &Path, sources: &Sources, child: &DeclaredChild<'_>) -> Vec<Diagnostic> {
-    let (of_supervisors, of_children) = (supervisor_keys().names(), child_keys().names());
+    let of_supervisors = supervisor_keys().names();
+    let of_children = child_keys().names();
     let is_worker = child.spec.supervisor().is_none();
-    let (invalid, valid) = match (is_worker, child.parent.is_none()) {
+    let is_root = child.parent.is_none();
+    let (invalid, valid) = match (is_worker, is_root) {
         (true, _) => {
             // A node does not work without its own workers, so none of them is given up.
             let has_limit = child.spec.has_intensity()
@@ -168,6 +173,7 @@ fn misplaced(path: &Path, sources: &Sources, child: &DeclaredChild<'_>) -> Vec<D
         (false, true) => (of_children, of_supervisors),
         (false, false) => return Vec::new(),
     };
+
     let misplaced = invalid.into_iter().filter_map(|key| {
         let location = sources.get(&join(&section_path(path), key))?.clone();
         let legal = valid.iter().map(|&key| key.to_owned()).collect();
@@ -187,6 +193,7 @@ fn unknown_path(path: &Path, declared: &DeclaredChildren<'_>) -> Problem {
     let ending = |name: &&str| name.rsplit('/').next() == Some(path.as_str());
     let near = nearest(path.as_str(), names()).or_else(|| names().find(ending));
     let near = near.filter(|near| !near.is_empty());
+
     let path = path.clone();
     let deepest = nearest_declared(&path, declared);
     let above = deepest.map(|(above, _)| above.clone()).unwrap_or_default();
@@ -196,6 +203,7 @@ fn unknown_path(path: &Path, declared: &DeclaredChildren<'_>) -> Problem {
         Some(Some((_, true))) => NoChildrenReason::Dynamic,
         Some(Some((_, false))) | None => NoChildrenReason::Empty,
     };
+
     let below = declared.iter().filter(|(_, child)| child.parent.as_ref() == Some(&above));
     let legal: Vec<String> = below.map(|(below, _)| below.to_string()).collect();
     if legal.is_empty() {
@@ -213,14 +221,17 @@ fn illegal(
     overrides: &Overrides,
     declared: &DeclaredChildren<'_>,
 ) -> Vec<Diagnostic> {
-    let (policy, parent) = (overrides.get(path), child.parent.as_ref());
+    let policy = overrides.get(path);
+    let parent = child.parent.as_ref();
     // A worker has an intensity and a period too.
     let (flags, dynamic) = child.spec.supervisor().unwrap_or_default();
     let of_supervisor = policy.apply_flags(flags).check(dynamic).err();
+
     let of_child = parent.and_then(|parent| {
         let auto_shutdown = auto_shutdown(parent, &overrides.get(parent), declared);
         overrides.apply(path, *child.spec.policy()).check(auto_shutdown).err()
     });
+
     let conflicts = of_supervisor.into_iter().chain(of_child);
     conflicts.filter_map(|source| diagnostic(source, path, parent, sources)).collect()
 }
@@ -235,6 +246,7 @@ fn illegal_at_run_time(
 ) -> Vec<Diagnostic> {
     let policy = overrides.get(path);
     let of_supervisor = policy.apply_flags(SupervisorFlags::default()).check(false).err();
+
     // The most permissive policies that the code can have.
     let code = ChildPolicy {
         restart: Restart::Temporary,
@@ -246,6 +258,7 @@ fn illegal_at_run_time(
     let auto_shutdown =
         if is_declared { AutoShutdown::Never } else { AutoShutdown::AnySignificant };
     let of_child = overrides.apply(path, code).check(auto_shutdown).err();
+
     let conflicts = of_supervisor.into_iter().chain(of_child);
     conflicts.filter_map(|source| diagnostic(source, path, None, sources)).collect()
 }
@@ -284,9 +297,11 @@ fn cause<'a>(
         IllegalPolicy::Jitter(_) => &["backoff.jitter"],
         IllegalPolicy::BackoffShrinks { .. } => &["backoff.initial", "backoff.max"],
     };
+
     let location = |path: &Path, key: &str| sources.get(&join(&section_path(path), key));
-    let of_parent = matches!(illegal, IllegalPolicy::SignificantWithoutAutoShutdown);
-    keys.iter()
-        .find_map(|key| location(path, key))
-        .or_else(|| location(parent.filter(|_| of_parent)?, "auto_shutdown"))
+    let own = keys.iter().find_map(|key| location(path, key));
+    if own.is_none() && matches!(illegal, IllegalPolicy::SignificantWithoutAutoShutdown) {
+        return location(parent?, "auto_shutdown");
+    }
+    own
 }

@@ -205,6 +205,7 @@ impl<E: Entity> IntoFuture for StateRead<E> {
             let address = request.to.clone();
             let state = send(&self.0.runtime, None, request).await;
             let state = state.map_err(|error| read_error(&address, error))?;
+
             wire::from_body(&state, &REPLY_LIMITS).map_err(|error| {
                 let name = std::any::type_name::<E>();
                 Error::Undecodable(format!("the state of {address} is no {name}: {error}"))

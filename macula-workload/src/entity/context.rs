@@ -142,6 +142,7 @@ impl<E: Entity> EntityContext<E> {
     ///
     /// [`Error::Invalid`] if it has provided none.
     pub fn provided<T: Any>(&self) -> Result<&T, Error> {
+        // Of two values with one type, the later one counts.
         self.provided.iter().rev().find_map(|value| value.downcast_ref()).ok_or_else(|| {
             Error::Invalid(format!(
                 "the kind {:?} has no {}: call `Entities::provide`",
@@ -193,8 +194,13 @@ impl<E: Entity> EntityContext<E> {
         cron: &Cron,
         request: &R,
     ) -> Result<(), Error> {
-        let (name, cron, request) = (name.to_owned(), cron.clone(), request::encode(request)?);
-        CronReminder { name, cron, due: Duration::ZERO, request }.set_next(&mut self.actions.lock())
+        let mut reminder = CronReminder {
+            name: name.to_owned(),
+            cron: cron.clone(),
+            due: Duration::ZERO,
+            request: request::encode(request)?,
+        };
+        reminder.set_next(&mut self.actions.lock())
     }
 
     /// Removes the reminder with this name, if there is one.
@@ -207,7 +213,8 @@ impl<E: Entity> EntityContext<E> {
     #[doc(alias("ttl", "delete"))]
     pub fn expire(&self, delay: Duration) {
         // At once means in this commit, whichever way the clock is rounded.
-        self.actions.lock().expire(Some(if delay.is_zero() { delay } else { from_now(delay) }));
+        let at = if delay.is_zero() { Duration::ZERO } else { from_now(delay) };
+        self.actions.lock().expire(Some(at));
     }
 
     /// Removes the expiry of this entity.

@@ -26,6 +26,7 @@ impl CronReminder {
     pub(super) fn set_next(&mut self, actions: &mut JobActions) -> Result<(), Error> {
         let next = self.cron.next_after(UNIX_EPOCH + TokioClock.since_epoch().max(self.due))?;
         self.due = next.duration_since(UNIX_EPOCH).unwrap_or_default();
+
         let body = wire::encode(self).map_err(|error| Error::Invalid(error.to_string()))?;
         let message = EntityMessage { name: CRON_REQUEST.to_owned(), body };
         actions.remind(&self.name, self.due, None, message)
@@ -33,13 +34,13 @@ impl CronReminder {
 }
 
 /// Replaces a tick by its request, and returns the actions with which the handler begins.
-pub(super) fn unwrap_tick(job: &mut EntityTurn) -> Result<JobActions, Error> {
+pub(super) fn unwrap_tick(turn: &mut EntityTurn) -> Result<JobActions, Error> {
     let mut actions = JobActions::default();
-    if job.message.name == CRON_REQUEST && !job.is_call() {
-        let tick = wire::decode::<CronReminder>(&job.message.body);
+    if turn.message.name == CRON_REQUEST && !turn.is_call() {
+        let tick = wire::decode::<CronReminder>(&turn.message.body);
         let mut tick = tick.map_err(|error| Error::Undecodable(error.to_string()))?;
         tick.set_next(&mut actions)?;
-        job.message = tick.request;
+        turn.message = tick.request;
     }
     Ok(actions)
 }

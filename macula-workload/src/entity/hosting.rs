@@ -24,8 +24,9 @@ use super::instance::{
 use super::request::{Entity, Request, STATE_REQUEST};
 use crate::node::{Node, WORKLOADS_MAX};
 
-/// Immediate restarts of one entity within a period.
-const INTENSITY: (u32, Duration) = (5, Duration::from_secs(10));
+/// Immediate restarts of one entity within [`INTENSITY_PERIOD`].
+const INTENSITY: u32 = 5;
+const INTENSITY_PERIOD: Duration = Duration::from_secs(10);
 
 /// Delay of its further restarts.
 const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(100), Duration::from_secs(5));
@@ -130,7 +131,9 @@ impl<E: Entity> Entities<E> {
     pub fn on<R: Request<E>>(mut self) -> Self {
         self.handlers.push((R::name(), handle::<E, R>));
         self.normal_forms.insert(R::name(), normal_form::<E, R>);
-        self.private.extend(R::IS_PRIVATE.then(R::name));
+        if R::IS_PRIVATE {
+            self.private.insert(R::name());
+        }
         self
     }
 
@@ -216,6 +219,7 @@ impl Node {
         entities: Entities<E>,
     ) -> crate::Result<SupervisorHandle> {
         EntityRuntime::check_kind(E::KIND)?;
+
         let mut handlers = BTreeMap::new();
         for (name, handler) in entities.handlers {
             if [STATE_REQUEST, FOLLOW_REQUEST, RELABEL_REQUEST, CRON_REQUEST].contains(&name) {
@@ -230,14 +234,17 @@ impl Node {
                 return Err(Error::Invalid(reason).into());
             }
         }
+
         let mut labels = BTreeMap::new();
         for (name, values) in entities.labels {
             check_identifier("the name of a label", &name)?;
-            if labels.insert(name.clone(), values).is_some() || entities.options.is_volatile {
+            let is_duplicate = labels.insert(name.clone(), values).is_some();
+            if is_duplicate || entities.options.is_volatile {
                 let reason = format!("the label {name:?} is given twice, or its kind is volatile");
                 return Err(Error::Invalid(reason).into());
             }
         }
+
         let kind = KindHandlers {
             runtime: self.entities().clone(),
             handlers,
@@ -264,10 +271,13 @@ impl Node {
                 Ok(_) | Err(AdminError::AlreadyStarted(_) | AdminError::Restarting(_)) => {}
                 Err(error) => return Err(error.into()),
             }
-            let supervisor =
-                Supervisor::dynamic(kind, WORKLOADS_MAX)?.intensity(INTENSITY.0, INTENSITY.1);
-            let supervisor =
-                self.spawn_supervisor(supervisor.backoff(BACKOFF).intensity_per_child()).await?;
+
+            let supervisor = Supervisor::dynamic(kind, WORKLOADS_MAX)?
+                .intensity(INTENSITY, INTENSITY_PERIOD)
+                .backoff(BACKOFF)
+                .intensity_per_child();
+            let supervisor = self.spawn_supervisor(supervisor).await?;
+
             let checker = self.entities().host_kind(kind, options, behavior, supervisor.clone());
             if let Some(checker) = checker
                 && let Some(id) = checker.id().cloned()

@@ -39,7 +39,9 @@ pub(super) fn handle<'a, E: Entity, R: Request<E>>(
             Err(crate::Error::Entity(cycle @ Error::Cycle(_))) => return Err(cycle),
             Err(error) => format!("{error:?}"),
         };
-        let (kind, name) = (E::KIND, R::name());
+
+        let kind = E::KIND;
+        let name = R::name();
         Err(Error::Failed(format!("{kind}/{} has failed to handle {name}: {reason}", cx.id())))
     })
 }
@@ -66,10 +68,11 @@ pub(super) struct KindHandlers<E> {
 }
 
 impl<E> KindHandlers<E> {
-    /// Returns the handler of a job; `None` if the job reads the state.
-    fn handler_of(&self, job: &EntityTurn) -> Result<Option<RequestFn<E>>, Error> {
-        let (address, name) = (&job.address, job.message.name.as_str());
-        let is_refused = |name: &str| job.is_call() && self.private.contains(name);
+    /// Returns the handler of a turn; `None` if the turn reads the state.
+    fn handler_of(&self, turn: &EntityTurn) -> Result<Option<RequestFn<E>>, Error> {
+        let address = &turn.address;
+        let name = turn.message.name.as_str();
+        let is_refused = |name: &str| turn.is_call() && self.private.contains(name);
         if is_refused(name) {
             return Err(Error::Forbidden(match name {
                 STATE_REQUEST => format!("the state of {address} is private: call a request"),
@@ -78,10 +81,11 @@ impl<E> KindHandlers<E> {
                 ),
             }));
         }
+
         let handler = self.handlers.get(name).copied();
         if handler.is_none() && name != STATE_REQUEST {
             let known: Vec<_> =
-                self.handlers.keys().copied().filter(|it| !is_refused(it)).collect();
+                self.handlers.keys().copied().filter(|name| !is_refused(name)).collect();
             return Err(Error::Unsupported(format!(
                 "the owner of {address} has no handler for {name}, only for: {}. \
                  Host the kind with its `entities()`, or add the request with `Entities::on`",
@@ -125,6 +129,7 @@ impl<E: Entity> EntityBehavior for TypedBehavior<E> {
         if self.0.labels.is_empty() {
             return Ok(Vec::new());
         }
+
         let state = decode_state(of, state)?;
         let labels = self.0.labels.iter().map(|(name, values)| (name.as_str(), values(&state)));
         Ok(labels.flat_map(|(name, values)| std::iter::repeat(name).zip(values)).collect())
@@ -133,7 +138,7 @@ impl<E: Entity> EntityBehavior for TypedBehavior<E> {
 
 struct TypedInstance<E> {
     kind: Arc<KindHandlers<E>>,
-    /// State after the last job, if that has succeeded.
+    /// State after the last turn, if that has succeeded.
     decoded: Option<DecodedState<E>>,
 }
 
@@ -146,8 +151,10 @@ struct DecodedState<E> {
 
 impl<E: Entity> DecodedState<E> {
     fn new(address: &EntityAddress, stored: Option<Bytes>) -> Result<Self, Error> {
-        let value =
-            stored.as_ref().map_or_else(|| Ok(E::default()), |it| decode_state(address, it))?;
+        let value = match &stored {
+            Some(bytes) => decode_state(address, bytes)?,
+            None => E::default(),
+        };
         let baseline = wire::encode(&value).map_err(|error| unencodable(address, &error))?;
         Ok(Self { value, stored, baseline })
     }
@@ -158,11 +165,16 @@ impl<E: Entity> DecodedState<E> {
         if encoded == self.baseline {
             return Ok(None);
         }
-        let stored = match self.stored.as_ref().filter(|stored| **stored != self.baseline) {
-            Some(stored) => wire::encode_over(&self.value, stored)?,
-            None if wire::decode::<E>(&encoded).is_ok() => encoded.clone(),
-            None => wire::encode_readable(&self.value)?,
+
+        let stored = match &self.stored {
+            // Bytes that differ from the baseline may have fields of another version, which must stay.
+            Some(stored) if *stored != self.baseline => wire::encode_over(&self.value, stored)?,
+            // The next activation has to decode the bytes, so the plain encoding is used only if that works.
+            _ if wire::decode::<E>(&encoded).is_ok() => encoded.clone(),
+            _ => wire::encode_readable(&self.value)?,
         };
+
+        // Equal bytes share one buffer.
         self.baseline = if stored == encoded { stored.clone() } else { encoded };
         self.stored = Some(stored);
         Ok(self.stored.clone())
@@ -182,31 +194,43 @@ fn unencodable(address: &EntityAddress, error: &SerializeError) -> Error {
 }
 
 impl<E: Entity> EntityInstance for TypedInstance<E> {
-    fn handle(&mut self, mut job: EntityTurn) -> BoxFuture<'_, Result<TurnOutcome, Error>> {
+    fn handle(&mut self, mut turn: EntityTurn) -> BoxFuture<'_, Result<TurnOutcome, Error>> {
         Box::pin(async move {
-            let actions = unwrap_tick(&mut job)?;
-            let (kind, address) = (&self.kind, &job.address);
-            let handler = kind.handler_of(&job)?;
-            let cached = self.decoded.take().filter(|decoded| decoded.stored == job.state);
-            let mut state = cached.map_or_else(|| DecodedState::new(address, job.state), Ok)?;
+            let actions = unwrap_tick(&mut turn)?;
+            let kind = &self.kind;
+            let address = &turn.address;
+            let handler = kind.handler_of(&turn)?;
+
+            // A handler that fails may leave the value half changed, so the cache stays empty until the handler has succeeded.
+            // The cached value counts only if the host passes the bytes that belong to it.
+            let cached = self.decoded.take().filter(|decoded| decoded.stored == turn.state);
+            let mut state = match cached {
+                Some(state) => state,
+                None => DecodedState::new(address, turn.state)?,
+            };
+
             let Some(handler) = handler else {
                 // The stored bytes also have the fields that only the caller's version knows.
                 let state = self.decoded.insert(state);
-                let reply =
-                    state.stored.clone().map_or_else(|| wire::encode_readable(&state.value), Ok);
-                let reply = reply.map_err(|error| unencodable(address, &error))?;
+                let reply = match &state.stored {
+                    Some(stored) => stored.clone(),
+                    None => wire::encode_readable(&state.value)
+                        .map_err(|error| unencodable(address, &error))?,
+                };
                 return Ok(TurnOutcome { reply, ..TurnOutcome::default() });
             };
+
             let mut cx = EntityContext::new(
                 kind.runtime.clone(),
                 address.clone(),
                 Arc::clone(&kind.provided),
-                job.attempt,
-                job.barrier,
-                job.user,
+                turn.attempt,
+                turn.barrier,
+                turn.user,
             );
             *cx.actions.get_mut() = actions;
-            let reply = handler(job.message.body, &mut state.value, &mut cx).await?;
+            let reply = handler(turn.message.body, &mut state.value, &mut cx).await?;
+
             let change = state.take_change().map_err(|error| unencodable(address, &error))?;
             self.decoded = Some(state);
             Ok(TurnOutcome { reply, state: change, actions: cx.actions.into_inner() })

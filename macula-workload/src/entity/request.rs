@@ -81,8 +81,10 @@ pub(super) fn encode<E: Entity, R: Request<E>>(request: &R) -> Result<EntityMess
     let body = body.map_err(|error| {
         Error::Invalid(format!("the request {name} cannot be encoded: {error}"))
     })?;
+
     let message = EntityMessage { name: name.to_owned(), body };
-    message.check_body().map(|()| message)
+    message.check_body()?;
+    Ok(message)
 }
 
 /// Decodes a request. An empty body stands for a struct without its optional fields.
@@ -97,7 +99,9 @@ pub(super) fn decode<E: Entity, R: Request<E>>(body: &[u8]) -> Result<R, Error> 
                 Err(_) => {}
             }
         }
-        let (kind, name) = (E::KIND, R::name());
+
+        let kind = E::KIND;
+        let name = R::name();
         Err(Error::Invalid(format!("the request is no {name} of the kind {kind:?}: {reason}")))
     })
 }

@@ -30,6 +30,7 @@ pub(super) struct QueueingPublisher {
 struct State {
     /// Topics that have a task, and their messages.
     waiting: BTreeMap<String, VecDeque<Bytes>>,
+    /// Size of all waiting messages, with their overhead.
     len: usize,
 }
 
@@ -67,6 +68,8 @@ impl QueueingPublisher {
 impl EntityPublisher for QueueingPublisher {
     fn publish(&self, topic: &str, body: Bytes) {
         let mut state = self.state.lock();
+
+        // While a topic has a task, a direct send could overtake the messages of that task.
         let is_first = !state.waiting.contains_key(topic);
         if is_first {
             match self.pubsub.send_bytes(topic, body.clone()).try_send() {
@@ -75,6 +78,7 @@ impl EntityPublisher for QueueingPublisher {
                 Err(error) => return warn(topic, &error),
             }
         }
+
         if state.len > WAITING_LEN_MAX {
             return warn(topic, &"too many messages wait");
         }

@@ -79,11 +79,13 @@ struct StartFailureCause<'a>(&'a StartError);
 impl Display for StartFailureCause<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> std::fmt::Result {
         let StartError::Failed(first) = self.0 else { return self.0.fmt(f) };
-        let (mut path, mut reason) = (Path::root(), first);
+        let mut path = Path::root();
+        let mut reason = first;
         while let ExitReason::StartFailed { child, reason: cause } = reason {
             path = path.join(child);
             reason = cause;
         }
+
         let cause = reason.to_string();
         write!(f, "{path}: {}", cause.strip_prefix("error: ").unwrap_or(&cause))
     }

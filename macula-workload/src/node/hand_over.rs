@@ -34,6 +34,7 @@ impl Node {
         let time_left = |end: u32| {
             deadline_after(began, share * end).saturating_duration_since(TokioClock.now())
         };
+
         // Each actor logs the messages that are left at its end.
         // Entities finish their requests while their supervisors, which began later, still run.
         // Before them, workers give their jobs back, perhaps to a queue on this node.
@@ -43,11 +44,13 @@ impl Node {
         }
         drop(timeout(time_left(MAILBOXES_END), root.flush_mailboxes()).await);
         drop(timeout(time_left(SUBSCRIBERS_END), self.pubsub().leave()).await);
+
         // Actors may publish, and write replicated data, until they have ended. The stop of the tree waits for the rest.
         if let Ok(workload) = ChildId::new("workload") {
             drop(timeout(time_left(WORKLOAD_END), root.handle().terminate_child(workload)).await);
         }
         drop(timeout(time_left(MESSAGES_END), self.pubsub().leave()).await);
+
         // The buckets that reach no other node are logged.
         drop(self.crdt().leave_all(time_left(BUCKETS_END).min(BUCKETS_TIMEOUT)).await);
         drop(timeout(time_left(VOTE_END), self.consensus().depart()).await);

@@ -81,7 +81,8 @@ impl AdminInterfaces {
         entities: &EntityRuntime,
         jobs: &Jobs,
     ) -> NodeContext {
-        let (tree, consensus) = (Arc::default(), &platform.consensus);
+        let tree = Arc::default();
+        let consensus = &platform.consensus;
         let health = HealthCheck {
             mesh: mesh.clone(),
             consensus: consensus.clone(),
@@ -90,6 +91,7 @@ impl AdminInterfaces {
             tree: Arc::clone(&tree),
             reported: self.reported.clone(),
         };
+
         let context = NodeContext {
             mesh: mesh.clone(),
             consensus: consensus.clone(),
@@ -129,9 +131,14 @@ impl AdminInterfaces {
 
     /// Connects the interfaces to the tree that has started.
     pub(super) fn observe(context: &NodeContext, root: &RunningTree) {
-        let (members, entities) = (context.mesh.membership().events(), context.entities.clone());
-        let (log, events) = (context.events.clone(), root.events());
-        tokio::spawn(log.record(events, members, move |path| entities.supervisor_of(path)).boxed());
+        let members = context.mesh.membership().events();
+        let entities = context.entities.clone();
+        let recording = context
+            .events
+            .clone()
+            .record(root.events(), members, move |path| entities.supervisor_of(path));
+        tokio::spawn(recording.boxed());
+
         drop(context.tree.set(root.observer()));
     }
 
@@ -143,16 +150,19 @@ impl AdminInterfaces {
         NodeContext { health: check, crdts, .. }: &NodeContext,
         counters: &Counters,
     ) -> JoinSet<()> {
-        let (config, mut tasks) = (&*reloader.started_with, JoinSet::new());
+        let config = &*reloader.started_with;
+        let mut tasks = JoinSet::new();
         if !reloader.files.lock().is_empty() {
             tasks.spawn(Arc::clone(reloader).watch_files().boxed());
         }
         tasks.spawn(Arc::clone(reloader).follow_hangups(hangups).boxed());
+
         let voter = check.consensus.voter.as_ref().and_then(|voter| voter.folder.clone());
         if voter.is_some() || config.crdt().folder.is_some() || counters.is_stored() {
             let files = StoredFiles { voter, crdts: crdts.clone(), counters: counters.clone() };
             tasks.spawn(files.watch(self.reported.clone()).boxed());
         }
+
         let has_operator = config.admin_socket().is_some() || config.admin_endpoint().is_some();
         if has_operator || config.data_folder().is_some() {
             let limits = NodeLimits {
@@ -174,8 +184,9 @@ impl AdminInterfaces {
 
 /// Returns the folders in which a node stores data.
 fn watched_folders(config: &Config, is_voter: bool) -> Vec<WatchedFolder> {
+    let of_voter = if is_voter { config.consensus().folder } else { None };
     let folders = [
-        ("consensus", config.consensus().folder.filter(|_folder| is_voter), false),
+        ("consensus", of_voter, false),
         ("crdt", config.crdt().folder, false),
         ("data", config.data_folder(), true),
     ];

@@ -66,7 +66,9 @@ impl WatchedFiles {
     /// written may be valid, and lack an authority.
     fn load_if_changed<E: Display>(&mut self, load: impl FnOnce() -> Result<(), E>) {
         let current = Self::new(self.name, self.paths.clone()).loaded;
-        let is_stable = std::mem::replace(&mut self.seen, current) == self.seen;
+        let is_stable = current == self.seen;
+        self.seen = current;
+
         if self.seen == self.loaded {
             self.error = None;
         } else if is_stable {
@@ -76,7 +78,9 @@ impl WatchedFiles {
 
     /// Loads the files, and logs the result. The same error is logged once.
     fn load<E: Display>(&mut self, load: impl FnOnce() -> Result<(), E>) {
-        let (name, current) = (self.name, Self::new(self.name, self.paths.clone()));
+        let name = self.name;
+        // The versions are read before the files, so that a change during the load is found later.
+        let current = Self::new(name, self.paths.clone());
         match load().map_err(|error| error.to_string()) {
             Ok(()) => {
                 tracing::info!("loaded the files of {name}");
@@ -142,12 +146,14 @@ impl ReloadedTree {
     fn apply(&self, config: &Config) -> Result<(), Error> {
         let (overrides, awaited) = config.overrides_here(&self.declared, self.of_any_node)??;
         self.running.set_overrides(overrides).map_err(Error::Policies)?;
+
         for path in awaited.iter().filter(|path| !self.running.lists(path)) {
             tracing::warn!(
                 %path,
                 "a policy in [supervision] has no effect yet: no child has its path. `macula tree` shows the paths of all children"
             );
         }
+
         let is_policy = |key: &str| key.starts_with("supervision.");
         let mut settings = self.settings.lock();
         settings.retain(|key, _| !is_policy(key));
@@ -178,34 +184,56 @@ impl Reloader {
     /// Reloads, and names the subject of an error.
     fn reload_in_steps(&self, config: Option<Config>) -> Result<(), (&'static str, Error)> {
         let mut files = self.files.lock();
+
         // A failure here must not delay a revocation, so the two are independent.
         if let Some(endpoint) = &self.endpoint {
             files.endpoint.load(|| endpoint.load());
         }
-        let config = config.map(Ok).or_else(|| self.reader.as_ref().map(|read| read.0()));
-        let config = config.transpose().map_err(Error::from);
-        let config =
-            config.and_then(|config| self.apply(&mut files, config.as_ref()).map(|()| config));
-        let done = config.map_err(|error| (RELOADED, error)).and_then(|config| {
-            config
-                .map_or(Ok(()), |config| self.tree.apply(&config))
-                .map_err(|error| (POLICIES, error))
-        });
+
+        let done = self.apply_all(&mut files, config);
         let finding = done.as_ref().err().map(|(subject, error)| failure(subject, error));
         self.reported.set(RELOAD, finding);
         self.report(&files);
         done
     }
 
-    fn apply(&self, files: &mut CertificateFiles, config: Option<&Config>) -> Result<(), Error> {
+    /// Applies identity and access rules, and then the policies. The first step stays in effect if the second one fails.
+    fn apply_all(
+        &self,
+        files: &mut CertificateFiles,
+        mut config: Option<Config>,
+    ) -> Result<(), (&'static str, Error)> {
+        if config.is_none()
+            && let Some(ConfigReader(read)) = &self.reader
+        {
+            config = Some(read().map_err(|error| (RELOADED, error.into()))?);
+        }
+
+        self.apply_identity_and_access(files, config.as_ref())
+            .map_err(|error| (RELOADED, error))?;
+        if let Some(config) = &config {
+            self.tree.apply(config).map_err(|error| (POLICIES, error))?;
+        }
+        Ok(())
+    }
+
+    fn apply_identity_and_access(
+        &self,
+        files: &mut CertificateFiles,
+        config: Option<&Config>,
+    ) -> Result<(), Error> {
         if let Some(current) = &mut files.tls {
             let tls = config.map_or(&*current, |config| &config.tls).clone();
             let loaded = identity_files(Some(&tls));
             tls.reload(self.mesh.credentials())?;
-            (*current, files.identity) = (tls, loaded);
+            *current = tls;
+            files.identity = loaded;
         }
+
         let Some(mut config) = config.cloned() else { return Ok(()) };
         self.mesh.access().replace(std::mem::take(&mut config.access));
+
+        // With the reloaded sections set back to those of the start, any difference is a change that needs a restart.
         config.keep_reloaded_sections(&self.started_with);
         let ignored = (!config.same_values(&self.started_with)).then(|| {
             let reason =
@@ -226,12 +254,14 @@ impl Reloader {
         if let Some(certificate) = &self.endpoint {
             endpoint.load_if_changed(|| certificate.load());
         }
+
         self.report(&files);
     }
 
     fn report(&self, files: &CertificateFiles) {
         files.identity.report(&self.reported);
         files.endpoint.report(&self.reported);
+
         let until = self.endpoint.as_ref().and_then(EndpointCertificate::valid_until);
         let now = self.mesh.credentials().now();
         let expiring = until.and_then(|until| health::endpoint_certificate(until, now));

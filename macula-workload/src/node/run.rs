@@ -99,6 +99,7 @@ async fn start_with_signals(
     grace: Duration,
 ) -> Result<Node, Error> {
     signals::listen(Some(grace)).map_err(Error::Signals)?;
+
     // The start has a task of its own, since it waits for disks. The task ends when the set is dropped.
     let mut starting = JoinSet::new();
     starting.spawn(start);
@@ -111,6 +112,7 @@ async fn start_with_signals(
         Some(started) = starting.join_next() => task_output(started).await?,
         error = interrupted => return Err(error),
     };
+
     node.0.runtime.handle().spawn(node.clone().stop_if_unattended(UnattendedStop::new()));
     Ok(node)
 }
@@ -195,12 +197,18 @@ impl Node {
 
     async fn stop_in_order(&self) -> Result<ExitReason, StopError> {
         let RunningNode { root, infrastructure, config, files, .. } = &*self.0;
+        // The lock is held for the whole stop. So a second caller waits here, and then finds no files.
         let mut files = files.lock().await;
         let Some(open) = files.as_mut() else { return Ok(root.wait().await) };
-        drop((open.tasks.take(), open.table.take()));
-        let (bound, began) = (config.node.shutdown, TokioClock.now());
+
+        drop(open.tasks.take());
+        drop(open.table.take());
+
+        let bound = config.node.shutdown;
+        let began = TokioClock.now();
         self.0.drain.make_final().await;
         self.hand_over(began, bound).await;
+
         let left = bound.saturating_sub(TokioClock.now().saturating_duration_since(began));
         infrastructure.mesh.membership().leave().await;
         let ended = match tokio::time::timeout(left, root.stop()).await {
@@ -210,6 +218,7 @@ impl Node {
                 Err(StopError::TooSlow { bound })
             }
         };
+
         // The ports are free for the node's next start.
         infrastructure.mesh.close_sockets().await;
         drop(files.take());
@@ -273,9 +282,13 @@ impl Node {
 
     async fn run_and_stop(&self) -> Result<(), RunError> {
         signals::listen(None)?;
-        let (mut signals, manager) = (SignalHandler::new(), ServiceManager::from_environment());
-        let (listening, actors) = (self.mesh().listening(), self.snapshot().await.len());
+
+        let mut signals = SignalHandler::new();
+        let manager = ServiceManager::from_environment();
+        let listening = self.mesh().listening();
+        let actors = self.snapshot().await.len();
         tracing::info!(node = %self.id(), ?listening, actors, "node started");
+
         // The task ends when the set is dropped.
         let mut tasks = JoinSet::new();
         tasks.spawn(telemetry::log_members(self.mesh().membership().clone()));
@@ -285,6 +298,7 @@ impl Node {
             }
             pending().await
         };
+
         let signal = tokio::select! {
             biased;
             signal = signals.first() => signal,
@@ -298,7 +312,10 @@ impl Node {
             }
             never = report => never,
         };
-        manager.inspect(ServiceManager::stopping);
+
+        if let Some(manager) = manager {
+            manager.stopping();
+        }
         tokio::select! {
             ended = self.drain_and_stop(signal) => ended,
             signal = signals.second() => Err(RunError::Aborted { signal: signal.name() }),
@@ -322,6 +339,7 @@ impl Node {
             StopSignal::Terminate => self.0.config.node.drain,
             StopSignal::Interrupt => self.0.config.node.drain.min(INTERRUPT_DRAIN_TIMEOUT),
         };
+
         self.0.drain.make_final().await;
         let OpenWork { left, holds } = self.0.drain.run(timeout).await;
         if !left.is_complete() {
@@ -332,6 +350,7 @@ impl Node {
                 "calls, jobs or messages did not finish before the stop"
             );
         }
+
         let reason = self.shutdown().await?;
         tracing::info!(%reason, "node stopped");
         Ok(())

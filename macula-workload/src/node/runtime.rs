@@ -60,7 +60,9 @@ pub(super) struct RuntimeLease {
 impl RuntimeLease {
     /// Starts a runtime for a node of the current one. At the limit, returns the lease with the fewest nodes.
     pub(super) fn acquire() -> io::Result<Arc<Self>> {
-        let (program, mut leases) = (Handle::current(), LEASES.lock());
+        let program = Handle::current();
+        let mut leases = LEASES.lock();
+
         leases.retain(|lease| lease.strong_count() > 0);
         let is_own = |lease: &Arc<Self>| lease.program.id() == program.id();
         let own: Vec<_> = leases.iter().filter_map(Weak::upgrade).filter(is_own).collect();
@@ -70,13 +72,16 @@ impl RuntimeLease {
         {
             return Ok(lease);
         }
+
         check_thread_limit(workers)?;
         let runtime = start_runtime(
             runtime::Builder::new_multi_thread()
                 .worker_threads(workers.div_ceil(RUNTIMES_MAX))
                 .thread_name("macula-node"),
         )?;
-        let (nodes, (in_use, released)) = (runtime.handle().clone(), oneshot::channel());
+
+        let nodes = runtime.handle().clone();
+        let (in_use, released) = oneshot::channel();
         program.spawn(RuntimeOwner(Some(runtime)).end_after(released).boxed());
         let lease = Arc::new(Self { nodes, program, _in_use: in_use });
         leases.push(Arc::downgrade(&lease));
@@ -125,14 +130,17 @@ struct RuntimeOwner(Option<Runtime>);
 impl RuntimeOwner {
     async fn end_after(self, released: oneshot::Receiver<Infallible>) {
         let Err(_dropped) = released.await;
+
         let idle = async {
             while self.0.as_ref().is_some_and(|runtime| runtime.metrics().num_alive_tasks() > 0) {
                 tokio::time::sleep(TASKS_CHECK_INTERVAL).await;
             }
         };
         drop(tokio::time::timeout(TASKS_END_TIMEOUT, idle).await);
+
         // The runtime of the program may have no thread for blocking work, and panics if the system refuses one.
         let (running, ended) = oneshot::channel::<Infallible>();
+        // The tuple drops the runtime first, so `ended` completes after the end of the runtime.
         let _thread =
             JoinedThread(std::thread::Builder::new().spawn(move || drop((self, running))).ok());
         let Err(_dropped) = ended.await;

@@ -89,11 +89,14 @@ struct RoutingTableFile {
 
 impl RoutingTableFile {
     async fn save_periodically(self: Arc<Self>) {
-        let (mut written, mut waited) = (0, Duration::ZERO);
-        let (membership, mut own) = (self.mesh.membership(), None);
+        let mut written = 0;
+        let mut waited = Duration::ZERO;
+        let membership = self.mesh.membership();
+        let mut own = None;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             waited += POLL_INTERVAL;
+
             let entries = self.mesh.dht().saved().entries.len();
             let file = Arc::clone(&self);
             let is_deleted = written > 0
@@ -103,13 +106,16 @@ impl RoutingTableFile {
                     .unwrap_or(false);
             let is_joined = !membership.peers().borrow().is_empty();
             let current = is_joined.then(|| membership.own_addresses());
-            let has_moved = std::mem::replace(&mut own, current) != own;
+            let has_moved = current != own;
+            own = current;
+
             if entries != written || waited >= WRITE_INTERVAL || is_deleted || has_moved {
                 let file = Arc::clone(&self);
                 // A slow disk holds nothing else up.
                 let done = macula_core::threads::spawn_blocking(move || file.write()).await;
                 log_once(&self.last_error, done.map_err(io::Error::other).and_then(|done| done));
-                (written, waited) = (entries, Duration::ZERO);
+                written = entries;
+                waited = Duration::ZERO;
             }
         }
     }
@@ -120,6 +126,7 @@ impl RoutingTableFile {
         if table.entries.is_empty() {
             return Ok(());
         }
+
         let membership = self.mesh.membership();
         let mut own =
             Contact::new(self.mesh.node(), membership.own_addresses()).without_relayed().addresses;
@@ -127,6 +134,7 @@ impl RoutingTableFile {
         if own.is_empty() || membership.members().is_empty() {
             own = own_addresses(&self.path);
         }
+
         let table = TableFileContent { entries: table.entries, own };
         write_private(&self.path, &serde_json::to_vec(&table)?).map_err(io::Error::other)
     }
@@ -136,7 +144,9 @@ impl RoutingTableFile {
 fn log_once(last_error: &Mutex<Option<String>>, written: io::Result<()>) {
     let failed = written.err().map(|error| error.to_string());
     let mut last_error = last_error.lock();
-    if let Some(error) = failed.as_deref().filter(|_| failed != *last_error) {
+    if failed != *last_error
+        && let Some(error) = failed.as_deref()
+    {
         tracing::warn!(
             error,
             "the routing table was not saved: set mesh.table_file to a path that the node may write to, or to \"none\""

@@ -78,7 +78,9 @@ struct SignalState {
 impl SignalState {
     /// Returns the time after a stop signal by which all nodes have stopped.
     fn time_to_exit(&self) -> Duration {
-        let grace = self.grace.filter(|_| self.handlers == 0).unwrap_or_default();
+        // A program that has a handler begins its stop at once.
+        let grace =
+            if self.handlers == 0 { self.grace.unwrap_or_default() } else { Duration::ZERO };
         self.stop_limit.saturating_add(grace)
     }
 }
@@ -100,10 +102,12 @@ async fn wait_for<T>(get: impl Fn(&SignalState) -> Option<T>) -> T {
 pub(super) fn listen(grace: Option<Duration>) -> io::Result<()> {
     let grace = grace.map(|grace| grace.max(GRACE_MIN));
     STATE.send_modify(|state| state.grace = state.grace.max(grace));
+
     let mut is_listening = IS_LISTENING.lock();
     if *is_listening {
         return Ok(());
     }
+
     let (started, result) = sync_channel(1);
     let receive = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -116,6 +120,7 @@ pub(super) fn listen(grace: Option<Duration>) -> io::Result<()> {
         });
         drop(started.send(Err(error)));
     };
+
     let thread = std::thread::Builder::new().name("signals".to_owned()).spawn(receive);
     thread
         .map_err(|error| io::Error::new(error.kind(), format!("cannot start a thread: {error}")))?;
@@ -177,7 +182,8 @@ impl Drop for SignalHandler {
         STATE.send_modify(|state| {
             state.handlers -= 1;
             if state.handlers == 0 && self.has_received {
-                (state.first, state.is_overdue) = (None, false);
+                state.first = None;
+                state.is_overdue = false;
             }
         });
     }
@@ -195,7 +201,7 @@ impl UnattendedStop {
 
     /// Waits for a stop signal that the program has not handled in time.
     pub(super) async fn due(&self) -> StopSignal {
-        wait_for(|state| state.first.filter(|_signal| state.is_overdue)).await
+        wait_for(|state| if state.is_overdue { state.first } else { None }).await
     }
 }
 
@@ -236,8 +242,10 @@ impl SignalReceivers {
             let limit = STATE.borrow().time_to_exit();
             let _watchdog = StopWatchdog::start(limit);
             STATE.send_modify(|state| state.first = Some(first));
+
             tokio::select! {
                 biased;
+                // The last handler has completed the signal, so the process goes on.
                 () = wait_for(|state| state.first.is_none().then_some(())) => {}
                 second = self.next_stop_after(first) => {
                     STATE.send_modify(|state| state.second = Some(second));
@@ -246,6 +254,7 @@ impl SignalReceivers {
                 () = stop_unattended_nodes(first) => break first.exit_code(),
             }
         };
+
         sleep(EXIT_DELAY).await;
         std::process::exit(code)
     }

@@ -9,7 +9,6 @@ mod warnings;
 
 use std::time::Duration;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use test_needs::needs;
 
 use super::Node;

@@ -78,21 +78,26 @@ pub(super) fn tree(
     if is_bootstrap && !workloads.is_empty() {
         return Err(Error::Workloads(workloads.len()));
     }
+
     let mut rng = infrastructure.seed.map_or_else(SeededRng::from_process, SeededRng::from_seed);
-    let (incarnation, counters) = (infrastructure.incarnation, infrastructure.counters.clone());
+    let incarnation = infrastructure.incarnation;
+    let counters = infrastructure.counters.clone();
     let contacts = voter::contacts(config, &infrastructure.discovery.saved);
     let (infrastructure_spec, infrastructure) =
         macula_infra::stack::spec_with(infrastructure, config.nat.clone())?;
     let mesh = &infrastructure.mesh;
     mesh.membership().set_features(FeatureSet::ALL.without(&config.runtime.held_features));
+
     let parts = consensus_parts(config, mesh, contacts, incarnation, counters, rng.next_u64());
-    let (mut consensus, mut settings) = (config.consensus(), config.crdt());
+    let mut consensus = config.consensus();
+    let mut settings = config.crdt();
     if is_bootstrap {
         // A bootstrap node is a client of the voters, and stores nothing.
         consensus =
             consensus::Config { role: consensus::ClusterRole::Client, folder: None, ..consensus };
         settings = crdt::ReplicationConfig::default();
     }
+
     let origin = crdt::tree::ReplicaOrigin {
         node: mesh.node(),
         new_life: incarnation,
@@ -105,6 +110,7 @@ pub(super) fn tree(
     };
     let types = crdt::tree::ReplicatorParts { settings, kinds, origin, wiring };
     let (platform_spec, platform) = macula_platform::tier::spec(&consensus, parts, types)?;
+
     let entities =
         entities::runtime(&config.entities, mesh, &platform.consensus.kv, rng.next_u64())?;
     if !is_bootstrap {
@@ -118,12 +124,14 @@ pub(super) fn tree(
         mesh.serve_port(CRDT, Arc::clone(&platform.types.service))?.keep();
         mesh.serve_port(KNOWN_VOTERS, platform.consensus.known_voters_service())?.keep();
     }
+
     if let Some(voter) = &platform.consensus.voter {
         let services = &voter.services;
         mesh.serve_port(RAFT, Arc::clone(&services.raft))?.keep();
         mesh.serve_port(KV, Arc::clone(&services.kv))?.keep();
         mesh.serve_port(CHANGE, Arc::clone(&services.change))?.keep();
     }
+
     let workload = Supervisor::dynamic(WORKLOAD, WORKLOADS_MAX)?
         .restart_dynamic_children()
         .intensity(WORKLOAD_INTENSITY, WORKLOAD_PERIOD)
@@ -132,6 +140,7 @@ pub(super) fn tree(
     let workload = workloads.into_iter().fold(workload, Supervisor::child);
     let (workload_spec, workload) = workload.split();
     let workload_spec = workload_spec.on_program_runtime();
+
     let root =
         Supervisor::new("root")?.intensity(10, Duration::from_secs(60)).child(infrastructure_spec);
     let root = if is_bootstrap { root } else { root.child(platform_spec).child(workload_spec) };
@@ -147,10 +156,13 @@ fn consensus_parts(
     counters: Counters,
     seed: u64,
 ) -> consensus::RaftKvParts {
-    let (members, is_known) = (mesh.membership().peers(), mesh.membership().is_known());
     consensus::RaftKvParts {
         node: mesh.node(),
-        mesh: consensus::MeshView { members, is_known, contacts },
+        mesh: consensus::MeshView {
+            members: mesh.membership().peers(),
+            is_known: mesh.membership().is_known(),
+            contacts,
+        },
         formation: config.formation,
         store_size: config.store_size,
         has_seeds: !config.mesh.bootstrap.seeds.is_empty() || !config.peers.is_empty(),

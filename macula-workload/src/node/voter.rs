@@ -32,6 +32,7 @@ pub(super) fn check_files(config: &Config) -> Result<(), UnusedVoterFiles> {
             .filter(|folder| has_voter_files(folder))
             .map(|folder| (folder, "node.data_folder")),
     };
+
     match (used, unused) {
         (Some(folder), _) if config.mesh.role == MemberRole::Bootstrap => {
             Err(UnusedVoterFiles { folder, key: "mesh.role" })

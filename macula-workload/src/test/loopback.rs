@@ -56,7 +56,8 @@ impl LoopbackNode {
     /// Starts the thread of a new incarnation.
     fn start(self: &Arc<Self>) {
         drop(self.slot.phase.send_replace(NodePhase::Starting));
-        let (node, (stop, stopped)) = (Arc::clone(self), oneshot::channel());
+        let node = Arc::clone(self);
+        let (stop, stopped) = oneshot::channel();
         let thread = thread::Builder::new().name(format!("node{}", self.index));
         match thread.spawn(move || node.run(stopped)) {
             Ok(thread) => *self.running.lock() = Some((thread, stop)),
@@ -76,17 +77,18 @@ impl LoopbackNode {
         };
         runtime.block_on(async {
             tokio::select! {
-                () = self.live() => {}
+                () = self.run_incarnation() => {}
                 _ended = stopped => {}
             }
         });
         runtime.shutdown_timeout(BLOCKING_MAX);
     }
 
-    async fn live(&self) {
+    async fn run_incarnation(&self) {
         let ahead_ms = Arc::clone(&self.ahead_ms);
         let read = move |system| shifted(system, ahead_ms.load(Ordering::Relaxed));
         let _clock = RuntimeClock::set(read);
+
         let started = self.start_node().await.map_err(describe);
         if let Ok(node) = &started {
             self.addresses.lock().insert(self.index, node.mesh().listening());
@@ -98,6 +100,7 @@ impl LoopbackNode {
     async fn start_node(&self) -> Result<Node, BoxError> {
         let mut config = self.config.clone();
         take_over(&mut config, self.started.fetch_add(1, Ordering::Relaxed) + 1, false)?;
+
         let known = self.addresses.lock().clone();
         for (index, addresses) in known {
             if index == self.index {
@@ -106,6 +109,7 @@ impl LoopbackNode {
                 config.mesh.bootstrap.seeds.extend(addresses.into_iter().map(Seed::Address));
             }
         }
+
         let builder = Node::builder()
             .config(config)
             .credentials(self.certificate.credentials(|| TokioClock.since_epoch())?)
@@ -136,6 +140,7 @@ impl LoopbackNode {
         if self.pause.lock().is_some() {
             return;
         }
+
         let (resume, paused) = sync_channel::<()>(0);
         let (begins, has_begun) = oneshot::channel::<()>();
         *self.pause.lock() = Some(resume);
@@ -193,7 +198,8 @@ impl LoopbackNodes {
         is_formed: &watch::Sender<bool>,
     ) -> Result<Self, BoxError> {
         let identities = RealmIdentities::generated(setup.nodes, TokioClock.since_epoch())?;
-        let (ids, addresses) = (identities.ids(), NodeAddresses::default());
+        let ids = identities.ids();
+        let addresses = NodeAddresses::default();
         let certificates = identities.issue()?.into_iter().zip(&*ids);
         let node = |(index, (certificate, id)): (usize, (HostIdentity, &NodeId))| LoopbackNode {
             index,
@@ -229,12 +235,14 @@ fn run_on_nodes<T>(
     setup: &MeshSetup,
     test: impl AsyncFnOnce(LocalMesh) -> Result<T, BoxError>,
 ) -> Result<T, BoxError> {
-    let (data, is_formed) = (DataFolder::new()?, watch::Sender::new(false));
+    let data = DataFolder::new()?;
+    let is_formed = watch::Sender::new(false);
     // Dropped before `data`, so that the nodes end before their files are removed.
     let nodes = LoopbackNodes::new(setup, &data, &is_formed)?;
     let slots = nodes.0.iter().map(|node| Arc::clone(&node.slot)).collect();
     let faults = Box::new(LoopbackFaults(nodes.0.clone()));
     let mesh = LocalMesh::new(slots, faults, setup.wait_max);
+
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         // Each node knows the addresses of those before it.

@@ -202,20 +202,23 @@ impl LocalMesh {
     pub async fn owner_of<E: Entity>(&self, id: &str) -> Result<usize, NotReached> {
         self.until_ok(async || {
             let node = self.nodes().pop().ok_or("no node runs")?;
-            let (address, placement) =
-                (EntityAddress::new(E::KIND, id)?, node.entities().placement().await?);
+            let address = EntityAddress::new(E::KIND, id)?;
+            let placement = node.entities().placement().await?;
             let kind = placement
                 .kinds
                 .iter()
                 .find(|kind| kind.kind == E::KIND)
                 .ok_or("no node hosts the kind")?;
+
             let shares =
                 || kind.hosts.iter().filter(|host| !host.is_leaving).map(|host| host.shards);
-            let is_even = kind.free == 0 && shares().max() <= shares().min().map(|min| min + 1);
-            let owner = node.entities().owner(&address).await?.filter(|_| is_even);
-            (0..self.len())
-                .find(|index| Some(self.id(*index)) == owner)
-                .ok_or_else(|| BoxError::from("shards still move"))
+            let spread = shares().max().unwrap_or(0) - shares().min().unwrap_or(0);
+            let is_even = kind.free == 0 && spread <= 1;
+            let owner = node.entities().owner(&address).await?;
+            match (0..self.len()).find(|index| Some(self.id(*index)) == owner) {
+                Some(index) if is_even => Ok(index),
+                _ => Err(BoxError::from("shards still move")),
+            }
         })
         .await
     }
@@ -316,7 +319,9 @@ impl LocalMesh {
         mut look: impl AsyncFnMut() -> S,
         choose: impl Fn(S) -> Result<T, R>,
     ) -> Result<T, NotReached> {
-        let (within, mut last, mut delay) = (self.0.wait_max, None, LOOK_AFTER);
+        let within = self.0.wait_max;
+        let mut last = None;
+        let mut delay = LOOK_AFTER;
         let reached = tokio::time::timeout(within, async {
             loop {
                 match choose(look().await) {
@@ -396,6 +401,7 @@ impl LocalMesh {
             NodePhase::Up { is_ready, .. } => *is_ready || !is_wanted_ready,
             NodePhase::Down | NodePhase::Failed(_) => true,
         };
+
         let ended = tokio::time::timeout(self.0.wait_max, phase.wait_for(has_ended)).await;
         match ended.map(|phase| phase.map(|phase| phase.clone())) {
             Ok(Ok(NodePhase::Up { node, .. })) => Ok(node),

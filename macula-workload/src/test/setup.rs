@@ -67,6 +67,7 @@ impl MeshSetup {
         if let Some(change) = &self.change {
             change(index, &mut config);
         }
+
         let cluster = &mut config.consensus.group;
         cluster.join = false;
         cluster.role = match index {
@@ -74,6 +75,7 @@ impl MeshSetup {
             index if index < self.voters() => ClusterRole::Voter,
             _ => ClusterRole::Client,
         };
+
         let data = data.join(index.to_string());
         let Config { consensus, crdt, .. } = &mut config;
         for (folder, name) in [(&mut consensus.folder, "consensus"), (&mut crdt.folder, "crdt")] {
@@ -96,12 +98,14 @@ impl MeshSetup {
             Ok(node) => node,
             Err(why) => return failed(why),
         };
+
         let up =
             |is_ready| NodePhase::Up { node: node.clone(), runtime: Handle::current(), is_ready };
         drop(slot.phase.send_replace(up(false)));
         if is_formed.wait_for(|is_formed| *is_formed).await.is_err() {
             return;
         }
+
         if let Some(program) = &self.program {
             match AssertUnwindSafe(program(node.clone())).catch_unwind().await {
                 Ok(Ok(())) => {}
@@ -124,25 +128,34 @@ impl MeshSetup {
         for index in 0..mesh.len() {
             mesh.started(index, false).await?;
         }
+
         self.form(&mesh).await?;
         is_formed.send_replace(true);
         for index in 0..mesh.len() {
             mesh.started(index, true).await?;
         }
+
         let ended = tokio::time::timeout(self.run_max, test(mesh)).await;
         ended.map_err(|_elapsed| TestTooLong(self.run_max))?
     }
 
     /// Adds the voters to the cluster, and waits until each node knows all others and finds the leader.
     async fn form(&self, mesh: &LocalMesh) -> Result<(), BoxError> {
-        let (nodes, founder) = (mesh.nodes(), mesh.node(0));
+        let nodes = mesh.nodes();
+        let founder = mesh.node(0);
         for voter in 1..self.voters() {
-            let (operator, voter) = (founder.kv().operator(), mesh.id(voter));
+            let operator = founder.kv().operator();
+            let voter = mesh.id(voter);
             mesh.until_ok(async || operator.add_voter(voter).await).await?;
         }
+
         let others = nodes.len() - 1;
-        mesh.until(async || members_alive(&nodes), |alive| alive.iter().all(|it| *it == others))
-            .await?;
+        mesh.until(
+            async || members_alive(&nodes),
+            |alive| alive.iter().all(|count| *count == others),
+        )
+        .await?;
+
         for node in &nodes {
             // A refusal of the leader is an answer, too.
             let has_leader =

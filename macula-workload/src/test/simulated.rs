@@ -125,13 +125,16 @@ impl MeshSimulation {
         data: &DataFolder,
         is_formed: &watch::Sender<bool>,
     ) -> Result<(Self, LocalMesh), BoxError> {
-        let (now_ms, is_spinning) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
+        let now_ms = Arc::<AtomicU64>::default();
+        let is_spinning = Arc::<AtomicBool>::default();
         let mut entropy = SeededRng::from_seed(setup.seed);
         let seed = entropy.next_u64();
         let mut network = SimulatedNetwork::new(seed, LATENCY_MAX, 0.0, Arc::clone(&now_ms));
         let timeline = Timeline::new(Arc::clone(&now_ms));
+
         let identities = RealmIdentities::simulated(setup.nodes, None)?;
-        let (ids, mut members) = (identities.ids(), Vec::new());
+        let ids = identities.ids();
+        let mut members = Vec::new();
         for (index, (certificate, id)) in identities.issue()?.into_iter().zip(&*ids).enumerate() {
             let node = SimulatedNode {
                 index,
@@ -156,11 +159,20 @@ impl MeshSimulation {
             let is_spinning = Arc::clone(&is_spinning);
             network.add_node(index, move || guarded(member.clone().run(), &is_spinning));
         }
+
         let (sender, requests) = mpsc::channel(FAULTS_MAX);
         let slots = members.iter().map(|member| Arc::clone(&member.slot)).collect();
         let mesh = LocalMesh::new(slots, Box::new(FaultRequests(sender)), setup.wait_max);
-        let (links, clock) = (BrokenLinks::default(), VirtualClock::new(now_ms));
-        Ok((Self { network, members, links, requests, is_spinning, timeline, clock }, mesh))
+        let simulation = Self {
+            network,
+            members,
+            links: BrokenLinks::default(),
+            requests,
+            is_spinning,
+            timeline,
+            clock: VirtualClock::new(now_ms),
+        };
+        Ok((simulation, mesh))
     }
 
     /// Steps the network until the test has ended.
@@ -200,13 +212,17 @@ impl MeshSimulation {
             NodeFault::SetClock(ahead_ms) => return member.node.clock.set(ahead_ms),
             NodeFault::Pause | NodeFault::Resume => {}
         }
+
         // A new incarnation does not pause.
         let has_changed = if fault == NodeFault::Pause {
             self.links.paused.insert(node)
         } else {
             self.links.paused.remove(&node)
         };
-        for other in (0..self.members.len()).filter(|other| has_changed && *other != node) {
+        if !has_changed {
+            return;
+        }
+        for other in (0..self.members.len()).filter(|other| *other != node) {
             self.links.apply(&self.network, node, other);
         }
     }
@@ -234,10 +250,13 @@ pub(super) fn run<T: 'static>(
     let data = DataFolder::new().map_err(|error| unmade(error.into()))?;
     let is_formed = watch::Sender::new(false);
     let (mut simulation, mesh) = MeshSimulation::new(setup, &data, &is_formed).map_err(unmade)?;
+
     let result = Rc::new(RefCell::new(None));
     let test = {
-        let (setup, result) = (setup.clone(), Rc::clone(&result));
-        let (timeline, clock) = (simulation.timeline.clone(), simulation.clock.clone());
+        let setup = setup.clone();
+        let result = Rc::clone(&result);
+        let timeline = simulation.timeline.clone();
+        let clock = simulation.clock.clone();
         async move {
             timeline.join().await;
             let _clock = RuntimeClock::set(move |_system| clock.read());
@@ -248,15 +267,18 @@ pub(super) fn run<T: 'static>(
         }
     };
     simulation.network.add_test(guarded(test, &simulation.is_spinning));
+
     let run = catch_unwind(AssertUnwindSafe(|| simulation.run()));
     let context = format!(
         "after {} of virtual time. `.seed({})` on `LocalMesh::simulated` repeats the run{EXACTNESS}",
         format_duration(simulation.network.elapsed()),
         setup.seed
     );
+
     // Ends all nodes before their files are removed.
     drop(simulation);
     drop(data);
+
     let run = run.unwrap_or_else(|panic| resume(panic, &context));
     run.map_err(|error| failure(error, context.clone()))?;
     let ended = result.borrow_mut().take();

@@ -84,11 +84,13 @@ impl SimulatedNode {
         let mut entropy = SeededRng::from_seed(self.seed ^ (wide << 48) ^ (number << 32));
         let clock = self.clock.clone();
         let credentials = self.certificate.credentials(move || clock.read())?;
+
         let mut config = self.config.clone();
         take_over(&mut config, number, self.is_restored)?;
         self.introduce(&mut config);
         // The free space of the machine must not change a run.
         config.store_size.ballast_kib = 0;
+
         // The network knows who has which address.
         let sockets = Sockets::simulated((Ipv4Addr::UNSPECIFIED, PORT).into());
         let wall_ms = u64::try_from(self.clock.read().as_millis())?;
@@ -99,6 +101,7 @@ impl SimulatedNode {
             }
             IncarnationSource::WallClock => (wall_ms, Counters::in_memory()),
         };
+
         let node = Node::builder()
             .config(config)
             .credentials(credentials)

@@ -38,8 +38,10 @@ impl<F: Future, R: Fn() + Unpin> Future for SpinGuard<F, R> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let now = Some(TokioClock.now());
         if self.at != now {
-            (self.at, self.polls) = (now, 0);
+            self.at = now;
+            self.polls = 0;
         }
+
         self.polls += 1;
         if self.polls > POLLS_MAX {
             (self.report)();

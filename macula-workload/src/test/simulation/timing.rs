@@ -28,7 +28,8 @@ pub fn short_timeouts() -> Config {
 pub fn meet_quickly(config: &mut Config) {
     let ms = Duration::from_millis;
     let bootstrap = &mut config.mesh.bootstrap;
-    (bootstrap.retry_initial, bootstrap.retry_max) = (ms(200), ms(1_000));
+    bootstrap.retry_initial = ms(200);
+    bootstrap.retry_max = ms(1_000);
     config.membership.reconnect_interval = ms(1_000);
     config.membership.sync_interval = ms(2_000);
     config.membership.join_backoff_max = ms(1_000);

@@ -2,7 +2,6 @@
 
 mod builder;
 mod compat;
-mod drain;
 mod entities;
 mod entity_topics;
 mod error;
@@ -11,7 +10,6 @@ mod hand_over;
 pub(crate) mod harness;
 mod notices;
 mod operation;
-mod presence;
 mod reload;
 mod run;
 mod runtime;

@@ -1,9 +1,13 @@
-//! Async functions in the workload tier: tasks, elected tasks and pools.
+//! Workers that a node makes for its workload tier: tasks, elected tasks, pools and presence.
+
+use std::time::Duration;
 
 use macula_core::supervision::{
     AdminError, Handle, PoolHandle, RunTask, StartedChild, Worker, WorkerPool,
 };
 use macula_platform::election::Leadership;
+use macula_platform::kv::limits::PRESENCE_TTL_MS;
+use macula_platform::kv::{self, Presence};
 use macula_platform::singleton::Singleton;
 use ractor::ActorProcessingErr;
 
@@ -126,5 +130,34 @@ impl Node {
         let (spec, pool) = pool.split();
         self.spawn_child(spec).await?;
         Ok(pool)
+    }
+
+    /// Reads which nodes are present under a name, and keeps the set up to date from then on.
+    ///
+    /// ```no_run
+    /// # async fn example(node: macula_workload::Node) -> Result<(), Box<dyn std::error::Error>> {
+    /// node.spawn_presence("render/workers").await?;
+    /// let mut workers = node.presence("render/workers").await?;
+    /// workers.wait_for(|workers| workers.len() >= 3).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`kv::Error`].
+    pub async fn presence(&self, name: &str) -> Result<Presence, kv::Error> {
+        self.kv().presence(name).await
+    }
+
+    /// Starts a worker in the workload tier that keeps this node [present](Self::presence) under a name until the node
+    /// drains or stops. Others see a node that has crashed for about five more seconds.
+    ///
+    /// # Errors
+    ///
+    /// [`AdminError`] if the node is already present under this name, or if a worker's id cannot contain the name.
+    pub async fn spawn_presence(&self, name: &str) -> Result<(), AdminError> {
+        let ttl = Duration::from_millis(PRESENCE_TTL_MS);
+        self.start_spec(self.kv().presence_worker(name, ttl)?).await.map(drop)
     }
 }

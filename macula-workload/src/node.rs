@@ -116,10 +116,7 @@ impl Builder {
         let hangups = simulation.is_none().then(Hangups::from_now);
 
         let certificates = CertificateFiles::new(&config, credentials.is_some());
-        let (credentials, lock) = match credentials {
-            Some(credentials) => (credentials, None),
-            None => (config.tls.credentials()?, config.tls.lock()?),
-        };
+        let (credentials, lock) = open_identity(&config, credentials)?;
         // After the lock: no other process uses the files.
         if !self.ignores_voter_files {
             voter::check_files(&config)?;
@@ -173,8 +170,7 @@ impl Builder {
         // A simulated node has neither signals nor disks.
         let tasks =
             hangups.map(|hangups| admin.start_tasks(&reloader, hangups, &context, &counters));
-        let files =
-            OpenFiles { tasks, table, _counters: CountersSaver::start(counters), _lock: lock };
+        let _counters = CountersSaver::start(counters);
 
         Ok(Node(Arc::new(RunningNode {
             root,
@@ -189,7 +185,7 @@ impl Builder {
             health: context.health,
             drain: context.drain,
             runtime,
-            files: Mutex::new(Some(files)),
+            files: Mutex::new(Some(OpenFiles { tasks, table, _counters, _lock: lock })),
         })))
     }
 }
@@ -274,6 +270,17 @@ fn reloaded_tree(
 ) -> ReloadedTree {
     let settings = Arc::clone(&context.settings);
     ReloadedTree { declared, of_any_node: tree_spec, running: root.observer(), settings }
+}
+
+/// Returns the credentials that the program has given, or else those of the configuration with the lock of their files.
+fn open_identity(
+    config: &Config,
+    credentials: Option<Credentials>,
+) -> Result<(Credentials, Option<crate::identity::Lock>), Error> {
+    Ok(match credentials {
+        Some(credentials) => (credentials, None),
+        None => (config.tls.credentials()?, config.tls.lock()?),
+    })
 }
 
 fn stored_counters(config: &Config) -> Counters {

@@ -204,10 +204,7 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
             // A handler that fails may leave the value half changed, so the cache stays empty until the handler has succeeded.
             // The cached value counts only if the host passes the bytes that belong to it.
             let cached = self.decoded.take().filter(|decoded| decoded.stored == turn.state);
-            let mut state = match cached {
-                Some(state) => state,
-                None => DecodedState::new(address, turn.state)?,
-            };
+            let mut state = cached.map_or_else(|| DecodedState::new(address, turn.state), Ok)?;
 
             let Some(handler) = handler else {
                 // The stored bytes also have the fields that only the caller's version knows.

@@ -108,7 +108,7 @@ impl Actor for AdminSocket {
                 let degraded = context
                     .get()
                     .map(|node| node.mesh.access().conditions().degrade("admin", reason, remedy));
-                // The task holds the condition, which so ends with this incarnation.
+                // The task holds the condition, so the condition ends with this incarnation.
                 listening.spawn(std::future::pending().map(|()| drop(degraded)));
                 return Ok(State { path: None, _listening: listening });
             }

@@ -121,8 +121,8 @@ pub(super) async fn watch(check: HealthCheck, limits: NodeLimits) {
             }
         }
 
-        let is_among_foreigners = limits.has_seeds && has_only_foreign_peers(&check);
-        if histories.entry(OTHER_REALM).or_default().lasts(is_among_foreigners) {
+        let is_in_other_realm = limits.has_seeds && has_only_foreign_peers(&check);
+        if histories.entry(OTHER_REALM).or_default().lasts(is_in_other_realm) {
             let remedy = "give mesh.realm the same value on all nodes, or start the other nodes of this realm".to_owned();
             findings.push(NodeFinding { remedy, ..NodeFinding::new(Kind::NoPeers, OTHER_REALM) });
         }

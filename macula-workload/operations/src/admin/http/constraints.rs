@@ -52,13 +52,10 @@ pub(super) fn merge(object: &mut Value, more: Value) {
 }
 
 pub(super) fn of_field(owner: &str, name: &str) -> Value {
-    let subject = match owner {
-        "KvTransaction" | "KeyCondition" | "KeyOperation" | "KeyPredicate" => "kv",
-        _ => owner.split('_').next().unwrap_or_default(),
-    };
     let dht = Limits::default();
     let dots = SEGMENTS_MAX - 1;
-    match (subject, name) {
+
+    match (subject_of(owner), name) {
         (_, "within_ms") => json!({ "maximum": WITHIN_MAX.as_millis() }),
         (_, "max") => json!({ "minimum": 1, SOFT: true }),
         ("kv", "last_event_id") => json!({ "pattern": r"^[0-9]{1,18}(\.[0-9]{1,18})?$" }),
@@ -122,6 +119,14 @@ pub(super) fn of_field(owner: &str, name: &str) -> Value {
         ("kv", "after_hex") => json!({ "pattern": HEX, "maxLength": 2 * KEY_LEN_MAX }),
         (_, "node" | "old" | "new") => json!({ "minLength": 1 }),
         _ => Value::Null,
+    }
+}
+
+/// Returns the subsystem to which an operation or a type belongs, such as `kv`.
+fn subject_of(owner: &str) -> &str {
+    match owner {
+        "KvTransaction" | "KeyCondition" | "KeyOperation" | "KeyPredicate" => "kv",
+        _ => owner.split('_').next().unwrap_or_default(),
     }
 }
 

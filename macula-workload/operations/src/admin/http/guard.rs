@@ -146,7 +146,7 @@ impl Guard {
 
         let is_public =
             |name: &str| self.public_urls.iter().any(|url| url.host.eq_ignore_ascii_case(name));
-        // `own_host` is the host that an `Origin` may name. The host of a proxy is none: its whole origin has to be listed.
+        // `own_host` is the host that an `Origin` may name. It is `None` for a proxy, whose whole origin has to be listed.
         let own_host = match text(headers, HOST) {
             Some(host) if !is_local || is_loopback(host) => Some(host),
             Some(host) if is_public(without_port(host)) => None,

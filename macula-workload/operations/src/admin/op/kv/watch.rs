@@ -152,7 +152,8 @@ impl EventSource for KeyChangeStream {
 impl KeyChangeStream {
     /// Converts an update, unless the client has it already.
     fn advance(&mut self, update: WatchUpdate) -> Option<StreamItem<KeyEvent>> {
-        // The watch names the last revision whose events are complete. So further events follow one of a later revision.
+        // The watch has returned all events up to this revision. An event of a later revision is therefore not the last of
+        // its revision, and its position needs a count.
         let revision = self.watch.revision();
         let events = match &update {
             WatchUpdate::Event(event) if event.revision > revision => {

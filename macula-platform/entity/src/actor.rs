@@ -1,8 +1,10 @@
 //! Actor that hosts the entities of a node: it does the IO of the [machines](super::proto).
 
 mod placement_client;
+mod reports;
 mod shard_log;
 mod store_check;
+mod worker;
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasherDefault, DefaultHasher};
@@ -20,27 +22,29 @@ use macula_platform_store::kv::command::Revision;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use super::address::{EntityAddress, QUEUE_KIND, check_kind};
-use super::batch::reports::ActorReports;
-use super::condition::HostOperation;
-use super::config::KindOptions;
-use super::directory::owner_in;
-use super::error::{EntityStoreError, Error};
-use super::job::EntityBehavior;
-use super::labels::check::LabelChecker;
-use super::limits::{HOST_INPUTS_MAX, PAGE_ROWS};
-use super::metrics::{ACTIVE, COMMIT_DURATION, COMMITS, FAILING, SHARDS};
-use super::proto::host::{self, KindReport, ShardHost};
-use super::proto::placement::{self, ShardPlacement};
-use super::proto::{EntityNode, Input, Output};
-use super::runtime::EntityRuntime;
-use super::store::{EntityStore, StoreCommit, rows, usage};
-use super::table::StoreMarker;
-use super::wire::{Request, Response};
-use super::worker::{EntityWorker, KindRuntime};
+use crate::address::{EntityAddress, QUEUE_KIND, check_kind};
+use crate::config::{KindOptions, KindPolicy};
+use crate::error::{EntityStoreError, Error};
+use crate::kind::KindRuntime;
+use crate::labels::check::LabelChecker;
+use crate::limits::{HOST_INPUTS_MAX, PAGE_ROWS};
+use crate::metrics::{ACTIVE, COMMIT_DURATION, COMMITS, FAILING, SHARDS};
+use crate::placement::directory::owner_in;
+use crate::proto::host::{self, KindReport, ShardHost};
+use crate::proto::placement::{self, ShardPlacement};
+use crate::proto::{EntityNode, Input, Output};
+use crate::rows;
+use crate::rows::usage;
+use crate::runtime::EntityRuntime;
+use crate::runtime::condition::HostOperation;
+use crate::store::{EntityStore, StoreCommit};
+use crate::turn::EntityBehavior;
+use crate::wire::{Request, Response, StoreMarker};
 use placement_client::PlacementClient;
+use reports::ActorReports;
 use shard_log::ShardLog;
 use store_check::StoreCheck;
+use worker::EntityWorker;
 
 /// Id of the host in its supervisor.
 pub const HOST_ID: &str = "entities";
@@ -63,13 +67,16 @@ impl EntityRuntime {
 
         let runtime = self.clone();
         let worker = Worker::new(HOST_ID, move || {
-            let (parts, inbox) = (&runtime.0.parts, InputQueue::new(HOST_INPUTS_MAX));
-            let node = EntityNode {
-                placement: ShardPlacement::new(parts.node, version.clone(), parts.config),
-                host: ShardHost::new(parts.config, read_clocks(), parts.client),
-            };
+            let parts = &runtime.0.parts;
+            let host = ShardHost::new(parts.config, read_clocks(), parts.client);
+            #[cfg(any(test, feature = "harness"))]
+            let host = host.checked(runtime.0.violation.lock().clone());
+            let placement = ShardPlacement::new(parts.node, version.clone(), parts.config);
+            let node = EntityNode { placement, host };
             #[cfg(test)]
             let node = node.with_bug(*runtime.0.bug.lock());
+
+            let inbox = InputQueue::new(HOST_INPUTS_MAX);
             let effects = HostEffects::new(runtime.clone(), &inbox);
             (MachineActor::default(), MachineParts::new(node, effects, TokioClock, inbox))
         });
@@ -100,7 +107,7 @@ impl EntityRuntime {
         supervisor: SupervisorHandle,
     ) -> Option<ChildSpec> {
         // Queues run no code of the program, so a plain voter needs no file.
-        if kind != QUEUE_KIND {
+        if KindPolicy::of(kind).has_side_effects {
             self.0.trials.open();
         }
 
@@ -123,12 +130,14 @@ fn read_clocks() -> (Instant, Duration) {
 
 /// Returns the inputs that make the host serve a kind.
 fn kind_inputs(kind: Arc<str>, hosted: &KindRuntime) -> [Input; 2] {
-    let host = Input::Host(host::Input::Kind(
-        Arc::clone(&kind),
-        hosted.options,
-        hosted.behavior.backoff(),
-        !hosted.behavior.label_names().is_empty(),
-    ));
+    let settings = host::KindSettings {
+        options: hosted.options,
+        policy: KindPolicy::of(&kind),
+        backoff: hosted.behavior.backoff(),
+        has_labels: !hosted.behavior.label_names().is_empty(),
+    };
+    // The host has to know the kind before the placement opens a shard of it.
+    let host = Input::Host(host::Input::Kind(Arc::clone(&kind), settings));
     [host, Input::Placement(placement::Input::Kind { kind, is_hosted: true })]
 }
 
@@ -345,13 +354,13 @@ impl HostEffects {
                     kind.and_then(|kind| EntityWorker::start(id, kind, Arc::clone(&self.reports)));
                 self.workers.extend(worker.map(|worker| (number, worker)));
             }
-            host::Output::Run(number, mut job) => {
-                if let Some(rows) = &mut job.rows {
+            host::Output::Run(number, mut turn) => {
+                if let Some(rows) = &mut turn.rows {
                     rows.store.clone_from(&self.store.lock());
                 }
                 if let Some(worker) = self.workers.get(&number) {
                     self.reports.expect_one();
-                    worker.run(job);
+                    worker.run(turn);
                 }
             }
             host::Output::StopActor(number) => drop(self.workers.remove(&number)),

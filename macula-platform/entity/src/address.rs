@@ -6,8 +6,8 @@ use macula_core::path::{self, ChildId};
 use macula_platform_store::kv::{entity_access_name, entity_access_pattern};
 use serde::{Deserialize, Serialize};
 
-use super::error::Error;
-use super::limits::{ID_LEN_MAX, KIND_LEN_MAX, SHARDS};
+use crate::error::Error;
+use crate::limits::{ID_LEN_MAX, KIND_LEN_MAX, SHARDS};
 
 /// Kind whose entities are the queues of jobs.
 pub const QUEUE_KIND: &str = "macula-jobs";
@@ -26,9 +26,9 @@ pub struct EntityAddress {
 
 /// Shard of a kind: the unit of placement.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct ShardId {
-    pub(super) number: u8,
-    pub(super) kind: Arc<str>,
+pub(crate) struct ShardId {
+    pub(crate) number: u8,
+    pub(crate) kind: Arc<str>,
 }
 
 impl EntityAddress {
@@ -81,28 +81,27 @@ impl EntityAddress {
         entity_access_pattern(kind, prefix)
     }
 
-    /// Returns true for a queue of jobs. A queue has rows of its own, and runs no code of the program. So its requests have
-    /// no outside effects, and end no process.
-    pub(super) fn is_queue(&self) -> bool {
+    /// Returns true for a queue of jobs, which refuses followers and most repairs.
+    pub(crate) fn is_queue(&self) -> bool {
         self.kind() == QUEUE_KIND
     }
 
-    pub(super) const fn shard(&self) -> &ShardId {
+    pub(crate) const fn shard(&self) -> &ShardId {
         &self.shard
     }
 
     /// Returns a bound that is less than all addresses in a shard.
-    pub(super) fn before(shard: &ShardId) -> Self {
+    pub(crate) fn before(shard: &ShardId) -> Self {
         Self { shard: shard.clone(), id: "".into() }
     }
 
     /// Returns a number that identifies the tenant in queues.
-    pub(super) fn tenant_key(&self) -> u64 {
+    pub(crate) fn tenant_key(&self) -> u64 {
         fnv1a(self.tenant().bytes())
     }
 
     /// As [`tenant_key`](Self::tenant_key), for the tenant within one kind.
-    pub(super) fn kind_tenant_key(&self) -> u64 {
+    pub(crate) fn kind_tenant_key(&self) -> u64 {
         fnv1a([self.kind(), "/", self.tenant()].into_iter().flat_map(str::bytes))
     }
 
@@ -140,7 +139,7 @@ fn fnv1a(bytes: impl Iterator<Item = u8>) -> u64 {
 /// # Errors
 ///
 /// [`Error::Invalid`].
-pub(super) fn check_kind(kind: &str) -> Result<(), Error> {
+pub(crate) fn check_kind(kind: &str) -> Result<(), Error> {
     check_identifier("a kind of entity", kind)
 }
 

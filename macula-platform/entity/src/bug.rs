@@ -1,7 +1,7 @@
 //! Bugs that tests plant, to see that the simulated worlds find them.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum EntityDefect {
+pub(crate) enum EntityDefect {
     /// A reply leaves before its commit.
     RepliesBeforeCommit,
     /// A message or a reminder runs on changes that are not committed.

@@ -1,5 +1,9 @@
 //! Calls to entities: each goes to the owner of its shard, and is repeated until it has an outcome.
 
+mod batches;
+mod cycles;
+pub(crate) mod follow;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,17 +14,17 @@ use macula_core::clock::{Clock as _, TokioClock, deadline_after, format_duration
 use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout_at};
 
-use super::address::EntityAddress;
-use super::directory::{TableView, owner_in};
-use super::error::Error;
-use super::limits::{RETRY_WINDOW, millis};
-use super::metrics::CALL_ERRORS;
-use super::runtime::EntityRuntime;
-use super::table::ShardClaim;
-use super::wire::{
+use crate::address::EntityAddress;
+use crate::error::Error;
+use crate::limits::{RETRY_WINDOW, millis};
+use crate::metrics::CALL_ERRORS;
+use crate::placement::directory::{TableView, owner_in};
+use crate::placement::table::ShardClaim;
+use crate::runtime::EntityRuntime;
+use crate::turn::CALLER;
+use crate::wire::{
     CallAttempt, EntityCallId, EntityMessage, IDEMPOTENT_SERIAL, REPAIR_REQUEST, Response,
 };
-use super::worker::CALLER;
 
 /// Shortest and longest delay between two attempts, unless the placement changes.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(250));
@@ -133,7 +137,7 @@ impl EntityRuntime {
         self.attempts(attempt, began, deadline_after(began, timeout)).await
     }
 
-    pub(super) async fn call_with_retries(
+    pub(crate) async fn call_with_retries(
         &self,
         origin: Option<Box<CallOrigin>>,
         request: EntityRequest,
@@ -141,7 +145,7 @@ impl EntityRuntime {
         let EntityRequest { to, message, once, timeout } = request;
         self.check_access(&to)?;
         let (chain, outer_deadline) =
-            CALLER.try_with(|job| (job.chain.clone(), job.deadline)).unwrap_or_default();
+            CALLER.try_with(|turn| (turn.chain.clone(), turn.deadline)).unwrap_or_default();
         if let Some(first) = chain.iter().position(|waiting| *waiting == to) {
             return Err(Error::Cycle(
                 chain.iter().skip(first).chain([&to]).map(ToString::to_string).collect(),

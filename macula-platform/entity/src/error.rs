@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum length of the text of a job's error, in bytes. A handler may quote its whole request.
-pub(super) const TEXT_LEN_MAX: usize = 2_048;
+/// Maximum length of the text of a turn's error, in bytes. A handler may quote its whole request.
+pub(crate) const TEXT_LEN_MAX: usize = 2_048;
 
 /// Error of a call to an entity, or of an operation on entities.
 ///
@@ -51,7 +51,7 @@ pub enum Error {
 
 impl Error {
     /// Cuts the text to [`TEXT_LEN_MAX`].
-    pub(super) fn shortened(mut self) -> Self {
+    pub(crate) fn shortened(mut self) -> Self {
         match &mut self {
             Self::Invalid(text)
             | Self::Forbidden(text)
@@ -70,7 +70,7 @@ impl Error {
 }
 
 /// Cuts a text to [`TEXT_LEN_MAX`], and frees the rest.
-pub(super) fn shorten(text: &mut String) {
+pub(crate) fn shorten(text: &mut String) {
     const ELLIPSIS: &str = "...";
 
     if text.len() > TEXT_LEN_MAX {

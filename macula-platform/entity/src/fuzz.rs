@@ -2,7 +2,7 @@
 
 use macula_core::wire::{encode, from_body};
 
-use crate::store::rows;
+use crate::rows;
 use crate::wire::{REPLY_LIMITS, REQUEST_LIMITS, Request, Response};
 
 /// Recodes a request to a host, such as a batch of calls.

@@ -2,6 +2,5 @@
 //!
 //! A record lists its labels, and each label has a row in the same commit. `query` reads the rows, and `check` corrects them.
 
-pub(super) mod check;
-pub(super) mod query;
-pub(super) mod value;
+pub(crate) mod check;
+pub(crate) mod query;

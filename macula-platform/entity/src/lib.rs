@@ -3,90 +3,96 @@
 //!
 //! States, requests and replies are bytes here. The typed API is `macula_workload::entity`.
 //!
-//! | part | files |
+//! Each part imports and calls only those above it in this table:
+//!
+//! | part | subject |
 //! |---|---|
-//! | who owns a shard | `table`, `directory`, `proto::placement` |
-//! | what an owner does | `proto::host`; its IO is `actor` and `worker` |
-//! | whether a host can work | `condition`, `sample`, `trials` |
-//! | calls | `client`, `session`, `batch`, `cycles`, `service` |
-//! | storage | `record`, `own_rows`, `store` |
-//! | following and finding | `follow`, `labels` |
-//! | operators | `inspect`, `stored`, `repair` |
+//! | `limits`, `error`, `address`, `config`, `metrics`, `label_value`, `wire` | values that all parts share |
+//! | `store` | ordered rows with fenced commits, and the choice of a store |
+//! | `rows` | keys and values that entities have there |
+//! | `placement` | the table of the owners of shards, and a node's copy of it |
+//! | `compat` | rules beside hosts of release 0.2.0 |
+//! | `turn` | interface to the handlers of a kind |
+//! | `proto` | decisions of a host, without IO: which shards it owns, and what their entities do |
+//! | `kind` | a hosted kind, and the checks that its program can read the stored states |
+//! | `runtime` | state that the following parts share on a node |
+//! | `service` | requests between nodes, and their admission |
+//! | `client` | callers: retries, batches, cycles and followers |
+//! | `operator` | views, repairs, and the move to another store |
+//! | `labels` | search by label, and the check of its rows |
+//! | `actor` | IO of a host, and the actors of its entities |
+//!
+//! Begin with the invariants in `proto/host.rs`.
 
 #[macro_use(planted)]
 extern crate macula_platform_storage;
 
 mod actor;
 mod address;
-mod batch;
 #[cfg(test)]
 mod bug;
 mod client;
-mod condition;
+mod compat;
 mod config;
-mod cycles;
-mod directory;
 mod error;
 mod error_codes;
-mod follow;
 #[cfg(feature = "test-util")]
 #[doc(hidden)]
 pub mod fuzz;
 #[cfg(any(test, feature = "harness"))]
 #[doc(hidden)]
 pub mod harness;
-mod inspect;
-mod job;
+mod kind;
+mod label_value;
 mod labels;
 pub mod limits;
 #[doc(hidden)]
 pub mod metrics;
-mod own_rows;
-mod owner_features;
+mod operator;
+mod placement;
 mod proto;
-mod record;
-mod repair;
+mod rows;
 mod runtime;
-mod sample;
 mod service;
-mod session;
 mod store;
-mod stored;
-mod table;
 #[cfg(test)]
 mod tests;
-mod trials;
-mod unknown_kinds;
+mod turn;
 mod wire;
-mod worker;
 
 pub use actor::HOST_ID;
 pub use address::EntityAddress;
 pub use client::{CallOrigin, EntityRequest, STATE_REQUEST, SessionCall};
-#[doc(hidden)]
-pub use condition::HostObstacle;
 pub use config::{Config, KindOptions};
 pub use error::{EntityStoreError, Error};
-pub use inspect::{EntityPage, EntityPlacement, HostShards, KindShards, KindStatus};
-pub use job::{CommitBarrier, EntityBehavior, EntityInstance, EntityTurn, JobActions, TurnOutcome};
+pub use label_value::LabelValue;
 pub use labels::query::LabelQuery;
-pub use labels::value::LabelValue;
-pub use repair::EntityRepair;
+pub use operator::copy::CopyReport;
+pub use operator::inspect::{EntityPage, EntityPlacement, HostShards, KindShards, KindStatus};
+pub use operator::stored::{
+    InboxMessage, StoredEntity, StoredFailure, StoredReminder, UnhostedKind,
+};
+pub use placement::table::ShardMove;
+#[doc(hidden)]
+pub use runtime::condition::HostObstacle;
 pub use runtime::{EntityPublisher, EntityRuntime, EntityRuntimeParts};
-pub use store::copy::CopyReport;
 pub use store::embedded::EmbeddedStore;
 pub use store::ownership::OWNER_KEY;
 pub use store::selection::EntityStores;
 pub use store::{EntityStore, RowPage, SharedEntityStore, StoreCommit, StoreFinding, StoreFuture};
-pub use stored::{InboxMessage, StoredEntity, StoredFailure, StoredReminder, UnhostedKind};
-pub use table::ShardMove;
+#[doc(hidden)]
+pub use turn::TurnActions as JobActions;
+pub use turn::{
+    CommitBarrier, EntityBehavior, EntityInstance, EntityTurn, TurnActions, TurnOutcome,
+};
 pub use wire::EntityMessage;
 #[doc(hidden)]
 pub use wire::REPLY_LIMITS;
+pub use wire::repair::EntityRepair;
 #[doc(hidden)]
 pub use {
     address::{QUEUE_KIND, check_identifier, check_name},
-    follow::EncodedFollower,
-    own_rows::{OwnRows, RowActions},
+    client::follow::EncodedFollower,
+    rows::own::{OwnRows, RowActions},
     wire::{FOLLOW_REQUEST, RELABEL_REQUEST},
 };

@@ -32,7 +32,7 @@ pub const LABELS_MAX: usize = 16;
 pub const LABEL_LEN_MAX: usize = 512;
 
 /// Time without a notice after which a follower reads again, because notices can be lost.
-pub(super) const FOLLOW_INTERVAL: Duration = Duration::from_secs(15);
+pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Back-off of a message or a reminder that fails, unless its kind has another one.
 #[doc(hidden)]
@@ -40,24 +40,24 @@ pub const RETRY_BACKOFF: Backoff =
     Backoff::exponential(Duration::from_millis(100), Duration::from_secs(30));
 
 /// Time for which an entity stores the reply to a call, for the retries of the framework.
-pub(super) const SESSION_TTL: Duration = Duration::from_secs(600);
+pub(crate) const SESSION_TTL: Duration = Duration::from_secs(600);
 
 /// Time after which a caller stops retrying a call with an unknown outcome. The rest of [`SESSION_TTL`] is the margin for
 /// differences between clocks.
-pub(super) const RETRY_WINDOW: Duration = Duration::from_secs(300);
+pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(300);
 
 /// Maximum number of rows in a commit.
-pub(super) const COMMIT_ROWS_MAX: usize = macula_platform_store::kv::limits::OPS_MAX;
+pub(crate) const COMMIT_ROWS_MAX: usize = macula_platform_store::kv::limits::OPS_MAX;
 
 /// Maximum length of the keys and values of a commit, in bytes.
-pub(super) const COMMIT_LEN_MAX: usize =
+pub(crate) const COMMIT_LEN_MAX: usize =
     macula_platform_store::kv::limits::TXN_LEN_MAX - (64 << 10);
 
 /// Number of rows that one read of a range returns.
-pub(super) const PAGE_ROWS: usize = 256;
+pub(crate) const PAGE_ROWS: usize = 256;
 
 /// Number of queued inputs from which the host takes no request. Callers then try again.
-pub(super) const HOST_INPUTS_MAX: usize = 16_384;
+pub(crate) const HOST_INPUTS_MAX: usize = 16_384;
 
 /// Returns a duration in whole milliseconds, rounded up.
 #[doc(hidden)]

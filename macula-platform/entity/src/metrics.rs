@@ -2,19 +2,19 @@
 
 macula_core::metrics! {
     /// Requests, messages and reminders that entities of this node have handled, by kind and outcome (`ok`, `failed`).
-    pub(super) Counter REQUESTS = "macula_entity_requests_total";
+    pub(crate) Counter REQUESTS = "macula_entity_requests_total";
     /// Duration of handlers, by kind.
-    pub(super) Histogram HANDLER_DURATION = "macula_entity_handler_duration_seconds";
+    pub(crate) Histogram HANDLER_DURATION = "macula_entity_handler_duration_seconds";
     /// Calls of this node to entities that have ended with an error, by its code.
-    pub(super) Counter CALL_ERRORS = "macula_entity_call_errors_total";
+    pub(crate) Counter CALL_ERRORS = "macula_entity_call_errors_total";
     /// Entities in memory, by kind.
-    pub(super) Gauge ACTIVE = "macula_entity_active";
+    pub(crate) Gauge ACTIVE = "macula_entity_active";
     /// Entities that have crashed, cannot be decoded, or repeat a message or a reminder, by kind; should be 0.
-    pub(super) Gauge FAILING = "macula_entity_failing";
+    pub(crate) Gauge FAILING = "macula_entity_failing";
     /// Shards that this node owns, by kind. The sum over all nodes should be 128.
-    pub(super) Gauge SHARDS = "macula_entity_shards";
+    pub(crate) Gauge SHARDS = "macula_entity_shards";
     /// Writes to the entity store, by outcome (`ok`, `fenced`, `full`, `failed`).
-    pub(super) Counter COMMITS = "macula_entity_commits_total";
+    pub(crate) Counter COMMITS = "macula_entity_commits_total";
     /// Duration of writes to the entity store.
-    pub(super) Histogram COMMIT_DURATION = "macula_entity_commit_duration_seconds";
+    pub(crate) Histogram COMMIT_DURATION = "macula_entity_commit_duration_seconds";
 }

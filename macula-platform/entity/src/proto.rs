@@ -2,11 +2,11 @@
 //!
 //! [`placement`] decides which shards the node owns, and [`host`] runs the entities of those shards.
 
-pub(super) mod balance;
+pub(crate) mod balance;
 mod deploy;
-pub(super) mod host;
+pub(crate) mod host;
 mod offer;
-pub(super) mod placement;
+pub(crate) mod placement;
 #[cfg(test)]
 mod tests;
 
@@ -14,12 +14,14 @@ use std::time::Instant;
 
 use macula_core::machine::Machine;
 
+use crate::compat::MixedKinds;
+use crate::placement::table::PlacementTable;
 use crate::store::selection::EMBEDDED;
 use host::ShardHost;
 use placement::ShardPlacement;
 
 #[derive(Debug)]
-pub(super) enum Input {
+pub(crate) enum Input {
     Placement(placement::Input),
     Host(host::Input),
     /// Inputs of the host that share a step, and so their commits.
@@ -27,23 +29,32 @@ pub(super) enum Input {
 }
 
 #[derive(Debug)]
-pub(super) enum Output {
+pub(crate) enum Output {
     Placement(placement::Output),
     Host(host::Output),
 }
 
 /// Both machines of a node. They share a step, so that no reply leaves between the end of a lease and that of its shards.
 #[derive(Debug)]
-pub(super) struct EntityNode {
-    pub(super) placement: ShardPlacement,
-    pub(super) host: ShardHost,
+pub(crate) struct EntityNode {
+    pub(crate) placement: ShardPlacement,
+    pub(crate) host: ShardHost,
 }
 
 impl EntityNode {
     #[cfg(test)]
-    pub(super) const fn with_bug(mut self, bug: Option<super::bug::EntityDefect>) -> Self {
-        (self.placement.bug, self.host.bug) = (bug, bug);
+    pub(crate) const fn with_bug(mut self, bug: Option<super::bug::EntityDefect>) -> Self {
+        self.placement.bug = bug;
+        self.host.bug = bug;
         self
+    }
+
+    /// Tells the host the facts that it needs from a new table.
+    fn describe_cluster(&mut self, now: Instant, table: &PlacementTable) {
+        self.host.handle(now, host::Input::MixedKinds(MixedKinds::in_table(table)));
+
+        let is_embedded = table.marker.as_ref().is_some_and(|(marker, _)| marker.name == EMBEDDED);
+        self.host.handle(now, host::Input::Store { is_embedded });
     }
 
     /// Passes orders and closed shards between the two machines.
@@ -69,18 +80,18 @@ impl Machine for EntityNode {
         if self.poll_timeout().is_some_and(|(at, _)| at <= now) {
             self.handle_timeout(now);
         }
+
         if let Input::Placement(placement::Input::Table(table)) = &input {
-            let mixed = table.kinds.iter().filter(|(_, kind)| kind.has_earlier_release());
-            let mixed = mixed.map(|(kind, _)| kind.clone()).collect();
-            self.host.handle(now, host::Input::MixedKinds(mixed));
-            let is_embedded = table.marker.as_ref().is_some_and(|(it, _)| it.name == EMBEDDED);
-            self.host.handle(now, host::Input::Store { is_embedded });
+            self.describe_cluster(now, table);
         }
         match input {
             Input::Placement(input) => self.placement.handle(now, input),
             Input::Host(input) => self.host.handle(now, input),
-            Input::Batch(inputs) => inputs.into_iter().for_each(|it| self.host.handle(now, it)),
+            Input::Batch(inputs) => {
+                inputs.into_iter().for_each(|input| self.host.handle(now, input))
+            }
         }
+
         self.exchange(now);
     }
 

@@ -1,4 +1,12 @@
 //! State that the parts of entities on one node share.
+//!
+//! This folder has the state, and calls none of the parts that use it. `service`, `client`, `operator`, `labels` and `actor` each
+//! add their operations to [`EntityRuntime`].
+
+pub(crate) mod batch;
+pub(crate) mod condition;
+pub(crate) mod followed;
+pub(crate) mod session;
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
@@ -15,20 +23,22 @@ use macula_core::stopping::DrainSignal;
 use macula_platform_store::kv::Kv;
 use parking_lot::{Mutex, RwLock};
 
-use super::address::EntityAddress;
-use super::batch::outbox::CallOutboxes;
-use super::batch::served::ServedBatches;
-use super::condition::{HostCondition, HostOperation};
-use super::config::Config;
-use super::directory::PlacementDirectory;
-use super::error::Error;
-use super::follow::FollowedEntities;
-use super::proto;
-use super::proto::host::KindReport;
-use super::session::CallSessions;
-use super::store::selection::EntityStores;
-use super::trials::StateTrials;
-use super::worker::KindRuntime;
+use crate::address::EntityAddress;
+use crate::config::Config;
+use crate::error::Error;
+use crate::kind::KindRuntime;
+use crate::kind::trials::StateTrials;
+use crate::placement::directory::{self, PlacementDirectory};
+use crate::placement::table::PlacementTable;
+use crate::proto;
+use crate::proto::host::KindReport;
+use crate::store::EntityStore;
+use crate::store::selection::EntityStores;
+use batch::outbox::CallOutboxes;
+use batch::served::ServedBatches;
+use condition::{HostCondition, HostOperation};
+use followed::FollowedEntities;
+use session::CallSessions;
 
 /// Receiver of the messages that entities publish.
 pub trait EntityPublisher: Debug + Send + Sync {
@@ -59,25 +69,28 @@ pub struct EntityRuntimeParts {
 
 /// Entities, as one node hosts and calls them. It does nothing until it is used.
 #[derive(Debug, Clone)]
-pub struct EntityRuntime(pub(super) Arc<Shared>);
+pub struct EntityRuntime(pub(crate) Arc<Shared>);
 
 #[derive(Debug)]
-pub(super) struct Shared {
-    pub(super) parts: EntityRuntimeParts,
-    pub(super) rights: Option<Arc<dyn CallerRights>>,
-    pub(super) directory: PlacementDirectory,
-    pub(super) sessions: CallSessions,
-    pub(super) followed: FollowedEntities,
-    pub(super) outboxes: CallOutboxes,
-    pub(super) batches: ServedBatches,
+pub(crate) struct Shared {
+    pub(crate) parts: EntityRuntimeParts,
+    pub(crate) rights: Option<Arc<dyn CallerRights>>,
+    pub(crate) directory: PlacementDirectory,
+    pub(crate) sessions: CallSessions,
+    pub(crate) followed: FollowedEntities,
+    pub(crate) outboxes: CallOutboxes,
+    pub(crate) batches: ServedBatches,
     /// Inputs of the host, while it runs.
-    pub(super) host: RwLock<Option<InputQueue<proto::Input>>>,
-    pub(super) kinds: RwLock<BTreeMap<Arc<str>, Arc<KindRuntime>>>,
-    pub(super) reports: Mutex<BTreeMap<Arc<str>, KindReport>>,
-    pub(super) condition: Mutex<HostCondition>,
-    pub(super) trials: Arc<StateTrials>,
+    pub(crate) host: RwLock<Option<InputQueue<proto::Input>>>,
+    pub(crate) kinds: RwLock<BTreeMap<Arc<str>, Arc<KindRuntime>>>,
+    pub(crate) reports: Mutex<BTreeMap<Arc<str>, KindReport>>,
+    pub(crate) condition: Mutex<HostCondition>,
+    pub(crate) trials: Arc<StateTrials>,
+    /// Set in a simulated cluster, whose hosts check their invariants.
+    #[cfg(any(test, feature = "harness"))]
+    pub(crate) violation: Mutex<Option<proto::host::invariants::FirstViolation>>,
     #[cfg(test)]
-    pub(super) bug: Mutex<Option<super::bug::EntityDefect>>,
+    pub(crate) bug: Mutex<Option<super::bug::EntityDefect>>,
 }
 
 #[doc(hidden)]
@@ -98,6 +111,8 @@ impl EntityRuntime {
             reports: Mutex::default(),
             condition: Mutex::default(),
             trials: Arc::default(),
+            #[cfg(any(test, feature = "harness"))]
+            violation: Mutex::default(),
             #[cfg(test)]
             bug: Mutex::default(),
         }))
@@ -117,7 +132,7 @@ impl EntityRuntime {
         self.check_part(|| address.access_name())
     }
 
-    pub(super) fn check_part(&self, name: impl FnOnce() -> String) -> Result<(), Error> {
+    pub(crate) fn check_part(&self, name: impl FnOnce() -> String) -> Result<(), Error> {
         let rights = self.0.rights.as_ref().filter(|rights| rights.has_part_rules());
         rights.map_or(Ok(()), |rights| rights.check_part(&name())).map_err(Error::Forbidden)
     }
@@ -131,8 +146,19 @@ impl EntityRuntime {
         self.check_part(|| EntityAddress::access_pattern(kind, ""))
     }
 
+    /// Reads the placement from the voters. The copy of this node may be older.
+    pub(crate) async fn read_table(&self) -> Result<PlacementTable, Error> {
+        Ok(directory::read(&self.0.parts.kv.for_new_user()).await?.0)
+    }
+
+    /// Opens the store that the cluster uses; `None` before the first host has chosen one.
+    pub(crate) async fn current_store(&self) -> Result<Option<Arc<dyn EntityStore>>, Error> {
+        let Some((marker, _)) = self.read_table().await?.marker else { return Ok(None) };
+        self.0.parts.stores.open_marked(&marker).await.map(Some)
+    }
+
     /// Returns the kinds in the placement whose rows this node may read.
-    pub(super) fn readable_kinds(&self) -> Vec<Arc<str>> {
+    pub(crate) fn readable_kinds(&self) -> Vec<Arc<str>> {
         let table = self.0.directory.view().unwrap_or_default();
         table.kinds.keys().filter(|kind| self.check_kind_access(kind).is_ok()).cloned().collect()
     }
@@ -153,13 +179,13 @@ impl EntityRuntime {
     }
 
     /// Notes the result of an operation of the host, for the status and the log.
-    pub(super) fn record(&self, operation: HostOperation, failure: Option<impl Display>) {
+    pub(crate) fn record(&self, operation: HostOperation, failure: Option<impl Display>) {
         let failure = failure.map(|error| error.to_string());
         self.0.condition.lock().record(TokioClock.now(), operation, failure);
     }
 
     /// Gives an input to the host, if one runs.
-    pub(super) fn send_to_host(&self, input: proto::Input) {
+    pub(crate) fn send_to_host(&self, input: proto::Input) {
         if let Some(inbox) = &*self.0.host.read() {
             inbox.push_unbounded(input);
         }

@@ -11,21 +11,20 @@ use macula_core::network::{
 use macula_core::wire;
 use tokio::sync::oneshot;
 
-use super::address::EntityAddress;
-use super::batch::{BATCH_CALLS_MAX, BATCHED_LEN_MAX};
-use super::error::Error;
-use super::job::labels_of;
-use super::owner_features::OwnerFeature;
-use super::proto::Input;
-use super::proto::host::{self, CallResponder};
-use super::record::encode;
-use super::repair::EntityRepair;
-use super::runtime::EntityRuntime;
-use super::store::rows;
-use super::table::StoreMarker;
-use super::wire::{
+use crate::address::EntityAddress;
+use crate::compat::OwnerFeature;
+use crate::error::Error;
+use crate::proto::Input;
+use crate::proto::host::{self, CallResponder};
+use crate::rows;
+use crate::rows::record::encode;
+use crate::runtime::EntityRuntime;
+use crate::runtime::batch::{BATCH_CALLS_MAX, BATCHED_LEN_MAX};
+use crate::turn::labels_of;
+use crate::wire::repair::EntityRepair;
+use crate::wire::{
     BatchedCall, CALL_LEN_MAX, CallAttempt, FOLLOW_REQUEST, LabelStatus, NOTICE_LEN_MAX,
-    REPLY_LIMITS, REQUEST_LIMITS, Request, RequestDigest, Response,
+    REPLY_LIMITS, REQUEST_LIMITS, Request, RequestDigest, Response, StoreMarker,
 };
 
 impl EntityRuntime {
@@ -36,7 +35,7 @@ impl EntityRuntime {
     }
 
     /// Sends a request to a node, which may be this one.
-    pub(super) async fn request(
+    pub(crate) async fn request(
         &self,
         node: NodeId,
         request: Request,
@@ -182,7 +181,7 @@ impl EntityRuntime {
                 let Some(hosted) = hosted else { return Response::NotOwner };
                 let checked = hosted.labels.lock().checked;
                 let reply = encode(&LabelStatus { names: hosted.behavior.label_names(), checked });
-                (host::Input::Confirm(kind.into(), shards, reply, responder), true)
+                (host::Input::Confirm { kind: kind.into(), shards, reply, responder }, true)
             }
             Request::Problem(entity) => {
                 let reports = self.0.reports.lock();

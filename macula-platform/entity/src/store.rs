@@ -1,20 +1,17 @@
-//! Storage of entities: ordered rows, with commits that are atomic and fenced.
+//! Stores: ordered rows, with commits that are atomic and fenced. A store does not know what its rows mean.
 
-mod adoption;
-pub(super) mod copy;
-pub(super) mod embedded;
-pub(super) mod ownership;
-pub(super) mod rows;
-pub(super) mod selection;
-pub(super) mod usage;
+pub(crate) mod embedded;
+pub(crate) mod keys;
+pub(crate) mod ownership;
+pub(crate) mod selection;
 
 use std::fmt::Debug;
 
 use bytes::Bytes;
 use macula_core::network::BoxedFuture;
 
-use super::error::EntityStoreError;
-use super::limits::PAGE_ROWS;
+use crate::error::EntityStoreError;
+use crate::limits::PAGE_ROWS;
 
 /// Result of an operation of a store.
 pub type StoreFuture<'a, T> = BoxedFuture<'a, Result<T, EntityStoreError>>;
@@ -93,7 +90,10 @@ pub struct RowPage {
 impl RowPage {
     /// Returns the key at which the next page begins.
     pub(crate) fn next_key(&self) -> Option<String> {
-        self.rows.last().filter(|_| self.has_more).map(|(key, _)| rows::after(key))
+        if !self.has_more {
+            return None;
+        }
+        self.rows.last().map(|(key, _)| keys::after(key))
     }
 }
 
@@ -109,12 +109,12 @@ pub struct StoreCommit {
 }
 
 /// Reads all rows with a prefix, one page at a time.
-pub(super) async fn for_each_row(
+pub(crate) async fn for_each_row(
     store: &dyn EntityStore,
     prefix: String,
     mut visit: impl FnMut(&str, &Bytes),
 ) -> Result<(), EntityStoreError> {
-    let end = rows::end_of(&prefix);
+    let end = keys::end_of(&prefix);
     let mut next = Some(prefix);
     while let Some(from) = next {
         let page = store.range(from, end.clone(), PAGE_ROWS).await?;

@@ -1,5 +1,7 @@
 //! Messages between callers and the owners of entities.
 
+pub(crate) mod repair;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -8,26 +10,25 @@ use macula_core::identity::NodeId;
 use macula_core::wire::{Limits, validate};
 use serde::{Deserialize, Serialize};
 
-use super::address::{EntityAddress, check_name};
-use super::error::Error;
-use super::labels::value::EntityLabels;
-use super::limits::{RECORD_LEN_MAX, REQUEST_LEN_MAX};
-use super::table::StoreMarker;
+use crate::address::{EntityAddress, check_name};
+use crate::error::Error;
+use crate::label_value::EntityLabels;
+use crate::limits::{RECORD_LEN_MAX, REQUEST_LEN_MAX};
 
 /// Limits of a request of another node. The longest one replaces a state.
-pub(super) const REQUEST_LIMITS: Limits = Limits::for_body(RECORD_LEN_MAX + (64 << 10));
+pub(crate) const REQUEST_LIMITS: Limits = Limits::for_body(RECORD_LEN_MAX + (64 << 10));
 
 /// Maximum length of a call, in bytes. Beside its message, a call has its key and the chain of its callers.
-pub(super) const CALL_LEN_MAX: usize = REQUEST_LEN_MAX + (64 << 10);
+pub(crate) const CALL_LEN_MAX: usize = REQUEST_LEN_MAX + (64 << 10);
 
 /// Maximum length of a request that is no call, in bytes. The host queues it without the caller's memory budget.
-pub(super) const NOTICE_LEN_MAX: usize = 64 << 10;
+pub(crate) const NOTICE_LEN_MAX: usize = 64 << 10;
 
 /// Limits of a response, and of the reply in it.
 pub const REPLY_LIMITS: Limits = Limits::for_body(64 << 20);
 
 /// Name of the request of an operator, which no type has.
-pub(super) const REPAIR_REQUEST: &str = "macula.repair";
+pub(crate) const REPAIR_REQUEST: &str = "macula.repair";
 
 /// Name of the request of a follower, whose body is another request. So an owner that would commit its changes refuses it.
 pub const FOLLOW_REQUEST: &str = "macula.follow";
@@ -45,7 +46,7 @@ pub struct EntityMessage {
 }
 
 impl EntityMessage {
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.name.len() + self.body.len()
     }
 
@@ -62,7 +63,7 @@ impl EntityMessage {
         })
     }
 
-    pub(super) fn check(&self) -> Result<(), Error> {
+    pub(crate) fn check(&self) -> Result<(), Error> {
         check_name("the name of a request", &self.name)?;
         let (name, len) = (&self.name, self.body.len());
         if len > REQUEST_LEN_MAX {
@@ -76,60 +77,60 @@ impl EntityMessage {
 
 /// Identity of a call, which is the same in all of its attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct EntityCallId {
+pub(crate) struct EntityCallId {
     /// Random number of the caller's process.
-    pub(super) client: u64,
-    pub(super) serial: u64,
+    pub(crate) client: u64,
+    pub(crate) serial: u64,
 }
 
 /// Serial of the calls that may be handled any number of times. No outcome is stored for them.
-pub(super) const IDEMPOTENT_SERIAL: u64 = u64::MAX;
+pub(crate) const IDEMPOTENT_SERIAL: u64 = u64::MAX;
 
 /// Attempt of a call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct CallAttempt {
-    pub(super) to: EntityAddress,
-    pub(super) message: EntityMessage,
-    pub(super) id: EntityCallId,
+pub(crate) struct CallAttempt {
+    pub(crate) to: EntityAddress,
+    pub(crate) message: EntityMessage,
+    pub(crate) id: EntityCallId,
     /// The client no longer waits for its calls to this entity with a lower serial.
-    pub(super) done_below: u64,
-    pub(super) once: Option<String>,
+    pub(crate) done_below: u64,
+    pub(crate) once: Option<String>,
     /// True if an earlier attempt may still arrive. The outcome of this one is then stored, although it changes nothing.
-    pub(super) is_retry: bool,
+    pub(crate) is_retry: bool,
     /// Entities whose handlers wait for this call, the outermost first.
-    pub(super) chain: Vec<EntityAddress>,
-    pub(super) timeout_ms: u64,
+    pub(crate) chain: Vec<EntityAddress>,
+    pub(crate) timeout_ms: u64,
     /// Encoded user on whose behalf the call is made, which [`Request::UserCall`] carries.
     #[serde(skip)]
-    pub(super) user: Option<Arc<str>>,
+    pub(crate) user: Option<Arc<str>>,
     /// Digest of a request with a key, which the owner computes.
     #[serde(skip)]
-    pub(super) digest: Option<RequestDigest>,
+    pub(crate) digest: Option<RequestDigest>,
     /// Node that follows the entity with this request, which the owner has unwrapped.
     #[serde(skip)]
-    pub(super) follower: Option<Box<NodeId>>,
+    pub(crate) follower: Option<Box<NodeId>>,
     /// Labels of the state that a repair sets, which the owner derives.
     #[serde(skip)]
-    pub(super) labels: EntityLabels,
+    pub(crate) labels: EntityLabels,
     /// True if the owner has released a state that was set aside, for this repair.
     #[serde(skip)]
-    pub(super) has_released_state: bool,
+    pub(crate) has_released_state: bool,
 }
 
 /// Hashes of a request: of its bytes, and of its normal form. The first is the same for all versions of the owner, and the
 /// second for all encodings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RequestDigest(u64, u64);
+pub(crate) struct RequestDigest(u64, u64);
 
 impl RequestDigest {
-    pub(super) fn new(body: &[u8], normal_form: Option<&[u8]>) -> Self {
+    pub(crate) fn new(body: &[u8], normal_form: Option<&[u8]>) -> Self {
         let hash = |bytes| {
             blake3::hash(bytes).as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
         };
         Self(hash(body), hash(normal_form.unwrap_or(body)))
     }
 
-    pub(super) const fn matches(self, other: Self) -> bool {
+    pub(crate) const fn matches(self, other: Self) -> bool {
         self.0 == other.0 || self.1 == other.1
     }
 }
@@ -137,7 +138,7 @@ impl RequestDigest {
 /// First attempt of a call without a chain, as an array: `to`, name and body of the message, `once`, the serial, `done_below`
 /// and `timeout_ms`. The call of a user also has that user and its own client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct BatchedCall(
+pub(crate) struct BatchedCall(
     EntityAddress,
     String,
     Bytes,
@@ -149,21 +150,21 @@ pub(super) struct BatchedCall(
 );
 
 impl BatchedCall {
-    pub(super) fn new(attempt: &CallAttempt) -> Self {
+    pub(crate) fn new(attempt: &CallAttempt) -> Self {
         let CallAttempt { to, message, id, done_below, once, timeout_ms, user, .. } =
             attempt.clone();
         let user = user.map(|user| (user, id.client));
         Self(to, message.name, message.body, once, id.serial, done_below, timeout_ms, user)
     }
 
-    pub(super) fn into_attempt(self, client: u64) -> CallAttempt {
+    pub(crate) fn into_attempt(self, client: u64) -> CallAttempt {
         let Self(to, name, body, once, serial, done_below, timeout_ms, user) = self;
         let (user, client) = user.map_or((None, client), |(user, own)| (Some(user), own));
         let (message, id) = (EntityMessage { name, body }, EntityCallId { client, serial });
         CallAttempt { done_below, once, timeout_ms, user, ..CallAttempt::new(to, message, id) }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         let Self(to, name, body, once, .., user) = self;
         names_len(to, once.as_deref(), user.as_ref().map(|(user, _)| &**user))
             + name.len()
@@ -176,7 +177,7 @@ fn names_len(to: &EntityAddress, once: Option<&str>, user: Option<&str>) -> usiz
 }
 
 impl CallAttempt {
-    pub(super) const fn new(to: EntityAddress, message: EntityMessage, id: EntityCallId) -> Self {
+    pub(crate) const fn new(to: EntityAddress, message: EntityMessage, id: EntityCallId) -> Self {
         Self {
             to,
             message,
@@ -195,20 +196,20 @@ impl CallAttempt {
     }
 
     /// Returns the length of the address, the key, the user and the message.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         names_len(&self.to, self.once.as_deref(), self.user.as_deref()) + self.message.len()
     }
 
-    pub(super) const fn is_idempotent(&self) -> bool {
+    pub(crate) const fn is_idempotent(&self) -> bool {
         self.id.serial == IDEMPOTENT_SERIAL
     }
 
     /// Returns true for the request of an operator, which the host handles itself.
-    pub(super) fn is_repair(&self) -> bool {
+    pub(crate) fn is_repair(&self) -> bool {
         self.message.name == REPAIR_REQUEST
     }
 
-    pub(super) fn check(&self) -> Result<(), Error> {
+    pub(crate) fn check(&self) -> Result<(), Error> {
         if !self.is_repair() {
             self.message.check()?;
         }
@@ -219,7 +220,7 @@ impl CallAttempt {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Request {
+pub(crate) enum Request {
     Call(CallAttempt),
     /// Call on behalf of a user. An owner that would drop the user refuses this request.
     UserCall(Arc<str>, CallAttempt),
@@ -247,17 +248,24 @@ pub(super) enum Request {
     Labels(String, Vec<u8>),
 }
 
+/// Name and id of the store that has the entities of a cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoreMarker {
+    pub(crate) name: String,
+    pub(crate) id: String,
+}
+
 /// Labels of a kind at a host.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct LabelStatus {
-    pub(super) names: BTreeSet<String>,
+pub(crate) struct LabelStatus {
+    pub(crate) names: BTreeSet<String>,
     /// Revision of the last claim before the host's last complete check.
-    pub(super) checked: u64,
+    pub(crate) checked: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Response {
+pub(crate) enum Response {
     /// Outcome of the call, whichever attempt had it.
     Done(Result<Bytes, Error>),
     /// The attempt has had no effect, and another one is of no use.
@@ -278,7 +286,7 @@ pub(super) enum Response {
 
 impl Response {
     /// Returns the response to an attempt that may have run.
-    pub(super) fn interrupted(reason: &str) -> Self {
+    pub(crate) fn interrupted(reason: &str) -> Self {
         Self::Retry { reason: reason.to_owned(), may_have_run: true }
     }
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use macula_platform_store::kv::command::{KvRejection, LeaseId, Txn};
 use macula_platform_store::kv::{self, Kv};
 
-use crate::condition::HostOperation;
 use crate::proto::placement::{Input, LeaseRenewal};
 use crate::runtime::EntityRuntime;
+use crate::runtime::condition::HostOperation;
 
 #[derive(Clone)]
 pub(super) struct PlacementClient {

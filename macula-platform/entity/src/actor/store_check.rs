@@ -7,15 +7,16 @@ use macula_core::driver::InputQueue;
 use parking_lot::Mutex;
 use tokio::time::{sleep, sleep_until};
 
-use crate::condition::HostOperation;
 use crate::error::Error;
+use crate::kind::KindRuntime;
+use crate::kind::sample::StateSample;
 use crate::proto::Input;
 use crate::proto::placement::{self, SampledKinds};
+use crate::rows;
 use crate::runtime::EntityRuntime;
-use crate::sample::StateSample;
-use crate::store::{EntityStore, rows};
-use crate::table::StoreMarker;
-use crate::worker::KindRuntime;
+use crate::runtime::condition::HostOperation;
+use crate::store::EntityStore;
+use crate::wire::StoreMarker;
 
 pub(super) struct StoreCheck {
     pub(super) runtime: EntityRuntime,

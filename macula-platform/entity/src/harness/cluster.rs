@@ -18,11 +18,10 @@ use tokio::time::sleep;
 
 use super::faults::{FaultRates, FaultyPort, FaultyStore, MemoryStore, SharedRates};
 use super::host_faults::{HostFaults, WithFaults};
-use crate::record::EntityRecord;
-use crate::store::rows;
+use crate::rows::record::EntityRecord;
 use crate::{
     Config, EmbeddedStore, EntityAddress, EntityBehavior, EntityPublisher, EntityRuntime,
-    EntityRuntimeParts, EntityStore, EntityStores, KindOptions,
+    EntityRuntimeParts, EntityStore, EntityStores, KindOptions, rows,
 };
 
 /// Program of the hosts, with the observations of its handlers.
@@ -76,6 +75,8 @@ pub struct ClusterSetup {
     /// File of the trial reads.
     pub trials: Option<std::path::PathBuf>,
     pub faults: Arc<Mutex<HostFaults>>,
+    /// First invariant that a host has violated. The cluster panics with it when it is dropped.
+    pub violation: Arc<std::sync::OnceLock<String>>,
 }
 
 impl ClusterSetup {
@@ -112,6 +113,7 @@ fn runtime(
         drain: DrainSignal::default(),
         client: number.into(),
     });
+    *runtime.0.violation.lock() = Some(Arc::clone(&setup.violation));
     #[cfg(test)]
     runtime.0.bug.lock().clone_from(&setup.bug);
     if let Some(path) = &setup.trials {
@@ -262,5 +264,11 @@ impl<P> Drop for SimulatedCluster<P> {
         self.hosts.values().for_each(|host| host.runtime.close());
         let invalid = self.rates.lock().invalid_commit.take();
         assert!(invalid.is_none() || std::thread::panicking(), "an invalid commit: {invalid:?}");
+
+        let violation = self.setup.violation.get();
+        assert!(
+            violation.is_none() || std::thread::panicking(),
+            "a violated invariant: {violation:?}"
+        );
     }
 }

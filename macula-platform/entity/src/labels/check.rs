@@ -19,18 +19,19 @@ use macula_core::wire;
 use macula_platform_store::kv::command::Revision;
 use tokio::time::sleep;
 
-use super::value::EntityLabels;
 use crate::address::EntityAddress;
-use crate::directory::TableView;
 use crate::error::Error;
-use crate::job::labels_of;
+use crate::kind::KindRuntime;
+use crate::label_value::EntityLabels;
 use crate::limits::{PAGE_ROWS, SHARDS};
-use crate::record::{EntityRecord, encode};
+use crate::placement::directory::TableView;
+use crate::placement::table::{KindTable, PlacementTable};
+use crate::rows;
+use crate::rows::record::{EntityRecord, encode};
 use crate::runtime::EntityRuntime;
-use crate::store::{EntityStore, rows};
-use crate::table::{KindTable, PlacementTable};
+use crate::store::EntityStore;
+use crate::turn::labels_of;
 use crate::wire::{EntityMessage, LabelStatus, RELABEL_REQUEST, Request, Response};
-use crate::worker::KindRuntime;
 
 /// Shortest and longest time without a move before a check. Each failure doubles the time.
 const DELAYS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(60));

@@ -5,12 +5,12 @@ use std::ops::{Bound, RangeBounds};
 use macula_core::network::BoxedFuture;
 use macula_platform_store::kv::limits::PAGE_MAX;
 
-use super::value::{LabelValue, check_labels};
 use crate::address::{check_identifier, check_kind};
 use crate::error::Error;
-use crate::inspect::EntityPage;
+use crate::label_value::{LabelValue, check_labels};
+use crate::operator::inspect::EntityPage;
+use crate::rows;
 use crate::runtime::EntityRuntime;
-use crate::store::rows;
 
 /// Search for the entities with a label, which begins when it is awaited.
 ///

@@ -6,7 +6,7 @@ use macula_platform_store::kv::command::LeaseId;
 
 use super::deploy::target_version;
 use crate::limits::SHARDS;
-use crate::table::KindTable;
+use crate::placement::table::KindTable;
 
 /// Part of one host in the plan.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -5,19 +5,17 @@
 //!
 //! The target does not depend on the claims, so no move of a shard changes it.
 
-use crate::table::{HostEntry, KindTable};
+use crate::compat;
+use crate::placement::table::{HostEntry, KindTable};
 
 /// Returns the version that is being started; `None` if all hosts leave.
 pub(super) fn target_version(table: &KindTable) -> Option<&str> {
-    let staying = table.staying().map(|(_, host)| host);
-    let first_joined = |host: &&HostEntry| {
-        let same = table.hosts.values().filter(|other| other.offer.version == host.offer.version);
-        same.map(|other| other.joined).min()
-    };
-    if table.has_earlier_release() {
-        // All hosts need the same plan. For a host without `start`, a version is as old as its first host.
-        return staying.max_by_key(first_joined).map(|host| &*host.offer.version);
+    // All hosts need the same plan.
+    if compat::has_earlier_release(table) {
+        return compat::target_version(table);
     }
+
+    let staying = table.staying().map(|(_, host)| host);
     let order = |host: &&HostEntry| (host.offer.start, host.joined);
     let last = staying.clone().max_by_key(order)?;
     let rival = staying.filter(|host| host.offer.version != last.offer.version).max_by_key(order);

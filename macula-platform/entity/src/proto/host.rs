@@ -1,29 +1,64 @@
 //! Entities of the shards that a node owns: their life cycle, their requests and their commits.
 //!
-//! A shard gets a new epoch before any of its entities is read, and again after each commit with an unknown outcome. So no
-//! delayed write changes a row after the host has read it.
+//! An entity in memory is an *activation*, and one run of its handler is a *turn*. A turn changes the record in memory at
+//! once, and adds to the entity's *pending* changes. The host *seals* those into a commit, which other entities share. The
+//! next call can run while that commit is in flight, but its reply waits.
+//!
+//! # Invariants
+//!
+//! 1. **Ownership.** An entity is in memory only while the host has its shard.
+//! 2. **Fencing.** An entity is read only after its shard has got an epoch, and each commit names that epoch. After a commit
+//!    with an unknown outcome, all entities of the shard leave memory, and the shard gets a new epoch. So no delayed write
+//!    changes a row after the host has read it.
+//! 3. **Order.** An entity runs no turn and has no changes before its record is read. From then on, the entity has at most
+//!    one turn and one sealed commit at a time.
+//! 4. **No lost write.** If the state, the reminders or the expiry differ from those that were last read or sealed, the
+//!    record is marked for the next commit. An entity with pending changes is queued for a commit, or waits for its last one.
+//! 5. **No early effect.** A reply, a publication or the notification of a receiver waits with the newest changes that its
+//!    turn has seen, and leaves when those are committed. Nothing waits with empty changes, which are never committed.
+//! 6. **One response.** Each admitted call holds one unit of `calls` until its response. Meanwhile the call is in one place
+//!    of its entity: queued, running, parked, or waiting for a commit.
+//! 7. **Bounded memory.** At most `entities_max` entities are in memory. Only an idle one is evicted for another, and in an
+//!    open shard an idle entity has no queued call, no turn and no uncommitted change.
+//!
+//! In tests and simulated clusters, `invariants` checks the state of the host against these rules after each step.
+//!
+//! # Files
+//!
+//! The steps are methods of [`ShardHost`]. A call passes them in this order: `lifecycle` admits it, `dispatch` reads its entity,
+//! `turns` starts its handler, `outcome` applies the result, and `commits` writes it and replies. `wakeups` finds the work
+//! that has no caller, and `failures` counts the attempts that fail.
+//!
+//! Each other file has the state or the rules of one feature, and does not know the host.
 
 mod activation;
 mod activations;
 pub(super) mod clock;
-pub(super) mod commits;
+pub(super) mod commit_queue;
+mod commits;
 mod dispatch;
-pub(super) mod failures;
+mod failures;
 mod followers;
 mod inbox;
-mod job_changes;
-mod jobs;
+#[cfg(any(test, feature = "harness"))]
+pub(crate) mod invariants;
+mod kinds;
 mod lifecycle;
 mod messages;
+mod occupancy;
 mod outcome;
 mod overflow;
+pub(super) mod problems;
 mod quota;
-mod repair;
 mod reply_quota;
+mod shards;
 mod suspects;
+mod turn_changes;
+mod turns;
+mod wake_queue;
 pub(super) mod wakeups;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,25 +66,27 @@ use macula_core::deadlines::TimerQueue;
 use macula_core::fair_shares::FairShares;
 use macula_core::machine::Machine;
 use macula_core::random::SeededRng;
-use macula_core::supervision::Backoff;
 
 use super::placement::ShardOrder;
 use crate::address::{EntityAddress, ShardId};
-use crate::config::{Config, KindOptions};
+use crate::compat::MixedKinds;
+use crate::config::Config;
 use crate::error::EntityStoreError;
-use crate::limits::COMMIT_ROWS_MAX;
-use crate::record::failures::WorkFailures;
-use crate::store::rows;
+use crate::rows::usage::TenantMeasurement;
 use crate::wire::Response;
-use activation::Activation;
 use activations::ActivationTable;
 use clock::{ClockStep, HostClock};
-use commits::CommitQueue;
+use commit_queue::CommitQueue;
 use followers::FollowerNodes;
+use kinds::HostedKinds;
+use occupancy::{EntityOccupancy, NumberSequence};
+use problems::EntityProblems;
 use quota::TenantQuotas;
+use shards::OwnedShards;
 use suspects::CrashSuspects;
-use wakeups::{DueScan, WakeQueue};
+use wake_queue::WakeQueue;
 
+pub(crate) use kinds::KindSettings;
 #[cfg(test)]
 pub(crate) use messages::RangePurpose;
 pub(crate) use messages::{ActivationId, ActorEvent, CallResponder, Input, KindReport, Output};
@@ -69,72 +106,39 @@ enum Timer {
     Entity(EntityAddress),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ShardEpoch {
-    Needed,
-    Requested,
-    Is(u64),
-}
-
-#[derive(Debug)]
-struct OwnedShard {
-    epoch: ShardEpoch,
-    is_closing: bool,
-    /// Wall clock at the takeover. Work from before it may have ended the last owner.
-    opened_ms: u64,
-    scan: DueScan,
-}
-
-#[derive(Debug)]
-struct HostedKind {
-    has_labels: bool,
-    options: KindOptions,
-    backoff: Backoff,
-    /// Number of entities in memory.
-    active: usize,
-    is_sweeping: bool,
-}
-
 #[derive(Debug)]
 pub(crate) struct ShardHost {
     config: Config,
-    kinds: BTreeMap<Arc<str>, HostedKind>,
-    /// Kinds with a host that would not find the replies in rows of their own.
-    mixed_kinds: Vec<Arc<str>>,
+    /// Random number that no other process has.
+    process: u64,
+    kinds: HostedKinds,
+    mixed_kinds: MixedKinds,
     /// True for the embedded store, which shows only commits that a majority has.
     is_embedded: bool,
-    shards: BTreeMap<ShardId, OwnedShard>,
+    /// Last error of an operation that calls wait for.
+    store_error: Option<EntityStoreError>,
+
+    shards: OwnedShards,
     activations: ActivationTable,
-    /// Entities without work, in the order in which their work ended.
-    idle: BTreeMap<u64, EntityAddress>,
+    occupancy: EntityOccupancy,
     /// Calls without a response, by tenant.
     calls: FairShares<u64>,
-    /// Entities with work, by tenant.
-    busy: FairShares<u64>,
     commits: CommitQueue,
     wakes: WakeQueue,
-    /// Entities that fail, each with its last failure and the time of that.
-    problems: BTreeMap<EntityAddress, (String, Instant)>,
-    /// Failures of entities whose commit has failed, and the time of that.
-    unstored: BTreeMap<EntityAddress, (WorkFailures, Instant)>,
+    problems: EntityProblems,
     suspects: CrashSuspects,
     followers: FollowerNodes,
     quotas: TenantQuotas,
-    /// Last error of an operation that calls wait for.
-    store_error: Option<EntityStoreError>,
-    /// Time until which queues take no new jobs, because the store has refused a commit.
-    full_until: Option<Instant>,
+
     clock: HostClock,
-    /// Random number that no other process has.
-    process: u64,
     rng: SeededRng,
-    /// Source of the numbers of activations and jobs.
-    last_number: u64,
-    needs_epochs: bool,
-    is_acquiring: bool,
-    closed: VecDeque<ShardId>,
+    numbers: NumberSequence,
     timers: TimerQueue<Timer>,
     outputs: VecDeque<Output>,
+
+    /// Without this, the host does not check its invariants.
+    #[cfg(any(test, feature = "harness"))]
+    violation: Option<invariants::FirstViolation>,
     #[cfg(test)]
     pub(crate) bug: Option<crate::bug::EntityDefect>,
 }
@@ -143,32 +147,28 @@ impl ShardHost {
     pub(crate) fn new(config: Config, clock: (Instant, Duration), process: u64) -> Self {
         Self {
             config,
-            kinds: BTreeMap::new(),
-            mixed_kinds: Vec::new(),
+            process,
+            kinds: HostedKinds::default(),
+            mixed_kinds: MixedKinds::default(),
             is_embedded: false,
-            shards: BTreeMap::new(),
+            store_error: None,
+            shards: OwnedShards::default(),
             activations: ActivationTable::default(),
-            idle: BTreeMap::new(),
+            occupancy: EntityOccupancy::new(config.entities_max),
             calls: FairShares::new(config.calls_max),
-            busy: FairShares::new(config.entities_max),
             commits: CommitQueue::default(),
             wakes: WakeQueue::new(config.entities_max),
-            problems: BTreeMap::new(),
-            unstored: BTreeMap::new(),
+            problems: EntityProblems::new(config.entities_max),
             suspects: CrashSuspects::default(),
-            quotas: TenantQuotas::new(config.tenant_quota_kib),
             followers: FollowerNodes::new(followers::FOLLOWED_MAX),
-            store_error: None,
-            full_until: None,
+            quotas: TenantQuotas::new(config.tenant_quota_kib),
             clock: HostClock::new(clock),
-            process,
             rng: SeededRng::from_seed(process),
-            last_number: 0,
-            needs_epochs: false,
-            is_acquiring: false,
-            closed: VecDeque::new(),
+            numbers: NumberSequence::default(),
             timers: TimerQueue::new(),
             outputs: VecDeque::new(),
+            #[cfg(any(test, feature = "harness"))]
+            violation: None,
             #[cfg(test)]
             bug: None,
         }
@@ -176,12 +176,7 @@ impl ShardHost {
 
     /// Returns a shard that has finished closing.
     pub(super) fn poll_closed(&mut self) -> Option<ShardId> {
-        self.closed.pop_front()
-    }
-
-    const fn next_number(&mut self) -> u64 {
-        self.last_number += 1;
-        self.last_number
+        self.shards.poll_closed()
     }
 
     /// Returns the time of the wall clock, rounded down.
@@ -198,19 +193,18 @@ impl ShardHost {
         // After a step, all timers are wrong.
         if let Some(step) = self.clock.set(now, clock) {
             if step == ClockStep::Back {
-                self.shards.values_mut().for_each(|owned| owned.scan.request_full());
+                self.shards.request_full_scans();
                 self.activations.values_mut().for_each(|found| found.inbox.reset_times());
             }
-            for shard in self.shards.keys().cloned().collect::<Vec<_>>() {
+            for shard in self.shards.ids().cloned().collect::<Vec<_>>() {
                 self.advance_shard(now, &shard);
                 self.set_timer_by(Timer::Scan(shard), now);
             }
         }
-        for address in std::mem::take(&mut self.clock.ahead) {
-            self.change(now, &address, |host, Activation { record, pending, .. }| {
-                if host.clock.correct(now, record) {
-                    (pending.has_record, pending.has_reminders) = (true, true);
-                }
+
+        for address in self.clock.take_waiting() {
+            self.change(now, &address, |host, activation| {
+                activation.change_reminders(|record| host.clock.correct(now, record));
             });
         }
     }
@@ -219,18 +213,6 @@ impl ShardHost {
     fn set_timer_by(&mut self, timer: Timer, at: Instant) {
         if self.timers.get(timer.clone()).is_none_or(|set| set > at) {
             self.timers.set(timer, at);
-        }
-    }
-
-    fn options(&self, kind: &str) -> KindOptions {
-        self.kinds.get(kind).map(|kind| kind.options).unwrap_or_default()
-    }
-
-    /// Returns the epoch of a shard that starts new work.
-    fn open_epoch(&self, shard: &ShardId) -> Option<u64> {
-        match self.shards.get(shard)? {
-            OwnedShard { epoch: ShardEpoch::Is(epoch), is_closing: false, .. } => Some(*epoch),
-            _ => None,
         }
     }
 
@@ -248,21 +230,12 @@ impl ShardHost {
 
     fn order(&mut self, now: Instant, order: ShardOrder) {
         match order {
-            ShardOrder::Open(shard) => {
-                let owned = OwnedShard {
-                    epoch: ShardEpoch::Needed,
-                    is_closing: false,
-                    opened_ms: self.wall_ms(now),
-                    scan: DueScan::default(),
-                };
-                self.shards.insert(shard, owned);
-                self.needs_epochs = true;
-            }
+            ShardOrder::Open(shard) => self.shards.open(shard, self.wall_ms(now)),
             ShardOrder::Close(shard) => {
-                let Some(owned) = self.shards.get_mut(&shard) else {
-                    return self.closed.push_back(shard);
-                };
-                owned.is_closing = true;
+                if !self.shards.begin_closing(&shard) {
+                    // The placement waits for a confirmation, also of a shard that the host does not have.
+                    return self.shards.finish_closing(&shard);
+                }
                 self.timers.set(Timer::Close(shard.clone()), now + CLOSE_TIMEOUT);
                 self.advance_shard(now, &shard);
                 self.finish_closing(&shard);
@@ -272,8 +245,7 @@ impl ShardHost {
     }
 
     fn abort(&mut self, now: Instant, shard: &ShardId, reason: &str) {
-        if let Some(owned) = self.shards.get_mut(shard) {
-            owned.is_closing = true;
+        if self.shards.begin_closing(shard) {
             self.end_entities(now, shard, reason);
             self.finish_closing(shard);
         }
@@ -281,66 +253,43 @@ impl ShardHost {
 
     /// Removes a shard that closes, once it has no entities.
     fn finish_closing(&mut self, shard: &ShardId) {
-        let is_closing = self.shards.get(shard).is_some_and(|owned| owned.is_closing);
-        if is_closing && self.activations.of_shard(shard).next().is_none() {
-            self.shards.remove(shard);
+        if self.shards.is_closing(shard) && self.activations.of_shard(shard).next().is_none() {
+            self.shards.finish_closing(shard);
             self.timers.clear(Timer::Close(shard.clone()));
             self.timers.clear(Timer::Scan(shard.clone()));
-            self.problems.retain(|address, _| address.shard() != shard);
-            self.unstored.retain(|address, _| address.shard() != shard);
-            self.closed.push_back(shard.clone());
+            self.problems.forget_shard(shard);
         }
     }
 
-    /// Removes the entities of a shard from memory, and requests a new epoch.
-    fn reset(&mut self, now: Instant, shard: &ShardId, reason: &str) {
-        if let Some(owned) = self.shards.get_mut(shard) {
-            (owned.epoch, owned.scan, self.needs_epochs) =
-                (ShardEpoch::Needed, DueScan::default(), true);
-            self.end_entities(now, shard, reason);
-        }
-    }
-
-    fn request_epochs(&mut self) {
-        if !self.needs_epochs || self.is_acquiring {
-            return;
-        }
-        let without_epoch =
-            self.shards.iter_mut().filter(|(_, owned)| owned.epoch == ShardEpoch::Needed);
-        let fences: Vec<_> = without_epoch
-            .take(COMMIT_ROWS_MAX)
-            .map(|(shard, owned)| {
-                owned.epoch = ShardEpoch::Requested;
-                rows::fence(shard)
-            })
-            .collect();
-        self.needs_epochs = fences.len() == COMMIT_ROWS_MAX;
-        if !fences.is_empty() {
-            self.is_acquiring = true;
-            self.outputs.push_back(Output::Acquire(fences));
-        }
-    }
-
-    fn set_epochs(&mut self, now: Instant, result: &Result<u64, EntityStoreError>) {
-        let epoch = result.as_ref().map_or(ShardEpoch::Needed, |epoch| ShardEpoch::Is(*epoch));
-        let requested =
-            self.shards.iter_mut().filter(|(_, owned)| owned.epoch == ShardEpoch::Requested);
-        let shards: Vec<_> = requested
-            .map(|(shard, owned)| {
-                owned.epoch = epoch;
-                shard.clone()
-            })
-            .collect();
+    fn on_acquired(&mut self, now: Instant, result: &Result<u64, EntityStoreError>) {
         self.store_error = result.clone().err();
-        if result.is_err() {
-            self.needs_epochs = true;
+        let Ok(epoch) = result else {
+            self.shards.fail_request();
             return self.timers.set(Timer::Acquire, now + ACQUIRE_DELAY);
-        }
-        self.is_acquiring = false;
-        for shard in shards {
+        };
+
+        for shard in self.shards.finish_request(*epoch) {
             self.advance_shard(now, &shard);
             self.set_timer_by(Timer::Sweep(Arc::clone(&shard.kind)), now);
             self.set_timer_by(Timer::Scan(shard), now);
+        }
+    }
+
+    fn on_measured(
+        &mut self,
+        now: Instant,
+        tenant: &str,
+        mut result: Result<TenantMeasurement, EntityStoreError>,
+    ) {
+        if let Ok(found) = &mut result
+            && !found.to_wake.is_empty()
+        {
+            let entities = std::mem::take(&mut found.to_wake);
+            self.outputs.push_back(Output::Notify(entities.into_iter().collect()));
+        }
+
+        for address in self.quotas.set_measured(now, tenant, result) {
+            self.advance(now, &address);
         }
     }
 
@@ -357,13 +306,7 @@ impl Machine for ShardHost {
 
     fn handle(&mut self, now: Instant, input: Input) {
         match input {
-            Input::Kind(kind, options, backoff, has_labels) => {
-                let hosted =
-                    HostedKind { has_labels, options, backoff, active: 0, is_sweeping: false };
-                let hosted = self.kinds.entry(kind).or_insert(hosted);
-                (hosted.options, hosted.backoff) = (options, backoff);
-                hosted.has_labels = has_labels;
-            }
+            Input::Kind(kind, settings) => self.kinds.insert(kind, settings),
             Input::Clock(at, since_epoch) => self.set_clock(now, (at, since_epoch)),
             Input::MixedKinds(kinds) => self.mixed_kinds = kinds,
             Input::Store { is_embedded } => self.is_embedded = is_embedded,
@@ -372,36 +315,30 @@ impl Machine for ShardHost {
             Input::Withdraw { to, id, cycle } => self.withdraw(&to, id, cycle),
             Input::Waiters(entity, responder) => self.report_waiters(now, &entity, responder),
             Input::Notify(addresses) => addresses.iter().for_each(|to| self.notify(now, to)),
-            Input::Confirm(kind, shards, reply, responder) => {
-                let epoch = |number| self.open_epoch(&ShardId { number, kind: Arc::clone(&kind) });
+            Input::Confirm { kind, shards, reply, responder } => {
+                let epoch =
+                    |number| self.shards.open_epoch(&ShardId { number, kind: Arc::clone(&kind) });
                 let owns = shards.into_iter().all(|number| epoch(number).is_some());
                 let response = if owns { Response::Done(Ok(reply)) } else { Response::NotOwner };
                 self.outputs.push_back(Output::Respond(responder, response));
             }
-            Input::Acquired(result) => self.set_epochs(now, &result),
+            Input::Acquired(result) => self.on_acquired(now, &result),
             Input::Loaded(id, result) => self.load(now, &id, result),
             Input::Range(purpose, result) => self.on_range(now, purpose, result),
             Input::Actor(id, event) => self.on_actor_event(now, &id, event),
             Input::Committed(number, result) => self.finish_commit(now, number, result),
-            Input::Measured(tenant, mut result) => {
-                if let Ok(found) = &mut result
-                    && !found.to_wake.is_empty()
-                {
-                    let entities = std::mem::take(&mut found.to_wake);
-                    self.outputs.push_back(Output::Notify(entities.into_iter().collect()));
-                }
-                for address in self.quotas.set_measured(now, &tenant, result) {
-                    self.advance(now, &address);
-                }
-            }
+            Input::Measured(tenant, result) => self.on_measured(now, &tenant, result),
         }
         self.start_wakes(now);
+
+        #[cfg(any(test, feature = "harness"))]
+        self.check_totals();
     }
 
     fn handle_timeout(&mut self, now: Instant) {
         while let Some(timer) = self.timers.due(now) {
             match timer {
-                Timer::Acquire => self.is_acquiring = false,
+                Timer::Acquire => self.shards.allow_request(),
                 Timer::Close(shard) => {
                     self.abort(now, &shard, "the shard has moved during the request");
                 }
@@ -411,11 +348,15 @@ impl Machine for ShardHost {
             }
         }
         self.start_wakes(now);
+
+        #[cfg(any(test, feature = "harness"))]
+        self.check_totals();
     }
 
     fn poll_output(&mut self) -> Option<Output> {
+        // Requests to the store are formed last, so that all inputs since the last poll share them.
         if self.outputs.is_empty() {
-            self.request_epochs();
+            self.outputs.extend(self.shards.poll_request().map(Output::Acquire));
             self.send_commits();
             self.outputs.extend(self.followers.poll_notice().map(Output::Changed));
         }

@@ -3,7 +3,8 @@
 use macula_core::identity::NodeId;
 use macula_platform_store::kv::command::Revision;
 
-use crate::table::{HostOffer, KindTable, VersionStart};
+use crate::compat;
+use crate::placement::table::{HostOffer, KindTable, VersionStart};
 
 /// Maximum length of the problem in an offer, in characters.
 const PROBLEM_LEN_MAX: usize = 512;
@@ -55,7 +56,8 @@ impl OwnOffer {
 
     /// Returns true if the offer in a table needs no write.
     pub(super) fn matches(&self, found: &HostOffer, table: &KindTable) -> bool {
-        let start = if table.has_earlier_release() { found.start } else { self.value.start };
+        // Beside an earlier release, no plan uses the start, so a new one is not worth a write.
+        let start = if compat::has_earlier_release(table) { found.start } else { self.value.start };
         *found == HostOffer { start, ..self.value.clone() }
     }
 }

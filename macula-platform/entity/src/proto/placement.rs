@@ -21,7 +21,7 @@ use super::balance::{self, BalancePlan};
 use super::offer::OwnOffer;
 use crate::address::ShardId;
 use crate::config::Config;
-use crate::table::{COPY_KEY, KindTable, PlacementTable, host_key, shard_key};
+use crate::placement::table::{COPY_KEY, KindTable, PlacementTable, host_key, shard_key};
 
 pub(crate) use messages::{Input, LeaseRenewal, Output, SampledKinds, ShardOrder};
 

@@ -34,8 +34,8 @@ const FORMER_MAX: usize = 8;
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct OwningCluster {
-    pub(super) id: String,
+pub(crate) struct OwningCluster {
+    pub(crate) id: String,
     marker: Option<Revision>,
     /// Ids before recoveries, the latest first. Voters that were believed lost still have them, and the same marker.
     former: Vec<String>,
@@ -50,7 +50,7 @@ fn refusal(owner: &str) -> Error {
 
 impl OwningCluster {
     /// Returns the marks of this node's cluster.
-    pub(super) async fn local(kv: &Kv) -> Result<Self, Error> {
+    pub(crate) async fn local(kv: &Kv) -> Result<Self, Error> {
         let marker = kv.for_new_user().get(ENTITY_STORE).await?.map(|item| item.created);
         let id = kv
             .cluster_id()
@@ -58,7 +58,7 @@ impl OwningCluster {
         Ok(Self { id, marker, former: Vec::new() })
     }
 
-    pub(super) async fn read(store: &dyn EntityStore) -> Result<Option<Self>, EntityStoreError> {
+    pub(crate) async fn read(store: &dyn EntityStore) -> Result<Option<Self>, EntityStoreError> {
         let row = store.get(OWNER_KEY.to_owned()).await?;
         // A row that cannot be decoded names no cluster, so only an adoption replaces it.
         let unknown = |_| Self { id: "unknown".to_owned(), marker: None, former: Vec::new() };
@@ -80,7 +80,7 @@ impl OwningCluster {
     }
 
     /// Makes this cluster the owner, whichever one it is now.
-    pub(super) async fn seize(&self, store: &dyn EntityStore) -> Result<(), Error> {
+    pub(crate) async fn seize(&self, store: &dyn EntityStore) -> Result<(), Error> {
         update(store, &|stored| {
             let former = stored
                 .into_iter()
@@ -119,7 +119,7 @@ async fn update(store: &dyn EntityStore, change: &OwnerChange<'_>) -> Result<(),
 }
 
 /// Checks that the store names no other cluster.
-pub(super) async fn check_owner(store: &dyn EntityStore, kv: &Kv) -> Result<(), Error> {
+pub(crate) async fn check_owner(store: &dyn EntityStore, kv: &Kv) -> Result<(), Error> {
     if store.shared().is_none() {
         return Ok(());
     }
@@ -127,7 +127,7 @@ pub(super) async fn check_owner(store: &dyn EntityStore, kv: &Kv) -> Result<(), 
 }
 
 /// Checks, before a cluster begins to use a store, that no release without owners has used it.
-pub(super) async fn check_unclaimed(store: &dyn EntityStore) -> Result<(), Error> {
+pub(crate) async fn check_unclaimed(store: &dyn EntityStore) -> Result<(), Error> {
     let Some(shared) = store.shared() else { return Ok(()) };
     // Hosts write the owner before they use the store, so the reads have the opposite order.
     if shared.is_used().await? && OwningCluster::read(store).await?.is_none() {
@@ -137,7 +137,7 @@ pub(super) async fn check_unclaimed(store: &dyn EntityStore) -> Result<(), Error
 }
 
 /// Returns the store for use by this cluster, which becomes its owner if it has none.
-pub(super) async fn claim(
+pub(crate) async fn claim(
     store: Arc<dyn EntityStore>,
     kv: &Kv,
 ) -> Result<Arc<dyn EntityStore>, Error> {

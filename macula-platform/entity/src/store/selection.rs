@@ -12,7 +12,7 @@ use super::EntityStore;
 use super::embedded::EmbeddedStore;
 use super::ownership::{check_owner, check_unclaimed, claim};
 use crate::error::Error;
-use crate::table::StoreMarker;
+use crate::wire::StoreMarker;
 
 /// Name of the [`EmbeddedStore`].
 pub(crate) const EMBEDDED: &str = "embedded";
@@ -38,7 +38,7 @@ impl EntityStores {
         self
     }
 
-    pub(super) fn find(&self, name: &str) -> Result<Arc<dyn EntityStore>, Error> {
+    pub(crate) fn find(&self, name: &str) -> Result<Arc<dyn EntityStore>, Error> {
         let Some((_, store)) = self.named.iter().find(|(known, _)| *known == name) else {
             let known = self.named.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
             return Err(Error::Conflict(format!(
@@ -49,7 +49,7 @@ impl EntityStores {
     }
 
     /// Returns a store and its marker, whichever cluster owns it.
-    pub(super) async fn open_named(
+    pub(crate) async fn open_named(
         &self,
         name: &str,
     ) -> Result<(Arc<dyn EntityStore>, StoreMarker), Error> {
@@ -91,7 +91,7 @@ impl EntityStores {
     }
 }
 
-pub(super) fn put_marker(marker: &StoreMarker) -> Result<TxnOp, Error> {
+pub(crate) fn put_marker(marker: &StoreMarker) -> Result<TxnOp, Error> {
     let value = wire::encode(marker).map_err(|error| Error::Invalid(error.to_string()))?;
     Ok(TxnOp::Put { key: Bytes::from(ENTITY_STORE), value, lease: None })
 }

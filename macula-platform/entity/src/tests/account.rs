@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     EntityAddress, EntityBehavior, EntityInstance, EntityMessage, EntityRequest, EntityRuntime,
-    EntityTurn, Error, JobActions, TurnOutcome,
+    EntityTurn, Error, TurnActions, TurnOutcome,
 };
 
 pub(super) const KIND: &str = "account";
@@ -183,8 +183,8 @@ impl EntityInstance for Accounts {
 }
 
 impl Account {
-    fn apply(&mut self, id: &str, op: AccountOp) -> Result<JobActions, Error> {
-        let (mut actions, now) = (JobActions::default(), TokioClock.since_epoch());
+    fn apply(&mut self, id: &str, op: AccountOp) -> Result<TurnActions, Error> {
+        let (mut actions, now) = (TurnActions::default(), TokioClock.since_epoch());
         match op {
             AccountOp::Read | AccountOp::Slow(..) | AccountOp::Forward(..) => {}
             AccountOp::Append(token) => self.log.push(token),

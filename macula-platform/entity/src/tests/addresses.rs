@@ -4,9 +4,8 @@ use macula_core::wire;
 use proptest::prelude::*;
 
 use crate::limits::ID_LEN_MAX;
-use crate::record::{EntityRecord, ReminderEntry};
-use crate::store::rows;
-use crate::{EntityAddress, EntityMessage, Error};
+use crate::rows::record::{EntityRecord, ReminderEntry};
+use crate::{EntityAddress, EntityMessage, Error, rows};
 
 fn address(id: &str) -> EntityAddress {
     EntityAddress::new("match", id).unwrap()

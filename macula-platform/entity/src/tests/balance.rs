@@ -4,8 +4,8 @@ use macula_platform_storage::harness::node;
 use proptest::prelude::*;
 use test_needs::needs;
 
+use crate::placement::table::{HostEntry, HostOffer, KindTable, ShardClaim};
 use crate::proto::balance::plan;
-use crate::table::{HostEntry, HostOffer, KindTable, ShardClaim};
 
 proptest! {
     /// In any order of the hosts' steps, the shards end up even, few are free at a time, and none moves twice.

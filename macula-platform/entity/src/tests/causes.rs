@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::account::{AccountOp, call, request, send};
 use super::cluster::AccountCluster;
 use super::log::take_log;
-use crate::condition::{HostCondition, HostOperation};
+use crate::runtime::condition::{HostCondition, HostOperation};
 use crate::{EntityAddress, EntityRequest, HostObstacle};
 
 fn count(log: &[String], text: &str) -> usize {

@@ -8,11 +8,10 @@ use super::account::{AccountOp, LogEnd, address, call, request, send};
 use super::cluster::AccountCluster;
 use super::failures::failing;
 use crate::limits::RECORD_LEN_MAX;
-use crate::record::failures::{EntityWork, WorkFailure};
-use crate::record::{EntityRecord, encode};
-use crate::store::rows;
+use crate::rows::record::failures::{EntityWork, WorkFailure};
+use crate::rows::record::{EntityRecord, encode};
 use crate::wire::{CallAttempt, EntityCallId};
-use crate::{EntityAddress, EntityRepair, EntityRequest, Error, QUEUE_KIND};
+use crate::{EntityAddress, EntityRepair, EntityRequest, Error, QUEUE_KIND, rows};
 
 const REPLY_KEY: &str = "reply/account/a\tonce/key";
 

@@ -14,11 +14,10 @@ use tokio::time::sleep;
 use super::account::{Account, AccountOp, KIND, address, call};
 use super::cluster::AccountCluster;
 use super::host_faults::{ALL_OPERATIONS, HostFaults};
-use crate::HostObstacle;
 use crate::limits::RECORD_LEN_MAX;
-use crate::record::EntityRecord;
-use crate::store::rows;
-use crate::table::{HostOffer, host_key};
+use crate::placement::table::{HostOffer, host_key};
+use crate::rows::record::EntityRecord;
+use crate::{HostObstacle, rows};
 
 /// Starts a host of a new version, and returns its obstacles after its first checks.
 async fn deploy(cluster: &mut AccountCluster, faults: HostFaults) -> Vec<HostObstacle> {
@@ -189,7 +188,7 @@ async fn replies_get_rows_of_their_own_only_when_all_hosts_read_them() {
     let put = TxnOp::Put { key: host_key(KIND, node(99)), value, lease: Some(lease) };
     kv.txn(Txn { then: vec![put], ..Txn::default() }).await.unwrap();
     let directory = &cluster.hosts[&11].runtime.0.directory;
-    let is_mixed = || directory.view().unwrap().kinds[KIND].has_earlier_release();
+    let is_mixed = || crate::compat::has_earlier_release(&directory.view().unwrap().kinds[KIND]);
     until(is_mixed).await;
     assert!(directory.takes_batches(KIND, node(11)) && !directory.takes_batches(KIND, node(99)));
     let pad = || call(&cluster.caller, "a", AccountOp::Pad(RECORD_LEN_MAX - 200));

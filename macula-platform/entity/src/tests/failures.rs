@@ -11,10 +11,9 @@ use tokio::time::sleep;
 use super::account::{AccountOp, address, call, request, send};
 use super::cluster::{AccountCluster, ClusterSetup};
 use crate::limits::{MESSAGES_MAX, PAGE_ROWS, REQUEST_LEN_MAX};
-use crate::record::EntityRecord;
-use crate::store::rows;
+use crate::rows::record::EntityRecord;
 use crate::wire::{Request, Response};
-use crate::{Config, EntityMessage, EntityRequest, Error, JobActions, KindOptions};
+use crate::{Config, EntityMessage, EntityRequest, Error, KindOptions, TurnActions, rows};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -329,10 +328,10 @@ async fn node_without_host_is_no_owner_and_refuses_invalid_requests() {
 #[test]
 fn actions_refuse_zero_period_and_too_many_messages() {
     let message = |len| EntityMessage { name: "Op".to_owned(), body: vec![0; len].into() };
-    let refused = JobActions::default().remind("tick", SECOND, Some(Duration::ZERO), message(0));
+    let refused = TurnActions::default().remind("tick", SECOND, Some(Duration::ZERO), message(0));
     assert_eq!(refused.unwrap_err().to_string(), r#"the period of the reminder "tick" is zero"#);
     for (count, len) in [(MESSAGES_MAX, 0), (2, REQUEST_LEN_MAX / 2)] {
-        let mut actions = JobActions::default();
+        let mut actions = TurnActions::default();
         (0..count).for_each(|_| actions.tell(address("a"), message(len)).unwrap());
         assert!(matches!(actions.tell(address("a"), message(1)), Err(Error::Invalid(_))));
     }

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::account::{AccountOp, LogEnd, call, request, send};
 use super::cluster::{AccountCluster, ClusterSetup};
 use crate::limits::{HOST_INPUTS_MAX, RECORD_LEN_MAX, REMINDERS_MAX};
-use crate::session::ENTITY_CALLS_MAX;
+use crate::runtime::session::ENTITY_CALLS_MAX;
 use crate::{Config, EntityRequest, Error, KindOptions};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -17,11 +17,11 @@ use tokio::time::sleep;
 use super::account::{AccountOp, address, call};
 use super::cluster::AccountCluster;
 use crate::address::ShardId;
+use crate::placement::table::{PlacementTable, ShardClaim, shard_key};
 use crate::proto::host::{self, CallResponder, ShardHost};
 use crate::proto::placement::{self, ShardPlacement};
 use crate::proto::{EntityNode, Input, Output};
-use crate::table::{PlacementTable, ShardClaim, StoreMarker, shard_key};
-use crate::wire::{CallAttempt, EntityCallId, Response};
+use crate::wire::{CallAttempt, EntityCallId, Response, StoreMarker};
 use crate::{Config, EntityRuntime, Error, HOST_ID};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use macula_platform_storage::harness::node;
 use macula_platform_store::kv::Kv;
 
 use super::cluster::{AccountCluster, ClusterSetup, MemoryStore};
-use crate::table::StoreMarker;
+use crate::wire::StoreMarker;
 use crate::{
     EntityStore, EntityStores, OWNER_KEY, RowPage, SharedEntityStore, StoreCommit, StoreFinding,
     StoreFuture,

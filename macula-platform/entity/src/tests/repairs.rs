@@ -7,8 +7,7 @@ use tokio::time::sleep;
 use super::account::{Account, AccountOp, KIND, address, call, request, send};
 use super::cluster::AccountCluster;
 use super::failures::{failing, slow};
-use crate::store::rows;
-use crate::{EntityRepair, EntityRequest, Error, UnhostedKind};
+use crate::{EntityRepair, EntityRequest, Error, UnhostedKind, rows};
 
 /// Replaces the only host whenever it runs a handler of the entity `a`, and returns how often that was.
 async fn replace_hosts(cluster: &mut AccountCluster, is_crash: bool) -> usize {

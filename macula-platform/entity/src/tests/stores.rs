@@ -10,8 +10,10 @@ use tokio::time::sleep;
 use super::account::{AccountOp, call};
 use super::cluster::{AccountCluster, ClusterSetup};
 use super::moves::SteadyLoad;
-use crate::table::{COPY_KEY, StoreMarker};
-use crate::{Error, directory};
+use crate::Error;
+use crate::placement::directory;
+use crate::placement::table::COPY_KEY;
+use crate::wire::StoreMarker;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -17,11 +17,10 @@ use parking_lot::Mutex;
 use super::account::{AccountOp, KIND, address, request};
 use super::log::take_log;
 use crate::harness::{HostProgram, SimulatedCluster};
-use crate::record::{EntityRecord, encode};
-use crate::store::rows;
+use crate::rows::record::{EntityRecord, encode};
 use crate::{
     EntityAddress, EntityBehavior, EntityInstance, EntityRepair, EntityRuntime, EntityTurn, Error,
-    HostObstacle, LabelValue, TurnOutcome,
+    HostObstacle, LabelValue, TurnOutcome, rows,
 };
 
 const FATAL_STATE: &str = "ends the decoder";

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::account::{Account, AccountOp, Accounts, KIND, LogEnd, address, call, request};
 use crate::bug::EntityDefect;
 use crate::harness::{ClusterSetup, HostProgram, SimulatedCluster, millis, pick};
-use crate::record::{EntityRecord, encode};
+use crate::rows::record::{EntityRecord, encode};
 use crate::{
     Config, EntityAddress, EntityBehavior, EntityInstance, EntityPage, EntityRepair, EntityRuntime,
     Error, LabelValue,

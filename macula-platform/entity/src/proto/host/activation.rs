@@ -1,4 +1,7 @@
 //! An entity in memory: its record with all changes, its queues, and what waits for its commits.
+//!
+//! The record is private to this file. [`Activation::record_mut`] and [`Activation::change_record`] mark it for the next
+//! commit. The few changes that need no commit of their own have a method each, which gives the reason.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -6,14 +9,17 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::inbox::EntityInbox;
-use super::job_changes::JobChanges;
 use super::messages::CallResponder;
+use super::occupancy::OccupancyEntry;
 use super::overflow::ReplyRows;
+use super::turn_changes::TurnChanges;
 use crate::address::EntityAddress;
+use crate::config::KindPolicy;
 use crate::error::Error;
-use crate::limits::{COMMIT_ROWS_MAX, MESSAGES_MAX, REQUEST_LEN_MAX};
-use crate::record::EntityRecord;
-use crate::record::failures::EntityWork;
+use crate::limits::{COMMIT_ROWS_MAX, LABELS_MAX, MESSAGES_MAX, REQUEST_LEN_MAX};
+use crate::rows;
+use crate::rows::record::EntityRecord;
+use crate::rows::record::failures::{EntityWork, WorkFailures};
 use crate::wire::CallAttempt;
 
 /// Rows of a commit that are not messages: the record, and its old and new due time.
@@ -53,18 +59,18 @@ pub(super) struct WaitingCall {
 }
 
 #[derive(Debug)]
-pub(super) enum JobSource {
+pub(super) enum TurnSource {
     Call(WaitingCall),
     /// A message or a reminder.
     Background(EntityWork),
 }
 
 #[derive(Debug)]
-pub(super) struct CurrentJob {
+pub(super) struct CurrentTurn {
     pub(super) number: u64,
-    pub(super) source: JobSource,
+    pub(super) source: TurnSource,
     /// Result of the handler, until the quota and the next commit can take it.
-    pub(super) result: Option<Box<Result<JobChanges, Error>>>,
+    pub(super) result: Option<Box<Result<TurnChanges, Error>>>,
 }
 
 #[derive(Debug)]
@@ -75,25 +81,33 @@ pub(super) struct HeldReply {
     pub(super) has_written: bool,
 }
 
+/// Message or reminder whose handler has succeeded.
+#[derive(Debug, Clone)]
+pub(super) struct HandledWork {
+    pub(super) work: EntityWork,
+    /// Number of the attempt, from 1.
+    pub(super) attempt: u32,
+}
+
 /// Content of one commit of an entity, and what leaves after it.
 #[derive(Debug, Default)]
 pub(super) struct EntityChanges {
-    pub(super) has_record: bool,
-    /// True if a stored entity has expired, and only its replies are written.
+    /// True if the commit writes the record.
+    has_record: bool,
+    /// True if a full store should take the commit, for example because a stored entity has expired.
     pub(super) is_deletion: bool,
-    /// True if a queue has got new jobs.
+    /// True if a turn has made the entity's own rows grow.
     pub(super) adds_data: bool,
     pub(super) rows: Vec<(String, Option<Bytes>)>,
-    /// Number of rows that one job can need for labels.
-    pub(super) label_rows: usize,
+    /// Number of rows that one turn can need for labels.
+    label_rows: usize,
     /// True if a message was removed from the inbox.
-    pub(super) handled_messages: bool,
+    handled_messages: bool,
     /// True if a reminder was set or removed.
-    pub(super) has_reminders: bool,
+    has_reminders: bool,
     /// True if the record has the start of an attempt, which waits for this commit.
-    pub(super) has_start: bool,
-    /// Messages and reminders whose handlers have succeeded, each with the number of its attempt.
-    pub(super) background: Vec<(EntityWork, u32)>,
+    has_start: bool,
+    pub(super) background: Vec<HandledWork>,
     /// Bytes by which the tenant's use of its quota changes.
     pub(super) growth: i64,
     /// Handlers that wait for this commit.
@@ -104,6 +118,10 @@ pub(super) struct EntityChanges {
 }
 
 impl EntityChanges {
+    pub(super) const fn has_record(&self) -> bool {
+        self.has_record
+    }
+
     pub(super) const fn is_empty(&self) -> bool {
         !self.has_record && self.rows.is_empty()
     }
@@ -112,12 +130,12 @@ impl EntityChanges {
         self.rows.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len)).sum()
     }
 
-    /// Returns true if the commit has capacity for all that another job may add.
+    /// Returns true if the commit has capacity for all that another turn may add.
     pub(super) fn has_capacity(&self) -> bool {
         self.spare_rows() > 0 && self.rows_len() <= REQUEST_LEN_MAX
     }
 
-    /// Returns the number of rows that are left beside the record, and the messages and labels of one more job.
+    /// Returns the number of rows that are left beside the record, and the messages and labels of one more turn.
     pub(super) const fn spare_rows(&self) -> usize {
         COMMIT_ROWS_MAX
             .saturating_sub(self.rows.len() + RECORD_ROWS + MESSAGES_MAX + self.label_rows)
@@ -133,31 +151,40 @@ impl EntityChanges {
 #[derive(Debug)]
 pub(super) struct Activation {
     pub(super) number: u64,
+    pub(super) policy: KindPolicy,
     pub(super) load: LoadPhase,
     pub(super) actor: ActorPhase,
-    pub(super) record: EntityRecord,
+
+    /// The record with all changes, committed or not.
+    record: EntityRecord,
+    /// The record as it was last read or sealed.
+    #[cfg(test)]
+    sealed_record: EntityRecord,
     /// State of an entity whose kind stores none.
     pub(super) volatile_state: Option<Bytes>,
     /// Bytes of the quota that are reserved for replies which such an entity has not written yet.
     pub(super) unwritten_growth: i64,
     /// Time of the entity's row in the index of due times, after the commit in flight.
     pub(super) indexed_due: Option<u64>,
-    pub(super) is_stored: bool,
+    /// True if the record has a row, after the commit in flight.
+    is_stored: bool,
+
     pub(super) calls: VecDeque<WaitingCall>,
-    /// Calls of idle workers that wait for jobs.
+    /// Calls whose turn has ended, and whose reply waits until a later turn wakes them.
     pub(super) parked: VecDeque<WaitingCall>,
     pub(super) inbox: EntityInbox,
-    pub(super) running: Option<CurrentJob>,
-    /// Calls and background work take turns.
+    pub(super) running: Option<CurrentTurn>,
+    /// True if a call is next. Calls and background work alternate.
     pub(super) prefers_calls: bool,
     pub(super) reply_rows: ReplyRows,
+
+    /// Changes since the last seal.
     pub(super) pending: EntityChanges,
     pub(super) is_queued_for_commit: bool,
+    /// Sealed changes, until their commit has succeeded.
     pub(super) committing: Option<EntityChanges>,
-    /// Key in the host's list of idle entities.
-    pub(super) idle_number: Option<u64>,
-    /// True while the entity counts against its tenant's share of the busy ones.
-    pub(super) is_counted_busy: bool,
+
+    pub(super) occupancy: OccupancyEntry,
     pub(super) last_used: Instant,
     /// True if only a check of labels has called the entity. A check must not fill the memory.
     pub(super) leaves_at_once: bool,
@@ -168,12 +195,15 @@ pub(super) struct Activation {
 }
 
 impl Activation {
-    pub(super) fn new(number: u64, now: Instant) -> Self {
+    pub(super) fn new(number: u64, policy: KindPolicy, now: Instant) -> Self {
         Self {
             number,
+            policy,
             load: LoadPhase::NotRequested,
             actor: ActorPhase::NotRequested,
             record: EntityRecord::default(),
+            #[cfg(test)]
+            sealed_record: EntityRecord::default(),
             volatile_state: None,
             unwritten_growth: 0,
             indexed_due: None,
@@ -187,8 +217,7 @@ impl Activation {
             pending: EntityChanges::default(),
             is_queued_for_commit: false,
             committing: None,
-            idle_number: None,
-            is_counted_busy: false,
+            occupancy: OccupancyEntry::Uncounted,
             last_used: now,
             leaves_at_once: false,
             timer_at: now,
@@ -196,7 +225,180 @@ impl Activation {
         }
     }
 
-    /// Returns true if a job runs, or a change is not committed yet.
+    /// Takes the record from the store; `None` if the entity has no row.
+    pub(super) fn finish_load(
+        &mut self,
+        address: &EntityAddress,
+        stored: Option<EntityRecord>,
+        has_labels: bool,
+    ) {
+        self.load = LoadPhase::Done;
+        self.is_stored = stored.is_some();
+        self.record = stored.unwrap_or_default();
+        #[cfg(test)]
+        self.sealed_record.clone_from(&self.record);
+
+        // A turn can delete the rows of all old labels, and write as many new ones.
+        if has_labels || !self.record.labels.is_empty() {
+            self.pending.label_rows = 2 * LABELS_MAX;
+        }
+
+        // The row that has woken the entity may be left from a record that an operator has deleted.
+        let due = self.record.due_ms();
+        if let Some(seen_ms) = self.indexed_due
+            && self.indexed_due != due
+        {
+            self.pending.rows.push((rows::due(address, seen_ms), None));
+        }
+        self.indexed_due = due;
+    }
+
+    pub(super) const fn record(&self) -> &EntityRecord {
+        &self.record
+    }
+
+    /// Returns the record for a change, and marks it for the next commit.
+    pub(super) const fn record_mut(&mut self) -> &mut EntityRecord {
+        self.pending.has_record = true;
+        &mut self.record
+    }
+
+    /// Runs a function that returns whether the record has to be written. If so, marks the record and returns true.
+    pub(super) fn change_record(&mut self, change: impl FnOnce(&mut EntityRecord) -> bool) -> bool {
+        let has_changed = change(&mut self.record);
+        self.pending.has_record |= has_changed;
+        has_changed
+    }
+
+    /// As [`change_record`](Self::change_record), and the commit also writes the entity's row in the index of due times.
+    pub(super) fn change_reminders(&mut self, change: impl FnOnce(&mut EntityRecord) -> bool) {
+        if self.change_record(change) {
+            self.pending.has_reminders = true;
+        }
+    }
+
+    /// Removes something from the record. Only a record that has a row needs a commit for that.
+    pub(super) fn shrink_record(&mut self, shrink: impl FnOnce(&mut EntityRecord)) {
+        shrink(&mut self.record);
+        self.pending.has_record |= self.is_stored;
+    }
+
+    /// Removes the replies that have expired. That needs no commit: the stored ones have the same time limits.
+    pub(super) fn prune_replies(&mut self, wall_ms: u64) {
+        self.record.prune(wall_ms);
+    }
+
+    /// Removes the replies for which a client no longer waits. That needs no commit: each of its calls says so again.
+    pub(super) fn acknowledge(&mut self, call: &CallAttempt) {
+        self.record.acknowledge(call);
+    }
+
+    /// Continues with the failures of an activation whose commit has failed. They wait for the next commit, because one of
+    /// their own would be repeated without a back-off for as long as the store fails.
+    pub(super) fn restore_failures(&mut self, failures: WorkFailures) {
+        self.record.failures = failures;
+        self.record.prune_failures();
+    }
+
+    /// Adds the start of work to the next commit, if the work `is_suspect` or has crashed before.
+    pub(super) fn record_start(&mut self, work: &EntityWork, process: u64, is_suspect: bool) {
+        let needs_start = is_suspect || self.record.failures.crashes(work) > 0;
+        if needs_start && self.change_record(|record| record.failures.start(work, process)) {
+            self.pending.has_start = true;
+        }
+    }
+
+    /// Removes the starts of calls that have ended, because the next owner would count them as crashes.
+    pub(super) fn cancel_call_starts(&mut self) {
+        let running = self.running.as_ref().and_then(|turn| turn.source.call());
+        let next = running.or_else(|| self.calls.front()).map(|call| &call.attempt);
+        let failures = &mut self.record.failures;
+        let crashed: Vec<_> = failures.failed().map(|(work, _)| work.clone()).collect();
+
+        // A start names only the request. It stays if the next call has that request, and needs a start itself.
+        self.pending.has_record |= failures.cancel_starts(|work| match work {
+            EntityWork::Call(name) => next.is_some_and(|next| {
+                next.message.name == *name && (next.is_retry || crashed.contains(work))
+            }),
+            EntityWork::Message(_) | EntityWork::Reminder { .. } => true,
+        });
+    }
+
+    /// Deletes the state, the reminders, the expiry and the labels. The stored replies stay.
+    pub(super) fn delete(&mut self, address: &EntityAddress) {
+        self.pending.is_deletion |= self.is_stored;
+        self.volatile_state = None;
+        self.record_mut().delete();
+        for (key, value) in self.record_mut().clear_labels(address) {
+            self.pending.set_row(key, value);
+        }
+    }
+
+    /// Turns the pending changes into the rows of a commit. Changes that were sealed before and are not committed come first.
+    pub(super) fn seal(&mut self, address: &EntityAddress) -> &EntityChanges {
+        let sealed = self.committing.take().unwrap_or_else(|| self.take_pending(address));
+        self.committing.insert(sealed)
+    }
+
+    fn take_pending(&mut self, address: &EntityAddress) -> EntityChanges {
+        let mut changes = std::mem::take(&mut self.pending);
+        self.pending.label_rows = changes.label_rows;
+        self.is_queued_for_commit = false;
+        if !changes.has_record {
+            return changes;
+        }
+
+        // The record also has the replies that were only in memory so far.
+        changes.growth += std::mem::take(&mut self.unwritten_growth);
+
+        // A turn after the expiry may have given the entity new data, or sent messages.
+        changes.is_deletion &= self.record.obsolete_ms().is_some() && changes.receivers.is_empty();
+        changes.is_deletion |= self.policy.works_in_full_store && !changes.adds_data;
+
+        let value = self.record.to_row();
+        self.is_stored = value.is_some();
+        changes.rows.push((rows::state(address), value));
+        #[cfg(test)]
+        self.sealed_record.clone_from(&self.record);
+
+        // The value of the row in the index depends on the reminders, so it can change while the time stays.
+        let due = self.record.due_ms();
+        if self.indexed_due != due || changes.has_reminders {
+            if let Some(old_ms) = self.indexed_due {
+                changes.set_row(rows::due(address, old_ms), None);
+            }
+            if let Some((key, value)) = self.record.due_row(address) {
+                changes.set_row(key, value);
+            }
+        }
+        self.indexed_due = due;
+        changes
+    }
+
+    /// Returns true if the state, the reminders or the expiry have a change that no commit will write.
+    #[cfg(test)]
+    pub(super) fn has_unmarked_change(&self) -> bool {
+        let EntityRecord { state, reminders, expires_ms, .. } = &self.sealed_record;
+        let is_equal = self.record.state == *state
+            && self.record.reminders == *reminders
+            && self.record.expires_ms == *expires_ms;
+        !is_equal && !self.pending.has_record
+    }
+
+    pub(super) fn has_uncommitted_record(&self) -> bool {
+        self.uncommitted().any(|changes| changes.has_record)
+    }
+
+    pub(super) fn has_uncommitted_start(&self) -> bool {
+        self.uncommitted().any(|changes| changes.has_start)
+    }
+
+    /// Returns true if the store may still have messages that were removed from the inbox.
+    pub(super) fn has_uncommitted_removal(&self) -> bool {
+        self.uncommitted().any(|changes| changes.handled_messages)
+    }
+
+    /// Returns true if a turn runs, or a change is not committed yet.
     pub(super) const fn has_unfinished_work(&self) -> bool {
         self.running.is_some() || self.committing.is_some() || !self.pending.is_empty()
     }
@@ -213,13 +415,13 @@ impl Activation {
 
     /// Returns the call that runs, and then those that wait.
     pub(super) fn open_calls(&self) -> impl Iterator<Item = &WaitingCall> {
-        self.running.as_ref().and_then(|job| job.source.call()).into_iter().chain(&self.calls)
+        self.running.as_ref().and_then(|turn| turn.source.call()).into_iter().chain(&self.calls)
     }
 
     /// Returns the first message and the reminders that are due, each with its time.
     fn due_work(&self, wall_ms: u64) -> impl Iterator<Item = (u64, EntityWork)> {
         let due = self.record.reminders.iter().filter(move |(_, entry)| entry.due_ms <= wall_ms);
-        let message = self.inbox.queue.front();
+        let message = self.inbox.first();
         due.map(|(name, reminder)| (reminder.due_ms, reminder.work(name)))
             .chain(message.map(|first| (first.sent_ms, EntityWork::Message(first.key.clone()))))
     }
@@ -238,13 +440,12 @@ impl Activation {
 
     /// Returns true if a message, a reminder or the expiry is due, even if it backs off.
     pub(super) fn has_due_work(&self, wall_ms: u64) -> bool {
-        !self.inbox.queue.is_empty() || self.record.deadlines_ms().any(|at_ms| at_ms <= wall_ms)
+        self.inbox.first().is_some() || self.record.deadlines_ms().any(|at_ms| at_ms <= wall_ms)
     }
 
     /// Removes a message from the inbox. Returns false if the queue does not have it.
     pub(super) fn remove_message(&mut self, key: &str) -> bool {
-        let at = self.inbox.queue.iter().position(|queued| queued.key == key);
-        let Some(removed) = at.and_then(|at| self.inbox.queue.remove(at)) else { return false };
+        let Some(removed) = self.inbox.remove(key) else { return false };
         self.pending.rows.push((removed.key, None));
         self.pending.handled_messages = true;
         true
@@ -253,13 +454,13 @@ impl Activation {
     /// Removes the failure of a message that is no longer the first one.
     pub(super) fn prune_message_failures(&mut self) {
         self.pending.has_record |= self.record.failures.retain(|work| match work {
-            EntityWork::Message(key) => self.inbox.queue.front().is_some_and(|it| it.key == *key),
+            EntityWork::Message(key) => self.inbox.first().is_some_and(|first| first.key == *key),
             EntityWork::Reminder { .. } | EntityWork::Call(_) => true,
         });
     }
 }
 
-impl JobSource {
+impl TurnSource {
     pub(super) const fn call(&self) -> Option<&WaitingCall> {
         match self {
             Self::Call(call) => Some(call),

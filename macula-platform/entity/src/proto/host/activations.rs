@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use super::activation::Activation;
+use super::messages::ActivationId;
 use crate::address::{EntityAddress, ShardId};
 
 #[derive(Debug, Default)]
@@ -32,6 +33,16 @@ impl ActivationTable {
         self.slots.get_mut(*self.indices.get(address)?)?.as_deref_mut()
     }
 
+    #[cfg(any(test, feature = "harness"))]
+    pub(super) fn values(&self) -> impl Iterator<Item = &Activation> {
+        self.slots.iter().filter_map(Option::as_deref)
+    }
+
+    /// Returns an activation, unless it has ended.
+    pub(super) fn current(&mut self, id: &ActivationId) -> Option<&mut Activation> {
+        self.get_mut(&id.address).filter(|activation| activation.number == id.number)
+    }
+
     pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Activation> {
         self.slots.iter_mut().filter_map(Option::as_deref_mut)
     }
@@ -40,7 +51,9 @@ impl ActivationTable {
         &'a self,
         shard: &'a ShardId,
     ) -> impl Iterator<Item = &'a EntityAddress> {
-        self.ordered.range(EntityAddress::before(shard)..).take_while(move |it| it.shard() == shard)
+        self.ordered
+            .range(EntityAddress::before(shard)..)
+            .take_while(move |address| address.shard() == shard)
     }
 
     /// Adds an entity that is not in the table.
@@ -67,7 +80,9 @@ impl ActivationTable {
     ) -> Option<(usize, Box<Activation>)> {
         let index = *self.indices.get(address)?;
         let slot = self.slots.get_mut(index)?;
-        Some((index, slot.take_if(|found| number.is_none_or(|number| found.number == number))?))
+        let activation =
+            slot.take_if(|found| number.is_none_or(|number| found.number == number))?;
+        Some((index, activation))
     }
 
     /// Puts an entity into its slot.

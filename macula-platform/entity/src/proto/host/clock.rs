@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::address::EntityAddress;
-use crate::record::{EntityRecord, is_ahead};
+use crate::rows::record::{EntityRecord, is_ahead};
 
 /// Step forward after which the timers are set again, in milliseconds.
 pub(in crate::proto) const CLOCK_STEP_MS: u64 = 250;
@@ -15,37 +15,57 @@ pub(super) enum ClockStep {
     Back,
 }
 
+/// Step by which the wall clock was set back.
+#[derive(Debug, Clone, Copy, Default)]
+struct BackwardStep {
+    /// Time before the step.
+    from_ms: u64,
+    len_ms: u64,
+}
+
 #[derive(Debug)]
 pub(super) struct HostClock {
     /// Monotonic time, and the wall clock just before it.
     sample: (Instant, Duration),
-    /// Time from which the clock was last set back, and the length of that step, in milliseconds. A step forward clears it.
-    step_back: (u64, u64),
+    /// Last step back, or zeros. A step forward clears it.
+    step_back: BackwardStep,
     /// Entities with a reminder that was set in the future. The sample may be out of date, so the next one decides.
-    pub(super) ahead: BTreeSet<EntityAddress>,
+    waiting: BTreeSet<EntityAddress>,
 }
 
 impl HostClock {
-    pub(super) const fn new(sample: (Instant, Duration)) -> Self {
-        Self { sample, step_back: (0, 0), ahead: BTreeSet::new() }
+    pub(super) fn new(sample: (Instant, Duration)) -> Self {
+        Self { sample, step_back: BackwardStep::default(), waiting: BTreeSet::new() }
+    }
+
+    /// Notes an entity whose reminders the next sample may correct.
+    pub(super) fn add_waiting(&mut self, address: &EntityAddress) {
+        self.waiting.insert(address.clone());
+    }
+
+    pub(super) fn take_waiting(&mut self) -> BTreeSet<EntityAddress> {
+        std::mem::take(&mut self.waiting)
     }
 
     /// Returns the time, rounded down.
     pub(super) fn wall_ms(&self, now: Instant) -> u64 {
-        let since_epoch = self.sample.1 + now.saturating_duration_since(self.sample.0);
+        let (sampled_at, sampled) = self.sample;
+        let since_epoch = sampled + now.saturating_duration_since(sampled_at);
         u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
     }
 
+    /// Takes a new sample, and returns the step that the wall clock has made since the last one.
     pub(super) fn set(&mut self, now: Instant, sample: (Instant, Duration)) -> Option<ClockStep> {
         let expected_ms = self.wall_ms(now);
         self.sample = sample;
         let wall_ms = self.wall_ms(now);
+
         if is_ahead(expected_ms, wall_ms) {
-            self.step_back = (expected_ms, expected_ms - wall_ms);
+            self.step_back = BackwardStep { from_ms: expected_ms, len_ms: expected_ms - wall_ms };
             return Some(ClockStep::Back);
         }
         if wall_ms.saturating_sub(expected_ms) > CLOCK_STEP_MS {
-            self.step_back = (0, 0);
+            self.step_back = BackwardStep::default();
             return Some(ClockStep::Forward);
         }
         None
@@ -53,7 +73,9 @@ impl HostClock {
 
     /// Moves the reminders that were set in the future to this clock. Returns true if there were any.
     pub(super) fn correct(&self, now: Instant, record: &mut EntityRecord) -> bool {
-        let (wall_ms, (from_ms, step_ms)) = (self.wall_ms(now), self.step_back);
+        let wall_ms = self.wall_ms(now);
+        let BackwardStep { from_ms, len_ms: step_ms } = self.step_back;
+
         let mut has_changed = false;
         for reminder in record.reminders.values_mut() {
             if let Some(began_ms) = reminder.began_ms().filter(|at| is_ahead(*at, wall_ms)) {
@@ -65,6 +87,7 @@ impl HostClock {
                 has_changed = true;
             }
         }
+
         record.prune_failures();
         has_changed
     }
@@ -77,7 +100,7 @@ impl HostClock {
         for reminder in record.reminders.values_mut() {
             let began_ms = reminder.began_ms().unwrap_or_default();
             let is_over = |shift_ms: &mut u64| {
-                *shift_ms != self.step_back.1
+                *shift_ms != self.step_back.len_ms
                     && !is_ahead(began_ms.saturating_add(*shift_ms), wall_ms)
             };
             if let Some(shift_ms) = reminder.shift_ms.take_if(is_over) {
@@ -86,6 +109,7 @@ impl HostClock {
                 has_changed = true;
             }
         }
+
         record.prune_failures();
         has_changed
     }

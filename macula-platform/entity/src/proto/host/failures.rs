@@ -4,18 +4,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::ShardHost;
-use super::activation::Activation;
+use super::activation::{Activation, HandledWork};
 use super::messages::{ActivationId, KindReport, Output};
 use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, shorten};
-use crate::limits::{RETRY_BACKOFF, millis};
-use crate::record::failures::{EntityWork, WorkFailure};
-
-/// Maximum number of failing entities that a node names.
-const PROBLEMS_MAX: usize = 1_000;
-
-/// Time after its last failure for which an entity is named.
-pub(in crate::proto) const PROBLEM_TTL: Duration = Duration::from_secs(120);
+use crate::limits::millis;
+use crate::rows::record::failures::{EntityWork, WorkFailure};
 
 /// Shortest delay before another attempt, whatever the back-off of the kind is.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
@@ -30,12 +24,13 @@ impl ShardHost {
         work: EntityWork,
         error: String,
     ) {
-        let attempt = activation.record.failures.next_attempt(&work);
+        let attempt = activation.record().failures.next_attempt(&work);
         let failure = self.failure(now, address, attempt, error);
         self.set_problem(now, address, failure.describe(&work));
-        activation.record.failures.insert(work, failure);
-        activation.record.prune_failures();
-        activation.pending.has_record = true;
+
+        let record = activation.record_mut();
+        record.failures.insert(work, failure);
+        record.prune_failures();
     }
 
     /// Counts a failed commit against the work in it, and keeps all failures of the entity for its next activation.
@@ -45,10 +40,12 @@ impl ShardHost {
         id: &ActivationId,
         error: &EntityStoreError,
     ) {
-        let Some(activation) = self.current(id) else { return };
-        let mut failures = activation.record.failures.clone();
-        let first = activation.committing.as_ref().and_then(|it| it.background.first().cloned());
-        if let Some((work, attempt)) = first {
+        let Some(activation) = self.activations.current(id) else { return };
+        let mut failures = activation.record().failures.clone();
+
+        let first =
+            activation.committing.as_ref().and_then(|changes| changes.background.first().cloned());
+        if let Some(HandledWork { work, attempt }) = first {
             let reason = format!("its commit has failed: {error}");
             let failure = self.failure(now, &id.address, attempt, reason);
             // A single commit with an unknown outcome is part of each failover.
@@ -57,9 +54,8 @@ impl ShardHost {
             }
             failures.insert(work, failure);
         }
-        if !failures.is_empty() && self.unstored.len() < self.config.entities_max {
-            self.unstored.insert(id.address.clone(), (failures, now));
-        }
+
+        self.problems.keep_unstored(now, &id.address, failures);
     }
 
     /// Completes the failures of an entity that was just read.
@@ -69,57 +65,56 @@ impl ShardHost {
         address: &EntityAddress,
         activation: &mut Activation,
     ) {
-        let record = &mut activation.record;
-        let has_crashed = record.failures.count_crashes(self.process, self.wall_ms(now));
-        if let Some((work, failure)) = record.failures.failed().max_by_key(|(_, it)| it.crashes) {
-            self.set_problem(now, address, failure.describe(work));
+        let unstored = self.problems.take_unstored(address);
+        activation.change_record(|record| {
+            let has_crashed = record.failures.count_crashes(self.process, self.wall_ms(now));
+            let worst = record.failures.failed().max_by_key(|(_, failure)| failure.crashes);
+            if let Some((work, failure)) = worst {
+                self.set_problem(now, address, failure.describe(work));
+            }
+            record.prune_failures();
+
+            // Unstored failures are newer, and replace these.
+            has_crashed && unstored.is_none()
+        });
+        if let Some(failures) = unstored {
+            activation.restore_failures(failures);
         }
-        match self.unstored.remove(address) {
-            Some((failures, _)) => record.failures = failures,
-            None => activation.pending.has_record |= has_crashed,
-        }
-        record.prune_failures();
+
+        // A message with a failure is probably still in the inbox.
         let is_message = |(work, _): &(EntityWork, _)| matches!(work, EntityWork::Message(_));
-        activation.inbox.has_unread |= record.failures.iter().any(is_message);
-    }
-
-    /// Adds the start of work to the next commit, if the work `was_interrupted` or has crashed before.
-    pub(super) fn record_start(
-        &self,
-        activation: &mut Activation,
-        work: &EntityWork,
-        was_interrupted: bool,
-    ) {
-        let failures = &mut activation.record.failures;
-        if (was_interrupted || failures.crashes(work) > 0) && failures.start(work, self.process) {
-            (activation.pending.has_record, activation.pending.has_start) = (true, true);
+        if activation.record().failures.iter().any(is_message) {
+            activation.inbox.note_unread();
         }
     }
 
-    /// Removes the starts that no crash would explain: those of calls that have ended, and all in a shard that moves.
-    pub(super) fn cancel_starts(
+    /// Removes the starts of calls that have ended, and frees the entity's place among the suspects if it needs none.
+    pub(super) fn cancel_call_starts(
         &mut self,
         address: &EntityAddress,
         activation: &mut Activation,
-        is_closing: bool,
     ) {
-        let mut failures = std::mem::take(&mut activation.record.failures);
-        let next = activation.open_calls().next().map(|call| &call.attempt);
-        let crashed: Vec<_> = failures.failed().map(|(work, _)| work.clone()).collect();
-        let has_changed = failures.cancel_starts(|work| match work {
-            _ if is_closing => false,
-            EntityWork::Call(name) => next.is_some_and(|it| {
-                it.message.name == *name && (it.is_retry || crashed.contains(work))
-            }),
-            EntityWork::Message(_) | EntityWork::Reminder { .. } => true,
-        });
-        if !failures.iter().any(|(_, it)| it.crashes > 0 && it.started_by.is_some()) {
+        activation.cancel_call_starts();
+
+        let mut failures = activation.record().failures.iter();
+        let runs_suspect =
+            failures.any(|(_, failure)| failure.crashes > 0 && failure.started_by.is_some());
+        if !runs_suspect {
             self.suspects.release(address);
         }
-        activation.record.failures = failures;
-        activation.pending.has_record |= has_changed;
     }
 
+    /// Removes all starts of an entity whose shard moves, because the next owner would count them as crashes.
+    pub(super) fn cancel_all_starts(
+        &mut self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+    ) {
+        activation.change_record(|record| record.failures.cancel_starts(|_| false));
+        self.suspects.release(address);
+    }
+
+    /// Names an entity as failing. Only its first failure is logged.
     pub(super) fn set_problem(
         &mut self,
         now: Instant,
@@ -127,41 +122,36 @@ impl ShardHost {
         mut reason: String,
     ) {
         shorten(&mut reason);
-        if self.problems.len() < PROBLEMS_MAX || self.problems.contains_key(address) {
-            let is_new = self.problems.insert(address.clone(), (reason.clone(), now)).is_none();
-            self.outputs.extend(is_new.then(|| Output::Problem(address.clone(), reason)));
+        if self.problems.insert(now, address, &reason) {
+            self.outputs.push_back(Output::Problem(address.clone(), reason));
         }
     }
 
     /// Stops naming an entity, unless work of it still fails or waits for its commit.
     pub(super) fn clear_problem(&mut self, address: &EntityAddress, activation: &Activation) {
-        if activation.record.failures.failed().next().is_none()
-            && activation
-                .uncommitted()
-                .flat_map(|it| &it.background)
-                .all(|(_, attempt)| *attempt == 1)
-        {
+        let mut uncommitted = activation.uncommitted().flat_map(|changes| &changes.background);
+        let has_uncommitted_retry = uncommitted.any(|handled| handled.attempt != 1);
+        if !activation.record().failures.has_failed() && !has_uncommitted_retry {
             self.problems.remove(address);
         }
     }
 
     pub(super) fn report(&mut self, now: Instant, kind: &Arc<str>) {
-        self.unstored.retain(|_, (_, at)| now < *at + PROBLEM_TTL);
-        self.problems.retain(|address, (_, at)| {
-            let failures = self.activations.get(address).map(|it| &it.record.failures);
-            now < *at + PROBLEM_TTL || failures.is_some_and(|all| all.failed().next().is_some())
+        self.problems.prune(now, |address| {
+            self.activations
+                .get(address)
+                .is_some_and(|activation| activation.record().failures.has_failed())
         });
-        let of_kind = self.problems.iter().filter(|(address, _)| address.kind() == &**kind);
+
         self.outputs.push_back(Output::Report(KindReport {
             kind: Arc::clone(kind),
-            active: self.kinds.get(kind).map_or(0, |kind| kind.active),
-            shards: self.shards.keys().filter(|shard| shard.kind == *kind).count(),
-            problems: of_kind
-                .map(|(address, (reason, _))| (address.clone(), reason.clone()))
-                .collect(),
+            active: self.kinds.active(kind),
+            shards: self.shards.ids().filter(|shard| shard.kind == *kind).count(),
+            problems: self.problems.of_kind(kind),
         }));
     }
 
+    /// Returns the failure of an attempt, with the time of the next one.
     fn failure(
         &mut self,
         now: Instant,
@@ -169,7 +159,7 @@ impl ShardHost {
         attempts: u32,
         error: String,
     ) -> WorkFailure {
-        let backoff = self.kinds.get(address.kind()).map_or(RETRY_BACKOFF, |kind| kind.backoff);
+        let backoff = self.kinds.settings(address.kind()).backoff;
         let delay = backoff.delay(attempts, &mut self.rng).min(backoff.max).max(RETRY_DELAY_MIN);
         let failed_ms = self.wall_ms(now);
         let retry_ms = failed_ms.saturating_add(millis(delay));

@@ -43,6 +43,7 @@ impl FollowerNodes {
             *read = now;
             return true;
         }
+
         let tenant = address.tenant_key();
         let fits = self.tenants.has_capacity(tenant, 1) && self.nodes.take(node, 1);
         if fits && self.tenants.take(tenant, 1) {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::wire::{self, BodyError};
 
-use crate::record::MessageRow;
+use crate::rows::record::MessageRow;
 use crate::store::RowPage;
 use crate::wire::{EntityCallId, EntityMessage};
 
@@ -23,19 +23,43 @@ pub(super) struct InboxEntry {
 #[derive(Debug, Default)]
 pub(super) struct EntityInbox {
     /// True if the store may have messages that are not in the queue.
-    pub(super) has_unread: bool,
+    has_unread: bool,
     /// Wall clock at the start of the read in flight.
     reading_ms: Option<u64>,
     /// Wall clock up to which all messages were read.
     read_ms: u64,
     /// Time of the next read, if the last one has failed.
-    pub(super) retry_at: Option<Instant>,
+    retry_at: Option<Instant>,
     /// Last call for which the queue was read again.
     refreshed_for: Option<EntityCallId>,
-    pub(super) queue: VecDeque<InboxEntry>,
+    queue: VecDeque<InboxEntry>,
 }
 
 impl EntityInbox {
+    /// Returns the message that is handled next.
+    pub(super) fn first(&self) -> Option<&InboxEntry> {
+        self.queue.front()
+    }
+
+    /// Removes a message from memory. Its row stays.
+    pub(super) fn remove(&mut self, key: &str) -> Option<InboxEntry> {
+        let at = self.queue.iter().position(|queued| queued.key == key)?;
+        self.queue.remove(at)
+    }
+
+    pub(super) const fn has_unread(&self) -> bool {
+        self.has_unread
+    }
+
+    pub(super) const fn note_unread(&mut self) {
+        self.has_unread = true;
+    }
+
+    /// Returns the time of the next read, if the last one has failed.
+    pub(super) const fn retry_at(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
     pub(super) const fn is_reading(&self) -> bool {
         self.reading_ms.is_some()
     }
@@ -47,15 +71,19 @@ impl EntityInbox {
 
     /// Reads the queue again for a call. Returns true once that is done.
     pub(super) fn refresh(&mut self, call: EntityCallId) -> bool {
-        if !self.is_reading() && self.refreshed_for.replace(call) != Some(call) {
-            (self.queue, self.read_ms, self.has_unread) = (VecDeque::new(), 0, true);
+        if !self.is_reading() && self.refreshed_for != Some(call) {
+            self.refreshed_for = Some(call);
+            self.queue = VecDeque::new();
+            self.read_ms = 0;
+            self.has_unread = true;
         }
         !self.is_reading() && !self.may_have_message_before(1)
     }
 
     /// Notes that the wall clock was set back.
     pub(super) fn reset_times(&mut self) {
-        (self.read_ms, self.reading_ms) = (0, self.reading_ms.map(|_| 0));
+        self.read_ms = 0;
+        self.reading_ms = self.reading_ms.map(|_| 0);
     }
 
     /// Starts a read, unless it has to wait.
@@ -63,22 +91,28 @@ impl EntityInbox {
         let starts =
             !self.is_reading() && self.queue.is_empty() && self.retry_at.is_none_or(|at| at <= now);
         if starts {
-            (self.has_unread, self.reading_ms) = (false, Some(wall_ms));
+            self.has_unread = false;
+            self.reading_ms = Some(wall_ms);
         }
         starts
     }
 
     pub(super) fn fail_read(&mut self, now: Instant) {
-        (self.has_unread, self.reading_ms, self.retry_at) = (true, None, Some(now + REREAD_DELAY));
+        self.has_unread = true;
+        self.reading_ms = None;
+        self.retry_at = Some(now + REREAD_DELAY);
     }
 
     pub(super) fn finish_read(&mut self, page: RowPage, wall_ms: u64) {
-        let (began_ms, mut sent_ms) = (self.reading_ms.take().unwrap_or_default(), wall_ms);
+        let began_ms = self.reading_ms.take().unwrap_or_default();
         if !page.has_more {
             self.read_ms = began_ms;
         }
-        (self.has_unread, self.retry_at) = (self.has_unread || page.has_more, None);
+        self.has_unread |= page.has_more;
+        self.retry_at = None;
+
         // Whatever its sender's clock says, a message is no later than this read, or than the messages that wait for it.
+        let mut sent_ms = wall_ms;
         for (key, value) in page.rows.into_iter().rev() {
             let row = wire::decode::<MessageRow>(&value);
             sent_ms = sent_ms.min(MessageRow::time_ms(&key, row.as_ref().ok()));

@@ -6,16 +6,14 @@ use bytes::Bytes;
 use macula_core::clock::deadline_after;
 use macula_core::fair_shares::SHARES;
 
-use super::activation::{Activation, ActorPhase, JobSource, LoadPhase, WaitingCall};
+use super::activation::{Activation, ActorPhase, LoadPhase, TurnSource, WaitingCall};
 use super::followers::FOLLOWED_MAX;
 use super::messages::{ActivationId, CallResponder, Output};
 use super::{ShardHost, Timer};
 use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, Error};
-use crate::limits::LABELS_MAX;
-use crate::record::EntityRecord;
-use crate::repair::EntityRepair;
-use crate::store::rows;
+use crate::rows::record::EntityRecord;
+use crate::wire::repair::EntityRepair;
 use crate::wire::{CallAttempt, EntityCallId, RELABEL_REQUEST, Response};
 
 /// Time after which an entity that ended with work left is woken again.
@@ -28,6 +26,7 @@ const UNDECODABLE_DELAY: Duration = Duration::from_secs(60);
 const NEVER_USED: u8 = 0xc1;
 
 impl ShardHost {
+    /// Queues a call at its entity, or refuses it if a limit is reached.
     pub(super) fn admit(
         &mut self,
         now: Instant,
@@ -35,38 +34,48 @@ impl ShardHost {
         responder: CallResponder,
     ) {
         let address = attempt.to.clone();
-        if self.shards.get(address.shard()).is_none_or(|owned| owned.is_closing) {
+        if !self.shards.is_open(address.shard()) {
             return self.outputs.push_back(Output::Respond(responder, Response::NotOwner));
         }
+
         let overloaded = |what: &str, max: usize| {
             Response::Refused(Error::Overloaded(format!(
                 "the owner of {address} has too many {what}: all callers share {max}, so try again later"
             )))
         };
-        if attempt.follower.as_ref().is_some_and(|it| !self.followers.insert(now, &address, **it)) {
+        if let Some(node) = &attempt.follower
+            && !self.followers.insert(now, &address, **node)
+        {
             let response = overloaded("followers of this node or tenant", FOLLOWED_MAX);
             return self.outputs.push_back(Output::Respond(responder, response));
         }
-        let (tenant, is_repair) = (address.tenant_key(), attempt.is_repair());
+
         // The longer the queue of an entity is, the more it has to leave to the others.
+        let tenant = address.tenant_key();
+        let is_repair = attempt.is_repair();
         let found = self.activations.get(&address);
-        let queue = found.filter(|_| !is_repair);
-        let reserve = queue.map_or(0, |found| found.calls.len() / (SHARES - 1));
+        let reserve = match found {
+            Some(found) if !is_repair => found.calls.len() / (SHARES - 1),
+            _ => 0,
+        };
         if !self.calls.has_capacity(tenant, 1 + reserve) || !self.calls.take(tenant, 1) {
             let response =
                 overloaded("calls that wait (entities.calls_max)", self.config.calls_max);
             return self.outputs.push_back(Output::Respond(responder, response));
         }
-        let deadline = deadline_after(now, Duration::from_millis(attempt.timeout_ms));
-        let is_busy = found.is_some_and(|found| found.idle_number.is_none());
-        let leaves =
-            attempt.message.name == RELABEL_REQUEST && found.is_none_or(|it| it.leaves_at_once);
-        let has_share = is_busy || self.busy.has_capacity(tenant, 1);
+
+        // From here on, the call holds a unit of `calls`, which only `respond` releases.
+        let is_busy = found.is_some_and(|found| !found.occupancy.is_idle());
+        let leaves = attempt.message.name == RELABEL_REQUEST
+            && found.is_none_or(|found| found.leaves_at_once);
+        let has_share = is_busy || self.occupancy.has_share(tenant);
         if !has_share || (found.is_none() && self.activate(now, &address).is_none()) {
             let response =
                 overloaded("busy entities (entities.entities_max)", self.config.entities_max);
             return self.respond(&address, responder, response);
         }
+
+        let deadline = deadline_after(now, Duration::from_millis(attempt.timeout_ms));
         self.change(now, &address, |_, activation| {
             activation.leaves_at_once = leaves;
             let at = if is_repair { 0 } else { activation.calls.len() };
@@ -74,6 +83,7 @@ impl ShardHost {
         });
     }
 
+    /// Responds with the entities whose handlers wait for this one.
     pub(super) fn report_waiters(
         &mut self,
         now: Instant,
@@ -87,6 +97,7 @@ impl ShardHost {
         self.outputs.push_back(Output::Respond(responder, Response::Waiters(waiters.collect())));
     }
 
+    /// Fails a call that closes a cycle, unless its turn has begun.
     pub(super) fn withdraw(&mut self, to: &EntityAddress, id: EntityCallId, cycle: Vec<String>) {
         let Some(activation) = self.activations.get_mut(to) else { return };
         let at = activation.calls.iter().rposition(|call| call.attempt.id == id);
@@ -103,22 +114,19 @@ impl ShardHost {
     ) -> Option<&mut Activation> {
         if !self.activations.contains_key(address) {
             if self.activations.len() >= self.config.entities_max {
-                let oldest = self.idle.first_key_value()?.1.clone();
+                let oldest = self.occupancy.longest_idle()?.clone();
                 self.end_activation(now, &oldest, "the entity has left memory", None);
             }
-            let activation = Box::new(Activation::new(self.next_number(), now));
+
+            let policy = self.kinds.settings(address.kind()).policy;
+            let activation = Box::new(Activation::new(self.numbers.next(), policy, now));
             self.activations.insert(address, activation);
-            self.kinds.entry(address.shard().kind.clone()).and_modify(|kind| kind.active += 1);
+            self.kinds.add_active(address.kind());
         }
         self.activations.get_mut(address)
     }
 
-    /// Returns an activation, unless it has ended.
-    pub(super) fn current(&mut self, id: &ActivationId) -> Option<&mut Activation> {
-        let activation = self.activations.get_mut(&id.address);
-        activation.filter(|activation| activation.number == id.number)
-    }
-
+    /// Continues an entity whose record was read.
     pub(super) fn load(
         &mut self,
         now: Instant,
@@ -126,39 +134,33 @@ impl ShardHost {
         result: Result<Option<Bytes>, EntityStoreError>,
     ) {
         let address = &id.address;
-        let has_labels = self.kinds.get(address.kind()).is_some_and(|kind| kind.has_labels);
-        let Some(activation) = self.current(id) else { return };
+        let Some(activation) = self.activations.current(id) else { return };
         let stored = match result {
             Ok(stored) => stored,
             Err(error) => return self.end_activation(now, address, &error.to_string(), None),
         };
+
         let overwrites = |call: &WaitingCall| {
             call.attempt.is_repair()
                 && EntityRepair::decode(&call.attempt.message).is_ok_and(|it| it.overwrites_state())
         };
-        match EntityRecord::decode(address, stored.as_deref()) {
-            Ok(record) => activation.record = record,
+        let record = match EntityRecord::decode(address, stored.as_deref()) {
+            Ok(record) => record,
             // The row stands in as a state that no handler can decode, until the repair replaces it.
             Err(_) if activation.calls.front().is_some_and(overwrites) => {
                 let row = stored.as_deref().unwrap_or_default();
-                activation.record.state = Some([&[NEVER_USED], row].concat().into());
+                let mut record = EntityRecord::default();
+                record.state = Some([&[NEVER_USED], row].concat().into());
+                record
             }
             Err(error) => {
                 self.set_problem(now, address, error.to_string());
                 return self.refuse_activation(now, address, &error);
             }
-        }
-        if has_labels || !activation.record.labels.is_empty() {
-            activation.pending.label_rows = 2 * LABELS_MAX;
-        }
-        let due = activation.record.due_ms();
-        // The row that has woken the entity may be left from a record that an operator has deleted.
-        if let Some(seen) =
-            std::mem::replace(&mut activation.indexed_due, due).filter(|seen| Some(*seen) != due)
-        {
-            activation.pending.rows.push((rows::due(address, seen), None));
-        }
-        (activation.load, activation.is_stored) = (LoadPhase::Done, stored.is_some());
+        };
+
+        let has_labels = self.kinds.settings(address.kind()).has_labels;
+        activation.finish_load(address, stored.is_some().then_some(record), has_labels);
         self.change(now, address, |host, activation| host.load_failures(now, address, activation));
     }
 
@@ -183,82 +185,95 @@ impl ShardHost {
         refusal: Option<&Error>,
     ) {
         let Some(mut activation) = self.activations.remove(address) else { return };
-        let is_clean = activation.load == LoadPhase::Done && !activation.has_unfinished_work();
-        self.quotas.settle(address, activation.uncommitted().map(|it| it.growth).sum(), false);
+        let scan_at = self.next_scan(now, &activation, refusal);
+
+        let growth = activation.uncommitted().map(|changes| changes.growth).sum();
+        self.quotas.settle(address, growth, false);
         self.quotas.reserve(address, -activation.unwritten_growth);
-        let retry = |may_have_run| Response::Retry { reason: reason.to_owned(), may_have_run };
-        let refuse = |fails: bool| {
-            refusal.filter(|_| fails).cloned().map_or_else(|| retry(false), Response::Refused)
-        };
-        for held in activation.committing.take().into_iter().flat_map(|changes| changes.replies) {
-            let response =
-                if refusal.is_some() { refuse(held.has_written) } else { retry(held.has_written) };
-            self.respond(address, held.responder, response);
+
+        self.end_calls(address, &mut activation, reason, refusal);
+        if activation.actor != ActorPhase::NotRequested {
+            self.outputs.push_back(Output::StopActor(activation.number));
         }
-        for held in std::mem::take(&mut activation.pending.replies) {
-            self.respond(address, held.responder, refuse(held.has_written));
-        }
-        if let Some(JobSource::Call(call)) = activation.running.take().map(|job| job.source) {
-            activation.calls.push_front(call);
-        }
-        for call in std::mem::take(&mut activation.calls) {
-            self.respond(address, call.responder, refuse(activation.load != LoadPhase::Done));
-        }
-        activation.parked.drain(..).for_each(|call| self.unpark(address, call));
-        self.outputs.extend(
-            (activation.actor != ActorPhase::NotRequested)
-                .then_some(Output::StopActor(activation.number)),
-        );
-        self.set_idle(address, &mut activation, true);
-        activation.idle_number.and_then(|number| self.idle.remove(&number));
-        self.wakes.follow(now, address, &mut activation, false);
-        self.suspects.release(address);
+        // A volatile state ends with its activation, which is a change for the followers.
         if activation.volatile_state.is_some() {
             self.followers.notify(address);
         }
+
+        self.occupancy.remove(address, &mut activation.occupancy);
+        self.wakes.follow(now, address, &mut activation, false);
+        self.suspects.release(address);
+        self.kinds.remove_active(address.kind());
+
         self.timers.clear(Timer::Entity(address.clone()));
-        self.kinds.entry(address.shard().kind.clone()).and_modify(|kind| kind.active -= 1);
-        let forgets = planted!(self.bug, crate::bug::EntityDefect::ForgetsReminderAtEviction);
-        let due = activation.indexed_due.map(|due| self.instant_of(now, due));
-        let scan_at = match refusal {
-            Some(Error::Undecodable(_)) => Some(now + UNDECODABLE_DELAY),
-            _ if is_clean
-                && activation.record.failures.is_empty()
-                && activation.inbox.retry_at.is_none() =>
-            {
-                due
-            }
-            _ => Some(now + REWAKE_DELAY),
-        };
-        if let Some(at) = scan_at.filter(|_| !forgets) {
+        if let Some(at) = scan_at
+            && !planted!(self.bug, crate::bug::EntityDefect::ForgetsReminderAtEviction)
+        {
             self.set_timer_by(Timer::Scan(address.shard().clone()), at);
         }
         self.finish_closing(address.shard());
     }
 
-    /// Adds an entity to those that may leave memory for another one, or removes it.
-    pub(super) fn set_idle(
+    /// Returns the time at which a scan has to look for an entity that leaves memory. Scans have skipped it so far.
+    fn next_scan(
+        &self,
+        now: Instant,
+        activation: &Activation,
+        refusal: Option<&Error>,
+    ) -> Option<Instant> {
+        if matches!(refusal, Some(Error::Undecodable(_))) {
+            return Some(now + UNDECODABLE_DELAY);
+        }
+
+        // After unfinished work, the store may have another due time. After a failure, a scan at once would repeat it.
+        let is_clean = activation.load == LoadPhase::Done
+            && !activation.has_unfinished_work()
+            && activation.record().failures.is_empty()
+            && activation.inbox.retry_at().is_none();
+        if is_clean {
+            activation.indexed_due.map(|due_ms| self.instant_of(now, due_ms))
+        } else {
+            Some(now + REWAKE_DELAY)
+        }
+    }
+
+    /// Responds to all calls of an entity that leaves memory.
+    fn end_calls(
         &mut self,
         address: &EntityAddress,
         activation: &mut Activation,
-        is_idle: bool,
+        reason: &str,
+        refusal: Option<&Error>,
     ) {
-        if is_idle && std::mem::take(&mut activation.is_counted_busy) {
-            self.busy.release(address.tenant_key(), 1);
-        } else if !is_idle && !activation.is_counted_busy {
-            activation.is_counted_busy = self.busy.take(address.tenant_key(), 1);
+        let retry = |may_have_run| Response::Retry { reason: reason.to_owned(), may_have_run };
+        let without_effect = |would_fail_again: bool| match refusal {
+            Some(error) if would_fail_again => Response::Refused(error.clone()),
+            _ => retry(false),
+        };
+
+        // Sealed changes may reach the store, unless it has refused them. Pending ones were never sent.
+        for held in activation.committing.take().into_iter().flat_map(|changes| changes.replies) {
+            let response = if refusal.is_some() {
+                without_effect(held.has_written)
+            } else {
+                retry(held.has_written)
+            };
+            self.respond(address, held.responder, response);
         }
-        match (activation.idle_number, is_idle) {
-            (None, true) => {
-                let number = self.next_number();
-                self.idle.insert(number, address.clone());
-                activation.idle_number = Some(number);
-            }
-            (Some(number), false) => {
-                self.idle.remove(&number);
-                activation.idle_number = None;
-            }
-            (None, false) | (Some(_), true) => {}
+        for held in std::mem::take(&mut activation.pending.replies) {
+            self.respond(address, held.responder, without_effect(held.has_written));
+        }
+
+        // The other calls have changed nothing. A refusal concerns them only if the record could not be read.
+        if let Some(TurnSource::Call(call)) = activation.running.take().map(|turn| turn.source) {
+            activation.calls.push_front(call);
+        }
+        let is_unread = activation.load != LoadPhase::Done;
+        for call in std::mem::take(&mut activation.calls) {
+            self.respond(address, call.responder, without_effect(is_unread));
+        }
+        for call in activation.parked.drain(..) {
+            self.unpark(address, call);
         }
     }
 }

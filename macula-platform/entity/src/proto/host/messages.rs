@@ -5,15 +5,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use macula_core::identity::NodeId;
-use macula_core::supervision::Backoff;
 
+use super::kinds::KindSettings;
 use crate::address::{EntityAddress, ShardId};
-use crate::config::KindOptions;
+use crate::compat::MixedKinds;
 use crate::error::{EntityStoreError, Error};
-use crate::job::{EntityTurn, TurnOutcome};
 use crate::proto::placement::ShardOrder;
-use crate::store::usage::TenantMeasurement;
-use crate::store::{RowPage, StoreCommit, rows};
+use crate::rows;
+use crate::rows::usage::TenantMeasurement;
+use crate::store::{RowPage, StoreCommit};
+use crate::turn::{EntityTurn, TurnOutcome};
 use crate::wire::{CallAttempt, EntityCallId, Response};
 
 /// Callback for the response to a call. The state machine only passes it to its driver.
@@ -33,9 +34,9 @@ pub(crate) enum ActorEvent {
     Started,
     /// The supervisor keeps refusing the actor for this reason.
     StartFailed(String),
-    /// The handler waits for the commit of earlier jobs. If that fails, the responder is dropped.
+    /// The handler waits for the commit of earlier turns. If that fails, the responder is dropped.
     AwaitsCommit(CallResponder),
-    /// The job with this number has ended.
+    /// The turn with this number has ended.
     Finished(u64, Result<Box<TurnOutcome>, Error>),
     /// The actor has ended for this reason, and its supervisor may restart it.
     Exited(String),
@@ -60,12 +61,11 @@ pub(crate) enum RangePurpose {
 
 #[derive(Debug)]
 pub(crate) enum Input {
-    /// Kind that the node hosts, and true if the kind has labels.
-    Kind(Arc<str>, KindOptions, Backoff, bool),
+    /// Kind that the node hosts.
+    Kind(Arc<str>, KindSettings),
     /// Monotonic time, and the wall clock just before it.
     Clock(Instant, Duration),
-    /// Kinds that also have a host of release 0.2.0.
-    MixedKinds(Vec<Arc<str>>),
+    MixedKinds(MixedKinds),
     /// Type of the store that has the entities.
     Store {
         is_embedded: bool,
@@ -80,7 +80,12 @@ pub(crate) enum Input {
     Waiters(EntityAddress, CallResponder),
     Notify(Vec<EntityAddress>),
     /// Asks for this reply, if the host has an epoch for each of these shards of a kind.
-    Confirm(Arc<str>, Vec<u8>, Bytes, CallResponder),
+    Confirm {
+        kind: Arc<str>,
+        shards: Vec<u8>,
+        reply: Bytes,
+        responder: CallResponder,
+    },
     Acquired(Result<u64, EntityStoreError>),
     Loaded(ActivationId, Result<Option<Bytes>, EntityStoreError>),
     Range(RangePurpose, Result<RowPage, EntityStoreError>),
@@ -104,7 +109,7 @@ pub(crate) enum Output {
     /// Adds up the rows of a tenant.
     Measure(String),
     StartActor(ActivationId),
-    /// Gives a job to the actor of the activation with this number.
+    /// Gives a turn to the actor of the activation with this number.
     Run(u64, Box<EntityTurn>),
     StopActor(u64),
     /// Tells the owners of these entities that they have messages or expired replies.

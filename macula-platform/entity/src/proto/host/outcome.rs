@@ -1,4 +1,4 @@
-//! End of a job: its changes go into the entity's next commit, and its reply waits for that commit.
+//! End of a turn: its changes go into the entity's next commit, and its reply waits for that commit.
 
 use std::task::{Poll, ready};
 use std::time::Instant;
@@ -6,29 +6,30 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::ShardHost;
-use super::activation::{Activation, ActorPhase, CurrentJob, HeldReply, JobSource, WaitingCall};
-use super::job_changes::JobChanges;
+use super::activation::{
+    Activation, ActorPhase, CurrentTurn, HandledWork, HeldReply, TurnSource, WaitingCall,
+};
 use super::messages::{ActivationId, ActorEvent, Output};
 use super::overflow::{self, NeededSpace};
 use super::quota::QuotaLimit;
-use super::reply_quota::ReplyCharge;
+use super::reply_quota::{self, ReplyCharge};
+use super::turn_changes::{TurnChanges, TurnResult, reply_of};
 use crate::address::EntityAddress;
+use crate::compat;
 use crate::error::Error;
-use crate::job::TurnOutcome;
 use crate::limits::millis;
-use crate::record::EntityRecord;
-use crate::record::failures::EntityWork;
-use crate::record::replies::stored_len;
+use crate::rows::record::EntityRecord;
+use crate::rows::record::failures::EntityWork;
+use crate::rows::record::replies::stored_len;
+use crate::turn::TurnOutcome;
 use crate::wire::{CallAttempt, Response};
-
-pub(super) type JobResult = Result<JobChanges, Error>;
 
 impl ShardHost {
     pub(super) fn on_actor_event(&mut self, now: Instant, id: &ActivationId, event: ActorEvent) {
         let address = &id.address;
         self.change_current(now, id, |host, activation| {
-            let unfinished = activation.running.as_ref().filter(|job| job.result.is_none());
-            let unfinished = unfinished.map(|job| job.number);
+            let unfinished = activation.running.as_ref().filter(|turn| turn.result.is_none());
+            let unfinished = unfinished.map(|turn| turn.number);
             match event {
                 ActorEvent::Started => activation.actor = ActorPhase::Running,
                 ActorEvent::StartFailed(reason) => {
@@ -50,7 +51,7 @@ impl ShardHost {
                         host.set_result(now, address, activation, Err(Error::Failed(reason)));
                     }
                 }
-                // The next job asks for a new actor.
+                // The next turn asks for a new actor.
                 ActorEvent::Gone => {
                     activation.actor = ActorPhase::NotRequested;
                     host.outputs.push_back(Output::StopActor(activation.number));
@@ -59,7 +60,7 @@ impl ShardHost {
         });
     }
 
-    /// Gives the running job its result.
+    /// Gives the running turn its result.
     pub(super) fn set_result(
         &self,
         now: Instant,
@@ -67,73 +68,80 @@ impl ShardHost {
         activation: &mut Activation,
         result: Result<TurnOutcome, Error>,
     ) {
-        let Some(job) = activation.running.take() else { return };
-        let (is_volatile, wall_ms) = (self.options(address.kind()).is_volatile, self.wall_ms(now));
+        let Some(turn) = activation.running.take() else { return };
+        let is_volatile = self.kinds.options(address.kind()).is_volatile;
+        let wall_ms = self.wall_ms(now);
         let result = result.and_then(|outcome| {
-            JobChanges::new(address, activation, &job.source, outcome, is_volatile, wall_ms)
+            TurnChanges::new(address, activation, &turn.source, outcome, is_volatile, wall_ms)
         });
         let result = result.map_err(Error::shortened);
-        activation.running = Some(CurrentJob { result: Some(Box::new(result)), ..job });
+        activation.running = Some(CurrentTurn { result: Some(Box::new(result)), ..turn });
     }
 
-    /// Ends a job that has a result, unless it has to wait for its tenant's quota or for space in the record.
-    pub(super) fn finish_job(
+    /// Ends a turn that has a result, unless it has to wait for its tenant's quota or for space in the record.
+    pub(super) fn finish_turn(
         &mut self,
         now: Instant,
         address: &EntityAddress,
         activation: &mut Activation,
     ) {
-        let Some(CurrentJob { number, mut source, result: Some(mut result) }) =
-            activation.running.take_if(|job| job.result.is_some())
+        let Some(CurrentTurn { number, mut source, result: Some(mut result) }) =
+            activation.running.take_if(|turn| turn.result.is_some())
         else {
             return;
         };
 
-        let charge = match self.check_quota(now, address, &activation.record, &source, &mut result)
+        let charge = match self.check_quota(now, address, activation.record(), &source, &mut result)
         {
             Poll::Ready(Ok(charge)) => charge,
             Poll::Ready(Err(error)) => {
-                return self.refuse_job(now, address, activation, source, error);
+                return self.refuse_turn(now, address, activation, source, error);
             }
             Poll::Pending => {
-                activation.running = Some(CurrentJob { number, source, result: Some(result) });
+                // The measurement of the tenant runs this step again.
+                activation.running = Some(CurrentTurn { number, source, result: Some(result) });
                 return;
             }
         };
 
         let wall_ms = self.wall_ms(now);
-        let is_mixed = self.mixed_kinds.contains(&address.shard().kind);
-        let needed = needed_space(activation, &mut source, &result, wall_ms, is_mixed);
-        if is_mixed
-            && needed.is_some_and(|needed| overflow::would_begin(&activation.record, needed))
-        {
-            return self.refuse_job(now, address, activation, source, overflow_refusal(address));
+        let is_mixed = self.mixed_kinds.contains(address.kind());
+        if let Some(needed) = needed_space(activation, &mut source, &result, wall_ms, is_mixed) {
+            if is_mixed && overflow::would_begin(activation.record(), needed) {
+                let error = compat::overflow_refusal(address);
+                return self.refuse_turn(now, address, activation, source, error);
+            }
+            if !overflow::make_space(address, activation, needed) {
+                // The end of a commit runs this step again.
+                activation.running = Some(CurrentTurn { number, source, result: Some(result) });
+                return;
+            }
         }
-        if needed.is_some_and(|needed| !overflow::make_space(address, activation, needed)) {
-            activation.running = Some(CurrentJob { number, source, result: Some(result) });
-            return;
-        }
+
         activation.last_used = now;
         let has_succeeded = result.is_ok();
-        let own = (*result).as_ref().ok().and_then(|it| it.outcome.actions.rows.as_deref());
-        let (parks, wakes) = own.map_or((false, false), |own| (own.parks, own.wakes));
+        let own =
+            (*result).as_ref().ok().and_then(|changes| changes.outcome.actions.rows.as_deref());
+        let parks = own.is_some_and(|own| own.parks);
+        let wakes = own.is_some_and(|own| own.wakes);
         match (source, *result) {
-            (JobSource::Call(call), Ok(changes)) if parks => {
+            (TurnSource::Call(call), Ok(changes)) if parks => {
                 self.apply(address, activation, changes, wall_ms);
                 activation.parked.push_back(call);
             }
-            (JobSource::Call(call), result) => {
+            (TurnSource::Call(call), result) => {
                 self.finish_call(now, activation, call, result, charge);
             }
-            (JobSource::Background(work), Err(error)) => {
+            (TurnSource::Background(work), Err(error)) => {
                 self.fail_background(now, address, activation, work, error.to_string());
             }
-            (JobSource::Background(work), Ok(changes)) => {
+            (TurnSource::Background(work), Ok(changes)) => {
                 self.remove_handled(activation, work);
                 self.apply(address, activation, changes, wall_ms);
             }
         }
-        if let Some(call) = activation.parked.pop_front_if(|_| wakes) {
+
+        if wakes && let Some(call) = activation.parked.pop_front() {
             self.unpark(address, call);
         }
         if has_succeeded {
@@ -147,14 +155,14 @@ impl ShardHost {
 
     /// Checks a result against the quota of its tenant. Changes that do not fit are replaced by their error.
     ///
-    /// Fails if the outcome of the job has to be stored, and does not fit.
+    /// Fails if the outcome of the turn has to be stored, and does not fit.
     fn check_quota(
         &mut self,
         now: Instant,
         address: &EntityAddress,
         record: &EntityRecord,
-        source: &JobSource,
-        result: &mut JobResult,
+        source: &TurnSource,
+        result: &mut TurnResult,
     ) -> Poll<Result<ReplyCharge, Error>> {
         let growth = result.as_ref().map_or(0, |changes| changes.growth);
         if let Err(error) = ready!(self.quotas.check(now, address, growth, QuotaLimit::Quota)) {
@@ -163,55 +171,61 @@ impl ShardHost {
 
         match source.call() {
             Some(call) if is_stored(&call.attempt, result) => {
-                self.charge_reply(now, address, record, call, result)
+                let wall_ms = self.wall_ms(now);
+                reply_quota::charge(&mut self.quotas, now, wall_ms, record, call, result)
             }
             _ => Poll::Ready(Ok(ReplyCharge::default())),
         }
     }
 
-    /// Discards the result of a job, and stores no outcome for it.
-    fn refuse_job(
+    /// Discards the result of a turn, and stores no outcome for it.
+    fn refuse_turn(
         &mut self,
         now: Instant,
         address: &EntityAddress,
         activation: &mut Activation,
-        source: JobSource,
+        source: TurnSource,
         error: Error,
     ) {
         match source {
-            JobSource::Call(call) => {
+            TurnSource::Call(call) => {
                 self.respond(address, call.responder, Response::Refused(error));
             }
-            JobSource::Background(work) => {
+            TurnSource::Background(work) => {
                 self.fail_background(now, address, activation, work, error.to_string());
             }
         }
     }
 
+    /// Adds the success of a message or a reminder to the next commit.
     fn remove_handled(&self, activation: &mut Activation, work: EntityWork) {
-        let attempt = activation.record.failures.next_attempt(&work);
+        let attempt = activation.record().failures.next_attempt(&work);
         if let EntityWork::Message(key) = &work {
             if planted!(self.bug, crate::bug::EntityDefect::KeepsMessage) {
-                activation.inbox.queue.pop_front();
+                activation.inbox.remove(key);
             }
             activation.remove_message(key);
             activation.prune_message_failures();
         }
-        activation.pending.background.push((work, attempt));
+        activation.pending.background.push(HandledWork { work, attempt });
     }
 
+    /// Applies the result of a call, and stores its outcome for other attempts.
     fn finish_call(
         &mut self,
         now: Instant,
         activation: &mut Activation,
         call: WaitingCall,
-        result: JobResult,
+        result: TurnResult,
         charge: ReplyCharge,
     ) {
         let WaitingCall { attempt, responder, stored, .. } = call;
         let address = &attempt.to;
-        let (options, wall_ms) = (self.options(address.kind()), self.wall_ms(now));
-        let (is_stored, outcome) = (is_stored(&attempt, &result), reply_of(&result));
+        let options = self.kinds.options(address.kind());
+        let wall_ms = self.wall_ms(now);
+        let is_stored = is_stored(&attempt, &result);
+        let outcome = reply_of(&result);
+
         let mut has_written = is_stored && !options.is_volatile;
         match result {
             Ok(changes) => {
@@ -221,22 +235,27 @@ impl ShardHost {
             Err(Error::Undecodable(reason)) => self.set_problem(now, address, reason),
             Err(_) => {}
         }
-        let record = &mut activation.record;
+
         if is_stored {
-            record.add_replies(stored.map(|rows| *rows).unwrap_or_default());
-            record.store_outcome(&attempt, &outcome, wall_ms, millis(options.once_ttl));
-            if charge.is_discarded {
-                record.discard_outcome(&attempt);
-            }
+            activation.change_record(|record| {
+                record.add_replies(stored.map(|rows| *rows).unwrap_or_default());
+                record.store_outcome(&attempt, &outcome, wall_ms, millis(options.once_ttl));
+                if charge.is_discarded {
+                    record.discard_outcome(&attempt);
+                }
+                // A volatile entity keeps the outcome in memory, until it has another reason for a commit.
+                has_written
+            });
             overflow::move_excess(address, activation);
         }
+        reply_quota::reserve(&mut self.quotas, address, activation, charge, has_written);
 
-        self.reserve_reply(address, activation, charge, has_written);
+        // The process has survived this request, so its earlier crashes no longer count.
+        let work = EntityWork::Call(attempt.message.name);
+        if activation.record().failures.crashes(&work) > 0 {
+            activation.record_mut().failures.retain(|other| *other != work);
+        }
 
-        let (failures, work) =
-            (&mut activation.record.failures, EntityWork::Call(attempt.message.name));
-        let is_cleared = failures.crashes(&work) > 0 && failures.retain(|other| *other != work);
-        activation.pending.has_record |= has_written || is_cleared;
         self.reply(address, activation, HeldReply { responder, outcome, has_written });
     }
 
@@ -249,9 +268,9 @@ impl ShardHost {
     ) {
         let is_early =
             reply.has_written && planted!(self.bug, crate::bug::EntityDefect::RepliesBeforeCommit);
-        match activation.last_changes().filter(|_| !is_early) {
-            Some(changes) => changes.replies.push(reply),
-            None => self.respond(address, reply.responder, Response::Done(reply.outcome)),
+        match activation.last_changes() {
+            Some(changes) if !is_early => changes.replies.push(reply),
+            _ => self.respond(address, reply.responder, Response::Done(reply.outcome)),
         }
     }
 
@@ -259,7 +278,7 @@ impl ShardHost {
         &mut self,
         address: &EntityAddress,
         activation: &mut Activation,
-        changes: JobChanges,
+        changes: TurnChanges,
         wall_ms: u64,
     ) {
         self.quotas.reserve(address, changes.growth);
@@ -267,6 +286,7 @@ impl ShardHost {
         if changes.outcome.state.is_some() && !forgets {
             self.followers.notify(address);
         }
+
         for (topic, body) in changes.apply(address, activation, wall_ms) {
             match activation.last_changes() {
                 Some(changes) => changes.publications.push((topic, body)),
@@ -276,43 +296,40 @@ impl ShardHost {
     }
 }
 
-/// Returns the error for replies that the next owner might not find.
-fn overflow_refusal(address: &EntityAddress) -> Error {
-    Error::Overloaded(format!(
-        "the stored replies of {address} do not fit beside its state, as a host of release 0.2.0 requires: \
-         upgrade all hosts of the kind"
-    ))
-}
-
-pub(super) fn reply_of(result: &JobResult) -> Result<Bytes, Error> {
-    result.as_ref().map(|changes| changes.outcome.reply.clone()).map_err(Clone::clone)
-}
-
 /// Returns true if another attempt of a call must get this result.
-fn is_stored(attempt: &CallAttempt, result: &JobResult) -> bool {
-    let counts =
-        |it: &JobChanges| it.has_rows || it.outcome.state.is_some() || attempt.once.is_some();
-    !attempt.is_idempotent() && (attempt.is_retry || result.as_ref().is_ok_and(counts))
+fn is_stored(attempt: &CallAttempt, result: &TurnResult) -> bool {
+    if attempt.is_idempotent() {
+        return false;
+    }
+    // The earlier attempt may still arrive, and must not run after the caller has got this result.
+    if attempt.is_retry {
+        return true;
+    }
+    result.as_ref().is_ok_and(|changes| {
+        changes.has_rows || changes.outcome.state.is_some() || attempt.once.is_some()
+    })
 }
 
 /// Removes the replies that are no longer needed, and returns the space for a result that is stored.
 fn needed_space(
     activation: &mut Activation,
-    source: &mut JobSource,
-    result: &JobResult,
+    source: &mut TurnSource,
+    result: &TurnResult,
     wall_ms: u64,
     is_mixed: bool,
 ) -> Option<NeededSpace> {
-    let (changes, record) = (result.as_ref().ok(), &mut activation.record);
+    let changes = result.as_ref().ok();
     let mut needed = NeededSpace {
-        record_len: changes.map_or_else(|| record.data_len(), |changes| changes.data_len),
+        record_len: changes
+            .map_or_else(|| activation.record().data_len(), |changes| changes.data_len),
         messages_len: changes.map_or(0, |changes| changes.messages_len),
         client: None,
         overflows_early: false,
     };
+
     match source {
-        JobSource::Call(WaitingCall { attempt, stored, .. }) if is_stored(attempt, result) => {
-            record.acknowledge(attempt);
+        TurnSource::Call(WaitingCall { attempt, stored, .. }) if is_stored(attempt, result) => {
+            activation.acknowledge(attempt);
             if let Some(rows) = stored {
                 rows.acknowledge(attempt);
                 rows.prune(wall_ms);
@@ -325,6 +342,7 @@ fn needed_space(
         _ if changes.is_some_and(|changes| changes.has_rows) => {}
         _ => return None,
     }
-    record.prune(wall_ms);
+
+    activation.prune_replies(wall_ms);
     Some(needed)
 }

@@ -9,9 +9,10 @@ use super::messages::{ActivationId, Output, RangePurpose};
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::limits::{COMMIT_LEN_MAX, RECORD_LEN_MAX};
-use crate::record::EntityRecord;
-use crate::record::replies::{ReplyKey, ReplyOverflow};
-use crate::store::{RowPage, rows};
+use crate::rows;
+use crate::rows::record::EntityRecord;
+use crate::rows::record::replies::{ReplyKey, ReplyOverflow};
+use crate::store::RowPage;
 
 /// Maximum length of the state, reminders, messages and replies in one commit. The rest is for keys and failures.
 pub(super) const COMMIT_DATA_LEN_MAX: usize = COMMIT_LEN_MAX - (56 << 10);
@@ -25,12 +26,12 @@ const CALL_ROWS: usize = 2;
 /// Minimum time between two collections, in milliseconds.
 const COLLECT_INTERVAL_MS: u64 = 60_000;
 
-/// Space that the result of a job needs, in bytes.
+/// Space that the result of a turn needs, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NeededSpace {
     pub(super) record_len: usize,
     pub(super) messages_len: usize,
-    /// Client whose session the job changes.
+    /// Client whose session the turn changes.
     pub(super) client: Option<u64>,
     /// True if replies move to rows before the record is full. Users have far more sessions than nodes have.
     pub(super) overflows_early: bool,
@@ -77,18 +78,24 @@ impl ReplyRows {
     pub(super) fn finish_page(&mut self, page: Option<RowPage>) {
         let Some(collection) = &mut self.collection else { return };
         let Some(page) = page else {
-            // A pass that began at zero has found nothing to be expired, so another one follows.
-            return **collection = ReplyCollection::default();
+            // The default has no next page, so `collect` ends the pass. Its time is zero, at which no row had expired. So the
+            // record keeps its note of the rows, and gets the time of another pass.
+            **collection = ReplyCollection::default();
+            return;
         };
+
         // A row that cannot be decoded may have a valid reply for as long as any other row.
         let is_expired = |value: &Bytes| match EntityRecord::from_reply_row(value) {
-            Some(row) => row.replies_until_ms() <= Some(collection.began_ms),
+            Some(row) => {
+                row.replies_until_ms().is_none_or(|until_ms| until_ms <= collection.began_ms)
+            }
             None => collection.is_last,
         };
+
         collection.next = page.next_key();
         let expired = page.rows.into_iter().filter(|(_, value)| is_expired(value));
-        (collection.expired, collection.is_reading) =
-            (expired.map(|(key, _)| key).collect(), false);
+        collection.expired = expired.map(|(key, _)| key).collect();
+        collection.is_reading = false;
     }
 
     fn note_write(&mut self, key: &str, value: Option<&Bytes>) {
@@ -109,26 +116,32 @@ pub(super) fn look_up(
     activation: &mut Activation,
     outputs: &mut VecDeque<Output>,
 ) -> Result<bool, Error> {
-    let Some(call) = activation.calls.front().filter(|_| activation.record.overflow.is_some())
-    else {
+    if activation.record().overflow.is_none() {
         return Ok(true);
-    };
+    }
+    let Some(call) = activation.calls.front() else { return Ok(true) };
     if activation.reply_rows.reading.is_some() {
         return Ok(false);
     }
-    let missing = activation.record.missing_replies(&call.attempt);
+
+    let missing = activation.record().missing_replies(&call.attempt);
     let keys: Vec<_> = missing.iter().map(|key| row_key(&id.address, key)).collect();
     activation.reply_rows.known.retain(|key, _| keys.contains(key));
+
     let mut found = EntityRecord::default();
     for key in keys {
-        let written =
-            activation.uncommitted().flat_map(|it| &it.rows).find(|(known, _)| *known == key);
+        // A write that is not committed is newer than anything that the store has returned.
+        let written = activation
+            .uncommitted()
+            .flat_map(|changes| &changes.rows)
+            .find(|(known, _)| *known == key);
         let written = written.map(|(_, value)| value);
         let Some(value) = written.or_else(|| activation.reply_rows.known.get(&key)).cloned() else {
             activation.reply_rows.reading = Some(key.clone());
             outputs.push_back(Output::range(RangePurpose::Reply(id.clone(), key), None));
             return Ok(false);
         };
+
         if let Some(value) = &value {
             let Some(row) = EntityRecord::from_reply_row(value) else {
                 // The next call reads the row again, which an operator may have deleted by then.
@@ -143,6 +156,7 @@ pub(super) fn look_up(
         }
         activation.reply_rows.known.insert(key, value);
     }
+
     if let Some(call) = activation.calls.front_mut() {
         call.stored = Some(Box::new(found));
     }
@@ -160,23 +174,30 @@ pub(super) fn make_space(
     activation: &mut Activation,
     needed: NeededSpace,
 ) -> bool {
-    let mut len = activation.record.replies_len();
+    let mut len = activation.record().replies_len();
     let fits = |len| needed.record_len + len <= RECORD_LEN_MAX;
-    let keeps_all = activation.record.overflow.is_none() && !needed.overflows_early;
+    let keeps_all = activation.record().overflow.is_none() && !needed.overflows_early;
+    // Replies move once they have twice the length that stays, so that not each call has to move one.
     if fits(len) && (keeps_all || len <= 2 * KEPT_LEN) {
-        return activation.record.overflow.is_none() || fits_commit(activation, needed, len);
+        return activation.record().overflow.is_none() || fits_commit(activation, needed, len);
     }
+
+    // The session of the caller stays, because the turn is about to change it.
     let own = needed.client.map(ReplyKey::Client);
-    let others = activation.record.oldest_replies().filter(|key| Some(key) != own.as_ref());
+    let others = activation.record().oldest_replies().filter(|key| Some(key) != own.as_ref());
     let mut others = others.peekable();
-    while let Some(key) =
-        others.next_if(|_| (len > KEPT_LEN || !fits(len)) && has_spare_row(activation))
+    while (len > KEPT_LEN || !fits(len))
+        && has_spare_row(activation)
+        && let Some(key) = others.next()
     {
         len -= move_reply(address, activation, &key, usize::MAX);
     }
+
+    // If no other reply is left, `move_excess` moves the new outcome itself.
     (fits(len) || others.peek().is_none()) && fits_commit(activation, needed, len)
 }
 
+/// Returns true if the pending commit can take a result. Without rows it has to, because a wait would free nothing.
 fn fits_commit(activation: &Activation, needed: NeededSpace, replies_len: usize) -> bool {
     let pending = &activation.pending;
     let len = pending.rows_len() + needed.record_len + needed.messages_len + replies_len;
@@ -185,13 +206,13 @@ fn fits_commit(activation: &Activation, needed: NeededSpace, replies_len: usize)
 
 /// Moves the outcome of the last call to rows, as far as it does not fit into the record by itself.
 pub(super) fn move_excess(address: &EntityAddress, activation: &mut Activation) {
-    let data_len = activation.record.data_len();
+    let data_len = activation.record().data_len();
     let free_len = |activation: &Activation| {
         COMMIT_DATA_LEN_MAX.saturating_sub(data_len + activation.pending.rows_len())
     };
-    while activation.record.replies_len()
+    while activation.record().replies_len()
         > free_len(activation).min(RECORD_LEN_MAX.saturating_sub(data_len))
-        && let Some(key) = activation.record.oldest_replies().next()
+        && let Some(key) = activation.record().oldest_replies().next()
     {
         move_reply(address, activation, &key, free_len(activation).min(RECORD_LEN_MAX));
     }
@@ -204,30 +225,43 @@ pub(super) fn collect(
     wall_ms: u64,
     outputs: &mut VecDeque<Output>,
 ) {
-    let Some(ReplyOverflow { until_ms, collect_ms }) = activation.record.overflow else { return };
-    let start = || {
-        let next = Some(rows::replies(&id.address));
-        let is_last = until_ms <= wall_ms;
-        Box::new(ReplyCollection { began_ms: wall_ms, is_last, next, ..ReplyCollection::default() })
+    let Some(ReplyOverflow { until_ms, collect_ms }) = activation.record().overflow else { return };
+    let mut pass = match activation.reply_rows.collection.take() {
+        Some(running) => running,
+        None if collect_ms <= wall_ms => Box::new(ReplyCollection {
+            began_ms: wall_ms,
+            is_last: until_ms <= wall_ms,
+            next: Some(rows::replies(&id.address)),
+            ..ReplyCollection::default()
+        }),
+        None => return,
     };
-    let running = activation.reply_rows.collection.take();
-    let Some(mut pass) = running.or_else(|| (collect_ms <= wall_ms).then(start)) else { return };
-    while let Some(key) = pass.expired.pop_if(|_| has_spare_row(activation)) {
+
+    while !pass.expired.is_empty()
+        && has_spare_row(activation)
+        && let Some(key) = pass.expired.pop()
+    {
         if !pass.rewritten.contains(&key) {
             activation.pending.set_row(key, None);
         }
     }
-    if pass.expired.is_empty() && !pass.is_reading {
+
+    let is_page_done = pass.expired.is_empty() && !pass.is_reading;
+    if is_page_done {
         if pass.next.is_none() {
             let collect_ms =
                 wall_ms + COLLECT_INTERVAL_MS.max(until_ms.saturating_sub(wall_ms) / 2);
-            activation.record.overflow =
-                (until_ms > pass.began_ms).then_some(ReplyOverflow { until_ms, collect_ms });
-            activation.pending.has_record = true;
+            // The pass has deleted the rows that had expired when it began.
+            let has_rows_left = until_ms > pass.began_ms;
+            activation.record_mut().overflow =
+                has_rows_left.then_some(ReplyOverflow { until_ms, collect_ms });
             return;
         }
+
+        // The next page may show an expired value of a row whose new value is not committed yet.
         let written = activation.uncommitted().flat_map(|changes| &changes.rows);
-        (pass.rewritten, pass.is_reading) = (written.map(|(key, _)| key.clone()).collect(), true);
+        pass.rewritten = written.map(|(key, _)| key.clone()).collect();
+        pass.is_reading = true;
         outputs.push_back(Output::range(RangePurpose::Replies(id.clone()), pass.next.take()));
     }
     activation.reply_rows.collection = Some(pass);
@@ -240,15 +274,17 @@ fn move_reply(
     key: &ReplyKey,
     session_len_max: usize,
 ) -> usize {
-    let row = activation.record.take_reply(key, session_len_max);
+    let record = activation.record_mut();
+    let row = record.take_reply(key, session_len_max);
     let until_ms = row.replies_until_ms().unwrap_or_default();
     let first = ReplyOverflow { until_ms, collect_ms: until_ms };
-    let overflow = activation.record.overflow.get_or_insert(first);
+    let overflow = record.overflow.get_or_insert(first);
     overflow.until_ms = overflow.until_ms.max(until_ms);
-    let (key, value) = (row_key(address, key), row.to_row());
+
+    let key = row_key(address, key);
+    let value = row.to_row();
     activation.reply_rows.note_write(&key, value.as_ref());
     activation.pending.set_row(key, value);
-    activation.pending.has_record = true;
     row.replies_len()
 }
 

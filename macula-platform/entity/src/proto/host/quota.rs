@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, Error};
-use crate::store::usage::TenantMeasurement;
+use crate::rows::usage::TenantMeasurement;
 
 /// A host measures a tenant again when it has added this fraction of the quota.
 const SLACK_DIVISOR: i64 = 16;
@@ -78,9 +78,12 @@ impl TenantQuotas {
         growth: i64,
         limit: QuotaLimit,
     ) -> Poll<Result<(), Error>> {
-        let (quota, tenant) = (self.quota, address.tenant());
+        let quota = self.quota;
+        let tenant = address.tenant();
         let Some(usage) = self.usage(address, growth.max(0)) else { return Poll::Ready(Ok(())) };
-        let (added, slack) = (usage.committed + usage.uncommitted + growth, quota / SLACK_DIVISOR);
+
+        let added = usage.committed + usage.uncommitted + growth;
+        let slack = quota / SLACK_DIVISOR;
         let is_fresh = |until: &Instant| now < *until && usage.committed <= slack;
         let total = |found: &TenantMeasurement| signed(found.data_len + found.replies_len) + added;
         let allowed = |found: &TenantMeasurement| match limit {
@@ -91,6 +94,7 @@ impl TenantQuotas {
             }
         };
 
+        // An old measurement can allow a little growth. Only a fresh one refuses, because the tenant may have shrunk since.
         match &usage.measured {
             Some((Ok(found), until))
                 if total(found) <= allowed(found) && (added <= slack || is_fresh(until)) =>
@@ -110,6 +114,7 @@ impl TenantQuotas {
             }
             _ => {}
         }
+
         usage.waiting.insert(address.clone());
         if usage.measuring.is_none() {
             usage.measuring = Some((now, usage.committed));
@@ -151,6 +156,7 @@ impl TenantQuotas {
         let (began, included) = usage.measuring.take().unwrap_or((now, 0));
         let took = if result.is_ok() { now - began } else { Duration::ZERO };
         let until = now + FRESH_MIN.max(took * FRESH_RATIO);
+
         usage.measured = Some((result, until));
         usage.committed -= included;
         std::mem::take(&mut usage.waiting)

@@ -10,15 +10,14 @@
 use std::task::{Poll, ready};
 use std::time::Instant;
 
-use super::ShardHost;
 use super::activation::{Activation, WaitingCall};
-use super::outcome::{JobResult, reply_of};
-use super::quota::{QuotaLimit, signed};
+use super::quota::{QuotaLimit, TenantQuotas, signed};
+use super::turn_changes::{TurnResult, reply_of};
 use crate::address::EntityAddress;
 use crate::error::Error;
-use crate::record::replies::{discarded_outcome, keyed_len, outcome_len};
-use crate::record::{ENTRY_OVERHEAD, EntityRecord};
-use crate::store::usage;
+use crate::rows::record::replies::{discarded_outcome, keyed_len, outcome_len};
+use crate::rows::record::{ENTRY_OVERHEAD, EntityRecord};
+use crate::rows::usage;
 
 /// Growth that the reply to a deletion may cause beyond all limits, in bytes. A tenant at its quota gets no new entities, so the
 /// number of such replies is bounded.
@@ -33,92 +32,89 @@ pub(super) struct ReplyCharge {
     pub(super) is_discarded: bool,
 }
 
-impl ShardHost {
-    /// Checks the changes of a call together with its stored outcome. If that is pending, a measurement has been requested.
-    pub(super) fn charge_reply(
-        &mut self,
-        now: Instant,
-        address: &EntityAddress,
-        record: &EntityRecord,
-        call: &WaitingCall,
-        result: &JobResult,
-    ) -> Poll<Result<ReplyCharge, Error>> {
-        if !self.quotas.applies_to(address) {
-            return Poll::Ready(Ok(ReplyCharge::default()));
-        }
-
-        let outcome = reply_of(result);
-        let data_growth = result.as_ref().map_or(0, |changes| changes.growth);
-        let keyed_growth = match (&call.attempt.once, &outcome) {
-            (Some(key), Ok(reply)) => signed(
-                keyed_len(key, &call.attempt.message.name, reply) + usage::of_keys(address.id()),
-            ),
-            _ => 0,
-        };
-        let entries_growth = keyed_growth + session_growth(record, call, self.wall_ms(now));
-
-        let whole = ReplyCharge {
-            growth: entries_growth + signed(outcome_len(&outcome)),
-            is_discarded: false,
-        };
-        let growth = data_growth + whole.growth;
-        if ready!(self.quotas.check(now, address, growth, QuotaLimit::Quota)).is_ok() {
-            return Poll::Ready(Ok(whole));
-        }
-
-        let discarded = ReplyCharge {
-            growth: entries_growth + signed(outcome_len(&discarded_outcome())),
-            is_discarded: true,
-        };
-        let shortest = if discarded.growth < whole.growth { discarded } else { whole };
-        let growth = data_growth + shortest.growth;
-        let is_deletion = result.as_ref().is_ok_and(|changes| changes.is_deletion);
-        if is_deletion && growth <= DELETION_GROWTH_MAX {
-            return Poll::Ready(Ok(shortest));
-        }
-
-        // A reply with a key is data that the caller has asked for. But a tenant at its quota can also shrink with a key.
-        let adds_data = data_growth > 0 || (data_growth == 0 && keyed_growth > 0);
-        let limit = if adds_data { QuotaLimit::Quota } else { QuotaLimit::Reserve };
-        self.quotas.check(now, address, growth, limit).map_ok(|()| shortest)
+/// Checks the changes of a call together with its stored outcome. If that is pending, a measurement has been requested.
+pub(super) fn charge(
+    quotas: &mut TenantQuotas,
+    now: Instant,
+    wall_ms: u64,
+    record: &EntityRecord,
+    call: &WaitingCall,
+    result: &TurnResult,
+) -> Poll<Result<ReplyCharge, Error>> {
+    let address = &call.attempt.to;
+    if !quotas.applies_to(address) {
+        return Poll::Ready(Ok(ReplyCharge::default()));
     }
 
-    /// Counts the outcome of a call. A volatile entity writes it only with a later commit, which no quota may refuse.
-    pub(super) fn reserve_reply(
-        &mut self,
-        address: &EntityAddress,
-        activation: &mut Activation,
-        charge: ReplyCharge,
-        is_written: bool,
-    ) {
-        if is_written {
-            self.quotas.reserve(address, charge.growth);
-            activation.pending.growth += charge.growth;
-        } else {
-            // Without a write, the replies in the store are not freed.
-            let growth = charge.growth.max(-activation.unwritten_growth);
-            self.quotas.reserve(address, growth);
-            activation.unwritten_growth += growth;
+    let outcome = reply_of(result);
+    let data_growth = result.as_ref().map_or(0, |changes| changes.growth);
+    let keyed_growth = match (&call.attempt.once, &outcome) {
+        (Some(key), Ok(reply)) => {
+            signed(keyed_len(key, &call.attempt.message.name, reply) + usage::of_keys(address.id()))
         }
+        _ => 0,
+    };
+    let entries_growth = keyed_growth + session_growth(record, call, wall_ms);
+
+    let whole =
+        ReplyCharge { growth: entries_growth + signed(outcome_len(&outcome)), is_discarded: false };
+    let growth = data_growth + whole.growth;
+    if ready!(quotas.check(now, address, growth, QuotaLimit::Quota)).is_ok() {
+        return Poll::Ready(Ok(whole));
     }
 
-    /// Frees the quota of the replies that have expired before they were written.
-    pub(super) fn expire_unwritten(
-        &mut self,
-        address: &EntityAddress,
-        activation: &mut Activation,
-        wall_ms: u64,
-    ) {
-        if activation.unwritten_growth == 0 || activation.pending.has_record {
-            return;
-        }
-
-        activation.record.prune(wall_ms);
-        let valid = signed(usage::of_replies(address.id(), &activation.record));
-        let expired = (activation.unwritten_growth - valid).max(0);
-        self.quotas.reserve(address, -expired);
-        activation.unwritten_growth -= expired;
+    let discarded = ReplyCharge {
+        growth: entries_growth + signed(outcome_len(&discarded_outcome())),
+        is_discarded: true,
+    };
+    let shortest = if discarded.growth < whole.growth { discarded } else { whole };
+    let growth = data_growth + shortest.growth;
+    let is_deletion = result.as_ref().is_ok_and(|changes| changes.is_deletion);
+    if is_deletion && growth <= DELETION_GROWTH_MAX {
+        return Poll::Ready(Ok(shortest));
     }
+
+    // A reply with a key is data that the caller has asked for. But a tenant at its quota can also shrink with a key.
+    let adds_data = data_growth > 0 || (data_growth == 0 && keyed_growth > 0);
+    let limit = if adds_data { QuotaLimit::Quota } else { QuotaLimit::Reserve };
+    quotas.check(now, address, growth, limit).map_ok(|()| shortest)
+}
+
+/// Counts the outcome of a call. A volatile entity writes it only with a later commit, which no quota may refuse.
+pub(super) fn reserve(
+    quotas: &mut TenantQuotas,
+    address: &EntityAddress,
+    activation: &mut Activation,
+    charge: ReplyCharge,
+    is_written: bool,
+) {
+    if is_written {
+        quotas.reserve(address, charge.growth);
+        activation.pending.growth += charge.growth;
+    } else {
+        // Without a write, the replies in the store are not freed.
+        let growth = charge.growth.max(-activation.unwritten_growth);
+        quotas.reserve(address, growth);
+        activation.unwritten_growth += growth;
+    }
+}
+
+/// Frees the quota of the replies that have expired before they were written.
+pub(super) fn expire_unwritten(
+    quotas: &mut TenantQuotas,
+    address: &EntityAddress,
+    activation: &mut Activation,
+    wall_ms: u64,
+) {
+    if activation.unwritten_growth == 0 || activation.pending.has_record() {
+        return;
+    }
+
+    activation.prune_replies(wall_ms);
+    let valid = signed(usage::of_replies(address.id(), activation.record()));
+    let expired = (activation.unwritten_growth - valid).max(0);
+    quotas.reserve(address, -expired);
+    activation.unwritten_growth -= expired;
 }
 
 /// Returns the bytes by which the session of a call's client changes, without the call's own outcome.

@@ -1,32 +1,37 @@
-//! Limit on the jobs that may have ended an earlier host.
+//! Limit on the turns that may have ended an earlier host.
 
 use std::collections::BTreeMap;
 
 use crate::address::EntityAddress;
-use crate::record::failures::CRASHES_MAX;
+use crate::rows::record::failures::CRASHES_MAX;
 
-/// Maximum number of jobs with an earlier crash that run at the same time.
+/// Maximum number of turns with an earlier crash that run at the same time.
 const SUSPECTS_MAX: usize = 32;
 
-/// Jobs during which a host has ended. All jobs of that host share the suspicion, so a last attempt runs without the others.
+/// Turns during which a host has ended. All turns of that host share the suspicion, so a last attempt runs without the others.
 #[derive(Debug, Default)]
 pub(super) struct CrashSuspects {
-    /// Entities with such a job, each with its share of [`SUSPECTS_MAX`].
+    /// Entities with such a turn, each with its share of [`SUSPECTS_MAX`].
     running: BTreeMap<EntityAddress, usize>,
     waiting: BTreeMap<EntityAddress, usize>,
 }
 
 impl CrashSuspects {
-    /// Returns true if a job with this number of crashes may start. Otherwise its entity waits.
+    /// Returns true if a turn with this number of crashes may start. Otherwise its entity waits.
     pub(super) fn admit(&mut self, address: &EntityAddress, crashes: u32) -> bool {
         let share = match crashes {
             0 => return true,
             crashes if crashes < CRASHES_MAX - 1 => 1,
             _ => SUSPECTS_MAX,
         };
+
         self.release(address);
         let fits = share <= self.free();
-        if fits { &mut self.running } else { &mut self.waiting }.insert(address.clone(), share);
+        if fits {
+            self.running.insert(address.clone(), share);
+        } else {
+            self.waiting.insert(address.clone(), share);
+        }
         fits
     }
 
@@ -37,7 +42,9 @@ impl CrashSuspects {
     /// Returns an entity whose wait is over.
     pub(super) fn pop(&mut self) -> Option<EntityAddress> {
         let free = self.free();
-        Some(self.waiting.first_entry().filter(|first| *first.get() <= free)?.remove_entry().0)
+        let first = self.waiting.first_entry().filter(|first| *first.get() <= free)?;
+        let (address, _share) = first.remove_entry();
+        Some(address)
     }
 
     fn free(&self) -> usize {

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use macula_platform_store::kv::command::{LeaseId, Revision, Txn};
 
 use crate::address::ShardId;
-use crate::table::{PlacementTable, StoreMarker};
+use crate::placement::table::PlacementTable;
+use crate::wire::StoreMarker;
 
 /// Kinds whose states were sampled, each with the reason if this program cannot decode them.
 pub(crate) type SampledKinds = BTreeMap<Arc<str>, Option<String>>;

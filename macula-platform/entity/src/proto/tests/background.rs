@@ -7,8 +7,8 @@ use super::driver::{
     HostDriver, START_MS, address, message, outage, read, record, reminder, with, write,
 };
 use crate::proto::host::{ActorEvent, CallResponder, Input};
-use crate::record::EntityRecord;
-use crate::store::rows;
+use crate::rows;
+use crate::rows::record::EntityRecord;
 
 #[test]
 fn inbox_is_read_again_once_handled_messages_are_deleted() {
@@ -75,7 +75,7 @@ fn failing_reminder_backs_off_and_keeps_entity_in_memory() {
     assert_eq!(host.fail("a"), "commit");
     host.committed(Ok(()));
     assert_eq!(host.after(200), "run a tick");
-    assert_eq!(host.jobs["a"].attempt, 3);
+    assert_eq!(host.turns["a"].attempt, 3);
     host.finish("a", read());
     host.committed(Ok(()));
     assert_eq!(host.after(50), "stop a");
@@ -128,7 +128,7 @@ fn overdue_expiry_waits_until_earlier_reminder_has_succeeded() {
     assert_eq!(host.call("a"), "");
     assert_eq!(host.after(100), "commit");
     assert_eq!(host.committed(Ok(())), "run a tick");
-    assert_eq!(host.jobs["a"].state, record.state);
+    assert_eq!(host.turns["a"].state, record.state);
     host.finish("a", read());
     assert!(host.last_commit().writes.iter().all(|(_, value)| value.is_none()));
 }
@@ -144,8 +144,8 @@ fn expiry_waits_for_earlier_message_without_notification() {
         if !keeps_state {
             host.committed(Ok(()));
         }
-        let job = &host.jobs["a"];
-        assert_eq!((job.message.name.as_str(), job.state.is_some()), ("message", keeps_state));
+        let turn = &host.turns["a"];
+        assert_eq!((turn.message.name.as_str(), turn.state.is_some()), ("message", keeps_state));
     }
 }
 

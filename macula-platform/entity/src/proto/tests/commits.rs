@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::driver::{HostDriver, address, message, record, write};
 use crate::limits::{COMMIT_LEN_MAX, REQUEST_LEN_MAX};
-use crate::proto::host::commits::{COMMITS_MAX, LARGE_COMMIT_ENTITIES};
+use crate::proto::host::commit_queue::{COMMITS_MAX, LARGE_COMMIT_ENTITIES};
 use crate::{EntityMessage, EntityStoreError, StoreCommit, TurnOutcome};
 
 /// Returns an outcome with one row for the state, and one for each message.

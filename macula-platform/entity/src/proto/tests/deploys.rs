@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use macula_platform_storage::harness::node;
 
+use crate::placement::table::{HostEntry, KindTable};
 use crate::proto::deploy::target_version;
 use crate::proto::offer::OwnOffer;
-use crate::table::{HostEntry, KindTable};
 
 /// Returns the target after each step. `+a1` starts host 1 with version `a`, `-a1` removes its key, and `=a1` gives it a
 /// new lease. Version `o` is a release whose offers have no start.

@@ -12,16 +12,17 @@ use macula_core::wire;
 
 use crate::address::ShardId;
 use crate::limits::RETRY_BACKOFF;
+use crate::proto::host::invariants::FirstViolation;
 use crate::proto::host::{
-    ActivationId, ActorEvent, CallResponder, Input, KindReport, Output, RangePurpose, ShardHost,
+    ActivationId, ActorEvent, CallResponder, Input, KindReport, KindSettings, Output, RangePurpose,
+    ShardHost,
 };
 use crate::proto::placement::ShardOrder;
-use crate::record::{EntityRecord, ReminderEntry};
-use crate::store::rows;
+use crate::rows::record::{EntityRecord, ReminderEntry};
 use crate::wire::{CallAttempt, EntityCallId, Response};
 use crate::{
-    Config, EntityAddress, EntityMessage, EntityStoreError, EntityTurn, Error, JobActions,
-    KindOptions, RowPage, StoreCommit, TurnOutcome,
+    Config, EntityAddress, EntityMessage, EntityStoreError, EntityTurn, Error, KindOptions,
+    RowPage, StoreCommit, TurnActions, TurnOutcome, rows,
 };
 
 pub(super) const KIND: &str = "account";
@@ -72,13 +73,14 @@ pub(super) fn write(len: usize) -> TurnOutcome {
     TurnOutcome { state: Some(vec![0; len].into()), ..read() }
 }
 
-pub(super) fn with(mut outcome: TurnOutcome, act: impl FnOnce(&mut JobActions)) -> TurnOutcome {
+pub(super) fn with(mut outcome: TurnOutcome, act: impl FnOnce(&mut TurnActions)) -> TurnOutcome {
     act(&mut outcome.actions);
     outcome
 }
 
 pub(super) struct HostDriver {
     host: ShardHost,
+    violation: FirstViolation,
     pub(super) now: Instant,
     /// Client of the next call.
     pub(super) client: u64,
@@ -87,8 +89,8 @@ pub(super) struct HostDriver {
     /// Shards, each named after its first entity.
     shards: BTreeMap<ShardId, String>,
     pub(super) activations: BTreeMap<String, ActivationId>,
-    /// Last job of each entity.
-    pub(super) jobs: BTreeMap<String, EntityTurn>,
+    /// Last turn of each entity.
+    pub(super) turns: BTreeMap<String, EntityTurn>,
     /// Commits in flight, the oldest first.
     pub(super) commits: VecDeque<(u64, StoreCommit)>,
     pub(super) last_error: String,
@@ -110,18 +112,17 @@ impl HostDriver {
 
     pub(super) fn with_capacity(entities_max: usize) -> Self {
         let now = TokioClock.now();
+        let config = Config { entities_max, ..Config::default() };
+        let violation = FirstViolation::default();
         let mut driver = Self {
-            host: ShardHost::new(
-                Config { entities_max, ..Config::default() },
-                (now, ms(START_MS)),
-                1,
-            ),
+            host: ShardHost::new(config, (now, ms(START_MS)), 1).checked(Some(violation.clone())),
+            violation,
             now,
             client: 1,
             serial: 0,
             shards: BTreeMap::new(),
             activations: BTreeMap::new(),
-            jobs: BTreeMap::new(),
+            turns: BTreeMap::new(),
             commits: VecDeque::new(),
             last_error: String::new(),
             last_response: None,
@@ -143,12 +144,9 @@ impl HostDriver {
     }
 
     pub(super) fn set_options(&mut self, options: KindOptions) {
-        self.handle(Input::Kind(
-            KIND.into(),
-            options,
-            Backoff { jitter: 0.0, ..RETRY_BACKOFF },
-            false,
-        ));
+        let backoff = Backoff { jitter: 0.0, ..RETRY_BACKOFF };
+        let settings = KindSettings { options, backoff, ..KindSettings::default() };
+        self.handle(Input::Kind(KIND.into(), settings));
     }
 
     pub(super) fn handle(&mut self, input: Input) -> String {
@@ -251,12 +249,12 @@ impl HostDriver {
     }
 
     pub(super) fn finish(&mut self, id: &str, outcome: TurnOutcome) -> String {
-        self.actor(id, ActorEvent::Finished(self.jobs[id].number, Ok(Box::new(outcome))))
+        self.actor(id, ActorEvent::Finished(self.turns[id].number, Ok(Box::new(outcome))))
     }
 
     pub(super) fn fail(&mut self, id: &str) -> String {
         let error = Error::Failed("oops".to_owned());
-        self.actor(id, ActorEvent::Finished(self.jobs[id].number, Err(error)))
+        self.actor(id, ActorEvent::Finished(self.turns[id].number, Err(error)))
     }
 
     /// Ends the oldest commit.
@@ -302,6 +300,8 @@ impl HostDriver {
     }
 
     fn outputs(&mut self) -> String {
+        assert_eq!(self.violation.get(), None, "the host has violated an invariant");
+
         let mut texts = Vec::new();
         while let Some(output) = self.host.poll_output() {
             texts.extend(self.take_output(output));
@@ -339,9 +339,9 @@ impl HostDriver {
             }
             Output::Measure(tenant) => format!("measure {tenant}"),
             Output::StartActor(id) => format!("start {}", id.address.id()),
-            Output::Run(_, job) => {
-                let text = format!("run {} {}", job.address.id(), job.message.name);
-                self.jobs.insert(job.address.id().to_owned(), *job);
+            Output::Run(_, turn) => {
+                let text = format!("run {} {}", turn.address.id(), turn.message.name);
+                self.turns.insert(turn.address.id().to_owned(), *turn);
                 text
             }
             Output::StopActor(number) => {

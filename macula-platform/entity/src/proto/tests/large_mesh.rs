@@ -18,9 +18,11 @@ use macula_platform_store::kv::limits::ENTITY_STORE;
 use crate::Config;
 use crate::address::ShardId;
 use crate::limits::SHARDS;
+use crate::placement::table::{
+    HostEntry, HostOffer, KindTable, PlacementTable, host_key, shard_key,
+};
 use crate::proto::deploy::target_version;
 use crate::proto::placement::{Input, LeaseRenewal, Output, ShardOrder, ShardPlacement};
-use crate::table::{HostEntry, HostOffer, KindTable, PlacementTable, host_key, shard_key};
 
 const KIND: &str = "kind";
 

@@ -42,7 +42,7 @@ fn full_host_evicts_no_entity_with_work() {
     host.actor("a", start_failure());
     assert_eq!(host.call("b"), "Overloaded", "evicted with a queued call");
     host.actor("a", ActorEvent::Started);
-    assert_eq!(host.call("b"), "Overloaded", "evicted during a job");
+    assert_eq!(host.call("b"), "Overloaded", "evicted during a turn");
     host.finish("a", write(1));
     assert_eq!(host.call("b"), "Overloaded", "evicted during a commit");
     host.committed(Ok(()));

@@ -1,4 +1,4 @@
-//! Outcomes of jobs: which ones are stored, and the limits of a record.
+//! Outcomes of turns: which ones are stored, and the limits of a record.
 
 use macula_core::settings::ms;
 use macula_platform_store::kv::limits::VALUE_LEN_MAX;
@@ -7,7 +7,7 @@ use super::driver::{HostDriver, START_MS, address, message, read, record, with, 
 use crate::error::{Error, TEXT_LEN_MAX};
 use crate::limits::{COMMIT_LEN_MAX, RECORD_LEN_MAX, REMINDERS_MAX};
 use crate::proto::host::{ActorEvent, Input, RangePurpose};
-use crate::record::ENTRY_OVERHEAD;
+use crate::rows::record::ENTRY_OVERHEAD;
 use crate::wire::Response;
 use crate::{KindOptions, RowPage, TurnOutcome};
 
@@ -60,7 +60,7 @@ fn volatile_entity_commits_reminders_but_no_state() {
     host.running("a", &record(0));
     assert_eq!(host.finish("a", write(3)), "done");
     host.call("a");
-    assert_eq!(host.jobs["a"].state, write(3).state);
+    assert_eq!(host.turns["a"].state, write(3).state);
     assert_eq!(host.finish("a", with_reminders(read(), 1)), "commit");
 }
 
@@ -153,7 +153,8 @@ fn large_replies_to_many_callers_refuse_no_call() {
 #[test]
 fn collection_of_replies_does_not_change_the_indexed_time_of_a_reminder() {
     let mut record = super::driver::reminder(9);
-    record.overflow = Some(crate::record::replies::ReplyOverflow { until_ms: 5, collect_ms: 5 });
+    record.overflow =
+        Some(crate::rows::record::replies::ReplyOverflow { until_ms: 5, collect_ms: 5 });
     assert_eq!(record.due_ms(), Some(9));
 }
 
@@ -168,7 +169,7 @@ fn error_of_a_handler_is_cut_before_it_is_stored_sent_or_logged() {
         let event = if has_panicked {
             ActorEvent::Exited(text.clone())
         } else {
-            ActorEvent::Finished(host.jobs["a"].number, Err(Error::Failed(text.clone())))
+            ActorEvent::Finished(host.turns["a"].number, Err(Error::Failed(text.clone())))
         };
         host.actor("a", event);
         let stored_len = host.last_commit().writes[0].1.as_ref().unwrap().len();

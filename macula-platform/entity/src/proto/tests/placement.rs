@@ -16,8 +16,9 @@ use super::plans::TableHost::{self, Leaving, Staying, Upgraded};
 use super::plans::table;
 use crate::Config;
 use crate::address::ShardId;
+use crate::placement::table::{COPY_KEY, HostOffer, PlacementTable, host_key, shard_key};
 use crate::proto::placement::{Input, LeaseRenewal, Output, ShardOrder, ShardPlacement};
-use crate::table::{COPY_KEY, HostOffer, PlacementTable, StoreMarker, host_key, shard_key};
+use crate::wire::StoreMarker;
 
 const MARKER: Revision = 7;
 const EVEN: &[TableHost] = &[Staying(64), Staying(64)];

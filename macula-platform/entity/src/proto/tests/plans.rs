@@ -2,8 +2,8 @@
 
 use macula_platform_storage::harness::node;
 
+use crate::placement::table::{HostEntry, HostOffer, KindTable, ShardClaim};
 use crate::proto::balance::plan;
-use crate::table::{HostEntry, HostOffer, KindTable, ShardClaim};
 
 use TableHost::{Leaving, Staying, Upgraded};
 

@@ -5,15 +5,14 @@ use macula_core::settings::ms;
 use super::driver::{
     HostDriver, KIND, START_MS, address, outage, read, record, reminder, shard, write,
 };
-use crate::RowPage;
 use crate::address::ShardId;
 use crate::limits::millis;
 use crate::proto::host::clock::CLOCK_STEP_MS;
-use crate::proto::host::failures::PROBLEM_TTL;
+use crate::proto::host::problems::PROBLEM_TTL;
 use crate::proto::host::wakeups::SWEEP_INTERVAL;
 use crate::proto::host::{ActorEvent, Input, RangePurpose};
 use crate::proto::placement::ShardOrder;
-use crate::store::rows;
+use crate::{RowPage, rows};
 
 #[test]
 fn closing_shard_commits_running_call_and_redirects_others() {
@@ -111,11 +110,11 @@ fn scan_follows_a_second_after_failed_load_unless_it_is_due_earlier() {
 
 #[test]
 fn clock_step_beyond_250_ms_starts_due_work_at_once() {
-    for (step_ms, job, scan) in [(CLOCK_STEP_MS, "", ""), (CLOCK_STEP_MS + 1, "inbox a", "scan a")]
+    for (step_ms, turn, scan) in [(CLOCK_STEP_MS, "", ""), (CLOCK_STEP_MS + 1, "inbox a", "scan a")]
     {
         let mut host = HostDriver::new();
         host.idle("a", &reminder(START_MS + 200));
-        assert_eq!(host.handle(Input::Clock(host.now, ms(START_MS + step_ms))), job);
+        assert_eq!(host.handle(Input::Clock(host.now, ms(START_MS + step_ms))), turn);
         assert_eq!(host.pass(0), scan);
     }
 }

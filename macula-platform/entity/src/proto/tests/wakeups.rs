@@ -3,9 +3,8 @@
 use bytes::Bytes;
 
 use super::driver::{HostDriver, KIND, START_MS, address, shard};
-use crate::RowPage;
 use crate::proto::host::{Input, RangePurpose};
-use crate::store::rows;
+use crate::{RowPage, rows};
 
 fn page(key: &str, has_more: bool) -> RowPage {
     RowPage { rows: vec![(key.to_owned(), Bytes::new())], has_more }

@@ -1,0 +1,231 @@
+//! Actor of one entity, and the task that keeps it in its supervisor.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_core::backoff::exponential_delay;
+use macula_core::clock::{Clock as _, TokioClock, format_duration};
+use macula_core::supervision::{
+    AdminError, ChildKey, ChildSpec, Handle, Shutdown, StartedChild, Worker,
+};
+use macula_core::wire;
+use ractor::{Actor, ActorProcessingErr, ActorRef};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::reports::ActorReports;
+use crate::error::Error;
+use crate::kind::KindRuntime;
+use crate::label_value::{check_labels, valid_labels};
+use crate::proto::host::{self, ActivationId, ActorEvent, CallResponder};
+use crate::turn::{
+    CALLER, CallingTurn, CommitBarrier, EntityInstance, EntityTurn, TurnOutcome, labels_of,
+    unchecked_labels,
+};
+use crate::wire::RELABEL_REQUEST;
+
+/// Shortest and longest delay before a request to the supervisor is repeated.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(500));
+
+/// Number of failed starts in a row from which an entity counts as failing.
+const START_FAILURES_MAX: u32 = 12;
+
+#[derive(Debug, Clone)]
+struct EntityActor {
+    id: ActivationId,
+    kind: Arc<KindRuntime>,
+    host: Arc<ActorReports>,
+}
+
+struct EntityActorState {
+    instance: Box<dyn EntityInstance>,
+    barrier: CommitBarrier,
+    /// True once the stored state was admitted. This process has decoded each later state before its commit.
+    is_admitted: bool,
+}
+
+impl Actor for EntityActor {
+    type Msg = Box<EntityTurn>;
+    type State = EntityActorState;
+    type Arguments = ();
+
+    async fn pre_start(
+        &self,
+        _: ActorRef<Self::Msg>,
+        (): (),
+    ) -> Result<Self::State, ActorProcessingErr> {
+        let actor = self.clone();
+        let barrier = CommitBarrier(Some(Arc::new(move |committed| {
+            let respond = |_| committed.send(()).unwrap_or_default();
+            actor.report(ActorEvent::AwaitsCommit(CallResponder(Box::new(respond))));
+        })));
+        Ok(EntityActorState {
+            instance: self.kind.behavior.instantiate(),
+            barrier,
+            is_admitted: false,
+        })
+    }
+
+    async fn handle(
+        &self,
+        _: ActorRef<Self::Msg>,
+        mut turn: Self::Msg,
+        state: &mut Self::State,
+    ) -> Result<(), ActorProcessingErr> {
+        if !state.is_admitted
+            && let Err(error) = self.kind.admit_state(&turn.address, turn.state.as_ref())
+        {
+            self.kind.failed.increment(1);
+            self.report(ActorEvent::Finished(turn.number, Err(error)));
+            return Ok(());
+        }
+        state.is_admitted = true;
+
+        turn.barrier = state.barrier.clone();
+        // Boxed, so that an idle entity has no memory for it.
+        Box::pin(self.run(turn, &mut *state.instance)).await
+    }
+}
+
+impl EntityActor {
+    async fn run(
+        &self,
+        mut turn: Box<EntityTurn>,
+        instance: &mut dyn EntityInstance,
+    ) -> Result<(), ActorProcessingErr> {
+        let (number, began, limit) =
+            (turn.number, TokioClock.now(), self.kind.options.handler_timeout);
+        let mut chain = std::mem::take(&mut turn.chain);
+        chain.push(turn.address.clone());
+        let handler = CALLER
+            .scope(CallingTurn { chain, deadline: turn.deadline }, self.outcome(turn, instance));
+        let Ok(result) = timeout(limit, handler).await else {
+            return Err(
+                format!("the handler has not finished within {}", format_duration(limit)).into()
+            );
+        };
+        self.kind.duration.record(TokioClock.now().saturating_duration_since(began));
+        if result.is_ok() { &self.kind.succeeded } else { &self.kind.failed }.increment(1);
+        self.report(ActorEvent::Finished(number, result.map(Box::new)));
+        Ok(())
+    }
+
+    /// Runs the handler of a turn, and derives the labels of a new state.
+    async fn outcome(
+        &self,
+        turn: Box<EntityTurn>,
+        instance: &mut dyn EntityInstance,
+    ) -> Result<TurnOutcome, Error> {
+        let (behavior, address, before) =
+            (&*self.kind.behavior, &self.id.address, turn.state.clone());
+        let labels = |state| labels_of(behavior, address, state);
+        if turn.message.name == RELABEL_REQUEST {
+            let (mut outcome, suspects) =
+                (TurnOutcome::default(), wire::decode(&turn.message.body));
+            outcome.actions.suspect_labels = check_labels(suspects.unwrap_or_default())?;
+            outcome.actions.labels = Some(labels(before)?);
+            return Ok(outcome);
+        }
+        let mut outcome = instance.handle(*turn).await?;
+        if outcome.state.is_some() {
+            outcome.actions.labels = Some(match labels(outcome.state.clone()) {
+                // The state is older than its labels, so this request is not at fault. The check of the kind names the entity.
+                Err(_) if labels(before).is_err() => valid_labels(
+                    unchecked_labels(behavior, address, outcome.state.clone()).unwrap_or_default(),
+                ),
+                labels => labels?,
+            });
+        }
+        Ok(outcome)
+    }
+
+    fn report(&self, event: ActorEvent) {
+        self.host.push(host::Input::Actor(self.id.clone(), event));
+    }
+
+    /// Adds the actor to its supervisor. Returns its key, and the incarnation of the supervisor.
+    async fn start(
+        &self,
+        spec: ChildSpec,
+        stop: &mut oneshot::Receiver<()>,
+    ) -> Option<(ChildKey, u64)> {
+        let mut failures = 0;
+        while stop.try_recv() == Err(oneshot::error::TryRecvError::Empty) {
+            let incarnation = self.kind.supervisor.incarnation();
+            // The actor of the entity's last activation may still be there.
+            let error = match self.kind.supervisor.start_child(spec.clone()).await {
+                Ok(StartedChild::Running { key, .. }) => return Some((key, incarnation)),
+                Ok(StartedChild::Ignored) => AdminError::Unavailable,
+                Err(error) => error,
+            };
+            failures += 1;
+            if failures == START_FAILURES_MAX {
+                self.report(ActorEvent::StartFailed(error.to_string()));
+            }
+            sleep(exponential_delay(RETRY_DELAYS.0, RETRY_DELAYS.1, failures)).await;
+        }
+        None
+    }
+
+    /// Reports the starts and exits of the actor, until it is gone.
+    async fn follow(&self, handle: &Handle<Box<EntityTurn>>) {
+        let mut last = 0;
+        while let Some(incarnation) = handle.wait_restarted(last).await {
+            self.report(ActorEvent::Started);
+            let reason = handle.wait_exit(incarnation).await;
+            self.kind.failed.increment(1);
+            self.report(ActorEvent::Exited(
+                reason.map_or_else(|| "it was restarted".to_owned(), |reason| reason.to_string()),
+            ));
+            last = incarnation;
+        }
+        self.report(ActorEvent::Gone);
+    }
+
+    async fn terminate(&self, key: ChildKey, incarnation: u64) {
+        let supervisor = &self.kind.supervisor;
+        while supervisor.incarnation() == incarnation
+            && supervisor.terminate_child(key).await == Err(AdminError::Busy)
+        {
+            sleep(RETRY_DELAYS.0).await;
+        }
+    }
+}
+
+/// Actor of an entity in memory. When this is dropped, the actor leaves its supervisor.
+#[derive(Debug)]
+pub(super) struct EntityWorker {
+    handle: Handle<Box<EntityTurn>>,
+    _stop: oneshot::Sender<()>,
+}
+
+impl EntityWorker {
+    pub(super) fn start(
+        id: ActivationId,
+        kind: Arc<KindRuntime>,
+        host: Arc<ActorReports>,
+    ) -> Option<Self> {
+        let (child, actor) = (id.address.child_id().ok()?, EntityActor { id, kind, host });
+        let template = actor.clone();
+        let worker =
+            Worker::unnamed(move || (template.clone(), ())).id(child).shutdown(Shutdown::Brutal);
+        let ((spec, handle), (_stop, mut stop)) = (worker.split(), oneshot::channel());
+        let followed = handle.clone();
+        tokio::spawn(async move {
+            let Some((key, incarnation)) = Box::pin(actor.start(spec, &mut stop)).await else {
+                return;
+            };
+            tokio::select! {
+                biased;
+                _ = stop => Box::pin(actor.terminate(key, incarnation)).await,
+                () = actor.follow(&followed) => {}
+            }
+        });
+        Some(Self { handle, _stop })
+    }
+
+    /// Gives the actor a turn. If the actor has ended, the report of that fails the turn.
+    pub(super) fn run(&self, turn: Box<EntityTurn>) {
+        drop(self.handle.cast(turn));
+    }
+}

@@ -1,0 +1,180 @@
+//! Side of the caller: the choice between a batch and a request of its own, and the requests of a batch.
+
+use std::time::{Duration, Instant};
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::NodeId;
+use macula_core::network::CALL_SPAN_TARGET;
+use macula_core::supervision::wake_batch::{after_ready_tasks, spawn_stealable};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tracing::{Instrument as _, Span};
+
+use crate::runtime::EntityRuntime;
+use crate::runtime::batch::outbox::{OutboxCall, OutboxKey, OutcomeSender};
+use crate::runtime::batch::{BATCH_CALLS_MAX, BATCH_LEN_MAX, BATCHED_LEN_MAX, LINGER};
+use crate::wire::{BatchedCall, CallAttempt, Request, Response};
+
+/// Interval at which a batch checks whether a caller still waits.
+const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
+
+impl EntityRuntime {
+    /// Sends an attempt to an owner, which may be this node.
+    pub(crate) async fn send_attempt(
+        &self,
+        owner: NodeId,
+        attempt: &CallAttempt,
+        deadline: Instant,
+    ) -> Response {
+        let mut response = None;
+        // A node that records the spans of calls sends each call alone, with its trace.
+        let span = self
+            .may_batch(owner, attempt)
+            .then(|| tracing::debug_span!(target: CALL_SPAN_TARGET, "entity"));
+        let _open = span.as_ref().is_some_and(Span::is_disabled).then(|| {
+            let key = (owner, Handle::current().id());
+            let open = self.0.outboxes.open(key, attempt.done_below == attempt.id.serial, || {
+                let (outcome, receiver) = oneshot::channel();
+                response = Some(receiver);
+                OutboxCall { call: BatchedCall::new(attempt), deadline, outcome }
+            });
+            if open.needs_sender {
+                spawn_stealable(
+                    OutboxSender { runtime: self.clone(), key, has_ended: false }.run(),
+                );
+            }
+            open
+        });
+        if let Some(response) = response
+            && let Some(response) = response.await.unwrap_or_else(|_| Some(lost(owner)))
+        {
+            return response;
+        }
+        let left = deadline.saturating_duration_since(TokioClock.now());
+        let request = |attempt: CallAttempt| match attempt.user.clone() {
+            Some(user) => Request::UserCall(user, attempt),
+            None => Request::Call(attempt),
+        };
+        let alone = Box::pin(self.request(owner, request(attempt.clone()), left));
+        alone.instrument(span.unwrap_or_else(Span::none)).await
+    }
+
+    /// Returns false also within the handler of a call, whose deadline and trace a batch would not inherit.
+    fn may_batch(&self, owner: NodeId, attempt: &CallAttempt) -> bool {
+        owner != self.0.parts.node
+            && !attempt.is_retry
+            && !attempt.is_repair()
+            && !attempt.is_idempotent()
+            && attempt.chain.is_empty()
+            && attempt.len() <= BATCHED_LEN_MAX
+            && self.0.directory.takes_batches(attempt.to.kind(), owner)
+            && self.0.parts.port.time_left().is_none()
+    }
+
+    /// Sends a batch, and collects its outcomes while a caller waits.
+    async fn exchange(self, owner: NodeId, batch: Vec<OutboxCall>) {
+        let Some(deadline) = batch.iter().map(|it| it.deadline).max() else { return };
+        let (calls, mut waiting): (_, Vec<_>) =
+            batch.into_iter().map(|it| (it.call, Some(it.outcome))).unzip();
+        let mut request = Request::Calls(self.0.parts.client, calls);
+        // Each response has an outcome.
+        for round in 0..waiting.len() {
+            let left = deadline.saturating_duration_since(TokioClock.now());
+            let response = tokio::select! {
+                biased;
+                () = all_closed(&waiting) => return,
+                response = self.request(owner, request, left) => response,
+            };
+            let for_all = match response {
+                Response::Outcomes(outcomes, rest) => {
+                    for (index, response) in outcomes {
+                        if let Some(caller) = waiting.get_mut(index).and_then(Option::take) {
+                            drop(caller.send(Some(response)));
+                        }
+                    }
+                    let Some(rest) = rest else { return };
+                    request = Request::Collect(rest);
+                    continue;
+                }
+                Response::Refused(_)
+                | Response::NotOwner
+                | Response::Retry { may_have_run: false, .. }
+                    if round == 0 =>
+                {
+                    None
+                }
+                Response::Retry { reason, .. } => {
+                    Some(Response::Retry { reason, may_have_run: true })
+                }
+                _ => Some(lost(owner)),
+            };
+            return waiting.into_iter().flatten().for_each(|it| drop(it.send(for_all.clone())));
+        }
+    }
+}
+
+fn lost(owner: NodeId) -> Response {
+    let reason = format!("the response of its owner {} is lost", owner.short());
+    Response::Retry { reason, may_have_run: true }
+}
+
+/// Waits until no caller waits. A wake-up by a caller would tie the batch to that caller's thread.
+async fn all_closed(callers: &[Option<OutcomeSender>]) {
+    while !callers.iter().flatten().all(OutcomeSender::is_closed) {
+        tokio::time::sleep(CANCEL_INTERVAL).await;
+    }
+}
+
+/// Task that sends the calls of one outbox, until that is empty.
+struct OutboxSender {
+    runtime: EntityRuntime,
+    key: OutboxKey,
+    has_ended: bool,
+}
+
+impl OutboxSender {
+    async fn run(mut self) {
+        let (shared, owner) = (&self.runtime.0, self.key.0);
+        while let Some(calls) = shared.outboxes.take(self.key) {
+            // Without a connection, each call finds out within its own time limit that it was not sent.
+            let round_trip = shared.parts.port.round_trip(owner);
+            let mut last = None;
+            if round_trip.is_some_and(|time| shared.outboxes.is_near(self.key, time)) {
+                for batch in split(calls) {
+                    last = Some(tokio::spawn(self.runtime.clone().exchange(owner, batch)));
+                }
+            } else {
+                calls.into_iter().for_each(|it| drop(it.outcome.send(None)));
+            }
+            // The calls that begin meanwhile share the next batch.
+            if let Some(last) = last {
+                drop(tokio::time::timeout(LINGER, last).await);
+            }
+            after_ready_tasks().await;
+        }
+        self.has_ended = true;
+    }
+}
+
+impl Drop for OutboxSender {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            self.runtime.0.outboxes.abandon(self.key);
+        }
+    }
+}
+
+/// Divides the calls that still have a caller into batches.
+fn split(mut calls: Vec<OutboxCall>) -> impl Iterator<Item = Vec<OutboxCall>> {
+    calls.retain(|it| !it.outcome.is_closed());
+    let mut calls = calls.into_iter();
+    std::iter::from_fn(move || {
+        let mut len = 0;
+        let fitting = calls.as_slice().iter().take(BATCH_CALLS_MAX).take_while(|it| {
+            len += it.call.len();
+            len <= BATCH_LEN_MAX
+        });
+        let count = fitting.count();
+        (count > 0).then(|| calls.by_ref().take(count).collect())
+    })
+}

@@ -1,0 +1,179 @@
+//! Followers of entities. A task reads an entity with a request, and reads again when the owner sends a notice.
+//!
+//! Each read is linearizable and follows the last one, so no reply is older than an earlier one. No call stays open between
+//! two reads, so followers take nothing from the budgets of calls, and delay no drain.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::NodeId;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{sleep, sleep_until, timeout};
+
+use crate::address::EntityAddress;
+use crate::error::Error;
+use crate::limits::{FOLLOW_INTERVAL, millis};
+use crate::placement::directory::owner_in;
+use crate::rows::record::encode;
+use crate::runtime::EntityRuntime;
+use crate::runtime::followed::{ViewChannels, ViewKey, ViewRead};
+use crate::wire::{
+    CallAttempt, EntityCallId, EntityMessage, FOLLOW_REQUEST, IDEMPOTENT_SERIAL, Response,
+};
+
+/// Minimum time between the starts of two reads with one request.
+const READ_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Time limit of a read, and of the wait for its permits.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Shortest and longest time after which a read is repeated that no owner has handled.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+
+/// Sequence of the encoded replies to a request.
+#[derive(derive_more::Debug)]
+#[debug("EncodedFollower({})", key.0)]
+pub struct EncodedFollower {
+    runtime: EntityRuntime,
+    key: ViewKey,
+    reads: watch::Receiver<Option<ViewRead>>,
+    /// Number of the first read that begins after the start of this follower.
+    first: u64,
+    last: Option<Bytes>,
+}
+
+/// Task that reads for a view.
+struct ViewReader {
+    runtime: EntityRuntime,
+    attempt: CallAttempt,
+    permits: Arc<Semaphore>,
+    wanted: watch::Receiver<u64>,
+    /// Number of the current read.
+    number: u64,
+}
+
+impl EntityRuntime {
+    /// Begins to follow an entity with a request that only reads.
+    #[doc(hidden)]
+    pub fn follow(&self, to: EntityAddress, message: &EntityMessage) -> EncodedFollower {
+        let key = (to, encode(message));
+        let start_reader = |ViewChannels { wanted, reads, permits }| {
+            let (to, body) = key.clone();
+            let message = EntityMessage { name: FOLLOW_REQUEST.to_owned(), body };
+            let id = EntityCallId { client: self.0.parts.client, serial: IDEMPOTENT_SERIAL };
+            let attempt = CallAttempt::new(to, message, id);
+            let reader = ViewReader { runtime: self.clone(), attempt, permits, wanted, number: 0 };
+            self.0.directory.spawn(reader.run(reads))
+        };
+
+        let (reads, first) = self.0.followed.add_follower(&key, start_reader);
+        EncodedFollower { runtime: self.clone(), key, reads, first, last: None }
+    }
+}
+
+impl ViewReader {
+    async fn run(mut self, reads: watch::Sender<Option<ViewRead>>) {
+        let (mut table, mut failing_since) = (self.runtime.0.directory.subscribe(), None);
+        let to = self.attempt.to.clone();
+        loop {
+            self.number = *self.wanted.borrow_and_update();
+            let (began, owner) = (TokioClock.now(), owner_in(&table.borrow(), &to));
+            let has_moved = |table: &_| owner_in(table, &to) != owner;
+            let result = tokio::select! {
+                biased;
+                // Boxed, so that an idle follower has no memory for it.
+                result = Box::pin(self.read(owner.clone().map(|claim| claim.node))) => result,
+                _ = table.wait_for(has_moved) => Err(no_reply(&to, "its shard moves")),
+            };
+            failing_since =
+                failing_since.or(Some(began)).filter(|_| result.as_ref().is_err_and(is_outage));
+            let outage = failing_since.map(|since| TokioClock.now() - since);
+            if outage >= Some(RETRY_DELAYS.1) {
+                self.runtime.0.directory.refresh();
+            }
+            reads.send_replace(Some(ViewRead { number: self.number, result, outage }));
+            sleep_until((began + READ_INTERVAL).into()).await;
+            let delay = outage.map(|outage| outage.clamp(RETRY_DELAYS.0, RETRY_DELAYS.1));
+            tokio::select! {
+                biased;
+                _ = self.wanted.changed(), if outage.is_none() => {}
+                _ = table.wait_for(has_moved) => {}
+                () = sleep(delay.unwrap_or(FOLLOW_INTERVAL)) => {}
+            }
+        }
+    }
+
+    /// Makes a single attempt, so that no read keeps the permit of one owner while it waits for another one.
+    async fn read(&mut self, owner: Result<NodeId, Error>) -> Result<Bytes, Error> {
+        let Self { runtime, attempt, permits, wanted, number } = self;
+        let owner = runtime.check_access(&attempt.to).and_then(|()| attempt.check()).and(owner)?;
+        let shared = runtime.0.followed.permits_of(owner);
+        let both = async { (permits.acquire().await, shared.acquire().await) };
+        let Ok(_permits) = timeout(READ_TIMEOUT, both).await else {
+            return Err(no_reply(
+                &attempt.to,
+                "its owner is busy with other followers of this node",
+            ));
+        };
+        *number = *wanted.borrow_and_update();
+        // The owner gives up earlier, so that it can say that the request has not run.
+        let sent = CallAttempt { timeout_ms: millis(READ_TIMEOUT * 9 / 10), ..attempt.clone() };
+        // A request without a response may have ended its host. The owner of a retry counts such crashes.
+        attempt.is_retry = true;
+        let response =
+            Box::pin(runtime.send_attempt(owner, &sent, TokioClock.now() + READ_TIMEOUT));
+        let failure = |reason: &str| Err(no_reply(&sent.to, reason));
+        let result;
+        (attempt.is_retry, result) = match timeout(READ_TIMEOUT, response).await {
+            Ok(Response::Done(result)) => (false, result),
+            // Only a retry needs a write.
+            Ok(Response::Refused(Error::Full(reason))) => (false, failure(&reason)),
+            Ok(Response::Refused(error)) => (false, Err(error)),
+            Ok(Response::Retry { reason, may_have_run }) => {
+                (sent.is_retry || may_have_run, failure(&reason))
+            }
+            Ok(_) => (sent.is_retry, failure("its shard moves")),
+            Err(_elapsed) => (true, failure("its owner has not responded")),
+        };
+        result
+    }
+}
+
+fn no_reply(from: &EntityAddress, reason: &str) -> Error {
+    Error::Unavailable(format!("no reply from {from}: {reason}"))
+}
+
+/// Returns true for an error that a takeover or a deploy can end.
+const fn is_outage(error: &Error) -> bool {
+    matches!(error, Error::Unavailable(_) | Error::Overloaded(_) | Error::Unsupported(_))
+}
+
+impl EncodedFollower {
+    /// Waits for a reply that differs from the last result.
+    ///
+    /// # Errors
+    ///
+    /// The [`Error`] of a read. That of an outage comes only after `timeout`.
+    pub async fn next_reply(&mut self, timeout: Duration) -> Result<Bytes, Error> {
+        while self.reads.changed().await.is_ok() {
+            let read = self.reads.borrow_and_update().clone();
+            if let Some(ViewRead { number, result, outage }) = read
+                && number >= self.first
+                && outage.is_none_or(|outage| outage >= timeout)
+                && !result.as_ref().is_ok_and(|reply| self.last.as_ref() == Some(reply))
+            {
+                self.last = result.clone().ok();
+                return result;
+            }
+        }
+        Err(Error::Conflict("this node has stopped".to_owned()))
+    }
+}
+
+impl Drop for EncodedFollower {
+    fn drop(&mut self) {
+        self.runtime.0.followed.remove_follower(&self.key);
+    }
+}

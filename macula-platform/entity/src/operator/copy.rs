@@ -1,0 +1,269 @@
+//! Copy of all entities into another store, which the cluster uses afterwards.
+//!
+//! Hosts give up their shards while the key `copy` exists, so calls wait. The key is on a lease: if the copy fails, the
+//! cluster continues with its old store, from which nothing is deleted.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::{self, Stream};
+use macula_core::identity::NodeId;
+use macula_platform_store::kv::Kv;
+use macula_platform_store::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
+use macula_platform_store::kv::limits::ENTITY_STORE;
+use tokio::time::sleep;
+
+use crate::address::ShardId;
+use crate::error::Error;
+use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX, SHARDS};
+use crate::placement::directory;
+use crate::placement::table::{COPY_KEY, PlacementTable};
+use crate::rows;
+use crate::runtime::EntityRuntime;
+use crate::store::ownership::{check_owner, check_unclaimed, claim};
+use crate::store::selection::put_marker;
+use crate::store::{EntityStore, StoreCommit};
+use crate::wire::{Request, Response, StoreMarker};
+
+const LEASE_TTL: Duration = Duration::from_secs(5);
+
+/// Interval at which a copy checks whether shards still have owners.
+const OWNER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Maximum number of these checks.
+const OWNER_POLLS_MAX: u32 = 1_200;
+
+/// Time limit for a host to check the target.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Maximum number of requests to a host that does not respond.
+const CHECK_ATTEMPTS_MAX: usize = 2;
+
+/// Fence in the target, which stops the writes of an earlier copy.
+const COPY_FENCE: &str = "copy";
+
+/// Result of a copy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CopyReport {
+    /// Name of the store that the cluster has used.
+    pub from: String,
+    /// Number of entities that were copied.
+    pub entities: u64,
+    /// Number of messages that wait for their entities.
+    pub messages: u64,
+    /// Hosts whose release cannot say whether they reach the new store.
+    pub unchecked_hosts: Vec<NodeId>,
+}
+
+type Row = (String, Bytes);
+
+pub(crate) async fn copy(
+    runtime: &EntityRuntime,
+    to: &str,
+    is_forced: bool,
+) -> Result<CopyReport, Error> {
+    let (kv, stores) = (&runtime.0.parts.kv.for_new_user(), &runtime.0.parts.stores);
+    let (table, _) = directory::read(kv).await?;
+    let (marker, chosen) = table
+        .marker
+        .clone()
+        .ok_or_else(|| Error::Conflict("the cluster has no entities to copy".to_owned()))?;
+    if marker.name == to {
+        return Err(Error::Conflict(format!("the entities are already in the store {to:?}")));
+    }
+    let (source, (target, new_marker)) =
+        (stores.open_marked(&marker).await?, stores.open_named(to).await?);
+    check_unclaimed(&*target).await?;
+    check_owner(&*target, kv).await?;
+    let first = std::pin::pin!(pages(&*target)).try_next().await?;
+    if let Some((key, _)) = first.iter().flatten().next().filter(|_| !is_forced) {
+        return Err(Error::Conflict(format!(
+            "the store {to:?} has entities, such as {key:?}: force the copy (--force) to delete them"
+        )));
+    }
+    let target = claim(target, kv).await?;
+    let unchecked_hosts = check_hosts(runtime, &table, &new_marker).await?;
+    while_paused(kv, Some(chosen), async |began| {
+        fence_owners(&*source, &wait_for_owners(kv).await?, &table.kinds.into_keys().collect())
+            .await?;
+        let epoch = target.acquire(vec![COPY_FENCE.to_owned()]).await?;
+        // If this process was paused, the target may be in use by now. From here on, a later copy fences this one.
+        if kv.get(COPY_KEY).await?.is_none_or(|found| found.created != began) {
+            return Err(lost_lease());
+        }
+        let (entities, messages) = replace_rows(&*source, &*target, epoch).await?;
+        switch(kv, began, &new_marker).await?;
+        Ok(CopyReport { from: marker.name, entities, messages, unchecked_hosts })
+    })
+    .await
+}
+
+/// Checks that each host can use the target. Returns the hosts that do not know the request.
+async fn check_hosts(
+    runtime: &EntityRuntime,
+    table: &PlacementTable,
+    target: &StoreMarker,
+) -> Result<Vec<NodeId>, Error> {
+    let hosts: BTreeSet<_> =
+        table.kinds.values().flat_map(|kind| kind.hosts.keys().copied()).collect();
+    let ask = |host| async move {
+        let mut attempts = 1;
+        loop {
+            match runtime.request(host, Request::CheckStore(target.clone()), CHECK_TIMEOUT).await {
+                Response::Retry { .. } if attempts < CHECK_ATTEMPTS_MAX => attempts += 1,
+                response => return (host, response),
+            }
+        }
+    };
+    let (mut unchecked, mut failures) = (Vec::new(), Vec::new());
+    for (host, response) in join_all(hosts.into_iter().map(ask)).await {
+        match response {
+            Response::Accepted => {}
+            Response::Refused(Error::Unsupported(_)) => unchecked.push(host),
+            Response::Refused(error) => failures.push(format!("{}: {error}", host.short())),
+            _ => failures.push(format!("{} has not responded", host.short())),
+        }
+    }
+    if failures.is_empty() {
+        return Ok(unchecked);
+    }
+    Err(Error::Conflict(format!(
+        "nothing was copied, because not all hosts can use the store {:?}. Correct or stop them: {}",
+        target.name,
+        failures.join("; ")
+    )))
+}
+
+/// Does some work while hosts take no shards. The work gets the revision at which the pause began.
+pub(super) async fn while_paused<T>(
+    kv: &Kv,
+    chosen: Option<Revision>,
+    work: impl AsyncFnOnce(Revision) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let lease = kv.grant_private(LEASE_TTL).await?.lease;
+    let done = tokio::select! {
+        biased;
+        done = async { work(pause(kv, lease, chosen).await?).await } => done,
+        error = keep_alive(kv, lease) => Err(error),
+    };
+    // If this fails, the lease expires.
+    drop(kv.revoke(lease).await);
+    done
+}
+
+/// Writes the marker, unless the pause has ended.
+pub(super) async fn switch(kv: &Kv, began: Revision, marker: &StoreMarker) -> Result<(), Error> {
+    let conditions = vec![TxnCondition { key: COPY_KEY.into(), holds: Compare::CreatedAt(began) }];
+    match kv.txn(Txn { conditions, then: vec![put_marker(marker)?], ..Txn::default() }).await {
+        Ok(done) if done.held => Ok(()),
+        Ok(_) => Err(lost_lease()),
+        Err(error) => Err(Error::Unknown(format!("the last step of the copy failed: {error}"))),
+    }
+}
+
+fn lost_lease() -> Error {
+    Error::Unavailable("the copy has lost its lease".to_owned())
+}
+
+async fn keep_alive(kv: &Kv, lease: LeaseId) -> Error {
+    loop {
+        sleep(LEASE_TTL / 5).await;
+        if let Err(error) = kv.keep_alive(lease).await {
+            return Error::Unknown(format!("the copy has lost its lease: {error}"));
+        }
+    }
+}
+
+/// Tells the hosts to give up their shards, and returns the revision of that key.
+async fn pause(kv: &Kv, lease: LeaseId, chosen: Option<Revision>) -> Result<Revision, Error> {
+    let conditions = vec![
+        TxnCondition { key: COPY_KEY.into(), holds: Compare::Absent },
+        TxnCondition {
+            key: ENTITY_STORE.into(),
+            holds: chosen.map_or(Compare::Absent, Compare::ModifiedAt),
+        },
+    ];
+    let put = TxnOp::Put { key: COPY_KEY.into(), value: Bytes::new(), lease: Some(lease) };
+    let done = kv.txn(Txn { conditions, then: vec![put], ..Txn::default() }).await?;
+    let busy = || Error::Conflict("another copy of the entities is in progress".to_owned());
+    done.held.then_some(done.revision).ok_or_else(busy)
+}
+
+async fn wait_for_owners(kv: &Kv) -> Result<PlacementTable, Error> {
+    for _ in 0..OWNER_POLLS_MAX {
+        let (table, _) = directory::read(kv).await?;
+        if table.kinds.values().all(|kind| kind.claims.is_empty()) {
+            return Ok(table);
+        }
+        sleep(OWNER_POLL_INTERVAL).await;
+    }
+    Err(Error::Unavailable("the hosts of entities have not given up their shards".to_owned()))
+}
+
+/// Makes sure that no delayed commit of an earlier owner changes the source.
+async fn fence_owners(
+    source: &dyn EntityStore,
+    table: &PlacementTable,
+    earlier_kinds: &BTreeSet<std::sync::Arc<str>>,
+) -> Result<(), Error> {
+    for kind in table.kinds.keys().chain(earlier_kinds).collect::<BTreeSet<_>>() {
+        let fence = |number| rows::fence(&ShardId { number, kind: kind.clone() });
+        source.acquire((0..SHARDS).map(fence).collect()).await?;
+    }
+    Ok(())
+}
+
+/// Replaces the rows of the target, and returns the numbers of entities and messages.
+async fn replace_rows(
+    source: &dyn EntityStore,
+    target: &dyn EntityStore,
+    epoch: u64,
+) -> Result<(u64, u64), Error> {
+    let commit = |writes| {
+        target.commit(StoreCommit {
+            fences: vec![(COPY_FENCE.to_owned(), epoch)],
+            writes,
+            is_deletion: false,
+        })
+    };
+    let mut old = std::pin::pin!(pages(target));
+    while let Some(page) = old.try_next().await? {
+        commit(page.into_iter().map(|(key, _)| (key, None)).collect()).await?;
+    }
+    let (mut new, mut entities, mut messages) = (std::pin::pin!(pages(source)), 0, 0);
+    while let Some(page) = new.try_next().await? {
+        let (mut writes, mut len) = (Vec::new(), 0);
+        for (key, value) in page {
+            entities += u64::from(key.starts_with("state/"));
+            messages += u64::from(key.starts_with("inbox/"));
+            if len + key.len() + value.len() > COMMIT_LEN_MAX {
+                commit(std::mem::take(&mut writes)).await?;
+                len = 0;
+            }
+            len += key.len() + value.len();
+            writes.push((key, Some(value)));
+        }
+        commit(writes).await?;
+    }
+    Ok((entities, messages))
+}
+
+/// Returns all rows of a store, in pages that are not empty.
+fn pages(store: &dyn EntityStore) -> impl Stream<Item = Result<Vec<Row>, Error>> + Send {
+    let ranges: Vec<_> =
+        rows::TABLES.iter().map(|table| ((*table).to_owned(), rows::end_of(table))).collect();
+    stream::try_unfold(ranges, move |mut ranges| async move {
+        while let Some((from, to)) = ranges.pop() {
+            let page = store.range(from, to.clone(), COMMIT_ROWS_MAX).await?;
+            if let Some((last, _)) = page.rows.last() {
+                ranges.extend(page.has_more.then(|| (rows::after(last), to)));
+                return Ok(Some((page.rows, ranges)));
+            }
+        }
+        Ok(None)
+    })
+}

@@ -1,0 +1,91 @@
+//! Deletion of the rows that an owner cannot decode, or cannot find any more.
+//!
+//! The operator's node deletes them under an epoch of its own. That is safe beside a running owner: the owner keeps no such row
+//! in memory, and takes a new epoch when its next commit is refused.
+
+use bytes::Bytes;
+
+use crate::address::EntityAddress;
+use crate::error::{EntityStoreError, Error};
+use crate::limits::COMMIT_ROWS_MAX;
+use crate::rows;
+use crate::rows::record::EntityRecord;
+use crate::runtime::EntityRuntime;
+use crate::store::{EntityStore, StoreCommit, for_each_row};
+use crate::wire::repair::EntityRepair;
+
+impl EntityRuntime {
+    /// Deletes the damaged rows that a repair covers. Returns true if there were any.
+    pub(super) async fn delete_damaged_rows(
+        &self,
+        address: &EntityAddress,
+        repair: &EntityRepair,
+    ) -> Result<bool, Error> {
+        let is_deletion = *repair == EntityRepair::Delete;
+        if !repair.overwrites_state() || (address.is_queue() && !is_deletion) {
+            return Ok(false);
+        }
+
+        // A node that cannot reach the store can still ask the owner for the repair itself.
+        let table = self.read_table().await?;
+        let Some((marker, _)) = &table.marker else { return Ok(false) };
+        let Ok(store) = self.0.parts.stores.open_marked(marker).await else { return Ok(false) };
+        let found = damaged_keys(&*store, address, is_deletion).await;
+        if !found.is_ok_and(|keys| !keys.is_empty()) {
+            return Ok(false);
+        }
+
+        // A copy that begins after this check takes a later epoch.
+        let fence = rows::fence(address.shard());
+        let epoch = store.acquire(vec![fence.clone()]).await?;
+        let later = self.read_table().await?;
+        if later.is_copying || later.marker != table.marker {
+            let reason =
+                "the entities are being copied to another store: repeat the repair afterwards";
+            return Err(Error::Conflict(reason.to_owned()));
+        }
+
+        // The owner may have written the rows before the new epoch.
+        let keys = damaged_keys(&*store, address, is_deletion).await?;
+        for chunk in keys.chunks(COMMIT_ROWS_MAX) {
+            let commit = StoreCommit {
+                fences: vec![(fence.clone(), epoch)],
+                writes: chunk.iter().map(|key| (key.clone(), None)).collect(),
+                is_deletion: true,
+            };
+            store.commit(commit).await.map_err(|error| {
+                Error::Unknown(format!(
+                    "damaged rows of {address} may be left, so repeat the repair: {error}"
+                ))
+            })?;
+        }
+        Ok(!keys.is_empty())
+    }
+}
+
+/// Returns the keys to delete. A record comes last, so that a repair which is repeated finds the remaining rows.
+async fn damaged_keys(
+    store: &dyn EntityStore,
+    address: &EntityAddress,
+    is_deletion: bool,
+) -> Result<Vec<String>, EntityStoreError> {
+    let record = store.get(rows::state(address)).await?;
+    let is_record_damaged = record.is_some_and(|row| EntityRecord::from_row(&row).is_err());
+    let mut keys = Vec::new();
+
+    // Only the record says that an entity has further rows. Without it, nothing would read or delete them.
+    if is_record_damaged || is_deletion {
+        let add_reply = |key: &str, row: &Bytes| {
+            if is_record_damaged || EntityRecord::from_reply_row(row).is_none() {
+                keys.push(key.to_owned());
+            }
+        };
+        for_each_row(store, rows::replies(address), add_reply).await?;
+    }
+
+    if is_record_damaged && address.is_queue() {
+        for_each_row(store, rows::own_rows(address), |key, _| keys.push(key.to_owned())).await?;
+        keys.push(rows::state(address));
+    }
+    Ok(keys)
+}

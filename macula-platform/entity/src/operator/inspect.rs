@@ -1,0 +1,290 @@
+//! Views for operators: the placement, stored entities, and the kinds of this node.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use macula_core::identity::NodeId;
+use macula_platform_store::kv::limits::PAGE_MAX;
+
+use super::copy::{CopyReport, copy};
+use super::stored::StoredEntity;
+use crate::address::{EntityAddress, check_kind};
+use crate::error::Error;
+use crate::limits::SHARDS;
+use crate::placement::table::{KindTable, PlacementTable, ShardMove};
+use crate::rows;
+use crate::rows::record::EntityRecord;
+use crate::runtime::EntityRuntime;
+use crate::runtime::condition::HostObstacle;
+use crate::wire::{Request, Response};
+
+/// Time for which the read of an entity waits for the report of its owner.
+const OWNER_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// Placement of all kinds in a cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EntityPlacement {
+    /// Name of the store; `None` before the first host has started.
+    pub store: Option<String>,
+    /// True while the entities are copied to another store.
+    pub is_copying: bool,
+    /// Kinds that have a host.
+    pub kinds: Vec<KindShards>,
+    /// Latest moves that this node has seen, the oldest first.
+    pub moves: Vec<ShardMove>,
+}
+
+/// Placement of a kind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KindShards {
+    /// The kind.
+    pub kind: String,
+    /// Nodes that host the kind.
+    pub hosts: Vec<HostShards>,
+    /// Number of shards without an owner.
+    pub free: usize,
+}
+
+/// Node that hosts a kind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HostShards {
+    /// The node.
+    pub node: NodeId,
+    /// Version of its program.
+    pub version: String,
+    /// True if it hands its shards over, because it drains or cannot work.
+    pub is_leaving: bool,
+    /// Reason why it cannot work.
+    pub problem: Option<String>,
+    /// Number of its shards.
+    pub shards: usize,
+}
+
+/// Kind on this node, as of at most two seconds ago.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KindStatus {
+    /// The kind.
+    pub kind: String,
+    /// Number of entities in memory.
+    pub active: usize,
+    /// Entities that fail, each with the reason.
+    pub failing: Vec<(EntityAddress, String)>,
+}
+
+/// Ids of stored entities, in order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EntityPage {
+    /// The ids. A page may be empty although more follow.
+    pub ids: Vec<String>,
+    /// Id or cursor after which the next page begins; `None` on the last page.
+    pub next: Option<String>,
+    /// True if a list by label may lack entities or have wrong ones: its labels are not checked since the last move of a shard.
+    pub is_partial: bool,
+}
+
+fn kind_shards(kind: &str, table: &KindTable) -> KindShards {
+    let hosts = table.hosts.iter().map(|(node, host)| HostShards {
+        node: *node,
+        version: host.offer.version.clone(),
+        is_leaving: host.offer.is_leaving,
+        problem: host.offer.problem.clone(),
+        shards: table.claims.values().filter(|claim| claim.node == *node).count(),
+    });
+    KindShards {
+        kind: kind.to_owned(),
+        hosts: hosts.collect(),
+        free: usize::from(SHARDS) - table.claims.len(),
+    }
+}
+
+impl EntityRuntime {
+    /// Reads the placement of all kinds.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`] if the store of the cluster cannot be read.
+    pub async fn placement(&self) -> Result<EntityPlacement, Error> {
+        let table = self.read_table().await?;
+        let hosted = table.kinds.iter().filter(|(_, kind)| !kind.hosts.is_empty());
+        Ok(EntityPlacement {
+            store: table.marker.as_ref().map(|(marker, _)| marker.name.clone()),
+            is_copying: table.is_copying,
+            kinds: hosted.map(|(kind, table)| kind_shards(kind, table)).collect(),
+            moves: self
+                .0
+                .directory
+                .view()
+                .map(|seen| seen.moves.clone().into())
+                .unwrap_or_default(),
+        })
+    }
+
+    /// Returns true if a node hosts a kind. The voters are asked only if this node knows no host.
+    #[doc(hidden)]
+    pub async fn has_host(&self, kind: &str) -> Result<bool, Error> {
+        let has_host = |table: &PlacementTable| table.hosted_kinds().any(|it| it == kind);
+        let is_own = self.0.kinds.read().contains_key(kind);
+        Ok(is_own
+            || self.0.directory.view().is_ok_and(|it| has_host(&it))
+            || has_host(&self.read_table().await?))
+    }
+
+    /// Reads which node owns the shard of an entity; `None` if the shard is free.
+    ///
+    /// # Errors
+    ///
+    /// As [`placement`](Self::placement), and [`Error::Unavailable`] for a kind without hosts and stored data.
+    pub async fn owner(&self, address: &EntityAddress) -> Result<Option<NodeId>, Error> {
+        let owner = self.read_table().await?.claim(address.shard()).map(|claim| claim.node);
+        if owner.is_none() {
+            self.check_known(address.kind()).await?;
+        }
+        Ok(owner)
+    }
+
+    /// Reads an entity from the store, without starting it; `None` if nothing is stored for it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`] if the kind is unknown, the store cannot be read, or the record cannot be decoded.
+    pub async fn stored(&self, address: &EntityAddress) -> Result<Option<StoredEntity>, Error> {
+        self.check_access(address)?;
+        let table = self.read_table().await?;
+        let Some((marker, _)) = &table.marker else { return Ok(None) };
+        let store = self.0.parts.stores.open_marked(marker).await?;
+        let mut stored = StoredEntity::read(&*store, address).await?;
+        if stored == StoredEntity::default() {
+            return self.check_known(address.kind()).await.map(|()| None);
+        }
+        if let Some(owner) = table.claim(address.shard())
+            && let Response::Refused(Error::Failed(reason)) =
+                self.request(owner.node, Request::Problem(address.clone()), OWNER_TIMEOUT).await
+        {
+            stored.problem = Some(reason);
+        }
+        Ok(Some(stored))
+    }
+
+    /// Reads at most `max` ids of a kind that have a prefix, and come after an id.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`] if the kind is invalid or unknown, or the store cannot be read.
+    pub async fn list(
+        &self,
+        kind: &str,
+        prefix: &str,
+        after: Option<&str>,
+        max: usize,
+    ) -> Result<EntityPage, Error> {
+        check_kind(kind)?;
+        self.check_part(|| EntityAddress::access_pattern(kind, prefix))?;
+        let Some(store) = self.current_store().await? else { return Ok(EntityPage::default()) };
+        let states = rows::states(kind);
+        let first = format!("{states}{prefix}");
+        let from = after
+            .map(|id| rows::after(&format!("{states}{id}")))
+            .unwrap_or_default()
+            .max(first.clone());
+        let page = store.range(from, rows::end_of(&first), max.clamp(1, PAGE_MAX)).await?;
+        if page.rows.is_empty() {
+            self.check_known(kind).await?;
+        }
+        let id = |(key, _): &(String, Bytes)| key.strip_prefix(&states).map(str::to_owned);
+        // An entity that has expired keeps its replies for some minutes.
+        let exists = |(_, value): &&(String, Bytes)| {
+            EntityRecord::from_row(value)
+                .map_or(true, |record| record.state.is_some() || !record.reminders.is_empty())
+        };
+        let next = page.rows.last().filter(|_| page.has_more).and_then(id);
+        let ids = page.rows.iter().filter(exists).filter_map(id).collect();
+        Ok(EntityPage { ids, next, is_partial: false })
+    }
+
+    /// Reads the ids and states of a kind that have a prefix, or only those in the shards of this node.
+    ///
+    /// A record that cannot be decoded has a state of zero bytes.
+    #[doc(hidden)]
+    pub async fn states(
+        &self,
+        kind: &str,
+        prefix: &str,
+        only_own: bool,
+    ) -> Result<Vec<(String, Bytes)>, Error> {
+        if only_own && self.0.reports.lock().get(kind).is_none_or(|report| report.shards == 0) {
+            return Ok(Vec::new());
+        }
+        self.check_part(|| EntityAddress::access_pattern(kind, prefix))?;
+        let table =
+            if only_own { self.0.directory.view()? } else { self.read_table().await?.into() };
+        let Some((marker, _)) = &table.marker else { return Ok(Vec::new()) };
+        let (store, states) = (self.0.parts.stores.open_marked(marker).await?, rows::states(kind));
+        let first = format!("{states}{prefix}");
+        let (end, mut next, mut found) = (rows::end_of(&first), Some(first), Vec::new());
+        while let Some(from) = next {
+            let page = store.range(from, end.clone(), PAGE_MAX).await?;
+            for (key, row) in &page.rows {
+                let address = EntityAddress::new(kind, key.strip_prefix(&states).unwrap_or(key))?;
+                let is_own =
+                    table.claim(address.shard()).is_some_and(|it| it.node == self.0.parts.node);
+                if only_own && !is_own {
+                    continue;
+                }
+                let state = match EntityRecord::decode(&address, Some(row)) {
+                    Ok(record) => record.state,
+                    // No type decodes from zero bytes, so the caller sees an undecodable state, and not an absent one.
+                    Err(_) => Some(Bytes::new()),
+                };
+                found.extend(state.map(|state| (address.id().to_owned(), state)));
+            }
+            next = page.next_key();
+        }
+        Ok(found)
+    }
+
+    /// Copies all entities into the store with this name, which the cluster uses from then on. Calls wait meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Conflict`] if that store has entities and the copy is not forced. After any error but [`Error::Unknown`], the
+    /// cluster continues with its old store.
+    pub async fn copy_to(&self, store: &str, is_forced: bool) -> Result<CopyReport, Error> {
+        copy(self, store, is_forced).await
+    }
+
+    /// Returns the kinds of which this node has had shards.
+    #[must_use]
+    pub fn local_kinds(&self) -> Vec<KindStatus> {
+        let reports = self.0.reports.lock();
+        let status = reports.values().map(|report| KindStatus {
+            kind: report.kind.to_string(),
+            active: report.active,
+            failing: report.problems.clone(),
+        });
+        status.collect()
+    }
+
+    /// Returns the reason why this node, as a host, cannot use the store of the entities or keep its lease.
+    #[must_use]
+    pub fn store_problem(&self) -> Option<String> {
+        self.0.condition.lock().problem()
+    }
+
+    /// Returns the reasons why kinds that this node hosts have never worked here.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn obstacles(&self) -> Vec<HostObstacle> {
+        let unread = self.0.directory.failure();
+        let (kinds, condition) = (self.0.kinds.read(), self.0.condition.lock());
+        let hosted = kinds.iter().filter(|(_, hosted)| hosted.has_supervisor());
+        let mut obstacles: Vec<_> =
+            hosted.filter_map(|(kind, _)| condition.obstacle(kind, unread.as_deref())).collect();
+        obstacles.dedup();
+        obstacles
+    }
+}

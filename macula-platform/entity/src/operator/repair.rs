@@ -1,0 +1,171 @@
+//! Changes that operators make to an entity, from any node.
+//!
+//! A repair is a call with a reserved name, so it reaches the owner and is committed as any other call is. If no node can own
+//! the entity, the operator's node takes an epoch of the shard, and writes to the store itself.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::wire;
+
+use crate::address::EntityAddress;
+use crate::client::EntityRequest;
+use crate::error::{EntityStoreError, Error};
+use crate::limits::{RECORD_LEN_MAX, millis};
+use crate::placement::table::PlacementTable;
+use crate::rows::record::failures::EntityWork;
+use crate::rows::record::{EntityRecord, encode};
+use crate::runtime::EntityRuntime;
+use crate::store::{EntityStore, StoreCommit};
+use crate::wire::repair::{DROPS_MAX, EntityRepair};
+use crate::wire::{EntityMessage, REPAIR_REQUEST};
+use crate::{compat, rows};
+
+/// Time limit of a repair, which waits for a running handler.
+const TIMEOUT: Duration = Duration::from_secs(45);
+
+impl EntityRuntime {
+    /// Repairs an entity, and returns the number of messages, reminders or states that the repair has found.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Forbidden`] without the right to all entities of the kind, and the errors of a call.
+    pub async fn repair(
+        &self,
+        address: &EntityAddress,
+        repair: EntityRepair,
+    ) -> Result<usize, Error> {
+        self.check_kind_access(address.kind())?;
+        self.check_known(address.kind()).await?;
+
+        let was_damaged = Box::pin(self.delete_damaged_rows(address, &repair)).await?;
+        if was_damaged && address.is_queue() {
+            return Ok(1);
+        }
+
+        let steps = match repair {
+            EntityRepair::DropMessages(ids) => {
+                ids.chunks(DROPS_MAX).map(|ids| EntityRepair::DropMessages(ids.into())).collect()
+            }
+            EntityRepair::ReplaceState(state) if state.len() > RECORD_LEN_MAX => {
+                return Err(too_long(state.len()));
+            }
+            repair if address.is_queue() && repair != EntityRepair::Retry => {
+                return Err(Error::Invalid(format!(
+                    "{address} is a queue, and this repair would lose its jobs: use `macula job`"
+                )));
+            }
+            repair => vec![repair],
+        };
+        let mut count = 0;
+        for step in steps {
+            count +=
+                Box::pin(self.repair_once(address, step)).await.map_err(|error| match count {
+                    0 => error,
+                    _ => {
+                        Error::Unknown(format!("{count} messages were dropped, and then: {error}"))
+                    }
+                })?;
+        }
+        Ok(count.max(was_damaged.into()))
+    }
+
+    async fn repair_once(&self, to: &EntityAddress, repair: EntityRepair) -> Result<usize, Error> {
+        let table = self.read_table().await?;
+        if let Some((marker, _)) = table.marker.as_ref().filter(|_| is_unhosted(&table, to)) {
+            let store = self.0.parts.stores.open_marked(marker).await?;
+            let epoch = store.acquire(vec![rows::fence(to.shard())]).await?;
+            // A host that comes after this check takes a later epoch.
+            let later = self.read_table().await?;
+            if later.marker == table.marker && is_unhosted(&later, to) {
+                return repair_rows(&*store, epoch, to, repair).await;
+            }
+        }
+        let message = EntityMessage { name: REPAIR_REQUEST.to_owned(), body: encode(&repair) };
+        let request = EntityRequest { to: to.clone(), message, once: None, timeout: TIMEOUT };
+        match self.call_with_retries(None, request).await {
+            Ok(reply) => wire::decode(&reply).map_err(|error| Error::Unknown(error.to_string())),
+            Err(Error::Unsupported(_)) => Err(compat::repair_refusal(to)),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Returns true if no node owns an entity, or is about to.
+fn is_unhosted(table: &PlacementTable, address: &EntityAddress) -> bool {
+    let mut hosts = table.kinds.get(address.kind()).into_iter().flat_map(|it| it.hosts.values());
+    !table.is_copying
+        && table.claim(address.shard()).is_none()
+        && hosts.all(|it| it.offer.is_leaving)
+}
+
+fn too_long(len: usize) -> Error {
+    Error::Full(format!(
+        "the entity would have {len} bytes, and at most {RECORD_LEN_MAX} are allowed"
+    ))
+}
+
+async fn repair_rows(
+    store: &dyn EntityStore,
+    epoch: u64,
+    address: &EntityAddress,
+    repair: EntityRepair,
+) -> Result<usize, Error> {
+    let row = store.get(rows::state(address)).await?;
+    let mut record = match EntityRecord::decode(address, row.as_deref()) {
+        Err(_) if repair.overwrites_state() => EntityRecord::default(),
+        decoded => decoded?,
+    };
+    let mut writes = BTreeMap::from_iter(record.due_row(address).map(|(key, _)| (key, None)));
+    let now_ms = millis(TokioClock.since_epoch());
+    // The next host derives the labels of a new state.
+    if repair.overwrites_state() {
+        writes.extend(record.clear_labels(address));
+    }
+    let count = match repair {
+        EntityRepair::DropMessages(ids) => {
+            let before = writes.len();
+            for key in ids.iter().map(|id| rows::inbox(address) + id) {
+                record.failures.retain(|work| *work != EntityWork::Message(key.clone()));
+                writes.extend(store.get(key.clone()).await?.map(|_| (key, None)));
+            }
+            writes.len() - before
+        }
+        EntityRepair::Retry => record.failures.retry_now(),
+        EntityRepair::RemoveReminder(name) => record.reminders.remove(&name).is_some().into(),
+        EntityRepair::ReplaceState(_) if row.is_none() => {
+            let kind = address.kind();
+            return Err(Error::Invalid(format!(
+                "nothing is stored for {address}, and no node hosts the kind {kind:?}"
+            )));
+        }
+        EntityRepair::ReplaceState(state) => {
+            record.state = Some(state);
+            record.expires_ms.take_if(|at_ms| *at_ms <= now_ms);
+            1
+        }
+        EntityRepair::Delete => {
+            record.delete();
+            row.is_some().into()
+        }
+    };
+    record.prune(now_ms);
+    record.prune_failures();
+    if record.obsolete_ms().is_some_and(|at_ms| at_ms <= now_ms) {
+        record.clear_history();
+    }
+    let len = record.data_len() + record.replies_len();
+    if len > RECORD_LEN_MAX {
+        return Err(too_long(len));
+    }
+    writes.extend(
+        record.due_row(address).into_iter().chain([(rows::state(address), record.to_row())]),
+    );
+    let (fences, writes) = (vec![(rows::fence(address.shard()), epoch)], Vec::from_iter(writes));
+    match store.commit(StoreCommit { fences, writes, is_deletion: false }).await {
+        Ok(()) => Ok(count),
+        Err(error @ EntityStoreError::Failed(_)) => Err(Error::Unknown(error.to_string())),
+        Err(error) => Err(error.into()),
+    }
+}

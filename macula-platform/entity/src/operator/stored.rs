@@ -1,0 +1,255 @@
+//! Content of the store, for operators: one entity, the entities with waiting work, and all kinds.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::wire;
+
+use crate::address::{EntityAddress, ShardId, check_kind};
+use crate::error::Error;
+use crate::limits::{PAGE_ROWS, millis};
+use crate::rows;
+use crate::rows::record::failures::{CRASHES_MAX, EntityWork, WorkFailure};
+use crate::rows::record::{EntityRecord, MessageRow};
+use crate::runtime::EntityRuntime;
+use crate::store::EntityStore;
+
+/// Maximum number of kinds that a search of the store returns.
+const KINDS_MAX: usize = 1_000;
+
+/// Committed data of an entity. Times are milliseconds since the Unix epoch.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredEntity {
+    /// The state, in MessagePack.
+    pub state: Option<Bytes>,
+    /// The reminders.
+    pub reminders: Vec<StoredReminder>,
+    /// Time at which the entity is deleted.
+    pub expires_ms: Option<u64>,
+    /// Keys of the first 256 messages that wait for the entity.
+    pub messages: Vec<String>,
+    /// The same messages, with their content.
+    pub inbox: Vec<InboxMessage>,
+    /// Requests during whose calls hosts have ended, by name.
+    pub crashed_calls: Vec<(String, StoredFailure)>,
+    /// Last failure that the owner reports, if it responds. Only the owner knows of a commit that fails.
+    pub problem: Option<String>,
+}
+
+/// Reminder of a stored entity.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredReminder {
+    /// Name of the reminder.
+    pub name: String,
+    /// Name of its request.
+    pub request: String,
+    /// Time at which it fires next.
+    pub due_ms: u64,
+    /// The period, if it repeats.
+    pub period_ms: Option<u64>,
+    /// The request, in MessagePack.
+    pub body: Bytes,
+    /// The last failure, if the reminder is being repeated.
+    pub failure: Option<StoredFailure>,
+}
+
+/// Message that waits for an entity.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct InboxMessage {
+    /// Id of the message in its inbox.
+    pub id: String,
+    /// The entity that has sent it; `None` if the key is damaged.
+    pub sender: Option<EntityAddress>,
+    /// Time at which it was sent.
+    pub sent_ms: u64,
+    /// Name of its request; empty if the row cannot be decoded.
+    pub request: String,
+    /// The request in MessagePack, or the row that cannot be decoded.
+    pub body: Bytes,
+    /// The last failure, if the message is being repeated.
+    pub failure: Option<StoredFailure>,
+}
+
+/// Last failure of a message, a reminder or a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredFailure {
+    /// Number of attempts that have failed.
+    pub attempts: u32,
+    /// Beginning of the last error.
+    pub error: String,
+    /// Earliest time of the next attempt.
+    pub retry_ms: u64,
+    /// True if the work waits for hours, because its hosts keep ending.
+    pub is_set_aside: bool,
+}
+
+/// Kind that has rows in the store, and no host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnhostedKind {
+    /// The kind.
+    pub kind: String,
+    /// True if messages, reminders or expiries wait for a host.
+    pub has_work: bool,
+}
+
+impl StoredFailure {
+    fn new(failure: &WorkFailure) -> Option<Self> {
+        let WorkFailure { attempts, crashes, error, retry_ms, .. } = failure.clone();
+        let is_set_aside = crashes >= CRASHES_MAX;
+        (attempts > 0).then_some(Self { attempts, error, retry_ms, is_set_aside })
+    }
+}
+
+impl StoredEntity {
+    pub(super) async fn read(
+        store: &dyn EntityStore,
+        address: &EntityAddress,
+    ) -> Result<Self, Error> {
+        let record =
+            EntityRecord::decode(address, store.get(rows::state(address)).await?.as_deref())?;
+        let inbox = rows::inbox(address);
+        let messages = store.range(inbox.clone(), rows::end_of(&inbox), PAGE_ROWS).await?.rows;
+        let failure = |work| record.failures.get(&work).and_then(StoredFailure::new);
+        let reminders = record.reminders.into_iter().map(|(name, reminder)| StoredReminder {
+            failure: failure(reminder.work(&name)),
+            name,
+            request: reminder.message.name,
+            due_ms: reminder.due_ms,
+            period_ms: reminder.period_ms,
+            body: reminder.message.body,
+        });
+        let inbox = messages.iter().map(|(key, value)| {
+            let row = wire::decode::<MessageRow>(value).ok();
+            InboxMessage {
+                id: rows::message_id(key).to_owned(),
+                sender: rows::parse_sender(key),
+                sent_ms: MessageRow::time_ms(key, row.as_ref()),
+                body: row.as_ref().map_or(value, |row| &row.body).clone(),
+                request: row.map(|row| row.name).unwrap_or_default(),
+                failure: failure(EntityWork::Message(key.clone())),
+            }
+        });
+        let calls = record.failures.iter().filter_map(|(work, failure)| match work {
+            EntityWork::Call(name) => Some((name.clone(), StoredFailure::new(failure)?)),
+            EntityWork::Message(_) | EntityWork::Reminder { .. } => None,
+        });
+        Ok(Self {
+            state: record.state,
+            reminders: reminders.collect(),
+            expires_ms: record.expires_ms,
+            inbox: inbox.collect(),
+            crashed_calls: calls.collect(),
+            problem: None,
+            messages: messages.into_iter().map(|(key, _)| key).collect(),
+        })
+    }
+}
+
+impl EntityRuntime {
+    /// Reads the kinds that have rows and no host.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Forbidden`] without the right to all entities, or another [`Error`] if the store cannot be read.
+    pub async fn unhosted_kinds(&self) -> Result<Vec<UnhostedKind>, Error> {
+        self.check_part(|| "**".to_owned())?;
+        let Some(store) = self.current_store().await? else { return Ok(Vec::new()) };
+        let (table, mut busy) = (self.read_table().await?, kinds_in(&*store, "inbox/").await?);
+        busy.extend(kinds_in(&*store, "due/").await?);
+        let all = &kinds_in(&*store, "state/").await? | &busy;
+        let is_unhosted =
+            |kind: &String| table.kinds.get(kind.as_str()).is_none_or(|it| it.hosts.is_empty());
+        let unhosted = all.into_iter().filter(is_unhosted);
+        Ok(unhosted.map(|kind| UnhostedKind { has_work: busy.contains(&kind), kind }).collect())
+    }
+
+    /// Reads at most `max` entities of a kind that have waiting messages or are overdue, in the order of their addresses.
+    ///
+    /// The next page begins `after` the id of the last one.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Forbidden`] without the right to the whole kind, or another [`Error`] if the store cannot be read.
+    pub async fn waiting(
+        &self,
+        kind: &str,
+        after: Option<&str>,
+        max: usize,
+    ) -> Result<Vec<EntityAddress>, Error> {
+        check_kind(kind)?;
+        self.check_kind_access(kind)?;
+        self.check_known(kind).await?;
+        let after = match after {
+            Some(id) => EntityAddress::new(kind, id)?,
+            None => EntityAddress::before(&ShardId { number: 0, kind: kind.into() }),
+        };
+        let Some(store) = self.current_store().await? else { return Ok(Vec::new()) };
+        let mut found = receivers(&*store, &after, max).await?;
+        found.extend(overdue(&*store, &after, max).await?);
+        Ok(found.into_iter().take(max).collect())
+    }
+}
+
+/// Returns the kinds in a table, with one read for each.
+async fn kinds_in(store: &dyn EntityStore, table: &str) -> Result<BTreeSet<String>, Error> {
+    let (mut kinds, mut from) = (BTreeSet::new(), table.to_owned());
+    for _ in 0..KINDS_MAX {
+        let page = store.range(from, rows::end_of(table), 1).await?;
+        let Some(kind) = page.rows.first().and_then(|(key, _)| key.split('/').nth(1)) else {
+            break;
+        };
+        from = rows::end_of(&format!("{table}{kind}/"));
+        kinds.insert(kind.to_owned());
+    }
+    Ok(kinds)
+}
+
+/// Returns the first entities after one that have messages: at least `count`, or all.
+async fn receivers(
+    store: &dyn EntityStore,
+    after: &EntityAddress,
+    count: usize,
+) -> Result<BTreeSet<EntityAddress>, Error> {
+    let (mut found, end) = (BTreeSet::new(), rows::end_of(&rows::kind_inboxes(after.kind())));
+    loop {
+        let (from, before) =
+            (rows::end_of(&rows::inbox(found.last().unwrap_or(after))), found.len());
+        let page = store.range(from, end.clone(), PAGE_ROWS).await?;
+        found.extend(page.rows.iter().filter_map(|(key, _)| rows::parse_message(key)));
+        if !page.has_more || found.len() >= count || found.len() == before {
+            return Ok(found);
+        }
+    }
+}
+
+/// Returns the first `count` entities after one whose due time has passed.
+async fn overdue(
+    store: &dyn EntityStore,
+    after: &EntityAddress,
+    count: usize,
+) -> Result<BTreeSet<EntityAddress>, Error> {
+    let (mut found, end) = (BTreeSet::new(), rows::kind_own_rows(after.kind()));
+    let (mut from, now_ms) = (rows::dues(after.shard()), millis(TokioClock.since_epoch()));
+    loop {
+        let page = store.range(from, end.clone(), PAGE_ROWS).await?;
+        let dues: Vec<_> = page.rows.iter().filter_map(|(key, _)| rows::parse_due(key)).collect();
+        let due = dues.iter().filter(|(address, due_ms)| *due_ms < now_ms && address > after);
+        found.extend(due.map(|(address, _)| address.clone()));
+        found = found.into_iter().take(count).collect();
+        // Within a shard, the rows are not in the order of their addresses.
+        let is_complete = |at: &EntityAddress| {
+            found.len() == count && found.last().is_none_or(|last| last.shard() < at.shard())
+        };
+        from = match dues.last().filter(|(last, _)| page.has_more && !is_complete(last)) {
+            Some((last, due_ms)) if *due_ms < now_ms => rows::after(&rows::due(last, *due_ms)),
+            Some((last, _)) => rows::end_of(&rows::dues(last.shard())),
+            None => return Ok(found),
+        };
+    }
+}

@@ -1,0 +1,223 @@
+//! Copy of the placement table on a node, which follows the key-value store once something uses it.
+
+use std::convert::Infallible;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::NodeId;
+use macula_platform_store::kv::command::Event;
+use macula_platform_store::kv::limits::{ENTITY_STORE, PLACEMENT};
+use macula_platform_store::kv::{Kv, Watch};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::table::{KindTable, PlacementTable, ShardClaim};
+use crate::address::EntityAddress;
+use crate::error::Error;
+use crate::limits::millis;
+
+/// Minimum time between two reads of the whole table.
+const READ_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time limit of the request that finds out why a read of the table takes long.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Reason why the voters do not respond.
+type VoterFailure = Arc<parking_lot::Mutex<Option<String>>>;
+
+/// The table as last seen, or the reason why there is none.
+pub(crate) type TableView = Result<Arc<PlacementTable>, Error>;
+
+#[derive(Debug)]
+pub(crate) struct PlacementDirectory {
+    kv: Kv,
+    view: watch::Sender<TableView>,
+    refresh: Arc<Notify>,
+    failure: VoterFailure,
+    /// Runtime of the node, which outlives the runtimes of callers.
+    runtime: Option<tokio::runtime::Handle>,
+    follower: OnceLock<parking_lot::Mutex<JoinSet<()>>>,
+}
+
+impl PlacementDirectory {
+    pub(crate) fn new(kv: &Kv) -> Self {
+        let unread = Error::Unavailable("the store of the cluster has not responded".to_owned());
+        Self {
+            kv: kv.for_new_user(),
+            view: watch::Sender::new(Err(unread)),
+            refresh: Arc::default(),
+            failure: Arc::default(),
+            runtime: tokio::runtime::Handle::try_current().ok(),
+            follower: OnceLock::new(),
+        }
+    }
+
+    /// Returns a receiver of the table, and starts to follow it if necessary.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<TableView> {
+        self.follower.get_or_init(|| {
+            let (refresh, failure) = (Arc::clone(&self.refresh), Arc::clone(&self.failure));
+            self.spawn(follow(self.kv.clone(), self.view.clone(), refresh, failure)).into()
+        });
+        self.view.subscribe()
+    }
+
+    /// Runs a task on the runtime of the node, until the returned set is dropped.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinSet<()> {
+        let mut tasks = JoinSet::new();
+        tasks.spawn_on(task, &self.runtime.clone().unwrap_or_else(tokio::runtime::Handle::current));
+        tasks
+    }
+
+    pub(crate) fn view(&self) -> TableView {
+        self.view.borrow().clone()
+    }
+
+    /// Returns true if a host of a kind understands batches of calls.
+    pub(crate) fn takes_batches(&self, kind: &str, node: NodeId) -> bool {
+        let view = self.view.borrow();
+        let host = view.as_ref().ok().and_then(|table| table.kinds.get(kind)?.hosts.get(&node));
+        host.is_some_and(|host| host.offer.takes_batches)
+    }
+
+    /// Returns the reason why the voters do not respond to the read of the table.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.failure.lock().clone()
+    }
+
+    /// Reads the table again soon, because the voter of the watch may be behind.
+    pub(crate) fn refresh(&self) {
+        self.refresh.notify_one();
+    }
+
+    /// Stops following the table.
+    pub(crate) fn close(&self) {
+        self.follower.get_or_init(Default::default).lock().abort_all();
+        drop(self.view.send_replace(Err(Error::Conflict("this node has stopped".to_owned()))));
+    }
+}
+
+/// Returns the claim to the shard of an entity.
+pub(crate) fn owner_in(view: &TableView, address: &EntityAddress) -> Result<ShardClaim, Error> {
+    let table = view.as_ref().map_err(Clone::clone)?;
+    table.claim(address.shard()).copied().ok_or_else(|| {
+        let kind = address.kind();
+        Error::Unavailable(match table.kinds.get(kind) {
+            _ if table.is_copying => "the entities are being copied to another store".to_owned(),
+            Some(table) if table.staying().next().is_some() => "its shard has no owner".to_owned(),
+            Some(table) if !table.hosts.is_empty() => no_working_host(kind, table),
+            _ => no_host(kind, table),
+        })
+    })
+}
+
+fn no_working_host(kind: &str, table: &KindTable) -> String {
+    let reported = table.hosts.iter().find_map(|(node, host)| {
+        Some(format!("{} reports: {}", node.short(), host.offer.problem.as_ref()?))
+    });
+    let cause = reported.as_deref().unwrap_or("see `macula status` there");
+    format!("the hosts of {kind:?} are drained, or cannot use their store: {cause}")
+}
+
+/// Returns the message for a kind without hosts.
+pub(crate) fn no_host(kind: &str, table: &PlacementTable) -> String {
+    let hosted = table.hosted_kinds().collect::<Vec<_>>().join(", ");
+    let separator = if hosted.is_empty() { "" } else { ", only: " };
+    format!("no node hosts the kind {kind:?}{separator}{hosted}")
+}
+
+/// Reads the table at one revision, and returns it with the watch of its changes.
+pub(crate) async fn read(kv: &Kv) -> Result<(PlacementTable, Watch), Error> {
+    let (mut table, mut pages, mut first) = (PlacementTable::default(), kv.prefix(PLACEMENT), None);
+    let mut last = 0;
+    while let Some(page) = pages.next().await? {
+        page.items.iter().for_each(|(key, item)| table.apply(key, Some(item), 0));
+        first.get_or_insert(page.revision);
+        last = page.revision;
+    }
+    let mut watch = kv.watch_from(PLACEMENT.into(), first.unwrap_or(last));
+    // Later pages are newer than the first one.
+    while watch.revision() < last {
+        let events = watch.request(false).await;
+        let events = events.map_err(|error| Error::Unavailable(error.to_string()))?;
+        if events.is_empty() && watch.revision() < last {
+            sleep(Duration::from_millis(10)).await;
+        }
+        apply(&mut table, &events);
+    }
+    table.revision = watch.revision();
+    Ok((table, watch))
+}
+
+fn apply(table: &mut PlacementTable, events: &[Event]) {
+    let now_ms = millis(TokioClock.since_epoch());
+    for event in events {
+        table.apply(&event.key, event.item.as_ref(), now_ms);
+        table.revision = event.revision;
+    }
+}
+
+/// Finds out why a read takes long. The read's own error would come after the time limit of most calls.
+async fn probe(kv: &Kv, failure: &VoterFailure) -> Infallible {
+    loop {
+        sleep(READ_INTERVAL).await;
+        let read = kv.clone().timeout(PROBE_TIMEOUT).get(ENTITY_STORE).await;
+        *failure.lock() = read.err().map(|error| error.to_string());
+    }
+}
+
+async fn follow(
+    kv: Kv,
+    view: watch::Sender<TableView>,
+    refresh: Arc<Notify>,
+    failure: VoterFailure,
+) {
+    loop {
+        let mut pause = std::pin::pin!(sleep(READ_INTERVAL));
+        let result = tokio::select! {
+            biased;
+            result = read(&kv) => result,
+            never = Box::pin(probe(&kv, &failure)) => match never {},
+        };
+        *failure.lock() = match &result {
+            Err(Error::Unavailable(reason)) => Some(reason.clone()),
+            _ => None,
+        };
+        match result {
+            Ok((mut table, watch)) => {
+                if let Ok(before) = &*view.borrow() {
+                    table.inherit_moves(before, millis(TokioClock.since_epoch()));
+                }
+                let requested = async {
+                    pause.as_mut().await;
+                    refresh.notified().await;
+                };
+                tokio::select! {
+                    biased;
+                    () = publish_changes(table, watch, &view) => {}
+                    () = requested => continue,
+                }
+            }
+            // An earlier table is still of use, because a former owner refuses calls.
+            Err(error) if view.borrow().is_err() => drop(view.send_replace(Err(error))),
+            Err(error) => tracing::debug!(%error, "the placement of entities cannot be read"),
+        }
+        pause.await;
+    }
+}
+
+/// Publishes the table, and again after each change, until the watch fails.
+async fn publish_changes(
+    mut table: PlacementTable,
+    mut watch: Watch,
+    view: &watch::Sender<TableView>,
+) {
+    drop(view.send_replace(Ok(Arc::new(table.clone()))));
+    while let Ok(events) = watch.request(true).await {
+        if !events.is_empty() {
+            apply(&mut table, &events);
+            drop(view.send_replace(Ok(Arc::new(table.clone()))));
+        }
+    }
+}

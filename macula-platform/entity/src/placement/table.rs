@@ -1,0 +1,211 @@
+//! Placement table: the hosts of each kind and the owners of its shards, as the key-value store has them.
+//!
+//! | key below `macula/placement/` | value | lease |
+//! |---|---|---|
+//! | `store` | the store that has the entities | none |
+//! | `copy` | none: entities are being copied | that of the copy |
+//! | `kinds/KIND/host/NODE` | version of the host, whether it leaves, and why | that of the host |
+//! | `kinds/KIND/shard/NUMBER` | the owner | that of the owner |
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use macula_core::identity::NodeId;
+use macula_core::wire;
+use macula_platform_store::kv::command::{KeyValue, LeaseId, Revision};
+use macula_platform_store::kv::limits::PLACEMENT;
+use serde::{Deserialize, Serialize};
+
+use crate::address::ShardId;
+use crate::limits::SHARDS;
+use crate::wire::StoreMarker;
+
+pub(crate) const COPY_KEY: &str = "macula/placement/copy";
+
+/// Number of moves that a table keeps.
+const MOVES_MAX: usize = 64;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct PlacementTable {
+    /// Revision of the last change, or of the read with which the table began.
+    pub(crate) revision: Revision,
+    /// The store, and the revision at which it was chosen.
+    pub(crate) marker: Option<(StoreMarker, Revision)>,
+    pub(crate) is_copying: bool,
+    pub(crate) kinds: BTreeMap<Arc<str>, KindTable>,
+    /// The latest moves, the oldest first.
+    pub(crate) moves: VecDeque<ShardMove>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct KindTable {
+    pub(crate) hosts: BTreeMap<NodeId, HostEntry>,
+    pub(crate) claims: BTreeMap<u8, ShardClaim>,
+    /// Last owners of the shards that are free.
+    released: BTreeMap<u8, NodeId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct HostEntry {
+    pub(crate) offer: HostOffer,
+    pub(crate) lease: LeaseId,
+    pub(crate) joined: Revision,
+}
+
+/// Value of a host's key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HostOffer {
+    pub(crate) version: String,
+    pub(crate) is_leaving: bool,
+    /// Reason why the host cannot work. Such a host also leaves, which hosts of all releases understand.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) problem: Option<String>,
+    /// `None` for a host whose release plans without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) start: Option<VersionStart>,
+    /// True if the host understands batches of calls.
+    #[serde(default)]
+    pub(crate) takes_batches: bool,
+}
+
+/// Latest start of a host of one version. All fields are zero for a host that has never worked.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct VersionStart {
+    /// Revision that is greater than all that the starting host has seen.
+    pub(crate) revision: Revision,
+    /// Number of the version's staying hosts after the start.
+    pub(crate) hosts: usize,
+    /// Greatest such number so far, and the revision of the start that has reached it.
+    pub(crate) peak: (usize, Revision),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ShardClaim {
+    pub(crate) node: NodeId,
+    pub(crate) lease: LeaseId,
+    pub(crate) created: Revision,
+}
+
+/// Change of a shard's owner.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShardMove {
+    /// Kind of the shard.
+    pub kind: String,
+    /// Number of the shard.
+    pub shard: u8,
+    /// Earlier owner.
+    pub from: NodeId,
+    /// New owner.
+    pub to: NodeId,
+    /// Time at which this node saw the move, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+}
+
+pub(crate) fn host_key(kind: &str, node: NodeId) -> Bytes {
+    format!("{PLACEMENT}kinds/{kind}/host/{node}").into()
+}
+
+pub(crate) fn shard_key(shard: &ShardId) -> Bytes {
+    format!("{PLACEMENT}kinds/{}/shard/{:03}", shard.kind, shard.number).into()
+}
+
+impl KindTable {
+    /// Returns the hosts that work and do not drain.
+    pub(crate) fn staying(&self) -> impl Iterator<Item = (&NodeId, &HostEntry)> + Clone {
+        self.hosts.iter().filter(|(_, host)| !host.offer.is_leaving)
+    }
+
+    /// Returns true if another host can take the shards of a node.
+    pub(crate) fn has_successor(&self, node: NodeId) -> bool {
+        self.staying().any(|(other, _)| *other != node)
+    }
+}
+
+impl PlacementTable {
+    pub(crate) fn hosted_kinds(&self) -> impl Iterator<Item = &str> {
+        self.kinds.iter().filter(|(_, table)| !table.hosts.is_empty()).map(|(kind, _)| &**kind)
+    }
+
+    pub(crate) fn claim(&self, shard: &ShardId) -> Option<&ShardClaim> {
+        self.kinds.get(&shard.kind)?.claims.get(&shard.number)
+    }
+
+    /// Applies the change of a key. Keys that this release does not know are skipped.
+    pub(crate) fn apply(&mut self, key: &[u8], item: Option<&KeyValue>, now_ms: u64) {
+        let key = str::from_utf8(key).ok().and_then(|key| key.strip_prefix(PLACEMENT));
+        match key.unwrap_or_default().split('/').collect::<Vec<_>>().as_slice() {
+            // A marker that cannot be decoded names no store, so no host starts on the wrong one.
+            ["store"] => {
+                self.marker =
+                    item.map(|item| (wire::decode(&item.value).unwrap_or_default(), item.modified));
+            }
+            ["copy"] => self.is_copying = item.is_some(),
+            ["kinds", kind, "host", node] => {
+                if let Ok(node) = node.parse() {
+                    self.apply_host(kind, node, item);
+                }
+            }
+            ["kinds", kind, "shard", number] => {
+                if let Some(number) = number.parse().ok().filter(|number| *number < SHARDS) {
+                    self.apply_claim(kind, number, item, now_ms);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn apply_host(&mut self, kind: &str, node: NodeId, item: Option<&KeyValue>) {
+        let hosts = &mut self.kinds.entry(kind.into()).or_default().hosts;
+        let entry = item.and_then(|item| {
+            let (offer, lease) = (wire::decode(&item.value).ok()?, item.lease?);
+            Some(HostEntry { offer, lease, joined: item.created })
+        });
+        match entry {
+            Some(entry) => hosts.insert(node, entry),
+            None => hosts.remove(&node),
+        };
+    }
+
+    fn apply_claim(&mut self, kind: &str, shard: u8, item: Option<&KeyValue>, at_ms: u64) {
+        let table = self.kinds.entry(kind.into()).or_default();
+        if let Some(before) = table.claims.remove(&shard) {
+            table.released.insert(shard, before.node);
+        }
+        let claim = item.and_then(|item| {
+            let node = str::from_utf8(&item.value).ok()?.parse().ok()?;
+            Some(ShardClaim { node, lease: item.lease?, created: item.created })
+        });
+        let Some(claim) = claim else { return };
+        table.claims.insert(shard, claim);
+        if let Some(from) = table.released.remove(&shard).filter(|from| *from != claim.node) {
+            self.add_move(ShardMove { kind: kind.to_owned(), shard, from, to: claim.node, at_ms });
+        }
+    }
+
+    /// Takes over the moves of an earlier table, and adds those that have happened since.
+    pub(crate) fn inherit_moves(&mut self, earlier: &Self, at_ms: u64) {
+        self.moves.clone_from(&earlier.moves);
+        for (kind, table) in &earlier.kinds {
+            let owners = table.claims.iter().map(|(shard, claim)| (shard, &claim.node));
+            for (&shard, &from) in owners.chain(&table.released) {
+                let table = self.kinds.entry(Arc::clone(kind)).or_default();
+                match table.claims.get(&shard).map(|claim| claim.node) {
+                    Some(to) if to == from => {}
+                    Some(to) => {
+                        self.add_move(ShardMove { kind: kind.to_string(), shard, from, to, at_ms });
+                    }
+                    None => drop(table.released.insert(shard, from)),
+                }
+            }
+        }
+    }
+
+    fn add_move(&mut self, moved: ShardMove) {
+        if self.moves.len() == MOVES_MAX {
+            self.moves.pop_front();
+        }
+        self.moves.push_back(moved);
+    }
+}

@@ -1,0 +1,139 @@
+//! Group commit: the changes of many entities share a write, and each entity has at most one write in flight.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use super::activation::Activation;
+use super::activations::ActivationTable;
+use super::messages::ActivationId;
+use super::occupancy::NumberSequence;
+use super::shards::OwnedShards;
+use crate::address::{EntityAddress, ShardId};
+use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX};
+use crate::rows;
+use crate::store::StoreCommit;
+
+/// Number of commits in flight from which another one waits until it is large.
+const SMALL_COMMITS_MAX: usize = 2;
+
+/// Number of entities that make a commit large. They fill it, and so share the checks of their fences.
+pub(in crate::proto) const LARGE_COMMIT_ENTITIES: usize = COMMIT_ROWS_MAX;
+
+/// Maximum number of commits in flight.
+pub(in crate::proto) const COMMITS_MAX: usize = 16;
+
+/// Time for which turns are told that the store is full. They add no data meanwhile, so that those which free some can commit.
+const FULL_PAUSE: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(super) struct GroupCommit {
+    pub(super) entities: Vec<ActivationId>,
+    pub(super) epochs: BTreeMap<ShardId, u64>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct CommitQueue {
+    ready: VecDeque<ActivationId>,
+    /// Entities whose group did not fit into the store. Some of them may fit alone, for instance deletions.
+    alone: VecDeque<ActivationId>,
+    in_flight: BTreeMap<u64, GroupCommit>,
+    /// Time until which the store counts as full.
+    full_until: Option<Instant>,
+}
+
+impl CommitQueue {
+    pub(super) fn enqueue(&mut self, address: &EntityAddress, activation: &mut Activation) {
+        if !activation.is_queued_for_commit {
+            activation.is_queued_for_commit = true;
+            self.ready
+                .push_back(ActivationId { address: address.clone(), number: activation.number });
+        }
+    }
+
+    /// Queues entities again, each for a commit of its own.
+    pub(super) fn retry_alone(&mut self, entities: Vec<ActivationId>) {
+        self.alone.extend(entities);
+    }
+
+    /// Returns the next commit and its number.
+    pub(super) fn poll_commit(
+        &mut self,
+        activations: &mut ActivationTable,
+        shards: &OwnedShards,
+        numbers: &mut NumberSequence,
+    ) -> Option<(u64, StoreCommit)> {
+        while self.may_send() {
+            let (group, commit) = if self.alone.is_empty() {
+                take_group(&mut self.ready, COMMIT_ROWS_MAX, activations, shards)
+            } else {
+                take_group(&mut self.alone, 1, activations, shards)
+            };
+
+            if !group.entities.is_empty() {
+                let number = numbers.next();
+                self.in_flight.insert(number, group);
+                return Some((number, commit));
+            }
+        }
+        None
+    }
+
+    /// Removes a commit whose result has come.
+    pub(super) fn finish(&mut self, number: u64) -> Option<GroupCommit> {
+        self.in_flight.remove(&number)
+    }
+
+    pub(super) fn note_full_store(&mut self, now: Instant) {
+        self.full_until = Some(now + FULL_PAUSE);
+    }
+
+    pub(super) fn is_store_full(&self, now: Instant) -> bool {
+        self.full_until.is_some_and(|until| now < until)
+    }
+
+    fn may_send(&self) -> bool {
+        let in_flight = self.in_flight.len();
+        let ready_min = if in_flight < SMALL_COMMITS_MAX { 1 } else { LARGE_COMMIT_ENTITIES };
+        in_flight < COMMITS_MAX && (!self.alone.is_empty() || self.ready.len() >= ready_min)
+    }
+}
+
+/// Seals the first entities of a queue, as many as fit into one commit.
+fn take_group(
+    queue: &mut VecDeque<ActivationId>,
+    entities_max: usize,
+    activations: &mut ActivationTable,
+    shards: &OwnedShards,
+) -> (GroupCommit, StoreCommit) {
+    let mut group = GroupCommit::default();
+    let mut commit = StoreCommit { is_deletion: true, ..StoreCommit::default() };
+    let mut len = 0;
+
+    while group.entities.len() < entities_max
+        && let Some(id) = queue.pop_front()
+    {
+        // An activation that ends stays in the queue.
+        let Some(activation) = activations.current(&id) else { continue };
+        let shard = id.address.shard();
+        let Some(epoch) = shards.epoch(shard) else { continue };
+
+        // The length is known only after the seal. An entity that does not fit stays sealed, and begins the next group.
+        let changes = activation.seal(&id.address);
+        len += changes.rows_len();
+        let is_over =
+            len > COMMIT_LEN_MAX || commit.writes.len() + changes.rows.len() > COMMIT_ROWS_MAX;
+        if is_over && !group.entities.is_empty() {
+            queue.push_front(id);
+            break;
+        }
+
+        commit.writes.extend(changes.rows.iter().cloned());
+        commit.is_deletion &= changes.is_deletion;
+        group.epochs.insert(shard.clone(), epoch);
+        group.entities.push(id);
+    }
+
+    commit.fences =
+        group.epochs.iter().map(|(shard, epoch)| (rows::fence(shard), *epoch)).collect();
+    (group, commit)
+}

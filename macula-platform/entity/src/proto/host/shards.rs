@@ -1,0 +1,188 @@
+//! Shards that the host has, and their epochs. At most one request for an epoch is in flight, and many shards share it.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::address::ShardId;
+use crate::limits::COMMIT_ROWS_MAX;
+use crate::rows;
+
+#[derive(Debug, Default)]
+pub(super) struct OwnedShards {
+    owned: BTreeMap<ShardId, OwnedShard>,
+    /// False if no shard needs an epoch, which saves a search in each step.
+    needs_epochs: bool,
+    /// True while a request is in flight, and during the delay after one that has failed.
+    is_acquiring: bool,
+    /// Closed shards of which the placement has not been told.
+    closed: VecDeque<ShardId>,
+}
+
+#[derive(Debug)]
+struct OwnedShard {
+    epoch: ShardEpoch,
+    is_closing: bool,
+    /// Wall clock at the takeover.
+    opened_ms: u64,
+    scan: DueScan,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ShardEpoch {
+    Needed,
+    Requested,
+    Is(u64),
+}
+
+/// Progress of a shard through its index of due times.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct DueScan {
+    pub(super) is_running: bool,
+    /// True if the running scan leaves entities for a later one.
+    pub(super) has_skipped: bool,
+    /// Time up to which a scan has offered all entities to the queue, which could not take them all.
+    pub(super) backlog_ms: Option<u64>,
+    /// Number of scans that still have to read all rows, because the clock was set back.
+    pub(super) full_scans: u8,
+}
+
+impl OwnedShards {
+    pub(super) fn ids(&self) -> impl Iterator<Item = &ShardId> {
+        self.owned.keys()
+    }
+
+    pub(super) fn contains(&self, shard: &ShardId) -> bool {
+        self.owned.contains_key(shard)
+    }
+
+    /// Returns true if the shard takes calls. They may have to wait for its epoch.
+    pub(super) fn is_open(&self, shard: &ShardId) -> bool {
+        self.owned.get(shard).is_some_and(|owned| !owned.is_closing)
+    }
+
+    pub(super) fn is_closing(&self, shard: &ShardId) -> bool {
+        self.owned.get(shard).is_some_and(|owned| owned.is_closing)
+    }
+
+    /// Returns true if the host has taken the shard over after a time.
+    pub(super) fn was_opened_after(&self, shard: &ShardId, at_ms: u64) -> bool {
+        self.owned.get(shard).is_some_and(|owned| at_ms < owned.opened_ms)
+    }
+
+    /// Returns the epoch for the commits of a shard, which continue while it closes.
+    pub(super) fn epoch(&self, shard: &ShardId) -> Option<u64> {
+        match self.owned.get(shard)?.epoch {
+            ShardEpoch::Is(epoch) => Some(epoch),
+            ShardEpoch::Needed | ShardEpoch::Requested => None,
+        }
+    }
+
+    /// Returns the epoch of a shard that starts new work.
+    pub(super) fn open_epoch(&self, shard: &ShardId) -> Option<u64> {
+        match self.owned.get(shard)? {
+            OwnedShard { epoch: ShardEpoch::Is(epoch), is_closing: false, .. } => Some(*epoch),
+            _ => None,
+        }
+    }
+
+    pub(super) fn open(&mut self, shard: ShardId, opened_ms: u64) {
+        let owned = OwnedShard {
+            epoch: ShardEpoch::Needed,
+            is_closing: false,
+            opened_ms,
+            scan: DueScan::default(),
+        };
+        self.owned.insert(shard, owned);
+        self.needs_epochs = true;
+    }
+
+    /// Stops new work in a shard. Returns false if the host does not have it.
+    pub(super) fn begin_closing(&mut self, shard: &ShardId) -> bool {
+        let Some(owned) = self.owned.get_mut(shard) else { return false };
+        owned.is_closing = true;
+        true
+    }
+
+    /// Removes a shard that has no entities in memory.
+    pub(super) fn finish_closing(&mut self, shard: &ShardId) {
+        self.owned.remove(shard);
+        self.closed.push_back(shard.clone());
+    }
+
+    pub(super) fn poll_closed(&mut self) -> Option<ShardId> {
+        self.closed.pop_front()
+    }
+
+    /// Gives up the epoch of a shard, and asks for a new one. The caller has to end the shard's entities.
+    pub(super) fn discard_epoch(&mut self, shard: &ShardId) {
+        if let Some(owned) = self.owned.get_mut(shard) {
+            owned.epoch = ShardEpoch::Needed;
+            owned.scan = DueScan::default();
+            self.needs_epochs = true;
+        }
+    }
+
+    /// Returns the fences of the next request for an epoch.
+    pub(super) fn poll_request(&mut self) -> Option<Vec<String>> {
+        if !self.needs_epochs || self.is_acquiring {
+            return None;
+        }
+
+        let mut fences = Vec::new();
+        for (shard, owned) in self.with_epoch(ShardEpoch::Needed).take(COMMIT_ROWS_MAX) {
+            owned.epoch = ShardEpoch::Requested;
+            fences.push(rows::fence(shard));
+        }
+
+        // A full request may have left shards out.
+        self.needs_epochs = fences.len() == COMMIT_ROWS_MAX;
+        if fences.is_empty() {
+            return None;
+        }
+        self.is_acquiring = true;
+        Some(fences)
+    }
+
+    /// Gives an epoch to the shards of the request in flight, and returns them.
+    pub(super) fn finish_request(&mut self, epoch: u64) -> Vec<ShardId> {
+        self.is_acquiring = false;
+
+        let mut shards = Vec::new();
+        for (shard, owned) in self.with_epoch(ShardEpoch::Requested) {
+            owned.epoch = ShardEpoch::Is(epoch);
+            shards.push(shard.clone());
+        }
+        shards
+    }
+
+    /// Notes that the request has failed. The next one waits for [`allow_request`](Self::allow_request).
+    pub(super) fn fail_request(&mut self) {
+        for (_, owned) in self.with_epoch(ShardEpoch::Requested) {
+            owned.epoch = ShardEpoch::Needed;
+        }
+        self.needs_epochs = true;
+    }
+
+    pub(super) const fn allow_request(&mut self) {
+        self.is_acquiring = false;
+    }
+
+    pub(super) fn scan_mut(&mut self, shard: &ShardId) -> Option<&mut DueScan> {
+        self.owned.get_mut(shard).map(|owned| &mut owned.scan)
+    }
+
+    /// Makes each shard read its whole index of due times.
+    pub(super) fn request_full_scans(&mut self) {
+        for OwnedShard { scan, .. } in self.owned.values_mut() {
+            // A running scan has already passed some rows, so another one has to follow.
+            scan.full_scans = if scan.is_running { 2 } else { 1 };
+            scan.backlog_ms = None;
+        }
+    }
+
+    fn with_epoch(
+        &mut self,
+        epoch: ShardEpoch,
+    ) -> impl Iterator<Item = (&ShardId, &mut OwnedShard)> {
+        self.owned.iter_mut().filter(move |(_, owned)| owned.epoch == epoch)
+    }
+}

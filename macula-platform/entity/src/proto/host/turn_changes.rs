@@ -1,0 +1,240 @@
+//! Changes of one turn: checked against the limits of an entity, and then applied as a whole.
+
+use std::collections::BTreeMap;
+
+use super::activation::{Activation, TurnSource};
+use super::overflow::COMMIT_DATA_LEN_MAX;
+use super::quota::signed;
+use crate::address::EntityAddress;
+use crate::error::Error;
+use crate::limits::{RECORD_LEN_MAX, REMINDERS_MAX};
+use crate::rows;
+use crate::rows::record::failures::EntityWork;
+use crate::rows::record::{ReminderEntry, advance_reminder, data_len};
+use crate::rows::usage;
+use crate::turn::TurnOutcome;
+
+pub(super) type TurnResult = Result<TurnChanges, Error>;
+
+#[derive(Debug)]
+pub(super) struct TurnChanges {
+    pub(super) outcome: TurnOutcome,
+    /// Reminders after the turn, if they differ from those before.
+    reminders: Option<BTreeMap<String, ReminderEntry>>,
+    is_volatile: bool,
+    /// True if the turn has changed something that is stored.
+    pub(super) has_rows: bool,
+    /// Length of the state and the reminders after the turn.
+    pub(super) data_len: usize,
+    /// Upper bound of the length of the messages that the turn sends, and of its rows.
+    pub(super) messages_len: usize,
+    /// Bytes by which the tenant's use of its quota changes, without the stored reply.
+    pub(super) growth: i64,
+    /// True if the turn deletes an entity that has data.
+    pub(super) is_deletion: bool,
+}
+
+impl TurnChanges {
+    pub(super) fn new(
+        address: &EntityAddress,
+        activation: &Activation,
+        source: &TurnSource,
+        outcome: TurnOutcome,
+        is_volatile: bool,
+        wall_ms: u64,
+    ) -> Result<Self, Error> {
+        let record = activation.record();
+        let actions = &outcome.actions;
+        if let Some(error) = &actions.error {
+            return Err(error.clone());
+        }
+
+        let reminders = changed_reminders(activation, source, &outcome, wall_ms);
+        let state = if is_volatile { None } else { outcome.state.as_ref() };
+        let is_relabel = actions.labels.is_some() && outcome.state.is_none();
+        let has_rows = reminders.is_some()
+            || is_relabel
+            || actions.expiry.is_some_and(|expiry| expiry != record.expires_ms)
+            || !actions.messages.is_empty()
+            || state.is_some();
+
+        let labels = actions.labels.as_ref().unwrap_or(&record.labels);
+        let data_len = data_len(
+            state.or(record.state.as_ref()),
+            reminders.as_ref().unwrap_or(&record.reminders),
+            labels,
+        );
+        let sent = actions.messages.iter();
+        let sent_len: usize =
+            sent.map(|(to, message)| usage::of_message(address, to, message.len())).sum();
+        let (_, own_rows_len) =
+            actions.rows.as_ref().map(|own| own.rows.written()).unwrap_or_default();
+
+        let stored_len = usage::of_record(address.id(), record);
+        // A turn deletes its entity by an expiry at the time zero.
+        let kept_len = if actions.expiry == Some(Some(0)) {
+            0
+        } else {
+            let expires_ms = actions.expiry.unwrap_or(record.expires_ms);
+            usage::of_data(address.id(), data_len, labels.len(), expires_ms)
+        };
+        let is_deletion = stored_len > 0 && kept_len == 0;
+
+        let growth = if let Some(own) = &actions.rows {
+            // Only the handler knows what the rows have replaced.
+            own.growth
+        } else if is_relabel {
+            // A tenant at its quota must not keep the labels of its kind incomplete.
+            0
+        } else {
+            let before = stored_len + handled_len(address, activation, source).unwrap_or(0);
+            signed(kept_len + sent_len) - signed(before)
+        };
+
+        let changes = Self {
+            outcome,
+            reminders,
+            is_volatile,
+            has_rows,
+            data_len,
+            messages_len: sent_len + own_rows_len,
+            growth,
+            is_deletion,
+        };
+        changes.check(address, source)?;
+        Ok(changes)
+    }
+
+    fn check(&self, address: &EntityAddress, source: &TurnSource) -> Result<(), Error> {
+        let TurnOutcome { state, actions, .. } = &self.outcome;
+        let has_effects = self.has_rows || state.is_some() || !actions.publications.is_empty();
+        if let Some(call) = source.call()
+            && call.attempt.follower.is_some()
+            && has_effects
+        {
+            return Err(Error::Invalid(format!(
+                "the request {} changes {address} or sends something: follow a request that only reads",
+                call.attempt.message.name
+            )));
+        }
+
+        if self.reminders.as_ref().is_some_and(|all| all.len() > REMINDERS_MAX) {
+            return Err(Error::Full(format!(
+                "{address} would have more than {REMINDERS_MAX} reminders"
+            )));
+        }
+
+        let len = self.data_len;
+        if self.has_rows && len > RECORD_LEN_MAX {
+            return Err(Error::Full(format!(
+                "the state and reminders of {address} would have {len} bytes, and at most {RECORD_LEN_MAX} are allowed"
+            )));
+        }
+
+        // A reply with a key is never discarded, so it has to fit into a row, and into the commit of its turn.
+        let has_key = source.call().is_some_and(|call| call.attempt.once.is_some());
+        let reply_len = self.outcome.reply.len();
+        let reply_len_max =
+            COMMIT_DATA_LEN_MAX.saturating_sub(len + self.messages_len).min(RECORD_LEN_MAX);
+        if has_key && reply_len > reply_len_max {
+            return Err(Error::Full(format!(
+                "the reply of {address} has {reply_len} bytes, and at most {reply_len_max} are allowed for a call with a key"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Changes the entity in memory, and returns the publications of the turn.
+    pub(super) fn apply(
+        self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        wall_ms: u64,
+    ) -> Vec<(String, bytes::Bytes)> {
+        let TurnOutcome { state, actions, .. } = self.outcome;
+        for (to, message) in actions.messages {
+            let (stamp, value) = activation.record_mut().next_message(message, wall_ms);
+            activation.pending.rows.push((rows::message(&to, stamp, address), Some(value)));
+            activation.pending.receivers.push(to);
+        }
+
+        if let Some(own) = actions.rows {
+            activation.pending.adds_data |= own.growth > 0;
+            for (key, value) in own.rows.into_writes() {
+                activation.pending.set_row(key, value);
+            }
+        }
+
+        if let Some(labels) = actions.labels {
+            let mut writes = Vec::new();
+            activation.change_record(|record| {
+                writes = record.set_labels(address, labels, &actions.suspect_labels);
+                // Each new state comes with labels, also a volatile one, which causes no commit.
+                self.has_rows
+            });
+            for (key, value) in writes {
+                activation.pending.set_row(key, value);
+            }
+        }
+
+        match state {
+            Some(state) if self.is_volatile => activation.volatile_state = Some(state),
+            Some(state) => activation.record_mut().state = Some(state),
+            None => {}
+        }
+        if let Some(expires_ms) = actions.expiry
+            && expires_ms != activation.record().expires_ms
+        {
+            activation.record_mut().expires_ms = expires_ms;
+        }
+        if let Some(reminders) = self.reminders {
+            activation.change_reminders(|record| {
+                record.reminders = reminders;
+                record.prune_failures();
+                true
+            });
+        }
+
+        activation.pending.growth += self.growth;
+        actions.publications
+    }
+}
+
+/// Returns the outcome that the caller of a turn gets.
+pub(super) fn reply_of(result: &TurnResult) -> Result<bytes::Bytes, Error> {
+    result.as_ref().map(|changes| changes.outcome.reply.clone()).map_err(Clone::clone)
+}
+
+/// Returns the bytes of the tenant's quota that the handled message frees.
+fn handled_len(to: &EntityAddress, activation: &Activation, source: &TurnSource) -> Option<usize> {
+    let TurnSource::Background(EntityWork::Message(key)) = source else { return None };
+    let from = rows::parse_sender(key).filter(|from| from.tenant() == to.tenant())?;
+    let message = activation.inbox.first()?.message.as_ref().ok()?;
+    Some(usage::of_message(&from, to, message.len()))
+}
+
+/// Returns the reminders after a turn, if they differ from those before.
+fn changed_reminders(
+    activation: &Activation,
+    source: &TurnSource,
+    outcome: &TurnOutcome,
+    wall_ms: u64,
+) -> Option<BTreeMap<String, ReminderEntry>> {
+    let fired = match source {
+        TurnSource::Background(EntityWork::Reminder { name, .. }) => Some(name),
+        _ if outcome.actions.reminders.is_empty() => return None,
+        _ => None,
+    };
+
+    let mut reminders = activation.record().reminders.clone();
+    if let Some(name) = fired {
+        advance_reminder(&mut reminders, name, wall_ms);
+    }
+    for (name, reminder) in &outcome.actions.reminders {
+        match reminder {
+            Some(reminder) => reminders.insert(name.clone(), reminder.clone()),
+            None => reminders.remove(name),
+        };
+    }
+    (reminders != activation.record().reminders).then_some(reminders)
+}

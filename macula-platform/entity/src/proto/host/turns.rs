@@ -1,0 +1,332 @@
+//! Choice of an entity's next turn.
+//!
+//! Messages, reminders and the expiry follow their times, and alternate with calls. A message or a reminder starts only on a
+//! committed record, because no caller holds back its effects. The repair of an operator comes before all of them, and needs
+//! no actor.
+
+use std::time::{Duration, Instant};
+
+use super::activation::{Activation, ActorPhase, CurrentTurn, HeldReply, TurnSource, WaitingCall};
+use super::messages::{ActivationId, Output};
+use super::{ShardHost, overflow, reply_quota};
+use crate::address::EntityAddress;
+use crate::error::Error;
+use crate::rows;
+use crate::rows::own::OwnRows;
+use crate::rows::record::encode;
+use crate::rows::record::failures::EntityWork;
+use crate::rows::usage;
+use crate::turn::{CommitBarrier, EntityTurn, TurnOutcome};
+use crate::wire::repair::{DROPS_MAX, EntityRepair};
+use crate::wire::{EntityMessage, Response};
+
+/// Age from which a message may belong to a commit that its sender has given up. A database can show such a commit before its
+/// standby has it. A later commit confirms all earlier ones, so the message waits for one.
+const UNCONFIRMED_AGE_MS: u64 = 3_000;
+
+impl ShardHost {
+    /// Starts the next turn, or settles a request without one. Returns false if nothing could be done.
+    pub(super) fn start_turn(
+        &mut self,
+        now: Instant,
+        id: &ActivationId,
+        activation: &mut Activation,
+    ) -> bool {
+        let wall_ms = self.wall_ms(now);
+        activation.change_reminders(|record| self.clock.restore(record, wall_ms));
+        self.remove_expired(&id.address, activation, wall_ms);
+
+        if activation.calls.front().is_some_and(|call| call.attempt.is_repair()) {
+            return self.start_call(now, id, activation);
+        }
+
+        let next = activation.next_background(wall_ms);
+        // An expiry that waits for earlier work would delete the changes of all later work.
+        let expiry_ms = activation.record().expires_ms.filter(|at_ms| *at_ms <= wall_ms);
+        let next = next.filter(|(due_ms, _)| expiry_ms.is_none_or(|at_ms| *due_ms <= at_ms));
+        let has_calls = !activation.calls.is_empty() && expiry_ms.is_none();
+
+        // Calls also use the time in which the last message or reminder is committed.
+        let prefers_calls = activation.prefers_calls
+            || activation.inbox.retry_at().is_some()
+            || activation.uncommitted().any(|changes| !changes.background.is_empty());
+        let is_call_first = has_calls && prefers_calls;
+        if !is_call_first && let Some((due_ms, work)) = next {
+            if !self.ensure_actor(id, activation)
+                || activation.inbox.may_have_message_before(due_ms)
+            {
+                return false;
+            }
+            if self.suspects.admit(&id.address, activation.record().failures.crashes(&work)) {
+                return self.start_background(now, &id.address, activation, work, due_ms);
+            }
+        }
+
+        has_calls && self.ensure_actor(id, activation) && self.start_call(now, id, activation)
+    }
+
+    /// Returns true if the actor runs, and requests it if necessary.
+    pub(super) fn ensure_actor(&mut self, id: &ActivationId, activation: &mut Activation) -> bool {
+        if activation.actor == ActorPhase::NotRequested {
+            activation.actor = ActorPhase::Awaited;
+            self.outputs.push_back(Output::StartActor(id.clone()));
+        }
+        activation.actor == ActorPhase::Running
+    }
+
+    /// Starts the turn of a message or a reminder. Returns false if that has to wait for a commit.
+    fn start_background(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        work: EntityWork,
+        due_ms: u64,
+    ) -> bool {
+        if activation.policy.has_side_effects {
+            // Work from before the takeover may have ended the last owner.
+            let is_inherited = self.shards.was_opened_after(address.shard(), due_ms);
+            let is_unconfirmed = !self.is_embedded
+                && matches!(work, EntityWork::Message(_))
+                && due_ms + UNCONFIRMED_AGE_MS < self.wall_ms(now)
+                && activation.record().failures.get(&work).is_none();
+            activation.record_start(&work, self.process, is_inherited || is_unconfirmed);
+
+            if activation.has_uncommitted_record()
+                && !planted!(self.bug, crate::bug::EntityDefect::RunsBeforeCommit)
+            {
+                return false;
+            }
+        } else {
+            activation.record_start(&work, self.process, false);
+        }
+
+        let message = match &work {
+            EntityWork::Reminder { name, .. } => {
+                activation.record().reminders.get(name).map(|reminder| Ok(&reminder.message))
+            }
+            _ => activation.inbox.first().map(|first| first.message.as_ref()),
+        };
+        match message.map(Result::<&_, _>::cloned) {
+            Some(Ok(message)) => {
+                self.run(now, address, activation, message, TurnSource::Background(work));
+            }
+            Some(Err(error)) => {
+                let reason = format!("it cannot be decoded: {error}");
+                self.fail_background(now, address, activation, work, reason);
+            }
+            None => return false,
+        }
+        true
+    }
+
+    /// Starts the turn of the first call, or responds without one. Returns false if no call could go on.
+    fn start_call(&mut self, now: Instant, id: &ActivationId, activation: &mut Activation) -> bool {
+        let address = &id.address;
+        let wall_ms = self.wall_ms(now);
+        self.expire_calls(now, address, activation);
+
+        match overflow::look_up(id, activation, &mut self.outputs) {
+            Ok(true) => {}
+            // A row that may have the call's outcome is being read.
+            Ok(false) => return false,
+            Err(error) => {
+                self.set_problem(now, address, error.to_string());
+                if let Some(call) = activation.calls.pop_front() {
+                    self.respond(address, call.responder, Response::Refused(error));
+                }
+                return true;
+            }
+        }
+        let Some(call) = activation.calls.pop_front() else { return false };
+
+        // A call that was handled before gets the same outcome, which may still wait for its commit.
+        let forgets = planted!(self.bug, crate::bug::EntityDefect::ForgetsReplies);
+        let stored = activation.record().outcome_of(call.stored.as_deref(), &call.attempt, wall_ms);
+        if let Some(outcome) = stored
+            && !forgets
+        {
+            activation.prefers_calls = false;
+            activation.last_used = now;
+            let held = HeldReply { responder: call.responder, outcome, has_written: false };
+            self.reply(address, activation, held);
+            return true;
+        }
+
+        if call.attempt.is_repair() {
+            return self.repair(now, address, activation, call);
+        }
+
+        // The earlier attempt of a retry may have ended its host. So the start is committed first, and a further crash counts.
+        let may_have_crashed = call.attempt.is_retry || !activation.record().failures.is_empty();
+        if may_have_crashed && activation.policy.has_side_effects {
+            let work = EntityWork::Call(call.attempt.message.name.clone());
+            if let Some(failure) = activation.record().failures.delaying(&work, wall_ms) {
+                let error = Error::Unavailable(format!("{address}: {}", failure.describe(&work)));
+                self.respond(address, call.responder, Response::Refused(error));
+                return true;
+            }
+
+            let is_admitted =
+                self.suspects.admit(address, activation.record().failures.crashes(&work));
+            if is_admitted {
+                activation.record_start(&work, self.process, call.attempt.is_retry);
+            }
+            if !is_admitted || activation.has_uncommitted_start() {
+                activation.calls.push_front(call);
+                return false;
+            }
+        }
+
+        self.run(now, address, activation, call.attempt.message.clone(), TurnSource::Call(call));
+        true
+    }
+
+    /// Gives a request to the actor, with the state that all earlier turns have left.
+    fn run(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        message: EntityMessage,
+        source: TurnSource,
+    ) {
+        let is_volatile = self.kinds.options(address.kind()).is_volatile;
+        let state =
+            if is_volatile { &activation.volatile_state } else { &activation.record().state };
+        let number = self.numbers.next();
+        let call = source.call();
+        let turn = EntityTurn {
+            address: address.clone(),
+            message,
+            state: state.clone(),
+            attempt: match &source {
+                TurnSource::Call(_) => 1,
+                TurnSource::Background(work) => activation.record().failures.next_attempt(work),
+            },
+            barrier: CommitBarrier::default(),
+            user: call.and_then(|call| call.attempt.user.clone()),
+            rows: activation.policy.has_own_rows.then(|| {
+                let uncommitted = activation.uncommitted().flat_map(|changes| &changes.rows);
+                Box::new(OwnRows::new(
+                    rows::own_rows(address),
+                    uncommitted,
+                    self.commits.is_store_full(now),
+                ))
+            }),
+            number,
+            chain: call.map(|call| call.attempt.chain.clone()).unwrap_or_default(),
+            deadline: call.map(|call| call.deadline),
+        };
+
+        activation.prefers_calls = call.is_none();
+        activation.last_used = now;
+        activation.running = Some(CurrentTurn { number, source, result: None });
+        self.outputs.push_back(Output::Run(activation.number, Box::new(turn)));
+    }
+
+    /// Handles a repair, or queues it again and returns false.
+    fn repair(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        call: WaitingCall,
+    ) -> bool {
+        let mut outcome = TurnOutcome::default();
+        let count = match EntityRepair::decode(&call.attempt.message) {
+            Err(error) => {
+                self.respond(address, call.responder, Response::Refused(error));
+                return true;
+            }
+            Ok(EntityRepair::DropMessages(_)) if !activation.inbox.refresh(call.attempt.id) => {
+                activation.calls.push_front(call);
+                return false;
+            }
+            Ok(EntityRepair::DropMessages(ids)) => {
+                let keys = ids.iter().take(DROPS_MAX).map(|id| rows::inbox(address) + id);
+                let count = keys.filter(|key| activation.remove_message(key)).count();
+                activation.prune_message_failures();
+                return self.finish_repair(address, activation, call, count);
+            }
+            Ok(EntityRepair::Retry) => {
+                let count = activation.record().failures.failed().count();
+                activation.change_record(|record| record.failures.retry_now() > 0);
+                let count = count + usize::from(call.attempt.has_released_state);
+                return self.finish_repair(address, activation, call, count);
+            }
+            Ok(EntityRepair::RemoveReminder(name)) => {
+                outcome.actions.forget(&name);
+                activation.record().reminders.contains_key(&name).into()
+            }
+            Ok(EntityRepair::ReplaceState(state)) => {
+                // An expiry that is overdue would delete the new state.
+                if activation.record().expires_ms.is_some_and(|at_ms| at_ms <= self.wall_ms(now)) {
+                    outcome.actions.expire(None);
+                }
+                outcome.state = Some(state);
+                outcome.actions.labels = Some(call.attempt.labels.clone());
+                1_usize
+            }
+            Ok(EntityRepair::Delete) => {
+                outcome.actions.expire(Some(Duration::ZERO));
+                (activation.record().data_len() > 0 || activation.volatile_state.is_some()).into()
+            }
+        };
+
+        // These changes end as those of a handler do, so they have the same limits, and are committed once.
+        activation.running =
+            Some(CurrentTurn { number: 0, source: TurnSource::Call(call), result: None });
+        outcome.reply = encode(&count);
+        self.set_result(now, address, activation, Ok(outcome));
+        self.finish_turn(now, address, activation);
+        true
+    }
+
+    /// Responds to a repair that may happen twice. No reply is stored, so it also works in a full store.
+    fn finish_repair(
+        &mut self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        call: WaitingCall,
+        count: usize,
+    ) -> bool {
+        self.clear_problem(address, activation);
+        let held = HeldReply {
+            responder: call.responder,
+            outcome: Ok(encode(&count)),
+            has_written: count > 0,
+        };
+        self.reply(address, activation, held);
+        true
+    }
+
+    /// Deletes an entity whose time is over, and a record that is no longer needed.
+    fn remove_expired(
+        &mut self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        wall_ms: u64,
+    ) {
+        activation.change_record(|record| record.failures.expire_calls(wall_ms));
+
+        let is_over = |at_ms| at_ms <= wall_ms && !activation.has_work_before(at_ms);
+        if activation.record().expires_ms.is_some_and(is_over) {
+            activation.delete(address);
+            self.followers.notify(address);
+            self.clear_problem(address, activation);
+        }
+
+        if activation.record().obsolete_ms().is_some_and(|at| at <= wall_ms) {
+            activation.shrink_record(|record| record.clear_history());
+        }
+
+        // A measurement of the tenant does not count these replies, and notifies the entity instead.
+        if self.quotas.applies_to(address)
+            && activation.record().expired_replies_len(wall_ms) > usage::EXPIRED_LEN_MAX
+        {
+            activation.shrink_record(|record| record.prune(wall_ms));
+        }
+        reply_quota::expire_unwritten(&mut self.quotas, address, activation, wall_ms);
+    }
+}

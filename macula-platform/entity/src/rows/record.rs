@@ -1,0 +1,259 @@
+//! Stored form of an entity: its state, its reminders, its failures, and the replies that it may have to repeat.
+
+pub(crate) mod failures;
+pub(crate) mod replies;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use macula_core::wire::{self, BodyError};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use crate::address::EntityAddress;
+use crate::error::Error;
+use crate::label_value::EntityLabels;
+use crate::limits::{SESSION_TTL, millis};
+use crate::rows;
+use crate::wire::EntityMessage;
+use failures::{EntityWork, WorkFailures};
+use replies::{CallerSession, KeyedReply, ReplyOverflow};
+
+/// Upper bound of the bytes that the encoding adds to an entry of a record.
+pub(crate) const ENTRY_OVERHEAD: usize = 96;
+
+/// Difference between two wall clocks from which one of them counts as wrong, in milliseconds.
+pub(crate) const CLOCK_SKEW_MS: u64 = 2_000;
+
+/// Value of an entity's row. Times are milliseconds since the Unix epoch.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct EntityRecord {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) state: Option<Bytes>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) reminders: BTreeMap<String, ReminderEntry>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) expires_ms: Option<u64>,
+    /// Calls of each client.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    sessions: BTreeMap<u64, CallerSession>,
+    /// Replies by the key of `once`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    once: BTreeMap<String, KeyedReply>,
+    /// Stamp of the last message that the entity has sent.
+    stamp: u64,
+    #[serde(skip_serializing_if = "WorkFailures::is_empty")]
+    pub(crate) failures: WorkFailures,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) overflow: Option<ReplyOverflow>,
+    #[serde(skip_serializing_if = "EntityLabels::is_empty")]
+    pub(crate) labels: EntityLabels,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReminderEntry {
+    pub(crate) due_ms: u64,
+    pub(crate) period_ms: Option<u64>,
+    pub(crate) message: EntityMessage,
+    /// Time at which the delay began; `None` for a fixed time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) set_ms: Option<u64>,
+    /// Span by which both times were moved back, to a clock that may itself be the wrong one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) shift_ms: Option<u64>,
+}
+
+/// Value of a row in an inbox.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MessageRow {
+    pub(crate) name: String,
+    pub(crate) body: Bytes,
+    /// Time of sending, if the stamp is ahead of it because a clock was set back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sent_ms: Option<u64>,
+}
+
+/// Stored value of an enum to which a later release may add variants.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum StoredVariant<T> {
+    Known(T),
+    Unknown(IgnoredAny),
+}
+
+impl EntityRecord {
+    /// Decodes a record or a row of replies. Fields of later releases are skipped.
+    pub(crate) fn from_row(row: &[u8]) -> Result<Self, BodyError> {
+        let record: Self = wire::decode(row)?;
+
+        // All fields are optional, so any map would pass for the empty record. But each release writes the stamp.
+        if record == Self::default() {
+            let fields: BTreeMap<String, IgnoredAny> = wire::decode(row)?;
+            if !fields.contains_key("stamp") {
+                return Err(BodyError::Invalid("the row has no field of a record".to_owned()));
+            }
+        }
+        Ok(record)
+    }
+
+    /// Decodes the row of an entity. An entity without a row has the empty record.
+    pub(crate) fn decode(address: &EntityAddress, row: Option<&[u8]>) -> Result<Self, Error> {
+        row.map_or_else(|| Ok(Self::default()), Self::from_row).map_err(|error| {
+            Error::Undecodable(format!(
+                "the stored record of {address} cannot be decoded, and is kept: {error}"
+            ))
+        })
+    }
+
+    /// Returns the value of the row; `None` for the empty record.
+    pub(crate) fn to_row(&self) -> Option<Bytes> {
+        (*self != Self::default()).then(|| encode(self))
+    }
+
+    /// Returns the entity's row in the index of due times. Its value shows a scan whether a clock was set back.
+    pub(crate) fn due_row(&self, address: &EntityAddress) -> Option<(String, Option<Bytes>)> {
+        let value = self.last_set_ms().as_ref().map(encode).unwrap_or_default();
+        Some((rows::due(address, self.due_ms()?), Some(value)))
+    }
+
+    /// Returns the stamp and the value of a message. The stamp exceeds all earlier ones, and is near the time in microseconds.
+    pub(crate) fn next_message(&mut self, message: EntityMessage, now_ms: u64) -> (u64, Bytes) {
+        self.stamp = self.stamp.saturating_add(1).max(now_ms.saturating_mul(1_000));
+        let sent_ms = (self.stamp / 1_000 > now_ms).then_some(now_ms);
+        (self.stamp, encode(&MessageRow { name: message.name, body: message.body, sent_ms }))
+    }
+
+    /// Replaces the labels. Returns the writes for those that change, and for the suspect ones.
+    pub(crate) fn set_labels(
+        &mut self,
+        address: &EntityAddress,
+        labels: EntityLabels,
+        suspects: &EntityLabels,
+    ) -> Vec<(String, Option<Bytes>)> {
+        let old = std::mem::replace(&mut self.labels, labels);
+        let write =
+            |it: &String| (rows::label(address, it), self.labels.contains(it).then(Bytes::new));
+        old.symmetric_difference(&self.labels).chain(suspects).map(write).collect()
+    }
+
+    /// Removes the labels, and returns the deletions of their rows.
+    pub(crate) fn clear_labels(&mut self, address: &EntityAddress) -> Vec<(String, Option<Bytes>)> {
+        self.set_labels(address, EntityLabels::new(), &EntityLabels::new())
+    }
+
+    /// Removes the state, the reminders and the expiry.
+    pub(crate) fn delete(&mut self) {
+        (self.state, self.reminders, self.expires_ms) = Default::default();
+        self.failures.retain(|work| matches!(work, EntityWork::Message(_)));
+    }
+
+    /// Removes the failures of reminders that were replaced or removed.
+    pub(crate) fn prune_failures(&mut self) {
+        self.failures.retain(|work| match work {
+            EntityWork::Reminder { name, due_ms } => {
+                self.reminders.get(name).is_some_and(|reminder| reminder.due_ms == *due_ms)
+            }
+            EntityWork::Message(_) | EntityWork::Call(_) => true,
+        });
+    }
+
+    /// Removes all replies and the stamp.
+    pub(crate) fn clear_history(&mut self) {
+        (self.sessions, self.once, self.stamp) = Default::default();
+    }
+
+    /// Returns the time at which a record without state and reminders is no longer needed.
+    pub(crate) fn obsolete_ms(&self) -> Option<u64> {
+        if self.state.is_some() || !self.reminders.is_empty() {
+            return None;
+        }
+        // The stamp outlasts the difference between two clocks.
+        let stamp = (self.stamp > 0).then(|| self.stamp / 1_000 + millis(SESSION_TTL));
+        self.replies_until_ms().max(stamp)
+    }
+
+    /// Returns the times of the reminders and of the expiry.
+    pub(crate) fn deadlines_ms(&self) -> impl Iterator<Item = u64> {
+        self.reminders.values().map(|reminder| reminder.due_ms).chain(self.expires_ms)
+    }
+
+    /// Returns the times at which the entity has to be in memory.
+    pub(crate) fn due_times_ms(&self) -> impl Iterator<Item = u64> {
+        let collection = self.overflow.map(|overflow| overflow.collect_ms);
+        self.deadlines_ms().chain(self.obsolete_ms()).chain(collection)
+    }
+
+    /// Returns the time in the index. A host of release 0.2.0 deletes a row with a time that it does not expect.
+    pub(crate) fn due_ms(&self) -> Option<u64> {
+        let collection = self.overflow.map(|overflow| overflow.collect_ms);
+        self.deadlines_ms().chain(self.obsolete_ms()).min().or(collection)
+    }
+
+    /// Returns the latest time at which the delay of a reminder began.
+    pub(crate) fn last_set_ms(&self) -> Option<u64> {
+        self.reminders.values().filter_map(ReminderEntry::began_ms).max()
+    }
+
+    /// Returns an upper bound of the length of the state, the reminders and the labels.
+    pub(crate) fn data_len(&self) -> usize {
+        data_len(self.state.as_ref(), &self.reminders, &self.labels)
+    }
+}
+
+impl MessageRow {
+    /// Returns the time at which the message with a key was sent.
+    pub(crate) fn time_ms(key: &str, row: Option<&Self>) -> u64 {
+        row.and_then(|row| row.sent_ms)
+            .unwrap_or_else(|| rows::parse_stamp(key).unwrap_or(0) / 1_000)
+    }
+}
+
+impl ReminderEntry {
+    /// Returns the time at which the current delay or period began.
+    pub(crate) fn began_ms(&self) -> Option<u64> {
+        self.period_ms.map(|period_ms| self.due_ms.saturating_sub(period_ms)).or(self.set_ms)
+    }
+
+    pub(crate) fn work(&self, name: &str) -> EntityWork {
+        EntityWork::Reminder { name: name.to_owned(), due_ms: self.due_ms }
+    }
+}
+
+/// Returns true if a time of the past is so far in the future that a clock was set back.
+pub(crate) const fn is_ahead(past_ms: u64, now_ms: u64) -> bool {
+    past_ms.saturating_sub(now_ms) > CLOCK_SKEW_MS
+}
+
+/// Encodes a value that has only strings, numbers and bytes.
+pub(crate) fn encode(value: &impl Serialize) -> Bytes {
+    wire::encode(value).unwrap_or_else(|error| unreachable!("plain data has an encoding: {error}"))
+}
+
+/// Returns an upper bound of the stored length of a state, reminders and labels.
+pub(crate) fn data_len(
+    state: Option<&Bytes>,
+    reminders: &BTreeMap<String, ReminderEntry>,
+    labels: &EntityLabels,
+) -> usize {
+    let reminders = reminders.iter().map(|(name, reminder)| name.len() + reminder.message.len());
+    // A label is in the record, and in the key of its row.
+    let entries = reminders.chain(labels.iter().map(|label| 2 * label.len()));
+    state.map_or(0, Bytes::len) + entries.map(|len| len + ENTRY_OVERHEAD).sum::<usize>()
+}
+
+/// Removes a reminder that has fired, or moves it to its first tick after `now_ms`.
+pub(crate) fn advance_reminder(
+    reminders: &mut BTreeMap<String, ReminderEntry>,
+    name: &str,
+    now_ms: u64,
+) {
+    match reminders.get_mut(name) {
+        Some(ReminderEntry { due_ms, period_ms: Some(period), shift_ms, .. }) => {
+            *shift_ms = None;
+            let missed = now_ms.saturating_sub(*due_ms).checked_div(*period).unwrap_or(0);
+            *due_ms = due_ms.saturating_add(period.saturating_mul(missed + 1));
+        }
+        _ => drop(reminders.remove(name)),
+    }
+}

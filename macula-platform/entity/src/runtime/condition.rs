@@ -1,0 +1,143 @@
+//! Condition of this node as a host: the operations that fail, and the kinds that have not begun to work.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::kind::sample::StateSample;
+
+/// Time for which a failure is shown if its operation is not repeated, and for which its message is not logged again.
+const FAILURE_TTL: Duration = Duration::from_secs(30);
+
+/// Maximum number of different messages that are logged for one outage.
+const LOGGED_MAX: usize = 8;
+
+/// Reason why a host has not begun to work.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum HostObstacle {
+    /// The host waits for the voters, or for the first response of its store.
+    Waiting(String),
+    /// The host cannot use the store.
+    Store(String),
+    /// The program cannot decode the stored states of a kind.
+    States(String),
+}
+
+/// Operation of a host. Causes come before their effects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum HostOperation {
+    Lease,
+    Check,
+    Placement,
+    Acquire,
+    Commit,
+    Read,
+}
+
+impl HostOperation {
+    const fn failure(self) -> &'static str {
+        match self {
+            Self::Lease => "this node cannot get or renew its lease for entities",
+            Self::Check => {
+                "this node takes no shards of entities, because it cannot use their store"
+            }
+            Self::Placement => "this node cannot change the placement of entities",
+            Self::Acquire => "this node cannot open its shards of entities",
+            Self::Commit => "this node cannot commit entities",
+            Self::Read => "this node cannot read entities",
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct HostCondition {
+    /// Operations whose last attempt has failed, each with the message and its time.
+    failures: BTreeMap<HostOperation, (String, Instant)>,
+    /// Messages in the log, each with the time of its last occurrence.
+    logged: BTreeMap<String, Instant>,
+    /// True if the last line in the log is about a failure.
+    has_warned: bool,
+    /// Time of the store's last success, or of the first request after that.
+    pub(crate) silent_since: Option<Instant>,
+    has_requested: bool,
+    pub(crate) samples: BTreeMap<Arc<str>, StateSample>,
+    /// Kinds for which this node has been a working host.
+    pub(crate) joined: BTreeSet<Arc<str>>,
+}
+
+impl HostCondition {
+    /// Notes the result of an operation. Logs new causes, and the end of all failures.
+    pub(crate) fn record(
+        &mut self,
+        now: Instant,
+        operation: HostOperation,
+        failure: Option<String>,
+    ) {
+        self.failures.retain(|failed, (_, at)| *failed != operation && now < *at + FAILURE_TTL);
+        self.logged.retain(|_, at| now < *at + FAILURE_TTL);
+        let Some(reason) = failure else {
+            if !matches!(operation, HostOperation::Lease | HostOperation::Placement) {
+                self.note_response(now);
+            }
+            if self.failures.is_empty() && std::mem::take(&mut self.has_warned) {
+                tracing::info!("the operations of this host of entities no longer fail");
+            }
+            return;
+        };
+        if let Some(at) = self.logged.get_mut(&reason) {
+            // After a recovery, the entry expires, so that a new outage is logged.
+            if self.has_warned {
+                *at = now;
+            }
+        } else if self.logged.len() < LOGGED_MAX {
+            tracing::warn!(why = %reason, "{}", operation.failure());
+            self.logged.insert(reason.clone(), now);
+            self.has_warned = true;
+        }
+        self.failures.insert(operation, (reason, now));
+    }
+
+    /// Notes a request to the store. A store that was not asked is not silent.
+    pub(crate) const fn note_request(&mut self, now: Instant) {
+        if !std::mem::replace(&mut self.has_requested, true) {
+            self.silent_since = Some(now);
+        }
+    }
+
+    pub(crate) const fn note_response(&mut self, now: Instant) {
+        (self.silent_since, self.has_requested) = (Some(now), false);
+    }
+
+    pub(crate) fn failure_of(&self, operation: HostOperation) -> Option<&str> {
+        self.failures.get(&operation).map(|(reason, _)| &**reason)
+    }
+
+    /// Returns the different messages of all operations that fail.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let mut seen = BTreeSet::new();
+        let distinct = self.failures.iter().filter(|(_, (reason, _))| seen.insert(reason));
+        let texts = distinct.map(|(operation, (reason, _))| match operation {
+            HostOperation::Check => reason.clone(),
+            _ => format!("{}: {reason}", operation.failure()),
+        });
+        texts.reduce(|all, next| format!("{all}; {next}"))
+    }
+
+    /// Returns the reason why a kind has never worked here. `unread` is the reason why the placement cannot be read.
+    pub(crate) fn obstacle(&self, kind: &str, unread: Option<&str>) -> Option<HostObstacle> {
+        if self.joined.contains(kind) {
+            return None;
+        }
+        if let Some(sample) = self.samples.get(kind).filter(|sample| sample.has_failed()) {
+            return Some(HostObstacle::States(sample.details(kind)));
+        }
+        let voters = self.failure_of(HostOperation::Lease).or(unread);
+        Some(match (voters, self.problem()) {
+            (Some(reason), _) => {
+                HostObstacle::Waiting(format!("this host waits for the voters: {reason}"))
+            }
+            (None, Some(reason)) => HostObstacle::Store(reason),
+            (None, None) => HostObstacle::Waiting("this host has not reached its store yet".into()),
+        })
+    }
+}

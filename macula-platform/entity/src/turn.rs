@@ -1,0 +1,264 @@
+//! Interface between the runtime and the handlers of a kind. A turn is one run of a handler: for a call, a message or a reminder.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::network::BoxedFuture;
+use macula_core::supervision::Backoff;
+use tokio::sync::oneshot;
+
+use crate::address::{EntityAddress, check_name};
+use crate::error::Error;
+use crate::label_value::{EntityLabels, LabelValue, check_labels};
+use crate::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, RETRY_BACKOFF, millis};
+use crate::rows::own::{OwnRows, RowActions};
+use crate::rows::record::ReminderEntry;
+use crate::wire::EntityMessage;
+
+/// Handlers of a kind.
+pub trait EntityBehavior: Debug + Send + Sync {
+    /// Returns the handlers for one start of an entity's actor.
+    fn instantiate(&self) -> Box<dyn EntityInstance>;
+
+    /// Checks whether the handlers can decode a stored state.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Undecodable`].
+    fn check_state(&self, _address: &EntityAddress, _state: Bytes) -> Result<(), Error> {
+        Ok(())
+    }
+
+    /// Returns bytes that are equal for all encodings of a request; `None` if the handlers cannot decode it.
+    fn normal_form(&self, _request: &EntityMessage) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Returns the delays between the attempts of a message or a reminder that fails.
+    fn backoff(&self) -> Backoff {
+        RETRY_BACKOFF
+    }
+
+    /// Returns the names of the kind's labels.
+    fn label_names(&self) -> BTreeSet<String> {
+        BTreeSet::new()
+    }
+
+    /// Returns the labels of a state, each with its name.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Undecodable`].
+    fn labels(&self, _of: &EntityAddress, _state: &[u8]) -> Result<Vec<(&str, LabelValue)>, Error> {
+        Ok(Vec::new())
+    }
+}
+
+/// Returns the labels of a state in their stored form. An entity without a state has none.
+pub(crate) fn labels_of(
+    behavior: &dyn EntityBehavior,
+    address: &EntityAddress,
+    state: Option<Bytes>,
+) -> Result<EntityLabels, Error> {
+    check_labels(unchecked_labels(behavior, address, state)?)
+        .map_err(|error| Error::Invalid(format!("{address}: {error}")))
+}
+
+/// As [`labels_of`], without the check of their limits.
+pub(crate) fn unchecked_labels(
+    behavior: &dyn EntityBehavior,
+    address: &EntityAddress,
+    state: Option<Bytes>,
+) -> Result<EntityLabels, Error> {
+    let Some(state) = state else { return Ok(EntityLabels::new()) };
+    let labels = catch_unwind(AssertUnwindSafe(|| behavior.labels(address, &state)))
+        .map_err(|_panic| Error::Failed(format!("a label of {address} has panicked")))??;
+    Ok(labels.iter().map(|(name, value)| value.stored(name)).collect())
+}
+
+/// Handlers of one entity, which may cache its decoded state.
+pub trait EntityInstance: Send {
+    /// Handles a request. After an error, the next turn has the same state again.
+    fn handle(&mut self, turn: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>>;
+}
+
+/// Request, with the state to which it applies.
+#[derive(Debug, Clone)]
+pub struct EntityTurn {
+    /// The entity.
+    pub address: EntityAddress,
+    /// The request.
+    pub message: EntityMessage,
+    /// The encoded state; `None` if the entity has none.
+    pub state: Option<Bytes>,
+    /// Number of this attempt of a message or a reminder, from 1. A call has 1.
+    pub attempt: u32,
+    /// Means to wait until the state is committed.
+    pub barrier: CommitBarrier,
+    /// The encoded user of a call, if it has one.
+    pub user: Option<Arc<str>>,
+    /// The rows of a queue.
+    #[doc(hidden)]
+    pub rows: Option<Box<OwnRows>>,
+    pub(crate) number: u64,
+    pub(crate) chain: Vec<EntityAddress>,
+    pub(crate) deadline: Option<Instant>,
+}
+
+impl EntityTurn {
+    /// Returns true for a call, and false for a message or a reminder.
+    #[must_use]
+    pub const fn is_call(&self) -> bool {
+        self.deadline.is_some()
+    }
+}
+
+tokio::task_local! {
+    /// Turn whose handler runs in this task.
+    pub(crate) static CALLER: CallingTurn;
+}
+
+#[derive(Debug)]
+pub(crate) struct CallingTurn {
+    /// Entities that wait for the calls of this handler. The last one is its own.
+    pub(crate) chain: Vec<EntityAddress>,
+    pub(crate) deadline: Option<Instant>,
+}
+
+/// Means of a handler to wait for the commit of all earlier requests of its entity.
+#[derive(derive_more::Debug, Clone, Default)]
+#[debug("CommitBarrier")]
+pub struct CommitBarrier(pub(crate) Option<Arc<dyn Fn(oneshot::Sender<()>) + Send + Sync>>);
+
+impl CommitBarrier {
+    /// Waits until the state with which the handler began is committed.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unavailable`] if that commit has failed, or the node has lost the entity.
+    pub async fn wait(&self) -> Result<(), Error> {
+        let Some(ask_host) = &self.0 else { return Ok(()) };
+        let (sender, committed) = oneshot::channel();
+        ask_host(sender);
+        committed.await.map_err(|_dropped| {
+            Error::Unavailable("the state of the entity may not be committed".to_owned())
+        })
+    }
+}
+
+/// Result of a handler that has succeeded.
+#[derive(Debug, Clone, Default)]
+pub struct TurnOutcome {
+    /// The encoded reply.
+    pub reply: Bytes,
+    /// The encoded state, if it has changed.
+    pub state: Option<Bytes>,
+    /// Everything else that belongs to the commit.
+    pub actions: TurnActions,
+}
+
+/// Reminders, messages and expiry that a handler asks for. Times are durations since the Unix epoch.
+#[derive(Debug, Clone, Default)]
+pub struct TurnActions {
+    /// Reminders to set, or to remove.
+    pub(crate) reminders: Vec<(String, Option<ReminderEntry>)>,
+    pub(crate) expiry: Option<Option<u64>>,
+    pub(crate) messages: Vec<(EntityAddress, EntityMessage)>,
+    pub(crate) publications: Vec<(String, Bytes)>,
+    /// Labels after the request, if they were derived again.
+    pub(crate) labels: Option<EntityLabels>,
+    /// Labels whose rows are written even if the record has no change for them.
+    pub(crate) suspect_labels: EntityLabels,
+    #[doc(hidden)]
+    pub rows: Option<Box<RowActions>>,
+    /// Error of an action that could not return it. The request fails with it.
+    #[doc(hidden)]
+    pub error: Option<Error>,
+}
+
+impl TurnActions {
+    /// Sets a reminder, which repeats if it has a period.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] for an invalid name, a request that is too long, or a period of zero.
+    pub fn remind(
+        &mut self,
+        name: &str,
+        due: Duration,
+        period: Option<Duration>,
+        message: EntityMessage,
+    ) -> Result<(), Error> {
+        check_name("the name of a reminder", name)?;
+        message.check()?;
+        if period == Some(Duration::ZERO) {
+            return Err(Error::Invalid(format!("the period of the reminder {name:?} is zero")));
+        }
+        let reminder = ReminderEntry {
+            due_ms: millis(due),
+            period_ms: period.map(millis),
+            message,
+            set_ms: None,
+            shift_ms: None,
+        };
+        self.reminders.push((name.to_owned(), Some(reminder)));
+        Ok(())
+    }
+
+    /// Sets a reminder that fires once after a delay. A wall clock that is set back does not lengthen the delay.
+    ///
+    /// # Errors
+    ///
+    /// As [`remind`](Self::remind).
+    pub fn remind_after(
+        &mut self,
+        name: &str,
+        delay: Duration,
+        message: EntityMessage,
+    ) -> Result<(), Error> {
+        let now = TokioClock.since_epoch();
+        self.remind(name, now.saturating_add(delay), None, message)?;
+        if let Some((_, Some(reminder))) = self.reminders.last_mut() {
+            reminder.set_ms = Some(millis(now));
+        }
+        Ok(())
+    }
+
+    /// Removes a reminder.
+    pub fn forget(&mut self, name: &str) {
+        self.reminders.push((name.to_owned(), None));
+    }
+
+    /// Sets or removes the time at which the entity is deleted.
+    pub fn expire(&mut self, at: Option<Duration>) {
+        self.expiry = Some(at.map(millis));
+    }
+
+    /// Sends a message to an entity.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] if the messages of this request are too many or too long.
+    pub fn tell(&mut self, to: EntityAddress, message: EntityMessage) -> Result<(), Error> {
+        message.check()?;
+        let bodies = self.messages.iter().map(|(_, message)| message.body.len());
+        let len = bodies.sum::<usize>() + message.body.len();
+        if self.messages.len() == MESSAGES_MAX || len > REQUEST_LEN_MAX {
+            return Err(Error::Invalid(format!(
+                "a request may send {MESSAGES_MAX} messages and jobs with {REQUEST_LEN_MAX} bytes in total: send the rest from a reminder"
+            )));
+        }
+        self.messages.push((to, message));
+        Ok(())
+    }
+
+    /// Publishes a message on a topic after the commit.
+    pub fn publish(&mut self, topic: &str, body: Bytes) {
+        self.publications.push((topic.to_owned(), body));
+    }
+}

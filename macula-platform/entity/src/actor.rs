@@ -16,10 +16,11 @@ use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::path::InvalidId;
-use macula_core::stopping::DrainHold;
+use macula_core::stopping::{DrainHold, DrainSignal};
 use macula_core::supervision::{ChildSpec, Shutdown, SupervisorHandle, Worker};
 use macula_platform_store::kv::command::Revision;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::address::{EntityAddress, QUEUE_KIND, check_kind};
@@ -29,12 +30,11 @@ use crate::kind::KindRuntime;
 use crate::labels::check::LabelChecker;
 use crate::limits::{HOST_INPUTS_MAX, PAGE_ROWS};
 use crate::metrics::{ACTIVE, COMMIT_DURATION, COMMITS, FAILING, SHARDS};
-use crate::placement::directory::owner_in;
+use crate::placement::directory::{TableView, owner_in};
 use crate::proto::host::{self, KindReport, ShardHost};
 use crate::proto::placement::{self, ShardPlacement};
 use crate::proto::{EntityNode, Input, Output};
-use crate::rows;
-use crate::rows::usage;
+use crate::rows::{self, usage};
 use crate::runtime::EntityRuntime;
 use crate::runtime::condition::HostOperation;
 use crate::store::{EntityStore, StoreCommit};
@@ -113,11 +113,13 @@ impl EntityRuntime {
 
         let trials = Arc::clone(&self.0.trials);
         let hosted = Arc::new(KindRuntime::new(kind, options, behavior, supervisor, trials));
+
         // The lock orders this with the start of the host.
         let mut kinds = self.0.kinds.write();
         kinds.insert(kind.into(), Arc::clone(&hosted));
         kind_inputs(kind.into(), &hosted).into_iter().for_each(|input| self.send_to_host(input));
         drop(kinds);
+
         LabelChecker { runtime: self.clone(), kind: kind.to_owned(), hosted }.into_worker()
     }
 }
@@ -141,6 +143,33 @@ fn kind_inputs(kind: Arc<str>, hosted: &KindRuntime) -> [Input; 2] {
     [host, Input::Placement(placement::Input::Kind { kind, is_hosted: true })]
 }
 
+/// Tells the placement when a drain begins, and when it is cancelled.
+async fn forward_drains(drain: DrainSignal, inbox: InputQueue<Input>) {
+    loop {
+        drain.begun().await;
+        inbox.push_unbounded(Input::Placement(placement::Input::Drain(true)));
+        drain.cancelled().await;
+        inbox.push_unbounded(Input::Placement(placement::Input::Drain(false)));
+    }
+}
+
+/// Gives the placement the current table, and each later one.
+async fn forward_tables(
+    mut view: watch::Receiver<TableView>,
+    runtime: EntityRuntime,
+    inbox: InputQueue<Input>,
+) {
+    view.mark_changed();
+    while view.changed().await.is_ok() {
+        let table = view.borrow_and_update().clone();
+        match table {
+            Ok(table) => inbox.push_unbounded(Input::Placement(placement::Input::Table(table))),
+            Err(Error::Forbidden(reason)) => runtime.record(HostOperation::Check, Some(reason)),
+            Err(_) => {}
+        }
+    }
+}
+
 struct HostEffects {
     runtime: EntityRuntime,
     voters: PlacementClient,
@@ -158,56 +187,38 @@ struct HostEffects {
 
 impl HostEffects {
     fn new(runtime: EntityRuntime, inbox: &InputQueue<Input>) -> Self {
-        let (shared, mut tasks) = (&runtime.0, JoinSet::new());
+        let shared = &runtime.0;
+
+        // Under this lock, a kind is either in the map already, or `host_kind` will find the new inbox.
         let kinds = shared.kinds.read();
         *shared.host.write() = Some(inbox.clone());
         let inputs = kinds.iter().flat_map(|(kind, hosted)| kind_inputs(Arc::clone(kind), hosted));
         inputs.for_each(|input| inbox.push_unbounded(input));
         drop(kinds);
-        let (drain, drains) = (shared.parts.drain.clone(), inbox.clone());
-        tasks.spawn(async move {
-            loop {
-                drain.begun().await;
-                drains.push_unbounded(Input::Placement(placement::Input::Drain(true)));
-                drain.cancelled().await;
-                drains.push_unbounded(Input::Placement(placement::Input::Drain(false)));
-            }
-        });
-        let (mut view, tables, own) =
-            (shared.directory.subscribe(), inbox.clone(), runtime.clone());
-        view.mark_changed();
-        tasks.spawn(async move {
-            while view.changed().await.is_ok() {
-                let table = view.borrow_and_update().clone();
-                match table {
-                    Ok(table) => {
-                        tables.push_unbounded(Input::Placement(placement::Input::Table(table)));
-                    }
-                    Err(Error::Forbidden(reason)) => own.record(HostOperation::Check, Some(reason)),
-                    Err(_) => {}
-                }
-            }
-        });
+
+        let mut tasks = JoinSet::new();
+        tasks.spawn(forward_drains(shared.parts.drain.clone(), inbox.clone()));
+        tasks.spawn(forward_tables(shared.directory.subscribe(), runtime.clone(), inbox.clone()));
         let reports = Arc::<ActorReports>::default();
-        let (forwarded, host) = (Arc::clone(&reports), inbox.clone());
-        tasks.spawn(async move { forwarded.forward(host).await });
-        let (voters, shard_log) = (PlacementClient::new(runtime.clone()), ShardLog::default());
-        let (store, workers, inbox) = (Arc::default(), HashMap::default(), inbox.clone());
+        tasks.spawn(Arc::clone(&reports).forward(inbox.clone()));
+
         Self {
+            voters: PlacementClient::new(runtime.clone()),
             runtime,
-            voters,
-            shard_log,
-            store,
-            workers,
+            shard_log: ShardLog::default(),
+            store: Arc::default(),
+            workers: HashMap::default(),
             reports,
             drain_hold: None,
-            inbox,
+            inbox: inbox.clone(),
             tasks,
             is_stopped: false,
         }
     }
 
+    /// Runs a task whose result is an input.
     fn spawn(&mut self, work: impl Future<Output = Input> + Send + 'static) {
+        // The set keeps each finished task until it is joined.
         while self.tasks.try_join_next().is_some() {}
         let inbox = self.inbox.clone();
         self.tasks.spawn(async move { inbox.push_unbounded(work.await) });
@@ -226,16 +237,19 @@ impl HostEffects {
         operation: impl FnOnce(Arc<dyn EntityStore>) -> F + Send + 'static,
         input: impl FnOnce(Result<T, EntityStoreError>) -> host::Input + Send + 'static,
     ) {
-        let (runtime, store) = (self.runtime.clone(), self.store.lock().clone());
+        let runtime = self.runtime.clone();
+        let store = self.store.lock().clone();
         runtime.0.condition.lock().note_request(TokioClock.now());
         self.spawn(async move {
             let result = match store {
                 Some(store) => operation(store).await,
                 None => Err(EntityStoreError::Failed("it is not open".to_owned())),
             };
+
             // A store that refuses an earlier owner works.
             let failure = result.as_ref().err().filter(|error| **error != EntityStoreError::Fenced);
-            let (failure, input) = (failure.cloned(), input(result));
+            let failure = failure.cloned();
+            let input = input(result);
             let operation = match input {
                 host::Input::Acquired(..) => HostOperation::Acquire,
                 host::Input::Committed(..) => HostOperation::Commit,
@@ -248,10 +262,12 @@ impl HostEffects {
 
     fn apply_placement(&mut self, output: placement::Output) {
         let voters = self.voters.clone();
+        // The requests for the lease are periodic, so they also pace this work.
         if matches!(output, placement::Output::Grant(_) | placement::Output::Renew(_)) {
             self.observe_node();
             self.runtime.0.batches.expire(TokioClock.now());
         }
+
         match output {
             placement::Output::Grant(ttl) => self.spawn_for_placement(voters.grant(ttl)),
             placement::Output::Renew(lease) => self.spawn_for_placement(voters.renew(lease)),
@@ -292,8 +308,11 @@ impl HostEffects {
     }
 
     fn check_store(&mut self, marker: Option<(StoreMarker, Revision)>) {
-        let (runtime, inbox) = (self.runtime.clone(), self.inbox.clone());
-        let check = StoreCheck { runtime, inbox, store: Arc::clone(&self.store) };
+        let check = StoreCheck {
+            runtime: self.runtime.clone(),
+            inbox: self.inbox.clone(),
+            store: Arc::clone(&self.store),
+        };
         self.spawn_for_placement(async move {
             let (marker, revision) = marker.unzip();
             placement::Input::StoreChecked {
@@ -305,7 +324,8 @@ impl HostEffects {
 
     /// Returns the response to a call for a shard that this node does not own. Without a lease, no shard is moving.
     fn not_owner(&self) -> Response {
-        let (condition, node) = (self.runtime.0.condition.lock(), self.runtime.0.parts.node);
+        let condition = self.runtime.0.condition.lock();
+        let node = self.runtime.0.parts.node;
         condition.failure_of(HostOperation::Lease).map_or(Response::NotOwner, |cause| {
             Response::Retry {
                 reason: format!("its owner {} has no lease: {cause}", node.short()),
@@ -341,18 +361,21 @@ impl HostEffects {
                 );
             }
             host::Output::Measure(tenant) => {
-                let (kinds, name) = (self.runtime.readable_kinds(), tenant.clone());
+                let kinds = self.runtime.readable_kinds();
+                let name = tenant.clone();
                 self.use_store(
                     |store| async move { usage::measure(&*store, kinds, &name).await },
                     |len| host::Input::Measured(tenant, len),
                 );
             }
             host::Output::StartActor(id) => {
-                let (number, kind) =
-                    (id.number, self.runtime.0.kinds.read().get(id.address.kind()).cloned());
-                let worker =
-                    kind.and_then(|kind| EntityWorker::start(id, kind, Arc::clone(&self.reports)));
-                self.workers.extend(worker.map(|worker| (number, worker)));
+                let number = id.number;
+                let kind = self.runtime.0.kinds.read().get(id.address.kind()).cloned();
+                if let Some(kind) = kind
+                    && let Some(worker) = EntityWorker::start(id, kind, Arc::clone(&self.reports))
+                {
+                    self.workers.insert(number, worker);
+                }
             }
             host::Output::Run(number, mut turn) => {
                 if let Some(rows) = &mut turn.rows {
@@ -377,13 +400,17 @@ impl HostEffects {
     }
 
     fn notify(&mut self, receivers: Vec<EntityAddress>) {
-        let (view, mut by_owner) = (self.runtime.0.directory.view(), BTreeMap::<_, Vec<_>>::new());
+        let view = self.runtime.0.directory.view();
+        let mut by_owner = BTreeMap::<_, Vec<_>>::new();
         for receiver in receivers {
             if let Ok(owner) = owner_in(&view, &receiver) {
                 by_owner.entry(owner.node).or_default().push(receiver);
             }
         }
-        by_owner.into_iter().for_each(|(owner, all)| self.send_notice(owner, Request::Notify(all)));
+
+        for (owner, receivers) in by_owner {
+            self.send_notice(owner, Request::Notify(receivers));
+        }
     }
 
     fn send_notice(&mut self, node: NodeId, notice: Request) {
@@ -397,6 +424,7 @@ impl HostEffects {
         {
             metrics::gauge!(name, "kind" => Arc::clone(&report.kind)).set(gauge_value(value));
         }
+
         self.shard_log.observe(TokioClock.now(), &report.kind, report.shards);
         self.runtime.0.reports.lock().insert(Arc::clone(&report.kind), report);
     }
@@ -409,6 +437,7 @@ async fn measured_commit(
     let began = TokioClock.now();
     let result = store.commit(commit).await;
     metrics::histogram!(COMMIT_DURATION).record(TokioClock.now().saturating_duration_since(began));
+
     let outcome = match result {
         Ok(()) => "ok",
         Err(EntityStoreError::Fenced) => "fenced",

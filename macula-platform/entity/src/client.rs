@@ -26,8 +26,11 @@ use crate::wire::{
     CallAttempt, EntityCallId, EntityMessage, IDEMPOTENT_SERIAL, REPAIR_REQUEST, Response,
 };
 
-/// Shortest and longest delay between two attempts, unless the placement changes.
-const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(250));
+/// Shortest delay between two attempts, unless the placement changes.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
+
+/// Longest such delay.
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// Time without an outcome after which a caller refreshes its copy of the placement.
 const REFRESH_DELAY: Duration = Duration::from_secs(1);
@@ -132,7 +135,8 @@ impl EntityRuntime {
     ) -> Result<Bytes, Error> {
         self.check_access(&to)?;
         let id = EntityCallId { client: self.0.parts.client, serial: IDEMPOTENT_SERIAL };
-        let (attempt, began) = (CallAttempt::new(to, message, id), TokioClock.now());
+        let attempt = CallAttempt::new(to, message, id);
+        let began = TokioClock.now();
         attempt.check()?;
         self.attempts(attempt, began, deadline_after(began, timeout)).await
     }
@@ -144,6 +148,8 @@ impl EntityRuntime {
     ) -> Result<Bytes, Error> {
         let EntityRequest { to, message, once, timeout } = request;
         self.check_access(&to)?;
+
+        // Within a handler, the call continues the chain of that handler, and ends with its call.
         let (chain, outer_deadline) =
             CALLER.try_with(|turn| (turn.chain.clone(), turn.deadline)).unwrap_or_default();
         if let Some(first) = chain.iter().position(|waiting| *waiting == to) {
@@ -151,18 +157,24 @@ impl EntityRuntime {
                 chain.iter().skip(first).chain([&to]).map(ToString::to_string).collect(),
             ));
         }
+
         let began = TokioClock.now();
         let deadline = deadline_after(began, timeout);
         let deadline = outer_deadline.map_or(deadline, |outer| outer.min(deadline));
         let ticket = timeout_at(deadline.into(), self.0.sessions.begin(&to, message.len())).await;
-        let (user, session) = origin.map_or((None, None), |it| (Some(it.user), it.session));
-        let is_retry = session.is_some_and(|it| it.is_resend);
+        let (user, session) = match origin {
+            Some(origin) => (Some(origin.user), origin.session),
+            None => (None, None),
+        };
+        let is_retry = session.is_some_and(|session| session.is_resend);
         let ticket = ticket.map_err(|_elapsed| {
             let reason = format!("{to} was busy with earlier calls of this node");
             if is_retry { Error::Unknown(reason) } else { Error::Unavailable(reason) }
         })?;
-        let (id, done_below) =
-            session.map_or((ticket.id, ticket.done_below), |it| (it.id, it.done_below));
+
+        // The call of an outside client keeps its identity, so that the client can resend it through another node.
+        let id = session.map_or(ticket.id, |session| session.id);
+        let done_below = session.map_or(ticket.done_below, |session| session.done_below);
         let caller = chain.last().cloned();
         let attempt = CallAttempt {
             done_below,
@@ -174,6 +186,7 @@ impl EntityRuntime {
         };
         let deadline = if is_retry { deadline.min(began + RETRY_WINDOW) } else { deadline };
         attempt.check()?;
+
         let attempts = pin!(self.attempts(attempt, began, deadline));
         match caller {
             None => attempts.await,
@@ -185,17 +198,19 @@ impl EntityRuntime {
         }
     }
 
+    /// Repeats a call until it has an outcome. Once an attempt may have had an effect, giving up is [`Error::Unknown`].
     async fn attempts(
         &self,
         mut attempt: CallAttempt,
         began: Instant,
         mut deadline: Instant,
     ) -> Result<Bytes, Error> {
-        let (mut view, mut failures) = (self.0.directory.subscribe(), 0);
+        let mut view = self.0.directory.subscribe();
+        let mut failures = 0;
         let margin = RESPONSE_MARGIN.min(deadline.saturating_duration_since(began) / 10);
         loop {
-            let (sent, owner) =
-                (TokioClock.now(), owner_in(&view.borrow_and_update(), &attempt.to));
+            let sent = TokioClock.now();
+            let owner = owner_in(&view.borrow_and_update(), &attempt.to);
             let response = match owner {
                 Ok(claim) => {
                     let left = deadline.saturating_duration_since(sent);
@@ -205,6 +220,7 @@ impl EntityRuntime {
                 Err(Error::Unavailable(reason)) => Response::Retry { reason, may_have_run: false },
                 Err(error) => Response::Refused(error),
             };
+
             let reason = match response {
                 Response::Done(outcome) => return outcome,
                 Response::Refused(error) if attempt.is_retry => {
@@ -216,7 +232,9 @@ impl EntityRuntime {
                     let has_effect = may_have_run
                         && attempt.message.name != STATE_REQUEST
                         && !attempt.is_idempotent();
-                    if has_effect && !std::mem::replace(&mut attempt.is_retry, true) {
+                    if has_effect && !attempt.is_retry {
+                        attempt.is_retry = true;
+                        // The stored reply expires, and an attempt after that would run again.
                         deadline = deadline.min(sent + RETRY_WINDOW);
                     }
                     Some(reason)
@@ -226,10 +244,12 @@ impl EntityRuntime {
                 | Response::Accepted
                 | Response::Outcomes(..) => None,
             };
+
             failures += 1;
             let resume =
-                TokioClock.now() + exponential_delay(RETRY_DELAYS.0, RETRY_DELAYS.1, failures);
+                TokioClock.now() + exponential_delay(RETRY_DELAY_MIN, RETRY_DELAY_MAX, failures);
             drop(timeout_at(resume.min(deadline).into(), view.changed()).await);
+
             let now = TokioClock.now();
             // Without time for its response, a further attempt could only have an unknown outcome.
             if now + margin >= deadline {
@@ -288,6 +308,7 @@ impl EntityRuntime {
             tokio::time::sleep(MOVE_GRACE).await;
             is_moved
         };
+
         let reason = tokio::select! {
             biased;
             response = self.send_attempt(claim.node, attempt, deadline) => return response,

@@ -49,14 +49,19 @@ impl LabelValue {
 
 /// Checks the limits of the labels of one entity.
 pub(crate) fn check_labels(labels: EntityLabels) -> Result<EntityLabels, Error> {
-    Err(Error::Invalid(match labels.iter().find(|label| !is_valid(label)) {
-        Some(label) => format!(
-            "the label {:?} has a control character, or more than {LABEL_LEN_MAX} bytes with its value",
-            label.split('/').next().unwrap_or_default()
-        ),
-        None if labels.len() <= LABELS_MAX => return Ok(labels),
-        None => format!("an entity may have {LABELS_MAX} labels, and not {}", labels.len()),
-    }))
+    if let Some(label) = labels.iter().find(|label| !is_valid(label)) {
+        let name = label.split('/').next().unwrap_or_default();
+        return Err(Error::Invalid(format!(
+            "the label {name:?} has a control character, or more than {LABEL_LEN_MAX} bytes with its value"
+        )));
+    }
+    if labels.len() > LABELS_MAX {
+        let count = labels.len();
+        return Err(Error::Invalid(format!(
+            "an entity may have {LABELS_MAX} labels, and not {count}"
+        )));
+    }
+    Ok(labels)
 }
 
 /// Returns the labels that are within the limits. Those with the fewest values come first, so that one label displaces no other.
@@ -69,5 +74,6 @@ pub(crate) fn valid_labels(labels: EntityLabels) -> EntityLabels {
 }
 
 fn is_valid(label: &str) -> bool {
+    // The stored form adds a slash and a tag.
     label.len() <= LABEL_LEN_MAX + 2 && !label.contains(char::is_control)
 }

@@ -88,7 +88,9 @@ impl Machine for EntityNode {
             Input::Placement(input) => self.placement.handle(now, input),
             Input::Host(input) => self.host.handle(now, input),
             Input::Batch(inputs) => {
-                inputs.into_iter().for_each(|input| self.host.handle(now, input))
+                for input in inputs {
+                    self.host.handle(now, input);
+                }
             }
         }
 

@@ -76,7 +76,10 @@ pub(crate) fn due(address: &EntityAddress, due_ms: u64) -> String {
 
 pub(crate) fn parse_due(key: &str) -> Option<(EntityAddress, u64)> {
     let mut parts = key.strip_prefix("due/")?.splitn(4, '/');
-    let (kind, _shard, due, id) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+    let kind = parts.next()?;
+    let _shard = parts.next()?;
+    let due = parts.next()?;
+    let id = parts.next()?;
     Some((EntityAddress::new(kind, id).ok()?, u64::from_str_radix(due, 16).ok()?))
 }
 
@@ -98,14 +101,19 @@ pub(crate) fn message(to: &EntityAddress, stamp: u64, from: &EntityAddress) -> S
 
 /// Returns the receiver of the message with this key.
 pub(crate) fn parse_message(key: &str) -> Option<EntityAddress> {
-    let mut parts = key.strip_prefix("inbox/")?.split_once('\t')?.0.splitn(3, '/');
-    let (kind, _shard, id) = (parts.next()?, parts.next()?, parts.next()?);
+    let (inbox, _) = key.strip_prefix("inbox/")?.split_once('\t')?;
+    let mut parts = inbox.splitn(3, '/');
+    let kind = parts.next()?;
+    let _shard = parts.next()?;
+    let id = parts.next()?;
     EntityAddress::new(kind, id).ok()
 }
 
 /// Returns the stamp of the message with this key.
 pub(crate) fn parse_stamp(key: &str) -> Option<u64> {
-    u64::from_str_radix(key.split_once('\t')?.1.split_once('-')?.0, 16).ok()
+    let (_, id) = key.split_once('\t')?;
+    let (stamp, _sender) = id.split_once('-')?;
+    u64::from_str_radix(stamp, 16).ok()
 }
 
 /// Returns the part of a message's key that identifies it in its inbox.
@@ -115,5 +123,6 @@ pub(crate) fn message_id(key: &str) -> &str {
 
 /// Returns the sender of the message with this key.
 pub(crate) fn parse_sender(key: &str) -> Option<EntityAddress> {
-    message_id(key).split_once('-')?.1.to_owned().try_into().ok()
+    let (_stamp, sender) = message_id(key).split_once('-')?;
+    sender.to_owned().try_into().ok()
 }

@@ -133,8 +133,12 @@ impl EntityRuntime {
     }
 
     pub(crate) fn check_part(&self, name: impl FnOnce() -> String) -> Result<(), Error> {
-        let rights = self.0.rights.as_ref().filter(|rights| rights.has_part_rules());
-        rights.map_or(Ok(()), |rights| rights.check_part(&name())).map_err(Error::Forbidden)
+        match &self.0.rights {
+            Some(rights) if rights.has_part_rules() => {
+                rights.check_part(&name()).map_err(Error::Forbidden)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Checks whether the access rules of this node allow it to use all entities of a kind.

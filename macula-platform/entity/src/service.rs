@@ -52,6 +52,7 @@ impl EntityRuntime {
         if node == self.0.parts.node {
             return explain(self.execute(&Caller::unrestricted(node), request).await);
         }
+
         let request = match wire::encode(&request) {
             Ok(request) => request,
             Err(error) => return Response::Refused(Error::Invalid(error.to_string())),
@@ -88,6 +89,7 @@ impl EntityRuntime {
                 return Err(Error::Invalid("repairs and queues cannot be followed".to_owned()));
             }
         }
+
         let kind = || self.0.kinds.read().get(call.to.kind()).cloned();
         if call.is_repair()
             && let EntityRepair::ReplaceState(state) = EntityRepair::decode(&call.message)?
@@ -100,9 +102,11 @@ impl EntityRuntime {
             })?;
             call.labels = labels_of(&*kind.behavior, &call.to, Some(state))?;
         }
+
         if call.is_repair() && EntityRepair::decode(&call.message)? == EntityRepair::Retry {
             call.has_released_state = self.0.trials.retry(&call.to);
         }
+
         if call.once.is_some() {
             let normal_form = kind().and_then(|kind| kind.behavior.normal_form(&call.message));
             call.digest = Some(RequestDigest::new(&call.message.body, normal_form.as_deref()));
@@ -130,6 +134,7 @@ impl EntityRuntime {
         let Some(batch) = self.0.batches.open(caller.node(), calls.len()) else {
             return overloaded();
         };
+
         let mut inputs = Vec::with_capacity(calls.len());
         for (index, call) in calls.into_iter().enumerate() {
             let mut call = Box::new(call.into_attempt(client));
@@ -142,6 +147,7 @@ impl EntityRuntime {
                 Err(error) => batch.finish(index, Response::Refused(error)),
             }
         }
+
         match self.offer_to_host(Input::Batch(inputs)) {
             Ok(()) => self.0.batches.respond(batch).await,
             Err(refusal) => refusal,
@@ -185,7 +191,8 @@ impl EntityRuntime {
             }
             Request::Problem(entity) => {
                 let reports = self.0.reports.lock();
-                let mut all = reports.get(entity.kind()).into_iter().flat_map(|it| &it.problems);
+                let mut all =
+                    reports.get(entity.kind()).into_iter().flat_map(|report| &report.problems);
                 return match all.find(|(failing, _)| *failing == entity) {
                     Some((_, reason)) => Response::Refused(Error::Failed(reason.clone())),
                     None => Response::Accepted,
@@ -196,6 +203,7 @@ impl EntityRuntime {
                 return checked.map_or_else(Response::Refused, |()| Response::Accepted);
             }
         };
+
         let ended = |_| Response::interrupted("its host has ended");
         match self.offer_to_host(Input::Host(input)) {
             Ok(()) if has_response => response.await.unwrap_or_else(ended),
@@ -230,6 +238,7 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
         Request::UserCall(user, call) => Request::Call(CallAttempt { user: Some(user), ..call }),
         request => request,
     };
+
     let admit_all = |pattern: &str| {
         let checked = if caller.has_part_rules() { caller.check_part(pattern) } else { Ok(()) };
         checked.map_err(RequestRefusal::Forbidden)
@@ -268,8 +277,11 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
         // A copy concerns all entities.
         Request::CheckStore(_) => return admit_all("**").map(|()| request),
     };
-    for address in addresses.iter().filter(|_| caller.has_part_rules()) {
-        caller.check_part(&address.access_name()).map_err(RequestRefusal::Forbidden)?;
+
+    if caller.has_part_rules() {
+        for address in addresses {
+            caller.check_part(&address.access_name()).map_err(RequestRefusal::Forbidden)?;
+        }
     }
     Ok(request)
 }

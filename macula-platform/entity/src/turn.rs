@@ -199,6 +199,7 @@ impl TurnActions {
         if period == Some(Duration::ZERO) {
             return Err(Error::Invalid(format!("the period of the reminder {name:?} is zero")));
         }
+
         let reminder = ReminderEntry {
             due_ms: millis(due),
             period_ms: period.map(millis),

@@ -65,7 +65,8 @@ impl EntityMessage {
 
     pub(crate) fn check(&self) -> Result<(), Error> {
         check_name("the name of a request", &self.name)?;
-        let (name, len) = (&self.name, self.body.len());
+        let name = &self.name;
+        let len = self.body.len();
         if len > REQUEST_LEN_MAX {
             return Err(Error::Invalid(format!(
                 "the request {name} has {len} bytes, and at most {REQUEST_LEN_MAX} are allowed"
@@ -159,8 +160,10 @@ impl BatchedCall {
 
     pub(crate) fn into_attempt(self, client: u64) -> CallAttempt {
         let Self(to, name, body, once, serial, done_below, timeout_ms, user) = self;
-        let (user, client) = user.map_or((None, client), |(user, own)| (Some(user), own));
-        let (message, id) = (EntityMessage { name, body }, EntityCallId { client, serial });
+        let client = user.as_ref().map_or(client, |(_, own_client)| *own_client);
+        let user = user.map(|(user, _)| user);
+        let message = EntityMessage { name, body };
+        let id = EntityCallId { client, serial };
         CallAttempt { done_below, once, timeout_ms, user, ..CallAttempt::new(to, message, id) }
     }
 

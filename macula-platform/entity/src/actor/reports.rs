@@ -1,5 +1,7 @@
 //! Events of the actors of entities, on their way to the host.
 
+use std::sync::Arc;
+
 use macula_core::driver::InputQueue;
 use macula_core::supervision::wake_batch::after_ready_tasks;
 use parking_lot::Mutex;
@@ -39,7 +41,7 @@ impl ActorReports {
     }
 
     /// Passes the events to the host, in their order.
-    pub(crate) async fn forward(&self, host: InputQueue<Input>) {
+    pub(crate) async fn forward(self: Arc<Self>, host: InputQueue<Input>) {
         loop {
             self.added.notified().await;
             // Tokio runs a woken task next, so the other actors have not run yet.

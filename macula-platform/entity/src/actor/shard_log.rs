@@ -23,7 +23,8 @@ impl ShardLog {
         let new = ShardCount { logged: 0, current: 0, since: now };
         let count = self.0.entry(Arc::clone(kind)).or_insert(new);
         if shards != count.current {
-            (count.current, count.since) = (shards, now);
+            count.current = shards;
+            count.since = now;
         }
         if shards != count.logged && now >= count.since + SETTLE_DELAY {
             let before = std::mem::replace(&mut count.logged, shards);

@@ -45,6 +45,7 @@ impl StoreCheck {
             parts.stores.choose(&parts.kv.for_new_user(), kinds.keys().next()).await?;
             return Ok(sampled);
         };
+
         let mut open = std::pin::pin!(async {
             let store = parts.stores.open_marked(marker).await?;
             // Access rules may keep this node from the rows.
@@ -60,6 +61,7 @@ impl StoreCheck {
             // The embedded store has no id. If that store is silent, the lease ends.
             () = self.report_silence(), if !marker.id.is_empty() => open.await,
         }?;
+
         for (kind, hosted) in &kinds {
             sampled.insert(Arc::clone(kind), self.sample(&*store, kind, hosted).await?);
         }
@@ -69,18 +71,22 @@ impl StoreCheck {
 
     /// Tells the placement when a store that has worked responds to nothing. A store that is only busy still responds.
     async fn report_silence(&self) {
-        let (condition, ttl) = (&self.runtime.0.condition, self.runtime.0.parts.config.lease_ttl);
+        let condition = &self.runtime.0.condition;
+        let ttl = self.runtime.0.parts.config.lease_ttl;
         condition.lock().note_request(TokioClock.now());
         sleep(ttl / 2).await;
-        if self.store.lock().is_none()
-            || condition.lock().failure_of(HostOperation::Check).is_some()
-        {
+
+        let has_worked = self.store.lock().is_some();
+        if !has_worked || condition.lock().failure_of(HostOperation::Check).is_some() {
             return;
         }
+
+        // Each success of an operation of the store moves this time ahead.
         let silent_from = || condition.lock().silent_since.map(|at| at + ttl);
         while let Some(at) = silent_from().filter(|at| *at > TokioClock.now()) {
             sleep_until(at.into()).await;
         }
+
         let reason = format!("the entity store has not responded for {}", format_duration(ttl));
         self.runtime.record(HostOperation::Check, Some(&reason));
         self.inbox.push_unbounded(Input::Placement(placement::Input::StoreSilent(reason)));
@@ -96,13 +102,16 @@ impl StoreCheck {
         if hosted.options.is_volatile {
             return Ok(None);
         }
-        let (condition, now) = (&self.runtime.0.condition, TokioClock.now());
+
+        let condition = &self.runtime.0.condition;
+        let now = TokioClock.now();
         let earlier = condition.lock().samples.get(kind).cloned();
         let percent_max = self.runtime.0.parts.config.undecodable_percent_max;
         let sample = match earlier.filter(|earlier| earlier.is_current(now)) {
             Some(earlier) => earlier,
             None => StateSample::take(now, store, kind, hosted, percent_max).await?,
         };
+
         let is_first = condition.lock().samples.insert(Arc::clone(kind), sample.clone()).is_none();
         if is_first && sample.undecodable > 0 {
             tracing::warn!(why = %sample.details(kind), "calls of some entities would fail on this node");

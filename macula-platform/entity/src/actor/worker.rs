@@ -24,8 +24,11 @@ use crate::turn::{
 };
 use crate::wire::RELABEL_REQUEST;
 
-/// Shortest and longest delay before a request to the supervisor is repeated.
-const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(500));
+/// Shortest delay before a request to the supervisor is repeated.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
+
+/// Longest such delay.
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Number of failed starts in a row from which an entity counts as failing.
 const START_FAILURES_MAX: u32 = 12;
@@ -93,19 +96,24 @@ impl EntityActor {
         mut turn: Box<EntityTurn>,
         instance: &mut dyn EntityInstance,
     ) -> Result<(), ActorProcessingErr> {
-        let (number, began, limit) =
-            (turn.number, TokioClock.now(), self.kind.options.handler_timeout);
+        let number = turn.number;
+        let began = TokioClock.now();
+        let limit = self.kind.options.handler_timeout;
+
         let mut chain = std::mem::take(&mut turn.chain);
         chain.push(turn.address.clone());
         let handler = CALLER
             .scope(CallingTurn { chain, deadline: turn.deadline }, self.outcome(turn, instance));
         let Ok(result) = timeout(limit, handler).await else {
+            // The error ends the actor, and the report of its exit fails the turn.
             return Err(
                 format!("the handler has not finished within {}", format_duration(limit)).into()
             );
         };
+
         self.kind.duration.record(TokioClock.now().saturating_duration_since(began));
-        if result.is_ok() { &self.kind.succeeded } else { &self.kind.failed }.increment(1);
+        let counter = if result.is_ok() { &self.kind.succeeded } else { &self.kind.failed };
+        counter.increment(1);
         self.report(ActorEvent::Finished(number, result.map(Box::new)));
         Ok(())
     }
@@ -116,16 +124,19 @@ impl EntityActor {
         turn: Box<EntityTurn>,
         instance: &mut dyn EntityInstance,
     ) -> Result<TurnOutcome, Error> {
-        let (behavior, address, before) =
-            (&*self.kind.behavior, &self.id.address, turn.state.clone());
+        let behavior = &*self.kind.behavior;
+        let address = &self.id.address;
+        let before = turn.state.clone();
         let labels = |state| labels_of(behavior, address, state);
+
         if turn.message.name == RELABEL_REQUEST {
-            let (mut outcome, suspects) =
-                (TurnOutcome::default(), wire::decode(&turn.message.body));
+            let mut outcome = TurnOutcome::default();
+            let suspects = wire::decode(&turn.message.body);
             outcome.actions.suspect_labels = check_labels(suspects.unwrap_or_default())?;
             outcome.actions.labels = Some(labels(before)?);
             return Ok(outcome);
         }
+
         let mut outcome = instance.handle(*turn).await?;
         if outcome.state.is_some() {
             outcome.actions.labels = Some(match labels(outcome.state.clone()) {
@@ -158,11 +169,12 @@ impl EntityActor {
                 Ok(StartedChild::Ignored) => AdminError::Unavailable,
                 Err(error) => error,
             };
+
             failures += 1;
             if failures == START_FAILURES_MAX {
                 self.report(ActorEvent::StartFailed(error.to_string()));
             }
-            sleep(exponential_delay(RETRY_DELAYS.0, RETRY_DELAYS.1, failures)).await;
+            sleep(exponential_delay(RETRY_DELAY_MIN, RETRY_DELAY_MAX, failures)).await;
         }
         None
     }
@@ -187,7 +199,7 @@ impl EntityActor {
         while supervisor.incarnation() == incarnation
             && supervisor.terminate_child(key).await == Err(AdminError::Busy)
         {
-            sleep(RETRY_DELAYS.0).await;
+            sleep(RETRY_DELAY_MIN).await;
         }
     }
 }
@@ -205,11 +217,14 @@ impl EntityWorker {
         kind: Arc<KindRuntime>,
         host: Arc<ActorReports>,
     ) -> Option<Self> {
-        let (child, actor) = (id.address.child_id().ok()?, EntityActor { id, kind, host });
+        let child = id.address.child_id().ok()?;
+        let actor = EntityActor { id, kind, host };
         let template = actor.clone();
         let worker =
             Worker::unnamed(move || (template.clone(), ())).id(child).shutdown(Shutdown::Brutal);
-        let ((spec, handle), (_stop, mut stop)) = (worker.split(), oneshot::channel());
+        let (spec, handle) = worker.split();
+        let (_stop, mut stop) = oneshot::channel();
+
         let followed = handle.clone();
         tokio::spawn(async move {
             let Some((key, incarnation)) = Box::pin(actor.start(spec, &mut stop)).await else {

@@ -31,9 +31,13 @@ impl EntityRuntime {
         let span = self
             .may_batch(owner, attempt)
             .then(|| tracing::debug_span!(target: CALL_SPAN_TARGET, "entity"));
-        let _open = span.as_ref().is_some_and(Span::is_disabled).then(|| {
-            let key = (owner, Handle::current().id());
-            let open = self.0.outboxes.open(key, attempt.done_below == attempt.id.serial, || {
+        let may_queue = span.as_ref().is_some_and(Span::is_disabled);
+
+        // The call counts as open until its response, also if it is sent alone.
+        let _open = may_queue.then(|| {
+            let key = OutboxKey { owner, runtime: Handle::current().id() };
+            let is_oldest = attempt.done_below == attempt.id.serial;
+            let open = self.0.outboxes.open(key, is_oldest, || {
                 let (outcome, receiver) = oneshot::channel();
                 response = Some(receiver);
                 OutboxCall { call: BatchedCall::new(attempt), deadline, outcome }
@@ -45,11 +49,13 @@ impl EntityRuntime {
             }
             open
         });
+
         if let Some(response) = response
             && let Some(response) = response.await.unwrap_or_else(|_| Some(lost(owner)))
         {
             return response;
         }
+
         let left = deadline.saturating_duration_since(TokioClock.now());
         let request = |attempt: CallAttempt| match attempt.user.clone() {
             Some(user) => Request::UserCall(user, attempt),
@@ -73,11 +79,12 @@ impl EntityRuntime {
 
     /// Sends a batch, and collects its outcomes while a caller waits.
     async fn exchange(self, owner: NodeId, batch: Vec<OutboxCall>) {
-        let Some(deadline) = batch.iter().map(|it| it.deadline).max() else { return };
+        let Some(deadline) = batch.iter().map(|queued| queued.deadline).max() else { return };
         let (calls, mut waiting): (_, Vec<_>) =
-            batch.into_iter().map(|it| (it.call, Some(it.outcome))).unzip();
+            batch.into_iter().map(|queued| (queued.call, Some(queued.outcome))).unzip();
         let mut request = Request::Calls(self.0.parts.client, calls);
-        // Each response has an outcome.
+
+        // Each response has at least one outcome, so the number of calls limits the rounds.
         for round in 0..waiting.len() {
             let left = deadline.saturating_duration_since(TokioClock.now());
             let response = tokio::select! {
@@ -85,6 +92,7 @@ impl EntityRuntime {
                 () = all_closed(&waiting) => return,
                 response = self.request(owner, request, left) => response,
             };
+
             let for_all = match response {
                 Response::Outcomes(outcomes, rest) => {
                     for (index, response) in outcomes {
@@ -96,6 +104,7 @@ impl EntityRuntime {
                     request = Request::Collect(rest);
                     continue;
                 }
+                // The owner has not taken the batch, so each caller can send its call alone.
                 Response::Refused(_)
                 | Response::NotOwner
                 | Response::Retry { may_have_run: false, .. }
@@ -108,7 +117,11 @@ impl EntityRuntime {
                 }
                 _ => Some(lost(owner)),
             };
-            return waiting.into_iter().flatten().for_each(|it| drop(it.send(for_all.clone())));
+
+            for caller in waiting.into_iter().flatten() {
+                drop(caller.send(for_all.clone()));
+            }
+            return;
         }
     }
 }
@@ -134,7 +147,8 @@ struct OutboxSender {
 
 impl OutboxSender {
     async fn run(mut self) {
-        let (shared, owner) = (&self.runtime.0, self.key.0);
+        let shared = &self.runtime.0;
+        let owner = self.key.owner;
         while let Some(calls) = shared.outboxes.take(self.key) {
             // Without a connection, each call finds out within its own time limit that it was not sent.
             let round_trip = shared.parts.port.round_trip(owner);
@@ -144,7 +158,9 @@ impl OutboxSender {
                     last = Some(tokio::spawn(self.runtime.clone().exchange(owner, batch)));
                 }
             } else {
-                calls.into_iter().for_each(|it| drop(it.outcome.send(None)));
+                for queued in calls {
+                    drop(queued.outcome.send(None));
+                }
             }
             // The calls that begin meanwhile share the next batch.
             if let Some(last) = last {
@@ -166,12 +182,12 @@ impl Drop for OutboxSender {
 
 /// Divides the calls that still have a caller into batches.
 fn split(mut calls: Vec<OutboxCall>) -> impl Iterator<Item = Vec<OutboxCall>> {
-    calls.retain(|it| !it.outcome.is_closed());
+    calls.retain(|queued| !queued.outcome.is_closed());
     let mut calls = calls.into_iter();
     std::iter::from_fn(move || {
         let mut len = 0;
-        let fitting = calls.as_slice().iter().take(BATCH_CALLS_MAX).take_while(|it| {
-            len += it.call.len();
+        let fitting = calls.as_slice().iter().take(BATCH_CALLS_MAX).take_while(|queued| {
+            len += queued.call.len();
             len <= BATCH_LEN_MAX
         });
         let count = fitting.count();

@@ -14,8 +14,11 @@ use crate::placement::directory::owner_in;
 use crate::runtime::EntityRuntime;
 use crate::wire::{EntityCallId, Request, Response};
 
-/// Time for which a call waits before the first search, and the longest time between two searches.
-const SEARCH_DELAYS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// Time for which a call waits before the first search.
+const SEARCH_DELAY_MIN: Duration = Duration::from_millis(20);
+
+/// Longest time between two searches.
+const SEARCH_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of entities that one search visits.
 const VISITS_MAX: usize = 64;
@@ -31,7 +34,7 @@ impl EntityRuntime {
         let mut searches = 0_u32;
         loop {
             searches = searches.saturating_add(1);
-            sleep(exponential_delay(SEARCH_DELAYS.0, SEARCH_DELAYS.1, searches)).await;
+            sleep(exponential_delay(SEARCH_DELAY_MIN, SEARCH_DELAY_MAX, searches)).await;
             if let Some(cycle) = self.find_cycle(&caller, callee).await {
                 self.request_owner(callee, Request::Withdraw { to: callee.clone(), id, cycle })
                     .await;
@@ -45,7 +48,8 @@ impl EntityRuntime {
         caller: &EntityAddress,
         callee: &EntityAddress,
     ) -> Option<Vec<String>> {
-        let (mut paths, mut visited) = (vec![(caller.clone(), Vec::new())], BTreeSet::new());
+        let mut paths = vec![(caller.clone(), Vec::new())];
+        let mut visited = BTreeSet::new();
         while let Some((entity, mut path)) = paths.pop() {
             path.push(entity.to_string());
             if entity == *callee {
@@ -53,6 +57,7 @@ impl EntityRuntime {
                     std::iter::once(caller.to_string()).chain(path.into_iter().rev()).collect(),
                 );
             }
+
             if visited.len() < VISITS_MAX
                 && visited.insert(entity.clone())
                 && let Some(Response::Waiters(waiters)) =
@@ -75,6 +80,6 @@ impl EntityRuntime {
 
     async fn request_owner(&self, entity: &EntityAddress, request: Request) -> Option<Response> {
         let owner = owner_in(&self.0.directory.view(), entity).ok()?;
-        Some(self.request(owner.node, request, SEARCH_DELAYS.1).await)
+        Some(self.request(owner.node, request, SEARCH_DELAY_MAX).await)
     }
 }

@@ -29,8 +29,11 @@ const READ_INTERVAL: Duration = Duration::from_millis(2);
 /// Time limit of a read, and of the wait for its permits.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Shortest and longest time after which a read is repeated that no owner has handled.
-const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// Shortest time after which a read is repeated that no owner has handled.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
+
+/// Longest such time.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Sequence of the encoded replies to a request.
 #[derive(derive_more::Debug)]
@@ -75,11 +78,13 @@ impl EntityRuntime {
 
 impl ViewReader {
     async fn run(mut self, reads: watch::Sender<Option<ViewRead>>) {
-        let (mut table, mut failing_since) = (self.runtime.0.directory.subscribe(), None);
+        let mut table = self.runtime.0.directory.subscribe();
+        let mut failing_since = None;
         let to = self.attempt.to.clone();
         loop {
             self.number = *self.wanted.borrow_and_update();
-            let (began, owner) = (TokioClock.now(), owner_in(&table.borrow(), &to));
+            let began = TokioClock.now();
+            let owner = owner_in(&table.borrow(), &to);
             let has_moved = |table: &_| owner_in(table, &to) != owner;
             let result = tokio::select! {
                 biased;
@@ -87,15 +92,20 @@ impl ViewReader {
                 result = Box::pin(self.read(owner.clone().map(|claim| claim.node))) => result,
                 _ = table.wait_for(has_moved) => Err(no_reply(&to, "its shard moves")),
             };
-            failing_since =
-                failing_since.or(Some(began)).filter(|_| result.as_ref().is_err_and(is_outage));
+
+            if result.as_ref().is_err_and(is_outage) {
+                failing_since.get_or_insert(began);
+            } else {
+                failing_since = None;
+            }
             let outage = failing_since.map(|since| TokioClock.now() - since);
-            if outage >= Some(RETRY_DELAYS.1) {
+            if outage.is_some_and(|outage| outage >= RETRY_DELAY_MAX) {
                 self.runtime.0.directory.refresh();
             }
             reads.send_replace(Some(ViewRead { number: self.number, result, outage }));
+
             sleep_until((began + READ_INTERVAL).into()).await;
-            let delay = outage.map(|outage| outage.clamp(RETRY_DELAYS.0, RETRY_DELAYS.1));
+            let delay = outage.map(|outage| outage.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX));
             tokio::select! {
                 biased;
                 _ = self.wanted.changed(), if outage.is_none() => {}
@@ -108,7 +118,10 @@ impl ViewReader {
     /// Makes a single attempt, so that no read keeps the permit of one owner while it waits for another one.
     async fn read(&mut self, owner: Result<NodeId, Error>) -> Result<Bytes, Error> {
         let Self { runtime, attempt, permits, wanted, number } = self;
-        let owner = runtime.check_access(&attempt.to).and_then(|()| attempt.check()).and(owner)?;
+        runtime.check_access(&attempt.to)?;
+        attempt.check()?;
+        let owner = owner?;
+
         let shared = runtime.0.followed.permits_of(owner);
         let both = async { (permits.acquire().await, shared.acquire().await) };
         let Ok(_permits) = timeout(READ_TIMEOUT, both).await else {
@@ -117,6 +130,8 @@ impl ViewReader {
                 "its owner is busy with other followers of this node",
             ));
         };
+
+        // This read also serves all notices that have come during the wait.
         *number = *wanted.borrow_and_update();
         // The owner gives up earlier, so that it can say that the request has not run.
         let sent = CallAttempt { timeout_ms: millis(READ_TIMEOUT * 9 / 10), ..attempt.clone() };
@@ -124,20 +139,23 @@ impl ViewReader {
         attempt.is_retry = true;
         let response =
             Box::pin(runtime.send_attempt(owner, &sent, TokioClock.now() + READ_TIMEOUT));
-        let failure = |reason: &str| Err(no_reply(&sent.to, reason));
-        let result;
-        (attempt.is_retry, result) = match timeout(READ_TIMEOUT, response).await {
-            Ok(Response::Done(result)) => (false, result),
-            // Only a retry needs a write.
-            Ok(Response::Refused(Error::Full(reason))) => (false, failure(&reason)),
-            Ok(Response::Refused(error)) => (false, Err(error)),
-            Ok(Response::Retry { reason, may_have_run }) => {
-                (sent.is_retry || may_have_run, failure(&reason))
-            }
-            Ok(_) => (sent.is_retry, failure("its shard moves")),
-            Err(_elapsed) => (true, failure("its owner has not responded")),
+        let response = timeout(READ_TIMEOUT, response).await;
+        attempt.is_retry = match &response {
+            Ok(Response::Done(_) | Response::Refused(_)) => false,
+            Ok(Response::Retry { may_have_run: true, .. }) | Err(_) => true,
+            Ok(_) => sent.is_retry,
         };
-        result
+
+        let failure = |reason: &str| Err(no_reply(&sent.to, reason));
+        match response {
+            Ok(Response::Done(result)) => result,
+            // Only a retry needs a write, and the next read is no retry.
+            Ok(Response::Refused(Error::Full(reason))) => failure(&reason),
+            Ok(Response::Refused(error)) => Err(error),
+            Ok(Response::Retry { reason, .. }) => failure(&reason),
+            Ok(_) => failure("its shard moves"),
+            Err(_elapsed) => failure("its owner has not responded"),
+        }
     }
 }
 
@@ -159,11 +177,11 @@ impl EncodedFollower {
     pub async fn next_reply(&mut self, timeout: Duration) -> Result<Bytes, Error> {
         while self.reads.changed().await.is_ok() {
             let read = self.reads.borrow_and_update().clone();
-            if let Some(ViewRead { number, result, outage }) = read
-                && number >= self.first
-                && outage.is_none_or(|outage| outage >= timeout)
-                && !result.as_ref().is_ok_and(|reply| self.last.as_ref() == Some(reply))
-            {
+            let Some(ViewRead { number, result, outage }) = read else { continue };
+
+            let is_short_outage = outage.is_some_and(|outage| outage < timeout);
+            let is_unchanged = result.as_ref().is_ok_and(|reply| self.last.as_ref() == Some(reply));
+            if number >= self.first && !is_short_outage && !is_unchanged {
                 self.last = result.clone().ok();
                 return result;
             }

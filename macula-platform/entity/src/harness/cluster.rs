@@ -21,7 +21,7 @@ use super::host_faults::{HostFaults, WithFaults};
 use crate::rows::record::EntityRecord;
 use crate::{
     Config, EmbeddedStore, EntityAddress, EntityBehavior, EntityPublisher, EntityRuntime,
-    EntityRuntimeParts, EntityStore, EntityStores, KindOptions, rows,
+    EntityRuntimeParts, EntityStore, EntityStores, KindOptions,
 };
 
 /// Program of the hosts, with the observations of its handlers.
@@ -93,7 +93,8 @@ fn runtime(
     setup: &ClusterSetup,
     parts: (&SharedRates, &Arc<MemoryStore>),
 ) -> EntityRuntime {
-    let (kv, (rates, memory)) = (world.client_at(number, false), parts);
+    let (rates, memory) = parts;
+    let kv = world.client_at(number, false);
     let faulty = |store: Arc<dyn EntityStore>| Arc::new(FaultyStore(store, Arc::clone(rates)));
     let mut stores = [
         ("kv", faulty(Arc::new(EmbeddedStore::new(&kv)))),
@@ -130,8 +131,8 @@ impl<P: HostProgram> SimulatedCluster<P> {
         let wall_start = Arc::new(Mutex::new(Duration::from_secs(1_800_000_000)));
         let start = Arc::clone(&wall_start);
         let clock = RuntimeClock::set(move |_| *start.lock() + (TokioClock.now() - began));
-        let (mut world, voter_clocks) =
-            (World::empty(raft::Config::default()), [1_000; 3].map(Skewed::new));
+        let mut world = World::empty(raft::Config::default());
+        let voter_clocks = [1_000; 3].map(Skewed::new);
         world.group.timers = (1..)
             .zip(&voter_clocks)
             .map(|(number, clock)| (number, Arc::clone(clock) as _))
@@ -149,20 +150,20 @@ impl<P: HostProgram> SimulatedCluster<P> {
             ranges: None,
             invalid_commit: None,
         };
-        let (rates, memory) = (Arc::new(Mutex::new(rates)), Arc::default());
+        let rates = Arc::new(Mutex::new(rates));
+        let memory = Arc::default();
         let caller = runtime(&world, CALLER, &setup, (&rates, &memory));
-        let (probe, dead) = Default::default();
         let mut cluster = Self {
             world,
             hosts: BTreeMap::new(),
             caller,
             rates,
-            probe,
+            probe: P::default(),
             setup,
             memory,
             voter_clocks,
             wall_start,
-            dead,
+            dead: BTreeSet::new(),
             last_number: CALLER,
             _clock: clock,
         };
@@ -246,7 +247,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
         let (mut all, mut next) = (BTreeMap::new(), Some(String::new()));
         while let Some(from) = next {
             let page = store.range(from, "~".to_owned(), 1_000).await.ok()?;
-            next = page.rows.last().filter(|_| page.has_more).map(|(key, _)| rows::after(key));
+            next = page.next_key();
             all.extend(page.rows.into_iter().filter_map(|(key, value)| {
                 let Some(address) = key.strip_prefix("state/") else { return Some((key, value)) };
                 let (kind, id) = address.split_once('/')?;

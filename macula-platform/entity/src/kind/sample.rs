@@ -57,11 +57,16 @@ impl StateSample {
             first_error: None,
             damaged: Vec::new(),
         };
+
         let prefix = rows::states(kind);
         let mut ranges = vec![(prefix.clone(), rows::end_of(&prefix))];
         let mut pages = 0;
         for _ in 0..READS_MAX {
-            let Some((from, to)) = ranges.pop_if(|_| pages < PAGES_MAX) else { break };
+            if pages == PAGES_MAX {
+                break;
+            }
+            let Some((from, to)) = ranges.pop() else { break };
+
             let page = store.range(from, to.clone(), READ_ROWS_MAX).await?;
             for (key, value) in &page.rows {
                 if let Some(Ok(address)) =
@@ -71,12 +76,16 @@ impl StateSample {
                 }
             }
             pages += usize::from(!page.rows.is_empty());
+
             // The ids that have least in common with the last one come next, so that no tenant or period fills the sample.
-            if let Some((last, _)) = page.rows.last().filter(|_| page.has_more) {
+            if page.has_more
+                && let Some((last, _)) = page.rows.last()
+            {
                 let splits = (prefix.len()..last.len()).rev().filter_map(|len| last.get(..len));
                 let mut from = rows::after(last);
                 for split in splits.map(rows::end_of).take_while(|split| *split <= to) {
-                    ranges.push((std::mem::replace(&mut from, split.clone()), split));
+                    ranges.push((from, split.clone()));
+                    from = split;
                 }
             }
         }
@@ -98,7 +107,8 @@ impl StateSample {
         };
 
         let check = AssertUnwindSafe(|| hosted.behavior.check_state(address, state.clone()));
-        let has_reserved_key = || state.windows(RESERVED_KEY.len()).any(|it| it == RESERVED_KEY);
+        let has_reserved_key =
+            || state.windows(RESERVED_KEY.len()).any(|window| window == RESERVED_KEY);
         match catch_unwind(check) {
             Ok(Ok(())) => self.count(None),
             Ok(Err(error)) if has_reserved_key() => self.damaged.push(error.to_string()),

@@ -34,8 +34,8 @@ pub(crate) struct StateTrials {
     /// Hash of the version of the program.
     version: OnceLock<u64>,
     file: Mutex<Option<TrialFile>>,
-    /// Held during a trial. Trials take turns, so that a crash counts against one state.
-    turn: Mutex<()>,
+    /// Held during a trial. Only one runs at a time, so that a crash counts against one state.
+    running: Mutex<()>,
 }
 
 impl StateTrials {
@@ -82,12 +82,12 @@ impl StateTrials {
         address: &EntityAddress,
         state: &Bytes,
     ) -> Result<(), Error> {
-        let needs_trial = self.file.lock().as_ref().is_some_and(|it| it.needs_trial(address));
+        let needs_trial = self.file.lock().as_ref().is_some_and(|file| file.needs_trial(address));
         if !needs_trial || !KindPolicy::of(address.kind()).has_side_effects {
             return Ok(());
         }
 
-        let _turn = self.turn.lock();
+        let _running = self.running.lock();
         self.begin(address, state)?;
 
         // Errors and panics leave the process alive, and the read that follows reports them.
@@ -103,10 +103,10 @@ impl StateTrials {
 
     /// Allows one more trial of a state. Returns true if the state was set aside.
     pub(crate) fn retry(&self, address: &EntityAddress) -> bool {
-        let _turn = self.turn.lock();
+        let _running = self.running.lock();
         let mut file = self.file.lock();
         let Some(file) = file.as_mut() else { return false };
-        let Some(entry) = file.get(address).filter(|it| it.crashes >= CRASHES_MAX) else {
+        let Some(entry) = file.get(address).filter(|entry| entry.crashes >= CRASHES_MAX) else {
             return false;
         };
         file.insert(address, TrialEntry { crashes: CRASHES_MAX - 1, ..entry });

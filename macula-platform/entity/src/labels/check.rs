@@ -33,8 +33,11 @@ use crate::store::EntityStore;
 use crate::turn::labels_of;
 use crate::wire::{EntityMessage, LabelStatus, RELABEL_REQUEST, Request, Response};
 
-/// Shortest and longest time without a move before a check. Each failure doubles the time.
-const DELAYS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(60));
+/// Shortest time without a move before a check. Each failure doubles the time.
+const DELAY_MIN: Duration = Duration::from_millis(250);
+
+/// Longest such time.
+const DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Number of failures in a row that a deploy or a takeover explains.
 const QUIET_FAILURES_MAX: u32 = 4;
@@ -83,7 +86,12 @@ impl EntityRuntime {
     #[doc(hidden)]
     #[must_use]
     pub fn label_problems(&self) -> Vec<String> {
-        self.0.kinds.read().values().filter_map(|it| it.labels.lock().problem.clone()).collect()
+        self.0
+            .kinds
+            .read()
+            .values()
+            .filter_map(|hosted| hosted.labels.lock().problem.clone())
+            .collect()
     }
 
     /// Returns true if a label is known to be right for all entities. Fails for a label that the hosts do not have.
@@ -112,22 +120,27 @@ impl EntityRuntime {
 
 impl LabelChecker {
     pub(crate) fn into_worker(self) -> Option<ChildSpec> {
-        self.hosted.behavior.label_names().first()?;
+        if self.hosted.behavior.label_names().is_empty() {
+            return None;
+        }
         let worker = Worker::task(format!("labels:{}", self.kind), move || self.clone().run());
         Some(worker.ok()?.shutdown(Shutdown::Brutal).into())
     }
 
     async fn run(self) -> Result<(), Error> {
-        let (mut view, progress) = (self.runtime.0.directory.subscribe(), &self.hosted.labels);
+        let mut view = self.runtime.0.directory.subscribe();
+        let progress = &self.hosted.labels;
+        // Gives the revision of the last claim, if this node has to check up to it.
         let due = |view: &TableView| {
             let (node, last) = settled(view.as_ref().ok()?.kinds.get(&*self.kind)?)?;
             (node == self.runtime.0.parts.node && last != progress.lock().checked).then_some(last)
         };
         loop {
             progress.lock().problem = None;
-            let table = view.wait_for(|it| due(it).is_some()).await.map(|it| it.clone());
+            let table = view.wait_for(|view| due(view).is_some()).await.map(|view| view.clone());
             let Ok(table) = table else { return Ok(()) };
-            let (last, table) = (due(&table), table?);
+            let last = due(&table);
+            let table = table?;
             tokio::select! {
                 biased;
                 _ = view.wait_for(|view| due(view) != last) => {}
@@ -140,7 +153,7 @@ impl LabelChecker {
     async fn repeat(&self, table: &PlacementTable) {
         let mut failed_key = None;
         for attempt in 1..=u32::MAX {
-            sleep(exponential_delay(DELAYS.0, DELAYS.1, attempt)).await;
+            sleep(exponential_delay(DELAY_MIN, DELAY_MAX, attempt)).await;
             let Err(error) = self.check(table, &mut failed_key).await else { return };
             let problem = format!("lists of {:?} by label stay partial: {error}", self.kind);
             if attempt > QUIET_FAILURES_MAX
@@ -158,15 +171,19 @@ impl LabelChecker {
         failed_key: &mut Option<String>,
     ) -> Result<(), Error> {
         let Self { runtime, kind, hosted } = self;
-        let claims = table.kinds.get(&**kind).map(|it| it.claims.clone()).unwrap_or_default();
+
+        // An owner responds only once it has fenced the earlier ones. From then on, each commit has these labels.
+        let claims = table.kinds.get(&**kind).map(|kind| kind.claims.clone()).unwrap_or_default();
         for node in claims.values().map(|claim| claim.node).collect::<BTreeSet<_>>() {
-            let shards = claims.iter().filter(|(_, it)| it.node == node).map(|(number, _)| *number);
+            let shards =
+                claims.iter().filter(|(_, claim)| claim.node == node).map(|(number, _)| *number);
             let status = runtime.label_status(node, kind, shards.collect()).await;
             if status.is_none_or(|status| status.names != hosted.behavior.label_names()) {
                 let reason = format!("the host {} has other labels, or is not ready", node.short());
                 return Err(Error::Unavailable(reason));
             }
         }
+
         let Some(store) = runtime.current_store().await? else { return Ok(()) };
         let single = LabelPass { checker: self, store, checksums: Vec::new(), is_second: true };
         if let Some(key) = failed_key
@@ -174,13 +191,16 @@ impl LabelChecker {
         {
             single.check_row(key, &row).await?;
         }
+
         let checksums = (0..CHECKSUMS).map(|_| AtomicU64::new(0)).collect();
         let pass = LabelPass { checksums, is_second: false, ..single };
         let failure = pass.round().await?;
         let differs = pass.checksums.iter().any(|sum| sum.load(Ordering::Relaxed) != 0)
             && !planted!(*runtime.0.bug.lock(), crate::bug::EntityDefect::TrustsLabelRows);
         let second = LabelPass { is_second: true, ..pass };
-        let (key, error) = failure.or(if differs { second.round().await? } else { None }).unzip();
+        let second_failure = if differs { second.round().await? } else { None };
+
+        let (key, error) = failure.or(second_failure).unzip();
         *failed_key = key;
         error.map_or(Ok(()), Err)
     }
@@ -208,10 +228,13 @@ impl LabelPass<'_> {
     }
 
     async fn check_row(&self, key: &str, row: &[u8]) -> Result<(), Error> {
-        let (kind, rest) = (&self.checker.kind, key.splitn(3, '/').nth(2).unwrap_or_default());
+        let kind = &self.checker.kind;
+        let rest = key.splitn(3, '/').nth(2).unwrap_or_default();
+        // Only the key of a label has a tab. All other rows are records.
         if let Some((label, id)) = rest.split_once('\t') {
             return self.check_label(&EntityAddress::new(kind, id)?, label).await;
         }
+
         let address = EntityAddress::new(kind, rest)?;
         let record = EntityRecord::decode(&address, Some(row))?;
         self.checker.hosted.admit_state(&address, record.state.as_ref())?;
@@ -229,7 +252,9 @@ impl LabelPass<'_> {
         let key = rows::label(address, label);
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&key);
         let sum = self.checksums.get((hash % CHECKSUMS) as usize);
-        if let Some(sum) = sum.filter(|_| !self.is_second) {
+        if !self.is_second
+            && let Some(sum) = sum
+        {
             sum.fetch_xor(hash, Ordering::Relaxed);
         } else if sum.is_none_or(|sum| sum.load(Ordering::Relaxed) != 0) {
             // Most differences come from commits during the first round.

@@ -69,8 +69,9 @@ impl LabelQuery {
 
     /// Lists only the entities with a value in this range, and in all earlier ones.
     pub fn range<V: Into<LabelValue> + Clone>(mut self, range: impl RangeBounds<V>) -> Self {
-        self.ranges
-            .push([range.start_bound(), range.end_bound()].map(|it| it.cloned().map(V::into)));
+        self.ranges.push(
+            [range.start_bound(), range.end_bound()].map(|bound| bound.cloned().map(V::into)),
+        );
         self
     }
 
@@ -89,6 +90,7 @@ impl LabelQuery {
         check_kind(kind)?;
         check_identifier("the name of a label", label)?;
         runtime.check_kind_access(kind)?;
+
         let table = runtime.read_table().await?;
         if !table.kinds.contains_key(&**kind) {
             runtime.check_known(kind).await?;
@@ -97,11 +99,13 @@ impl LabelQuery {
         let mut page = EntityPage { is_partial, ..EntityPage::default() };
         let Some((marker, _)) = &table.marker else { return Ok(page) };
         let store = runtime.0.parts.stores.open_marked(marker).await?;
+
         let prefix = format!("{}{label}/", rows::labels(kind));
         // Operators give each value as text, and a release can change the type of a label. So both types are read.
         let integers = self.key_range(&prefix, 'i');
         let ranges = integers.clone().into_iter().chain([self.key_range(&prefix, 't')?]);
-        let (mut found, mut has_more) = (Vec::new(), false);
+        let mut found = Vec::new();
+        let mut has_more = false;
         for (from, to) in ranges {
             if from < to && !has_more {
                 let read = store.range(from, to, self.max).await?;
@@ -109,6 +113,8 @@ impl LabelQuery {
                 has_more = read.has_more || found.len() > self.max;
             }
         }
+
+        // A bound that is no integer is an error only if nothing else matches, and the label is known to have integers.
         let first = format!("{prefix}i");
         if let Err(error) = integers
             && found.is_empty()
@@ -117,17 +123,20 @@ impl LabelQuery {
         {
             return Err(error);
         }
+
         let mut keys = found.iter().take(self.max).filter_map(|(key, _)| key.strip_prefix(&prefix));
         page.ids.extend(keys.clone().filter_map(|key| Some(key.split_once('\t')?.1.into())));
-        // People type the cursor, so it has no tab.
-        let last = keys.next_back().filter(|_| has_more);
-        page.next = last.map(|key| key.replace('~', "~0").replace('\t', "~1"));
+        if has_more {
+            // People type the cursor, so it has no tab.
+            page.next = keys.next_back().map(|key| key.replace('~', "~0").replace('\t', "~1"));
+        }
         Ok(page)
     }
 
     /// Returns the first key of the page and the end of the range, among the values whose stored form has this tag.
     fn key_range(&self, prefix: &str, tag: char) -> Result<(String, String), Error> {
-        let (label, first) = (&self.label, format!("{prefix}{tag}"));
+        let label = &self.label;
+        let first = format!("{prefix}{tag}");
         let key = |value: &LabelValue| {
             let text = value.to_string();
             let value = match text.parse() {
@@ -136,9 +145,12 @@ impl LabelQuery {
                 Err(_) => Err(Error::Invalid(format!("the label {label:?} has only integers")))?,
             };
             let stored = value.stored(label);
-            check_labels([stored.clone()].into()).map(|_| rows::labels(&self.kind) + &stored + "\t")
+            check_labels([stored.clone()].into())?;
+            Ok::<_, Error>(rows::labels(&self.kind) + &stored + "\t")
         };
-        let (mut to, mut from) = (rows::end_of(&first), first);
+
+        let mut to = rows::end_of(&first);
+        let mut from = first;
         for [start, end] in &self.ranges {
             from = match start {
                 Bound::Included(value) => from.max(key(value)?),
@@ -151,6 +163,7 @@ impl LabelQuery {
                 Bound::Unbounded => to,
             };
         }
+
         match self.after.as_ref().map(|cursor| cursor.replace("~1", "\t").replace("~0", "~")) {
             None => Ok((from, to)),
             Some(last) if last.contains('\t') => {

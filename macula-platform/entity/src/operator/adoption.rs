@@ -26,13 +26,15 @@ impl EntityRuntime {
     ///
     /// [`Error::Conflict`] with the current owner, unless the adoption is forced. After [`Error::Unknown`], repeat the call.
     pub async fn adopt_store(&self, name: &str, is_forced: bool) -> Result<String, Error> {
-        let (kv, store) = (self.0.parts.kv.for_new_user(), self.0.parts.stores.find(name)?);
+        let kv = self.0.parts.kv.for_new_user();
+        let store = self.0.parts.stores.find(name)?;
         let shared = store.shared().ok_or_else(|| {
             Error::Invalid(format!("no other cluster can reach the store {name:?}"))
         })?;
         store.id().await?;
-        let (local, marker) =
-            (OwningCluster::local(&kv).await?, directory::read(&kv).await?.0.marker);
+
+        let local = OwningCluster::local(&kv).await?;
+        let marker = directory::read(&kv).await?.0.marker;
         if !is_forced {
             let owner = match OwningCluster::read(&*store).await? {
                 Some(owner) if owner.id == local.id => "belongs to this cluster already".to_owned(),
@@ -74,19 +76,19 @@ impl EntityRuntime {
         let store = self.0.parts.stores.find(name)?;
         let Some(shared) = store.shared() else { return Ok(Vec::new()) };
         let mut findings = shared.diagnose().await;
-        if findings.iter().all(|finding| !finding.is_error) {
-            findings.extend(self.diagnose_owner(name, &*store, shared).await.err().map(|error| {
-                match error {
-                    Error::Conflict(found) => {
-                        StoreFinding::new(true, &found, "see `macula entity adopt --help`")
-                    }
-                    error => StoreFinding::new(
-                        false,
-                        &format!("the cluster of the database is unknown: {error}"),
-                        "try again",
-                    ),
-                }
-            }));
+        if findings.iter().any(|finding| finding.is_error) {
+            return Ok(findings);
+        }
+
+        match self.diagnose_owner(name, &*store, shared).await {
+            Ok(()) => {}
+            Err(Error::Conflict(found)) => {
+                findings.push(StoreFinding::new(true, &found, "see `macula entity adopt --help`"));
+            }
+            Err(error) => {
+                let found = format!("the cluster of the database is unknown: {error}");
+                findings.push(StoreFinding::new(false, &found, "try again"));
+            }
         }
         Ok(findings)
     }
@@ -98,7 +100,8 @@ impl EntityRuntime {
         shared: &dyn SharedEntityStore,
     ) -> Result<(), Error> {
         let kv = self.0.parts.kv.for_new_user().timeout(DIAGNOSIS_TIMEOUT);
-        let marker = directory::read(&kv).await?.0.marker.filter(|(it, _)| it.name == name);
+        let marker = directory::read(&kv).await?.0.marker.filter(|(marker, _)| marker.name == name);
+
         let mut id = None;
         if shared.exists().await? {
             if marker.is_none() {
@@ -107,6 +110,7 @@ impl EntityRuntime {
             check_owner(store, &kv).await?;
             id = Some(store.id().await?);
         }
+
         if marker.is_some_and(|(marker, _)| Some(marker.id) != id) {
             let reason = "the entities of this cluster are in another database: correct the URL";
             return Err(Error::Conflict(reason.to_owned()));

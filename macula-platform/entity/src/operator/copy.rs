@@ -66,7 +66,8 @@ pub(crate) async fn copy(
     to: &str,
     is_forced: bool,
 ) -> Result<CopyReport, Error> {
-    let (kv, stores) = (&runtime.0.parts.kv.for_new_user(), &runtime.0.parts.stores);
+    let kv = &runtime.0.parts.kv.for_new_user();
+    let stores = &runtime.0.parts.stores;
     let (table, _) = directory::read(kv).await?;
     let (marker, chosen) = table
         .marker
@@ -75,26 +76,30 @@ pub(crate) async fn copy(
     if marker.name == to {
         return Err(Error::Conflict(format!("the entities are already in the store {to:?}")));
     }
-    let (source, (target, new_marker)) =
-        (stores.open_marked(&marker).await?, stores.open_named(to).await?);
+
+    let source = stores.open_marked(&marker).await?;
+    let (target, new_marker) = stores.open_named(to).await?;
     check_unclaimed(&*target).await?;
     check_owner(&*target, kv).await?;
     let first = std::pin::pin!(pages(&*target)).try_next().await?;
-    if let Some((key, _)) = first.iter().flatten().next().filter(|_| !is_forced) {
+    if !is_forced && let Some((key, _)) = first.iter().flatten().next() {
         return Err(Error::Conflict(format!(
             "the store {to:?} has entities, such as {key:?}: force the copy (--force) to delete them"
         )));
     }
+
     let target = claim(target, kv).await?;
     let unchecked_hosts = check_hosts(runtime, &table, &new_marker).await?;
     while_paused(kv, Some(chosen), async |began| {
-        fence_owners(&*source, &wait_for_owners(kv).await?, &table.kinds.into_keys().collect())
-            .await?;
+        let earlier_kinds = table.kinds.into_keys().collect();
+        fence_owners(&*source, &wait_for_owners(kv).await?, &earlier_kinds).await?;
+
         let epoch = target.acquire(vec![COPY_FENCE.to_owned()]).await?;
         // If this process was paused, the target may be in use by now. From here on, a later copy fences this one.
         if kv.get(COPY_KEY).await?.is_none_or(|found| found.created != began) {
             return Err(lost_lease());
         }
+
         let (entities, messages) = replace_rows(&*source, &*target, epoch).await?;
         switch(kv, began, &new_marker).await?;
         Ok(CopyReport { from: marker.name, entities, messages, unchecked_hosts })
@@ -119,7 +124,9 @@ async fn check_hosts(
             }
         }
     };
-    let (mut unchecked, mut failures) = (Vec::new(), Vec::new());
+
+    let mut unchecked = Vec::new();
+    let mut failures = Vec::new();
     for (host, response) in join_all(hosts.into_iter().map(ask)).await {
         match response {
             Response::Accepted => {}
@@ -128,6 +135,7 @@ async fn check_hosts(
             _ => failures.push(format!("{} has not responded", host.short())),
         }
     }
+
     if failures.is_empty() {
         return Ok(unchecked);
     }
@@ -189,8 +197,10 @@ async fn pause(kv: &Kv, lease: LeaseId, chosen: Option<Revision>) -> Result<Revi
     ];
     let put = TxnOp::Put { key: COPY_KEY.into(), value: Bytes::new(), lease: Some(lease) };
     let done = kv.txn(Txn { conditions, then: vec![put], ..Txn::default() }).await?;
-    let busy = || Error::Conflict("another copy of the entities is in progress".to_owned());
-    done.held.then_some(done.revision).ok_or_else(busy)
+    if !done.held {
+        return Err(Error::Conflict("another copy of the entities is in progress".to_owned()));
+    }
+    Ok(done.revision)
 }
 
 async fn wait_for_owners(kv: &Kv) -> Result<PlacementTable, Error> {
@@ -230,13 +240,18 @@ async fn replace_rows(
             is_deletion: false,
         })
     };
+
     let mut old = std::pin::pin!(pages(target));
     while let Some(page) = old.try_next().await? {
         commit(page.into_iter().map(|(key, _)| (key, None)).collect()).await?;
     }
-    let (mut new, mut entities, mut messages) = (std::pin::pin!(pages(source)), 0, 0);
+
+    let mut new = std::pin::pin!(pages(source));
+    let mut entities = 0;
+    let mut messages = 0;
     while let Some(page) = new.try_next().await? {
-        let (mut writes, mut len) = (Vec::new(), 0);
+        let mut writes = Vec::new();
+        let mut len = 0;
         for (key, value) in page {
             entities += u64::from(key.starts_with("state/"));
             messages += u64::from(key.starts_with("inbox/"));
@@ -260,7 +275,9 @@ fn pages(store: &dyn EntityStore) -> impl Stream<Item = Result<Vec<Row>, Error>>
         while let Some((from, to)) = ranges.pop() {
             let page = store.range(from, to.clone(), COMMIT_ROWS_MAX).await?;
             if let Some((last, _)) = page.rows.last() {
-                ranges.extend(page.has_more.then(|| (rows::after(last), to)));
+                if page.has_more {
+                    ranges.push((rows::after(last), to));
+                }
                 return Ok(Some((page.rows, ranges)));
             }
         }

@@ -127,10 +127,10 @@ impl EntityRuntime {
     /// Returns true if a node hosts a kind. The voters are asked only if this node knows no host.
     #[doc(hidden)]
     pub async fn has_host(&self, kind: &str) -> Result<bool, Error> {
-        let has_host = |table: &PlacementTable| table.hosted_kinds().any(|it| it == kind);
+        let has_host = |table: &PlacementTable| table.hosted_kinds().any(|hosted| hosted == kind);
         let is_own = self.0.kinds.read().contains_key(kind);
         Ok(is_own
-            || self.0.directory.view().is_ok_and(|it| has_host(&it))
+            || self.0.directory.view().is_ok_and(|table| has_host(&table))
             || has_host(&self.read_table().await?))
     }
 
@@ -157,10 +157,12 @@ impl EntityRuntime {
         let table = self.read_table().await?;
         let Some((marker, _)) = &table.marker else { return Ok(None) };
         let store = self.0.parts.stores.open_marked(marker).await?;
+
         let mut stored = StoredEntity::read(&*store, address).await?;
         if stored == StoredEntity::default() {
             return self.check_known(address.kind()).await.map(|()| None);
         }
+
         if let Some(owner) = table.claim(address.shard())
             && let Response::Refused(Error::Failed(reason)) =
                 self.request(owner.node, Request::Problem(address.clone()), OWNER_TIMEOUT).await
@@ -185,6 +187,7 @@ impl EntityRuntime {
         check_kind(kind)?;
         self.check_part(|| EntityAddress::access_pattern(kind, prefix))?;
         let Some(store) = self.current_store().await? else { return Ok(EntityPage::default()) };
+
         let states = rows::states(kind);
         let first = format!("{states}{prefix}");
         let from = after
@@ -195,13 +198,14 @@ impl EntityRuntime {
         if page.rows.is_empty() {
             self.check_known(kind).await?;
         }
+
         let id = |(key, _): &(String, Bytes)| key.strip_prefix(&states).map(str::to_owned);
         // An entity that has expired keeps its replies for some minutes.
         let exists = |(_, value): &&(String, Bytes)| {
             EntityRecord::from_row(value)
                 .map_or(true, |record| record.state.is_some() || !record.reminders.is_empty())
         };
-        let next = page.rows.last().filter(|_| page.has_more).and_then(id);
+        let next = if page.has_more { page.rows.last().and_then(id) } else { None };
         let ids = page.rows.iter().filter(exists).filter_map(id).collect();
         Ok(EntityPage { ids, next, is_partial: false })
     }
@@ -219,19 +223,25 @@ impl EntityRuntime {
         if only_own && self.0.reports.lock().get(kind).is_none_or(|report| report.shards == 0) {
             return Ok(Vec::new());
         }
+
         self.check_part(|| EntityAddress::access_pattern(kind, prefix))?;
         let table =
             if only_own { self.0.directory.view()? } else { self.read_table().await?.into() };
         let Some((marker, _)) = &table.marker else { return Ok(Vec::new()) };
-        let (store, states) = (self.0.parts.stores.open_marked(marker).await?, rows::states(kind));
+        let store = self.0.parts.stores.open_marked(marker).await?;
+        let states = rows::states(kind);
+
         let first = format!("{states}{prefix}");
-        let (end, mut next, mut found) = (rows::end_of(&first), Some(first), Vec::new());
+        let end = rows::end_of(&first);
+        let mut next = Some(first);
+        let mut found = Vec::new();
         while let Some(from) = next {
             let page = store.range(from, end.clone(), PAGE_MAX).await?;
             for (key, row) in &page.rows {
                 let address = EntityAddress::new(kind, key.strip_prefix(&states).unwrap_or(key))?;
-                let is_own =
-                    table.claim(address.shard()).is_some_and(|it| it.node == self.0.parts.node);
+                let is_own = table
+                    .claim(address.shard())
+                    .is_some_and(|claim| claim.node == self.0.parts.node);
                 if only_own && !is_own {
                     continue;
                 }
@@ -280,7 +290,8 @@ impl EntityRuntime {
     #[must_use]
     pub fn obstacles(&self) -> Vec<HostObstacle> {
         let unread = self.0.directory.failure();
-        let (kinds, condition) = (self.0.kinds.read(), self.0.condition.lock());
+        let kinds = self.0.kinds.read();
+        let condition = self.0.condition.lock();
         let hosted = kinds.iter().filter(|(_, hosted)| hosted.has_supervisor());
         let mut obstacles: Vec<_> =
             hosted.filter_map(|(kind, _)| condition.obstacle(kind, unread.as_deref())).collect();

@@ -58,22 +58,26 @@ impl EntityRuntime {
             }
             repair => vec![repair],
         };
+
         let mut count = 0;
         for step in steps {
-            count +=
-                Box::pin(self.repair_once(address, step)).await.map_err(|error| match count {
-                    0 => error,
-                    _ => {
-                        Error::Unknown(format!("{count} messages were dropped, and then: {error}"))
-                    }
-                })?;
+            match Box::pin(self.repair_once(address, step)).await {
+                Ok(found) => count += found,
+                Err(error) if count == 0 => return Err(error),
+                Err(error) => {
+                    let reason = format!("{count} messages were dropped, and then: {error}");
+                    return Err(Error::Unknown(reason));
+                }
+            }
         }
         Ok(count.max(was_damaged.into()))
     }
 
     async fn repair_once(&self, to: &EntityAddress, repair: EntityRepair) -> Result<usize, Error> {
         let table = self.read_table().await?;
-        if let Some((marker, _)) = table.marker.as_ref().filter(|_| is_unhosted(&table, to)) {
+        if let Some((marker, _)) = &table.marker
+            && is_unhosted(&table, to)
+        {
             let store = self.0.parts.stores.open_marked(marker).await?;
             let epoch = store.acquire(vec![rows::fence(to.shard())]).await?;
             // A host that comes after this check takes a later epoch.
@@ -82,6 +86,7 @@ impl EntityRuntime {
                 return repair_rows(&*store, epoch, to, repair).await;
             }
         }
+
         let message = EntityMessage { name: REPAIR_REQUEST.to_owned(), body: encode(&repair) };
         let request = EntityRequest { to: to.clone(), message, once: None, timeout: TIMEOUT };
         match self.call_with_retries(None, request).await {
@@ -94,10 +99,11 @@ impl EntityRuntime {
 
 /// Returns true if no node owns an entity, or is about to.
 fn is_unhosted(table: &PlacementTable, address: &EntityAddress) -> bool {
-    let mut hosts = table.kinds.get(address.kind()).into_iter().flat_map(|it| it.hosts.values());
+    let mut hosts =
+        table.kinds.get(address.kind()).into_iter().flat_map(|kind| kind.hosts.values());
     !table.is_copying
         && table.claim(address.shard()).is_none()
-        && hosts.all(|it| it.offer.is_leaving)
+        && hosts.all(|host| host.offer.is_leaving)
 }
 
 fn too_long(len: usize) -> Error {
@@ -106,6 +112,7 @@ fn too_long(len: usize) -> Error {
     ))
 }
 
+/// Repairs an entity without an owner, in one commit.
 async fn repair_rows(
     store: &dyn EntityStore,
     epoch: u64,
@@ -117,18 +124,23 @@ async fn repair_rows(
         Err(_) if repair.overwrites_state() => EntityRecord::default(),
         decoded => decoded?,
     };
+
+    // The old row in the index is deleted, unless the repaired record has the same one.
     let mut writes = BTreeMap::from_iter(record.due_row(address).map(|(key, _)| (key, None)));
     let now_ms = millis(TokioClock.since_epoch());
     // The next host derives the labels of a new state.
     if repair.overwrites_state() {
         writes.extend(record.clear_labels(address));
     }
+
     let count = match repair {
         EntityRepair::DropMessages(ids) => {
             let before = writes.len();
             for key in ids.iter().map(|id| rows::inbox(address) + id) {
                 record.failures.retain(|work| *work != EntityWork::Message(key.clone()));
-                writes.extend(store.get(key.clone()).await?.map(|_| (key, None)));
+                if store.get(key.clone()).await?.is_some() {
+                    writes.insert(key, None);
+                }
             }
             writes.len() - before
         }
@@ -150,6 +162,7 @@ async fn repair_rows(
             row.is_some().into()
         }
     };
+
     record.prune(now_ms);
     record.prune_failures();
     if record.obsolete_ms().is_some_and(|at_ms| at_ms <= now_ms) {
@@ -159,10 +172,11 @@ async fn repair_rows(
     if len > RECORD_LEN_MAX {
         return Err(too_long(len));
     }
-    writes.extend(
-        record.due_row(address).into_iter().chain([(rows::state(address), record.to_row())]),
-    );
-    let (fences, writes) = (vec![(rows::fence(address.shard()), epoch)], Vec::from_iter(writes));
+
+    writes.extend(record.due_row(address));
+    writes.insert(rows::state(address), record.to_row());
+    let fences = vec![(rows::fence(address.shard()), epoch)];
+    let writes = Vec::from_iter(writes);
     match store.commit(StoreCommit { fences, writes, is_deletion: false }).await {
         Ok(()) => Ok(count),
         Err(error @ EntityStoreError::Failed(_)) => Err(Error::Unknown(error.to_string())),

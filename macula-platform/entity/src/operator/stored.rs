@@ -115,6 +115,7 @@ impl StoredEntity {
             EntityRecord::decode(address, store.get(rows::state(address)).await?.as_deref())?;
         let inbox = rows::inbox(address);
         let messages = store.range(inbox.clone(), rows::end_of(&inbox), PAGE_ROWS).await?.rows;
+
         let failure = |work| record.failures.get(&work).and_then(StoredFailure::new);
         let reminders = record.reminders.into_iter().map(|(name, reminder)| StoredReminder {
             failure: failure(reminder.work(&name)),
@@ -139,6 +140,7 @@ impl StoredEntity {
             EntityWork::Call(name) => Some((name.clone(), StoredFailure::new(failure)?)),
             EntityWork::Message(_) | EntityWork::Reminder { .. } => None,
         });
+
         Ok(Self {
             state: record.state,
             reminders: reminders.collect(),
@@ -160,11 +162,14 @@ impl EntityRuntime {
     pub async fn unhosted_kinds(&self) -> Result<Vec<UnhostedKind>, Error> {
         self.check_part(|| "**".to_owned())?;
         let Some(store) = self.current_store().await? else { return Ok(Vec::new()) };
-        let (table, mut busy) = (self.read_table().await?, kinds_in(&*store, "inbox/").await?);
+
+        let table = self.read_table().await?;
+        let mut busy = kinds_in(&*store, "inbox/").await?;
         busy.extend(kinds_in(&*store, "due/").await?);
         let all = &kinds_in(&*store, "state/").await? | &busy;
+
         let is_unhosted =
-            |kind: &String| table.kinds.get(kind.as_str()).is_none_or(|it| it.hosts.is_empty());
+            |kind: &String| table.kinds.get(kind.as_str()).is_none_or(|kind| kind.hosts.is_empty());
         let unhosted = all.into_iter().filter(is_unhosted);
         Ok(unhosted.map(|kind| UnhostedKind { has_work: busy.contains(&kind), kind }).collect())
     }
@@ -189,6 +194,7 @@ impl EntityRuntime {
             Some(id) => EntityAddress::new(kind, id)?,
             None => EntityAddress::before(&ShardId { number: 0, kind: kind.into() }),
         };
+
         let Some(store) = self.current_store().await? else { return Ok(Vec::new()) };
         let mut found = receivers(&*store, &after, max).await?;
         found.extend(overdue(&*store, &after, max).await?);
@@ -198,7 +204,8 @@ impl EntityRuntime {
 
 /// Returns the kinds in a table, with one read for each.
 async fn kinds_in(store: &dyn EntityStore, table: &str) -> Result<BTreeSet<String>, Error> {
-    let (mut kinds, mut from) = (BTreeSet::new(), table.to_owned());
+    let mut kinds = BTreeSet::new();
+    let mut from = table.to_owned();
     for _ in 0..KINDS_MAX {
         let page = store.range(from, rows::end_of(table), 1).await?;
         let Some(kind) = page.rows.first().and_then(|(key, _)| key.split('/').nth(1)) else {
@@ -216,10 +223,11 @@ async fn receivers(
     after: &EntityAddress,
     count: usize,
 ) -> Result<BTreeSet<EntityAddress>, Error> {
-    let (mut found, end) = (BTreeSet::new(), rows::end_of(&rows::kind_inboxes(after.kind())));
+    let mut found = BTreeSet::new();
+    let end = rows::end_of(&rows::kind_inboxes(after.kind()));
     loop {
-        let (from, before) =
-            (rows::end_of(&rows::inbox(found.last().unwrap_or(after))), found.len());
+        let from = rows::end_of(&rows::inbox(found.last().unwrap_or(after)));
+        let before = found.len();
         let page = store.range(from, end.clone(), PAGE_ROWS).await?;
         found.extend(page.rows.iter().filter_map(|(key, _)| rows::parse_message(key)));
         if !page.has_more || found.len() >= count || found.len() == before {
@@ -234,20 +242,24 @@ async fn overdue(
     after: &EntityAddress,
     count: usize,
 ) -> Result<BTreeSet<EntityAddress>, Error> {
-    let (mut found, end) = (BTreeSet::new(), rows::kind_own_rows(after.kind()));
-    let (mut from, now_ms) = (rows::dues(after.shard()), millis(TokioClock.since_epoch()));
+    let mut found = BTreeSet::new();
+    let end = rows::kind_own_rows(after.kind());
+    let mut from = rows::dues(after.shard());
+    let now_ms = millis(TokioClock.since_epoch());
     loop {
         let page = store.range(from, end.clone(), PAGE_ROWS).await?;
         let dues: Vec<_> = page.rows.iter().filter_map(|(key, _)| rows::parse_due(key)).collect();
         let due = dues.iter().filter(|(address, due_ms)| *due_ms < now_ms && address > after);
         found.extend(due.map(|(address, _)| address.clone()));
         found = found.into_iter().take(count).collect();
+
         // Within a shard, the rows are not in the order of their addresses.
         let is_complete = |at: &EntityAddress| {
             found.len() == count && found.last().is_none_or(|last| last.shard() < at.shard())
         };
         from = match dues.last().filter(|(last, _)| page.has_more && !is_complete(last)) {
             Some((last, due_ms)) if *due_ms < now_ms => rows::after(&rows::due(last, *due_ms)),
+            // The rest of this shard is not due yet.
             Some((last, _)) => rows::end_of(&rows::dues(last.shard())),
             None => return Ok(found),
         };

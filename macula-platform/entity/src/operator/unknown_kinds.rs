@@ -48,14 +48,18 @@ impl EntityRuntime {
         if was_seen || self.0.kinds.read().contains_key(kind) {
             return None;
         }
+
         let (table, _) = directory::read(&self.0.parts.kv.for_new_user()).await.ok()?;
         if table.kinds.contains_key(kind) || table.hosted_kinds().next().is_none() {
             return None;
         }
+
         let store = self.0.parts.stores.open_marked(&table.marker.as_ref()?.0).await.ok()?;
         for prefix in [rows::states(kind), rows::kind_inboxes(kind)] {
             let page = store.range(prefix.clone(), rows::end_of(&prefix), 1).await.ok()?;
-            page.rows.is_empty().then_some(())?;
+            if !page.rows.is_empty() {
+                return None;
+            }
         }
         Some(table)
     }
@@ -67,7 +71,10 @@ fn similar_kind<'a>(kind: &str, table: &'a PlacementTable) -> Option<&'a str> {
 
 /// Returns true if two kinds differ at most in case, and in one added, missing, wrong or swapped character.
 fn is_similar(one: &str, other: &str) -> bool {
-    let (one, other) = (one.to_ascii_lowercase(), other.to_ascii_lowercase());
+    let one = one.to_ascii_lowercase();
+    let other = other.to_ascii_lowercase();
+
+    // Equal characters are removed from both ends, until only the difference is left.
     let mut rests = (one.as_bytes(), other.as_bytes());
     loop {
         rests = match rests {

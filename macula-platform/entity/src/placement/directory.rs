@@ -57,7 +57,8 @@ impl PlacementDirectory {
     /// Returns a receiver of the table, and starts to follow it if necessary.
     pub(crate) fn subscribe(&self) -> watch::Receiver<TableView> {
         self.follower.get_or_init(|| {
-            let (refresh, failure) = (Arc::clone(&self.refresh), Arc::clone(&self.failure));
+            let refresh = Arc::clone(&self.refresh);
+            let failure = Arc::clone(&self.failure);
             self.spawn(follow(self.kv.clone(), self.view.clone(), refresh, failure)).into()
         });
         self.view.subscribe()
@@ -129,13 +130,16 @@ pub(crate) fn no_host(kind: &str, table: &PlacementTable) -> String {
 
 /// Reads the table at one revision, and returns it with the watch of its changes.
 pub(crate) async fn read(kv: &Kv) -> Result<(PlacementTable, Watch), Error> {
-    let (mut table, mut pages, mut first) = (PlacementTable::default(), kv.prefix(PLACEMENT), None);
+    let mut table = PlacementTable::default();
+    let mut pages = kv.prefix(PLACEMENT);
+    let mut first = None;
     let mut last = 0;
     while let Some(page) = pages.next().await? {
         page.items.iter().for_each(|(key, item)| table.apply(key, Some(item), 0));
         first.get_or_insert(page.revision);
         last = page.revision;
     }
+
     let mut watch = kv.watch_from(PLACEMENT.into(), first.unwrap_or(last));
     // Later pages are newer than the first one.
     while watch.revision() < last {
@@ -184,6 +188,7 @@ async fn follow(
             Err(Error::Unavailable(reason)) => Some(reason.clone()),
             _ => None,
         };
+
         match result {
             Ok((mut table, watch)) => {
                 if let Ok(before) = &*view.borrow() {

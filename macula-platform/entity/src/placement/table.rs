@@ -159,7 +159,8 @@ impl PlacementTable {
     fn apply_host(&mut self, kind: &str, node: NodeId, item: Option<&KeyValue>) {
         let hosts = &mut self.kinds.entry(kind.into()).or_default().hosts;
         let entry = item.and_then(|item| {
-            let (offer, lease) = (wire::decode(&item.value).ok()?, item.lease?);
+            let offer = wire::decode(&item.value).ok()?;
+            let lease = item.lease?;
             Some(HostEntry { offer, lease, joined: item.created })
         });
         match entry {
@@ -173,11 +174,13 @@ impl PlacementTable {
         if let Some(before) = table.claims.remove(&shard) {
             table.released.insert(shard, before.node);
         }
+
         let claim = item.and_then(|item| {
             let node = str::from_utf8(&item.value).ok()?.parse().ok()?;
             Some(ShardClaim { node, lease: item.lease?, created: item.created })
         });
         let Some(claim) = claim else { return };
+
         table.claims.insert(shard, claim);
         if let Some(from) = table.released.remove(&shard).filter(|from| *from != claim.node) {
             self.add_move(ShardMove { kind: kind.to_owned(), shard, from, to: claim.node, at_ms });

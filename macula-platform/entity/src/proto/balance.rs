@@ -39,13 +39,17 @@ pub(crate) fn plan(
     let mut loads = loads(table, is_deploying);
     let mut plan = BalancePlan::default();
     let free: Vec<u8> = free_shards(table).collect();
+
     // Each host takes a slice of the free shards, so that the claims of the others do not change its part.
     let mut shares = vec![0; loads.len()];
     for _ in &free {
         let Some((at, load)) = least_loaded(&mut loads) else { break };
         load.shards += 1;
-        shares.iter_mut().skip(at).take(1).for_each(|share| *share += 1);
+        if let Some(share) = shares.get_mut(at) {
+            *share += 1;
+        }
     }
+
     let mut rest = free.iter().copied();
     for (load, share) in loads.iter().zip(shares) {
         let slice: Vec<u8> = rest.by_ref().take(share).collect();
@@ -53,9 +57,13 @@ pub(crate) fn plan(
             plan.claim = slice;
         }
     }
+
+    // Free shards count as moves in progress. Each further move goes from a host that leaves, or else from the most loaded
+    // one, to the least loaded one.
     for _ in free.len()..moves_max {
         let Some((_, receiver)) = least_loaded(&mut loads) else { break };
-        let (least, has_successor) = (receiver.shards, !receiver.is_leaving);
+        let least = receiver.shards;
+        let has_successor = !receiver.is_leaving;
         receiver.shards += 1;
         let must_leave = |load: &HostLoad| load.is_leaving && has_successor && load.shards > 0;
         let givers = loads

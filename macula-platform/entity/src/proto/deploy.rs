@@ -19,6 +19,8 @@ pub(super) fn target_version(table: &KindTable) -> Option<&str> {
     let order = |host: &&HostEntry| (host.offer.start, host.joined);
     let last = staying.clone().max_by_key(order)?;
     let rival = staying.filter(|host| host.offer.version != last.offer.version).max_by_key(order);
+
+    // The deploy of the rival continues if the last version has not grown since the rival's start, and the rival has not shrunk.
     let continues = |rival: &&HostEntry| {
         let [own, other] = [last, *rival].map(|host| host.offer.start.unwrap_or_default());
         let (_, grown_at) = own.peak;

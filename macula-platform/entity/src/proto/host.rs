@@ -16,7 +16,8 @@
 //!    record is marked for the next commit. An entity with pending changes is queued for a commit, or waits for its last one.
 //! 5. **No early effect.** A reply, a publication or the notification of a receiver waits with the newest changes that its
 //!    turn has seen, and leaves when those are committed. Nothing waits with empty changes, which are never committed.
-//! 6. **One response.** Each admitted call holds one unit of `calls` until its response. Meanwhile the call is in one place
+//!    Only the empty reply to a parked call and the notice to a follower leave earlier, because neither shows a state.
+//! 6. **Single response.** Each admitted call holds one unit of `calls` until its response. Meanwhile the call is in one place
 //!    of its entity: queued, running, parked, or waiting for a commit.
 //! 7. **Bounded memory.** At most `entities_max` entities are in memory. Only an idle one is evicted for another, and in an
 //!    open shard an idle entity has no queued call, no turn and no uncommitted change.

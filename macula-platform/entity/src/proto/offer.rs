@@ -35,20 +35,24 @@ impl OwnOffer {
         else {
             return;
         };
+
         let others =
             table.staying().filter(|(other, _)| **other != node).map(|(_, host)| &host.offer);
         let start_of = |offer: &HostOffer| offer.start.unwrap_or_default();
         let peers = others.clone().filter(|offer| offer.version == *version).map(start_of);
         let later = |revision: Revision, start: VersionStart| revision.max(start.revision);
         let latest = match self.hosts {
+            // This host starts now, later than all starts that it can see.
             0 => others.map(start_of).fold(revision, later).saturating_add(1),
             _ => peers.clone().fold(start.revision, later),
         };
+
         let hosts = 1 + peers.clone().count();
         // Hosts that start together have the same revision, and have not counted each other.
         if latest > start.revision || hosts > self.hosts {
             let peak = peers.map(|peer| peer.peak).fold(start.peak, Ord::max);
-            let peak = if hosts > peak.0 { (hosts, latest) } else { peak };
+            let (peak_hosts, _) = peak;
+            let peak = if hosts > peak_hosts { (hosts, latest) } else { peak };
             *start = VersionStart { revision: latest, hosts, peak };
         }
         self.hosts = hosts;

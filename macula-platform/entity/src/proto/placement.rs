@@ -2,6 +2,13 @@
 //!
 //! Each step compares the table with what should be, and sends at most one idempotent transaction. So no step depends on
 //! another node, or on the response to an earlier transaction.
+//!
+//! # Invariants
+//!
+//! - A shard is opened only under a claim of the current lease, and after the store has passed its check.
+//! - A shard is aborted in the step in which its lease lapses, its claim disappears, or the marker of the store changes.
+//! - Under one claim, a shard only goes from open towards closed. The node deletes the claim only when the shard is closed.
+//! - At most one transaction, one grant, one renewal and one check of the store are in flight.
 
 mod messages;
 
@@ -53,6 +60,7 @@ enum Timer {
     Grant,
     Renew,
     CheckStore,
+    /// The next transaction.
     Retry,
     /// A time that the plan depends on.
     Plan,
@@ -66,15 +74,33 @@ enum Ownership {
     Closed,
 }
 
+#[derive(Debug)]
+struct ClaimedShard {
+    /// Revision of the claim.
+    created: Revision,
+    ownership: Ownership,
+}
+
+impl ClaimedShard {
+    fn is_open(&self) -> bool {
+        self.ownership == Ownership::Open
+    }
+
+    fn is_closed(&self) -> bool {
+        self.ownership == Ownership::Closed
+    }
+}
+
 #[derive(Debug, Default)]
 struct KindPlacement {
     is_hosted: bool,
     offer: OwnOffer,
     has_joined: bool,
-    /// Own shards, each with the revision of its claim.
-    shards: BTreeMap<u8, (Revision, Ownership)>,
-    /// Hosts as last seen, and the end of the deploy that their change may belong to.
+    /// Own shards, by their numbers.
+    shards: BTreeMap<u8, ClaimedShard>,
+    /// Hosts as last seen: the lease of each, and whether it leaves.
     hosts: Vec<(LeaseId, bool)>,
+    /// End of the deploy that the last change of the hosts may belong to.
     deploy_until: Option<Instant>,
     /// Time from which free shards are overdue.
     claim_at: Option<Instant>,
@@ -83,9 +109,9 @@ struct KindPlacement {
 impl KindPlacement {
     /// Marks all shards as closed, and returns the orders that stop them.
     fn abort(&mut self, kind: &Arc<str>) -> impl Iterator<Item = ShardOrder> {
-        let running = self.shards.iter_mut().filter(|(_, (_, state))| *state != Ownership::Closed);
-        running.map(|(number, (_, ownership))| {
-            *ownership = Ownership::Closed;
+        let running = self.shards.iter_mut().filter(|(_, shard)| !shard.is_closed());
+        running.map(|(number, shard)| {
+            shard.ownership = Ownership::Closed;
             ShardOrder::Abort(ShardId { number: *number, kind: Arc::clone(kind) })
         })
     }
@@ -168,6 +194,7 @@ impl ShardPlacement {
         if is_newer {
             self.timers.clear(Timer::Retry);
         }
+
         if self.marker_revision() != before {
             // After a restore or a copy, memory no longer matches the store.
             self.abort_shards();
@@ -215,9 +242,19 @@ impl ShardPlacement {
     }
 
     fn set_store(&mut self, now: Instant, result: Result<SampledKinds, String>) {
-        self.usable_store = self.marker_revision().filter(|_| result.is_ok());
-        self.is_store_silent &= result.is_err();
-        self.store_problem = result.map(|sampled| self.sampled = sampled).err();
+        match result {
+            Ok(sampled) => {
+                self.usable_store = self.marker_revision();
+                self.store_problem = None;
+                self.is_store_silent = false;
+                self.sampled = sampled;
+            }
+            Err(problem) => {
+                self.usable_store = None;
+                self.store_problem = Some(problem);
+            }
+        }
+
         let delay = match self.usable_store {
             None => RETRY_DELAY,
             // A kind was added during the check.
@@ -235,15 +272,10 @@ impl ShardPlacement {
     }
 
     fn reconcile(&mut self, now: Instant) {
-        let has_shards = |kinds: &BTreeMap<_, KindPlacement>| {
-            kinds
-                .values()
-                .flat_map(|kind| kind.shards.values())
-                .any(|(_, state)| *state != Ownership::Closed)
-        };
         if self.phase == HostPhase::Revoking {
             return;
         }
+
         if let Some(table) = self.table.clone() {
             self.request(Timer::CheckStore, Output::CheckStore(table.marker.clone()));
             match self.lease {
@@ -255,16 +287,21 @@ impl ShardPlacement {
                 }
             }
         }
-        if self.phase == HostPhase::Stopping && !has_shards(&self.kinds) {
+
+        let mut shards = self.kinds.values().flat_map(|kind| kind.shards.values());
+        if self.phase == HostPhase::Stopping && shards.all(ClaimedShard::is_closed) {
             self.phase = HostPhase::Revoking;
             self.timers.clear_all();
             self.outputs.push_back(self.lease.take().map_or(Output::Stopped, Output::Revoke));
         }
+
+        // A drain waits only for shards that another host can take.
         let holds = self.kinds.iter().any(|(kind, state)| {
             !state.shards.is_empty()
                 && (self.phase == HostPhase::Running || self.has_successor(kind))
         });
-        if std::mem::replace(&mut self.holds_drain, holds) != holds {
+        if self.holds_drain != holds {
+            self.holds_drain = holds;
             self.outputs.push_back(Output::HoldDrain(holds));
         }
     }
@@ -275,7 +312,8 @@ impl ShardPlacement {
     }
 
     fn reconcile_kinds(&mut self, now: Instant, table: &PlacementTable, lease: LeaseId) {
-        let (mut kinds, empty) = (std::mem::take(&mut self.kinds), KindTable::default());
+        let mut kinds = std::mem::take(&mut self.kinds);
+        let empty = KindTable::default();
         let mut txns = Vec::new();
         for (kind, state) in &mut kinds {
             let step =
@@ -288,25 +326,30 @@ impl ShardPlacement {
                 // Running requests would only wait for the store.
                 self.orders.extend(state.abort(kind));
             }
+
             let is_deploying = state.deploy_until.is_some();
             let plan = balance::plan(step.table, lease, is_deploying, self.config.moves_max);
             self.close_shards(&step, state, if serves { plan.release } else { usize::MAX });
             let txn = self
                 .offer_txn(&step, state)
                 .or_else(|| step.release_txn(state))
-                .or_else(|| self.claim_txn(&step, state, plan).filter(|_| serves));
+                .or_else(|| if serves { self.claim_txn(&step, state, plan) } else { None });
             txns.extend(txn.map(|txn| (Arc::clone(kind), txn)));
         }
+
         let times = kinds.values().flat_map(|state| [state.deploy_until, state.claim_at]);
         if let Some(at) = times.flatten().filter(|at| *at > now).min() {
             self.timers.set(Timer::Plan, at);
         }
         self.kinds = kinds;
-        let may_send = self.timers.get(Timer::Retry).is_none();
-        // The kinds take turns. Otherwise the released shards of one kind stay free until all moves of another are done.
+
+        let may_send =
+            self.timers.get(Timer::Retry).is_none() && !self.in_flight.contains(&Timer::Retry);
+        // The kinds rotate. Otherwise the released shards of one kind stay free until all moves of another are done.
+        // The list is sorted and `false` is least, so this is the first kind after the last one, or else the first of all.
         let next = txns.into_iter().min_by_key(|(kind, _)| *kind <= self.last_kind);
-        if let Some((kind, txn)) = next.filter(|_| may_send && self.in_flight.insert(Timer::Retry))
-        {
+        if may_send && let Some((kind, txn)) = next {
+            self.in_flight.insert(Timer::Retry);
             self.last_kind = kind;
             // A newer table clears the timer.
             self.timers.set(Timer::Retry, now + RETRY_DELAY);
@@ -316,50 +359,62 @@ impl ShardPlacement {
 
     /// Opens the shards that the table gives to this lease, and forgets the others.
     fn follow_claims(&mut self, step: &KindStep<'_>, state: &mut KindPlacement, serves: bool) {
-        state.shards.retain(|number, (created, ownership)| {
+        state.shards.retain(|number, shard| {
             let is_own =
-                step.table.claims.get(number).is_some_and(|claim| claim.created == *created);
-            if !is_own && *ownership != Ownership::Closed {
+                step.table.claims.get(number).is_some_and(|claim| claim.created == shard.created);
+            if !is_own && !shard.is_closed() {
                 self.orders.push_back(ShardOrder::Abort(step.shard(*number)));
             }
             is_own
         });
+
         for (number, claim) in
             step.table.claims.iter().filter(|(_, claim)| claim.lease == step.lease)
         {
             state.shards.entry(*number).or_insert_with(|| {
-                self.orders.extend(serves.then(|| ShardOrder::Open(step.shard(*number))));
-                (claim.created, if serves { Ownership::Open } else { Ownership::Closed })
+                let ownership = if serves {
+                    self.orders.push_back(ShardOrder::Open(step.shard(*number)));
+                    Ownership::Open
+                } else {
+                    Ownership::Closed
+                };
+                ClaimedShard { created: claim.created, ownership }
             });
         }
     }
 
     /// Closes shards until `count` of them are closing or closed.
     fn close_shards(&mut self, step: &KindStep<'_>, state: &mut KindPlacement, count: usize) {
-        let closing = state.shards.values().filter(|(_, state)| *state != Ownership::Open).count();
-        let open = state.shards.iter_mut().filter(|(_, (_, state))| *state == Ownership::Open);
-        for (number, (_, ownership)) in open.take(count.saturating_sub(closing)) {
-            *ownership = Ownership::Closing;
+        let closing = state.shards.values().filter(|shard| !shard.is_open()).count();
+        let open = state.shards.iter_mut().filter(|(_, shard)| shard.is_open());
+        for (number, shard) in open.take(count.saturating_sub(closing)) {
+            shard.ownership = Ownership::Closing;
             self.orders.push_back(ShardOrder::Close(step.shard(*number)));
         }
     }
 
     fn update_offer(&mut self, step: &KindStep<'_>, state: &mut KindPlacement, revision: Revision) {
         let sample = self.sampled.get(step.kind);
-        let works = self.usable_store.is_some() && sample == Some(&None);
+        let decodes_states = sample.is_some_and(Option::is_none);
+        let works = self.usable_store.is_some() && decodes_states;
         let problem = self.store_problem.as_deref().or_else(|| sample?.as_deref());
         state.offer.set_condition(self.phase != HostPhase::Running || !works, problem);
         state.offer.observe_starts(self.node, step.table, revision);
+
         if works && !state.has_joined && self.is_offered(step, state) {
             state.has_joined = true;
             self.outputs.push_back(Output::Joined(Arc::clone(step.kind)));
         }
     }
 
+    /// Returns true if the table has this node's offer under its current lease, and that needs no write.
     fn is_offered(&self, step: &KindStep<'_>, state: &KindPlacement) -> bool {
         let found = step.table.hosts.get(&self.node).filter(|found| found.lease == step.lease);
         found.is_some_and(|found| {
-            let (own, mut offer) = (&state.offer.value, found.offer.clone());
+            let own = &state.offer.value;
+            let mut offer = found.offer.clone();
+
+            // If enough hosts with lower ids write the later start, this one treats it as written.
             let earlier = step.table.staying().take_while(|(node, _)| **node < self.node);
             let mut writers = earlier.filter(|(_, host)| host.offer.version == own.version);
             if offer.start < own.start && writers.nth(START_WRITERS - 1).is_some() {
@@ -371,13 +426,15 @@ impl ShardPlacement {
 
     /// Returns the transaction that corrects this node's key as a host.
     fn offer_txn(&self, step: &KindStep<'_>, state: &KindPlacement) -> Option<Txn> {
-        let (key, found) = (host_key(step.kind, self.node), step.table.hosts.get(&self.node));
+        let key = host_key(step.kind, self.node);
+        let found = step.table.hosts.get(&self.node);
         let offer = &state.offer.value;
         let op = match found {
             Some(found) if !state.is_hosted && found.lease == step.lease => TxnOp::Delete(key),
             _ if !state.is_hosted || self.is_offered(step, state) => return None,
             // The key of an earlier lease would keep its place in the order of joining.
             Some(found) if found.lease != step.lease => TxnOp::Delete(key),
+            // Before its first check of the kind, the node does not know what to offer.
             None if offer.problem.is_none() && !self.sampled.contains_key(step.kind) => {
                 return None;
             }
@@ -392,16 +449,22 @@ impl ShardPlacement {
         state: &KindPlacement,
         plan: BalancePlan,
     ) -> Option<Txn> {
-        let marker = self.usable_store.filter(|_| self.sampled.contains_key(step.kind))?;
+        let marker = self.usable_store?;
+        if !self.sampled.contains_key(step.kind) {
+            return None;
+        }
         // A host that drains, or cannot decode the states, is only better than none.
         if state.offer.value.is_leaving && step.table.has_successor(self.node) {
             return None;
         }
+
         let is_overdue = state.claim_at.is_some_and(|at| at <= step.now);
         let shards = match plan.claim {
             own if own.is_empty() && is_overdue => balance::free_shards(step.table).collect(),
             own => own,
         };
+
+        // The table may be out of date. So the voters check that the shards are free, and that the store is still in use.
         let keys = shards.iter().take(CLAIMS_MAX).map(|number| shard_key(&step.shard(*number)));
         let absent = |key| TxnCondition { key, holds: Compare::Absent };
         let mut conditions: Vec<_> = keys.clone().map(absent).collect();
@@ -441,9 +504,9 @@ impl KindStep<'_> {
     }
 
     fn release_txn(&self, state: &KindPlacement) -> Option<Txn> {
-        let closed = state.shards.iter().filter(|(_, (_, state))| *state == Ownership::Closed);
+        let closed = state.shards.iter().filter(|(_, shard)| shard.is_closed());
         let mut txn = Txn::default();
-        for (number, (created, _)) in closed.take(CLAIMS_MAX) {
+        for (number, ClaimedShard { created, .. }) in closed.take(CLAIMS_MAX) {
             let key = shard_key(&self.shard(*number));
             txn.conditions
                 .push(TxnCondition { key: key.clone(), holds: Compare::CreatedAt(*created) });
@@ -520,8 +583,10 @@ impl Machine for ShardPlacement {
                     .kinds
                     .get_mut(&shard.kind)
                     .and_then(|kind| kind.shards.get_mut(&shard.number));
-                if let Some((_, ownership @ Ownership::Closing)) = owned {
-                    *ownership = Ownership::Closed;
+                if let Some(owned) = owned
+                    && owned.ownership == Ownership::Closing
+                {
+                    owned.ownership = Ownership::Closed;
                 }
             }
         }

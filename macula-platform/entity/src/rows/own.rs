@@ -44,6 +44,7 @@ impl OwnRows {
     pub async fn prefetch(&mut self, mut keys: Vec<String>) -> Result<(), Error> {
         keys.retain(|key| !self.known.contains_key(key));
         keys.dedup();
+
         let store = self.store()?;
         let reads: Vec<_> = keys.iter().map(|key| store.get(self.full_key(key))).collect();
         let values = futures_util::future::try_join_all(reads).await?;
@@ -67,7 +68,8 @@ impl OwnRows {
     ///
     /// As [`prefetch`](Self::prefetch).
     pub async fn range(&self, table: &str, from: &str, max: usize) -> Result<RowPage, Error> {
-        let (mut from, end) = (from.max(table).to_owned(), rows::end_of(table));
+        let mut from = from.max(table).to_owned();
+        let end = rows::end_of(table);
         while from < end {
             let page = self.store()?.range(self.full_key(&from), self.full_key(&end), max).await?;
             let stored = page
@@ -75,8 +77,12 @@ impl OwnRows {
                 .into_iter()
                 .map(|(mut key, value)| (key.split_off(self.prefix.len()), Some(value)));
             let mut all: BTreeMap<_, _> = stored.collect();
-            let last = all.keys().next_back().filter(|_| page.has_more);
-            let next = last.map_or_else(|| end.clone(), |last| rows::after(last));
+
+            // Known rows are at least as new as the stored ones, and replace them in the range that the page covers.
+            let next = match all.keys().next_back() {
+                Some(last) if page.has_more => rows::after(last),
+                _ => end.clone(),
+            };
             all.extend(
                 self.known
                     .range(from..next.clone())
@@ -87,6 +93,8 @@ impl OwnRows {
             if !rows.is_empty() {
                 return Ok(RowPage { rows, has_more: page.has_more });
             }
+
+            // All rows of this page have been deleted.
             from = next;
         }
         Ok(RowPage::default())

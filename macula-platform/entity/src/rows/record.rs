@@ -132,8 +132,9 @@ impl EntityRecord {
         suspects: &EntityLabels,
     ) -> Vec<(String, Option<Bytes>)> {
         let old = std::mem::replace(&mut self.labels, labels);
-        let write =
-            |it: &String| (rows::label(address, it), self.labels.contains(it).then(Bytes::new));
+        let write = |label: &String| {
+            (rows::label(address, label), self.labels.contains(label).then(Bytes::new))
+        };
         old.symmetric_difference(&self.labels).chain(suspects).map(write).collect()
     }
 
@@ -144,7 +145,9 @@ impl EntityRecord {
 
     /// Removes the state, the reminders and the expiry.
     pub(crate) fn delete(&mut self) {
-        (self.state, self.reminders, self.expires_ms) = Default::default();
+        self.state = None;
+        self.reminders.clear();
+        self.expires_ms = None;
         self.failures.retain(|work| matches!(work, EntityWork::Message(_)));
     }
 
@@ -160,7 +163,9 @@ impl EntityRecord {
 
     /// Removes all replies and the stamp.
     pub(crate) fn clear_history(&mut self) {
-        (self.sessions, self.once, self.stamp) = Default::default();
+        self.sessions.clear();
+        self.once.clear();
+        self.stamp = 0;
     }
 
     /// Returns the time at which a record without state and reminders is no longer needed.

@@ -132,6 +132,6 @@ pub(crate) async fn measure(
 /// Returns the usage of a waiting message; `None` if another tenant has sent it.
 fn of_message_row(tenant: &str, key: &str, value: &Bytes) -> Option<usize> {
     let from = rows::parse_sender(key).filter(|from| from.tenant() == tenant)?;
-    let len = wire::decode::<EntityMessage>(value).map_or(value.len(), |it| it.len());
+    let len = wire::decode::<EntityMessage>(value).map_or(value.len(), |message| message.len());
     Some(of_message(&from, &rows::parse_message(key)?, len))
 }

@@ -75,6 +75,7 @@ impl HostCondition {
     ) {
         self.failures.retain(|failed, (_, at)| *failed != operation && now < *at + FAILURE_TTL);
         self.logged.retain(|_, at| now < *at + FAILURE_TTL);
+
         let Some(reason) = failure else {
             if !matches!(operation, HostOperation::Lease | HostOperation::Placement) {
                 self.note_response(now);
@@ -84,6 +85,7 @@ impl HostCondition {
             }
             return;
         };
+
         if let Some(at) = self.logged.get_mut(&reason) {
             // After a recovery, the entry expires, so that a new outage is logged.
             if self.has_warned {
@@ -99,13 +101,15 @@ impl HostCondition {
 
     /// Notes a request to the store. A store that was not asked is not silent.
     pub(crate) const fn note_request(&mut self, now: Instant) {
-        if !std::mem::replace(&mut self.has_requested, true) {
+        if !self.has_requested {
+            self.has_requested = true;
             self.silent_since = Some(now);
         }
     }
 
     pub(crate) const fn note_response(&mut self, now: Instant) {
-        (self.silent_since, self.has_requested) = (Some(now), false);
+        self.silent_since = Some(now);
+        self.has_requested = false;
     }
 
     pub(crate) fn failure_of(&self, operation: HostOperation) -> Option<&str> {

@@ -31,12 +31,19 @@ struct State {
 #[derive(Debug, Default)]
 struct CalledEntity {
     tickets: usize,
-    /// Serial and permits of the call that has found no other one, while it is in flight. Such a call allocates nothing.
-    first: Option<(u64, usize)>,
+    /// Call that has found no other one, while it is in flight. Such a call allocates nothing.
+    first: Option<FirstCall>,
     /// Permits for the other calls.
     permits: Option<Arc<Semaphore>>,
     /// Serials of the other calls.
     in_flight: BTreeSet<u64>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct FirstCall {
+    serial: u64,
+    /// Number of permits that the semaphore lacks until this call ends.
+    permits: usize,
 }
 
 /// Call in flight. While it exists, its entity keeps its outcome.
@@ -59,15 +66,17 @@ impl CallSessions {
         let count = (len / CALL_UNIT_LEN + 1).min(ENTITY_CALLS_MAX);
         let (mut ticket, permits) = self.add_ticket(to, count);
         let Some(permits) = permits else { return ticket };
+
         let count = u32::try_from(count).unwrap_or(1);
         // The call yields later, when it waits for its response.
         ticket.permit = tokio::task::unconstrained(permits.acquire_many_owned(count)).await.ok();
+
         let mut state = self.state.lock();
         state.last_serial += 1;
         ticket.id.serial = state.last_serial;
         if let Some(CalledEntity { first, in_flight, .. }) = state.entities.get_mut(to) {
             in_flight.insert(ticket.id.serial);
-            let oldest = first.map(|(serial, _)| serial).or_else(|| in_flight.first().copied());
+            let oldest = first.map(|first| first.serial).or_else(|| in_flight.first().copied());
             ticket.done_below = oldest.unwrap_or_default();
         }
         ticket
@@ -84,12 +93,15 @@ impl CallSessions {
         entity.tickets += 1;
         let (serial, permits) = if entity.tickets == 1 {
             *last_serial += 1;
-            entity.first = Some((*last_serial, count));
+            entity.first = Some(FirstCall { serial: *last_serial, permits: count });
             (*last_serial, None)
         } else {
-            let free = ENTITY_CALLS_MAX - entity.first.map_or(0, |(_, count)| count);
-            (0, Some(Arc::clone(entity.permits.get_or_insert_with(|| Semaphore::new(free).into()))))
+            let free = ENTITY_CALLS_MAX - entity.first.map_or(0, |first| first.permits);
+            let permits = entity.permits.get_or_insert_with(|| Semaphore::new(free).into());
+            // The call gets its serial together with its permits.
+            (0, Some(Arc::clone(permits)))
         };
+
         let id = EntityCallId { client: self.client, serial };
         (CallTicket { sessions: self, to, permit: None, id, done_below: serial }, permits)
     }
@@ -100,11 +112,12 @@ impl Drop for CallTicket<'_> {
         let entities = &mut self.sessions.state.lock().entities;
         let Entry::Occupied(mut entry) = entities.entry(self.to.clone()) else { return };
         let CalledEntity { tickets, first, permits, in_flight } = entry.get_mut();
-        if let Some((_, count)) = first.take_if(|(serial, _)| *serial == self.id.serial)
+        if let Some(ended) = first.take_if(|first| first.serial == self.id.serial)
             && let Some(permits) = permits
         {
-            permits.add_permits(count);
+            permits.add_permits(ended.permits);
         }
+
         in_flight.remove(&self.id.serial);
         *tickets -= 1;
         if *tickets == 0 {

@@ -68,7 +68,8 @@ impl EntityStore for EmbeddedStore {
 
     fn range(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
         Box::pin(async move {
-            let (from, to) = (key_of(ENTITIES, &from), key_of(ENTITIES, &to));
+            let from = key_of(ENTITIES, &from);
+            let to = key_of(ENTITIES, &to);
             let page = self.0.range(from, Some(to), max, Consistency::Linearizable).await?;
             let rows = page.items.into_iter().map(|(key, item)| {
                 let key = key.get(ENTITIES.len()..).unwrap_or_default();
@@ -85,16 +86,17 @@ impl EntityStore for EmbeddedStore {
         });
         let deletion = TxnCondition { key: ENTITY_DELETION.into(), holds: Compare::Absent };
         // A transaction with the most conditions is refused by a full store, and its entities then commit one by one.
-        let conditions = conditions.chain(
-            commit.is_deletion.then_some(deletion).filter(|_| commit.fences.len() < OPS_MAX),
-        );
+        let marks_deletion = commit.is_deletion && commit.fences.len() < OPS_MAX;
+        let conditions = conditions.chain(marks_deletion.then_some(deletion));
+
         let then = commit.writes.into_iter().map(|(key, value)| match value {
             Some(value) => TxnOp::Put { key: key_of(ENTITIES, &key), value, lease: None },
             None => TxnOp::Delete(key_of(ENTITIES, &key)),
         });
         let txn = Txn { conditions: conditions.collect(), then: then.collect(), ..Txn::default() };
         Box::pin(async move {
-            self.0.txn(txn).await?.held.then_some(()).ok_or(EntityStoreError::Fenced)
+            let done = self.0.txn(txn).await?;
+            if done.held { Ok(()) } else { Err(EntityStoreError::Fenced) }
         })
     }
 }

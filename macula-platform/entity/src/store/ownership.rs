@@ -71,8 +71,10 @@ impl OwningCluster {
         if stored.id == self.id {
             return Ok(Self { marker: self.marker.max(stored.marker), ..stored.clone() });
         }
-        if self.marker.is_none() || self.marker != stored.marker || stored.former.contains(&self.id)
-        {
+
+        // A recovery gives the cluster a new id, and keeps its marker.
+        let has_same_marker = self.marker.is_some() && self.marker == stored.marker;
+        if !has_same_marker || stored.former.contains(&self.id) {
             return Err(refusal(&stored.id));
         }
         let former = [&stored.id].into_iter().chain(&stored.former).take(FORMER_MAX);
@@ -104,6 +106,7 @@ async fn update(store: &dyn EntityStore, change: &OwnerChange<'_>) -> Result<(),
         if stored.as_ref() == Some(&next) {
             return Ok(());
         }
+
         let row = wire::encode(&next).map_err(|error| Error::Invalid(error.to_string()))?;
         let fences = vec![(OWNER_KEY.to_owned(), epoch)];
         let writes = vec![(OWNER_KEY.to_owned(), Some(row))];
@@ -123,7 +126,10 @@ pub(crate) async fn check_owner(store: &dyn EntityStore, kv: &Kv) -> Result<(), 
     if store.shared().is_none() {
         return Ok(());
     }
-    OwningCluster::local(kv).await?.succeed(OwningCluster::read(store).await?.as_ref()).map(drop)
+
+    let local = OwningCluster::local(kv).await?;
+    let stored = OwningCluster::read(store).await?;
+    local.succeed(stored.as_ref()).map(drop)
 }
 
 /// Checks, before a cluster begins to use a store, that no release without owners has used it.
@@ -144,6 +150,7 @@ pub(crate) async fn claim(
     if store.shared().is_none() {
         return Ok(store);
     }
+
     let stored = OwningCluster::read(&*store).await?;
     let local = match &stored {
         // An election among the voters is no failure of this store.
@@ -153,6 +160,7 @@ pub(crate) async fn claim(
         }
         _ => OwningCluster::local(kv).await?,
     };
+
     if Some(local.succeed(stored.as_ref())?) != stored {
         update(&*store, &|stored| local.succeed(stored)).await?;
     }

@@ -82,6 +82,7 @@ impl EntityStores {
             self.open_named(self.named.last().map_or(EMBEDDED, |(name, _)| name)).await?;
         check_unclaimed(&*store).await?;
         claim(store, kv).await?;
+
         let absent =
             |key: &str| TxnCondition { key: key.to_owned().into(), holds: Compare::Absent };
         let mut conditions = vec![absent(ENTITY_STORE), absent(RESTORING)];

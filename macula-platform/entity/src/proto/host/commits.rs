@@ -30,7 +30,7 @@ impl ShardHost {
             Ok(()) => self.release(now, &group.entities),
             // A full store has written nothing, so the epochs stay valid.
             Err(EntityStoreError::Full(_)) if was_shared => {
-                self.commits.retry_alone(group.entities)
+                self.commits.retry_alone(group.entities);
             }
             Err(error @ EntityStoreError::Full(_)) => {
                 for id in &group.entities {

@@ -91,3 +91,52 @@ impl ShardHost {
         compare("woken entities", self.wakes.woken_count(), woken);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use macula_core::clock::{Clock as _, TokioClock};
+    use macula_core::machine::Machine as _;
+
+    use super::*;
+    use crate::config::Config;
+    use crate::proto::host::Input;
+
+    /// Returns the violation that a host finds in the step that changes a loaded entity.
+    fn violation_after(change: fn(&mut ShardHost, &mut Activation)) -> Option<String> {
+        let now = TokioClock.now();
+        let address = EntityAddress::new("cart", "a").unwrap();
+        let violation = FirstViolation::default();
+        let mut host = ShardHost::new(Config::default(), (now, Duration::ZERO), 1)
+            .checked(Some(Arc::clone(&violation)));
+        host.shards.open(address.shard().clone(), 0);
+        host.shards.poll_request();
+        host.handle(now, Input::Acquired(Ok(1)));
+        host.activate(now, &address).unwrap().finish_load(&address, None, false);
+
+        host.change(now, &address, change);
+        host.handle_timeout(now);
+        violation.get().cloned()
+    }
+
+    #[test]
+    fn check_finds_a_state_that_is_not_marked_for_a_commit() {
+        let marked = violation_after(|_, entity| entity.record_mut().state = Some("new".into()));
+        assert_eq!(marked, None);
+
+        let unmarked = violation_after(|_, entity| {
+            entity.change_record(|record| {
+                record.state = Some("new".into());
+                false
+            });
+        });
+        assert_eq!(unmarked.unwrap(), "cart/a has a change that no commit will write");
+    }
+
+    #[test]
+    fn check_finds_a_call_that_no_entity_has() {
+        let lost = violation_after(|host, _| assert!(host.calls.take(0, 1)));
+        assert_eq!(lost.unwrap(), "the host counts 1 calls, and has 0");
+    }
+}

@@ -142,7 +142,8 @@ impl ShardHost {
 
         let overwrites = |call: &WaitingCall| {
             call.attempt.is_repair()
-                && EntityRepair::decode(&call.attempt.message).is_ok_and(|it| it.overwrites_state())
+                && EntityRepair::decode(&call.attempt.message)
+                    .is_ok_and(|repair| repair.overwrites_state())
         };
         let record = match EntityRecord::decode(address, stored.as_deref()) {
             Ok(record) => record,

@@ -49,14 +49,27 @@ pub(super) struct TenantQuotas {
 
 #[derive(Debug, Default)]
 struct TenantUsage {
-    /// Last measurement, and the time until which it is fresh.
-    measured: Option<(Result<TenantMeasurement, EntityStoreError>, Instant)>,
-    /// Bytes that this host has committed since that measurement began.
+    measured: Option<LastMeasurement>,
+    /// Bytes that this host has committed since the last measurement began.
     committed: i64,
+    /// Bytes of this host's changes that wait for their commits.
     uncommitted: i64,
-    /// Start of the measurement in flight, and `committed` at that time.
-    measuring: Option<(Instant, i64)>,
+    measuring: Option<RunningMeasurement>,
+    /// Entities whose turns wait for the running measurement.
     waiting: BTreeSet<EntityAddress>,
+}
+
+#[derive(Debug)]
+struct LastMeasurement {
+    result: Result<TenantMeasurement, EntityStoreError>,
+    fresh_until: Instant,
+}
+
+#[derive(Debug)]
+struct RunningMeasurement {
+    began: Instant,
+    /// Value of `committed` at that time. The result includes these bytes.
+    included: i64,
 }
 
 impl TenantQuotas {
@@ -84,7 +97,6 @@ impl TenantQuotas {
 
         let added = usage.committed + usage.uncommitted + growth;
         let slack = quota / SLACK_DIVISOR;
-        let is_fresh = |until: &Instant| now < *until && usage.committed <= slack;
         let total = |found: &TenantMeasurement| signed(found.data_len + found.replies_len) + added;
         let allowed = |found: &TenantMeasurement| match limit {
             QuotaLimit::Quota => quota,
@@ -95,29 +107,31 @@ impl TenantQuotas {
         };
 
         // An old measurement can allow a little growth. Only a fresh one refuses, because the tenant may have shrunk since.
-        match &usage.measured {
-            Some((Ok(found), until))
-                if total(found) <= allowed(found) && (added <= slack || is_fresh(until)) =>
-            {
-                return Poll::Ready(Ok(()));
+        if let Some(LastMeasurement { result, fresh_until }) = &usage.measured {
+            let is_fresh = now < *fresh_until && usage.committed <= slack;
+            match result {
+                Ok(found) if total(found) <= allowed(found) && (added <= slack || is_fresh) => {
+                    return Poll::Ready(Ok(()));
+                }
+                Ok(found) if is_fresh => {
+                    return Poll::Ready(Err(Error::Full(format!(
+                        "the tenant {tenant:?} would have {} bytes, and its quota is {quota} (entities.tenant_quota_kib): \
+                         delete some of its entities, or wait until its stored replies expire",
+                        total(found)
+                    ))));
+                }
+                Err(error) if is_fresh => {
+                    let reason =
+                        format!("cannot check the quota of the tenant {tenant:?}: {error}");
+                    return Poll::Ready(Err(Error::Unavailable(reason)));
+                }
+                _ => {}
             }
-            Some((Ok(found), until)) if is_fresh(until) => {
-                return Poll::Ready(Err(Error::Full(format!(
-                    "the tenant {tenant:?} would have {} bytes, and its quota is {quota} (entities.tenant_quota_kib): \
-                     delete some of its entities, or wait until its stored replies expire",
-                    total(found)
-                ))));
-            }
-            Some((Err(error), until)) if is_fresh(until) => {
-                let reason = format!("cannot check the quota of the tenant {tenant:?}: {error}");
-                return Poll::Ready(Err(Error::Unavailable(reason)));
-            }
-            _ => {}
         }
 
         usage.waiting.insert(address.clone());
         if usage.measuring.is_none() {
-            usage.measuring = Some((now, usage.committed));
+            usage.measuring = Some(RunningMeasurement { began: now, included: usage.committed });
             self.requests.push_back(tenant.to_owned());
         }
         Poll::Pending
@@ -153,11 +167,12 @@ impl TenantQuotas {
         result: Result<TenantMeasurement, EntityStoreError>,
     ) -> BTreeSet<EntityAddress> {
         let Some(usage) = self.tenants.get_mut(tenant) else { return BTreeSet::new() };
-        let (began, included) = usage.measuring.take().unwrap_or((now, 0));
+        let RunningMeasurement { began, included } =
+            usage.measuring.take().unwrap_or(RunningMeasurement { began: now, included: 0 });
         let took = if result.is_ok() { now - began } else { Duration::ZERO };
-        let until = now + FRESH_MIN.max(took * FRESH_RATIO);
+        let fresh_until = now + FRESH_MIN.max(took * FRESH_RATIO);
+        usage.measured = Some(LastMeasurement { result, fresh_until });
 
-        usage.measured = Some((result, until));
         usage.committed -= included;
         std::mem::take(&mut usage.waiting)
     }
@@ -166,7 +181,7 @@ impl TenantQuotas {
     pub(super) fn prune(&mut self, now: Instant) {
         let ttl = if self.tenants.len() > TENANTS_MAX { Duration::ZERO } else { MEASUREMENT_TTL };
         self.tenants.retain(|_, usage| {
-            usage.measured.take_if(|(_, until)| *until + ttl <= now);
+            usage.measured.take_if(|last| last.fresh_until + ttl <= now);
             usage.measured.is_some() || usage.measuring.is_some() || usage.uncommitted != 0
         });
     }

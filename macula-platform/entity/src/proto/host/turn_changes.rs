@@ -8,10 +8,9 @@ use super::quota::signed;
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::limits::{RECORD_LEN_MAX, REMINDERS_MAX};
-use crate::rows;
 use crate::rows::record::failures::EntityWork;
 use crate::rows::record::{ReminderEntry, advance_reminder, data_len};
-use crate::rows::usage;
+use crate::rows::{self, usage};
 use crate::turn::TurnOutcome;
 
 pub(super) type TurnResult = Result<TurnChanges, Error>;

@@ -1,8 +1,8 @@
 //! Choice of an entity's next turn.
 //!
 //! Messages, reminders and the expiry follow their times, and alternate with calls. A message or a reminder starts only on a
-//! committed record, because no caller holds back its effects. The repair of an operator comes before all of them, and needs
-//! no actor.
+//! committed record, because no caller holds back its effects. The repair of an operator comes before all waiting work,
+//! and needs no actor.
 
 use std::time::{Duration, Instant};
 
@@ -11,11 +11,10 @@ use super::messages::{ActivationId, Output};
 use super::{ShardHost, overflow, reply_quota};
 use crate::address::EntityAddress;
 use crate::error::Error;
-use crate::rows;
 use crate::rows::own::OwnRows;
 use crate::rows::record::encode;
 use crate::rows::record::failures::EntityWork;
-use crate::rows::usage;
+use crate::rows::{self, usage};
 use crate::turn::{CommitBarrier, EntityTurn, TurnOutcome};
 use crate::wire::repair::{DROPS_MAX, EntityRepair};
 use crate::wire::{EntityMessage, Response};

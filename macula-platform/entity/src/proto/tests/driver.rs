@@ -55,7 +55,8 @@ pub(super) fn record(len: usize) -> EntityRecord {
 
 /// Returns a record with the reminder `tick`.
 pub(super) fn reminder(due_ms: u64) -> EntityRecord {
-    let (mut record, message) = (record(1), message("tick"));
+    let mut record = record(1);
+    let message = message("tick");
     record.reminders.insert(
         "tick".to_owned(),
         ReminderEntry { due_ms, period_ms: None, message, set_ms: None, shift_ms: None },

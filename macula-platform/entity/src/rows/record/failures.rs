@@ -16,8 +16,11 @@ use crate::limits::millis;
 /// Number of crashes after which work is set aside.
 pub(crate) const CRASHES_MAX: u32 = 3;
 
-/// Shortest and longest time for which work is set aside.
-const ASIDE_DELAYS: (Duration, Duration) = (Duration::from_hours(1), Duration::from_hours(24));
+/// Shortest time for which work is set aside.
+const ASIDE_DELAY_MIN: Duration = Duration::from_hours(1);
+
+/// Longest such time.
+const ASIDE_DELAY_MAX: Duration = Duration::from_hours(24);
 
 /// Maximum length of a stored error, in bytes. A row has 48 kB beside its state, for those of 64 reminders.
 const ERROR_LEN_MAX: usize = 1_024;
@@ -117,6 +120,7 @@ impl WorkFailures {
 
     /// Returns the failure because of which work has to wait.
     pub(crate) fn delaying(&self, work: &EntityWork, now_ms: u64) -> Option<&WorkFailure> {
+        // A failure in the future means that the clock was set back, which must not lengthen the back-off.
         self.get(work).filter(|last| last.retry_ms > now_ms && !is_ahead(last.failed_ms, now_ms))
     }
 
@@ -147,7 +151,10 @@ impl WorkFailures {
     pub(crate) fn cancel_starts(&mut self, runs: impl Fn(&EntityWork) -> bool) -> bool {
         let mut has_changed = false;
         self.0.retain_mut(|(work, failure)| {
-            has_changed |= failure.started_by.take_if(|_| !runs(work)).is_some();
+            if failure.started_by.is_some() && !runs(work) {
+                failure.started_by = None;
+                has_changed = true;
+            }
             failure.attempts > 0 || failure.started_by.is_some()
         });
         has_changed
@@ -179,7 +186,7 @@ impl WorkFailures {
     pub(crate) fn expire_calls(&mut self, now_ms: u64) -> bool {
         let before = self.0.len();
         self.0.retain(|(work, failure)| {
-            let until_ms = failure.retry_ms.saturating_add(millis(ASIDE_DELAYS.0));
+            let until_ms = failure.retry_ms.saturating_add(millis(ASIDE_DELAY_MIN));
             !matches!(work, EntityWork::Call(_))
                 || failure.started_by.is_some()
                 || until_ms > now_ms
@@ -190,14 +197,15 @@ impl WorkFailures {
     /// Ends all back-offs, and returns their number. Work that was set aside gets one attempt.
     pub(crate) fn retry_now(&mut self) -> usize {
         for (_, failure) in &mut self.0 {
-            (failure.retry_ms, failure.crashes) = (0, failure.crashes.min(CRASHES_MAX - 1));
+            failure.retry_ms = 0;
+            failure.crashes = failure.crashes.min(CRASHES_MAX - 1);
         }
         self.failed().count()
     }
 }
 
 fn aside_delay(crashes: u32) -> Duration {
-    let delay = |excess| exponential_delay(ASIDE_DELAYS.0, ASIDE_DELAYS.1, excess + 1);
+    let delay = |excess| exponential_delay(ASIDE_DELAY_MIN, ASIDE_DELAY_MAX, excess + 1);
     crashes.checked_sub(CRASHES_MAX).map_or(Duration::ZERO, delay)
 }
 

@@ -64,13 +64,17 @@ impl CallerSession {
             if len > len_max
                 && let Some(saved) = outcome_len(outcome).checked_sub(outcome_len(&discarded))
             {
-                (len, *outcome) = (len - saved, discarded.clone());
+                len -= saved;
+                *outcome = discarded.clone();
             }
         }
+
+        // If even the short errors are too many, the oldest calls count as given up.
         while len > len_max
             && let Some((serial, outcome)) = self.outcomes.pop_first()
         {
-            (len, self.done_below) = (len - outcome_len(&outcome), serial.saturating_add(1));
+            len -= outcome_len(&outcome);
+            self.done_below = serial.saturating_add(1);
         }
     }
 }
@@ -102,6 +106,7 @@ impl EntityRecord {
                 call.to, stored.request
             ))));
         }
+
         let session = records().find_map(|record| record.sessions.get(&call.id.client))?;
         if call.id.serial < session.done_below {
             return Some(Err(Error::Unknown("the caller has given up".to_owned())));
@@ -129,6 +134,7 @@ impl EntityRecord {
         let session = self.sessions.entry(call.id.client).or_insert(new);
         session.outcomes.insert(call.id.serial, outcome.clone());
         session.until_ms = now_ms.saturating_add(millis(SESSION_TTL));
+
         if let (Some(key), Ok(reply)) = (&call.once, outcome) {
             let keyed = KeyedReply {
                 request: call.message.name.clone(),
@@ -154,7 +160,8 @@ impl EntityRecord {
         from_serial: u64,
         now_ms: u64,
     ) -> Option<usize> {
-        let session = self.sessions.get(&call.id.client).filter(|it| it.until_ms > now_ms)?;
+        let session =
+            self.sessions.get(&call.id.client).filter(|session| session.until_ms > now_ms)?;
         let kept = session.outcomes.range(from_serial..).map(|(_, outcome)| outcome_len(outcome));
         Some(ENTRY_OVERHEAD + kept.sum::<usize>())
     }
@@ -178,9 +185,9 @@ impl EntityRecord {
 
     /// Returns an upper bound of the length of the replies that have expired at a time.
     pub(crate) fn expired_replies_len(&self, at_ms: u64) -> usize {
-        let sessions = self.sessions.values().filter(|it| it.until_ms <= at_ms);
-        let keyed = self.once.iter().filter(|(_, it)| it.until_ms <= at_ms);
-        let keyed_lens = keyed.map(|(key, it)| keyed_len(key, &it.request, &it.reply));
+        let sessions = self.sessions.values().filter(|session| session.until_ms <= at_ms);
+        let keyed = self.once.iter().filter(|(_, keyed)| keyed.until_ms <= at_ms);
+        let keyed_lens = keyed.map(|(key, keyed)| keyed_len(key, &keyed.request, &keyed.reply));
         sessions.map(CallerSession::len).chain(keyed_lens).sum()
     }
 
@@ -191,16 +198,24 @@ impl EntityRecord {
 
     /// Returns the entries that may have the outcome of a call, and are not in the record.
     pub(crate) fn missing_replies(&self, call: &CallAttempt) -> Vec<ReplyKey> {
-        let client = Some(call.id.client)
-            .filter(|client| !call.is_idempotent() && !self.sessions.contains_key(client));
-        let once = call.once.clone().filter(|key| !self.once.contains_key(key));
-        client.map(ReplyKey::Client).into_iter().chain(once.map(ReplyKey::Once)).collect()
+        let mut missing = Vec::new();
+        if !call.is_idempotent() && !self.sessions.contains_key(&call.id.client) {
+            missing.push(ReplyKey::Client(call.id.client));
+        }
+        if let Some(key) = &call.once
+            && !self.once.contains_key(key)
+        {
+            missing.push(ReplyKey::Once(key.clone()));
+        }
+        missing
     }
 
     /// Returns all entries: those with a key, and then the sessions, each in the order in which they expire.
     pub(crate) fn oldest_replies(&self) -> impl Iterator<Item = ReplyKey> + use<> {
-        let keyed = self.once.iter().map(|(key, it)| (it.until_ms, ReplyKey::Once(key.clone())));
-        let sessions = self.sessions.iter().map(|(id, it)| (it.until_ms, ReplyKey::Client(*id)));
+        let keyed =
+            self.once.iter().map(|(key, keyed)| (keyed.until_ms, ReplyKey::Once(key.clone())));
+        let sessions =
+            self.sessions.iter().map(|(id, session)| (session.until_ms, ReplyKey::Client(*id)));
         let mut all: Vec<_> = keyed.chain(sessions).collect();
         all.sort_by_key(|(until_ms, key)| (matches!(key, ReplyKey::Client(_)), *until_ms));
         all.into_iter().map(|(_, key)| key)

@@ -18,7 +18,11 @@ const ROUND_TRIP_MAX: Duration = Duration::from_millis(20);
 const QUEUED_MAX: usize = 4_096;
 
 /// Owner, and the runtime of its callers. A runtime that is blocked or ends affects only its own calls.
-pub(crate) type OutboxKey = (NodeId, runtime::Id);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct OutboxKey {
+    pub(crate) owner: NodeId,
+    pub(crate) runtime: runtime::Id,
+}
 
 /// Channel for the response to a call. `None` says that the call has had no effect, and has to be sent alone.
 pub(crate) type OutcomeSender = oneshot::Sender<Option<Response>>;

@@ -87,7 +87,10 @@ impl ServedBatches {
 
     /// Returns a batch of `count` calls; `None` if the caller has used up its budget.
     pub(crate) fn open(&self, caller: NodeId, count: usize) -> Option<Arc<ServedBatch>> {
-        self.budget.lock().calls.take(caller, count).then_some(())?;
+        if !self.budget.lock().calls.take(caller, count) {
+            return None;
+        }
+
         let state = State { running: count, ready: Vec::with_capacity(count), held_len: 0 }.into();
         let budget = Arc::clone(&self.budget);
         Some(Arc::new(ServedBatch { caller, budget, state, changed: Notify::new() }))
@@ -102,6 +105,7 @@ impl ServedBatches {
         batch.until(|state| state.running == 0 || !state.ready.is_empty()).await;
         // Each outcome that misses this response is late by a round trip.
         tokio::time::timeout(LINGER, batch.until(|state| state.running == 0)).await.ok();
+
         let (outcomes, has_more) = batch.take(len_max);
         let rest = has_more.then(|| {
             let mut parked = self.parked.lock();
@@ -118,7 +122,7 @@ impl ServedBatches {
         let found = {
             let batches = &mut self.parked.lock().batches;
             let is_own = batches.get(&number).is_some_and(|(batch, _)| batch.caller == caller);
-            is_own.then(|| batches.remove(&number)).flatten()
+            if is_own { batches.remove(&number) } else { None }
         };
         match found {
             Some((batch, _)) => self.next_outcomes(batch, COLLECT_LEN_MAX).await,
@@ -142,9 +146,10 @@ impl ServedBatch {
     pub(crate) fn finish(&self, index: usize, mut response: Response) {
         let mut extra_len = excess(len_of(&response));
         if extra_len > 0 && !self.budget.lock().bytes.take(self.caller, extra_len) {
-            (response, extra_len) =
-                (Response::interrupted("its owner has no memory for the reply"), 0);
+            response = Response::interrupted("its owner has no memory for the reply");
+            extra_len = 0;
         }
+
         let mut state = self.state.lock();
         state.held_len += extra_len;
         state.running -= 1;
@@ -166,7 +171,9 @@ impl ServedBatch {
     fn take(&self, len_max: usize) -> (Vec<(usize, Response)>, bool) {
         let mut state = self.state.lock();
         state.ready.sort_by_key(|(_, response)| excess(len_of(response)));
-        let (mut count, mut total_len, mut freed_len) = (0, 0, 0);
+        let mut count = 0;
+        let mut total_len = 0;
+        let mut freed_len = 0;
         for len in state.ready.iter().map(|(_, response)| len_of(response)) {
             total_len += len;
             if count > 0 && total_len > len_max {
@@ -175,6 +182,7 @@ impl ServedBatch {
             count += 1;
             freed_len += excess(len);
         }
+
         state.held_len -= freed_len;
         self.budget.lock().release(self.caller, count, freed_len);
         let rest = state.ready.split_off(count);

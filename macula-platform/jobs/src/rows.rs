@@ -113,7 +113,7 @@ pub(crate) struct UnknownFields(Option<Box<[u8]>>);
 
 impl JobDigest {
     pub(crate) fn new(body: &[u8], normal_form: Option<&[u8]>) -> Self {
-        Self { body: fnv1a(body), normal: fnv1a(normal_form.unwrap_or(body)) }
+        Self { body: short_hash(body), normal: short_hash(normal_form.unwrap_or(body)) }
     }
 
     /// Decodes a row of the index of expiries.
@@ -126,11 +126,11 @@ impl JobDigest {
     }
 }
 
-/// Hashes a job. A producer that forges a collision only gets its own job dropped, so the hash need not resist that.
-fn fnv1a(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
-    })
+/// Returns the first 64 bits of a BLAKE3 hash. That is enough, because a forged collision only drops the forger's own job.
+fn short_hash(bytes: &[u8]) -> u64 {
+    let mut hash = [0; 8];
+    blake3::Hasher::new().update(bytes).finalize_xof().fill(&mut hash);
+    u64::from_le_bytes(hash)
 }
 
 impl UnknownFields {

@@ -50,38 +50,46 @@ impl Jobs {
     ) -> Result<ChildSpec, Error> {
         let queue = spec.check()?;
         self.0.entities.check_access(&queue)?;
-        let unique = || format!("{:.32}@{:016x}", queue.id(), self.0.rng.lock().next_u64());
-        let name = if is_lost.is_some() { address(None, &unique())? } else { queue.clone() };
+
+        // A node can have many further workers for one queue, so each gets a random name.
+        let is_further = is_lost.is_some();
+        let name = if is_further {
+            let number = self.0.rng.lock().next_u64();
+            address(None, &format!("{:.32}@{number:016x}", queue.id()))?
+        } else {
+            queue.clone()
+        };
         let id = name.child_id().map_err(|error| Error::Invalid(error.to_string()))?;
-        let (lease, slots) =
-            (spec.lease, spec.handler.as_ref().map_or(0, |_| spec.concurrency_max));
+        let lease = spec.lease;
+        let slots = if spec.handler.is_some() { spec.concurrency_max } else { 0 };
 
         // The client of a gateway chooses the tenant of its worker, and a name alone must create neither a record nor series.
         let has_settings =
             spec.declaration.options.is_some() || !spec.declaration.schedules.is_empty();
-        let creates_queue = is_lost.is_none() || queue.tenant().is_empty() || has_settings;
-        let (jobs, runner) = (self.clone(), AttemptRunner::new(queue, spec));
+        let creates_queue = !is_further || queue.tenant().is_empty() || has_settings;
+        let runner = AttemptRunner::new(queue, spec);
         if creates_queue {
             runner.metrics();
         }
 
-        let (is_declared, is_lost) = (false.into(), is_lost.unwrap_or_default());
         let link = Arc::new(QueueLink {
-            jobs,
+            jobs: self.clone(),
             runner,
             program,
             creates_queue,
-            is_declared,
+            is_declared: AtomicBool::new(false),
             name,
-            is_lost,
+            is_lost: is_lost.unwrap_or_default(),
         });
         let worker = Worker::unnamed(move || {
             // Each input stands for a request or a job, so their number is bounded.
-            let (inbox, id) = (InputQueue::new(1), link.jobs.0.rng.lock().next_u64());
+            let inbox = InputQueue::new(1);
+            let id = link.jobs.0.rng.lock().next_u64();
             let machine = JobPuller::new(id, lease, slots);
             let effects = PullerEffects::new(Arc::clone(&link), inbox.clone());
             (MachineActor::default(), MachineParts::new(machine, effects, TokioClock, inbox))
         });
+
         let worker =
             worker.id(id).shutdown(Shutdown::Timeout(STOP_TIMEOUT + Duration::from_secs(1)));
         Ok(ChildSpec::from(worker).on_runtime(self.0.runtime.clone()))
@@ -104,16 +112,23 @@ struct QueueLink {
 impl QueueLink {
     /// Sends a declaration or a pull, and keeps its error for the health check.
     async fn send<T: DeserializeOwned>(&self, mut request: Request, limit: Duration) -> Option<T> {
-        let (queue, is_pull) = (&self.runner.queue, matches!(request, Request::Pull(_)));
+        let queue = &self.runner.queue;
         let mut reply = request.send(&self.jobs.0.entities, queue, limit).await;
         if let (Err(Error::Full(_)), Some(saves_space)) = (&reply, request.saves_space()) {
             *saves_space = true;
             reply = request.send(&self.jobs.0.entities, queue, limit).await;
         }
+
         self.jobs.0.local.send_if_modified(|all| {
             let Some(local) = all.get_mut(&self.name) else { return false };
-            let [declared, pulled] = &mut local.errors;
-            *(if is_pull { pulled } else { declared }) = reply.as_ref().err().cloned();
+            let error = reply.as_ref().err().cloned();
+            if matches!(request, Request::Pull(_)) {
+                local.pull_error = error;
+            } else {
+                local.declare_error = error;
+            }
+
+            // Only the outbox waits for a change, and only for the end of the start.
             std::mem::take(&mut local.is_starting)
         });
         reply.ok()
@@ -133,12 +148,13 @@ impl QueueLink {
     }
 
     async fn pull(self: Arc<Self>, pull: JobPull, timeout: Duration) -> Input {
-        let takes_suspect = Arc::strong_count(&self.jobs.0.suspects) == 1;
+        let takes_suspect = !self.jobs.0.suspects.is_any_running();
         Input::Pulled(self.send(Request::Pull(JobPull { takes_suspect, ..pull }), timeout).await)
     }
 
     async fn wait(self: Arc<Self>) -> Input {
-        let (queue, request) = (self.runner.queue.clone(), Request::Wait.message());
+        let queue = self.runner.queue.clone();
+        let request = Request::Wait.message();
         let reply = self.jobs.0.entities.call_idempotent(queue, request, PULL_INTERVAL).await;
         Input::Woken(reply.ok().map(drop))
     }
@@ -147,6 +163,7 @@ impl QueueLink {
 struct PullerEffects {
     link: Arc<QueueLink>,
     inbox: InputQueue<Input>,
+    /// Flag for each attempt. The worker sets it to cancel the attempt, and the attempt sets it at its end.
     cancels: BTreeMap<JobClaim, watch::Sender<bool>>,
     drain_hold: Option<DrainHold>,
     tasks: JoinSet<()>,
@@ -157,7 +174,10 @@ impl PullerEffects {
     fn new(link: Arc<QueueLink>, inbox: InputQueue<Input>) -> Self {
         let local = LocalQueue { is_starting: true, ..LocalQueue::default() };
         link.jobs.0.local.send_modify(|all| drop(all.insert(link.name.clone(), local)));
-        let (mut tasks, drain, drains) = (JoinSet::new(), link.jobs.0.drain.clone(), inbox.clone());
+
+        let mut tasks = JoinSet::new();
+        let drain = link.jobs.0.drain.clone();
+        let drains = inbox.clone();
         tasks.spawn(async move {
             loop {
                 drain.begun().await;
@@ -166,6 +186,7 @@ impl PullerEffects {
                 drains.push_unbounded(Input::Drain(false));
             }
         });
+
         Self { link, inbox, cancels: BTreeMap::new(), drain_hold: None, tasks, is_stopped: false }
     }
 
@@ -187,24 +208,32 @@ impl Effects<JobPuller> for PullerEffects {
             }
             Output::Wait => self.spawn(link.wait()),
             Output::Run(claim, job) => {
-                let suspect = job.is_suspect().then(|| Arc::clone(&self.link.jobs.0.suspects));
+                let suspect = job.is_suspect().then(|| self.link.jobs.0.suspects.start());
                 let cancel = self.cancels.entry(claim).or_default().clone();
                 let inbox = inbox.clone();
+
                 let attempt = async move {
                     link.runner.run(claim, job, cancel, inbox).await;
                     drop(suspect);
                 };
                 self.tasks.spawn_on(attempt, &self.link.program);
             }
-            Output::Cancel(claim) => drop(self.cancels.get(&claim).map(|it| it.send_replace(true))),
+            Output::Cancel(claim) => {
+                if let Some(cancel) = self.cancels.get(&claim) {
+                    cancel.send_replace(true);
+                }
+            }
             Output::Stopped => self.is_stopped = true,
         }
     }
 
     fn observe(&mut self, machine: &JobPuller) {
-        let hold =
-            || self.link.jobs.0.drain.hold(format!("jobs of {}", self.link.runner.queue.id()));
-        self.drain_hold = machine.has_claims().then(|| self.drain_hold.take().unwrap_or_else(hold));
+        if !machine.has_claims() {
+            self.drain_hold = None;
+        } else if self.drain_hold.is_none() {
+            let reason = format!("jobs of {}", self.link.runner.queue.id());
+            self.drain_hold = Some(self.link.jobs.0.drain.hold(reason));
+        }
     }
 
     fn shutdown_input(&mut self) -> Option<Input> {
@@ -218,7 +247,9 @@ impl Effects<JobPuller> for PullerEffects {
 
 impl Drop for PullerEffects {
     fn drop(&mut self) {
-        self.cancels.values().for_each(|cancel| _ = cancel.send_replace(true));
+        for cancel in self.cancels.values() {
+            cancel.send_replace(true);
+        }
         self.link.jobs.0.local.send_modify(|all| drop(all.remove(&self.link.name)));
     }
 }

@@ -40,8 +40,9 @@ impl AttemptRunner {
     pub(crate) fn metrics(&self) -> &AttemptMetrics {
         let queue = || self.queue.id().to_owned();
         self.metrics.get_or_init(|| AttemptMetrics {
-            outcomes: OUTCOMES
-                .map(|it| metrics::counter!(ATTEMPTS, "queue" => queue(), "outcome" => it)),
+            outcomes: OUTCOMES.map(
+                |outcome| metrics::counter!(ATTEMPTS, "queue" => queue(), "outcome" => outcome),
+            ),
             duration: metrics::histogram!(DURATION, "queue" => queue()),
         })
     }
@@ -56,10 +57,14 @@ impl AttemptRunner {
         let QueueSpec { handler: Some(handler), timeout, is_blocking, .. } = &self.spec else {
             return;
         };
-        let (began, mut cancelled) = (TokioClock.now(), cancel.subscribe());
-        let (id, attempt) = (job_id(self.queue.id(), job.id), job.attempts().saturating_add(1));
+
+        let began = TokioClock.now();
+        let mut cancelled = cancel.subscribe();
+        let id = job_id(self.queue.id(), job.id);
+        let attempt = job.attempts().saturating_add(1);
         let span = tracing::debug_span!("job", id, attempt);
         let cx = JobContext { id, attempt, due_ms: job.at_ms, is_cancelled: cancelled.clone() };
+
         let handler = async move {
             // The runtime of the program may have been blocked for longer than the lease.
             if cx.is_cancelled() {
@@ -69,18 +74,34 @@ impl AttemptRunner {
             }
         };
         let mut handler = Box::pin(watched(handler).instrument(span));
-        let (result, has_returned) = tokio::select! {
+
+        let mut has_returned = false;
+        let result = tokio::select! {
             biased;
-            result = &mut handler => (result.unwrap_or_else(|panic| Err(panic.to_string().into())), true),
+            result = &mut handler => {
+                has_returned = true;
+                result.unwrap_or_else(|panic| Err(panic.to_string().into()))
+            }
             // A thread cannot be stopped, so its job stays claimed.
-            _ = cancelled.wait_for(|is| *is), if !is_blocking => (Err("cancelled".into()), false),
-            () = tokio::time::sleep(*timeout) => (Err(format!("the handler has not finished within {}", format_duration(*timeout)).into()), false),
+            _ = cancelled.wait_for(|is_cancelled| *is_cancelled), if !is_blocking => {
+                Err("cancelled".into())
+            }
+            () = tokio::time::sleep(*timeout) => {
+                let limit = format_duration(*timeout);
+                Err(format!("the handler has not finished within {limit}").into())
+            }
         };
-        let result = result.map_or_else(|JobError(result)| result, AttemptEnd::Done);
-        let is_void = cancel.send_replace(true) && matches!(result, AttemptEnd::Failed(_));
-        let result = if is_void { AttemptEnd::Lost } else { result };
+
+        // The flag also tells a thread that its time is over. A failure after a cancellation is not the fault of the job.
+        let was_cancelled = cancel.send_replace(true);
+        let result = match result {
+            Ok(output) => AttemptEnd::Done(output),
+            Err(JobError(AttemptEnd::Failed(_))) if was_cancelled => AttemptEnd::Lost,
+            Err(JobError(end)) => end,
+        };
         self.metrics().duration.record(TokioClock.now().saturating_duration_since(began));
         self.record(claim, attempt, &result);
+
         // A thread that does not end keeps its slot, and not its job.
         if *is_blocking
             && !has_returned
@@ -90,6 +111,8 @@ impl AttemptRunner {
             drop(handler.await);
             return worker.push_unbounded(Input::Freed);
         }
+
+        // Dropping an unfinished handler runs destructors of the program, which may panic.
         drop(macula_core::supervision::catch_panic(|| drop(handler)));
         worker.push_unbounded(Input::Freed);
         worker.push_unbounded(Input::Ended(claim, result));
@@ -105,9 +128,10 @@ impl AttemptRunner {
             AttemptEnd::Undecodable(error) => (undecodable, Some(error)),
             AttemptEnd::Lost => (cancelled, None),
         };
+
         counter.increment(1);
         if let Some(error) = error {
-            let job = job_id(self.queue.id(), claim.1);
+            let job = job_id(self.queue.id(), claim.job);
             tracing::warn!(job, attempt, error, "an attempt of a job has failed");
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
@@ -33,18 +34,53 @@ pub(crate) struct Shared {
     pub(crate) outboxes: Mutex<BTreeMap<EntityAddress, JobOutbox>>,
     /// Queues whose workers run on this node.
     pub(crate) local: watch::Sender<BTreeMap<EntityAddress, LocalQueue>>,
-    /// Value of which each running job holds a clone that is suspected of ending its process.
-    pub(crate) suspects: Arc<()>,
-    /// Queues that this node owns, and the time from which they are read again.
-    owned: Mutex<(Vec<QueueStatus>, Option<Instant>)>,
+    pub(crate) suspects: SuspectJobs,
+    owned: Mutex<OwnedQueues>,
+}
+
+/// Queues that this node owns, as of the last read.
+#[derive(Debug, Default)]
+struct OwnedQueues {
+    queues: Vec<QueueStatus>,
+    fresh_until: Option<Instant>,
+}
+
+/// Count of the running jobs of this node that are suspected of ending their process.
+#[derive(Debug, Default)]
+pub(crate) struct SuspectJobs {
+    running: Arc<AtomicUsize>,
+}
+
+/// Guard that counts one such job until it is dropped.
+pub(crate) struct SuspectJobGuard {
+    running: Arc<AtomicUsize>,
+}
+
+impl SuspectJobs {
+    pub(crate) fn is_any_running(&self) -> bool {
+        self.running.load(Ordering::Relaxed) > 0
+    }
+
+    pub(crate) fn start(&self) -> SuspectJobGuard {
+        self.running.fetch_add(1, Ordering::Relaxed);
+        SuspectJobGuard { running: Arc::clone(&self.running) }
+    }
+}
+
+impl Drop for SuspectJobGuard {
+    fn drop(&mut self) {
+        self.running.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct LocalQueue {
     /// True until the first declaration has ended. Jobs of this node wait for it, so that its options apply to them.
     pub(crate) is_starting: bool,
-    /// Errors of the last declaration, and of the last pull.
-    pub(crate) errors: [Option<Error>; 2],
+    /// Error of the last declaration.
+    pub(crate) declare_error: Option<Error>,
+    /// Error of the last pull.
+    pub(crate) pull_error: Option<Error>,
 }
 
 impl Jobs {
@@ -52,9 +88,16 @@ impl Jobs {
     #[doc(hidden)]
     #[must_use]
     pub fn new(entities: EntityRuntime, drain: DrainSignal, seed: u64) -> Self {
-        let (outboxes, local, suspects, owned) = Default::default();
-        let (runtime, rng) = (Handle::current(), SeededRng::from_seed(seed).into());
-        Self(Arc::new(Shared { entities, drain, runtime, rng, outboxes, local, suspects, owned }))
+        Self(Arc::new(Shared {
+            entities,
+            drain,
+            runtime: Handle::current(),
+            rng: SeededRng::from_seed(seed).into(),
+            outboxes: Mutex::default(),
+            local: watch::Sender::default(),
+            suspects: SuspectJobs::default(),
+            owned: Mutex::default(),
+        }))
     }
 
     /// Reads the queues whose names have a prefix from the store, in order. The read needs no host.
@@ -73,12 +116,15 @@ impl Jobs {
     /// A read passes over all queues. So its result is kept for a time that grows with their number, which bounds the load.
     #[doc(hidden)]
     pub async fn owned_queues(&self) -> Result<Vec<QueueStatus>, Error> {
-        if self.0.owned.lock().1 <= Some(TokioClock.now()) {
+        let is_stale =
+            self.0.owned.lock().fresh_until.is_none_or(|until| until <= TokioClock.now());
+        if is_stale {
             let queues = self.read("", true).await?;
             let pause = Duration::from_millis(READ_PAUSE_MS * queues.len() as u64);
-            *self.0.owned.lock() = (queues, Some(TokioClock.now() + pause));
+            *self.0.owned.lock() =
+                OwnedQueues { queues, fresh_until: Some(TokioClock.now() + pause) };
         }
-        Ok(self.0.owned.lock().0.clone())
+        Ok(self.0.owned.lock().queues.clone())
     }
 
     /// Returns the queues of this node that it cannot reach or declare, each with the error.
@@ -86,7 +132,8 @@ impl Jobs {
     #[must_use]
     pub fn problems(&self) -> Vec<(String, Error)> {
         let problem = |(queue, local): (&EntityAddress, &LocalQueue)| {
-            Some((queue.id().to_owned(), local.errors.iter().flatten().next()?.clone()))
+            let error = local.declare_error.as_ref().or(local.pull_error.as_ref())?;
+            Some((queue.id().to_owned(), error.clone()))
         };
         self.0.local.borrow().iter().filter_map(problem).collect()
     }

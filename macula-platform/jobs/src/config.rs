@@ -14,8 +14,8 @@ use crate::client::address;
 use crate::cron::Cron;
 use crate::job::{Job, JobContext, JobError, describe, encode};
 use crate::limits::{RUNNING_MAX, ceil_ms};
-use crate::record::QueueOptions;
-use crate::wire::{AttemptEnd, QueueDeclaration, check_lease, require};
+use crate::record::{AttemptDelays, QueueOptions, StartRate};
+use crate::wire::{AttemptEnd, DeclaredSchedule, QueueDeclaration, check_lease, require};
 
 /// Function that decodes a job and runs it. The flag asks for the output.
 pub(crate) type JobHandlerFn = Arc<
@@ -139,7 +139,8 @@ impl<J: Job> Queue<J> {
     ) -> Self {
         let handler = Arc::new(handler);
         let mut queue = self.handle(move |job, cx| {
-            let (handler, span) = (Arc::clone(&handler), tracing::Span::current());
+            let handler = Arc::clone(&handler);
+            let span = tracing::Span::current();
             let thread =
                 threads::spawn_job(move || catch_panic(|| span.in_scope(|| handler(job, cx))));
             async move { thread.await?.map_err(|panic| panic.to_string())? }
@@ -151,7 +152,10 @@ impl<J: Job> Queue<J> {
     /// Adds a job at each tick, once in the cluster, while a node has this schedule. Missed ticks become one job.
     pub fn schedule(mut self, name: &str, cron: Cron, job: &J) -> Self {
         match encode("the job", job) {
-            Ok(body) => self.0.declaration.schedules.push((name.to_owned(), cron, body)),
+            Ok(body) => {
+                let schedule = DeclaredSchedule { name: name.to_owned(), cron, body };
+                self.0.declaration.schedules.push(schedule);
+            }
             Err(error) => self.0.address = Err(error),
         }
         self
@@ -192,8 +196,11 @@ impl<J: Job> Queue<J> {
 
     /// Sets the delays between the attempts of a job. The default is from 1 s to an hour. No delay is shorter than 10 ms.
     pub fn backoff(self, backoff: Backoff) -> Self {
-        let delays_ms = (ceil_ms(backoff.initial), ceil_ms(backoff.max));
-        self.with(|options| (options.backoff_ms, options.jitter) = (delays_ms, backoff.jitter))
+        self.with(|options| {
+            options.backoff_ms =
+                AttemptDelays { initial: ceil_ms(backoff.initial), max: ceil_ms(backoff.max) };
+            options.jitter = backoff.jitter;
+        })
     }
 
     /// Sets the number of jobs that run at the same time in the cluster. The default and maximum is 4,096.
@@ -210,7 +217,9 @@ impl<J: Job> Queue<J> {
     /// Sets the number of attempts that the queue hands out within any such period. The default is no limit.
     #[doc(alias = "rate_limit")]
     pub fn rate_max(self, count: usize, period: Duration) -> Self {
-        self.with(|options| options.rate_max = Some((count, ceil_ms(period))))
+        self.with(|options| {
+            options.rate_max = Some(StartRate { count, period_ms: ceil_ms(period) });
+        })
     }
 
     /// Sets the size of all jobs and dead letters beyond which the queue is full. The default is 256 MiB.

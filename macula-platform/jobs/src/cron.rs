@@ -82,28 +82,35 @@ impl Cron {
             Error::Invalid(format!("the cron expression {expression:?} is refused: {reason}"))
         };
         check_name("a cron expression", expression)?;
+
         // The parser would take `*/90` for every 60 minutes.
         let exceeds = |part: &str, span: u32| {
-            part.split_once('/').and_then(|(_, step)| step.parse().ok()) > Some(span)
+            let step = part.split_once('/').and_then(|(_, step)| step.parse::<u32>().ok());
+            step.is_some_and(|step| step > span)
         };
+        // The seconds are optional, so the fields are taken from the end: weekday, month, day, hour, minute, second.
         let mut fields = expression.rsplit(' ').zip([7, 12, 31, 24, 60, 60]);
         if fields.any(|(field, span)| field.split(',').any(|part| exceeds(part, span))) {
             return Err(invalid(&"a step is longer than the range of its field"));
         }
+
         let parser =
             CronParser::builder().year(Year::Disallowed).fixed_time_rule(FixedTimeRule::NoWildcard);
         let cron = parser.build().parse(expression).map_err(|error| invalid(&error))?;
+
         // A machine may have no database of zones, or only a part of it.
         let found =
             TimeZone::get(zone).or_else(|_| jiff::tz::TimeZoneDatabase::bundled().get(zone));
         // `localtime` is a file of some databases, and differs between nodes.
-        let found =
-            found.ok().filter(|it| !it.is_unknown() && !zone.eq_ignore_ascii_case("localtime"));
+        let found = found
+            .ok()
+            .filter(|found| !found.is_unknown() && !zone.eq_ignore_ascii_case("localtime"));
         let zone = found.ok_or_else(|| {
             Error::Invalid(format!(
                 "the time zone {zone:?} is unknown: use a name such as \"Europe/Berlin\" or \"UTC\""
             ))
         })?;
+
         let after = Timestamp::from_second((after_ms / 1_000).cast_signed())
             .map_err(|error| invalid(&error))?;
         let next = cron.find_next_occurrence(&after.to_zoned_datetime(zone), false);

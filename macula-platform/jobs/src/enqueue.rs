@@ -15,7 +15,7 @@ use crate::client::{Jobs, address};
 use crate::job::{Enqueued, Finished, Job, JobReport, encode};
 use crate::limits::ceil_ms;
 use crate::outbox;
-use crate::rows::JobDigest;
+use crate::rows::{JobDigest, ReportTarget};
 use crate::wire::{NewJob, Request, TIMEOUT};
 
 /// Job that is stored when this is awaited.
@@ -177,17 +177,23 @@ impl<'a, E, J: Job> EntityEnqueue<'a, E, J> {
     /// A job that an operator deletes ends with an error. A job with a report cannot have `once` or `unique`.
     #[doc(alias("saga", "workflow"))]
     pub fn report<R: JobReport<E, Finished<J>>>(mut self) -> Self {
-        self.new.job.report = Some(Box::new((self.from.clone(), R::NAME.to_owned())));
+        let target = ReportTarget { entity: self.from.clone(), request: R::NAME.to_owned() };
+        self.new.job.report = Some(Box::new(target));
         self
     }
 }
 
 impl<E, J: Job> Drop for EntityEnqueue<'_, E, J> {
     fn drop(&mut self) {
-        let (new, actions) = (std::mem::take(&mut self.new), &mut *self.actions.lock());
+        let new = std::mem::take(&mut self.new);
+        let actions = &mut *self.actions.lock();
         let sent = address(self.tenant.as_deref(), J::QUEUE)
             .and_then(|to| tell(self.entities, actions, to, new));
-        actions.error = actions.error.take().or_else(|| sent.err());
+
+        // A drop cannot return an error, so the request fails with the first one.
+        if actions.error.is_none() {
+            actions.error = sent.err();
+        }
     }
 }
 

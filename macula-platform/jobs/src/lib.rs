@@ -7,15 +7,17 @@
 //! |---|---|
 //! | types of a program | `job`, `config`, `cron`, `enqueue` |
 //! | producers | `client`, `outbox` |
-//! | the entity of a queue | `owner`; its stored form is `record` and `rows` |
+//! | the owner of a queue | `owner`; its IO is `behavior`, and its stored form is `record` and `rows` |
 //! | workers | `proto`; its IO is `actor` and `attempt` |
 //! | operators | `operator`, `status` |
 
 mod actor;
 mod attempt;
+mod behavior;
 mod client;
 mod config;
 mod cron;
+mod encoding;
 mod enqueue;
 mod job;
 pub mod limits;
@@ -40,4 +42,4 @@ pub use job::{Enqueued, Finished, Job, JobContext, JobError, JobReport};
 pub use operator::QueueRef;
 pub use status::{JobPage, JobState, QueueStatus, ScheduleStatus, StoredJob};
 #[doc(hidden)]
-pub use {config::QueueSpec, owner::QueueBehavior};
+pub use {behavior::QueueBehavior, config::QueueSpec};

@@ -12,7 +12,7 @@ use crate::enqueue::Enqueue;
 use crate::rows;
 use crate::status::JobState::{self, Blocked, Dead, Delayed, Ready, Running};
 use crate::status::{JobPage, QueueStatus, StoredJob};
-use crate::wire::{JobRepair, RebuildReply, Request, TIMEOUT};
+use crate::wire::{JobChangeReply, JobRepair, RebuildReply, Request, TIMEOUT};
 
 /// Maximum number of jobs on a page.
 const PAGE_JOBS_MAX: usize = 10_000;
@@ -86,18 +86,26 @@ impl QueueRef {
         let number = number.ok_or_else(|| {
             Error::Invalid(format!("{id:?} is no id of a job in the queue {:?}", self.name))
         })?;
-        let find = |page: JobPage| page.jobs.into_iter().find(|job| job.position.1 == number);
+        let find = |jobs: Vec<StoredJob>| jobs.into_iter().find(|job| job.position.job == number);
+
+        // The row of a dead letter usually has the number of its job.
         let cursor = format!("0.{}", rows::numbered(rows::DEAD, number));
-        let mut found = find(self.list(Dead, Some(&cursor), 1).await?);
-        // Dead letters from a full store have no row of their own.
+        if let Some(job) = find(self.list(Dead, Some(&cursor), 1).await?.jobs) {
+            return Ok(Some(job));
+        }
+
+        // The states are in the order in which jobs move. Dead letters from a full store have no row of their own.
         for state in [Running, Blocked, Delayed, Ready, Running, Dead] {
             let mut next = Some(String::new());
-            while let Some(after) = next.filter(|_| found.is_none()) {
-                let mut page = self.list(state, Some(&after), PAGE_JOBS_MAX).await?;
-                (next, found) = (page.next.take(), find(page));
+            while let Some(after) = next {
+                let page = self.list(state, Some(&after), PAGE_JOBS_MAX).await?;
+                if let Some(job) = find(page.jobs) {
+                    return Ok(Some(job));
+                }
+                next = page.next;
             }
         }
-        Ok(found)
+        Ok(None)
     }
 
     /// Runs a delayed job now, or gives a dead letter all of its attempts again. Returns false if there is no such job.
@@ -167,9 +175,10 @@ impl QueueRef {
         let Some(job) = self.get(id).await? else { return Ok(false) };
         let refusal = repair.refusal(job.state, job.report_to.is_some());
         let change = Request::Change(repair, vec![job.position]);
-        if refusal.is_none() && self.send::<(usize, u64)>(change).await?.1 > 0 {
+        if refusal.is_none() && self.send::<JobChangeReply>(change).await?.changed > 0 {
             return Ok(true);
         }
+
         let reason = refusal.unwrap_or("has just changed its state: try again");
         Err(Error::Conflict(format!("the job {id} {reason}")))
     }
@@ -178,7 +187,8 @@ impl QueueRef {
         if let Some(reason) = repair.refusal(state, false) {
             return Err(Error::Conflict(format!("a job in this state {reason}")));
         }
-        let (status, mut count) = (self.status().await?, 0);
+
+        let status = self.status().await?;
         // Jobs that arrive meanwhile must not keep the loop going.
         let left = match state {
             Ready | Running => status.ready,
@@ -187,17 +197,23 @@ impl QueueRef {
             Dead => status.dead,
         };
         let left = usize::try_from(left).unwrap_or(usize::MAX);
+
         // A change moves other jobs into the state, so all jobs are chosen before the first change.
-        let (mut jobs, mut next) = (VecDeque::new(), Some(String::new()));
-        while let Some(after) = next.filter(|_| jobs.len() < left) {
+        let mut jobs = VecDeque::new();
+        let mut next = Some(String::new());
+        while jobs.len() < left
+            && let Some(after) = next
+        {
             let page = self.list(state, Some(&after), CHANGE_JOBS.min(left - jobs.len())).await?;
             jobs.extend(page.jobs.into_iter().map(|job| job.position));
             next = page.next;
         }
+
+        let mut count = 0;
         let changes = async {
             while !jobs.is_empty() {
                 let first = jobs.iter().take(CHANGE_JOBS).cloned().collect();
-                let (seen, changed): (usize, u64) =
+                let JobChangeReply { seen, changed } =
                     self.send(Request::Change(repair, first)).await?;
                 jobs.drain(..seen.clamp(1, jobs.len()));
                 count += changed;

@@ -23,8 +23,16 @@ type ReceiptSender = oneshot::Sender<Result<Enqueued, Error>>;
 pub(crate) struct UnsentJob {
     job: NewJob,
     deadline: Instant,
+    /// Signal that the job is in a call. From then on, a timeout leaves open whether the job is stored.
     sent: oneshot::Sender<()>,
     receipt: ReceiptSender,
+}
+
+/// Jobs of one call, with their receipts in the same order.
+struct JobBatch {
+    jobs: Vec<NewJob>,
+    receipts: Vec<ReceiptSender>,
+    timeout: Duration,
 }
 
 pub(crate) async fn enqueue(
@@ -33,20 +41,24 @@ pub(crate) async fn enqueue(
     job: NewJob,
     deadline: Instant,
 ) -> Result<Enqueued, Error> {
-    let ((receipt, received), (sent, mut was_sent)) = (oneshot::channel(), oneshot::channel());
+    let (receipt, received) = oneshot::channel();
+    let (sent, mut was_sent) = oneshot::channel();
     let start = || {
         jobs.0.runtime.spawn(send_all(jobs.clone(), to.clone()));
         JobOutbox::new()
     };
     let unsent = UnsentJob { job, deadline, sent, receipt };
     jobs.0.outboxes.lock().entry(to.clone()).or_insert_with(start).push_back(unsent);
+
     if let Ok(Ok(result)) = timeout_at(deadline.into(), received).await {
         return result;
     }
+
     // The receipt is closed now, so the job is not taken after this lock.
     if let Some(outbox) = jobs.0.outboxes.lock().get_mut(&to) {
         while outbox.pop_front_if(|first| first.receipt.is_closed()).is_some() {}
     }
+
     let reason = format!("no reply from the queue {:?} in time: see `macula doctor`", to.id());
     let is_sent = was_sent.try_recv().is_ok();
     Err(if is_sent { Error::Unknown(reason) } else { Error::Unavailable(reason) })
@@ -55,42 +67,59 @@ pub(crate) async fn enqueue(
 async fn send_all(jobs: Jobs, to: EntityAddress) {
     let mut local = jobs.0.local.subscribe();
     drop(local.wait_for(|all| all.get(&to).is_none_or(|queue| !queue.is_starting)).await);
-    while let Some((batch, receipts, timeout)) = next_batch(&jobs, &to) {
-        let reply =
-            Request::Enqueue(batch).send::<EnqueueReply>(&jobs.0.entities, &to, timeout).await;
-        for (index, receipt) in receipts.into_iter().enumerate() {
-            drop(receipt.send(reply.as_ref().map_err(Clone::clone).and_then(|reply| {
-                let skipped = reply.skipped.iter().find(|(at, _)| *at == index);
-                let id =
-                    skipped.map_or(Some(reply.first_id + index as u64), |(_, earlier)| *earlier);
-                let id = job_id(to.id(), id.ok_or_else(|| reply.error(to.id(), index))?);
-                Ok(Enqueued { id, is_duplicate: skipped.is_some() })
-            })));
+
+    while let Some(batch) = next_batch(&jobs, &to) {
+        let reply = Request::Enqueue(batch.jobs)
+            .send::<EnqueueReply>(&jobs.0.entities, &to, batch.timeout)
+            .await;
+        for (index, receipt) in batch.receipts.into_iter().enumerate() {
+            let result = match &reply {
+                Ok(reply) => result_of(reply, to.id(), index),
+                Err(error) => Err(error.clone()),
+            };
+            drop(receipt.send(result));
         }
     }
 }
 
+/// Returns the result for one job of a batch.
+fn result_of(reply: &EnqueueReply, queue: &str, index: usize) -> Result<Enqueued, Error> {
+    let skipped = reply.skipped.iter().find(|skipped| skipped.index == index);
+    let number = match skipped {
+        Some(skipped) => skipped.duplicate_of.ok_or_else(|| reply.error(queue, index))?,
+        None => reply.first_id + index as u64,
+    };
+    Ok(Enqueued { id: job_id(queue, number), is_duplicate: skipped.is_some() })
+}
+
 /// Takes the first jobs that fit into one commit, or ends the outbox.
-fn next_batch(
-    jobs: &Jobs,
-    to: &EntityAddress,
-) -> Option<(Vec<NewJob>, Vec<ReceiptSender>, Duration)> {
+fn next_batch(jobs: &Jobs, to: &EntityAddress) -> Option<JobBatch> {
     let mut outboxes = jobs.0.outboxes.lock();
     let outbox = outboxes.get_mut(to)?;
-    let (mut batch, mut receipts, mut deadline, mut rows, mut len) = (vec![], vec![], None, 0, 0);
+
+    let mut batch = Vec::new();
+    let mut receipts = Vec::new();
+    let mut deadline = None;
+    let mut rows = 0;
+    let mut len = 0;
     while len < BATCH_LEN
         && let Some(next) = outbox.pop_front_if(|next| rows + next.job.rows() <= REQUEST_ROWS)
     {
+        // A caller that has given up may have reported that its job was not sent, so that job is dropped.
         if !next.receipt.is_closed() && next.sent.send(()).is_ok() {
-            (rows, len) = (rows + next.job.rows(), len + next.job.job.encoded_len());
+            rows += next.job.rows();
+            len += next.job.job.encoded_len();
             deadline = deadline.max(Some(next.deadline));
             batch.push(next.job);
             receipts.push(next.receipt);
         }
     }
+
     if batch.is_empty() {
         outboxes.remove(to);
+        return None;
     }
     // The latest deadline holds, so that no caller cuts the call of another one short.
-    Some((batch, receipts, deadline?.saturating_duration_since(TokioClock.now())))
+    let timeout = deadline?.saturating_duration_since(TokioClock.now());
+    Some(JobBatch { jobs: batch, receipts, timeout })
 }

@@ -1,207 +1,454 @@
-//! Entity of a queue. Each request is one [transaction](txn) over the record and the rows, and does a bounded amount of work.
+//! Owner of a queue, as a state machine without IO. The [entity](crate::behavior) of the queue drives it.
 //!
-//! Only the [rebuild] by an operator reads a whole queue.
+//! Each request is one [transaction](txn) over the record and the rows. The transaction loads the first ready rows, runs the
+//! [operation] of the request in steps, and ends with one commit or one error.
+//!
+//! # Invariants of a request
+//!
+//! 1. At most one request is open. That request waits for one read, or for one timeout.
+//! 2. A step that needs an unread row stops with [`MissingRows`], and runs again after the read. So a step reads first, and
+//!    changes afterwards. A change before a read must be one that the second run does not apply twice.
+//! 3. If a step has changed something and then needs further rows, it leaves the rest as [moves]. All moves end before the
+//!    next step begins, so each step finds every job in a row, and sees the true size of the commit.
+//! 4. A commit is bounded: a batch is checked as a whole, and other loops ask [`QueueTxn::has_capacity`]. Only the [rebuild]
+//!    by an operator reads a whole queue.
+//! 5. The host may discard any commit. So the cached record and window are used only if the next request brings the same
+//!    state, and each write of a row changes that state by its `version`.
+//!
+//! # Invariants of a commit
+//!
+//! These hold as long as all rows can be decoded. The simulated worlds check them in `tests/audit.rs`.
+//!
+//! 1. Each job is in exactly one row. The record has the number of the jobs in each table, and the sum of their sizes.
+//! 2. All ready rows are in `first_row..end_row`. Each claim names a job in such a row, and no job has two claims.
+//! 3. `ready_since_ms` is set exactly if a ready job has no claim.
+//! 4. The row of a key counts its ready and delayed jobs. A key with a blocked job has at least one of those.
+//! 5. No delayed row is before `next_delayed`, and no expiry before `next_expiry`. While either exists, the reminder is set.
+//! 6. Each row of `once` has one row in the index of expiries, and each row of `unique` has a job with that key.
 
+mod admission;
 mod claims;
 mod declaration;
 mod lifecycle;
+mod moves;
+mod operation;
 mod rebuild;
 mod repair;
 mod timer;
 mod txn;
+mod view;
 
-use std::time::{Duration, Instant};
+use std::collections::VecDeque;
+use std::mem;
+use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
-use macula_core::clock::{Clock as _, TokioClock, millis};
-use macula_core::network::BoxedFuture;
-use macula_core::supervision::Backoff;
-use macula_platform_entity::{
-    EntityBehavior, EntityInstance, EntityRuntime, EntityTurn, Error, JobActions, OwnRows,
-    RowActions, TurnOutcome,
-};
+use macula_core::machine::Machine;
+use macula_platform_entity::{Error, JobActions, RowPage};
 
 use crate::record::QueueRecord;
-use crate::rows::{JOB_TABLES, decode, encode};
+use crate::rows::{JOB_TABLES, encode};
 use crate::wire::Request;
 use declaration::DeclarationTimes;
-use txn::{QueueTxn, ReadyWindow};
+use operation::QueueOperation;
+use timer::SilenceCounter;
+use txn::{QueueTxn, ReadyWindow, ReportAccess};
+use view::{MissingRows, QueueRowView, StepStop};
+pub(crate) use view::{QueueRows, TableRange};
 
-/// Handlers of the kind whose entities are queues.
-#[derive(derive_more::Debug)]
-#[debug("QueueBehavior")]
-pub struct QueueBehavior(pub EntityRuntime);
-
-impl EntityBehavior for QueueBehavior {
-    fn instantiate(&self) -> Box<dyn EntityInstance> {
-        let (entities, declared) = (self.0.clone(), DeclarationTimes::default());
-        Box::new(QueueOwner { entities, cached: None, counted_at: None, declared })
-    }
-
-    /// Returns short delays, because a job of an entity waits in this way while the queue is full.
-    fn backoff(&self) -> Backoff {
-        Backoff::exponential(Duration::from_millis(10), Duration::from_secs(2))
-    }
+pub(crate) struct Input {
+    /// Time of the wall clock, in milliseconds since the Unix epoch.
+    pub(crate) now_ms: u64,
+    pub(crate) event: Event,
 }
 
-struct QueueOwner {
-    entities: EntityRuntime,
-    /// State after the last request, and its decoded form. The host may have discarded that state.
-    cached: Option<(Bytes, QueueRecord, ReadyWindow)>,
-    /// Time at which the silence of the workers was last counted.
-    counted_at: Option<Instant>,
+pub(crate) enum Event {
+    /// Opens a request. If another one is still open, the host has given that one up.
+    Request(QueueRequest),
+    Rows(QueueRows),
+    Page(RowPage),
+    ReadFailed(Error),
+}
+
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each request")]
+pub(crate) enum Output {
+    /// Asks for [`Event::Rows`] with all of these keys.
+    ReadRows(Vec<String>),
+    /// Asks for the [`Event::Page`] that the store would have after these writes.
+    ReadPage {
+        range: TableRange,
+        writes: QueueRows,
+    },
+    Commit(QueueCommit),
+    /// Ends the request without any write.
+    Refuse(Error),
+}
+
+/// Request with all that the host knows about its queue.
+pub(crate) struct QueueRequest {
+    pub(crate) queue: String,
+    pub(crate) request: Request,
+    /// False for a message of an entity, and for the reminder.
+    pub(crate) is_call: bool,
+    /// Encoded record; `None` if the queue has none.
+    pub(crate) state: Option<Bytes>,
+    pub(crate) is_store_full: bool,
+}
+
+/// Result of a request, which the host stores whole or not at all.
+pub(crate) struct QueueCommit {
+    pub(crate) reply: Bytes,
+    /// Encoded record, if it has changed.
+    pub(crate) state: Option<Bytes>,
+    pub(crate) writes: QueueRows,
+    pub(crate) actions: JobActions,
+    /// Bytes by which the tenant's use of its quota changes.
+    pub(crate) growth: i64,
+    /// True if the reply waits until a job can start.
+    pub(crate) parks: bool,
+    /// True if a job can start, so that a parked call gets its reply.
+    pub(crate) wakes: bool,
+}
+
+pub(crate) struct QueueOwner {
+    check_access: ReportAccess,
+    phase: OwnerPhase,
+    silence: SilenceCounter,
     declared: DeclarationTimes,
+    output: Option<Output>,
 }
 
-impl EntityInstance for QueueOwner {
-    fn handle(&mut self, job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
-        Box::pin(self.transact(job))
+#[derive(Default)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each request")]
+enum OwnerPhase {
+    /// No request is open, and the last one has left nothing to reuse.
+    #[default]
+    Empty,
+    /// No request is open. The last one has ended with this state, of which the record is the decoded form.
+    Cached {
+        state: Bytes,
+        record: QueueRecord,
+        window: ReadyWindow,
+    },
+    /// The queue has no record. The owner looks for jobs in [`JOB_TABLES`], to tell a new queue from a damaged one.
+    Probing {
+        request: QueueRequest,
+        table_index: usize,
+    },
+    Open(OpenQueueRequest),
+}
+
+struct OpenQueueRequest {
+    txn: QueueTxn,
+    stage: QueueStage,
+    began_at: Instant,
+    is_call: bool,
+    /// Encoded record, and size of the jobs, before the request.
+    state_before: Bytes,
+    bytes_before: u64,
+    /// True if the record is stored even if it has only default values.
+    declares_queue: bool,
+    /// True if a quota may refuse the commit.
+    can_grow: bool,
+    parks: bool,
+}
+
+/// Stages of a transaction, in their order.
+enum QueueStage {
+    Load(Request),
+    Run(QueueOperation),
+    Flush { reply: Bytes },
+}
+
+impl Machine for QueueOwner {
+    type Input = Input;
+    type Output = Output;
+
+    fn handle(&mut self, now: Instant, Input { now_ms, event }: Input) {
+        let handled = match (event, mem::take(&mut self.phase)) {
+            (Event::Request(request), last) => self.accept(request, last, now, now_ms),
+            (Event::Page(page), OwnerPhase::Probing { request, table_index }) => {
+                if page.rows.is_empty() {
+                    self.probe(request, table_index + 1, now, now_ms)
+                } else {
+                    // A new record would number its rows from zero, and so overwrite these jobs.
+                    self.open_damaged(request, "is missing", now, now_ms)
+                }
+            }
+            (Event::Page(page), OwnerPhase::Open(mut open)) => {
+                open.txn.rows.add_page(page);
+                self.advance(open, now)
+            }
+            (Event::Rows(rows), OwnerPhase::Open(mut open)) => {
+                open.txn.rows.add_rows(rows);
+                self.advance(open, now)
+            }
+            (Event::ReadFailed(error), _) => Err(error),
+            // No request has asked for this read.
+            (Event::Rows(_) | Event::Page(_), phase) => {
+                self.phase = phase;
+                Ok(())
+            }
+        };
+
+        if let Err(error) = handled {
+            self.output = Some(Output::Refuse(error));
+        }
+    }
+
+    fn handle_timeout(&mut self, now: Instant) {
+        let is_due = self.poll_timeout().is_some_and(|(until, _)| until <= now);
+        if is_due
+            && let OwnerPhase::Open(open) = mem::take(&mut self.phase)
+            && let Err(error) = self.advance(open, now)
+        {
+            self.output = Some(Output::Refuse(error));
+        }
+    }
+
+    fn poll_output(&mut self) -> Option<Output> {
+        self.output.take()
+    }
+
+    fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
+        let OwnerPhase::Open(open) = &self.phase else { return None };
+        let QueueStage::Run(operation) = &open.stage else { return None };
+        Some((operation.paused_until()?, "early reminder"))
     }
 }
 
 impl QueueOwner {
-    async fn transact(&mut self, mut job: EntityTurn) -> Result<TurnOutcome, Error> {
-        let (name, is_call) = (job.address.id().to_owned(), job.is_call());
-        let request = decode::<Request>("", &job.message.body);
-        let (Ok(mut request), Some(mut rows)) = (request, job.rows.take()) else {
-            return Err(Error::Unsupported(format!(
-                "the owner of the queue {name:?} does not know this request"
+    pub(crate) fn new(check_access: ReportAccess) -> Self {
+        Self {
+            check_access,
+            phase: OwnerPhase::Empty,
+            silence: SilenceCounter::default(),
+            declared: DeclarationTimes::default(),
+            output: None,
+        }
+    }
+
+    /// Finds the record with which a request begins.
+    fn accept(
+        &mut self,
+        request: QueueRequest,
+        last: OwnerPhase,
+        now: Instant,
+        now_ms: u64,
+    ) -> Result<(), Error> {
+        if let Err(error) = request.check() {
+            // Producers keep trying while the store is full, and must not cost the workers their window.
+            if matches!(last, OwnerPhase::Cached { .. }) {
+                self.phase = last;
+            }
+            return Err(error);
+        }
+
+        if let OwnerPhase::Cached { state, record, window } = last
+            && request.state == Some(state)
+        {
+            return self.open(request, record, window, now, now_ms);
+        }
+
+        let record = match request.state.as_deref().map(QueueRecord::decode) {
+            Some(Ok(record)) => record,
+            Some(Err(_)) => return self.open_damaged(request, "cannot be decoded", now, now_ms),
+            // Workers may wait for a queue that does not exist, and their requests write nothing.
+            None if matches!(
+                request.request,
+                Request::Pull(_) | Request::Wait | Request::Timer
+            ) =>
+            {
+                QueueRecord::default()
+            }
+            None => return self.probe(request, 0, now, now_ms),
+        };
+        self.open(request, record, ReadyWindow::default(), now, now_ms)
+    }
+
+    /// Asks for the first row of a table of jobs. After the last table, the queue is known to be new.
+    fn probe(
+        &mut self,
+        request: QueueRequest,
+        table_index: usize,
+        now: Instant,
+        now_ms: u64,
+    ) -> Result<(), Error> {
+        if let Some((_, table)) = JOB_TABLES.get(table_index) {
+            let range = TableRange::new(table, table, 1);
+            self.output = Some(Output::ReadPage { range, writes: QueueRows::new() });
+            self.phase = OwnerPhase::Probing { request, table_index };
+            return Ok(());
+        }
+
+        let creates_queue = matches!(request.request, Request::Enqueue(_) | Request::Declare(_));
+        if !creates_queue {
+            let name = request.queue;
+            let reason = format!("the cluster has no queue {name:?}: see `macula job list`");
+            return Err(Error::Invalid(reason));
+        }
+        self.open(request, QueueRecord::default(), ReadyWindow::default(), now, now_ms)
+    }
+
+    /// Handles a request to a queue whose record is undecodable or lost. Only a rebuild replaces that record.
+    fn open_damaged(
+        &mut self,
+        request: QueueRequest,
+        damage: &str,
+        now: Instant,
+        now_ms: u64,
+    ) -> Result<(), Error> {
+        if !matches!(request.request, Request::Rebuild) {
+            let name = request.queue;
+            return Err(Error::Undecodable(format!(
+                "the record of the queue {name:?} {damage}, and its jobs are kept: see `macula job rebuild --help`"
             )));
-        };
-        admit(&request, &job, rows.is_store_full)?;
-        rows.is_store_full |= request.saves_space().is_some_and(|saves| *saves);
+        }
 
-        let is_stored = job.state.is_some();
-        let (record, window) = match self.cached.take() {
-            Some((state, record, window)) if job.state.as_ref() == Some(&state) => (record, window),
-            _ => (read_record(&job, &request, &rows).await?, ReadyWindow::default()),
-        };
-        let before = job.state.unwrap_or_else(|| encode(&QueueRecord::default()));
-        let declares_queue = !is_stored && matches!(request, Request::Declare(_));
-        // Quotas refuse only calls, because the job in a message was stored before. So were the jobs that a rebuild counts.
-        let can_grow = is_call && !matches!(request, Request::Rebuild);
+        // The limits and the claims are lost with the record, and the queue may have been paused. So no job starts yet.
+        let record = QueueRecord { is_paused: true, ..QueueRecord::default() };
+        self.open(request, record, ReadyWindow::default(), now, now_ms)
+    }
 
-        let (now, bytes) = (TokioClock.now(), record.bytes);
-        let mut txn = QueueTxn {
-            entities: self.entities.clone(),
-            name,
-            now_ms: millis(TokioClock.since_epoch()),
+    /// Begins the transaction of a request.
+    fn open(
+        &mut self,
+        request: QueueRequest,
+        record: QueueRecord,
+        window: ReadyWindow,
+        now: Instant,
+        now_ms: u64,
+    ) -> Result<(), Error> {
+        let QueueRequest { queue, mut request, is_call, state, is_store_full } = request;
+        let is_over_quota = request.saves_space().is_some_and(|saves| *saves);
+        let txn = QueueTxn {
+            check_access: Arc::clone(&self.check_access),
+            name: queue,
+            now_ms,
             record,
             window,
-            rows: *rows,
+            rows: QueueRowView::default(),
+            moves: VecDeque::new(),
             actions: JobActions::default(),
-            reports: (0, 0),
+            report_count: 0,
+            reports_len: 0,
             added_len: 0,
-            is_stored,
+            is_stored: state.is_some(),
+            saves_space: is_store_full || is_over_quota,
         };
-        txn.load().await?;
-        let next_count = timer::count_silence(&mut txn, &mut self.counted_at, now);
-        let parks = matches!(request, Request::Wait);
-        let reply = self.execute(&mut txn, request, is_call, now).await?;
-        txn.flush().await?;
-        let wakes = txn.record.ready_since_ms.is_some() && txn.record.capacity(txn.now_ms) > 0;
-        timer::set_reminder(&mut txn, next_count)?;
 
-        let QueueTxn { mut record, window, rows, mut actions, mut added_len, .. } = txn;
-        record.version += u64::from(rows.written().0 > 0);
+        let open = OpenQueueRequest {
+            began_at: now,
+            is_call,
+            state_before: state.unwrap_or_else(|| encode(&QueueRecord::default())),
+            bytes_before: txn.record.bytes,
+            declares_queue: !txn.is_stored && matches!(request, Request::Declare(_)),
+            // Quotas refuse only calls, because the job in a message was stored before. So were the jobs that a rebuild counts.
+            can_grow: is_call && !matches!(request, Request::Rebuild),
+            parks: matches!(request, Request::Wait),
+            stage: QueueStage::Load(request),
+            txn,
+        };
+        self.advance(open, now)
+    }
+
+    /// Runs a request until it has ended, or has to wait.
+    fn advance(&mut self, mut open: OpenQueueRequest, now: Instant) -> Result<(), Error> {
+        self.output = match self.run_steps(&mut open, now) {
+            Ok(reply) => return self.commit(open, reply),
+            Err(StepStop::Failed(error)) => return Err(error),
+            Err(StepStop::Paused) => None,
+            Err(StepStop::Missing(MissingRows::Keys(keys))) => Some(Output::ReadRows(keys)),
+            Err(StepStop::Missing(MissingRows::Page(range))) => {
+                Some(Output::ReadPage { range, writes: open.txn.rows.writes().clone() })
+            }
+        };
+        self.phase = OwnerPhase::Open(open);
+        Ok(())
+    }
+
+    /// Goes on with the step that has stopped, and returns the reply after the last step.
+    fn run_steps(&mut self, open: &mut OpenQueueRequest, now: Instant) -> Result<Bytes, StepStop> {
+        let txn = &mut open.txn;
+        loop {
+            moves::complete(txn)?;
+
+            match &mut open.stage {
+                QueueStage::Load(request) => {
+                    txn.load()?;
+                    self.silence.count(txn, open.began_at);
+
+                    // The stage ends here, so nothing sees the placeholder.
+                    let request = mem::replace(request, Request::Wait);
+                    let operation = QueueOperation::begin(
+                        txn,
+                        request,
+                        open.is_call,
+                        &mut self.declared,
+                        open.began_at,
+                    )?;
+                    open.stage = QueueStage::Run(operation);
+                }
+                QueueStage::Run(operation) => {
+                    if let Some(reply) = operation.step(txn, now)? {
+                        open.stage = QueueStage::Flush { reply };
+                    }
+                }
+                QueueStage::Flush { reply } => {
+                    txn.flush()?;
+                    return Ok(mem::take(reply));
+                }
+            }
+        }
+    }
+
+    fn commit(&mut self, open: OpenQueueRequest, reply: Bytes) -> Result<(), Error> {
+        let mut txn = open.txn;
+        let wakes = txn.record.ready_since_ms.is_some() && txn.record.capacity(txn.now_ms) > 0;
+        timer::set_reminder(&mut txn, self.silence.time_to_next(open.began_at))?;
+
+        let QueueTxn { mut record, window, rows, actions, mut added_len, is_stored, .. } = txn;
+        let writes = rows.into_writes();
+        if !writes.is_empty() {
+            record.version += 1;
+        }
         let state = record.unknown.encode_with(&record);
-        let has_changed = declares_queue || state != before;
+        let has_changed = open.declares_queue || state != open.state_before;
         if has_changed && !is_stored {
             added_len += state.len();
         }
 
         // If a quota refuses the growth, a worker repeats its call without any.
-        let growth = (record.bytes + added_len as u64).cast_signed() - bytes.cast_signed();
-        let growth = if can_grow { growth } else { growth.min(0) };
-        actions.rows = Some(Box::new(RowActions { rows, growth, parks, wakes }));
-        self.cached = Some((state.clone(), record, window));
-        Ok(TurnOutcome { reply, state: has_changed.then_some(state), actions })
-    }
-
-    async fn execute(
-        &mut self,
-        txn: &mut QueueTxn,
-        request: Request,
-        is_call: bool,
-        now: Instant,
-    ) -> Result<Bytes, Error> {
-        Ok(match request {
-            Request::Enqueue(jobs) => {
-                let reply = lifecycle::enqueue(txn, jobs, is_call).await?;
-                if !is_call && let Some(refusal) = reply.refusals.values().next() {
-                    return Err(refusal.error(&txn.name));
-                }
-                encode(&reply)
-            }
-            Request::Declare(declared) => encode(&self.declared.declare(txn, declared, now).await?),
-            Request::Pull(pull) => encode(&claims::pull(txn, pull).await?),
-            Request::Status => encode(&txn.record.status(txn.name.clone())),
-            Request::List(state, from, max) => encode(&repair::list(txn, state, &from, max).await?),
-            Request::Change(repair, jobs) => encode(&repair::change(txn, repair, jobs).await?),
-            Request::Timer if !is_call => encode(&timer::fire(txn).await?),
-            Request::Pause(is_paused) => {
-                txn.record.is_paused = is_paused;
-                encode(&())
-            }
-            Request::Remove => encode(&repair::remove(txn)?),
-            Request::Rebuild => encode(&Box::pin(rebuild::rebuild(txn)).await?),
-            Request::Timer | Request::Wait => encode(&()),
-        })
+        let bytes_after = record.bytes + added_len as u64;
+        let growth = bytes_after.cast_signed() - open.bytes_before.cast_signed();
+        self.output = Some(Output::Commit(QueueCommit {
+            reply,
+            state: has_changed.then(|| state.clone()),
+            writes,
+            actions,
+            growth: if open.can_grow { growth } else { growth.min(0) },
+            parks: open.parks,
+            wakes,
+        }));
+        self.phase = OwnerPhase::Cached { state, record, window };
+        Ok(())
     }
 }
 
-/// Returns the record with which a request begins. Only a rebuild replaces a record that is undecodable or lost.
-async fn read_record(
-    job: &EntityTurn,
-    request: &Request,
-    rows: &OwnRows,
-) -> Result<QueueRecord, Error> {
-    let name = job.address.id();
-    let damage = match (job.state.as_deref().map(QueueRecord::decode), request) {
-        (Some(Ok(record)), _) => return Ok(record),
-        (Some(Err(_)), _) => "cannot be decoded",
-        // Workers may wait for a queue that does not exist, and their requests write nothing.
-        (None, Request::Pull(_) | Request::Wait | Request::Timer) => {
-            return Ok(QueueRecord::default());
+impl QueueRequest {
+    /// Refuses the requests that need no look at the record.
+    fn check(&self) -> Result<(), Error> {
+        let Request::Enqueue(jobs) = &self.request else { return Ok(()) };
+        if self.is_call && self.is_store_full {
+            let name = &self.queue;
+            return Err(Error::Full(format!(
+                "the entity store is full, so the queue {name:?} only works off its jobs"
+            )));
         }
-        // A new record would number its rows from zero, and so overwrite these jobs.
-        (None, _) if has_jobs(rows).await? => "is missing",
-        (None, Request::Enqueue(_) | Request::Declare(_)) => return Ok(QueueRecord::default()),
-        (None, _) => {
-            let reason = format!("the cluster has no queue {name:?}: see `macula job list`");
-            return Err(Error::Invalid(reason));
+        if self.is_call && jobs.iter().any(|new| new.job.report.is_some()) {
+            return Err(Error::Forbidden("only the job of an entity can have a report".to_owned()));
         }
-    };
-
-    if matches!(request, Request::Rebuild) {
-        // The limits and the claims are lost with the record, and the queue may have been paused. So no job starts yet.
-        return Ok(QueueRecord { is_paused: true, ..QueueRecord::default() });
+        Ok(())
     }
-    Err(Error::Undecodable(format!(
-        "the record of the queue {name:?} {damage}, and its jobs are kept: see `macula job rebuild --help`"
-    )))
-}
-
-async fn has_jobs(rows: &OwnRows) -> Result<bool, Error> {
-    for (_, table) in JOB_TABLES {
-        if !rows.range(table, table, 1).await?.rows.is_empty() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-/// Refuses the requests that need no look at the record.
-fn admit(request: &Request, job: &EntityTurn, is_store_full: bool) -> Result<(), Error> {
-    use Request::Enqueue;
-    let name = job.address.id();
-    Err(match request {
-        Enqueue(_) if job.is_call() && is_store_full => Error::Full(format!(
-            "the entity store is full, so the queue {name:?} only works off its jobs"
-        )),
-        Enqueue(jobs) if job.is_call() && jobs.iter().any(|new| new.job.report.is_some()) => {
-            Error::Forbidden("only the job of an entity can have a report".to_owned())
-        }
-        _ => return Ok(()),
-    })
 }

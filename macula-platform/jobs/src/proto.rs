@@ -2,6 +2,14 @@
 //!
 //! A worker has one pull in flight. Each pull renews the lease of all claims, brings results, and asks for as many jobs as
 //! there are free slots. An idle worker also has a parked call, whose reply says that a job can start.
+//!
+//! # Invariants
+//!
+//! 1. A claim is in `running` or in `results`, never in both. Each pull names all of them, and so gives back any other claim.
+//! 2. Claims are safe for four fifths of the lease, from the sending of the last pull that got a reply. After that time no
+//!    job starts, and the running ones are cancelled.
+//! 3. A result is sent until a reply has closed its claim.
+//! 4. Each [`Output::Run`] takes a slot, and only [`Input::Freed`] returns it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -59,7 +67,9 @@ pub(crate) enum Output {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
+    /// The claims are no longer safe.
     Lease,
+    /// A stop gives back the jobs whose handlers have not ended.
     Abandon,
     Declare,
     Pull,
@@ -78,6 +88,7 @@ enum PullerPhase {
 pub(crate) struct JobPuller {
     id: u64,
     lease: Duration,
+    /// Number of slots in which no handler runs.
     slots: usize,
     phase: PullerPhase,
     serial: u64,
@@ -88,7 +99,7 @@ pub(crate) struct JobPuller {
     /// True if the owner has claims of this worker, as of its last reply.
     has_claims: bool,
     /// Number of claims in the last pull, until it has a reply. Such a pull may have got further claims.
-    named: Option<usize>,
+    unanswered_claims: Option<usize>,
     is_parked: bool,
     running: BTreeSet<JobClaim>,
     results: BTreeMap<JobClaim, AttemptEnd>,
@@ -122,11 +133,16 @@ impl JobPuller {
 
     fn pull(&mut self, now: Instant) {
         self.pulls_again = self.sent_at.is_some();
-        if self.pulls_again || (self.serial == 0 && self.free_slots() == 0) {
+        // A worker that has never pulled has no claims. Without slots, it has nothing to ask for either.
+        let is_unused = self.serial == 0 && self.free_slots() == 0;
+        if self.pulls_again || is_unused {
             return;
         }
-        let (mut held, mut results, mut len) =
-            (Vec::from_iter(self.running.iter().copied()), Vec::new(), 0);
+
+        // Results that do not fit into this pull are only named, so that their claims last.
+        let mut held = Vec::from_iter(self.running.iter().copied());
+        let mut results = Vec::new();
+        let mut len = 0;
         for (claim, result) in &self.results {
             if len < RESULTS_LEN {
                 results.push((*claim, result.clone()));
@@ -135,11 +151,21 @@ impl JobPuller {
             }
             len += result.len();
         }
-        (self.serial, self.sent_at, self.named) =
-            (self.serial + 1, Some(now), Some(held.len() + results.len()));
-        let slots = self.free_slots().saturating_sub(self.results.len() - results.len());
-        let (worker, serial, lease_s) = (self.id, self.serial, ceil_ms(self.lease).div_ceil(1_000));
-        let pull = JobPull { worker, serial, lease_s, held, results, slots, ..JobPull::default() };
+        let unsent_results = self.results.len() - results.len();
+
+        self.serial += 1;
+        self.sent_at = Some(now);
+        self.unanswered_claims = Some(held.len() + results.len());
+
+        let pull = JobPull {
+            worker: self.id,
+            serial: self.serial,
+            lease_s: ceil_ms(self.lease).div_ceil(1_000),
+            held,
+            results,
+            slots: self.free_slots().saturating_sub(unsent_results),
+            ..JobPull::default()
+        };
         self.outputs.push_back(Output::Pull(pull, self.safe_time()));
     }
 
@@ -147,12 +173,20 @@ impl JobPuller {
         let Some((sent_at, PullReply { closed, jobs })) = self.sent_at.take().zip(reply) else {
             return self.timers.set(Timer::Pull, now + RETRY_DELAY);
         };
-        self.has_claims = Some(closed.len()) < self.named.take() || !jobs.is_empty();
+
+        // The owner still holds each claim that the pull has named and the reply has not closed.
+        let named_claims = self.unanswered_claims.take().unwrap_or(0);
+        let has_open_claims = closed.len() < named_claims;
+        self.has_claims = has_open_claims || !jobs.is_empty();
+
         self.timers.set(Timer::Lease, sent_at + self.safe_time());
         for claim in closed {
             self.results.remove(&claim);
-            self.outputs.extend(self.running.contains(&claim).then_some(Output::Cancel(claim)));
+            if self.running.contains(&claim) {
+                self.outputs.push_back(Output::Cancel(claim));
+            }
         }
+
         // The next pull gives back the jobs that do not start.
         let count = if now < sent_at + self.safe_time() { self.free_slots() } else { 0 };
         let is_urgent = self.pulls_again || jobs.len() > count || !self.results.is_empty();
@@ -160,12 +194,15 @@ impl JobPuller {
         if is_urgent {
             self.pull_by(if jobs.is_empty() { now } else { now + LINGER });
         }
+
         for (claim, job) in jobs.into_iter().take(count) {
             self.slots -= 1;
             self.running.insert(claim);
             self.outputs.push_back(Output::Run(claim, job));
         }
-        if !is_urgent && self.free_slots() > 0 && !std::mem::replace(&mut self.is_parked, true) {
+
+        if !is_urgent && self.free_slots() > 0 && !self.is_parked {
+            self.is_parked = true;
             self.outputs.push_back(Output::Wait);
         }
     }
@@ -186,7 +223,9 @@ impl Machine for JobPuller {
                 let wait = wait_ms.map_or(4 * RETRY_DELAY, Duration::from_millis);
                 self.timers.set(Timer::Declare, now + wait.min(DECLARE_INTERVAL));
                 // No job runs before the limits of this node are known to the queue.
-                wait_ms.inspect(|_| self.pull_by(now));
+                if wait_ms.is_some() {
+                    self.pull_by(now);
+                }
             }
             Input::Pulled(reply) => self.finish_pull(now, reply),
             Input::Woken(reply) => {
@@ -195,9 +234,12 @@ impl Machine for JobPuller {
             }
             Input::Ended(claim, result) => {
                 self.running.remove(&claim);
-                let counts =
-                    self.phase != PullerPhase::Stopping || !matches!(result, AttemptEnd::Lost);
-                self.results.extend(counts.then_some((claim, result)));
+                // A stop uses up no attempt: without a result, the next pull gives the job back.
+                let is_interrupted =
+                    self.phase == PullerPhase::Stopping && matches!(result, AttemptEnd::Lost);
+                if !is_interrupted {
+                    self.results.insert(claim, result);
+                }
                 self.pull_by(if self.running.is_empty() { now } else { now + LINGER });
             }
             Input::Freed => self.slots += 1,
@@ -211,8 +253,10 @@ impl Machine for JobPuller {
                 self.timers.set(Timer::Stop, now + STOP_TIMEOUT);
             }
         }
-        let is_unsure =
-            self.named.is_some() && (self.serial == 1 || self.timers.get(Timer::Lease).is_some());
+
+        // A pull without a reply may have got claims. A stop waits for them, unless the owner seems to be out of reach.
+        let expects_reply = self.serial == 1 || self.timers.get(Timer::Lease).is_some();
+        let is_unsure = self.unanswered_claims.is_some() && expects_reply;
         if self.phase == PullerPhase::Stopping && !self.has_claims && !is_unsure {
             self.outputs.push_back(Output::Stopped);
         }

@@ -1,10 +1,13 @@
 //! State of a queue's entity, which is a stored format. The counts and cursors in it make a scan of the rows unnecessary.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
+use macula_core::supervision::Backoff;
 use macula_platform_entity::Error;
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::encoded_as_tuple;
 use crate::limits::RUNNING_MAX;
 use crate::rows::{UnknownFields, decode};
 use crate::status::{JobState, QueueStatus, ScheduleStatus};
@@ -17,13 +20,11 @@ const RATE_STEPS: u64 = 32;
 #[serde(default)]
 pub(crate) struct QueueOptions {
     pub(crate) attempts_max: u32,
-    /// First and longest delay.
-    pub(crate) backoff_ms: (u64, u64),
+    pub(crate) backoff_ms: AttemptDelays,
     pub(crate) jitter: f64,
     pub(crate) running_max: usize,
     pub(crate) per_key_max: usize,
-    /// Number of starts, and their period.
-    pub(crate) rate_max: Option<(usize, u64)>,
+    pub(crate) rate_max: Option<StartRate>,
     pub(crate) bytes_max: u64,
     pub(crate) once_ttl_ms: u64,
 }
@@ -32,7 +33,7 @@ impl Default for QueueOptions {
     fn default() -> Self {
         Self {
             attempts_max: 20,
-            backoff_ms: (1_000, 3_600_000),
+            backoff_ms: AttemptDelays { initial: 1_000, max: 3_600_000 },
             jitter: 0.2,
             running_max: RUNNING_MAX,
             per_key_max: 1,
@@ -43,9 +44,68 @@ impl Default for QueueOptions {
     }
 }
 
-/// Right of a worker to one attempt: the numbers of the ready row, of the job, and of the worker's request that got it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct JobClaim(pub(crate) u64, pub(crate) u64, pub(crate) u64);
+impl QueueOptions {
+    pub(crate) fn backoff(&self) -> Backoff {
+        let initial = Duration::from_millis(self.backoff_ms.initial);
+        let max = Duration::from_millis(self.backoff_ms.max);
+        Backoff { jitter: self.jitter, ..Backoff::exponential(initial, max) }
+    }
+}
+
+/// First and longest delay between the attempts of a job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct AttemptDelays {
+    pub(crate) initial: u64,
+    pub(crate) max: u64,
+}
+encoded_as_tuple!(AttemptDelays: initial, max);
+
+/// Number of attempts that may start within a period.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct StartRate {
+    pub(crate) count: usize,
+    pub(crate) period_ms: u64,
+}
+encoded_as_tuple!(StartRate: count, period_ms);
+
+impl StartRate {
+    const UNLIMITED: Self = Self { count: usize::MAX, period_ms: 0 };
+
+    /// Returns the time until which a start counts. That time is rounded up, so that the record has few different ones.
+    fn counts_until_ms(self, now_ms: u64) -> u64 {
+        let step_ms = (self.period_ms / RATE_STEPS).max(1);
+        (now_ms - now_ms % step_ms + step_ms).saturating_add(self.period_ms)
+    }
+}
+
+/// Starts that count against the rate until the same time.
+#[derive(Debug)]
+pub(crate) struct CountedStarts {
+    pub(crate) until_ms: u64,
+    count: usize,
+}
+encoded_as_tuple!(CountedStarts: until_ms, count);
+
+/// Time for which no node has repeated the options or a schedule.
+#[derive(Debug)]
+pub(crate) struct UnconfirmedTime {
+    pub(crate) sum_ms: u64,
+    /// Time at which an owner has last added to the sum.
+    pub(crate) counted_ms: u64,
+}
+encoded_as_tuple!(UnconfirmedTime: sum_ms, counted_ms);
+
+/// Right of a worker to one attempt. Claims are ordered by their rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct JobClaim {
+    /// Number of the ready row.
+    pub(crate) row: u64,
+    /// Number of the job.
+    pub(crate) job: u64,
+    /// Number of the worker's pull that got the claim.
+    pub(crate) serial: u64,
+}
+encoded_as_tuple!(JobClaim: row, job, serial);
 
 /// Worker that has claims.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -56,6 +116,13 @@ pub(crate) struct WorkerEntry {
     /// Seconds that owners have counted since then. A count needs no common clock, and leaves out the time without an owner.
     pub(crate) silent_s: u64,
     pub(crate) claims: BTreeSet<JobClaim>,
+}
+
+impl WorkerEntry {
+    /// Returns true if the lease has ended.
+    pub(crate) const fn is_lost(&self) -> bool {
+        self.silent_s > self.lease_s
+    }
 }
 
 /// State whose jobs the record counts.
@@ -78,8 +145,8 @@ pub(crate) struct QueueRecord {
     pub(crate) has_options: bool,
     pub(crate) is_paused: bool,
     pub(crate) schedules: Vec<ScheduleStatus>,
-    /// Options and schedules that no node repeats: the milliseconds that owners have counted, and the time of the last count.
-    pub(crate) unconfirmed: BTreeMap<String, (u64, u64)>,
+    /// Options and schedules that no node repeats.
+    pub(crate) unconfirmed: BTreeMap<String, UnconfirmedTime>,
     pub(crate) workers: BTreeMap<u64, WorkerEntry>,
     /// Time at which their silence was last counted.
     pub(crate) counted_ms: Option<u64>,
@@ -95,13 +162,14 @@ pub(crate) struct QueueRecord {
     pub(crate) next_expiry: Option<String>,
     /// Time of the entity's reminder.
     pub(crate) timer_ms: Option<u64>,
-    /// Recent starts: the time until which they count against the rate, and their number.
-    pub(crate) starts: VecDeque<(u64, usize)>,
+    /// Recent starts, oldest first.
+    pub(crate) starts: VecDeque<CountedStarts>,
     /// Numbers of jobs. Those that run count as ready.
     pub(crate) counts: BTreeMap<CountedState, u64>,
     pub(crate) done: u64,
     pub(crate) bytes: u64,
     pub(crate) ready_since_ms: Option<u64>,
+    /// Value of [`QueueStatus::undecodable`].
     pub(crate) undecodable: Option<(u64, String)>,
     /// First rows that an owner could not decode. They stay in the store, and in the counts, until a rebuild.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -135,9 +203,13 @@ impl QueueRecord {
         *count = count.saturating_add_signed(change);
     }
 
-    /// Returns the number of the last ready row with a claim.
-    pub(crate) fn last_claimed_row(&self) -> Option<u64> {
-        self.workers.values().filter_map(|worker| Some(worker.claims.last()?.0)).max()
+    /// Returns true if this ready row or a later one has a claim.
+    pub(crate) fn has_claims_from(&self, row: u64) -> bool {
+        self.workers.values().filter_map(|worker| worker.claims.last()).any(|last| last.row >= row)
+    }
+
+    pub(crate) fn remove_idle_workers(&mut self) {
+        self.workers.retain(|_, worker| !worker.claims.is_empty());
     }
 
     fn running(&self) -> usize {
@@ -146,22 +218,28 @@ impl QueueRecord {
 
     /// Returns the number of jobs that the limits of the cluster allow to start now.
     pub(crate) fn capacity(&mut self, now_ms: u64) -> usize {
-        let (rate, period_ms) = self.options.rate_max.unwrap_or((usize::MAX, 0));
-        // The clock may have been set back, or the period shortened.
-        let latest_ms = rate_end_ms(now_ms, period_ms);
-        self.starts.iter_mut().for_each(|(until_ms, _)| *until_ms = latest_ms.min(*until_ms));
-        self.starts.retain(|(until_ms, _)| *until_ms > now_ms);
-        let by_rate = rate.saturating_sub(self.starts.iter().map(|(_, count)| count).sum());
+        let rate = self.options.rate_max.unwrap_or(StartRate::UNLIMITED);
+
+        // The clock may have been set back, or the period shortened. No earlier start counts for longer than a new one would.
+        let latest_ms = rate.counts_until_ms(now_ms);
+        for starts in &mut self.starts {
+            starts.until_ms = starts.until_ms.min(latest_ms);
+        }
+        self.starts.retain(|starts| starts.until_ms > now_ms);
+
+        let started = self.starts.iter().map(|starts| starts.count).sum();
+        let by_rate = rate.count.saturating_sub(started);
         let by_count = self.options.running_max.min(RUNNING_MAX).saturating_sub(self.running());
         if self.is_paused { 0 } else { by_rate.min(by_count) }
     }
 
     /// Counts the start of a job against the rate.
     pub(crate) fn note_start(&mut self, now_ms: u64) {
-        let Some((_, period_ms)) = self.options.rate_max else { return };
-        match (self.starts.back_mut(), rate_end_ms(now_ms, period_ms)) {
-            (Some((until_ms, count)), end_ms) if *until_ms == end_ms => *count += 1,
-            (_, end_ms) => self.starts.push_back((end_ms, 1)),
+        let Some(rate) = self.options.rate_max else { return };
+        let until_ms = rate.counts_until_ms(now_ms);
+        match self.starts.back_mut() {
+            Some(last) if last.until_ms == until_ms => last.count += 1,
+            _ => self.starts.push_back(CountedStarts { until_ms, count: 1 }),
         }
     }
 
@@ -186,9 +264,4 @@ impl QueueRecord {
             undecodable_rows: self.unreadable_rows(),
         }
     }
-}
-
-fn rate_end_ms(now_ms: u64, period_ms: u64) -> u64 {
-    let step_ms = (period_ms / RATE_STEPS).max(1);
-    (now_ms - now_ms % step_ms + step_ms).saturating_add(period_ms)
 }

@@ -9,17 +9,18 @@
 //! | `delayed/TIME-NUMBER`, `dead/NUMBER` | such jobs in a full store, where they share rows. The numbers are below those of jobs |
 //! | `key/KEY` | [`KeyTurns`] |
 //! | `unique/KEY` | number of the waiting job with this key |
-//! | `once/KEY` | number of the job that had this key, and the time at which the key expires |
+//! | `once/KEY` | [`JobOnceRow`] |
 //! | `expiry/TIME-KEY` | the index of these times. The value is empty, or the [`JobDigest`] of the job |
 //!
 //! A later release may add fields to jobs, to keys and to the record. This release ignores them, and writes them back.
 
 use bytes::Bytes;
 use macula_core::wire;
-use macula_platform_entity::{EntityAddress, Error};
+use macula_platform_entity::{EntityAddress, Error, RowPage};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::{encode_list, encoded_as_tuple};
 use crate::limits::{ERROR_LEN_MAX, SUSPECT_LOSSES};
 use crate::status::JobState;
 
@@ -60,9 +61,8 @@ pub(crate) struct JobEntry {
     pub(crate) key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) unique: Option<String>,
-    /// Entity and request that get the result.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) report: Option<Box<(EntityAddress, String)>>,
+    pub(crate) report: Option<Box<ReportTarget>>,
     pub(crate) failures: JobFailures,
     /// True while the record has a claim to the job.
     #[serde(skip)]
@@ -70,6 +70,22 @@ pub(crate) struct JobEntry {
     #[serde(skip)]
     pub(crate) unknown: UnknownFields,
 }
+
+/// Entity and request that get the result of a job.
+#[derive(Debug, Clone)]
+pub(crate) struct ReportTarget {
+    pub(crate) entity: EntityAddress,
+    pub(crate) request: String,
+}
+encoded_as_tuple!(ReportTarget: entity, request);
+
+/// Use of a key of `once`.
+pub(crate) struct JobOnceRow {
+    /// Number of the job that had the key.
+    pub(crate) job: u64,
+    pub(crate) until_ms: u64,
+}
+encoded_as_tuple!(JobOnceRow: job, until_ms);
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -178,7 +194,7 @@ impl JobEntry {
 
     /// Returns about the length of the encoding.
     pub(crate) fn encoded_len(&self) -> usize {
-        let report = self.report.as_deref().map(|(to, name)| to.id().len() + name.len());
+        let report = self.report.as_deref().map(|to| to.entity.id().len() + to.request.len());
         self.len()
             + self.unique.as_ref().map_or(0, String::len)
             + report.map_or(0, |len| JOB_OVERHEAD + len)
@@ -194,10 +210,8 @@ impl JobEntry {
         self.failures.losses >= SUSPECT_LOSSES
     }
 
-    /// Notes an error, and returns the counts.
-    pub(crate) fn fail(&mut self, error: &str) -> &mut JobFailures {
+    pub(crate) fn note_error(&mut self, error: &str) {
         self.failures.last_error = shortened(error, ERROR_LEN_MAX);
-        &mut self.failures
     }
 }
 
@@ -219,9 +233,17 @@ pub(crate) fn number_of(key: &str) -> u64 {
     digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0)
 }
 
+/// Returns the state of the jobs in a row; `None` if its table has no jobs.
+pub(crate) fn state_of(row: &str) -> Option<JobState> {
+    JOB_TABLES.into_iter().find(|(_, table)| row.starts_with(table)).map(|(state, _)| state)
+}
+
 /// Returns the key of delayed jobs, or without a time that of dead letters.
 pub(crate) fn aside(due_ms: Option<u64>, number: u64) -> String {
-    numbered(&due_ms.map_or_else(|| DEAD.to_owned(), |it| numbered(DELAYED, it) + "-"), number)
+    match due_ms {
+        Some(due_ms) => format!("{DELAYED}{due_ms:016x}-{number:016x}"),
+        None => numbered(DEAD, number),
+    }
 }
 
 pub(crate) fn blocked(key: &str, number: u64) -> String {
@@ -254,9 +276,10 @@ pub(crate) fn once_of_expiry(row: &str) -> String {
     once(row.split_once('-').unwrap_or_default().1)
 }
 
-/// Returns the first possible key after this one. No key has the character U+0000.
-pub(crate) fn after(key: &str) -> String {
-    format!("{key}\u{1}")
+/// Returns the first possible key of the next page; `None` after the last page. No key has the character U+0000.
+pub(crate) fn after_page(page: &RowPage) -> Option<String> {
+    let (last, _) = page.rows.last()?;
+    page.has_more.then(|| format!("{last}\u{1}"))
 }
 
 /// Returns the id of a job as programs see it. No job of another queue has it.
@@ -282,16 +305,17 @@ pub(crate) fn decode_jobs(row: &str, value: &[u8]) -> Result<Vec<JobEntry>, Erro
         return Ok(jobs);
     }
 
-    // A list in MessagePack has one of three headers.
-    let mut rest = match value {
-        [0xdd, _, _, _, _, rest @ ..] | [0xdc, _, _, rest @ ..] | [_, rest @ ..] => rest,
-        [] => value,
+    // A second pass finds the stored bytes of each job.
+    let malformed = |error: &dyn std::fmt::Display| {
+        Error::Undecodable(format!("{row} is no list of jobs: {error}"))
     };
+    let mut rest = value;
+    rmp::decode::read_array_len(&mut rest).map_err(|error| malformed(&error))?;
     for job in &mut jobs {
         let start = rest;
-        wire::decode_next::<IgnoredAny>(&mut rest)
-            .map_err(|error| Error::Undecodable(format!("{row} is no list of jobs: {error}")))?;
-        job.unknown = UnknownFields::of(job, start.split_at(start.len() - rest.len()).0);
+        wire::decode_next::<IgnoredAny>(&mut rest).map_err(|error| malformed(&error))?;
+        let (stored, _) = start.split_at(start.len() - rest.len());
+        job.unknown = UnknownFields::of(job, stored);
     }
     Ok(jobs)
 }
@@ -304,12 +328,5 @@ pub(crate) fn encode_jobs(jobs: &[JobEntry]) -> Option<Bytes> {
     if jobs.iter().all(|job| job.unknown.0.is_none()) {
         return Some(encode(&jobs));
     }
-
-    // A unit takes one byte, so this leaves the header of the list.
-    let mut value = Vec::from(encode(&vec![(); jobs.len()]));
-    value.truncate(value.len() - jobs.len());
-    for job in jobs {
-        value.extend_from_slice(&job.unknown.encode_with(job));
-    }
-    Some(value.into())
+    Some(encode_list(jobs.iter().map(|job| job.unknown.encode_with(job))))
 }

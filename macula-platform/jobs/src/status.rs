@@ -5,6 +5,7 @@ use macula_platform_entity::EntityAddress;
 use serde::{Deserialize, Serialize};
 
 use crate::cron::Cron;
+use crate::encoding::encoded_as_tuple;
 
 /// State of a stored job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -95,9 +96,18 @@ pub struct StoredJob {
     pub error: Option<String>,
     /// Entity that gets the result. The entity of a dead letter was told of the failure.
     pub report_to: Option<EntityAddress>,
-    /// Key of the job's row, and the number of the job.
-    pub(crate) position: (String, u64),
+    pub(crate) position: JobPosition,
 }
+
+/// Place of a job in its table. Lists are in this order.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct JobPosition {
+    /// Key of the row.
+    pub(crate) row: String,
+    /// Number of the job.
+    pub(crate) job: u64,
+}
+encoded_as_tuple!(JobPosition: row, job);
 
 /// Jobs with one state, in the order of their queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

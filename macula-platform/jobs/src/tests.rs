@@ -10,6 +10,7 @@ mod history;
 mod input;
 mod limits;
 mod operators;
+mod owner;
 mod program;
 mod refusals;
 mod reported;

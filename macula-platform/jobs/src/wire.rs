@@ -12,10 +12,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::cron::Cron;
+use crate::encoding::encoded_as_tuple;
 use crate::limits::{JOB_LEN_MAX, RUNNING_MAX, SCHEDULES_MAX};
 use crate::record::{JobClaim, QueueOptions};
 use crate::rows::{JobDigest, JobEntry, decode, encode};
-use crate::status::JobState;
+use crate::status::{JobPosition, JobState};
 
 /// Default time limit of a request: enough for a takeover after a crash.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,8 +37,8 @@ pub(crate) enum Request {
     Status,
     /// Reads jobs after a cursor, and at most this many.
     List(JobState, String, usize),
-    /// Changes jobs by their positions. The reply has the numbers of those that were looked at, and that were changed.
-    Change(JobRepair, Vec<(String, u64)>),
+    /// The reply is a [`JobChangeReply`].
+    Change(JobRepair, Vec<JobPosition>),
     Pause(bool),
     Remove,
     /// The reply is a [`RebuildReply`]. An owner of release 0.3.0 refuses this as unsupported.
@@ -73,12 +74,20 @@ pub(crate) struct NewJob {
 pub(crate) struct EnqueueReply {
     /// Number of the first job. The others follow it.
     pub(crate) first_id: u64,
-    /// Indices of the jobs that were not added: each with the job that it duplicates, or `None` if it was refused.
-    pub(crate) skipped: Vec<(usize, Option<u64>)>,
+    pub(crate) skipped: Vec<SkippedJob>,
     /// Reasons of the refusals, by index. Release 0.3.0 does not know them, and refuses only in a full queue.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) refusals: BTreeMap<usize, EnqueueRefusal>,
 }
+
+/// Job of a batch that was not added.
+#[derive(Debug)]
+pub(crate) struct SkippedJob {
+    pub(crate) index: usize,
+    /// Number of the earlier job; `None` if this job was refused.
+    pub(crate) duplicate_of: Option<u64>,
+}
+encoded_as_tuple!(SkippedJob: index, duplicate_of);
 
 /// Reason why one job of a batch was not added.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -90,6 +99,14 @@ pub(crate) enum EnqueueRefusal {
     UndecodableKey,
     NoQueue,
 }
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct JobChangeReply {
+    /// Number of the first jobs of the request that the owner has looked at. The others have to be sent again.
+    pub(crate) seen: usize,
+    pub(crate) changed: u64,
+}
+encoded_as_tuple!(JobChangeReply: seen, changed);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct RebuildReply {
@@ -106,10 +123,19 @@ pub(crate) struct QueueDeclaration {
     pub(crate) is_start: bool,
     /// `None` if the node sets no option for the cluster.
     pub(crate) options: Option<QueueOptions>,
-    pub(crate) schedules: Vec<(String, Cron, Bytes)>,
+    pub(crate) schedules: Vec<DeclaredSchedule>,
     /// True if a quota has just refused this request. Then ticks wait.
     pub(crate) saves_space: bool,
 }
+
+#[derive(Debug, Clone)]
+pub(crate) struct DeclaredSchedule {
+    pub(crate) name: String,
+    pub(crate) cron: Cron,
+    /// Encoded job that each tick adds.
+    pub(crate) body: Bytes,
+}
+encoded_as_tuple!(DeclaredSchedule: name, cron, body);
 
 /// Whole state of a worker. The owner takes back each claim that is missing here, and counts no attempt.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -208,11 +234,13 @@ impl NewJob {
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
-        let check = |what, name: Option<&String>| name.map_or(Ok(()), |it| check_name(what, it));
+        let check =
+            |what, name: Option<&String>| name.map_or(Ok(()), |name| check_name(what, name));
         check("the key of a job", self.job.key.as_ref())?;
         check("the key of `once`", self.once.as_ref())?;
         check("the key of `unique`", self.job.unique.as_ref())?;
-        check("the name of a request", self.job.report.as_ref().map(|report| &report.1))?;
+        check("the name of a request", self.job.report.as_ref().map(|target| &target.request))?;
+
         if self.job.report.is_some() && (self.once.is_some() || self.job.unique.is_some()) {
             return Err(Error::Invalid("a duplicate has no result, so a job with a report cannot have `once` or `unique`: check the entity's state instead".to_owned()));
         }
@@ -228,18 +256,21 @@ impl NewJob {
     /// Returns the most rows that the job writes beside the ready ones.
     pub(crate) fn rows(&self) -> usize {
         let JobEntry { key, unique, due_ms, .. } = &self.job;
-        let has_row = key.is_some() || due_ms.or(self.delay_ms).is_some();
-        usize::from(has_row)
-            + key.iter().chain(unique).count()
-            + 3 * usize::from(self.once.is_some())
+        let may_wait = key.is_some() || due_ms.is_some() || self.delay_ms.is_some();
+        let key_rows = usize::from(key.is_some()) + usize::from(unique.is_some());
+        // A key of `once` writes its row and its expiry, and may delete the expiry of an earlier use.
+        let once_rows = if self.once.is_some() { 3 } else { 0 };
+        usize::from(may_wait) + key_rows + once_rows
     }
 }
 
 impl QueueDeclaration {
     pub(crate) fn check(&self, queue: &str) -> Result<(), Error> {
-        let (mut names, mut len) = (BTreeSet::new(), 0);
         let needs = |holds, rule| require(queue, holds, rule);
-        for (name, _, job) in &self.schedules {
+
+        let mut names = BTreeSet::new();
+        let mut len = 0;
+        for DeclaredSchedule { name, body: job, .. } in &self.schedules {
             check_name("the name of a schedule", name)?;
             check_body("the job", job)?;
             needs(names.insert(name), "another name for each schedule")?;
@@ -247,12 +278,13 @@ impl QueueDeclaration {
         }
         needs(names.len() <= SCHEDULES_MAX, "at most 64 schedules")?;
         needs(len <= JOB_LEN_MAX, "schedules whose jobs have at most 100 KiB together")?;
+
         let Some(options) = self.options else { return Ok(()) };
         needs((1..=RUNNING_MAX).contains(&options.running_max), "a `running_max` from 1 to 4,096")?;
         needs(options.attempts_max > 0, "an `attempts_max` above zero")?;
         needs(options.per_key_max > 0, "a `per_key_max` above zero")?;
         needs(options.bytes_max > 0, "a `bytes_max` above zero")?;
-        let has_rate = options.rate_max.is_none_or(|(count, period_ms)| count > 0 && period_ms > 0);
+        let has_rate = options.rate_max.is_none_or(|rate| rate.count > 0 && rate.period_ms > 0);
         needs(has_rate, "a `rate_max` and a period above zero")?;
         needs((0.0..=1.0).contains(&options.jitter), "a jitter from 0 to 1")
     }
@@ -279,13 +311,15 @@ impl Request {
         to: &EntityAddress,
         timeout: Duration,
     ) -> Result<T, Error> {
-        let (to, message) = (to.clone(), self.message());
-        let reply =
-            if matches!(self, Self::Declare(_) | Self::Pull(_) | Self::Status | Self::List(..)) {
-                entities.call_idempotent(to, message, timeout).await
-            } else {
-                entities.call(EntityRequest { to, message, once: None, timeout }).await
-            };
+        let to = to.clone();
+        let message = self.message();
+        let is_idempotent =
+            matches!(self, Self::Declare(_) | Self::Pull(_) | Self::Status | Self::List(..));
+        let reply = if is_idempotent {
+            entities.call_idempotent(to, message, timeout).await
+        } else {
+            entities.call(EntityRequest { to, message, once: None, timeout }).await
+        };
         decode("the reply", &reply?).map_err(|error| Error::Unknown(error.to_string()))
     }
 }
@@ -307,6 +341,7 @@ pub(crate) fn check_body(what: &str, body: &[u8]) -> Result<(), Error> {
             "{what} has {len} bytes, and at most {JOB_LEN_MAX} are allowed: store the data elsewhere, and pass its key"
         )));
     }
+
     let mut limits = Limits::for_body(len);
     // A report adds two levels.
     limits.depth_max -= 2;

@@ -1,16 +1,19 @@
 //! Claims of workers: their beginning, their results, and their loss.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
+use std::mem;
 use std::time::Duration;
 
 use macula_core::random::SeededRng;
 use macula_core::supervision::Backoff;
 use macula_platform_entity::Error;
 
-use super::lifecycle::{dead_letter, finish, prefetch_turns};
-use super::txn::QueueTxn;
-use crate::limits::{BATCH_LEN, LOSSES_MAX, SUSPECT_LOSSES, ceil_ms};
-use crate::record::JobClaim;
+use super::lifecycle::{dead_letter, finish};
+use super::moves::prefetch_turns;
+use super::txn::{JobMove, QueueTxn};
+use super::view::StepStop;
+use crate::limits::{BATCH_LEN, LOSSES_MAX, REQUEST_ROWS, SUSPECT_LOSSES, ceil_ms};
+use crate::record::{JobClaim, WorkerEntry};
 use crate::rows::{self, JobEntry};
 use crate::wire::{AttemptEnd, JobPull, PullReply, check_body, check_lease};
 
@@ -31,126 +34,239 @@ const UNDECODED_MAX: u32 = 70;
 const SUSPECT_BACKOFF: Backoff =
     Backoff { jitter: 0.9, ..Backoff::exponential(Duration::from_secs(3), Duration::from_secs(3)) };
 
-/// Takes the state of a worker, and gives it jobs. A repeated request gets the same jobs.
-pub(super) async fn pull(txn: &mut QueueTxn, pull: JobPull) -> Result<PullReply, Error> {
-    check_lease(&txn.name, pull.lease_s)?;
-    let mut worker = txn.record.workers.remove(&pull.worker).unwrap_or_default();
-    let named: BTreeSet<_> =
-        pull.held.iter().chain(pull.results.iter().map(|(claim, _)| claim)).copied().collect();
-    let is_new = pull.serial > worker.serial;
-    if is_new {
-        (worker.serial, worker.lease_s, worker.silent_s) = (pull.serial, pull.lease_s, 0);
-        let returned = worker.claims.extract_if(.., |claim| !named.contains(claim));
-        returned.for_each(|claim| txn.window.set_claimed(claim, false));
-        prefetch_turns(txn, pull.results.iter().map(|(claim, _)| *claim).collect()).await?;
-        for (claim, result) in &pull.results {
-            if txn.has_capacity() && worker.claims.remove(claim) {
-                settle(txn, *claim, result).await?;
-            }
-        }
-    }
-    let closed: Vec<_> = named.difference(&worker.claims).copied().collect();
-    // Results that wait must not pile up behind new claims.
-    let unsettled = pull.results.iter().filter(|(claim, _)| worker.claims.contains(claim)).count();
-    txn.record.workers.insert(pull.worker, worker);
-    if is_new {
-        txn.flush().await?;
-        claim(txn, &pull, pull.slots.saturating_sub(unsettled)).await?;
-    }
-    txn.record.workers.retain(|_, worker| !worker.claims.is_empty());
-    let claims = txn.record.workers.get(&pull.worker).into_iter().flat_map(|worker| &worker.claims);
-    let new = claims.filter(|claim| claim.2 == pull.serial);
-    let jobs = new.filter_map(|claim| Some((*claim, txn.window.get(claim.0, claim.1)?.clone())));
-    Ok(PullReply { closed, jobs: jobs.collect() })
+/// Pull of a worker: the owner takes its state, and gives it jobs. A repeated pull changes nothing, and gets the same jobs.
+pub(super) struct PullOperation {
+    pull: JobPull,
+    /// Claims that the pull names. After the results, only those are left that the worker no longer has.
+    closed: BTreeSet<JobClaim>,
+    stage: PullStage,
 }
 
-async fn claim(txn: &mut QueueTxn, pull: &JobPull, slots: usize) -> Result<(), Error> {
-    let count = slots.min(txn.record.capacity(txn.now_ms));
-    let next: Vec<_> = txn.window.unclaimed().take(count).map(|(row, job)| (row, job.id)).collect();
-    let (mut len, mut takes_suspect) = (0, pull.takes_suspect);
-    for (row, id) in next {
-        let has_capacity = txn.has_capacity();
-        let Some(job) = txn.window.get(row, id).filter(|_| len < BATCH_LEN) else { break };
-        if !has_capacity && (job.unique.is_some() || job.is_suspect()) {
-            break;
-        }
-        if job.is_suspect() && !std::mem::take(&mut takes_suspect) {
-            if let Some(job) = txn.take_ready(row, id) {
-                back_off(txn, job, SUSPECT_BACKOFF, 1).await?;
-            }
-            continue;
-        }
-        (job.is_claimed, len) = (true, len + job.encoded_len());
-        // From now on, the job may miss the change for which a duplicate stands.
-        if let Some(key) = job.unique.take() {
-            txn.rows.set(rows::unique(&key), None);
-            txn.touch(row);
-        }
-        txn.record.note_start(txn.now_ms);
+/// Stages of a pull, in their order.
+enum PullStage {
+    /// Reads the rows for the keys of the jobs that have ended.
+    Prefetch {
+        keys: Vec<String>,
+    },
+    /// Stores the result with this index.
+    Settle {
+        index: usize,
+    },
+    /// Chooses the jobs for the free slots.
+    Choose,
+    /// Claims the next chosen job. `reply_len` is the length of the claimed ones.
+    Claim {
+        chosen: VecDeque<JobClaim>,
+        reply_len: usize,
+    },
+    Reply,
+}
+
+impl PullOperation {
+    /// Renews the lease of the worker, and takes back the claims that it has not named.
+    pub(super) fn begin(txn: &mut QueueTxn, pull: JobPull) -> Result<Self, Error> {
+        check_lease(&txn.name, pull.lease_s)?;
+        let ended = || pull.results.iter().map(|(claim, _)| claim);
+        let named: BTreeSet<_> = pull.held.iter().chain(ended()).copied().collect();
+
         let worker = txn.record.workers.entry(pull.worker).or_default();
-        worker.claims.insert(JobClaim(row, id, pull.serial));
+        let is_repeated = pull.serial <= worker.serial;
+        if is_repeated {
+            return Ok(Self { pull, closed: &named - &worker.claims, stage: PullStage::Reply });
+        }
+
+        worker.serial = pull.serial;
+        worker.lease_s = pull.lease_s;
+        worker.silent_s = 0;
+        for returned in worker.claims.extract_if(.., |claim| !named.contains(claim)) {
+            txn.window.set_claimed(returned, false);
+        }
+
+        let keys = ended().filter_map(|claim| txn.window.get(claim.row, claim.job)?.key.clone());
+        let keys = keys.take(REQUEST_ROWS).collect();
+        Ok(Self { pull, closed: named, stage: PullStage::Prefetch { keys } })
     }
-    Ok(())
+
+    pub(super) fn step(&mut self, txn: &mut QueueTxn) -> Result<Option<PullReply>, StepStop> {
+        match &mut self.stage {
+            PullStage::Prefetch { keys } => {
+                prefetch_turns(txn, keys)?;
+                self.stage = PullStage::Settle { index: 0 };
+            }
+            PullStage::Settle { index } => {
+                if let Some((claim, result)) = self.pull.results.get(*index) {
+                    *index += 1;
+                    // A result that does not fit keeps its claim, so the worker sends it again.
+                    if txn.has_capacity() && worker_of(txn, &self.pull).claims.remove(claim) {
+                        settle(txn, *claim, result)?;
+                    }
+                } else {
+                    let open = &worker_of(txn, &self.pull).claims;
+                    self.closed.retain(|claim| !open.contains(claim));
+                    self.stage = PullStage::Choose;
+                }
+            }
+            PullStage::Choose => {
+                // The results may have unblocked jobs, which enter the window only when they get a row.
+                txn.flush()?;
+                self.stage = PullStage::Claim { chosen: self.choose(txn), reply_len: 0 };
+            }
+            PullStage::Claim { chosen, reply_len } => {
+                if *reply_len < BATCH_LEN
+                    && let Some(claim) = chosen.pop_front()
+                    && let Some(job_len) = offer(txn, &mut self.pull, claim)
+                {
+                    *reply_len += job_len;
+                } else {
+                    self.stage = PullStage::Reply;
+                }
+            }
+            PullStage::Reply => return Ok(Some(self.reply(txn))),
+        }
+        Ok(None)
+    }
+
+    fn choose(&self, txn: &mut QueueTxn) -> VecDeque<JobClaim> {
+        // Results that wait must not pile up behind new claims.
+        let open = &worker_of(txn, &self.pull).claims;
+        let unsettled = self.pull.results.iter().filter(|(claim, _)| open.contains(claim)).count();
+        let slots = self.pull.slots.saturating_sub(unsettled);
+
+        let count = slots.min(txn.record.capacity(txn.now_ms));
+        let next = txn.window.unclaimed().take(count);
+        next.map(|(row, job)| JobClaim { row, job: job.id, serial: self.pull.serial }).collect()
+    }
+
+    fn reply(&self, txn: &mut QueueTxn) -> PullReply {
+        txn.record.remove_idle_workers();
+
+        let mut jobs = Vec::new();
+        if let Some(worker) = txn.record.workers.get(&self.pull.worker) {
+            for claim in worker.claims.iter().filter(|claim| claim.serial == self.pull.serial) {
+                if let Some(job) = txn.window.get(claim.row, claim.job) {
+                    jobs.push((*claim, job.clone()));
+                }
+            }
+        }
+        PullReply { closed: self.closed.iter().copied().collect(), jobs }
+    }
 }
 
-async fn settle(txn: &mut QueueTxn, claim: JobClaim, result: &AttemptEnd) -> Result<(), Error> {
-    let JobClaim(row, id, _) = claim;
-    if let (AttemptEnd::Lost, Some(job)) = (result, txn.window.get(row, id))
+/// Takes back one job of a worker whose lease has ended. Returns false if there is none.
+pub(super) fn recover_one(txn: &mut QueueTxn) -> Result<bool, Error> {
+    let mut lost = txn.record.workers.values_mut().filter(|worker| worker.is_lost());
+    let Some(claim) = lost.find_map(|worker| worker.claims.pop_first()) else { return Ok(false) };
+
+    settle(txn, claim, &AttemptEnd::Lost)?;
+    Ok(true)
+}
+
+fn worker_of<'a>(txn: &'a mut QueueTxn, pull: &JobPull) -> &'a mut WorkerEntry {
+    txn.record.workers.entry(pull.worker).or_default()
+}
+
+/// Offers a job to the worker. Returns the bytes that this adds to the reply; `None` if the pull gets no further job.
+fn offer(txn: &mut QueueTxn, pull: &mut JobPull, claim: JobClaim) -> Option<usize> {
+    // Most claims change only the record, and so fit into a commit that takes no further row.
+    let has_capacity = txn.has_capacity();
+    let job = txn.window.get(claim.row, claim.job)?;
+    let may_write_rows = job.unique.is_some() || job.is_suspect();
+    if may_write_rows && !has_capacity {
+        return None;
+    }
+
+    // A pull gets at most one suspect. The others are delayed, so that the jobs behind them can start.
+    if job.is_suspect() && !mem::take(&mut pull.takes_suspect) {
+        if let Some(job) = txn.take_ready(claim.row, claim.job) {
+            back_off(txn, job, SUSPECT_BACKOFF, 1);
+        }
+        return Some(0);
+    }
+
+    job.is_claimed = true;
+    let job_len = job.encoded_len();
+
+    // A job that has started may miss the change for which a later job is enqueued. So that one is no duplicate.
+    if let Some(key) = job.unique.take() {
+        txn.rows.set(rows::unique(&key), None);
+        txn.touch(claim.row);
+    }
+
+    txn.record.note_start(txn.now_ms);
+    worker_of(txn, pull).claims.insert(claim);
+    Some(job_len)
+}
+
+/// Applies the end of an attempt to its job. The caller has removed the claim from its worker.
+fn settle(txn: &mut QueueTxn, claim: JobClaim, result: &AttemptEnd) -> Result<(), Error> {
+    if matches!(result, AttemptEnd::Lost)
+        && let Some(job) = txn.window.get(claim.row, claim.job)
         && job.failures.losses + 1 < SUSPECT_LOSSES
     {
-        // The job keeps its place. A full store would have no space for an error.
+        // The job is no suspect yet, so it keeps its place. A full store would have no space for an error.
         job.failures.losses += 1;
         job.is_claimed = false;
-        txn.touch(row);
+        txn.touch(claim.row);
         return Ok(());
     }
-    let Some(mut job) = txn.take_ready(row, id) else { return Ok(()) };
-    let options = txn.record.options;
-    let (count, count_max, backoff) = match result {
+
+    let Some(mut job) = txn.take_ready(claim.row, claim.job) else { return Ok(()) };
+    match result {
         AttemptEnd::Done(output) => {
-            job.report.as_ref().map_or(Ok(()), |_| check_body("the output of the job", output))?;
-            return finish(txn, job, Some(output)).await;
+            if job.report.is_some() {
+                check_body("the output of the job", output)?;
+            }
+            finish(txn, job, Some(output))
         }
         AttemptEnd::GivenUp(error) => {
-            job.fail(error).errors += 1;
-            return finish(txn, job, None).await;
+            job.note_error(error);
+            job.failures.errors += 1;
+            finish(txn, job, None)
         }
-        AttemptEnd::Snoozed(delay_ms) => return delay(txn, job, *delay_ms).await,
+        AttemptEnd::Snoozed(delay_ms) => {
+            delay(txn, job, *delay_ms);
+            Ok(())
+        }
         AttemptEnd::Failed(error) => {
-            let [initial, max] = <[u64; 2]>::from(options.backoff_ms).map(Duration::from_millis);
-            let backoff = Backoff { jitter: options.jitter, ..Backoff::exponential(initial, max) };
-            (&mut job.fail(error).errors, options.attempts_max, backoff)
+            job.note_error(error);
+            job.failures.errors += 1;
+            let options = txn.record.options;
+            retry(txn, job.failures.errors, options.attempts_max, options.backoff(), job)
         }
-        AttemptEnd::Lost => (&mut job.fail(LOST).losses, LOSSES_MAX, SUSPECT_BACKOFF),
+        AttemptEnd::Lost => {
+            job.note_error(LOST);
+            job.failures.losses += 1;
+            retry(txn, job.failures.losses, LOSSES_MAX, SUSPECT_BACKOFF, job)
+        }
         AttemptEnd::Undecodable(error) => {
-            let failures = job.fail(error);
-            txn.record.undecodable = Some((txn.now_ms, failures.last_error.clone()));
-            (&mut failures.undecoded, UNDECODED_MAX, UNDECODED_BACKOFF)
+            job.note_error(error);
+            job.failures.undecoded += 1;
+            txn.record.undecodable = Some((txn.now_ms, job.failures.last_error.clone()));
+            retry(txn, job.failures.undecoded, UNDECODED_MAX, UNDECODED_BACKOFF, job)
         }
-    };
-    *count += 1;
-    match *count {
-        count if count < count_max => back_off(txn, job, backoff, count).await,
-        _ => dead_letter(txn, job).await,
     }
 }
 
-/// Takes back the jobs of workers whose lease has ended.
-pub(super) async fn recover(txn: &mut QueueTxn) -> Result<(), Error> {
-    while txn.has_capacity() {
-        let mut lost = txn.record.workers.values_mut().filter(|it| it.silent_s > it.lease_s);
-        let Some(claim) = lost.find_map(|worker| worker.claims.pop_first()) else { break };
-        settle(txn, claim, &AttemptEnd::Lost).await?;
+/// Delays a job for another attempt, or makes it a dead letter if it has failed too often in one way.
+fn retry(
+    txn: &mut QueueTxn,
+    failures: u32,
+    failures_max: u32,
+    backoff: Backoff,
+    job: JobEntry,
+) -> Result<(), Error> {
+    if failures >= failures_max {
+        return dead_letter(txn, job);
     }
-    txn.record.workers.retain(|_, worker| !worker.claims.is_empty());
+    back_off(txn, job, backoff, failures);
     Ok(())
 }
 
-async fn back_off(txn: &mut QueueTxn, job: JobEntry, by: Backoff, count: u32) -> Result<(), Error> {
-    let wait = by.delay(count, &mut SeededRng::from_seed(job.id ^ txn.now_ms));
-    delay(txn, job, ceil_ms(wait)).await
+fn back_off(txn: &mut QueueTxn, job: JobEntry, backoff: Backoff, failures: u32) {
+    let wait = backoff.delay(failures, &mut SeededRng::from_seed(job.id ^ txn.now_ms));
+    delay(txn, job, ceil_ms(wait));
 }
 
-async fn delay(txn: &mut QueueTxn, job: JobEntry, delay_ms: u64) -> Result<(), Error> {
-    txn.set_aside(job, Some(delay_ms.max(DELAY_MIN_MS))).await
+fn delay(txn: &mut QueueTxn, job: JobEntry, delay_ms: u64) {
+    txn.moves.push_back(JobMove::Delay { job, delay_ms: delay_ms.max(DELAY_MIN_MS) });
 }

@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 
 use macula_platform_entity::Error;
 
-use super::lifecycle::enqueue;
+use super::admission::add_tick;
 use super::txn::QueueTxn;
+use crate::cron::Cron;
 use crate::limits::{SCHEDULES_MAX, ceil_ms};
 use crate::proto::DECLARE_INTERVAL;
-use crate::record::QueueOptions;
+use crate::record::{QueueOptions, UnconfirmedTime};
 use crate::status::ScheduleStatus;
-use crate::wire::{NewJob, QueueDeclaration};
+use crate::wire::{DeclaredSchedule, QueueDeclaration};
 
 /// Time in which a running node repeats its declaration, with a margin.
 const REPEAT_TIME: Duration = DECLARE_INTERVAL.saturating_mul(2);
@@ -39,11 +40,14 @@ const FULL_DELAY_MS: u64 = 1_000;
 
 /// Times at which nodes have declared the stored values to this activation. So a repetition needs no write.
 #[derive(Default)]
-pub(super) struct DeclarationTimes(BTreeMap<String, Instant>);
+pub(super) struct DeclarationTimes {
+    /// Values that a node has declared within [`REPEAT_TIME`], by their names.
+    confirmed: BTreeMap<String, Instant>,
+}
 
 impl DeclarationTimes {
     /// Returns the time until the next tick of the declared schedules, in milliseconds.
-    pub(super) async fn declare(
+    pub(super) fn declare(
         &mut self,
         txn: &mut QueueTxn,
         declared: QueueDeclaration,
@@ -51,76 +55,141 @@ impl DeclarationTimes {
     ) -> Result<u64, Error> {
         declared.check(&txn.name)?;
         let QueueDeclaration { is_start, options, schedules, .. } = declared;
-        let (now_ms, mut wait_ms) = (txn.now_ms, u64::MAX);
-        self.0.retain(|_, at| now < *at + REPEAT_TIME);
-        let is_set = txn.record.has_options || txn.record.options != QueueOptions::default();
-        let holds = options.is_some_and(|it| is_start || it == txn.record.options);
-        if holds || !is_set || self.count_unconfirmed(txn, OPTIONS) {
-            txn.record.options = options.unwrap_or_default();
-            txn.record.has_options = options.is_some();
-            self.0.insert(OPTIONS.to_owned(), now);
-        }
+        self.confirmed.retain(|_, at| now < *at + REPEAT_TIME);
+        self.declare_options(txn, options, is_start, now);
+
+        let now_ms = txn.now_ms;
         let mut all: BTreeMap<_, _> =
-            txn.record.schedules.drain(..).map(|it| (it.name.clone(), it)).collect();
-        for (name, cron, body) in schedules {
-            let stored = all.get(&name).filter(|it| it.set_ms < now_ms + CLOCK_STEP_MS);
-            if stored.is_some_and(|it| it.cron != cron) {
-                // A tick that waits would keep an invalid expression.
-                cron.next_ms(now_ms)?;
-                if !is_start && !self.count_unconfirmed(txn, &name) {
+            txn.record.schedules.drain(..).map(|stored| (stored.name.clone(), stored)).collect();
+        let mut wait_ms = u64::MAX;
+        for declared in schedules {
+            // A tick that was computed by a clock far ahead of this one would come much too late, so it counts as absent.
+            let stored =
+                all.get(&declared.name).filter(|stored| stored.set_ms < now_ms + CLOCK_STEP_MS);
+            if stored.is_some_and(|stored| stored.cron != declared.cron) {
+                // If the stored tick waits for space, nothing below evaluates the new expression. So it is checked here.
+                declared.cron.next_ms(now_ms)?;
+                let replaces_stored = is_start || self.count_unconfirmed(txn, &declared.name);
+                if !replaces_stored {
                     continue;
                 }
             }
-            self.0.insert(name.clone(), now);
-            let mut kept = match stored.filter(|it| it.cron == cron || it.next_ms <= now_ms) {
-                // No node has had the old times for long, so only the new ones can have been missed.
-                Some(it) if it.cron != cron && it.next_ms + UNCONFIRMED_MAX_MS < now_ms => {
-                    Some((cron.next_ms(it.next_ms - 1)?, it.set_ms))
-                }
-                stored => stored.map(|it| (it.next_ms, it.set_ms)),
-            };
-            if let Some((tick_ms, _)) = kept
-                && tick_ms <= now_ms
-                && !txn.rows.is_store_full
-            {
-                let mut tick = NewJob::new(body);
-                tick.job.due_ms = Some(tick_ms);
-                let is_full = !enqueue(txn, vec![tick], false).await?.skipped.is_empty();
-                kept = kept.filter(|_| is_full);
-            }
-            let set_ms = stored.map_or(now_ms, |it| it.set_ms.max(now_ms));
-            let (next_ms, set_ms) =
-                kept.map_or_else(|| cron.next_ms(set_ms).map(|next_ms| (next_ms, set_ms)), Ok)?;
-            wait_ms = wait_ms.min(if next_ms > now_ms { next_ms - now_ms } else { FULL_DELAY_MS });
-            all.insert(name.clone(), ScheduleStatus { name, cron, next_ms, set_ms });
+            self.confirmed.insert(declared.name.clone(), now);
+
+            let schedule = advance_schedule(txn, declared, stored)?;
+            let waits_for_space = schedule.next_ms <= now_ms;
+            let delay_ms = if waits_for_space { FULL_DELAY_MS } else { schedule.next_ms - now_ms };
+            wait_ms = wait_ms.min(delay_ms);
+            all.insert(schedule.name.clone(), schedule);
         }
-        let is_crowded = all.len() > STORED_MAX;
-        all.retain(|name, _| !is_crowded || self.0.contains_key(name));
+
+        self.store_schedules(txn, all, now)?;
+        Ok(wait_ms)
+    }
+
+    fn declare_options(
+        &mut self,
+        txn: &mut QueueTxn,
+        options: Option<QueueOptions>,
+        is_start: bool,
+        now: Instant,
+    ) {
+        let sets_or_repeats =
+            options.is_some_and(|options| is_start || options == txn.record.options);
+        let has_stored = txn.record.has_options || txn.record.options != QueueOptions::default();
+        if sets_or_repeats || !has_stored || self.count_unconfirmed(txn, OPTIONS) {
+            txn.record.options = options.unwrap_or_default();
+            txn.record.has_options = options.is_some();
+            self.confirmed.insert(OPTIONS.to_owned(), now);
+        }
+    }
+
+    /// Puts the schedules back into the record, without those that no node has any more.
+    fn store_schedules(
+        &mut self,
+        txn: &mut QueueTxn,
+        mut all: BTreeMap<String, ScheduleStatus>,
+        now: Instant,
+    ) -> Result<(), Error> {
+        // At the limit, schedules without a node give way at once.
         if all.len() > STORED_MAX {
-            self.0.retain(|_, at| *at < now);
+            all.retain(|name, _| self.confirmed.contains_key(name));
+        }
+        if all.len() > STORED_MAX {
+            // The error discards the transaction, but not these times. So those of this request are removed here.
+            self.confirmed.retain(|_, at| *at < now);
             return Err(Error::Full(format!(
                 "all nodes may have {STORED_MAX} schedules for a queue"
             )));
         }
-        all.retain(|name, it| {
-            now_ms < it.next_ms + UNUSED_TTL_MS || !self.count_unconfirmed(txn, name)
+
+        all.retain(|name, schedule| {
+            let is_recent = txn.now_ms < schedule.next_ms + UNUSED_TTL_MS;
+            is_recent || !self.count_unconfirmed(txn, name)
         });
+
         let is_stored = |name: &str| name == OPTIONS || all.contains_key(name);
-        txn.record.unconfirmed.retain(|name, _| is_stored(name) && !self.0.contains_key(name));
+        txn.record
+            .unconfirmed
+            .retain(|name, _| is_stored(name) && !self.confirmed.contains_key(name));
         txn.record.schedules = all.into_values().collect();
-        Ok(wait_ms)
+        Ok(())
     }
 
     /// Counts the time for which no node has repeated a value. Returns true if the value gives way.
     ///
     /// The count is in the record, so it outlasts an activation. A time without an owner counts as one interval.
     fn count_unconfirmed(&self, txn: &mut QueueTxn, name: &str) -> bool {
-        if self.0.contains_key(name) {
+        if self.confirmed.contains_key(name) {
             return false;
         }
-        let (sum_ms, at_ms) = txn.record.unconfirmed.entry(name.into()).or_insert((0, txn.now_ms));
-        *sum_ms += txn.now_ms.saturating_sub(*at_ms).min(ceil_ms(DECLARE_INTERVAL));
-        *at_ms = txn.now_ms;
-        *sum_ms >= UNCONFIRMED_MAX_MS
+
+        let first = UnconfirmedTime { sum_ms: 0, counted_ms: txn.now_ms };
+        let time = txn.record.unconfirmed.entry(name.into()).or_insert(first);
+        time.sum_ms += txn.now_ms.saturating_sub(time.counted_ms).min(ceil_ms(DECLARE_INTERVAL));
+        time.counted_ms = txn.now_ms;
+        time.sum_ms >= UNCONFIRMED_MAX_MS
     }
+}
+
+/// Fires the tick of a schedule if it is due, and returns the schedule with its next tick.
+fn advance_schedule(
+    txn: &mut QueueTxn,
+    declared: DeclaredSchedule,
+    stored: Option<&ScheduleStatus>,
+) -> Result<ScheduleStatus, Error> {
+    let DeclaredSchedule { name, cron, body } = declared;
+    if let Some(stored) = stored
+        && let Some(tick_ms) = pending_tick_ms(stored, &cron, txn.now_ms)?
+    {
+        let may_fire = tick_ms <= txn.now_ms && !txn.saves_space;
+        let has_fired = may_fire && add_tick(txn, body, tick_ms);
+        if !has_fired {
+            return Ok(ScheduleStatus { name, cron, next_ms: tick_ms, set_ms: stored.set_ms });
+        }
+    }
+
+    // Ticks up to the stored time may have fired, so a clock that is behind must not compute them again.
+    let set_ms = stored.map_or(txn.now_ms, |stored| stored.set_ms.max(txn.now_ms));
+    let next_ms = cron.next_ms(set_ms)?;
+    Ok(ScheduleStatus { name, cron, next_ms, set_ms })
+}
+
+/// Returns the tick that a stored schedule still has to fire under the declared times; `None` if these begin now.
+fn pending_tick_ms(
+    stored: &ScheduleStatus,
+    cron: &Cron,
+    now_ms: u64,
+) -> Result<Option<u64>, Error> {
+    if stored.cron == *cron {
+        return Ok(Some(stored.next_ms));
+    }
+    if stored.next_ms > now_ms {
+        return Ok(None);
+    }
+
+    // The times have changed, and a tick of the old ones is due. A recent tick has fallen into the deploy, and still fires.
+    // A node with the old times would have fired an older tick by now. So only the new times count from that tick on.
+    let is_recent = now_ms <= stored.next_ms + UNCONFIRMED_MAX_MS;
+    if is_recent { Ok(Some(stored.next_ms)) } else { cron.next_ms(stored.next_ms - 1).map(Some) }
 }

@@ -4,20 +4,41 @@
 //! cursors and the rows of the keys from all other jobs. One commit takes a limited number of rows. Each request therefore
 //! reads the whole queue and corrects as much as fits, and the operator's node repeats it until nothing is left.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
 
 use bytes::Bytes;
-use macula_platform_entity::Error;
 
-use super::lifecycle::give_turns;
-use super::txn::{QueueTxn, ReadyWindow, lower_to};
+use super::txn::{JobMove, QueueTxn, ReadyWindow, lower_to};
+use super::view::MissingRows;
 use crate::record::QueueRecord;
-use crate::rows::{self, JobDigest, JobEntry, KeyTurns, decode, decode_jobs, encode};
+use crate::rows::{self, JobDigest, JobEntry, JobOnceRow, KeyTurns, decode, decode_jobs, encode};
 use crate::status::JobState;
 use crate::wire::RebuildReply;
 
 /// Number of rows that are read at a time.
 const PAGE_ROWS: usize = 256;
+
+/// Part of a rebuild that fits into one commit.
+pub(super) struct RebuildOperation {
+    survey: QueueSurvey,
+    deleted: u64,
+    stage: RebuildStage,
+}
+
+/// Stages of such a request, in their order.
+enum RebuildStage {
+    /// Reads a page with the first prefix: from `from` on, or else from the beginning.
+    Survey {
+        prefixes: VecDeque<String>,
+        from: Option<String>,
+    },
+    Delete,
+    Reload,
+    /// Corrects the rows of keys, as far as the commit takes them. If it takes any, no undecodable row is left.
+    CorrectUnique,
+    CorrectTurns,
+}
 
 /// Content of a queue beside its counts.
 #[derive(Default)]
@@ -36,27 +57,9 @@ struct SurveyedKey<T> {
     derived: T,
 }
 
-pub(super) async fn rebuild(txn: &mut QueueTxn) -> Result<RebuildReply, Error> {
-    let survey = QueueSurvey::read(txn).await?;
-    let deleted = survey.delete_undecodable(txn);
-
-    // The window may have passed over rows that only this release can decode.
-    txn.window = ReadyWindow::default();
-    txn.load().await?;
-    survey.correct_keys(txn).await?;
-
-    // The warning stays if the operator's node does not get to the end.
-    let has_more = !txn.has_capacity();
-    if !has_more {
-        txn.record.undecodable_rows.clear();
-    }
-    Ok(RebuildReply { deleted, has_more })
-}
-
-impl QueueSurvey {
-    /// Reads all rows, and sets the counts and the cursors of the record.
-    async fn read(txn: &mut QueueTxn) -> Result<Self, Error> {
-        let record = &mut txn.record;
+impl RebuildOperation {
+    /// Resets the counts and the cursors, which the survey sets again.
+    pub(super) fn begin(record: &mut QueueRecord) -> Self {
         record.counts.clear();
         record.bytes = 0;
         record.first_row = 0;
@@ -64,23 +67,74 @@ impl QueueSurvey {
         record.next_expiry = None;
 
         // A read needs a prefix, and the letters also cover the tables of later releases.
-        let mut survey = Self::default();
-        for prefix in ('a'..='z').map(String::from) {
-            let mut from = prefix.clone();
-            loop {
-                let page = txn.rows.range(&prefix, &from, PAGE_ROWS).await?;
-                for (row, value) in &page.rows {
-                    if survey.add_row(record, row, value).is_none() {
-                        survey.undecodable.insert(row.clone());
+        let prefixes = ('a'..='z').map(String::from).collect();
+        let stage = RebuildStage::Survey { prefixes, from: None };
+        Self { survey: QueueSurvey::default(), deleted: 0, stage }
+    }
+
+    pub(super) fn step(&mut self, txn: &mut QueueTxn) -> Result<Option<RebuildReply>, MissingRows> {
+        match &mut self.stage {
+            RebuildStage::Survey { prefixes, from } => {
+                if let Some(prefix) = prefixes.front() {
+                    *from = self.survey.add_page(txn, prefix, from.as_ref().unwrap_or(prefix))?;
+                    if from.is_none() {
+                        prefixes.pop_front();
                     }
-                }
-                match page.rows.last() {
-                    Some((last, _)) if page.has_more => from = rows::after(last),
-                    _ => break,
+                } else {
+                    self.stage = RebuildStage::Delete;
                 }
             }
+            RebuildStage::Delete => {
+                self.deleted = self.survey.delete_undecodable(txn);
+                // The window may have passed over rows that only this release can decode.
+                txn.window = ReadyWindow::default();
+                self.stage = RebuildStage::Reload;
+            }
+            RebuildStage::Reload => {
+                txn.load()?;
+                self.stage = RebuildStage::CorrectUnique;
+            }
+            RebuildStage::CorrectUnique => {
+                for (key, SurveyedKey { stored, derived }) in mem::take(&mut self.survey.unique) {
+                    if stored != derived && txn.has_capacity() {
+                        txn.rows.set(rows::unique(&key), derived.as_ref().map(encode));
+                    }
+                }
+                self.stage = RebuildStage::CorrectTurns;
+            }
+            RebuildStage::CorrectTurns => match self.survey.turns.pop_first() {
+                Some((key, turns)) => correct_turns(txn, key, turns),
+                None => return Ok(Some(self.reply(txn))),
+            },
         }
-        Ok(survey)
+        Ok(None)
+    }
+
+    fn reply(&self, txn: &mut QueueTxn) -> RebuildReply {
+        // The warning stays if the operator's node does not get to the end.
+        let has_more = !txn.has_capacity();
+        if !has_more {
+            txn.record.undecodable_rows.clear();
+        }
+        RebuildReply { deleted: self.deleted, has_more }
+    }
+}
+
+impl QueueSurvey {
+    /// Counts the rows of a page, and returns the key from which the next page begins.
+    fn add_page(
+        &mut self,
+        txn: &mut QueueTxn,
+        prefix: &str,
+        from: &str,
+    ) -> Result<Option<String>, MissingRows> {
+        let page = txn.rows.range(prefix, from, PAGE_ROWS)?;
+        for (row, value) in &page.rows {
+            if self.add_row(&mut txn.record, row, value).is_none() {
+                self.undecodable.insert(row.clone());
+            }
+        }
+        Ok(rows::after_page(&page))
     }
 
     /// Counts a row. Returns `None` if the row cannot be decoded, or its table is unknown.
@@ -92,13 +146,13 @@ impl QueueSurvey {
             let stored = decode(row, value).ok()?;
             self.unique.entry(key.to_owned()).or_default().stored = Some(stored);
         } else if row.starts_with(rows::ONCE) {
-            decode::<(u64, u64)>(row, value).ok()?;
+            decode::<JobOnceRow>(row, value).ok()?;
         } else if row.starts_with(rows::EXPIRY) {
             lower_to(&mut record.next_expiry, row);
             self.expiries.insert(rows::once_of_expiry(row), row.to_owned());
             JobDigest::decode(row, value).ok()?;
         } else {
-            let (state, _) = rows::JOB_TABLES.into_iter().find(|(_, it)| row.starts_with(it))?;
+            let state = rows::state_of(row)?;
             if state == JobState::Ready {
                 record.end_row = record.end_row.max(rows::number_of(row).checked_add(1)?);
             }
@@ -150,25 +204,18 @@ impl QueueSurvey {
         }
         deleted
     }
+}
 
-    /// Corrects as many keys as the commit takes. If it takes any, no undecodable row is left.
-    async fn correct_keys(self, txn: &mut QueueTxn) -> Result<(), Error> {
-        for (key, SurveyedKey { stored, derived }) in self.unique {
-            if stored != derived && txn.has_capacity() {
-                txn.rows.set(rows::unique(&key), derived.as_ref().map(encode));
-            }
-        }
+fn correct_turns(txn: &mut QueueTxn, key: String, surveyed: SurveyedKey<KeyTurns>) {
+    let SurveyedKey { stored, derived } = surveyed;
 
-        for (key, SurveyedKey { stored, derived }) in self.turns {
-            // The stored range may be wider, because an operator can delete blocked jobs.
-            let covers_blocked = derived.first == derived.end
-                || (stored.first <= derived.first && derived.end <= stored.end);
-            let is_right = covers_blocked && stored.active == derived.active && stored.active > 0;
-            if !is_right && txn.has_capacity() {
-                give_turns(txn, &key, KeyTurns { unknown: stored.unknown, ..derived }, 1).await?;
-            }
-        }
-        Ok(())
+    // The stored range may be wider, because an operator can delete blocked jobs.
+    let covers_blocked = derived.first == derived.end
+        || (stored.first <= derived.first && derived.end <= stored.end);
+    let is_right = covers_blocked && stored.active == derived.active && stored.active > 0;
+    if !is_right && txn.has_capacity() {
+        let turns = KeyTurns { unknown: stored.unknown, ..derived };
+        txn.moves.push_back(JobMove::GiveTurns { key, turns, active_max: 1 });
     }
 }
 

@@ -7,115 +7,171 @@ use macula_platform_entity::Error;
 use super::claims::LOST;
 use super::lifecycle::{admit, release, report};
 use super::txn::QueueTxn;
+use super::view::StepStop;
 use crate::rows::{self, BLOCKED, JOB_TABLES, JobEntry, JobFailures, READY, decode_jobs};
-use crate::status::{JobPage, JobState, StoredJob};
-use crate::wire::JobRepair;
+use crate::status::{JobPage, JobPosition, JobState, StoredJob};
+use crate::wire::{JobChangeReply, JobRepair};
 
 /// Maximum number of rows that a page reads.
 const PAGE_ROWS: usize = 256;
 
 const NO_TEXT: &str = "the error is empty, or had no space in the store: see the worker's log";
 
-/// Reads a page. A cursor is the number of a job, a dot, and the key of its row with a slash in place of a tab.
-pub(super) async fn list(
+/// Reads a page of the jobs after a cursor.
+pub(super) fn list(
     txn: &mut QueueTxn,
     state: JobState,
     after: &str,
     max: usize,
-) -> Result<JobPage, Error> {
+) -> Result<JobPage, StepStop> {
+    // Running jobs have no table: they are the ready ones with a claim.
+    let lists_running = state == JobState::Running;
     let table = JOB_TABLES.iter().find(|(of, _)| *of == state).map_or(READY, |(_, table)| table);
-    let after = if after.is_empty() { (String::new(), 0) } else { parse_cursor(table, after)? };
-    let read = txn.rows.range(table, &after.0, max.clamp(1, PAGE_ROWS) + 1).await?;
-    let (mut jobs, mut last) = (Vec::new(), after.clone());
-    let cursor = |(key, id): (String, u64)| format!("{id}.{}", key.replace('\t', "/"));
+    let after = if after.is_empty() { JobPosition::default() } else { parse_cursor(table, after)? };
+    // The read begins with the row of the cursor, which may have no further job.
+    let read = txn.rows.range(table, &after.row, max.clamp(1, PAGE_ROWS) + 1)?;
+
+    let mut jobs = Vec::new();
+    let mut last = after.clone();
     for (key, value) in read.rows {
         let row = rows::number_of(&key);
-        if state == JobState::Running && Some(row) > txn.record.last_claimed_row() {
+        if lists_running && !txn.record.has_claims_from(row) {
             return Ok(JobPage { jobs, next: None });
         }
         let Some(mut entries) = txn.decode(&key, &value, decode_jobs) else {
-            last = (key, u64::MAX);
+            last = JobPosition { row: key, job: u64::MAX };
             continue;
         };
+
         entries.sort_by_key(|job| job.id);
-        for job in entries.into_iter().filter(|job| (&key, job.id) > (&after.0, after.1)) {
-            if jobs.len() >= max.max(1) {
-                return Ok(JobPage { jobs, next: Some(cursor(last)) });
+        for job in entries {
+            let position = JobPosition { row: key.clone(), job: job.id };
+            if position <= after {
+                continue;
             }
-            last = (key.clone(), job.id);
-            let runs =
-                table == READY && txn.window.get(row, job.id).is_some_and(|it| it.is_claimed);
-            if runs == (state == JobState::Running) {
+            if jobs.len() >= max.max(1) {
+                return Ok(JobPage { jobs, next: Some(cursor(&last)) });
+            }
+
+            last = position;
+            let is_running =
+                table == READY && txn.window.get(row, job.id).is_some_and(|job| job.is_claimed);
+            if is_running == lists_running {
                 jobs.push(stored(&txn.name, state, key.clone(), job));
             }
         }
     }
-    Ok(JobPage { jobs, next: read.has_more.then(|| cursor(last)) })
+    Ok(JobPage { jobs, next: read.has_more.then(|| cursor(&last)) })
 }
 
-fn parse_cursor(table: &str, cursor: &str) -> Result<(String, u64), Error> {
-    let (id, key) = cursor.split_once('.').unwrap_or_default();
+/// Returns the number of a job, a dot, and the key of its row with a slash in place of a tab.
+fn cursor(position: &JobPosition) -> String {
+    format!("{}.{}", position.job, position.row.replace('\t', "/"))
+}
+
+fn parse_cursor(table: &str, cursor: &str) -> Result<JobPosition, Error> {
+    let (job, key) = cursor.split_once('.').unwrap_or_default();
     let is_key = key.starts_with(table) && !key.contains(char::is_control);
-    let (Ok(id), Some((front, last))) = (id.parse(), key.rsplit_once('/').filter(|_| is_key))
-    else {
-        let reason = format!("{cursor:?} is no cursor of this list: use `next` of the page before");
-        return Err(Error::Invalid(reason));
-    };
-    Ok(([front, last].join(if table == BLOCKED { "\t" } else { "/" }), id))
+    if is_key
+        && let Ok(job) = job.parse()
+        && let Some((front, number)) = key.rsplit_once('/')
+    {
+        let separator = if table == BLOCKED { "\t" } else { "/" };
+        return Ok(JobPosition { row: [front, number].join(separator), job });
+    }
+
+    let reason = format!("{cursor:?} is no cursor of this list: use `next` of the page before");
+    Err(Error::Invalid(reason))
 }
 
 fn stored(queue: &str, state: JobState, row: String, job: JobEntry) -> StoredJob {
-    let (failures, is_dead) = (&job.failures, state == JobState::Dead);
+    let failures = &job.failures;
+    let is_dead = state == JobState::Dead;
+    let is_unreported = is_dead && !failures.is_reported;
     let error = match failures.last_error.as_str() {
         "" if is_dead || failures.errors > 0 || failures.undecoded > 0 => Some(NO_TEXT),
         "" => (failures.losses > 0).then_some(LOST),
         text => Some(text),
     };
+
     StoredJob {
         id: rows::job_id(queue, job.id),
         state,
         attempts: job.attempts(),
         error: error.map(str::to_owned),
-        report_to: job.report.filter(|_| !is_dead || failures.is_reported).map(|it| it.0),
+        report_to: if is_unreported { None } else { job.report.map(|target| target.entity) },
         body: job.body,
         key: job.key,
         due_ms: job.due_ms.unwrap_or(job.at_ms),
-        position: (row, job.id),
+        position: JobPosition { row, job: job.id },
     }
 }
 
-/// Changes the first jobs of a list. Returns the numbers of those that it has looked at, and that it has changed.
-pub(super) async fn change(
-    txn: &mut QueueTxn,
+/// Change of the first jobs of a list, as far as the commit takes them. Each step looks at one job.
+pub(super) struct ChangeOperation {
     repair: JobRepair,
-    jobs: Vec<(String, u64)>,
-) -> Result<(usize, u64), Error> {
-    let (mut seen, mut changed) = (0, 0);
-    for (key, id) in jobs {
-        let table = JOB_TABLES.into_iter().find(|(_, table)| key.starts_with(table));
-        let Some((state, _)) = table.filter(|_| txn.has_capacity()) else { break };
-        seen += 1;
-        let is_wanted =
-            |it: &JobEntry| it.id == id && repair.refusal(state, it.failures.is_reported).is_none();
-        let Some(mut job) = txn.take(state, key, is_wanted).await? else { continue };
-        changed += 1;
-        if (repair, state) == (JobRepair::Retry, JobState::Delayed) {
-            txn.place(JobEntry { due_ms: None, ..job });
-            continue;
-        }
-        txn.record.bytes = txn.record.bytes.saturating_sub(job.len() as u64);
-        if repair == JobRepair::Retry {
-            admit(txn, JobEntry { due_ms: None, failures: JobFailures::default(), ..job }).await?;
-        } else if state != JobState::Dead {
-            job.unique.iter().for_each(|key| txn.rows.set(rows::unique(key), None));
-            job.fail("an operator has deleted the job");
-            report(txn, &job, None)?;
-            if state != JobState::Blocked {
-                release(txn, &job).await?;
-            }
-        }
+    jobs: Vec<JobPosition>,
+    progress: JobChangeReply,
+}
+
+impl ChangeOperation {
+    pub(super) fn new(repair: JobRepair, jobs: Vec<JobPosition>) -> Self {
+        Self { repair, jobs, progress: JobChangeReply::default() }
     }
-    Ok((seen, changed))
+
+    pub(super) fn step(&mut self, txn: &mut QueueTxn) -> Result<Option<JobChangeReply>, StepStop> {
+        let Some(position) = self.jobs.get(self.progress.seen) else {
+            return Ok(Some(self.progress));
+        };
+        let Some(state) = rows::state_of(&position.row) else { return Ok(Some(self.progress)) };
+        if !txn.has_capacity() {
+            return Ok(Some(self.progress));
+        }
+
+        let is_wanted = |job: &JobEntry| {
+            job.id == position.job && self.repair.refusal(state, job.failures.is_reported).is_none()
+        };
+        if let Some(job) = txn.take(state, &position.row, is_wanted)? {
+            match self.repair {
+                JobRepair::Retry => retry(txn, state, job),
+                JobRepair::Delete => delete(txn, state, job)?,
+            }
+            self.progress.changed += 1;
+        }
+        self.progress.seen += 1;
+        Ok(None)
+    }
+}
+
+fn retry(txn: &mut QueueTxn, state: JobState, job: JobEntry) {
+    if state == JobState::Delayed {
+        // A delayed job still has its key's turn.
+        txn.place(JobEntry { due_ms: None, ..job });
+    } else {
+        // A dead letter begins again as a new job, whose admission counts its size.
+        txn.record.bytes = txn.record.bytes.saturating_sub(job.len() as u64);
+        admit(txn, JobEntry { due_ms: None, failures: JobFailures::default(), ..job });
+    }
+}
+
+fn delete(txn: &mut QueueTxn, state: JobState, mut job: JobEntry) -> Result<(), Error> {
+    txn.record.bytes = txn.record.bytes.saturating_sub(job.len() as u64);
+    // A dead letter has ended before, so it holds no key and owes no report.
+    if state == JobState::Dead {
+        return Ok(());
+    }
+
+    if let Some(key) = &job.unique {
+        txn.rows.set(rows::unique(key), None);
+    }
+    job.note_error("an operator has deleted the job");
+    report(txn, &job, None)?;
+
+    let has_turn = state != JobState::Blocked;
+    if has_turn {
+        release(txn, job.key);
+    }
+    Ok(())
 }
 
 pub(super) fn remove(txn: &mut QueueTxn) -> Result<(), Error> {
@@ -131,6 +187,7 @@ pub(super) fn remove(txn: &mut QueueTxn) -> Result<(), Error> {
             txn.name
         )));
     }
+
     txn.actions.expire(Some(Duration::ZERO));
     Ok(())
 }

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use macula_platform_entity::Error;
 
-use super::claims::recover;
+use super::claims::recover_one;
 use super::txn::QueueTxn;
+use super::view::{MissingRows, StepStop};
 use crate::limits::{REQUEST_ROWS, ceil_ms};
 use crate::rows::{self, decode_jobs};
 use crate::status::JobState;
@@ -17,91 +18,152 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Time between the repetitions of a reminder that is early.
 const EARLY_PAUSE: Duration = Duration::from_millis(10);
 
-/// Counts a second against each worker, if one has passed. Returns the time until the next one.
-///
-/// A longer gap counts as one second too, because workers could not reach an owner that did not run.
-pub(super) fn count_silence(
-    txn: &mut QueueTxn,
-    counted_at: &mut Option<Instant>,
-    now: Instant,
-) -> Duration {
-    let (record, now_ms) = (&mut txn.record, txn.now_ms);
-    let mut counted_ms = record.counted_ms.unwrap_or(now_ms).min(now_ms);
-    // On a host at its `entities_max`, no activation may last for a second.
-    let inherited = Duration::from_millis(now_ms - counted_ms).min(SECOND);
-    let counted_at = counted_at.get_or_insert_with(|| now.checked_sub(inherited).unwrap_or(now));
-    if now >= *counted_at + SECOND {
-        (*counted_at, counted_ms) = (now, now_ms);
-        record.workers.values_mut().for_each(|worker| worker.silent_s += 1);
-    }
-    record.counted_ms = (!record.workers.is_empty()).then_some(counted_ms);
-    (*counted_at + SECOND).saturating_duration_since(now)
+/// Time of a reminder that fires at once, in milliseconds since the Unix epoch.
+const AT_ONCE_MS: u64 = 1;
+
+/// Counter of the seconds for which workers are silent.
+#[derive(Default)]
+pub(super) struct SilenceCounter {
+    /// Time of the last count; `None` before the first request of an activation.
+    counted_at: Option<Instant>,
 }
 
-pub(super) async fn fire(txn: &mut QueueTxn) -> Result<(), Error> {
-    // The host learns a moment later that the clock was set back, and repeats the reminder until then.
-    if txn.record.timer_ms.take() > Some(txn.now_ms) {
-        tokio::time::sleep(EARLY_PAUSE).await;
+impl SilenceCounter {
+    /// Counts a second against each worker, if one has passed.
+    ///
+    /// A longer gap counts as one second too, because workers could not reach an owner that did not run.
+    pub(super) fn count(&mut self, txn: &mut QueueTxn, now: Instant) {
+        // On a host at its `entities_max`, no activation may last for a second, and then no lease would ever end. So a new
+        // activation goes on with the second that the record has begun.
+        let mut counted_ms = txn.record.counted_ms.unwrap_or(txn.now_ms).min(txn.now_ms);
+        let inherited = Duration::from_millis(txn.now_ms - counted_ms).min(SECOND);
+        let counted_at =
+            self.counted_at.get_or_insert_with(|| now.checked_sub(inherited).unwrap_or(now));
+
+        if now >= *counted_at + SECOND {
+            *counted_at = now;
+            counted_ms = txn.now_ms;
+            for worker in txn.record.workers.values_mut() {
+                worker.silent_s += 1;
+            }
+        }
+
+        // The record of an idle queue must not change, because each change is a write.
+        txn.record.counted_ms = if txn.record.workers.is_empty() { None } else { Some(counted_ms) };
     }
-    recover(txn).await?;
-    let cursor = txn.record.next_delayed.take();
-    txn.record.next_delayed = take_due(txn, rows::DELAYED, cursor, |txn, key, value| {
-        let Some(jobs) = txn.decode(key, value, decode_jobs) else { return };
-        txn.rows.set(key.to_owned(), None);
-        for job in jobs {
-            txn.record.count(JobState::Delayed, -1);
-            txn.place(job);
+
+    pub(super) fn time_to_next(&self, now: Instant) -> Duration {
+        (self.counted_at.unwrap_or(now) + SECOND).saturating_duration_since(now)
+    }
+}
+
+/// Stages of the reminder, in their order.
+pub(super) enum TimerOperation {
+    Begin,
+    Pause { until: Instant },
+    RecoverClaims,
+    ReadyDelayed,
+    ExpireKeys,
+}
+
+impl TimerOperation {
+    pub(super) fn step(
+        &mut self,
+        txn: &mut QueueTxn,
+        now: Instant,
+    ) -> Result<Option<()>, StepStop> {
+        match self {
+            Self::Begin => {
+                // The host learns a moment later that the clock was set back, and repeats the reminder until then.
+                let due_ms = txn.record.timer_ms.take();
+                let is_early = due_ms.is_some_and(|due_ms| due_ms > txn.now_ms);
+                *self = if is_early {
+                    Self::Pause { until: now + EARLY_PAUSE }
+                } else {
+                    Self::RecoverClaims
+                };
+            }
+            Self::Pause { until } if now < *until => return Err(StepStop::Paused),
+            Self::Pause { .. } => *self = Self::RecoverClaims,
+            Self::RecoverClaims => {
+                let has_recovered = txn.has_capacity() && recover_one(txn)?;
+                if !has_recovered {
+                    txn.record.remove_idle_workers();
+                    *self = Self::ReadyDelayed;
+                }
+            }
+            Self::ReadyDelayed => {
+                let cursor = txn.record.next_delayed.clone();
+                txn.record.next_delayed = take_due(txn, rows::DELAYED, cursor, make_ready)?;
+                *self = Self::ExpireKeys;
+            }
+            Self::ExpireKeys => {
+                let cursor = txn.record.next_expiry.clone();
+                txn.record.next_expiry = take_due(txn, rows::EXPIRY, cursor, expire_key)?;
+                return Ok(Some(()));
+            }
         }
-    })
-    .await?;
-    let cursor = txn.record.next_expiry.take();
-    txn.record.next_expiry = take_due(txn, rows::EXPIRY, cursor, |txn, key, _| {
-        // An expired key has no further use, even if it cannot be decoded.
-        for row in [key.to_owned(), rows::once_of_expiry(key)] {
-            txn.record.undecodable_rows.remove(&row);
-            txn.rows.set(row, None);
-        }
-    })
-    .await?;
-    Ok(())
+        Ok(None)
+    }
 }
 
 /// Handles the first rows of a table whose time has come, and returns its new cursor.
-async fn take_due(
+fn take_due(
     txn: &mut QueueTxn,
     table: &str,
     cursor: Option<String>,
     handle: fn(&mut QueueTxn, &str, &Bytes),
-) -> Result<Option<String>, Error> {
-    let is_next =
+) -> Result<Option<String>, MissingRows> {
+    let can_take =
         |txn: &QueueTxn, key: &str| rows::number_of(key) <= txn.now_ms && txn.has_capacity();
-    let Some(from) = cursor.as_ref().filter(|from| is_next(txn, from)) else { return Ok(cursor) };
-    let mut page = txn.rows.range(table, from, REQUEST_ROWS + 1).await?;
+    let Some(from) = cursor.as_ref().filter(|from| can_take(txn, from)) else { return Ok(cursor) };
+
+    let page = txn.rows.range(table, from, REQUEST_ROWS + 1)?;
     for (key, value) in &page.rows {
-        if !is_next(txn, key) {
+        if !can_take(txn, key) {
             return Ok(Some(key.clone()));
         }
         handle(txn, key, value);
     }
-    Ok(page.rows.pop().filter(|_| page.has_more).map(|(key, _)| rows::after(&key)))
+    Ok(rows::after_page(&page))
+}
+
+fn make_ready(txn: &mut QueueTxn, delayed_row: &str, value: &Bytes) {
+    let Some(jobs) = txn.decode(delayed_row, value, decode_jobs) else { return };
+    txn.rows.set(delayed_row.to_owned(), None);
+    for job in jobs {
+        txn.record.count(JobState::Delayed, -1);
+        txn.place(job);
+    }
+}
+
+fn expire_key(txn: &mut QueueTxn, expiry_row: &str, _digest: &Bytes) {
+    // An expired key has no further use, even if it cannot be decoded.
+    for row in [expiry_row.to_owned(), rows::once_of_expiry(expiry_row)] {
+        txn.record.undecodable_rows.remove(&row);
+        txn.rows.set(row, None);
+    }
 }
 
 /// Sets the reminder, unless it fires early enough.
 pub(super) fn set_reminder(txn: &mut QueueTxn, next_count: Duration) -> Result<(), Error> {
     let QueueTxn { record, actions, now_ms, .. } = txn;
-    let count_ms = *now_ms + ceil_ms(next_count) + 1;
+
+    // If jobs wait for the rate, a parked worker has to be woken when the oldest starts no longer count.
     let is_limited = record.ready_since_ms.is_some() && record.capacity(*now_ms) == 0;
+    let rate = if is_limited { record.starts.front().map(|starts| starts.until_ms) } else { None };
+
+    // The clock is rounded down, and a reminder before the full second would count nothing.
+    let count_ms = *now_ms + ceil_ms(next_count) + 1;
     let workers =
-        record.workers.values().map(|it| if it.silent_s > it.lease_s { 1 } else { count_ms });
+        record.workers.values().map(|worker| if worker.is_lost() { AT_ONCE_MS } else { count_ms });
     let tables =
         record.next_delayed.iter().chain(&record.next_expiry).map(|key| rows::number_of(key));
-    let rate = record.starts.front().filter(|_| is_limited).map(|(until_ms, _)| *until_ms);
-    let next_ms = workers.chain(tables).chain(rate).min();
-    let Some(next_ms) =
-        next_ms.filter(|next_ms| record.timer_ms.is_none_or(|set_ms| *next_ms < set_ms))
-    else {
+
+    let Some(next_ms) = workers.chain(tables).chain(rate).min() else { return Ok(()) };
+    if record.timer_ms.is_some_and(|set_ms| set_ms <= next_ms) {
         return Ok(());
-    };
+    }
     record.timer_ms = Some(next_ms);
     actions.remind("timer", Duration::from_millis(next_ms), None, Request::Timer.message())
 }

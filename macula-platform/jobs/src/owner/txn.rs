@@ -3,27 +3,23 @@
 //! A row that cannot be decoded is named in the record, and is neither overwritten nor taken for an absent one. The request
 //! goes on without that row, because it also serves other jobs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
-use macula_platform_entity::{EntityRuntime, Error, JobActions, OwnRows};
+use macula_platform_entity::{EntityAddress, Error, JobActions};
 use serde::Serialize;
 
+use super::view::{MissingRows, QueueRowView};
 use crate::limits::{BATCH_LEN, REQUEST_ROWS, RESULTS_LEN};
 use crate::record::{JobClaim, QueueRecord};
-use crate::rows::{self, JobEntry, READY, decode_jobs, encode, encode_jobs};
+use crate::rows::{self, JobEntry, KeyTurns, READY, decode_jobs, encode, encode_jobs};
 use crate::status::JobState;
 
 /// Length of a row from which it takes no further job, in bytes. The end of a job writes the rest of its row again.
-const ROW_LEN: usize = 16 << 10;
+pub(super) const ROW_LEN: usize = 16 << 10;
 
 /// Approximate length of the key of a row in the store, in bytes.
 pub(super) const ROW_KEY_LEN: usize = 128;
-
-/// Maximum length of the only error in a row that jobs share in a full store, in bytes.
-const SHARED_ERROR_LEN_MAX: usize = 128;
-
-/// Shortest step between the times of such rows, in milliseconds.
-const SHARED_STEP_MIN_MS: u64 = 1_024;
 
 /// Number of ready rows that the owner reads at a time, and holds beyond those with claims.
 const WINDOW_ROWS: usize = 64;
@@ -33,6 +29,34 @@ const NAMED_ROWS_MAX: usize = 8;
 
 /// Function that decodes a row from its key and its value.
 type RowDecoder<T> = fn(&str, &[u8]) -> Result<T, Error>;
+
+/// Function that checks whether the access rules of this node allow a report to an entity.
+pub(super) type ReportAccess = Arc<dyn Fn(&EntityAddress) -> Result<(), Error> + Send + Sync>;
+
+/// Change that a step has decided, and that may need further rows. The owner completes it before the next step.
+pub(super) enum JobMove {
+    /// Stores a job behind all others with its key.
+    JoinKey {
+        key: String,
+        job: JobEntry,
+    },
+    /// Passes on the turn of a job that has ended.
+    EndTurn {
+        key: String,
+    },
+    /// Unblocks the next jobs of a key until `active_max` have their turn, and stores the row of the key.
+    GiveTurns {
+        key: String,
+        turns: KeyTurns,
+        active_max: usize,
+    },
+    /// Stores a job for a later attempt. The job keeps its key's turn.
+    Delay {
+        job: JobEntry,
+        delay_ms: u64,
+    },
+    DeadLetter(JobEntry),
+}
 
 /// Result of reading a row.
 pub(super) enum QueueRow<T> {
@@ -60,10 +84,17 @@ pub(super) struct ReadyWindow {
     end: u64,
     /// Rows that the current request has changed.
     dirty: BTreeSet<u64>,
-    /// New rows of that request, each with its length.
-    appended: Vec<(Vec<JobEntry>, usize)>,
+    /// New rows of that request.
+    appended: Vec<AppendedRow>,
     /// Length of both.
     unwritten_len: usize,
+}
+
+/// Ready row that has no number yet.
+#[derive(Debug, Default)]
+struct AppendedRow {
+    jobs: Vec<JobEntry>,
+    len: usize,
 }
 
 impl ReadyWindow {
@@ -78,42 +109,48 @@ impl ReadyWindow {
         self.rows.get_mut(&row)?.iter_mut().find(|job| job.id == id)
     }
 
-    pub(super) fn set_claimed(&mut self, JobClaim(row, id, _): JobClaim, is_claimed: bool) {
-        self.get(row, id).into_iter().for_each(|job| job.is_claimed = is_claimed);
+    pub(super) fn set_claimed(&mut self, claim: JobClaim, is_claimed: bool) {
+        if let Some(job) = self.get(claim.row, claim.job) {
+            job.is_claimed = is_claimed;
+        }
     }
 }
 
 pub(super) struct QueueTxn {
-    pub(super) entities: EntityRuntime,
+    pub(super) check_access: ReportAccess,
     pub(super) name: String,
+    /// Time of the wall clock at the beginning of the request.
     pub(super) now_ms: u64,
     pub(super) record: QueueRecord,
     pub(super) window: ReadyWindow,
-    pub(super) rows: OwnRows,
+    pub(super) rows: QueueRowView,
+    pub(super) moves: VecDeque<JobMove>,
     pub(super) actions: JobActions,
-    /// Number and length of the reports.
-    pub(super) reports: (usize, usize),
+    pub(super) report_count: usize,
+    pub(super) reports_len: usize,
     /// Bytes that the request adds beside jobs: errors, their rows, and keys of `once`.
     pub(super) added_len: usize,
     /// True if the queue had a record before the request.
     pub(super) is_stored: bool,
+    /// True if the store or the tenant's quota is full. Then ticks wait, and jobs that are set aside share rows.
+    pub(super) saves_space: bool,
 }
 
 impl QueueTxn {
     /// Returns true if the commit can take one more step, such as the end of a job.
     pub(super) fn has_capacity(&self) -> bool {
-        let ((count, len), (reports, reports_len)) = (self.rows.written(), self.reports);
-        count + self.window.dirty.len() + self.window.appended.len() + reports < REQUEST_ROWS
-            && len + self.window.unwritten_len < 2 * BATCH_LEN
-            && reports_len < RESULTS_LEN
+        let unwritten_rows = self.window.dirty.len() + self.window.appended.len();
+        let row_count = self.rows.writes().len() + unwritten_rows + self.report_count;
+        let rows_len = self.rows.written_len() + self.window.unwritten_len;
+        row_count < REQUEST_ROWS && rows_len < 2 * BATCH_LEN && self.reports_len < RESULTS_LEN
     }
 
-    pub(super) async fn get<T>(
+    pub(super) fn get<T>(
         &mut self,
         key: &str,
         decoder: RowDecoder<T>,
-    ) -> Result<QueueRow<T>, Error> {
-        let Some(value) = self.rows.get(key).await? else { return Ok(QueueRow::Absent) };
+    ) -> Result<QueueRow<T>, MissingRows> {
+        let Some(value) = self.rows.get(key)? else { return Ok(QueueRow::Absent) };
         Ok(self.decode(key, &value, decoder).map_or(QueueRow::Undecodable, QueueRow::Found))
     }
 
@@ -144,17 +181,24 @@ impl QueueTxn {
         self.rows.set(key, Some(encode(value)));
     }
 
-    /// Reads as many ready rows as the window needs.
-    pub(super) async fn load(&mut self) -> Result<(), Error> {
-        self.window.end = self.window.end.max(self.record.first_row);
-        while self.window.end < self.record.end_row
-            && (self.record.last_claimed_row() >= Some(self.window.end)
+    /// Returns true if a claimed job, or the next job to start, is in a row beyond the window.
+    fn needs_more_rows(&self) -> bool {
+        let has_unread_rows = self.window.end < self.record.end_row;
+        has_unread_rows
+            && (self.record.has_claims_from(self.window.end)
                 || self.window.unclaimed().next().is_none())
-        {
+    }
+
+    /// Reads as many ready rows as the window needs. A second run goes on at the end of the window.
+    pub(super) fn load(&mut self) -> Result<(), MissingRows> {
+        self.window.end = self.window.end.max(self.record.first_row);
+        while self.needs_more_rows() {
             let from = rows::numbered(READY, self.window.end);
-            let page = self.rows.range(READY, &from, WINDOW_ROWS).await?;
-            let last = page.rows.last().filter(|_| page.has_more);
-            self.window.end = last.map_or(self.record.end_row, |(key, _)| rows::number_of(key) + 1);
+            let page = self.rows.range(READY, &from, WINDOW_ROWS)?;
+            self.window.end = match page.rows.last() {
+                Some((last, _)) if page.has_more => rows::number_of(last) + 1,
+                _ => self.record.end_row,
+            };
 
             for (key, value) in page.rows {
                 if let Some(jobs) = self.decode(&key, &value, decode_jobs) {
@@ -182,49 +226,21 @@ impl QueueTxn {
             self.count_aside(&key);
             return self.put_jobs(key, &[job]);
         }
-        (job.due_ms, job.is_claimed) = (Some(self.now_ms), false);
-        let (mut jobs, len) =
-            self.window.appended.pop_if(|(_, len)| *len < ROW_LEN).unwrap_or_default();
+
+        job.due_ms = Some(self.now_ms);
+        job.is_claimed = false;
         let job_len = job.encoded_len();
-        jobs.push(job);
-        self.window.appended.push((jobs, len + job_len));
+
+        let mut row = self.window.appended.pop_if(|last| last.len < ROW_LEN).unwrap_or_default();
+        row.jobs.push(job);
+        row.len += job_len;
+        self.window.appended.push(row);
         self.window.unwritten_len += job_len;
         self.record.count(JobState::Ready, 1);
     }
 
-    /// Stores a job after an attempt: as delayed, or without a delay as a dead letter.
-    ///
-    /// In a full store, the job must not need more space than before. So it joins a row, of which only the first job has an error.
-    pub(super) async fn set_aside(
-        &mut self,
-        mut job: JobEntry,
-        delay_ms: Option<u64>,
-    ) -> Result<(), Error> {
-        let due_ms = delay_ms.map(|delay_ms| delay_ms.saturating_add(self.now_ms + 1));
-        let (mut key, mut jobs) = (rows::aside(due_ms, job.id), Vec::new());
-        if self.rows.is_store_full {
-            let step_ms = (delay_ms.unwrap_or(0) / 8).next_power_of_two().max(SHARED_STEP_MIN_MS);
-            let shared_ms = due_ms.map(|due_ms| due_ms | (step_ms - 1));
-            jobs = loop {
-                key = rows::aside(shared_ms, self.record.shared_row);
-                match self.get(&key, decode_jobs).await?.writable() {
-                    Some(jobs) => break jobs,
-                    None => self.record.shared_row += 1,
-                }
-            };
-            let len_max = if jobs.is_empty() { SHARED_ERROR_LEN_MAX } else { 0 };
-            job.failures.last_error = rows::shortened(&job.failures.last_error, len_max);
-            self.record.shared_row += u64::from(row_len(&jobs) + job.encoded_len() >= ROW_LEN);
-        } else {
-            self.added_len += ROW_KEY_LEN + job.failures.last_error.len();
-        }
-        jobs.push(JobEntry { due_ms: due_ms.or(Some(self.now_ms)), ..job });
-        self.count_aside(&key);
-        self.put_jobs(key, &jobs);
-        Ok(())
-    }
-
-    fn count_aside(&mut self, key: &str) {
+    /// Counts a job that joins a row of delayed jobs or of dead letters.
+    pub(super) fn count_aside(&mut self, key: &str) {
         if key.starts_with(rows::DEAD) {
             return self.record.count(JobState::Dead, 1);
         }
@@ -242,37 +258,43 @@ impl QueueTxn {
     }
 
     /// Removes a job that does not run from any row.
-    pub(super) async fn take(
+    pub(super) fn take(
         &mut self,
         state: JobState,
-        key: String,
+        key: &str,
         is_wanted: impl Fn(&JobEntry) -> bool,
-    ) -> Result<Option<JobEntry>, Error> {
-        let row = rows::number_of(&key);
+    ) -> Result<Option<JobEntry>, MissingRows> {
+        // The window is newer than the stored form of its rows, and only it knows the claims.
+        let row = rows::number_of(key);
         if state == JobState::Ready && row < self.window.end {
             let found = self.window.unclaimed().find(|(at, job)| *at == row && is_wanted(job));
             return Ok(found.map(|(_, job)| job.id).and_then(|id| self.take_ready(row, id)));
         }
-        let QueueRow::Found(mut jobs) = self.get(&key, decode_jobs).await? else { return Ok(None) };
-        let Some(job) = jobs.iter().position(is_wanted).map(|at| jobs.remove(at)) else {
-            return Ok(None);
-        };
-        self.put_jobs(key, &jobs);
+
+        let QueueRow::Found(mut jobs) = self.get(key, decode_jobs)? else { return Ok(None) };
+        let Some(index) = jobs.iter().position(is_wanted) else { return Ok(None) };
+        let job = jobs.remove(index);
+        self.put_jobs(key.to_owned(), &jobs);
         self.record.count(state, -1);
         Ok(Some(job))
     }
 
-    /// Writes the ready rows that have changed, and completes the window.
-    pub(super) async fn flush(&mut self) -> Result<(), Error> {
+    /// Writes the ready rows that have changed, and completes the window. A second run finds nothing left to write.
+    pub(super) fn flush(&mut self) -> Result<(), MissingRows> {
         for row in std::mem::take(&mut self.window.dirty) {
-            let jobs = self.window.rows.remove(&row).filter(|jobs| !jobs.is_empty());
-            self.rows.set(rows::numbered(READY, row), jobs.as_deref().and_then(encode_jobs));
-            self.window.rows.extend(jobs.map(|jobs| (row, jobs)));
+            let jobs = self.window.rows.remove(&row).unwrap_or_default();
+            self.put_jobs(rows::numbered(READY, row), &jobs);
+            if !jobs.is_empty() {
+                self.window.rows.insert(row, jobs);
+            }
         }
-        for (jobs, _) in std::mem::take(&mut self.window.appended) {
+
+        for AppendedRow { jobs, .. } in std::mem::take(&mut self.window.appended) {
             let row = self.record.end_row;
             self.put_jobs(rows::numbered(READY, row), &jobs);
             self.record.end_row += 1;
+
+            // The window has no gaps, and a limited size. A row that it cannot take now is read when its time comes.
             let first = self.window.unclaimed().next().map_or(row, |(first, _)| first);
             if self.window.end == row && row - first < WINDOW_ROWS as u64 {
                 self.window.rows.insert(row, jobs);
@@ -280,7 +302,8 @@ impl QueueTxn {
             }
         }
         self.window.unwritten_len = 0;
-        self.load().await?;
+
+        self.load()?;
         self.record.first_row =
             self.window.rows.keys().next().map_or(self.window.end, |first| *first);
         self.record.ready_since_ms =
@@ -296,6 +319,6 @@ pub(super) fn lower_to(cursor: &mut Option<String>, key: &str) {
     }
 }
 
-fn row_len(jobs: &[JobEntry]) -> usize {
+pub(super) fn row_len(jobs: &[JobEntry]) -> usize {
     jobs.iter().map(JobEntry::encoded_len).sum()
 }

@@ -118,7 +118,7 @@ impl Snapshot {
             "no read finds all of {ready:?}: {record:?}"
         );
         for claim in record.workers.values().flat_map(|worker| &worker.claims) {
-            require!(ready.remove(&(claim.0, claim.1)), "{claim:?} has no job of its own");
+            require!(ready.remove(&(claim.row, claim.job)), "{claim:?} has no job of its own");
         }
         require!(ready.is_empty() == record.ready_since_ms.is_none(), "{ready:?} wait: {record:?}");
         Ok(())

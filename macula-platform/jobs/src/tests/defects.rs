@@ -113,7 +113,8 @@ impl EntityInstance for WatchedOwner {
                 let mut before = decode::<QueueRecord>("the record", &before)?.workers;
                 for (id, worker) in after.workers {
                     let new = worker.claims.difference(&before.entry(id).or_default().claims);
-                    seen.claimed_ms.extend(new.map(|claim| (job_id(queue.id(), claim.1), now_ms)));
+                    seen.claimed_ms
+                        .extend(new.map(|claim| (job_id(queue.id(), claim.job), now_ms)));
                 }
             }
             Ok(outcome)

@@ -14,8 +14,10 @@ use super::program::{Submission, Task, task};
 use crate::client::address;
 use crate::limits::JOB_LEN_MAX;
 use crate::record::JobClaim;
-use crate::rows::{decode, encode};
-use crate::wire::{AttemptEnd, JobPull, NewJob, PullReply, QueueDeclaration, Request, TIMEOUT};
+use crate::rows::{ReportTarget, decode, encode};
+use crate::wire::{
+    AttemptEnd, DeclaredSchedule, JobPull, NewJob, PullReply, QueueDeclaration, Request, TIMEOUT,
+};
 use crate::{Cron, JobState};
 
 #[track_caller]
@@ -173,7 +175,13 @@ fn pull(serial: u64, lease_s: u64, results: Vec<(JobClaim, AttemptEnd)>) -> Requ
 }
 
 fn declare(names: std::ops::Range<usize>, cron: &Cron, body: &[u8]) -> Request {
-    let schedules = names.map(|it| (it.to_string(), cron.clone(), body.to_vec().into())).collect();
+    let schedules = names
+        .map(|name| DeclaredSchedule {
+            name: name.to_string(),
+            cron: cron.clone(),
+            body: body.to_vec().into(),
+        })
+        .collect();
     Request::Declare(QueueDeclaration { schedules, ..QueueDeclaration::default() })
 }
 
@@ -202,7 +210,10 @@ async fn owner_refuses_options_leases_results_and_batches_beyond_their_limits() 
         assert_invalid(send::<IgnoredAny>(&cluster, request).await, reason);
     }
     let mut forged = NewJob::new(encode(&1));
-    forged.job.report = Some(Box::new((address(None, "other").unwrap(), "a".to_owned())));
+    forged.job.report = Some(Box::new(ReportTarget {
+        entity: address(None, "other").unwrap(),
+        request: "a".to_owned(),
+    }));
     let refused = send::<IgnoredAny>(&cluster, Request::Enqueue(vec![forged])).await;
     assert!(matches!(refused, Err(Error::Forbidden(_))), "{refused:?}");
     assert_eq!(cluster.queue.status().await, before);

@@ -1,0 +1,123 @@
+//! Entity of a queue: it reads the clock and the store for the [owner](crate::owner).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use macula_core::clock::{Clock as _, TokioClock, millis};
+use macula_core::machine::Machine as _;
+use macula_core::network::BoxedFuture;
+use macula_core::supervision::Backoff;
+use macula_platform_entity::{
+    EntityBehavior, EntityInstance, EntityRuntime, EntityTurn, Error, OwnRows, RowActions,
+    TurnOutcome,
+};
+
+use crate::owner::{
+    Event, Input, Output, QueueCommit, QueueOwner, QueueRequest, QueueRows, TableRange,
+};
+use crate::rows::decode;
+use crate::wire::Request;
+
+/// Handlers of the kind whose entities are queues.
+#[derive(derive_more::Debug)]
+#[debug("QueueBehavior")]
+pub struct QueueBehavior(pub EntityRuntime);
+
+impl EntityBehavior for QueueBehavior {
+    fn instantiate(&self) -> Box<dyn EntityInstance> {
+        let entities = self.0.clone();
+        let owner = QueueOwner::new(Arc::new(move |address| entities.check_access(address)));
+        Box::new(QueueInstance { owner })
+    }
+
+    /// Returns short delays, because a job of an entity waits in this way while the queue is full.
+    fn backoff(&self) -> Backoff {
+        Backoff::exponential(Duration::from_millis(10), Duration::from_secs(2))
+    }
+}
+
+struct QueueInstance {
+    owner: QueueOwner,
+}
+
+impl EntityInstance for QueueInstance {
+    fn handle(&mut self, turn: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
+        Box::pin(self.run(turn))
+    }
+}
+
+impl QueueInstance {
+    async fn run(&mut self, mut turn: EntityTurn) -> Result<TurnOutcome, Error> {
+        let queue = turn.address.id().to_owned();
+        let request = decode::<Request>("", &turn.message.body);
+        let (Ok(request), Some(mut rows)) = (request, turn.rows.take()) else {
+            return Err(Error::Unsupported(format!(
+                "the owner of the queue {queue:?} does not know this request"
+            )));
+        };
+
+        self.send(Event::Request(QueueRequest {
+            queue,
+            request,
+            is_call: turn.is_call(),
+            state: turn.state,
+            is_store_full: rows.is_store_full,
+        }));
+        let QueueCommit { reply, state, writes, mut actions, growth, parks, wakes } =
+            self.drive(&mut rows).await?;
+
+        write(&mut rows, writes);
+        actions.rows = Some(Box::new(RowActions { rows: *rows, growth, parks, wakes }));
+        Ok(TurnOutcome { reply, state, actions })
+    }
+
+    /// Serves the owner until its request has ended.
+    async fn drive(&mut self, rows: &mut OwnRows) -> Result<QueueCommit, Error> {
+        loop {
+            let read = match self.owner.poll_output() {
+                Some(Output::Commit(commit)) => return Ok(commit),
+                Some(Output::Refuse(error)) => return Err(error),
+                Some(Output::ReadRows(keys)) => read_rows(rows, keys).await,
+                Some(Output::ReadPage { range, writes }) => {
+                    write(rows, writes);
+                    read_page(rows, range).await
+                }
+                None => {
+                    let Some((until, _)) = self.owner.poll_timeout() else {
+                        unreachable!("an open request waits for a read or for a time");
+                    };
+                    tokio::time::sleep_until(until.into()).await;
+                    self.owner.handle_timeout(TokioClock.now());
+                    continue;
+                }
+            };
+            self.send(read.unwrap_or_else(Event::ReadFailed));
+        }
+    }
+
+    fn send(&mut self, event: Event) {
+        let now = TokioClock.now();
+        self.owner.handle(now, Input { now_ms: millis(TokioClock.since_epoch()), event });
+    }
+}
+
+async fn read_rows(rows: &mut OwnRows, keys: Vec<String>) -> Result<Event, Error> {
+    rows.prefetch(keys.clone()).await?;
+
+    let mut values = QueueRows::new();
+    for key in keys {
+        let value = rows.get(&key).await?;
+        values.insert(key, value);
+    }
+    Ok(Event::Rows(values))
+}
+
+async fn read_page(rows: &OwnRows, range: TableRange) -> Result<Event, Error> {
+    rows.range(&range.table, &range.from, range.rows_max).await.map(Event::Page)
+}
+
+fn write(rows: &mut OwnRows, writes: QueueRows) {
+    for (key, value) in writes {
+        rows.set(key, value);
+    }
+}

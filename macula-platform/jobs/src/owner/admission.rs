@@ -1,0 +1,223 @@
+//! Admission of new jobs: their ids, the size of the queue, and the keys against duplicates.
+
+use std::collections::VecDeque;
+use std::mem;
+
+use bytes::Bytes;
+use macula_platform_entity::Error;
+
+use super::lifecycle::admit;
+use super::txn::{JobMove, QueueRow, QueueTxn, ROW_KEY_LEN, lower_to};
+use super::view::{MissingRows, StepStop};
+use crate::limits::{BATCH_LEN, REQUEST_ROWS};
+use crate::rows::{self, JobDigest, JobEntry, JobFailures, JobOnceRow, decode, encode};
+use crate::wire::{EnqueueRefusal, EnqueueReply, NewJob, SkippedJob};
+
+/// Batch of new jobs. Each step decides about one of them.
+pub(super) struct EnqueueOperation {
+    /// Rows of the keys of all jobs, until the first step has asked for them.
+    key_rows: Vec<String>,
+    undecided: VecDeque<NewJob>,
+    /// Index of the first undecided job in the batch.
+    index: usize,
+    has_caller: bool,
+    reply: EnqueueReply,
+}
+
+/// Decision about one job of a batch.
+enum JobAdmission {
+    New,
+    /// The job with this number has the same key of `once` or `unique`.
+    Duplicate(u64),
+    Refused(EnqueueRefusal),
+}
+
+impl EnqueueOperation {
+    /// Checks that the batch fits into one commit, and numbers its jobs.
+    pub(super) fn begin(
+        txn: &QueueTxn,
+        mut jobs: Vec<NewJob>,
+        has_caller: bool,
+    ) -> Result<Self, Error> {
+        let mut key_rows = Vec::new();
+        for new in &jobs {
+            new.check()?;
+            key_rows.extend(new.job.key.as_deref().map(rows::turns));
+            key_rows.extend(new.job.unique.as_deref().map(rows::unique));
+            key_rows.extend(new.once.as_deref().map(rows::once));
+        }
+
+        // Only the last job may exceed the length.
+        let len: usize = jobs.iter().rev().skip(1).map(|new| new.job.encoded_len()).sum();
+        let row_count: usize = jobs.iter().map(NewJob::rows).sum();
+        if row_count > REQUEST_ROWS || len >= BATCH_LEN {
+            return Err(Error::Invalid(format!(
+                "the batch has too many jobs: at most {REQUEST_ROWS} rows and {BATCH_LEN} bytes are allowed"
+            )));
+        }
+
+        let first_id = next_id(txn);
+        for (new, id) in jobs.iter_mut().zip(first_id..) {
+            // The clock is rounded down, and a delay must not end early.
+            new.begin_delay(txn.now_ms + 1);
+            new.job.id = id;
+            new.job.at_ms = new.job.due_ms.unwrap_or(txn.now_ms);
+            new.job.failures = JobFailures::default();
+        }
+
+        let reply = EnqueueReply { first_id, ..EnqueueReply::default() };
+        Ok(Self { key_rows, undecided: jobs.into(), index: 0, has_caller, reply })
+    }
+
+    pub(super) fn step(&mut self, txn: &mut QueueTxn) -> Result<Option<EnqueueReply>, StepStop> {
+        txn.rows.prefetch(mem::take(&mut self.key_rows))?;
+
+        // The job stays in the list until its rows are read.
+        if let Some(new) = self.undecided.front_mut() {
+            let admission = admission(txn, new)?;
+            let new = mem::take(new);
+            self.apply(txn, new, admission);
+            self.undecided.pop_front();
+            self.index += 1;
+            return Ok(None);
+        }
+
+        // Nobody reads the reply to a message. After an error, the host delivers the message again.
+        if !self.has_caller
+            && let Some(refusal) = self.reply.refusals.values().next()
+        {
+            return Err(refusal.error(&txn.name).into());
+        }
+        Ok(Some(mem::take(&mut self.reply)))
+    }
+
+    fn apply(&mut self, txn: &mut QueueTxn, new: NewJob, admission: JobAdmission) {
+        let fits = fits(txn, &new.job, self.has_caller);
+        match admission {
+            JobAdmission::Duplicate(earlier) => {
+                self.reply
+                    .skipped
+                    .push(SkippedJob { index: self.index, duplicate_of: Some(earlier) });
+            }
+            JobAdmission::New if fits => {
+                txn.record.last_id = new.job.id;
+                remember(txn, &new);
+                admit(txn, new.job);
+            }
+            JobAdmission::New => self.refuse(EnqueueRefusal::Full(txn.record.options.bytes_max)),
+            // A refused message would hold up all later ones. So the operator decides whether this job is a duplicate.
+            JobAdmission::Refused(refusal) if fits && !self.has_caller => {
+                let mut job = JobEntry { unique: None, ..new.job };
+                job.note_error(&refusal.error(&txn.name).to_string());
+                txn.record.last_id = job.id;
+                txn.record.bytes += job.len() as u64;
+                txn.moves.push_back(JobMove::DeadLetter(job));
+            }
+            JobAdmission::Refused(refusal) => self.refuse(refusal),
+        }
+    }
+
+    fn refuse(&mut self, refusal: EnqueueRefusal) {
+        self.reply.skipped.push(SkippedJob { index: self.index, duplicate_of: None });
+        self.reply.refusals.insert(self.index, refusal);
+    }
+}
+
+/// Adds the job of a schedule, which has no keys and so needs no read. Returns false if the queue is full.
+pub(super) fn add_tick(txn: &mut QueueTxn, body: Bytes, tick_ms: u64) -> bool {
+    let job = JobEntry {
+        id: next_id(txn),
+        body,
+        at_ms: tick_ms,
+        due_ms: Some(tick_ms),
+        ..JobEntry::default()
+    };
+    if !fits(txn, &job, false) {
+        return false;
+    }
+
+    txn.record.last_id = job.id;
+    admit(txn, job);
+    true
+}
+
+fn next_id(txn: &QueueTxn) -> u64 {
+    let now_us = txn.now_ms.saturating_mul(1_000);
+    now_us.max(txn.record.last_id + 1)
+}
+
+/// Returns true if the queue has space for a job. Jobs without a caller have a reserve, so that no caller can starve them.
+fn fits(txn: &QueueTxn, job: &JobEntry, has_caller: bool) -> bool {
+    let bytes_max = txn.record.options.bytes_max.saturating_mul(if has_caller { 1 } else { 2 });
+    let is_empty = txn.record.bytes == 0;
+    is_empty || txn.record.bytes + job.len() as u64 <= bytes_max
+}
+
+/// Compares a job with the stored keys against duplicates, and removes an expired key of `once`.
+fn admission(txn: &mut QueueTxn, new: &NewJob) -> Result<JobAdmission, MissingRows> {
+    if new.requires_queue && !txn.is_stored {
+        return Ok(JobAdmission::Refused(EnqueueRefusal::NoQueue));
+    }
+
+    if let Some(key) = &new.once {
+        match txn.get(&rows::once(key), decode)? {
+            QueueRow::Found(JobOnceRow { job: earlier, until_ms }) if until_ms > txn.now_ms => {
+                let refusal = conflict(txn, &rows::expiry(until_ms, key), new.digest)?;
+                return Ok(refusal.map_or(JobAdmission::Duplicate(earlier), JobAdmission::Refused));
+            }
+            QueueRow::Found(JobOnceRow { until_ms, .. }) => {
+                txn.rows.set(rows::once(key), None);
+                txn.rows.set(rows::expiry(until_ms, key), None);
+            }
+            QueueRow::Undecodable => {
+                return Ok(JobAdmission::Refused(EnqueueRefusal::UndecodableKey));
+            }
+            QueueRow::Absent => {}
+        }
+    }
+
+    let Some(key) = &new.job.unique else { return Ok(JobAdmission::New) };
+    Ok(match txn.get(&rows::unique(key), decode)? {
+        QueueRow::Found(earlier) => JobAdmission::Duplicate(earlier),
+        QueueRow::Undecodable => JobAdmission::Refused(EnqueueRefusal::UndecodableKey),
+        QueueRow::Absent => JobAdmission::New,
+    })
+}
+
+/// Compares a job with the one that had its key of `once`. Unless both have a digest, they count as equal.
+fn conflict(
+    txn: &mut QueueTxn,
+    expiry_row: &str,
+    digest: Option<JobDigest>,
+) -> Result<Option<EnqueueRefusal>, MissingRows> {
+    let Some(digest) = digest else { return Ok(None) };
+    Ok(match txn.get(expiry_row, JobDigest::decode)? {
+        QueueRow::Found(Some(earlier)) if !earlier.matches(digest) => {
+            Some(EnqueueRefusal::Conflict)
+        }
+        QueueRow::Found(_) | QueueRow::Absent => None,
+        QueueRow::Undecodable => Some(EnqueueRefusal::UndecodableKey),
+    })
+}
+
+/// Stores the keys against duplicates.
+fn remember(txn: &mut QueueTxn, new: &NewJob) {
+    let job = &new.job;
+    if let Some(key) = &job.unique {
+        txn.put(rows::unique(key), &job.id);
+    }
+    let Some(key) = &new.once else { return };
+
+    // Keys that expire in the same second share a commit.
+    let until_s = txn.now_ms.saturating_add(txn.record.options.once_ttl_ms).div_ceil(1_000);
+    let until_ms = until_s.saturating_mul(1_000);
+    txn.put(rows::once(key), &JobOnceRow { job: job.id, until_ms });
+
+    // Release 0.3.0 cannot decode a longer row of `once`, and ignores the values of the index. So the digest goes there.
+    let expiry_row = rows::expiry(until_ms, key);
+    lower_to(&mut txn.record.next_expiry, &expiry_row);
+    txn.rows.set(expiry_row, Some(new.digest.as_ref().map(encode).unwrap_or_default()));
+
+    // Both rows outlast the job, so they count against the quota by themselves.
+    txn.added_len += 2 * (ROW_KEY_LEN + key.len());
+}

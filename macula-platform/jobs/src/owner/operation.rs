@@ -1,0 +1,93 @@
+//! Work of one request, by its kind. An operation keeps its progress, so that it can stop for a read between any two steps.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use macula_platform_entity::Error;
+
+use super::admission::EnqueueOperation;
+use super::claims::PullOperation;
+use super::declaration::DeclarationTimes;
+use super::rebuild::RebuildOperation;
+use super::repair::{self, ChangeOperation};
+use super::timer::TimerOperation;
+use super::txn::QueueTxn;
+use super::view::StepStop;
+use crate::rows::encode;
+use crate::status::JobState;
+use crate::wire::Request;
+
+pub(super) enum QueueOperation {
+    Enqueue(EnqueueOperation),
+    Pull(PullOperation),
+    Timer(TimerOperation),
+    List {
+        state: JobState,
+        after: String,
+        jobs_max: usize,
+    },
+    Change(ChangeOperation),
+    Rebuild(RebuildOperation),
+    /// The request has needed no row, and has this reply.
+    Done(Bytes),
+}
+
+impl QueueOperation {
+    /// Does the part of a request that comes before its first read.
+    pub(super) fn begin(
+        txn: &mut QueueTxn,
+        request: Request,
+        is_call: bool,
+        declared: &mut DeclarationTimes,
+        now: Instant,
+    ) -> Result<Self, Error> {
+        Ok(match request {
+            Request::Enqueue(jobs) => Self::Enqueue(EnqueueOperation::begin(txn, jobs, is_call)?),
+            Request::Pull(pull) => Self::Pull(PullOperation::begin(txn, pull)?),
+            Request::Timer if !is_call => Self::Timer(TimerOperation::Begin),
+            Request::List(state, after, jobs_max) => Self::List { state, after, jobs_max },
+            Request::Change(repair, jobs) => Self::Change(ChangeOperation::new(repair, jobs)),
+            Request::Rebuild => Self::Rebuild(RebuildOperation::begin(&mut txn.record)),
+            Request::Declare(declaration) => {
+                let wait_ms = declared.declare(txn, declaration, now)?;
+                Self::Done(encode(&wait_ms))
+            }
+            Request::Status => Self::Done(encode(&txn.record.status(txn.name.clone()))),
+            Request::Pause(is_paused) => {
+                txn.record.is_paused = is_paused;
+                Self::Done(encode(&()))
+            }
+            Request::Remove => {
+                repair::remove(txn)?;
+                Self::Done(encode(&()))
+            }
+            Request::Timer | Request::Wait => Self::Done(encode(&())),
+        })
+    }
+
+    /// Does one step. The last step returns the encoded reply.
+    pub(super) fn step(
+        &mut self,
+        txn: &mut QueueTxn,
+        now: Instant,
+    ) -> Result<Option<Bytes>, StepStop> {
+        Ok(match self {
+            Self::Enqueue(enqueue) => enqueue.step(txn)?.as_ref().map(encode),
+            Self::Pull(pull) => pull.step(txn)?.as_ref().map(encode),
+            Self::Timer(timer) => timer.step(txn, now)?.as_ref().map(encode),
+            Self::List { state, after, jobs_max } => {
+                Some(encode(&repair::list(txn, *state, after, *jobs_max)?))
+            }
+            Self::Change(change) => change.step(txn)?.as_ref().map(encode),
+            Self::Rebuild(rebuild) => rebuild.step(txn)?.as_ref().map(encode),
+            Self::Done(reply) => Some(std::mem::take(reply)),
+        })
+    }
+
+    pub(super) const fn paused_until(&self) -> Option<Instant> {
+        match self {
+            Self::Timer(TimerOperation::Pause { until }) => Some(*until),
+            _ => None,
+        }
+    }
+}

@@ -43,10 +43,11 @@ pub(crate) async fn authenticate(
         Ok(tokio::time::timeout(HOOK_TIMEOUT, hook.authenticate(token)).await)
     });
     let answer = match ask.await {
-        Ok(answer) => answer
-            .unwrap_or_else(|_| Err(Error::other("the authenticator has not answered within 4 s"))),
+        Ok(Ok(answer)) => answer,
+        Ok(Err(_elapsed)) => Err(Error::other("the authenticator has not answered within 4 s")),
         Err(_) => Err(Error::other("the authenticator has panicked")),
     };
+
     let result = match answer {
         Ok(Some(user)) if let Some(left) = time_left(&user) => Ok((user, left)),
         Ok(_) => Err(invalid_token()),
@@ -55,6 +56,7 @@ pub(crate) async fn authenticate(
                 .logged(&cause))
         }
     };
+
     let code = result.as_ref().map_or_else(|failure| failure.code.to_string(), |_| "ok".to_owned());
     metrics::counter!(AUTHENTICATIONS, "code" => code).increment(1);
     result
@@ -66,7 +68,6 @@ pub(crate) fn invalid_token() -> ClientFailure {
 
 /// Returns the time until the expiry of a user; `None` after it.
 pub(crate) fn time_left(user: &User) -> Option<Duration> {
-    user.expires_at().map_or(Some(Duration::MAX), |at| {
-        at.duration_since(UNIX_EPOCH + TokioClock.since_epoch()).ok()
-    })
+    let Some(expiry) = user.expires_at() else { return Some(Duration::MAX) };
+    expiry.duration_since(UNIX_EPOCH + TokioClock.since_epoch()).ok()
 }

@@ -63,11 +63,24 @@ pub struct Gateway {
 }
 
 fn allow(is_allowed: bool) -> ClientResult<()> {
-    is_allowed.then_some(()).ok_or_else(ClientFailure::forbidden)
+    if is_allowed { Ok(()) } else { Err(ClientFailure::forbidden()) }
 }
 
 fn address<E: Entity>(id: &str) -> ClientResult<EntityAddress> {
     EntityAddress::new(E::KIND, id).map_err(ClientFailure::internal)
+}
+
+/// Returns an origin exactly as browsers write it; `None` if the text has no scheme, no host, or a wildcard.
+fn normal_origin(origin: &str) -> Option<String> {
+    let uri: Uri = origin.parse().ok()?;
+    let scheme = uri.scheme_str()?;
+    let host = uri.host().filter(|host| !host.contains('*'))?;
+
+    let normal = match (scheme, uri.port_u16()) {
+        (_, None) | ("http", Some(80)) | ("https", Some(443)) => format!("{scheme}://{host}"),
+        (_, Some(port)) => format!("{scheme}://{host}:{port}"),
+    };
+    Some(normal.to_lowercase())
 }
 
 const fn schema_of<T: JsonSchema>() -> SchemaOfType {
@@ -96,6 +109,7 @@ impl Gateway {
             schema_of::<R::Reply>(),
         );
         self.refuse_if(R::IS_PRIVATE, &route, "is private");
+
         self.listing.calls.insert(
             route,
             Box::new(move |cx, call| {
@@ -119,6 +133,7 @@ impl Gateway {
     {
         let route = self.add(&["views", E::KIND, R::name()], None, schema_of::<R::Reply>());
         self.refuse_if(R::IS_PRIVATE, &route, "is private");
+
         let views = ViewTable::default();
         self.listing.streams.insert(
             route,
@@ -144,17 +159,16 @@ impl Gateway {
     {
         let route = self.add(&["topics", pattern], None, schema_of::<T>());
         let Some(pattern) = self.accept(Pattern::new(pattern)) else { return self };
-        let topics = Arc::clone(self.topics.push_mut(TopicRoute::new::<T>(pattern).into()));
+        let topics = Arc::new(TopicRoute::new::<T>(pattern));
+        self.topics.push(Arc::clone(&topics));
+
         self.listing.streams.insert(
             route,
             Box::new(move |_, open| {
-                let is_allowed = |topic: &Topic| {
-                    topics.pattern.matches(topic) && rule(open.user, topic.as_str())
+                let Ok(topic) = Topic::new(open.to()) else {
+                    return Err(ClientFailure::forbidden());
                 };
-                let topic = Topic::new(open.to())
-                    .ok()
-                    .filter(is_allowed)
-                    .ok_or_else(ClientFailure::forbidden)?;
+                allow(topics.pattern.matches(&topic) && rule(open.user, topic.as_str()))?;
                 Ok(Arc::clone(&topics).open(topic, Arc::clone(open.budget)))
             }),
         );
@@ -257,21 +271,7 @@ impl Gateway {
     /// Accepts the pages of an origin such as `https://play.example.com`, beside those of the gateway's own host.
     #[doc(alias = "CORS")]
     pub fn origin(mut self, origin: &str) -> Self {
-        // Browsers write an origin in exactly this form.
-        let normal = origin.parse::<Uri>().ok().and_then(|uri| {
-            let (scheme, host) =
-                (uri.scheme_str()?, uri.host().filter(|host| !host.contains('*'))?);
-            let port = uri
-                .port_u16()
-                .filter(|port| !matches!((scheme, port), ("http", 80) | ("https", 443)));
-            Some(
-                format!(
-                    "{scheme}://{host}{}",
-                    port.map(|port| format!(":{port}")).unwrap_or_default()
-                )
-                .to_lowercase(),
-            )
-        });
+        let normal = normal_origin(origin);
         let advice = "is no origin: write `https://HOST` or `https://HOST:PORT`, in lower case and without a path, a wildcard or the default port";
         self.refuse_if(normal.as_deref() != Some(origin), origin, advice);
         self.listing.origins.push(origin.to_owned());
@@ -308,7 +308,11 @@ impl Gateway {
         hook: Box<dyn Authenticator>,
     ) -> Result<Arc<Shared>> {
         let Self { listing, topics, limits, mistake, .. } = self;
-        mistake.map_or_else(|| limits.check(), Err)?;
+        if let Some(mistake) = mistake {
+            return Err(mistake);
+        }
+        limits.check()?;
+
         let cx = RouteContext { node: node.clone(), limits };
         for route in topics {
             route.subscribe(&cx).await?;
@@ -328,6 +332,7 @@ impl Gateway {
     {
         let route = self.add(&["procedures", &name], Some(schema_of::<Q>()), schema_of::<R>());
         self.accept(Topic::new(&name));
+
         self.listing.calls.insert(
             route,
             Box::new(move |cx, call| {
@@ -341,11 +346,9 @@ impl Gateway {
     /// Adds the types of a route, and returns its name.
     fn add(&mut self, path: &[&str], body: Option<SchemaOfType>, value: SchemaOfType) -> String {
         let route = path.join("/");
-        self.refuse_if(
-            self.types.iter().any(|other| other.path == path),
-            &route,
-            "is listed twice: combine the rules",
-        );
+        let is_listed = self.types.iter().any(|other| other.path == path);
+        self.refuse_if(is_listed, &route, "is listed twice: combine the rules");
+
         self.types.push(RouteTypes {
             path: path.iter().map(ToString::to_string).collect(),
             body,
@@ -362,7 +365,14 @@ impl Gateway {
         }
     }
 
+    /// Returns a checked name, or notes its error as a mistake.
     fn accept<T>(&mut self, checked: Result<T, impl Into<Error>>) -> Option<T> {
-        checked.map_err(|error| self.mistake.get_or_insert_with(|| error.into())).ok()
+        match checked {
+            Ok(value) => Some(value),
+            Err(error) => {
+                self.mistake.get_or_insert_with(|| error.into());
+                None
+            }
+        }
     }
 }

@@ -26,11 +26,18 @@ const SESSION_WINDOW: u64 = 1_024;
 /// Call that its rule has allowed. It begins when it is polled.
 pub(crate) type AllowedCall = BoxFuture<'static, ClientResult<JsonText>>;
 
+/// Identity of a call, which stays the same when the client resends it on another socket.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SocketCallId {
+    pub(crate) session: u64,
+    pub(crate) id: u64,
+}
+
 #[derive(Debug)]
 pub(crate) struct ClientCall {
     pub(crate) user: User,
-    /// Number of the session, and id of the call. HTTP has no sessions.
-    serial: Option<(u64, u64)>,
+    /// `None` over HTTP, which has no sessions.
+    identity: Option<SocketCallId>,
     pub(crate) frame: Box<CallFrame>,
     pub(crate) deadline: Instant,
 }
@@ -40,6 +47,7 @@ pub(crate) fn session_number(user: &User, session: &str) -> u64 {
     scoped(user, "session", session).as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
+/// Hashes a key of a user. The length of the id is included, so that no other pair of id and key has the same text.
 fn scoped(user: &User, purpose: &str, key: &str) -> blake3::Hash {
     blake3::hash(format!("{purpose} {} {} {key}", user.id().len(), user.id()).as_bytes())
 }
@@ -48,11 +56,11 @@ impl ClientCall {
     pub(crate) fn new(
         now: Instant,
         user: User,
-        serial: Option<(u64, u64)>,
+        identity: Option<SocketCallId>,
         frame: Box<CallFrame>,
     ) -> Self {
         let timeout = frame.timeout_ms.map_or(TIMEOUT, Duration::from_millis).min(TIMEOUT_MAX);
-        Self { user, serial, frame, deadline: now + timeout }
+        Self { user, identity, frame, deadline: now + timeout }
     }
 
     pub(crate) fn to(&self) -> &str {
@@ -87,8 +95,8 @@ impl ClientCall {
         cx: &RouteContext,
     ) -> ClientResult<AllowedCall> {
         let call = cx.node.entity::<E>(self.to()).call(&self.take_body::<R>()?);
-        let call = match self.serial {
-            Some((session, id)) => {
+        let call = match self.identity {
+            Some(SocketCallId { session, id }) => {
                 let done_below = self.frame.done_below.max(id.saturating_sub(SESSION_WINDOW));
                 let identity = SessionCall::new(session, id).done_below(done_below);
                 call.user_session(&self.user, identity.resend(self.frame.resend))
@@ -96,12 +104,11 @@ impl ClientCall {
             None => call.user(&self.user),
         };
         let call = if let Some(key) = self.once()? { call.once(key) } else { call };
+
         let len_max = cx.limits.value_len_max;
         Ok(Box::pin(async move {
-            json::encode(
-                &call.timeout(self.time_left()).await.map_err(ClientFailure::internal)?,
-                len_max,
-            )
+            let reply = call.timeout(self.time_left()).await.map_err(ClientFailure::internal)?;
+            json::encode(&reply, len_max)
         }))
     }
 
@@ -125,8 +132,10 @@ impl ClientCall {
                 "the procedure is not idempotent, so it {result}"
             )));
         }
-        let (request, node, len_max) =
-            (self.take_body::<Q>()?, cx.node.clone(), cx.limits.value_len_max);
+
+        let request = self.take_body::<Q>()?;
+        let node = cx.node.clone();
+        let len_max = cx.limits.value_len_max;
         Ok(Box::pin(async move {
             let (header, user) = self.user.header();
             let call = node
@@ -153,7 +162,7 @@ impl ClientCall {
 
         if let Some(key) = self.once()? {
             enqueue = enqueue.once(key).refuse_conflict();
-        } else if let Some((session, id)) = self.serial {
+        } else if let Some(SocketCallId { session, id }) = self.identity {
             // A resent call is the same job, even if another version of the program adds a field to it.
             enqueue = enqueue.once(self.key("call", &format!("{session} {id}")));
         }

@@ -15,6 +15,9 @@ use serde::Serialize;
 
 use crate::metrics::REFUSED;
 
+/// Maximum length of the text for a client, in bytes. The text can quote the client's input.
+const TEXT_LEN_MAX: usize = 512;
+
 /// Maximum length of a cause in the log, in bytes. The error of a handler can quote its whole input.
 const CAUSE_LEN_MAX: usize = 1 << 10;
 
@@ -41,8 +44,7 @@ pub(crate) struct ClientFailure {
 impl ClientFailure {
     pub(crate) fn new(code: ErrorCode, text: impl Into<String>) -> Self {
         let mut error: String = text.into();
-        // The text can quote the client's input.
-        error.truncate(error.floor_char_boundary(512));
+        error.truncate(error.floor_char_boundary(TEXT_LEN_MAX));
         error.shrink_to_fit();
         Self { code, may_have_run: code.may_have_run(), error, reference: None }
     }

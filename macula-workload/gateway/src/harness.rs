@@ -38,7 +38,9 @@ pub fn fuzz(data: &[u8]) {
         ..Limits::default()
     };
     let mut now = TokioClock.now();
-    let (mut machine, mut model) = (ClientConnection::new(now, limits), SocketModel::default());
+    let mut machine = ClientConnection::new(now, limits);
+    let mut model = SocketModel::default();
+
     for line in String::from_utf8_lossy(data).lines() {
         if line == "wait" {
             now += Duration::from_secs(8);
@@ -46,11 +48,14 @@ pub fn fuzz(data: &[u8]) {
         } else if let Some(input) = model.input(line) {
             machine.handle(now, input);
         }
+
         while let Some(output) = machine.poll_output() {
             if let Some(input) = model.check(now, output) {
                 machine.handle(now, input);
             }
         }
+
+        // An open socket always has a timer in the future, and a closed one has none.
         assert_eq!(
             machine.poll_timeout().map(|(at, _)| at > now),
             (!model.is_closed).then_some(true)
@@ -149,7 +154,9 @@ struct SocketModel {
 
 impl SocketModel {
     fn input(&mut self, line: &str) -> Option<Input> {
-        self.last_claim += u64::from(line == "job");
+        if line == "job" {
+            self.last_claim += 1;
+        }
         let claim = self.last_claim;
         let frame = match line {
             "reply" => return self.calls.pop_first().map(|(id, end)| Input::CallEnded(id, end)),
@@ -173,7 +180,8 @@ impl SocketModel {
         match output {
             Output::Authenticate(token) => {
                 let user = User::new(&token).ok().map(|user| (user, TOKEN_LIFETIME));
-                self.token.get_or_insert((token, now)).1 = now + TOKEN_LIFETIME;
+                let (_, end) = self.token.get_or_insert((token, now));
+                *end = now + TOKEN_LIFETIME;
                 return Some(Input::Authenticated(user.ok_or_else(ClientFailure::forbidden)));
             }
             Output::Call(id, call) => {

@@ -37,7 +37,10 @@ const READ_BUFFER_LEN: usize = 2 << 10;
 const WRITE_BUFFER_LEN: usize = 8 << 10;
 
 /// Error with its status.
-pub(crate) struct GatewayRejection(StatusCode, ClientFailure);
+pub(crate) struct GatewayRejection {
+    status: StatusCode,
+    failure: ClientFailure,
+}
 
 pub(crate) fn router(shared: Arc<Shared>) -> Router {
     let client = (
@@ -60,9 +63,11 @@ async fn upgrade(
     if *shared.phase.borrow() != GatewayPhase::Serving {
         return Err(stopping().into());
     }
-    let (permit, len_max) = (shared.usage.connections.take(1)?, shared.cx.limits.frame_len_max);
+    let permit = shared.usage.connections.take(1)?;
     // A browser hides the status of a refused upgrade from the page, so this error goes into a frame.
     let refusal = check_origin(&shared.origins, &head).err();
+
+    let len_max = shared.cx.limits.frame_len_max;
     let upgrade = upgrade.protocols([PROTOCOL]).max_frame_size(len_max).max_message_size(len_max);
     let upgrade = upgrade.read_buffer_size(READ_BUFFER_LEN).write_buffer_size(WRITE_BUFFER_LEN);
 
@@ -83,9 +88,11 @@ fn check_origin(listed: &[String], head: &Parts) -> ClientResult<()> {
     let own =
         header(&head.headers, HOST.as_str())?.or_else(|| Some(head.uri.authority()?.as_str()));
     let host = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
-    if (host.is_some() && host == own) || listed.iter().any(|it| it == origin) {
+    let is_own = host.is_some() && host == own;
+    if is_own || listed.iter().any(|allowed| allowed == origin) {
         return Ok(());
     }
+
     Err(ClientFailure::new(
         ErrorCode::Forbidden,
         format!("the origin {origin:?} is refused: list it with `Gateway::origin`"),
@@ -107,29 +114,21 @@ async fn call(
     let (head, body) = request.into_parts();
     let _hold = shared.cx.node.drain_signal().hold("gateway requests");
     check_origin(&shared.origins, &head)?;
+
+    // The request counts as a call while its token is checked and its body arrives. The call then takes its own permit.
     let mut reading = shared.usage.calls.take(1)?;
     let (user, _) = authenticate(&*shared.authenticator, bearer(&head.headers)?).await?;
     shared.user_rates.take(user.id().to_owned())?;
     reading.assign(&user)?;
     let body = read_body(body, shared.cx.limits.frame_len_max).await?;
     drop(reading);
-    // A client can delay its body.
+
+    // A client can delay its body until the token has expired.
     time_left(&user).ok_or_else(invalid_token)?;
 
     let path =
         path.map_err(|error| ClientFailure::invalid(error.body_text()))?.pop().unwrap_or_default();
-    let (route, to) = match (group, path.splitn(3, '/').collect::<Vec<_>>().as_slice()) {
-        ("entities", &[kind, request, id]) => {
-            (format!("{group}/{kind}/{request}"), Some(id.to_owned()))
-        }
-        _ => (format!("{group}/{path}"), None),
-    };
-    let once = header(&head.headers, "idempotency-key")?.map(str::to_owned);
-    let timeout_ms = header(&head.headers, "macula-timeout-ms")?.map(str::parse).transpose();
-    let timeout_ms = timeout_ms.map_err(|error| {
-        ClientFailure::invalid(format!("`Macula-Timeout-Ms` is no number: {error}"))
-    })?;
-    let frame = Box::new(CallFrame { route, to, body, once, timeout_ms, ..CallFrame::default() });
+    let frame = Box::new(call_frame(group, &path, &head.headers, body)?);
     match shared.call(ClientCall::new(TokioClock.now(), user, None, frame), None).await {
         Err(failure) if !failure.code.may_have_run() && shared.is_ending() => {
             Err(stopping().into())
@@ -137,6 +136,29 @@ async fn call(
         Err(failure) => Err(failure.into()),
         Ok((reply, permit)) => Ok(json(counted_bytes::new(reply.get().to_owned(), permit))),
     }
+}
+
+/// Returns the frame with which a socket would make the call.
+fn call_frame(
+    group: &str,
+    path: &str,
+    headers: &HeaderMap,
+    body: Option<Box<RawValue>>,
+) -> ClientResult<CallFrame> {
+    // The id of an entity comes last, because it may have slashes.
+    let (route, to) = match (group, path.splitn(3, '/').collect::<Vec<_>>().as_slice()) {
+        ("entities", &[kind, request, id]) => {
+            (format!("{group}/{kind}/{request}"), Some(id.to_owned()))
+        }
+        _ => (format!("{group}/{path}"), None),
+    };
+
+    let once = header(headers, "idempotency-key")?.map(str::to_owned);
+    let timeout_ms = header(headers, "macula-timeout-ms")?.map(str::parse).transpose();
+    let timeout_ms = timeout_ms.map_err(|error| {
+        ClientFailure::invalid(format!("`Macula-Timeout-Ms` is no number: {error}"))
+    })?;
+    Ok(CallFrame { route, to, body, once, timeout_ms, ..CallFrame::default() })
 }
 
 fn bearer(headers: &HeaderMap) -> ClientResult<String> {
@@ -152,24 +174,31 @@ fn bearer(headers: &HeaderMap) -> ClientResult<String> {
 }
 
 async fn read_body(body: Body, len_max: usize) -> Result<Option<Box<RawValue>>, GatewayRejection> {
-    let read = tokio::time::timeout(READ_TIMEOUT, axum::body::to_bytes(body, len_max)).await;
-    let (status, reason) = match read.map(|read| read.map_err(axum::Error::into_inner)) {
-        Ok(Ok(bytes)) if bytes.trim_ascii().is_empty() => return Ok(None),
-        // Editors of Windows begin a file with a byte order mark.
-        Ok(Ok(bytes)) => match serde_json::from_slice(
-            bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes),
-        ) {
-            Ok(body) => return Ok(body),
-            Err(error) => (StatusCode::BAD_REQUEST, format!("is no JSON: {error}")),
-        },
-        Ok(Err(error)) if error.is::<LengthLimitError>() => (
-            StatusCode::PAYLOAD_TOO_LARGE,
-            format!("exceeds the `frame_len_max` of {len_max} bytes"),
-        ),
-        Ok(Err(error)) => (StatusCode::BAD_REQUEST, format!("cannot be read: {error}")),
-        Err(_elapsed) => (StatusCode::REQUEST_TIMEOUT, "has not arrived within 10 s".to_owned()),
+    let reject = |status, reason: &str| GatewayRejection {
+        status,
+        failure: ClientFailure::invalid(format!("the body {reason}")),
     };
-    Err(GatewayRejection(status, ClientFailure::invalid(format!("the body {reason}"))))
+
+    let Ok(read) = tokio::time::timeout(READ_TIMEOUT, axum::body::to_bytes(body, len_max)).await
+    else {
+        return Err(reject(StatusCode::REQUEST_TIMEOUT, "has not arrived within 10 s"));
+    };
+    let bytes = read.map_err(axum::Error::into_inner).map_err(|error| {
+        if error.is::<LengthLimitError>() {
+            let reason = format!("exceeds the `frame_len_max` of {len_max} bytes");
+            reject(StatusCode::PAYLOAD_TOO_LARGE, &reason)
+        } else {
+            reject(StatusCode::BAD_REQUEST, &format!("cannot be read: {error}"))
+        }
+    })?;
+    if bytes.trim_ascii().is_empty() {
+        return Ok(None);
+    }
+
+    // Editors of Windows begin a file with a byte order mark.
+    let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
+    serde_json::from_slice(text)
+        .map_err(|error| reject(StatusCode::BAD_REQUEST, &format!("is no JSON: {error}")))
 }
 
 fn json(text: impl IntoResponse) -> Response {
@@ -191,13 +220,13 @@ impl From<ClientFailure> for GatewayRejection {
             ErrorCode::Full => StatusCode::INSUFFICIENT_STORAGE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self(status, failure)
+        Self { status, failure }
     }
 }
 
 impl IntoResponse for GatewayRejection {
     fn into_response(self) -> Response {
-        let Self(status, failure) = self;
+        let Self { status, failure } = self;
         let advice = match failure.code {
             ErrorCode::Overloaded | ErrorCode::Unavailable => Some([(RETRY_AFTER, "1")]),
             ErrorCode::Unauthenticated => Some([(WWW_AUTHENTICATE, "Bearer")]),

@@ -26,13 +26,15 @@ pub(crate) fn decode<T: DeserializeOwned + Serialize>(body: Option<&RawValue>) -
     };
     let text = body.map_or("", RawValue::get).as_bytes();
     check_nesting(text, DEPTH_MAX).map_err(|error| refuse(&error))?;
+
     // Only the second pass keeps track of the field, which is slower.
     let value = serde_json::from_str(body.map_or("null", RawValue::get)).or_else(|_| {
-        serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_str(
-            body.map_or("{}", RawValue::get),
-        ))
+        let mut deserializer = serde_json::Deserializer::from_str(body.map_or("{}", RawValue::get));
+        serde_path_to_error::deserialize(&mut deserializer)
     });
     let value = value.map_err(|error| refuse(&error))?;
+
+    // An integer that was read into a float is already rounded in the value, so the text is checked too.
     numbers::check(&value).map_err(|error| refuse(&error))?;
     match integers(text).find(|integer| is_rounded(integer)) {
         Some(integer) => Err(refuse(&format_args!(
@@ -47,6 +49,7 @@ pub(crate) fn encode<T: Serialize>(value: &T, len_max: usize) -> ClientResult<Js
     // An error of the type itself may have any text.
     let json = serde_json::value::to_raw_value(value)
         .map_err(|error| ClientFailure::internal(Error::other(error)))?;
+
     let reason = match numbers::check(value) {
         Ok(()) if json.get().len() <= len_max => return Ok(json.into()),
         Ok(()) => format!("it has {} bytes, and `value_len_max` is {len_max}", json.get().len()),
@@ -59,5 +62,6 @@ pub(crate) fn encode<T: Serialize>(value: &T, len_max: usize) -> ClientResult<Js
 
 /// Returns true if an integer is not the text of its nearest float. JavaScript writes large floats without a point.
 fn is_rounded(integer: &str) -> bool {
+    // A float holds every integer of up to 15 digits.
     integer.len() > 15 && integer.parse().is_ok_and(|float: f64| float.to_string() != integer)
 }

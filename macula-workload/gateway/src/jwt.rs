@@ -49,7 +49,7 @@ pub struct Jwt {
 
 #[derive(Clone)]
 enum TokenKeySource {
-    Secret(EncodingKey, Arc<TokenKey>),
+    Secret { signing: EncodingKey, verifying: Arc<TokenKey> },
     Provider(Arc<IdentityProvider>),
 }
 
@@ -63,11 +63,8 @@ impl Jwt {
     ///
     /// [`Invalid`](macula_workload::ErrorCode::Invalid) unless the issuer is a URL with `https`, or one on loopback.
     pub fn issuer(issuer: &str, audience: &str) -> Result<Self> {
-        Ok(Self::new(
-            issuer,
-            audience,
-            TokenKeySource::Provider(IdentityProvider::new(issuer)?.into()),
-        ))
+        let provider = IdentityProvider::new(issuer)?;
+        Ok(Self::new(issuer, audience, TokenKeySource::Provider(provider.into())))
     }
 
     /// Accepts the tokens that are signed with a shared secret (HS256), for instance by [`sign`](Self::sign).
@@ -83,13 +80,14 @@ impl Jwt {
                 secret.len()
             )));
         }
+
         let key = TokenKey {
             id: None,
             key: DecodingKey::from_secret(secret).map_err(misconfigured)?,
             algorithms: vec![Algorithm::HS256],
         };
         let signing = EncodingKey::from_secret(secret).map_err(misconfigured)?;
-        Ok(Self::new(issuer, audience, TokenKeySource::Secret(signing, key.into())))
+        Ok(Self::new(issuer, audience, TokenKeySource::Secret { signing, verifying: key.into() }))
     }
 
     /// Gives users only these claims of their tokens. By default they get all, and a token fails if they exceed 2 KiB.
@@ -105,9 +103,10 @@ impl Jwt {
     ///
     /// [`Invalid`](macula_workload::ErrorCode::Invalid) without a [secret](Self::secret).
     pub fn sign(&self, user: &User, lifetime: Duration) -> Result<String> {
-        let TokenKeySource::Secret(key, _) = &self.keys else {
+        let TokenKeySource::Secret { signing: key, .. } = &self.keys else {
             return Err(misconfigured("only the provider signs its tokens: use `Jwt::secret`"));
         };
+
         let expiry_s = TokioClock.since_epoch().saturating_add(lifetime).as_secs();
         let registered = [
             ("iss", json!(self.issuer)),
@@ -127,8 +126,11 @@ impl Jwt {
     }
 
     fn verify(&self, token: &str, key: &TokenKey) -> Option<Map<String, Value>> {
-        let mut validation = Validation::default();
-        (validation.algorithms, validation.validate_nbf) = (key.algorithms.clone(), true);
+        let mut validation = Validation {
+            algorithms: key.algorithms.clone(),
+            validate_nbf: true,
+            ..Validation::default()
+        };
         validation.set_required_spec_claims(&["iss", "aud", "sub", "exp"]);
         validation.set_issuer(&[&self.issuer]);
         validation.set_audience(&[&self.audience]);
@@ -142,24 +144,29 @@ impl Jwt {
     fn user_of(&self, claims: &Map<String, Value>) -> Result<Option<User>> {
         let id = claims.get("sub").and_then(Value::as_str).unwrap_or_default();
         let Ok(mut user) = User::new(id).map_err(log_refusal) else { return Ok(None) };
+
         for (name, value) in claims {
-            if self.claims.as_ref().map_or_else(
-                || !REGISTERED_CLAIMS.contains(&name.as_str()),
-                |kept| kept.contains(name),
-            ) {
+            let is_kept = match &self.claims {
+                Some(kept) => kept.contains(name),
+                None => !REGISTERED_CLAIMS.contains(&name.as_str()),
+            };
+            if is_kept {
                 user = user
                     .with_claim(name, value)
                     .map_err(|error| misconfigured(format!("{error}, with `Jwt::claims`")))?;
             }
         }
+
         let expiry_s = claims
             .get("exp")
             .and_then(Value::as_f64)
             .unwrap_or_default()
             .clamp(0.0, u32::MAX.into());
-        // The library allows a minute for clocks, which is meant only for the start of a token.
-        Ok(Some(user.with_expiry(UNIX_EPOCH + Duration::from_secs_f64(expiry_s)))
-            .filter(|user| time_left(user).is_some()))
+        let user = user.with_expiry(UNIX_EPOCH + Duration::from_secs_f64(expiry_s));
+
+        // The library allows a minute for clocks, which is meant only for the start of a token. So the end is checked again.
+        let has_expired = time_left(&user).is_none();
+        Ok(if has_expired { None } else { Some(user) })
     }
 }
 
@@ -169,16 +176,19 @@ impl Authenticator for Jwt {
             let Some(header) = read_header(&token) else {
                 return Ok(None);
             };
+
             let keys = match &self.keys {
-                TokenKeySource::Secret(_, key) => vec![Arc::clone(key)],
+                TokenKeySource::Secret { verifying, .. } => vec![Arc::clone(verifying)],
                 TokenKeySource::Provider(provider) => provider.keys(header.kid.as_deref()).await?,
             };
             if keys.is_empty() {
                 log_refusal("the provider has no such key");
             }
-            keys.iter()
-                .find_map(|key| self.verify(&token, key))
-                .map_or(Ok(None), |claims| self.user_of(&claims))
+
+            match keys.iter().find_map(|key| self.verify(&token, key)) {
+                Some(claims) => self.user_of(&claims),
+                None => Ok(None),
+            }
         })
     }
 }
@@ -192,7 +202,8 @@ fn read_header(token: &str) -> Option<Header> {
     }
 
     let json = data_encoding::BASE64URL_NOPAD.decode(encoded.as_bytes());
-    check_nesting(&json.map_err(log_refusal).ok()?, DEPTH_MAX).map_err(log_refusal).ok()?;
+    let json = json.map_err(log_refusal).ok()?;
+    check_nesting(&json, DEPTH_MAX).map_err(log_refusal).ok()?;
     jsonwebtoken::decode_header(token).map_err(log_refusal).ok()
 }
 

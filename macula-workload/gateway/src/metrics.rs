@@ -24,7 +24,8 @@ macula_core::metrics! {
 /// Gives the recorder the help texts.
 pub(crate) fn describe() {
     for metric in METRICS {
-        let (name, help) = (metric.name, metric.help.trim());
+        let name = metric.name;
+        let help = metric.help.trim();
         match metric.kind {
             MetricKind::Counter => metrics::describe_counter!(name, help),
             MetricKind::Gauge => metrics::describe_gauge!(name, help),

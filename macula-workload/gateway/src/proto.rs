@@ -1,6 +1,14 @@
 //! Socket of one client, as a state machine without IO: its token, its limits, its heartbeat and its move.
 //!
 //! The machine keeps nothing that a client needs on its next socket. Entities recognize resent calls.
+//!
+//! # Invariants
+//!
+//! 1. Calls and streams begin only in [`State::Ready`], which ends with the token. The id of its user never changes.
+//! 2. The ids of the open calls and streams are distinct, and their numbers are within the limits of a connection.
+//! 3. Each attempt belongs to an open stream, and passes on at most one result or one abort.
+//! 4. The client gets one check of a token for its `hello`, and one for each `renew` of the gateway.
+//! 5. [`Output::Close`] is the last output. Until then, a timer is always set.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -11,7 +19,7 @@ use macula_core::machine::Machine;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
 use macula_workload::{ErrorCode, User};
 
-use crate::calls::{ClientCall, session_number};
+use crate::calls::{ClientCall, SocketCallId, session_number};
 use crate::config::Limits;
 use crate::error::{ClientFailure, ClientResult};
 use crate::json::JsonText;
@@ -25,7 +33,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(20);
 const SILENCE_MAX: Duration = Duration::from_secs(45);
 
 /// Shortest and longest time before the end of a token at which the client is asked for a new one.
-const RENEW_LEADS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+const RENEW_LEAD_MIN: Duration = Duration::from_millis(500);
+const RENEW_LEAD_MAX: Duration = Duration::from_secs(30);
 
 /// Time that a client has for its new socket, after the time for its move and after its last call.
 const MOVE_GRACE: Duration = Duration::from_secs(3);
@@ -74,6 +83,7 @@ enum Timer {
     Silence,
     /// No frame is read while this is set.
     Resume,
+    /// A client that moves keeps its socket while this is set, even if it is idle.
     Move,
 }
 
@@ -85,14 +95,21 @@ enum State {
     Closed,
 }
 
+/// Job that the client runs.
+#[derive(Debug, PartialEq, Eq)]
+struct StreamAttempt {
+    stream: u64,
+    claim: u64,
+}
+
 #[derive(Debug)]
 pub(crate) struct ClientConnection {
     limits: Limits,
     state: State,
     calls: Vec<u64>,
     streams: Vec<u64>,
-    /// Stream and claim of each job that the client runs.
-    attempts: Vec<(u64, u64)>,
+    attempts: Vec<StreamAttempt>,
+    /// True while the node drains, and the client has been asked to connect to another one.
     is_moving: bool,
     heard_at: Instant,
     frames: TokenBucket,
@@ -106,6 +123,7 @@ impl ClientConnection {
         timers.set(Timer::Hello, now + HELLO_TIMEOUT);
         timers.set(Timer::Ping, now + PING_INTERVAL);
         timers.set(Timer::Silence, now + SILENCE_MAX);
+
         Self {
             limits,
             state: State::AwaitsHello,
@@ -134,29 +152,31 @@ impl ClientConnection {
     }
 
     fn close_with(&mut self, failure: ClientFailure) {
-        (self.state, self.is_moving) = (State::Closed, false);
+        self.state = State::Closed;
+        self.is_moving = false;
         self.timers.clear_all();
         self.outputs.push_back(Output::Close(failure));
     }
 
     /// Pays for the next frame, or pauses until that is possible.
     fn pace(&mut self, now: Instant) {
-        if let Err(wait) =
-            self.frames.take(now, TokenRate::per_second(self.limits.frame_rate_max), 1)
-        {
+        let rate = TokenRate::per_second(self.limits.frame_rate_max);
+        if let Err(wait) = self.frames.take(now, rate, 1) {
             self.timers.set(Timer::Resume, now + wait);
         }
     }
 
     fn on_frame(&mut self, now: Instant, frame: ClientFrame) {
         self.heard_at = now;
-        // The gateway has asked for such a result, so the rate does not apply.
+
+        // The gateway has asked for the result of a running attempt, so the rate does not apply.
         let frame = match frame {
-            ClientFrame::Result(id, result) if remove(&mut self.attempts, (id, result.claim)) => {
+            ClientFrame::Result(id, result) if self.end_attempt(id, result.claim) => {
                 return self.outputs.push_back(Output::Result(id, result));
             }
             frame => frame,
         };
+
         self.pace(now);
         match (frame, &mut self.state) {
             (ClientFrame::Ping, _) => self.send(None, GatewayFrame::Pong),
@@ -171,8 +191,10 @@ impl ClientConnection {
                 self.close(ErrorCode::Invalid, "send one `hello` first, and wait for `ready`");
             }
             (ClientFrame::Token(token), State::Ready { awaits_token, .. }) => {
-                self.outputs
-                    .extend(std::mem::take(awaits_token).then_some(Output::Authenticate(token)));
+                if *awaits_token {
+                    *awaits_token = false;
+                    self.outputs.push_back(Output::Authenticate(token));
+                }
             }
             (
                 ClientFrame::Call(id, _) | ClientFrame::Open(id, _) | ClientFrame::Malformed(id, _),
@@ -187,13 +209,11 @@ impl ClientConnection {
                 self.send(Some(id), GatewayFrame::Error(refusal.of_call(call.resend)));
             }
             (ClientFrame::Call(id, frame), State::Ready { user, session, .. }) => {
+                let identity = SocketCallId { session: *session, id };
+                let call = ClientCall::new(now, user.clone(), Some(identity), frame);
                 self.calls.push(id);
-                // A client that still calls has no other socket yet.
-                if self.is_moving && self.timers.get(Timer::Move) < Some(now + MOVE_GRACE) {
-                    self.timers.set(Timer::Move, now + MOVE_GRACE);
-                }
-                let call = ClientCall::new(now, user.clone(), Some((*session, id)), frame);
                 self.outputs.push_back(Output::Call(id, call));
+                self.extend_move(now);
             }
             (ClientFrame::Open(id, _), _)
                 if self.streams.len() >= self.limits.connection_streams_max =>
@@ -227,9 +247,11 @@ impl ClientConnection {
             }
             Err(failure) => return self.close_with(failure),
         };
+
         match &mut self.state {
             State::Authenticating { session } => {
-                let (session, user) = (session_number(&new, session), new.id().to_owned());
+                let session = session_number(&new, session);
+                let user = new.id().to_owned();
                 let Limits { connection_calls_max: calls_max, frame_len_max, .. } = self.limits;
                 self.send(None, GatewayFrame::Ready { user, calls_max, frame_len_max });
                 self.state = State::Ready { user: new, session, awaits_token: false };
@@ -243,33 +265,53 @@ impl ClientConnection {
                     .close(ErrorCode::Unauthenticated, "the new token is that of another user");
             }
         }
+
         self.timers.set(Timer::Expiry, deadline_after(now, left.min(self.limits.token_age_max)));
         self.schedule_renewal(now);
     }
 
-    /// Asks again at half of the last minute's rest, because a client may answer with its cached token.
+    /// Sets the time at which the client is asked for a new token.
+    ///
+    /// A client may answer with its cached token, which has the same expiry. So each further request comes after half of the
+    /// time that is left, until that is too short for an answer.
     fn schedule_renewal(&mut self, now: Instant) {
         let Some(expiry) = self.timers.get(Timer::Expiry) else { return };
-        let lead = (expiry.saturating_duration_since(now) / 2).min(RENEW_LEADS.1);
-        if lead >= RENEW_LEADS.0 {
+        let lead = (expiry.saturating_duration_since(now) / 2).min(RENEW_LEAD_MAX);
+        if lead >= RENEW_LEAD_MIN {
             self.timers.set(Timer::Renew, expiry - lead);
         }
     }
 
     fn on_stream(&mut self, id: u64, frame: GatewayFrame) {
+        if !self.streams.contains(&id) {
+            return;
+        }
+
         match frame {
-            _ if !self.streams.contains(&id) => return,
             GatewayFrame::Error(_) => self.end_stream(id, false),
-            GatewayFrame::Job { claim, .. } => self.attempts.push((id, claim)),
-            GatewayFrame::Abort { claim } if !remove(&mut self.attempts, (id, claim)) => return,
+            GatewayFrame::Job { claim, .. } => {
+                self.attempts.push(StreamAttempt { stream: id, claim });
+            }
+            GatewayFrame::Abort { claim } => {
+                // The result of the client may have crossed the abort.
+                let was_running = self.end_attempt(id, claim);
+                if !was_running {
+                    return;
+                }
+            }
             _ => {}
         }
         self.send(Some(id), frame);
     }
 
+    /// Removes an attempt, and returns true if it was running.
+    fn end_attempt(&mut self, stream: u64, claim: u64) -> bool {
+        remove(&mut self.attempts, StreamAttempt { stream, claim })
+    }
+
     fn end_stream(&mut self, id: u64, is_by_client: bool) {
         if remove(&mut self.streams, id) {
-            self.attempts.retain(|(stream, _)| *stream != id);
+            self.attempts.retain(|attempt| attempt.stream != id);
             self.outputs.push_back(Output::End { id, is_by_client });
         }
     }
@@ -283,6 +325,13 @@ impl ClientConnection {
                 self.send(None, GatewayFrame::Move { within_ms: millis(within) });
             }
             _ => self.close_with(stopping()),
+        }
+    }
+
+    /// Keeps the socket open after a call, because a client that still calls has no other socket yet.
+    fn extend_move(&mut self, now: Instant) {
+        if self.is_moving && self.timers.get(Timer::Move).is_none_or(|end| end < now + MOVE_GRACE) {
+            self.timers.set(Timer::Move, now + MOVE_GRACE);
         }
     }
 
@@ -301,6 +350,7 @@ impl Machine for ClientConnection {
     fn handle(&mut self, now: Instant, input: Input) {
         // A late timer extends no token.
         self.handle_timeout(now);
+
         match input {
             _ if matches!(self.state, State::Closed) => {}
             Input::Frame(Ok(frame)) => self.on_frame(now, frame),
@@ -308,14 +358,16 @@ impl Machine for ClientConnection {
             Input::Authenticated(result) => self.on_authenticated(now, result),
             Input::CallEnded(id, result) => {
                 remove(&mut self.calls, id);
-                self.send(
-                    Some(id),
-                    result.map_or_else(GatewayFrame::Error, |value| GatewayFrame::Reply { value }),
-                );
+                let frame = match result {
+                    Ok(value) => GatewayFrame::Reply { value },
+                    Err(failure) => GatewayFrame::Error(failure),
+                };
+                self.send(Some(id), frame);
             }
             Input::Stream(id, frame) => self.on_stream(id, frame),
             Input::Phase(phase) => self.on_phase(now, phase),
         }
+
         self.finish_move();
     }
 
@@ -336,6 +388,7 @@ impl Machine for ClientConnection {
                     self.timers.set(Timer::Ping, now + PING_INTERVAL);
                     self.send(None, GatewayFrame::Ping);
                 }
+                // A frame only notes its time, so the timer is moved when it fires.
                 Timer::Silence if now < self.heard_at + SILENCE_MAX => {
                     self.timers.set(Timer::Silence, self.heard_at + SILENCE_MAX);
                 }
@@ -364,5 +417,7 @@ pub(crate) fn stopping() -> ClientFailure {
 
 /// Removes an item, and returns true if it was there. The lists are short, and a set would make idle sockets larger.
 fn remove<T: PartialEq>(items: &mut Vec<T>, item: T) -> bool {
-    items.iter().position(|other| *other == item).map(|index| items.swap_remove(index)).is_some()
+    let Some(index) = items.iter().position(|other| *other == item) else { return false };
+    items.swap_remove(index);
+    true
 }

@@ -19,29 +19,39 @@ pub(crate) struct RouteTypes {
 }
 
 pub(crate) fn document(routes: &[RouteTypes]) -> String {
-    let mut bodies = SchemaSettings::draft07().for_deserialize().into_generator();
-    let mut values = SchemaSettings::draft07().for_serialize().into_generator();
     let mut root = object();
     for group in ["entities", "procedures", "queues", "views", "topics", "work"] {
         property(&mut root, group);
     }
+
+    let mut values = SchemaSettings::draft07().for_serialize().into_generator();
     for RouteTypes { path, value, .. } in routes {
         *leaf(&mut root, path, "value") = generate(&mut values, *value);
     }
     let mut definitions = values.take_definitions(true);
+
+    // A type can have another schema when it is read, for example with optional fields. So bodies have their own definitions.
+    let mut bodies = SchemaSettings::draft07().for_deserialize().into_generator();
+    let mut inputs = Vec::new();
+    for route in routes {
+        if let Some(body) = route.body {
+            inputs.push((&route.path, generate(&mut bodies, body)));
+        }
+    }
+
+    // A suffix tells these definitions apart. A type of the program may end with it too, so it grows until no name is taken.
     let taken: Vec<_> = definitions.keys().cloned().collect();
-    let inputs: Vec<_> =
-        routes.iter().filter_map(|it| Some((&it.path, generate(&mut bodies, it.body?)))).collect();
-    // A type of the program may end with the suffix too.
     let mut suffix = INPUT_SUFFIX.to_owned();
     while bodies.definitions().keys().any(|name| taken.contains(&format!("{name}{suffix}"))) {
         suffix.push_str(INPUT_SUFFIX);
     }
+
     for (path, body) in inputs {
         *leaf(&mut root, path, "body") = with_suffix(body, &suffix);
     }
     let inputs = bodies.take_definitions(true).into_iter();
     definitions.extend(inputs.map(|(name, schema)| (name + &suffix, with_suffix(schema, &suffix))));
+
     *field(&mut root, "$schema") = json!(values.settings().meta_schema);
     *field(&mut root, "title") = json!("Api");
     *field(&mut root, "definitions") = definitions.into();
@@ -78,8 +88,8 @@ fn leaf<'a>(root: &'a mut Value, path: &[String], name: &str) -> &'a mut Value {
 
 /// Returns the schema of a required property, which is an empty object at first.
 fn property<'a>(parent: &'a mut Value, name: &str) -> &'a mut Value {
-    if let Some(required) =
-        field(parent, "required").as_array_mut().filter(|all| all.iter().all(|it| it != name))
+    if let Some(required) = field(parent, "required").as_array_mut()
+        && !required.iter().any(|known| known == name)
     {
         required.push(name.into());
         *field(field(parent, "properties"), name) = object();

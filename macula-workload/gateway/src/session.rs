@@ -24,6 +24,7 @@ use tokio::time::Sleep;
 use tungstenite::error::ProtocolError;
 
 use crate::auth::authenticate;
+use crate::calls::ClientCall;
 use crate::error::{ClientFailure, ClientResult};
 use crate::metrics::CLOSED;
 use crate::proto::{ClientConnection, GatewayPhase, Input, Output};
@@ -52,8 +53,7 @@ pub(crate) struct SocketSession {
     unsent_calls: Vec<UsagePermit>,
     /// Calls, the check of a token, and the wait for the next phase.
     tasks: FuturesUnordered<BoxFuture<'static, (Input, Option<UsagePermit>)>>,
-    /// Lock of each entity that has an open call.
-    turns: Vec<(String, Arc<Mutex<()>>)>,
+    turns: Vec<SocketEntityLock>,
     streams: Vec<SocketStream>,
     stream_frames: SelectAll<Abortable<BoxStream<'static, Input>>>,
     message_budget: Arc<Semaphore>,
@@ -62,6 +62,12 @@ pub(crate) struct SocketSession {
     /// Status for the close frame after an unreadable frame, which says more than the code of the error.
     close_status: Option<CloseCode>,
     has_ended: bool,
+}
+
+/// Lock that orders the calls of a socket to one entity. Each open call has a clone.
+struct SocketEntityLock {
+    entity: String,
+    lock: Arc<Mutex<()>>,
 }
 
 struct SocketStream {
@@ -87,7 +93,8 @@ impl SocketSession {
         permit: UsagePermit,
         refusal: Option<ClientFailure>,
     ) -> Box<Self> {
-        let (now, limits) = (TokioClock.now(), shared.cx.limits);
+        let now = TokioClock.now();
+        let limits = shared.cx.limits;
         let mut session = Box::new(Self {
             shared,
             socket,
@@ -105,15 +112,19 @@ impl SocketSession {
             close_status: None,
             has_ended: false,
         });
-        session.handle(
-            refusal.map_or(Input::Phase(GatewayPhase::Serving), |it| Input::Frame(Err(it))),
-        );
+
+        session.handle(match refusal {
+            Some(failure) => Input::Frame(Err(failure)),
+            // Each phase starts the wait for the next one, so this also notices a drain that has already begun.
+            None => Input::Phase(GatewayPhase::Serving),
+        });
         session
     }
 
     pub(crate) async fn run(mut self: Box<Self>) {
         let _hold = self.shared.cx.node.drain_signal().hold("gateway sockets");
         poll_fn(|cx| self.poll(cx)).await;
+
         self.tasks.clear();
         self.stream_frames.clear();
         self.streams.clear();
@@ -126,12 +137,15 @@ impl SocketSession {
             self.socket.feed(frame).await?;
         }
         self.socket.close().await?;
+
         // A socket that is dropped with unread bytes is reset, and the client may lose the last frames.
         while self.socket.next().await.transpose()?.is_some() {}
         Ok(())
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        // An input from one source can add work to a source that was already polled. That work has no waker until it is
+        // polled too, so the loop repeats.
         let mut has_more = false;
         loop {
             self.polls_again = false;
@@ -146,11 +160,14 @@ impl SocketSession {
                 }
                 has_more |= inputs == TURN_INPUTS_MAX;
             }
+
             self.poll_timer(cx);
             if has_more || !self.polls_again {
                 break;
             }
         }
+
+        // A source that has used up its turn has not returned `Pending`, so it will not wake this task.
         if has_more {
             cx.waker().wake_by_ref();
         }
@@ -175,9 +192,11 @@ impl SocketSession {
     }
 
     fn poll_tasks(&mut self, cx: &mut Context<'_>) -> Poll<Option<Input>> {
-        let (input, permit) = std::task::ready!(self.tasks.poll_next_unpin(cx)).unzip();
-        self.unsent_calls.extend(permit.flatten());
-        Poll::Ready(input)
+        let Some((input, permit)) = std::task::ready!(self.tasks.poll_next_unpin(cx)) else {
+            return Poll::Ready(None);
+        };
+        self.unsent_calls.extend(permit);
+        Poll::Ready(Some(input))
     }
 
     fn poll_streams(&mut self, cx: &mut Context<'_>) -> Poll<Option<Input>> {
@@ -188,6 +207,7 @@ impl SocketSession {
         if !self.write(cx) || !self.machine.takes_frames() {
             return Poll::Pending;
         }
+
         let frame = match std::task::ready!(self.socket.poll_next_unpin(cx)) {
             Some(Ok(Message::Text(text))) => Some(ClientFrame::parse(&text)),
             Some(Ok(Message::Ping(_) | Message::Pong(_))) => Some(Ok(ClientFrame::Pong)),
@@ -197,6 +217,7 @@ impl SocketSession {
             Some(Err(error)) => self.read_failure(error).map(Err),
             Some(Ok(Message::Close(_))) | None => None,
         };
+
         self.has_ended |= frame.is_none();
         Poll::Ready(frame.map(Input::Frame))
     }
@@ -242,12 +263,8 @@ impl SocketSession {
             &Input::Phase(last) => {
                 let mut phases = self.shared.phase.clone();
                 self.spawn(async move {
-                    Input::Phase(
-                        phases
-                            .wait_for(|it| *it != last)
-                            .await
-                            .map_or(GatewayPhase::Ended, |it| *it),
-                    )
+                    let next = phases.wait_for(|phase| *phase != last).await;
+                    Input::Phase(next.map_or(GatewayPhase::Ended, |phase| *phase))
                 });
             }
             // Such an error would be final for the client, although another node can serve it.
@@ -259,6 +276,8 @@ impl SocketSession {
             Input::Stream(_, frame) if frame.has_value() => self.shared.updates.increment(1),
             _ => {}
         }
+
+        // Any input also fires the due timers, and so can end a pause in which the socket was not polled.
         let was_paused = !self.machine.takes_frames();
         self.machine.handle(TokioClock.now(), input);
         self.polls_again |= was_paused && self.machine.takes_frames();
@@ -275,22 +294,17 @@ impl SocketSession {
                         Input::Authenticated(authenticate(&*shared.authenticator, token).await)
                     });
                 }
-                Output::Call(id, call) => {
-                    let (shared, turn) = (Arc::clone(&self.shared), self.turn_of(&call.frame));
-                    self.tasks.push(Box::pin(async move {
-                        match shared.call(call, turn.as_deref()).await {
-                            Ok((value, permit)) => (Input::CallEnded(id, Ok(value)), Some(permit)),
-                            Err(failure) => (Input::CallEnded(id, Err(failure)), None),
-                        }
-                    }));
-                    self.polls_again = true;
+                Output::Call(id, call) => self.start_call(id, call),
+                Output::Open(id, user, frame) => {
+                    if let Err(failure) = self.open(id, &user, frame) {
+                        self.fail_stream(id, failure);
+                    }
                 }
-                Output::Open(id, user, frame) => self
-                    .open(id, &user, frame)
-                    .unwrap_or_else(|failure| self.fail_stream(id, failure)),
                 Output::Recheck(user) => self.recheck(&user),
                 Output::End { id, is_by_client } => {
-                    self.worker_of(id).filter(|_| is_by_client).inspect(|worker| worker.stop());
+                    if is_by_client && let Some(worker) = self.worker_of(id) {
+                        worker.stop();
+                    }
                     self.streams.retain(|stream| stream.id != id);
                 }
                 Output::Result(id, result) => {
@@ -321,14 +335,32 @@ impl SocketSession {
         self.polls_again = true;
     }
 
+    fn start_call(&mut self, id: u64, call: ClientCall) {
+        let shared = Arc::clone(&self.shared);
+        let turn = self.turn_of(&call.frame);
+        self.tasks.push(Box::pin(async move {
+            match shared.call(call, turn.as_deref()).await {
+                Ok((value, permit)) => (Input::CallEnded(id, Ok(value)), Some(permit)),
+                Err(failure) => (Input::CallEnded(id, Err(failure)), None),
+            }
+        }));
+        self.polls_again = true;
+    }
+
     /// Returns the lock that orders the calls to an entity; `None` for other calls.
     fn turn_of(&mut self, call: &CallFrame) -> Option<Arc<Mutex<()>>> {
         let (kind, _) = call.route.strip_prefix("entities/")?.split_once('/')?;
         let entity = [kind, call.to.as_deref()?].join("/");
-        self.turns.retain(|(other, turn)| *other == entity || Arc::strong_count(turn) > 1);
-        let known =
-            self.turns.iter().find(|(other, _)| *other == entity).map(|(_, turn)| Arc::clone(turn));
-        Some(known.unwrap_or_else(|| Arc::clone(&self.turns.push_mut((entity, Arc::default())).1)))
+
+        // A lock without clones has no open call, so the list is bounded by the limit of calls.
+        self.turns.retain(|turn| turn.entity == entity || Arc::strong_count(&turn.lock) > 1);
+        if let Some(known) = self.turns.iter().find(|turn| turn.entity == entity) {
+            return Some(Arc::clone(&known.lock));
+        }
+
+        let lock = Arc::default();
+        self.turns.push(SocketEntityLock { entity, lock: Arc::clone(&lock) });
+        Some(lock)
     }
 
     fn worker_of(&self, id: u64) -> Option<&dyn WorkerInputs> {
@@ -342,7 +374,9 @@ impl SocketSession {
     fn open(&mut self, id: u64, user: &User, frame: OpenFrame) -> ClientResult<()> {
         let _permit = self.shared.usage.streams.take_for(user, 1)?;
         let AllowedStream { request, frames, worker } = self.allow(user, &frame)?;
+
         let abort = self.start_stream(id, frames);
+        // A push alone would reserve space for four streams in each socket.
         self.streams.reserve_exact(1);
         self.streams.push(SocketStream { id, frame, request, worker, abort, _permit });
         Ok(())
@@ -359,6 +393,7 @@ impl SocketSession {
         self.machine.handle(TokioClock.now(), Input::Stream(id, GatewayFrame::Error(failure)));
     }
 
+    /// Applies the rules to a new token. A stream goes on, follows another request under its id, or fails.
     fn recheck(&mut self, user: &User) {
         let mut streams = std::mem::take(&mut self.streams);
         for stream in &mut streams {
@@ -366,8 +401,8 @@ impl SocketSession {
                 Ok(allowed) if allowed.request == stream.request => {}
                 Ok(AllowedStream { request, frames, .. }) => {
                     stream.abort.abort();
-                    (stream.request, stream.abort) =
-                        (request, self.start_stream(stream.id, frames));
+                    stream.abort = self.start_stream(stream.id, frames);
+                    stream.request = request;
                 }
                 Err(failure) => self.fail_stream(stream.id, failure),
             }

@@ -27,7 +27,8 @@ const CALL_UNIT_LEN: usize = 16 << 10;
 
 /// Time that each client adds to a move, and the shortest and the longest move. A drain has 10 s by default.
 const MOVE_TIME: Duration = Duration::from_micros(500);
-const MOVE_TIMES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+const MOVE_TIME_MIN: Duration = Duration::from_millis(100);
+const MOVE_TIME_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) type CallRouteFn =
     Box<dyn Fn(&RouteContext, ClientCall) -> ClientResult<AllowedCall> + Send + Sync>;
@@ -76,9 +77,11 @@ impl Shared {
             let duration = metrics::histogram!(CALL_DURATION, "route" => route.clone());
             (route, MeteredRoute { allow, succeeded, duration })
         });
-        let (usage, (phases, phase)) =
-            (GatewayUsage::new(&cx.limits), watch::channel(GatewayPhase::Serving));
+
+        let usage = GatewayUsage::new(&cx.limits);
+        let (phases, phase) = watch::channel(GatewayPhase::Serving);
         tokio::spawn(follow_node(cx.node.clone(), Arc::clone(&usage.connections), phases));
+
         Self {
             user_rates: ClientRates::new("user_rate_max", cx.limits.user_rate_max),
             cx,
@@ -107,8 +110,12 @@ impl Shared {
         let (name, route) = self.calls.get_key_value(&call.frame.route).unzip();
         let is_resend = call.frame.resend;
         isolate_future(self.run_call(route, call, turn)).await.map_err(|failure| {
-            let (failure, route) = (failure.of_call(is_resend), name.map_or("unlisted", String::as_str));
-            metrics::counter!(CALLS, "route" => route.to_owned(), "code" => failure.code.to_string()).increment(1);
+            let failure = failure.of_call(is_resend);
+
+            // A client can name any route, so only listed ones become labels.
+            let route = name.map_or("unlisted", String::as_str).to_owned();
+            metrics::counter!(CALLS, "route" => route, "code" => failure.code.to_string())
+                .increment(1);
             failure
         })
     }
@@ -119,7 +126,8 @@ impl Shared {
         call: ClientCall,
         turn: Option<&Mutex<()>>,
     ) -> ClientResult<(JsonText, UsagePermit)> {
-        let (began, deadline) = (TokioClock.now(), call.deadline);
+        let began = TokioClock.now();
+        let deadline = call.deadline;
         check_target(&call.frame.route, call.to())?;
 
         // One body takes at most the whole limit of its user, so that a few users cannot use up that of the node.
@@ -129,6 +137,7 @@ impl Shared {
 
         let route = route.ok_or_else(ClientFailure::forbidden)?;
         let allowed = (route.allow)(&self.cx, call)?;
+
         let busy = |_| {
             ClientFailure::new(
                 ErrorCode::Unavailable,
@@ -137,13 +146,17 @@ impl Shared {
         };
         let _turn = match turn {
             // A call that yields before it has queued for the lock could be overtaken.
-            Some(turn) => Some(
-                tokio::time::timeout_at(deadline.into(), tokio::task::unconstrained(turn.lock()))
-                    .await
-                    .map_err(busy)?,
-            ),
+            Some(turn) => {
+                let locked = tokio::time::timeout_at(
+                    deadline.into(),
+                    tokio::task::unconstrained(turn.lock()),
+                )
+                .await;
+                Some(locked.map_err(busy)?)
+            }
             None => None,
         };
+
         let result = allowed.await;
         route.duration.record(TokioClock.now().saturating_duration_since(began));
         route.succeeded.increment(result.is_ok().into());
@@ -184,11 +197,13 @@ async fn follow_node(
         loop {
             node.drain_signal().begun().await;
             let time = MOVE_TIME * u32::try_from(connections.total()).unwrap_or(u32::MAX);
-            phases.send_replace(GatewayPhase::Draining(time.clamp(MOVE_TIMES.0, MOVE_TIMES.1)));
+            phases.send_replace(GatewayPhase::Draining(time.clamp(MOVE_TIME_MIN, MOVE_TIME_MAX)));
+
             node.drain_signal().cancelled().await;
             phases.send_replace(GatewayPhase::Serving);
         }
     };
+
     tokio::select! {
         biased;
         _ = node.wait() => {}

@@ -18,7 +18,7 @@ use crate::error::{ClientFailure, ClientResult, isolate};
 use crate::json::{self, JsonText};
 use crate::metrics::GAPS;
 use crate::route::{AllowedStream, RouteContext};
-use crate::unsent::UnsentFrames;
+use crate::unsent::{UnsentFrame, UnsentFrames};
 use crate::wire::GatewayFrame;
 
 /// Length that an unsent message counts at least, in bytes.
@@ -61,14 +61,16 @@ impl TopicRoute {
 
     /// Subscribes for as long as the node runs.
     pub(crate) async fn subscribe(self: &Arc<Self>, cx: &RouteContext) -> Result<()> {
-        let (messages, gaps, len_max) =
-            (Arc::clone(self), Arc::clone(self), cx.limits.value_len_max);
+        let messages = Arc::clone(self);
+        let len_max = cx.limits.value_len_max;
         let handler = move |message: Message| {
             messages.distribute(&message.topic, || {
                 isolate(|| (messages.encode)(&message, len_max)).ok()
             });
             std::future::ready(Ok::<(), Infallible>(()))
         };
+
+        let gaps = Arc::clone(self);
         let subscription = cx.node.pubsub().receive(self.pattern.as_str()).at_most_once();
         subscription
             .handle_message(handler)
@@ -81,13 +83,17 @@ impl TopicRoute {
         let joined = async move {
             let client = Arc::new(TopicClient { unsent: UnsentFrames::default(), budget });
             client.unsent.push(GatewayFrame::Opened);
+
             let State { last_number, topics } = &mut *self.state.lock();
             *last_number += 1;
             topics.entry(topic.clone()).or_default().insert(*last_number, Arc::clone(&client));
             let membership =
                 TopicMembership { route: Arc::clone(&self), topic, number: *last_number };
+
             stream::unfold((client, membership), |state| async {
-                Some((state.0.unsent.next().await, state))
+                let (client, _membership) = &state;
+                let frame = client.unsent.next().await;
+                Some((frame, state))
             })
         };
         AllowedStream {
@@ -101,17 +107,29 @@ impl TopicRoute {
     fn distribute(&self, topic: &Topic, value: impl FnOnce() -> Option<JsonText>) {
         let state = self.state.lock();
         let Some(clients) = state.topics.get(topic) else { return };
+
         let value = value();
-        let len =
-            value.as_ref().and_then(|it| u32::try_from(it.get().len().max(MESSAGE_LEN_MIN)).ok());
+        let len = value
+            .as_ref()
+            .and_then(|json| u32::try_from(json.get().len().max(MESSAGE_LEN_MIN)).ok());
+
         for TopicClient { unsent, budget } in clients.values().map(Arc::as_ref) {
             let permit = len.and_then(|len| Arc::clone(budget).try_acquire_many_owned(len).ok());
-            unsent.change(|frames| match value.clone().filter(|_| permit.is_some()) {
-                Some(value) => frames.push_back((GatewayFrame::Message { value }, permit)),
-                None if matches!(frames.back(), Some((GatewayFrame::Gap, _))) => {}
-                None => {
+            unsent.change(|frames| {
+                if permit.is_some()
+                    && let Some(value) = &value
+                {
+                    let frame = GatewayFrame::Message { value: Arc::clone(value) };
+                    frames.push_back(UnsentFrame::new(frame, permit));
+                    return;
+                }
+
+                // A gap needs no budget, so one gap has to stand for all messages that are lost in a row.
+                let ends_with_gap =
+                    frames.back().is_some_and(|last| matches!(last.frame, GatewayFrame::Gap));
+                if !ends_with_gap {
                     metrics::counter!(GAPS).increment(1);
-                    frames.push_back((GatewayFrame::Gap, None));
+                    frames.push_back(UnsentFrame::new(GatewayFrame::Gap, None));
                 }
             });
         }

@@ -17,8 +17,12 @@ pub(crate) struct GatewayUsage {
     pub(crate) streams: Arc<UsageCounter>,
 }
 
-/// Name and value of a limit.
-type NamedLimit = (&'static str, usize);
+/// Limit with the name that its refusal has.
+#[derive(Debug, Clone, Copy)]
+struct NamedLimit {
+    name: &'static str,
+    max: usize,
+}
 
 #[derive(Debug)]
 pub(crate) struct UsageCounter {
@@ -44,30 +48,37 @@ pub(crate) struct UsagePermit {
 
 impl GatewayUsage {
     pub(crate) fn new(limits: &Limits) -> Self {
-        macro_rules! counter {
-            ($kind:literal, $node:ident, $user:ident) => {
-                Arc::new(UsageCounter {
-                    node_limit: (stringify!($node), limits.$node),
-                    user_limit: (stringify!($user), limits.$user),
-                    gauge: metrics::gauge!(OPEN, "kind" => $kind),
-                    state: Mutex::default(),
-                })
-            };
-        }
         Self {
-            connections: counter!("connections", node_connections_max, user_connections_max),
-            calls: counter!("calls", node_calls_max, user_calls_max),
-            streams: counter!("streams", node_streams_max, user_streams_max),
+            connections: UsageCounter::new(
+                "connections",
+                NamedLimit { name: "node_connections_max", max: limits.node_connections_max },
+                NamedLimit { name: "user_connections_max", max: limits.user_connections_max },
+            ),
+            calls: UsageCounter::new(
+                "calls",
+                NamedLimit { name: "node_calls_max", max: limits.node_calls_max },
+                NamedLimit { name: "user_calls_max", max: limits.user_calls_max },
+            ),
+            streams: UsageCounter::new(
+                "streams",
+                NamedLimit { name: "node_streams_max", max: limits.node_streams_max },
+                NamedLimit { name: "user_streams_max", max: limits.user_streams_max },
+            ),
         }
     }
 }
 
 /// Checks a count before an addition, so that one large call fits under any limit.
-fn check(count: usize, (name, max): NamedLimit) -> ClientResult<()> {
+fn check(count: usize, NamedLimit { name, max }: NamedLimit) -> ClientResult<()> {
     if count < max { Ok(()) } else { Err(ClientFailure::overloaded(name, max)) }
 }
 
 impl UsageCounter {
+    fn new(kind: &'static str, node_limit: NamedLimit, user_limit: NamedLimit) -> Arc<Self> {
+        let gauge = metrics::gauge!(OPEN, "kind" => kind);
+        Arc::new(Self { node_limit, user_limit, gauge, state: Mutex::default() })
+    }
+
     pub(crate) fn total(&self) -> usize {
         self.state.lock().total
     }
@@ -87,7 +98,8 @@ impl UsageCounter {
         units: usize,
     ) -> ClientResult<UsagePermit> {
         let mut permit = self.take(units)?;
-        permit.assign(user).map(|()| permit)
+        permit.assign(user)?;
+        Ok(permit)
     }
 }
 
@@ -109,6 +121,7 @@ impl Drop for UsagePermit {
         self.counter.gauge.decrement(1);
         let State { total, users } = &mut *self.counter.state.lock();
         *total -= self.units;
+
         let Some(user) = &self.user else { return };
         match users.get_mut(user.id()) {
             Some(count) if *count > self.units => *count -= self.units,

@@ -27,7 +27,12 @@ const OUTAGE_MAX: Duration = Duration::from_secs(10);
 /// Function that starts a follower, whose first value is read after this call.
 type ViewSource = Box<dyn FnMut() -> BoxStream<'static, ClientResult<JsonText>> + Send>;
 
-type GatewayViewKey = (EntityAddress, Bytes);
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct GatewayViewKey {
+    entity: EntityAddress,
+    /// Encoded request.
+    request: Bytes,
+}
 
 /// Open views of one route.
 #[derive(Debug, Clone, Default)]
@@ -68,22 +73,29 @@ impl ViewTable {
     ) -> ClientResult<AllowedStream> {
         let encoded = macula_core::wire::encode(&request)
             .map_err(|error| ClientFailure::internal(Error::other(error)))?;
-        let (entity, len_max) = (cx.node.entity::<E>(to.id()), cx.limits.value_len_max);
+
+        let entity = cx.node.entity::<E>(to.id());
+        let len_max = cx.limits.value_len_max;
         let source = move || {
             let replies = EntityRef::follow(&entity, &request).timeout(OUTAGE_MAX).into_stream();
             replies
                 .map(move |reply| json::encode(&reply.map_err(ClientFailure::internal)?, len_max))
                 .boxed()
         };
-        Ok(self.clone().stream((to, encoded), Box::new(source), cx.limits.view_interval))
+
+        let key = GatewayViewKey { entity: to, request: encoded };
+        Ok(self.clone().stream(key, Box::new(source), cx.limits.view_interval))
     }
 
     fn stream(self, key: GatewayViewKey, source: ViewSource, interval: Duration) -> AllowedStream {
-        let request = key.1.clone();
+        let request = key.request.clone();
         let joined = async move {
-            let (view, mut ticket) = (self.get_or_start(key, source, interval), 0);
-            let (mut joins, mut versions) = (view.joins.subscribe(), view.versions.clone());
-            // Only the first of the waiting clients has to wake the task.
+            let view = self.get_or_start(key, source, interval);
+            let mut joins = view.joins.subscribe();
+            let mut versions = view.versions.clone();
+
+            // The client waits for a read that begins after it has joined. Only the first one that waits has to wake the task.
+            let mut ticket = 0;
             view.joins.send_if_modified(|joins| {
                 joins.joined += 1;
                 ticket = joins.joined;
@@ -95,8 +107,11 @@ impl ViewTable {
                 // The task has panicked.
                 _ = versions.wait_for(|_| false) => {}
             }
+
+            // The client begins with the current version. Its stream holds the view, and so keeps the task running.
             versions.mark_changed();
             stream::unfold((view, versions, None), |(view, mut versions, mut sent)| async move {
+                // Unlike `changed`, `has_changed` also fails if the task has ended with a version that is not yet seen.
                 let frame = match versions.changed().await.and_then(|()| versions.has_changed()) {
                     Ok(_) => versions.borrow_and_update().frame_after(&mut sent),
                     Err(_) => GatewayFrame::Error(ClientFailure::panicked()),
@@ -114,27 +129,28 @@ impl ViewTable {
         interval: Duration,
     ) -> Arc<GatewayView> {
         let mut views = self.0.lock();
-        views.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let unread =
-                ViewVersion { number: 0, value: Err(ClientFailure::forbidden()), patch: None };
-            let (joins, (sender, versions)) = (watch::Sender::default(), watch::channel(unread));
-            let task = tokio::spawn(follow(source, interval, joins.clone(), sender)).abort_handle();
-            let view = Arc::new(GatewayView {
-                table: self.clone(),
-                key: key.clone(),
-                joins,
-                versions,
-                task,
-            });
-            views.insert(key, Arc::downgrade(&view));
-            view
-        })
+        if let Some(view) = views.get(&key).and_then(Weak::upgrade) {
+            return view;
+        }
+
+        // Clients wait for the first read, which replaces this version.
+        let unread = ViewVersion { number: 0, value: Err(ClientFailure::forbidden()), patch: None };
+        let joins = watch::Sender::default();
+        let (sender, versions) = watch::channel(unread);
+        let task = tokio::spawn(follow(source, interval, joins.clone(), sender)).abort_handle();
+
+        let view =
+            Arc::new(GatewayView { table: self.clone(), key: key.clone(), joins, versions, task });
+        views.insert(key, Arc::downgrade(&view));
+        view
     }
 }
 
 impl Drop for GatewayView {
     fn drop(&mut self) {
         self.task.abort();
+
+        // Another client may already have started a new view with this key.
         let mut views = self.table.0.lock();
         if views.get(&self.key).is_some_and(|view| view.strong_count() == 0) {
             views.remove(&self.key);
@@ -149,18 +165,26 @@ async fn follow(
     joins: watch::Sender<ViewJoins>,
     versions: watch::Sender<ViewVersion>,
 ) {
-    let (mut values, mut waiting) = (stream::pending().boxed(), joins.subscribe());
+    let mut values = stream::pending().boxed();
+    let mut waiting = joins.subscribe();
     loop {
-        let joined = waiting.wait_for(|it| it.joined > it.served).map(|it| it.map(|it| it.joined));
+        // The number is copied at once, because the result of the wait holds the lock of the channel.
+        let joined = waiting
+            .wait_for(|joins| joins.joined > joins.served)
+            .map(|result| result.map(|joins| joins.joined));
         tokio::select! {
             biased;
             Ok(joined) = joined => {
+                // A new follower begins with a fresh read, which serves all clients that have joined so far.
                 values = source();
-                values.next().await.into_iter().for_each(|value| publish(&versions, value));
+                if let Some(value) = values.next().await {
+                    publish(&versions, value);
+                }
                 joins.send_modify(|joins| joins.served = joined);
             }
             Some(value) = values.next() => publish(&versions, value),
         }
+
         if !interval.is_zero() {
             tokio::time::sleep(interval).await;
         }
@@ -168,9 +192,9 @@ async fn follow(
 }
 
 fn publish(versions: &watch::Sender<ViewVersion>, value: ClientResult<JsonText>) {
-    // The handler refuses this user.
-    let value = value
-        .and_then(|it| if it.get() == "null" { Err(ClientFailure::forbidden()) } else { Ok(it) });
+    // A handler refuses a user by returning `None`, which is `null` in JSON.
+    let is_refused = value.as_ref().is_ok_and(|json| json.get() == "null");
+    let value = if is_refused { Err(ClientFailure::forbidden()) } else { value };
 
     let last = versions.borrow();
     let number = last.number + 1;

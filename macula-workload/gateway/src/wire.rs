@@ -97,6 +97,8 @@ impl ClientFrame {
                 .ok_or_else(|| missing("an `id` from 1 to 2^53 - 1"))
         };
         let token = || token.ok_or_else(|| missing("a `token`"));
+
+        // An early return ends the socket. An error that reaches `request` fails only its own id, if the frame has a valid one.
         let request = match r#type.as_str() {
             "hello" => {
                 let session = session.filter(|session| (16..=64).contains(&session.len()));
@@ -116,6 +118,7 @@ impl ClientFrame {
                 format!("the gateway knows no frame {other:?}"),
             )),
         };
+
         request.or_else(|failure| match id() {
             Ok(id) => Ok(Self::Malformed(id, failure)),
             Err(_) => Err(failure),

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use crate::error::{ClientFailure, ClientResult};
 use crate::json::{self, JsonText};
 use crate::route::{AllowedStream, ClientStreamRequest, RouteContext, WorkerInputs};
-use crate::unsent::UnsentFrames;
+use crate::unsent::{UnsentFrame, UnsentFrames};
 use crate::wire::{GatewayFrame, ResultFrame};
 
 /// Attempts of one client. Each has at most one unsent frame.
@@ -49,17 +49,21 @@ pub(crate) fn open<J: Job>(
     cx: &RouteContext,
     request: ClientStreamRequest<'_>,
 ) -> ClientResult<AllowedStream> {
-    let (slots, timeout_ms) = (request.frame.slots.unwrap_or(1), request.frame.timeout_ms);
+    let slots = request.frame.slots.unwrap_or(1);
+    let timeout_ms = request.frame.timeout_ms;
     if !(1..=RUNNING_MAX).contains(&slots) || timeout_ms == Some(0) {
         return Err(ClientFailure::invalid(format!(
             "a worker needs 1 to {RUNNING_MAX} `slots`, and a `timeout_ms` above zero"
         )));
     }
+
     let client = Arc::new(ClientWorker::default());
-    let (handler, len_max) = (Arc::clone(&client), cx.limits.value_len_max);
+    let handler = Arc::clone(&client);
+    let len_max = cx.limits.value_len_max;
     let queue =
         Queue::new().tenant(request.to()).concurrency_max(slots).handle(move |job: J, cx| {
-            let (client, job) = (Arc::clone(&handler), json::encode(&job, len_max));
+            let client = Arc::clone(&handler);
+            let job = json::encode(&job, len_max);
             async move {
                 let output = client.run(job.map_err(JobError::permanent)?, cx).await?;
                 Ok(json::decode(output.as_deref())?)
@@ -67,6 +71,7 @@ pub(crate) fn open<J: Job>(
         });
     let queue =
         if let Some(ms) = timeout_ms { queue.timeout(Duration::from_millis(ms)) } else { queue };
+
     let node = cx.node.clone();
     Ok(client.stream(Box::pin(async move {
         node.attach_worker(queue).await.map_err(ClientFailure::internal)
@@ -80,8 +85,10 @@ impl ClientWorker {
     ) -> AllowedStream {
         let client = Arc::clone(&self);
         let frames = attach.map(|worker| {
-            let first =
-                worker.as_ref().err().cloned().map_or(GatewayFrame::Opened, GatewayFrame::Error);
+            let first = match &worker {
+                Ok(_) => GatewayFrame::Opened,
+                Err(failure) => GatewayFrame::Error(failure.clone()),
+            };
             let link = WorkerLink { client, worker: worker.ok() };
             stream::iter([first]).chain(stream::unfold(link, |link| async {
                 Some((link.client.unsent.next().await, link))
@@ -107,6 +114,7 @@ impl ClientWorker {
             running.insert(*last_claim, sender);
             *last_claim
         };
+
         let _attempt = ClientAttempt { client: self, claim };
         self.unsent.push(GatewayFrame::Job {
             claim,
@@ -114,6 +122,7 @@ impl ClientWorker {
             attempt: cx.attempt(),
             value,
         });
+
         match result.await? {
             ResultFrame { snooze_ms: Some(ms), .. } => {
                 Err(JobError::snooze(Duration::from_millis(ms)))
@@ -129,7 +138,10 @@ impl ClientWorker {
 
 impl WorkerInputs for ClientWorker {
     fn finish(&self, result: ResultFrame) {
-        drop(self.state.lock().running.remove(&result.claim).map(|attempt| attempt.send(result)));
+        let mut state = self.state.lock();
+        if let Some(attempt) = state.running.remove(&result.claim) {
+            drop(attempt.send(result));
+        }
     }
 
     fn stop(&self) {
@@ -142,12 +154,17 @@ impl Drop for ClientAttempt<'_> {
         if self.client.state.lock().running.remove(&self.claim).is_none() {
             return;
         }
+
+        // A job that the client has not got yet is taken back, and needs no abort.
         let is_own = |frame: &GatewayFrame| matches!(frame, GatewayFrame::Job { claim, .. } if *claim == self.claim);
         self.client.unsent.change(|frames| {
-            let unsent = frames.iter().position(|(frame, _)| is_own(frame));
+            let unsent = frames.iter().position(|unsent| is_own(&unsent.frame));
             match unsent {
                 Some(index) => drop(frames.remove(index)),
-                None => frames.push_back((GatewayFrame::Abort { claim: self.claim }, None)),
+                None => {
+                    let abort = GatewayFrame::Abort { claim: self.claim };
+                    frames.push_back(UnsentFrame::new(abort, None));
+                }
             }
         });
     }
@@ -157,9 +174,8 @@ impl Drop for WorkerLink {
     /// The client may still run its attempts, or have died of one. So its jobs wait for the lease, and count a loss.
     fn drop(&mut self) {
         let state = self.client.state.lock();
-        if let Some(worker) =
-            self.worker.take_if(|_| !state.is_stopped && !state.running.is_empty())
-        {
+        let may_still_run = !state.is_stopped && !state.running.is_empty();
+        if may_still_run && let Some(worker) = self.worker.take() {
             worker.abandon();
         }
     }

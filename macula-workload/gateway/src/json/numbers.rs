@@ -9,52 +9,23 @@ pub(crate) const INTEGER_MAX: u64 = (1 << 53) - 1;
 
 /// Checks all numbers of a value. The error has the path of the field.
 pub(super) fn check<T: Serialize>(value: &T) -> Result<(), serde_path_to_error::Error<Error>> {
+    // Only the second pass keeps track of the field, which is slower.
     value.serialize(NumberCheck).or_else(|_| serde_path_to_error::serialize(value, NumberCheck))
 }
 
 /// Serializer that writes nothing.
 struct NumberCheck;
 
-macro_rules! methods {
-    (accept $($name:ident($($ty:ty),*)),*) => {$(
-        fn $name(self $(, _: $ty)*) -> Result<(), Error> { Ok(()) }
-    )*};
-    (begin $($name:ident($($ty:ty),*) -> $compound:ident),*) => {$(
-        type $compound = Self;
-        fn $name(self $(, _: $ty)*) -> Result<Self, Error> { Ok(self) }
-    )*};
-    (descend $receiver:ty: $($name:ident($($ty:ty),*)),*) => {$(
-        fn $name<T: Serialize + ?Sized>(self: $receiver $(, _: $ty)*, value: &T) -> Result<(), Error> { value.serialize(Self) }
-    )*};
-}
-
-macro_rules! compounds {
-    ($($compound:ident $name:ident($($ty:ty),*)),*) => {$(
-        impl ser::$compound for NumberCheck {
-            type Ok = ();
-            type Error = Error;
-            methods! { descend &mut Self: $name($($ty),*) }
-            methods! { accept end() }
-        }
-    )*};
-}
-
 impl ser::Serializer for NumberCheck {
     type Ok = ();
     type Error = Error;
-
-    methods! {
-        accept serialize_bool(bool), serialize_i8(i8), serialize_i16(i16), serialize_i32(i32), serialize_u8(u8),
-        serialize_u16(u16), serialize_u32(u32), serialize_char(char), serialize_str(&str), serialize_bytes(&[u8]),
-        serialize_none(), serialize_unit(), serialize_unit_struct(&str), serialize_unit_variant(&str, u32, &str)
-    }
-    methods! { descend Self: serialize_some(), serialize_newtype_struct(&str), serialize_newtype_variant(&str, u32, &str) }
-    methods! {
-        begin serialize_seq(Option<usize>) -> SerializeSeq, serialize_map(Option<usize>) -> SerializeMap,
-        serialize_tuple(usize) -> SerializeTuple, serialize_tuple_struct(&str, usize) -> SerializeTupleStruct,
-        serialize_tuple_variant(&str, u32, &str, usize) -> SerializeTupleVariant,
-        serialize_struct(&str, usize) -> SerializeStruct, serialize_struct_variant(&str, u32, &str, usize) -> SerializeStructVariant
-    }
+    type SerializeSeq = Self;
+    type SerializeTuple = Self;
+    type SerializeTupleStruct = Self;
+    type SerializeTupleVariant = Self;
+    type SerializeMap = Self;
+    type SerializeStruct = Self;
+    type SerializeStructVariant = Self;
 
     fn serialize_i64(self, number: i64) -> Result<(), Error> {
         self.serialize_i128(number.into())
@@ -69,9 +40,12 @@ impl ser::Serializer for NumberCheck {
     }
 
     fn serialize_u128(self, number: u128) -> Result<(), Error> {
-        let refusal =
-            || Error::custom("JavaScript rounds an integer beyond 2^53 - 1, so use a text");
-        (number <= u128::from(INTEGER_MAX)).then_some(()).ok_or_else(refusal)
+        if number > u128::from(INTEGER_MAX) {
+            return Err(Error::custom(
+                "JavaScript rounds an integer beyond 2^53 - 1, so use a text",
+            ));
+        }
+        Ok(())
     }
 
     fn serialize_f32(self, number: f32) -> Result<(), Error> {
@@ -79,13 +53,196 @@ impl ser::Serializer for NumberCheck {
     }
 
     fn serialize_f64(self, number: f64) -> Result<(), Error> {
-        number.is_finite().then_some(()).ok_or_else(|| Error::custom("the float is not finite"))
+        if number.is_finite() { Ok(()) } else { Err(Error::custom("the float is not finite")) }
+    }
+
+    // Values that JSON and JavaScript keep as they are.
+
+    fn serialize_bool(self, _: bool) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_i8(self, _: i8) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_i16(self, _: i16) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_i32(self, _: i32) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_u8(self, _: u8) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_u16(self, _: u16) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_u32(self, _: u32) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_char(self, _: char) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_str(self, _: &str) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_bytes(self, _: &[u8]) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_none(self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_unit(self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_unit_struct(self, _: &str) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn serialize_unit_variant(self, _: &str, _: u32, _: &str) -> Result<(), Error> {
+        Ok(())
+    }
+
+    // Values with parts, each of which is checked.
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
+        value.serialize(Self)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        _: &str,
+        value: &T,
+    ) -> Result<(), Error> {
+        value.serialize(Self)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &str,
+        _: u32,
+        _: &str,
+        value: &T,
+    ) -> Result<(), Error> {
+        value.serialize(Self)
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Self, Error> {
+        Ok(self)
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Self, Error> {
+        Ok(self)
+    }
+
+    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self, Error> {
+        Ok(self)
+    }
+
+    fn serialize_tuple_variant(self, _: &str, _: u32, _: &str, _: usize) -> Result<Self, Error> {
+        Ok(self)
+    }
+
+    fn serialize_map(self, _: Option<usize>) -> Result<Self, Error> {
+        Ok(self)
+    }
+
+    fn serialize_struct(self, _: &str, _: usize) -> Result<Self, Error> {
+        Ok(self)
+    }
+
+    fn serialize_struct_variant(self, _: &str, _: u32, _: &str, _: usize) -> Result<Self, Error> {
+        Ok(self)
     }
 }
 
-compounds! {
-    SerializeSeq serialize_element(), SerializeTuple serialize_element(), SerializeTupleStruct serialize_field(),
-    SerializeTupleVariant serialize_field(), SerializeStruct serialize_field(&str), SerializeStructVariant serialize_field(&str)
+impl ser::SerializeSeq for NumberCheck {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        value.serialize(Self)
+    }
+
+    fn end(self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+impl ser::SerializeTuple for NumberCheck {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        value.serialize(Self)
+    }
+
+    fn end(self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+impl ser::SerializeTupleStruct for NumberCheck {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        value.serialize(Self)
+    }
+
+    fn end(self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+impl ser::SerializeTupleVariant for NumberCheck {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        value.serialize(Self)
+    }
+
+    fn end(self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+impl ser::SerializeStruct for NumberCheck {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, _: &str, value: &T) -> Result<(), Error> {
+        value.serialize(Self)
+    }
+
+    fn end(self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+impl ser::SerializeStructVariant for NumberCheck {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, _: &str, value: &T) -> Result<(), Error> {
+        value.serialize(Self)
+    }
+
+    fn end(self) -> Result<(), Error> {
+        Ok(())
+    }
 }
 
 impl ser::SerializeMap for NumberCheck {
@@ -97,6 +254,11 @@ impl ser::SerializeMap for NumberCheck {
         key.serialize(Self).or(Ok(()))
     }
 
-    methods! { descend &mut Self: serialize_value() }
-    methods! { accept end() }
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        value.serialize(Self)
+    }
+
+    fn end(self) -> Result<(), Error> {
+        Ok(())
+    }
 }

@@ -79,6 +79,7 @@ impl IdentityProvider {
             .user_agent("macula-gateway")
             .build()
             .map_err(Error::other)?;
+
         Ok(Self {
             issuer: issuer.to_owned(),
             client,
@@ -95,28 +96,39 @@ impl IdentityProvider {
                 state.keys.iter().filter(|key| id.is_none() || key.id.as_deref() == id).cloned(),
             )
         };
+
         if matching().is_empty() {
             self.refresh().await;
-        } else if self.state.lock().fresh_until < Some(TokioClock.now()) {
+        } else if self.state.lock().fresh_until.is_none_or(|until| until < TokioClock.now()) {
             drop(tokio::time::timeout(REFRESH_WAIT, self.refresh()).await);
         }
-        let (keys, failure) = (matching(), self.state.lock().failure.clone());
-        failure.filter(|_| keys.is_empty()).map_or(Ok(keys), |reason| Err(Error::other(reason)))
+
+        let keys = matching();
+        let failure = self.state.lock().failure.clone();
+        match failure {
+            Some(reason) if keys.is_empty() => Err(Error::other(reason)),
+            _ => Ok(keys),
+        }
     }
 
     /// Waits for a running fetch, and makes one if its time has come. A caller that gives up does not cancel it.
     async fn refresh(self: &Arc<Self>) {
-        let (provider, turn) = (Arc::clone(self), Arc::clone(&self.fetch).lock_owned().await);
-        if self.state.lock().next_fetch > Some(TokioClock.now()) {
+        let turn = Arc::clone(&self.fetch).lock_owned().await;
+        let is_too_early = self.state.lock().next_fetch.is_some_and(|next| next > TokioClock.now());
+        if is_too_early {
             return;
         }
+
+        let provider = Arc::clone(self);
         let fetch = async move {
             let fetched = provider.fetch_keys().await;
-            let (now, mut state) = (TokioClock.now(), provider.state.lock());
+            let now = TokioClock.now();
+            let mut state = provider.state.lock();
             match fetched {
                 Ok(keys) => {
-                    (state.keys, state.fresh_until, state.failure) =
-                        (keys, Some(now + KEYS_AGE_MAX), None);
+                    state.keys = keys;
+                    state.fresh_until = Some(now + KEYS_AGE_MAX);
+                    state.failure = None;
                 }
                 Err(error) => {
                     tracing::warn!(
@@ -128,9 +140,10 @@ impl IdentityProvider {
                         Some(format!("cannot fetch the keys of {}: {error:?}", provider.issuer));
                 }
             }
-            state.next_fetch = Some(
-                now + if state.keys.is_empty() { FIRST_FETCH_INTERVAL } else { FETCH_INTERVAL },
-            );
+
+            let interval =
+                if state.keys.is_empty() { FIRST_FETCH_INTERVAL } else { FETCH_INTERVAL };
+            state.next_fetch = Some(now + interval);
             drop(turn);
         };
         drop(tokio::spawn(fetch).await);
@@ -144,6 +157,7 @@ impl IdentityProvider {
                 "the provider calls itself {issuer:?}: give `Jwt::issuer` exactly that"
             )));
         }
+
         let KeyDocument { keys } = self.get(&jwks_uri).await?;
         let keys: Vec<_> = keys.into_iter().filter_map(signing_key).map(Arc::new).collect();
         if keys.is_empty() {
@@ -155,16 +169,17 @@ impl IdentityProvider {
 
     async fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T> {
         let response = self.client.get(secure_url(url)?).send().await;
-        let (mut response, mut body) = (
-            response.and_then(reqwest::Response::error_for_status).map_err(Error::other)?,
-            Vec::new(),
-        );
+        let mut response =
+            response.and_then(reqwest::Response::error_for_status).map_err(Error::other)?;
+
+        let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(Error::other)? {
             body.extend(chunk);
             if body.len() > DOCUMENT_LEN_MAX {
                 return Err(Error::other(format!("{url} has more than {DOCUMENT_LEN_MAX} bytes")));
             }
         }
+
         macula_core::json_scan::parse(&body)
             .map_err(|error| Error::other(format!("{url} is malformed: {error}")))
     }

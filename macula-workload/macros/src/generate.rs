@@ -22,14 +22,18 @@ pub(crate) fn kind(
     let entries = requests.iter().map(|RequestMethod { conditions, type_name, .. }| {
         quote!(#(#conditions)* let entities = entities.on::<#type_name>();)
     });
-    let calls = requests.iter().filter(|it| !it.is_private).map(|it| call(&module, it));
-    let is_free = requests.iter().all(|it| it.is_private || it.method.unraw() != "follow");
-    let follow = is_free.then_some(quote! {
+
+    // A call of the program with the name `follow` takes the place of the generated one.
+    let public = || requests.iter().filter(|request| !request.is_private);
+    let calls = public().map(|request| call(&module, request));
+    let is_follow_free = public().all(|request| request.method.unraw() != "follow");
+    let follow = is_follow_free.then_some(quote! {
         /// Follows the entity with a request that only reads: see `EntityRef::follow`.
         pub fn follow<__R: #module::Request<#state>>(&self, request: &__R) -> #module::EntityFollower<__R::Reply> {
             #module::EntityRef::follow(self.__entity(), request)
         }
     });
+
     let calls_name = format_ident!("CallsTo{}", name_of(state));
     quote! {
         #(#types)*
@@ -107,6 +111,7 @@ fn request_type(module: &TokenStream, state: &Path, request: &RequestMethod) -> 
     let serde = located_at(request, quote!(#module::generated::serde));
     let serde_path = serde.to_string();
     let doc = format!("Request for `{}::{method}`, stored as `{stored_name}`.", name_of(state));
+
     let fields = with_brackets(request, |RequestField { attributes, name, ty }| {
         let doc = format!("The parameter `{name}`.");
         let label = (!request.is_tuple).then(|| quote!(#name:));
@@ -114,6 +119,7 @@ fn request_type(module: &TokenStream, state: &Path, request: &RequestMethod) -> 
     });
     let is_unit = request.fields.is_empty();
     let semicolon = (is_unit || request.is_tuple).then(|| quote!(;));
+
     let derived = (!is_unit).then(|| located_at(request, quote!(#serde::Deserialize)));
     // A derived unit struct would refuse the parameters that a later version adds.
     let written = is_unit.then(|| {
@@ -126,6 +132,7 @@ fn request_type(module: &TokenStream, state: &Path, request: &RequestMethod) -> 
             }
         }
     });
+
     quote_spanned! {type_name.span()=>
         #(#conditions)*
         #[doc = #doc]
@@ -139,8 +146,12 @@ fn request_type(module: &TokenStream, state: &Path, request: &RequestMethod) -> 
 }
 
 fn report(library: &Path, state: &Path, request: &RequestMethod) -> Option<TokenStream> {
+    if !request.is_report {
+        return None;
+    }
+
     let RequestMethod { stored_name, type_name, conditions, .. } = request;
-    let finished = &request.fields.first().filter(|_| request.is_report)?.ty;
+    let finished = &request.fields.first()?.ty;
     Some(quote! {
         #(#conditions)*
         impl #library::job::JobReport<#state, #finished> for #type_name {
@@ -152,7 +163,9 @@ fn report(library: &Path, state: &Path, request: &RequestMethod) -> Option<Token
 fn handler(library: &Path, state: &Path, request: &RequestMethod) -> TokenStream {
     let RequestMethod { method, stored_name, type_name, conditions, reply, is_private, .. } =
         request;
-    let (library, span) = (located_at(request, library), type_name.span());
+    let library = located_at(request, library);
+    let span = type_name.span();
+
     let arguments = request.fields.iter().enumerate().map(|(index, RequestField { name, .. })| {
         let index = Index::from(index);
         if request.is_tuple { quote!(self.#index) } else { quote!(self.#name) }
@@ -161,12 +174,14 @@ fn handler(library: &Path, state: &Path, request: &RequestMethod) -> TokenStream
     if let Some(index) = request.context_index {
         arguments.insert(index, quote_spanned!(span=> _cx));
     }
+
     let result = if request.is_fallible {
         quote_spanned!(span=> #library::entity::generated::convert_error)
     } else {
         quote!(::core::result::Result::Ok)
     };
     let allowance = request.deprecation.as_ref().map(|_| quote!(#[allow(deprecated)]));
+
     quote_spanned! {span=>
         #(#conditions)*
         impl #library::entity::Request<#state> for #type_name {

@@ -63,6 +63,7 @@ pub fn entity(options: TokenStream, item: TokenStream) -> TokenStream {
             return quote!(::core::compile_error!(#text); #item).into();
         }
     };
+
     // All that is valid is written beside the errors, so that one mistake causes no errors in other lines.
     let mut errors = Vec::new();
     let options = BlockOptions::parse(options.into(), &mut errors);
@@ -70,11 +71,13 @@ pub fn entity(options: TokenStream, item: TokenStream) -> TokenStream {
         Ok(state) => generate::kind(&options, &state, &requests_of(&block, &state, &mut errors)),
         Err(error) => error.into_compile_error(),
     };
+
     for item in &mut block.items {
         if let ImplItem::Fn(method) = item {
             method::replace_attributes(method);
         }
     }
+
     let errors = errors.into_iter().map(Error::into_compile_error);
     quote!(#(#errors)* #block #generated).into()
 }

@@ -52,17 +52,21 @@ pub(crate) struct RequestField {
 impl RequestMethod {
     /// Reads a method; `None` if the method is no request.
     pub(crate) fn parse(item: &ImplItemFn, state: &Path, earlier: &[Self]) -> Result<Option<Self>> {
-        let (signature, options) = (&item.sig, select(&item.attrs, &["request"]));
+        let signature = &item.sig;
+        let options = select(&item.attrs, &["request"]);
         if signature.asyncness.is_none() && options.is_empty() {
             return Ok(None);
         }
+
         let options = MethodOptions::parse(&options)?;
         let camel_case = signature.ident.unraw().to_string().to_upper_camel_case();
         let stored_name = options.name.as_ref().map_or_else(|| camel_case.clone(), LitStr::value);
         check_signature(signature)?;
+
         let mut type_name =
             options.type_name.unwrap_or_else(|| format_ident!("{}{camel_case}", name_of(state)));
         type_name.set_span(generated_at(signature.ident.span()));
+
         let mut types = TypeResolver { state, request: &type_name, error: None };
         let (fields, context_index) = parameters_of(signature, &mut types)?;
         if options.is_report && fields.len() != 1 {
@@ -71,6 +75,7 @@ impl RequestMethod {
                 "a report has one parameter beside the context: `Finished<JOB>`",
             );
         }
+
         let (reply, is_fallible) = reply_of(&signature.output);
         let request = Self {
             method: signature.ident.clone(),
@@ -100,17 +105,18 @@ impl RequestMethod {
             );
             return refuse(method, &text);
         }
+
         // Two conditions may exclude each other. If they do not, `spawn_entities` fails.
         let coexists = |other: &&Self| self.conditions.is_empty() || other.conditions.is_empty();
-        match earlier.iter().filter(coexists).find(|other| other.stored_name == *stored_name) {
-            Some(Self { method: other, .. }) => refuse(
-                method,
-                &format!(
-                    "`{other}` is stored as {stored_name:?} too: set another `#[request(name = \"NAME\")]`"
-                ),
-            ),
-            None => Ok(()),
+        let namesake =
+            earlier.iter().filter(coexists).find(|other| other.stored_name == *stored_name);
+        if let Some(Self { method: other, .. }) = namesake {
+            let text = format!(
+                "`{other}` is stored as {stored_name:?} too: set another `#[request(name = \"NAME\")]`"
+            );
+            return refuse(method, &text);
         }
+        Ok(())
     }
 }
 
@@ -119,11 +125,14 @@ pub(crate) fn replace_attributes(item: &mut ImplItemFn) {
     if item.sig.asyncness.is_none() && select(&item.attrs, &["request"]).is_empty() {
         return;
     }
-    item.attrs.retain(|it| !is_one_of(it, &["request"]) && !is_one_of(it, &TYPE_ATTRIBUTES));
+
+    item.attrs.retain(|attribute| {
+        !is_one_of(attribute, &["request"]) && !is_one_of(attribute, &TYPE_ATTRIBUTES)
+    });
     item.attrs.push(parse_quote!(#[allow(clippy::unused_async, reason = "a request is async")]));
     for parameter in &mut item.sig.inputs {
         if let FnArg::Typed(parameter) = parameter {
-            parameter.attrs.retain(|it| is_one_of(it, &PARAMETER_ATTRIBUTES));
+            parameter.attrs.retain(|attribute| is_one_of(attribute, &PARAMETER_ATTRIBUTES));
         }
     }
 }
@@ -166,11 +175,13 @@ fn segment_named<'a>(ty: &'a Type, name: &str) -> Option<&'a PathSegment> {
 }
 
 fn check_signature(signature: &Signature) -> Result<()> {
+    let borrows_self =
+        signature.receiver().is_some_and(|receiver| matches!(*receiver.ty, Type::Reference(_)));
     let text = if signature.asyncness.is_none() {
         "a request is an `async fn`"
     } else if signature.unsafety.is_some() {
         "a request cannot be `unsafe`"
-    } else if !signature.receiver().is_some_and(|it| matches!(*it.ty, Type::Reference(_))) {
+    } else if !borrows_self {
         "a request takes `&mut self` or `&self`: put other async functions into another `impl` block"
     } else if !signature.generics.params.is_empty() {
         "the method of a request cannot be generic: implement `Request` for a generic type"
@@ -185,7 +196,8 @@ fn parameters_of(
     signature: &Signature,
     types: &mut TypeResolver<'_>,
 ) -> Result<(Vec<RequestField>, Option<usize>)> {
-    let (mut fields, mut context_index) = (Vec::new(), None);
+    let mut fields = Vec::new();
+    let mut context_index = None;
     for parameter in &signature.inputs {
         let FnArg::Typed(parameter) = parameter else { continue };
         if let Some(condition) = select(&parameter.attrs, &["cfg"]).pop() {
@@ -210,18 +222,27 @@ fn field_of(parameter: &PatType, types: &mut TypeResolver<'_>) -> Result<Request
     let Pat::Ident(pattern) = &*parameter.pat else {
         return refuse(&parameter.pat, "a parameter is stored under its name: write `name: Type`");
     };
-    // A parameter that is no longer used keeps its stored name.
-    let written = pattern.ident.to_string();
-    let trimmed = written.trim_start_matches('_');
-    let name = syn::parse_str::<Ident>(trimmed).ok();
-    let is_keyword = trimmed.starts_with(char::is_alphabetic)
-        && !["crate", "self", "Self", "super"].contains(&trimmed);
-    let name = name.or_else(|| is_keyword.then(|| Ident::new_raw(trimmed, Span::call_site())));
-    let mut name = name.unwrap_or_else(|| pattern.ident.clone());
+
+    let mut name = field_name(&pattern.ident);
     name.set_span(generated_at(pattern.ident.span()));
+
     let mut attributes = parameter.attrs.clone();
     attributes.retain(|attribute| !is_one_of(attribute, &PARAMETER_ATTRIBUTES));
     Ok(RequestField { attributes, name, ty: types.resolve((*parameter.ty).clone())? })
+}
+
+/// Returns the name of a parameter without leading underscores, so that one that is no longer used keeps its stored name.
+fn field_name(parameter: &Ident) -> Ident {
+    let written = parameter.to_string();
+    let trimmed = written.trim_start_matches('_');
+    if let Ok(name) = syn::parse_str(trimmed) {
+        return name;
+    }
+
+    // The rest is a keyword, as in `_type`, or no name at all, as in `_1`. Four keywords have no raw form.
+    let has_raw_form = trimmed.starts_with(char::is_alphabetic)
+        && !["crate", "self", "Self", "super"].contains(&trimmed);
+    if has_raw_form { Ident::new_raw(trimmed, Span::call_site()) } else { parameter.clone() }
 }
 
 /// Returns the type of the reply, and true if the method returns it in a `Result`.

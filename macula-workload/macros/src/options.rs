@@ -19,17 +19,20 @@ pub(crate) struct BlockOptions {
 
 impl BlockOptions {
     pub(crate) fn parse(tokens: TokenStream, errors: &mut Vec<Error>) -> Self {
-        let (mut kind, mut library) = (None, None);
+        let mut kind = None;
+        let mut library = None;
         let parser = syn::meta::parser(|option| match key_of(&option).as_str() {
             "kind" => set(&mut kind, &option),
             "crate" => set(&mut library, &option),
             _ => Err(option.error("unknown option: `#[entity]` has `kind` and `crate`")),
         });
+
         let kind = parser.parse2(tokens).and_then(|()| checked_kind(kind));
-        Self {
-            kind: kind.map_err(|error| errors.push(error)).unwrap_or_default(),
-            library: library.unwrap_or_else(|| parse_quote!(::macula_workload)),
-        }
+        let kind = kind.unwrap_or_else(|error| {
+            errors.push(error);
+            String::new()
+        });
+        Self { kind, library: library.unwrap_or_else(|| parse_quote!(::macula_workload)) }
     }
 }
 
@@ -58,7 +61,10 @@ impl MethodOptions {
                 )),
             })?;
         }
-        options.name.as_ref().map_or(Ok(()), check_name)?;
+
+        if let Some(name) = &options.name {
+            check_name(name)?;
+        }
         Ok(options)
     }
 }

@@ -10,7 +10,7 @@ from schemathesis import Case, CheckContext, Response
 from urllib3 import HTTPResponse
 
 SEND = requests.Session.send
-REASONS = Path(__file__).parent.parent / "macula-workload/src/admin/http/tests/state_refusals.txt"
+REASONS = Path(__file__).parent.parent / "macula-workload/operations/src/admin/http/tests/state_refusals.txt"
 STATE_REFUSALS = [line for line in REASONS.read_text().splitlines() if not line.startswith("#")]
 
 

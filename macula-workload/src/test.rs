@@ -28,7 +28,7 @@
 //!
 //! ```toml
 //! [dev-dependencies]
-//! macula-workload = { version = "0.2", features = ["test-util"] }
+//! macula-workload = { version = "0.4", features = ["test-util"] }
 //! ```
 //!
 //! # Faults

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_core::network::BoxedFuture;
 use macula_core::wire::normalize;
-use macula_platform_entity::{EntityAddress, EntityRuntime, Error, JobActions};
+use macula_platform_entity::{EntityAddress, EntityRuntime, Error, TurnActions};
 use parking_lot::Mutex;
 
 use crate::client::{Jobs, address};
@@ -38,7 +38,7 @@ pub struct Enqueue {
 pub struct EntityEnqueue<'a, E, J: Job> {
     entities: &'a EntityRuntime,
     from: &'a EntityAddress,
-    actions: &'a Mutex<JobActions>,
+    actions: &'a Mutex<TurnActions>,
     tenant: Option<String>,
     new: NewJob,
     types: PhantomData<fn() -> (E, J)>,
@@ -163,7 +163,7 @@ impl<'a, E, J: Job> EntityEnqueue<'a, E, J> {
     pub fn new(
         entities: &'a EntityRuntime,
         from: &'a EntityAddress,
-        actions: &'a Mutex<JobActions>,
+        actions: &'a Mutex<TurnActions>,
         job: &J,
     ) -> Result<Self, Error> {
         let new = NewJob::new(encode("the job", job)?);
@@ -199,7 +199,7 @@ impl<E, J: Job> Drop for EntityEnqueue<'_, E, J> {
 
 fn tell(
     entities: &EntityRuntime,
-    actions: &mut JobActions,
+    actions: &mut TurnActions,
     to: EntityAddress,
     mut new: NewJob,
 ) -> Result<(), Error> {

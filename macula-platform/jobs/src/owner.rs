@@ -45,7 +45,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use macula_core::machine::Machine;
-use macula_platform_entity::{Error, JobActions, RowPage};
+use macula_platform_entity::{Error, RowPage, TurnActions};
 
 use crate::record::QueueRecord;
 use crate::rows::{JOB_TABLES, encode};
@@ -102,7 +102,7 @@ pub(crate) struct QueueCommit {
     /// Encoded record, if it has changed.
     pub(crate) state: Option<Bytes>,
     pub(crate) writes: QueueRows,
-    pub(crate) actions: JobActions,
+    pub(crate) actions: TurnActions,
     /// Bytes by which the tenant's use of its quota changes.
     pub(crate) growth: i64,
     /// True if the reply waits until a job can start.
@@ -330,7 +330,7 @@ impl QueueOwner {
             window,
             rows: QueueRowView::default(),
             moves: VecDeque::new(),
-            actions: JobActions::default(),
+            actions: TurnActions::default(),
             report_count: 0,
             reports_len: 0,
             added_len: 0,

@@ -9,7 +9,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::topic::Topic;
 use macula_core::wire;
 use macula_infra::pubsub::PAYLOAD_LEN_MAX;
-use macula_platform::entity::{CommitBarrier, EntityAddress, EntityRuntime, Error, JobActions};
+use macula_platform::entity::{CommitBarrier, EntityAddress, EntityRuntime, Error, TurnActions};
 use macula_platform::jobs::{Cron, EntityEnqueue, Job};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -60,7 +60,7 @@ pub struct EntityContext<E> {
     barrier: CommitBarrier,
     user: Option<Arc<str>>,
     /// Behind a lock, so that `cx.tell(cx.tenant(), …)` compiles.
-    pub(super) actions: Mutex<JobActions>,
+    pub(super) actions: Mutex<TurnActions>,
     kind: PhantomData<fn() -> E>,
 }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
-use macula_platform::entity::{EntityMessage, EntityTurn, Error, JobActions};
+use macula_platform::entity::{EntityMessage, EntityTurn, Error, TurnActions};
 use macula_platform::jobs::Cron;
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ pub(super) struct CronReminder {
 
 impl CronReminder {
     /// Sets the reminder to its next tick. A clock that is behind does not repeat this tick.
-    pub(super) fn set_next(&mut self, actions: &mut JobActions) -> Result<(), Error> {
+    pub(super) fn set_next(&mut self, actions: &mut TurnActions) -> Result<(), Error> {
         let next = self.cron.next_after(UNIX_EPOCH + TokioClock.since_epoch().max(self.due))?;
         self.due = next.duration_since(UNIX_EPOCH).unwrap_or_default();
 
@@ -34,8 +34,8 @@ impl CronReminder {
 }
 
 /// Replaces a tick by its request, and returns the actions with which the handler begins.
-pub(super) fn unwrap_tick(turn: &mut EntityTurn) -> Result<JobActions, Error> {
-    let mut actions = JobActions::default();
+pub(super) fn unwrap_tick(turn: &mut EntityTurn) -> Result<TurnActions, Error> {
+    let mut actions = TurnActions::default();
     if turn.message.name == CRON_REQUEST && !turn.is_call() {
         let tick = wire::decode::<CronReminder>(&turn.message.body);
         let mut tick = tick.map_err(|error| Error::Undecodable(error.to_string()))?;

@@ -17,10 +17,11 @@ use macula_tests::sources::{Source, none, sources, top};
 const CODE_LINES_MAX: usize = 800;
 
 /// Modules without IO, clock, `async` and randomness of their own.
-const PURE_MODULES: [&str; 49] = [
+const PURE_MODULES: [&str; 50] = [
     "macula-platform/store/src/consensus/joining/decision.rs",
     "macula-platform/store/src/consensus/joining/proto.rs",
     "macula-platform/store/src/kv/claims.rs",
+    "macula-platform/store/src/kv/entity_keys.rs",
     "macula-platform/store/src/kv/reserved_keys.rs",
     "macula-core/supervision/src/backoff.rs",
     "macula-core/src/fair_shares.rs",
@@ -58,8 +59,9 @@ const PURE_MODULES: [&str; 49] = [
     "macula-platform/crdt/src/types",
     "macula-platform/store/src/election/proto",
     "macula-platform/entity/src/proto",
-    "macula-platform/entity/src/record.rs",
-    "macula-platform/entity/src/table.rs",
+    "macula-platform/entity/src/rows/record.rs",
+    "macula-platform/entity/src/placement/table.rs",
+    "macula-platform/jobs/src/owner.rs",
     "macula-platform/jobs/src/proto.rs",
     "macula-platform/jobs/src/record.rs",
     "macula-platform/store/src/kv/server/lease_timers.rs",

@@ -9,12 +9,11 @@ use macula_tests::sources::{Source, none, sources};
 const CYCLE_FILES_MAX: usize = 3;
 
 /// Crates whose root is one subsystem. Cargo refuses cycles between crates.
-const SINGLE_SUBSYSTEMS: [&str; 10] = [
+const SINGLE_SUBSYSTEMS: [&str; 9] = [
     "macula-core/supervision",
     "macula-infra/pubsub",
     "macula-infra/transport",
     "macula-platform/crdt",
-    "macula-platform/entity",
     "macula-platform/jobs",
     "macula-platform/raft",
     "macula-workload/bench",

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use macula_platform_entity::{EntityAddress, Error, JobActions};
+use macula_platform_entity::{EntityAddress, Error, TurnActions};
 use serde::Serialize;
 
 use super::view::{MissingRows, QueueRowView};
@@ -125,7 +125,7 @@ pub(super) struct QueueTxn {
     pub(super) window: ReadyWindow,
     pub(super) rows: QueueRowView,
     pub(super) moves: VecDeque<JobMove>,
-    pub(super) actions: JobActions,
+    pub(super) actions: TurnActions,
     pub(super) report_count: usize,
     pub(super) reports_len: usize,
     /// Bytes that the request adds beside jobs: errors, their rows, and keys of `once`.

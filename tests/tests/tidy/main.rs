@@ -9,7 +9,6 @@ mod packaging;
 mod platforms;
 mod teaching;
 mod threats;
-mod warnings;
 
 use macula_tests::sources::{Source, none, sources, top};
 

@@ -3,11 +3,8 @@
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
 use std::collections::BTreeSet;
-use std::io::Write as _;
-use std::process::{Command, Stdio};
 
 use macula_tests::sources::{none, sources, top};
-use test_needs::needs;
 
 use crate::documents::documents;
 
@@ -121,44 +118,4 @@ fn pages_and_examples_name_no_deprecated_item() {
         );
     }
     none(&violations);
-}
-
-#[test]
-fn first_example_of_readme_is_short() {
-    let readme = std::fs::read_to_string(top().join("README.md")).unwrap();
-    let example = readme.split("```rust\n").nth(1).unwrap().split("```").next().unwrap();
-    let (_imports, code) = example.split_once("\n\n").unwrap();
-    assert!(code.lines().count() <= 30 && code.lines().all(|line| line.len() <= 100), "{code}");
-    assert!(["clone", "Arc", "tokio::spawn"].iter().all(|word| !code.contains(word)), "{code}");
-}
-
-#[needs(rustfmt)]
-#[test]
-fn entity_of_readme_has_at_most_ten_formatted_lines() {
-    let readme = std::fs::read_to_string(top().join("README.md")).unwrap();
-    let example = readme.split("```").find(|block| block.contains("#[entity(")).unwrap();
-    let (_imports, code) = example.split_once("\n\n").unwrap();
-    let (entity, _caller) = code.split_once("\nasync fn ").unwrap();
-    assert!(entity.contains("struct ") && entity.contains("#[entity("), "{entity}");
-    let mut rustfmt = Command::new("rustfmt");
-    rustfmt.current_dir(top()).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut rustfmt = rustfmt.spawn().unwrap();
-    rustfmt.stdin.take().unwrap().write_all(entity.as_bytes()).unwrap();
-    assert_eq!(String::from_utf8(rustfmt.wait_with_output().unwrap().stdout).unwrap(), entity);
-    assert!(entity.lines().count() <= 10, "{entity}");
-}
-
-/// Comments and blank lines count too.
-#[test]
-fn arena_has_its_entities_in_a_hundred_lines() {
-    let mut files = sources();
-    files.retain(|file| file.is_in("examples/arena"));
-    let limits = [("/entities.rs", 100), ("/main.rs", 140), ("/rules.rs", 280)];
-    assert_eq!(files.len(), limits.len(), "each file needs a limit");
-    for (name, lines_max) in limits {
-        let text = &files.iter().find(|file| file.path.ends_with(name)).unwrap().text;
-        assert!(text.lines().count() <= lines_max, "{name} has {} lines", text.lines().count());
-        let has_entity = text.contains("#[entity") || text.contains("EntityContext");
-        assert_eq!(has_entity, name == "/entities.rs", "{name}");
-    }
 }

@@ -176,7 +176,7 @@
 //!
 //! async fn count(node: &Node) -> Result<usize> {
 //!     // If a worker panics, it is restarted, and its text is counted again.
-//!     let pool = node.spawn_pool(WorkerPool::new("counters", 4, count_words)?.retries(3)).await?;
+//!     let pool = node.spawn_pool(WorkerPool::new("counters", 4, count_words)?.attempts_max(4)).await?;
 //!     Ok(pool.call("to be or not to be".to_owned()).await?)
 //! }
 //! ```

@@ -1,11 +1,11 @@
-//! Methods of release 0.1.0 that others have replaced.
+//! Methods of earlier releases that others have replaced.
 
 use std::time::Duration;
 
 use ractor::{Actor, RpcReplyPort};
 
 use crate::path::Path;
-use crate::{ActorCallError, ExitReason, Handle, Supervisor, Worker};
+use crate::{ActorCallError, ExitReason, Handle, Supervisor, Worker, WorkerPool};
 
 /// Defines hidden, deprecated methods that call their successors: `fn old(&self, key: u8) = new;`.
 #[doc(hidden)]
@@ -30,6 +30,15 @@ macro_rules! renamed {
         pub $($old)+(self $(, $name: $type)*) -> $output { self.$new($($name),*) }
         $crate::renamed!($($rest)*);
     };
+}
+
+impl<Q: Clone + Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
+    #[doc(hidden)]
+    #[deprecated(note = "use `attempts_max`, which also counts the first attempt")]
+    #[must_use]
+    pub fn retries(self, max: u32) -> Self {
+        self.attempts_max(max.saturating_add(1))
+    }
 }
 
 impl Path {

@@ -86,7 +86,7 @@ pub enum PoolError {
 /// }
 ///
 /// async fn count(node: &Node) -> Result<usize> {
-///     let pool = node.spawn_pool(WorkerPool::new("counters", 4, count_words)?.retries(3)).await?;
+///     let pool = node.spawn_pool(WorkerPool::new("counters", 4, count_words)?.attempts_max(4)).await?;
 ///     Ok(pool.call("to be or not to be".to_owned()).await?)
 /// }
 /// ```
@@ -225,15 +225,17 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
         Self { queue_len_max, ..self }
     }
 
-    /// Sets how often a call is repeated if its worker exits. Default: never.
+    /// Sets how often a call is attempted if its worker exits, the first attempt included. Default and minimum: 1.
     ///
-    /// A call that ends each worker is also repeated so often.
+    /// A call that ends each worker also gets so many attempts.
+    #[doc(alias = "retries")]
     #[must_use]
-    pub fn retries(self, max: u32) -> Self
+    pub fn attempts_max(self, attempts: u32) -> Self
     where
         Q: Clone,
     {
-        Self { retry: Some(JobRetry { max, copy: Q::clone }), ..self }
+        let retry = JobRetry { max: attempts.saturating_sub(1), copy: Q::clone };
+        Self { retry: Some(retry), ..self }
     }
 
     /// Sets the delay before the restart of a worker. Default: none for 5 restarts in 10 seconds,
@@ -480,7 +482,7 @@ impl<Q: Send + 'static, R: Send + 'static> PoolHandle<Q, R> {
     /// # Errors
     ///
     /// [`PoolError`]. A call whose worker exits is repeated only if the pool has
-    /// [`retries`](WorkerPool::retries).
+    /// [`attempts_max`](WorkerPool::attempts_max).
     ///
     /// # Cancel safety
     ///

@@ -1,4 +1,4 @@
-//! Methods of release 0.1.0 that others have replaced.
+//! Methods of earlier releases that others have replaced.
 //!
 //! A parameter `&Topic` cannot become `&str`: callers infer the type of `&text.parse()?` from it.
 
@@ -13,9 +13,13 @@ use serde::de::DeserializeOwned;
 use crate::names::{LocateError, NamedHandle};
 use crate::remote::{CallError, Context, RemoteHandle, ReplyTo, ServeError};
 use crate::rpc::{
-    Advertisement, Broadcast, CallOptions, Options, ProcedureProvider, RequestBuilder, Rpc,
-    StreamReceiver, StreamSender,
+    Advertisement, Broadcast, CallOptions, Options, ProcedureBuilder, ProcedureProvider,
+    RequestBuilder, Rpc, StreamReceiver, StreamSender,
 };
+
+impl ProcedureBuilder<'_> {
+    macula_core::renamed! { const fn queue_max(self, calls: usize) -> Self = queue_len_max; }
+}
 
 impl Advertisement {
     #[doc(hidden)]

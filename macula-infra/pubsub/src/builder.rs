@@ -279,7 +279,7 @@ impl SubscribeBuilder<'_> {
     }
 
     /// Sets the maximum number of queued messages. Default: 8,192.
-    pub const fn queue_len(mut self, messages: usize) -> Self {
+    pub const fn queue_len_max(mut self, messages: usize) -> Self {
         self.options.queue_len = messages;
         self
     }

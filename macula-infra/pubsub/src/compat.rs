@@ -1,4 +1,4 @@
-//! Methods of release 0.1.0 that others have replaced.
+//! Methods of earlier releases that others have replaced.
 //!
 //! A parameter `&Topic` cannot become `&str`: callers infer the type of `&text.parse()?` from it.
 
@@ -7,9 +7,18 @@ use macula_core::supervision::Handle;
 use macula_core::topic::{Pattern, Topic};
 
 use crate::{
-    ActorSubscription, DeliveryReport, DropReason, Event, PubSub, PublishError, PublishOptions,
-    PublishOutcome, SubscribeError, SubscribeOptions, SubscriberUncertainty, Subscription,
+    ActorSubscription, DeliveryReport, DropReason, Event, HandlerBuilder, PubSub, PublishError,
+    PublishOptions, PublishOutcome, SubscribeBuilder, SubscribeError, SubscribeOptions,
+    SubscriberUncertainty, Subscription,
 };
+
+impl SubscribeBuilder<'_> {
+    macula_core::renamed! { const fn queue_len(self, messages: usize) -> Self = queue_len_max; }
+}
+
+impl HandlerBuilder<'_> {
+    macula_core::renamed! { const fn attempts(self, attempts: u32) -> Self = attempts_max; }
+}
 
 impl DropReason {
     macula_core::renamed! { const fn word(self) -> &'static str = name; }

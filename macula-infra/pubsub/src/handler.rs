@@ -48,7 +48,7 @@ impl<'a> SubscribeBuilder<'a> {
     ///     Ok(())
     /// }
     ///
-    /// pubsub.receive("orders.*").group("kitchen").handle(cook).attempts(3).await?;
+    /// pubsub.receive("orders.*").group("kitchen").handle(cook).attempts_max(3).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -115,7 +115,7 @@ impl HandlerBuilder<'_> {
     /// Sets the number of failed attempts, on all members together, after which a message is a
     /// [dead letter](super::PubSub::dead_letters). Default: 5. There is at least one attempt.
     #[doc(alias = "MaxDeliver")]
-    pub const fn attempts(mut self, attempts: u32) -> Self {
+    pub const fn attempts_max(mut self, attempts: u32) -> Self {
         self.handler.attempts = attempts;
         self
     }

@@ -64,7 +64,7 @@ async fn lasting_overload_is_a_warning_and_leaves_the_node_ready() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         Ok::<_, String>(())
     };
-    provider.rpc().serve("slow", slow).concurrency_max(1).queue_max(0).await.unwrap();
+    provider.rpc().serve("slow", slow).concurrency_max(1).queue_len_max(0).await.unwrap();
     let call = async || {
         // Of the calls at one time, the provider answers one and refuses the others.
         let _answer: Result<(), _> = caller.rpc().request("slow", &()).await;

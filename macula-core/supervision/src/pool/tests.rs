@@ -104,10 +104,11 @@ async fn pool_reports_panic_of_job_and_restarts_worker() {
 
 #[tokio::test(start_paused = true)]
 async fn pool_repeats_job_after_crash_only_as_often_as_configured() {
+    #[expect(deprecated, reason = "the earlier form does not count the first attempt")]
     let stage = start(|pool| pool.retries(2)).await;
     assert_eq!(stage.pool.call(Job::Panic { times: 2 }).await, Ok(2));
     stage.root.stop().await;
-    let stage = start(|pool| pool.retries(1)).await;
+    let stage = start(|pool| pool.attempts_max(2)).await;
     let failed = stage.pool.call(Job::Panic { times: 2 }).await;
     assert!(matches!(failed, Err(PoolError::WorkerExited(_))), "{failed:?}");
     assert_eq!(stage.begun.load(Ordering::Relaxed), 2);
@@ -190,7 +191,7 @@ async fn blocking_pool_leaves_runtime_free_and_keeps_worker_until_job_has_return
 async fn pool_restarts_workers_after_configured_backoff() {
     let delay = Duration::from_secs(30);
     let backoff = Backoff { jitter: 0.0, ..Backoff::exponential(delay, delay) };
-    let stage = start(|pool| pool.backoff(backoff).retries(2)).await;
+    let stage = start(|pool| pool.backoff(backoff).attempts_max(3)).await;
     let begin = TokioClock.now();
     assert_eq!(stage.pool.call(Job::Panic { times: 2 }).await, Ok(2));
     assert_eq!((TokioClock.now() - begin).as_secs(), 30);

@@ -82,13 +82,13 @@ impl<T: ProcedureTask> ProcedureTaskPool<T> {
             ConcurrencyDecision::Waits => {}
             ConcurrencyDecision::Replaces(task) => {
                 let reason = format!(
-                    "the queue is full (queue_max = {queue_max}), and the caller has more than its share of it"
+                    "the queue is full (queue_len_max = {queue_max}), and the caller has more than its share of it"
                 );
                 overloaded(&task, reason);
             }
             ConcurrencyDecision::Full(task) => {
                 let reason = format!(
-                    "the limits of running and queued calls are reached (concurrency_max = {}, queue_max = {queue_max})",
+                    "the limits of running and queued calls are reached (concurrency_max = {}, queue_len_max = {queue_max})",
                     self.0.concurrency_max
                 );
                 overloaded(&task, reason);

@@ -169,7 +169,8 @@ impl ProcedureBuilder<'_> {
     /// Sets the maximum number of queued calls. Further ones are refused. Default: 1,024.
     ///
     /// For an actor, the limit of its mailbox applies.
-    pub const fn queue_max(mut self, calls: usize) -> Self {
+    #[doc(alias = "queue_max")]
+    pub const fn queue_len_max(mut self, calls: usize) -> Self {
         self.options.queue_max = calls;
         self
     }

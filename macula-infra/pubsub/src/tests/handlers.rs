@@ -96,7 +96,7 @@ async fn message_fails_when_its_handler_cannot_be_started() {
     pubsub
         .receive("feed")
         .handle(|_: u32| ready(Ok::<_, Infallible>(())))
-        .attempts(2)
+        .attempts_max(2)
         .await
         .unwrap();
     terminate(&node, "handlers").await;
@@ -144,9 +144,9 @@ async fn dead_letters_keep_latest_jobs_of_group_without_members() {
 #[tokio::test(start_paused = true)]
 async fn subscription_queues_intact_payloads_up_to_its_length() {
     let (node, pubsub) = start().await;
-    let empty = pubsub.receive("feed").queue_len(0).await;
+    let empty = pubsub.receive("feed").queue_len_max(0).await;
     assert!(matches!(empty, Err(SubscribeError::Queue { found: 0, .. })));
-    let mut messages = pubsub.receive("feed").queue_len(300).await.unwrap();
+    let mut messages = pubsub.receive("feed").queue_len_max(300).await.unwrap();
     let payload = |number: usize| format!("{number:5}").repeat(1 + number % 2 * 1_000);
     for number in 0..310 {
         pubsub.send("feed", &payload(number)).at_least_once().await.unwrap();

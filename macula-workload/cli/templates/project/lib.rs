@@ -7,7 +7,7 @@ use ractor::{ActorProcessingErr, ActorRef};
 /// Starts the program on a node.
 pub async fn start(node: Node) -> Result<()> {
     // Supervised workers: one that panics is restarted, and its text is counted again.
-    let workers = WorkerPool::new("counters", 4, count_words)?.retries(3);
+    let workers = WorkerPool::new("counters", 4, count_words)?.attempts_max(4);
     let workers = node.spawn_pool(workers).await?;
 
     // A supervised actor: after a panic it starts again, with a new state.

@@ -110,7 +110,7 @@ async fn handler_that_fails_panics_or_hangs_ends_in_dead_letters() {
         };
         let options = SubscribeOptions { group: group.clone(), ..SubscribeOptions::default() };
         let handler = of(&two).receive("jobs").options(options).handle(handle);
-        handler.attempts(2).timeout(Duration::from_millis(50)).await.unwrap();
+        handler.attempts_max(2).timeout(Duration::from_millis(50)).await.unwrap();
         publish(&one, 0..4).await;
         all_ended(&one).await;
         let report = of(&one).delivery_report_of("jobs").unwrap();

@@ -80,7 +80,7 @@ async fn call_repeats_lookup_when_known_provider_is_replaced() {
 async fn call_repeats_lookup_when_known_provider_is_overloaded() {
     let [one, two, three] = three().await;
     let hangs = |(): ()| std::future::pending::<Result<u64, Infallible>>();
-    two.infra.mesh.rpc().serve("who", hangs).concurrency_max(1).queue_max(0).await.unwrap();
+    two.infra.mesh.rpc().serve("who", hangs).concurrency_max(1).queue_len_max(0).await.unwrap();
     let rpc = one.infra.mesh.rpc().clone();
     let first =
         tokio::spawn(async move { rpc.request::<_, u64>("who", &()).timeout(WITHIN).await });

@@ -220,7 +220,7 @@ async fn sticky_stream_moves_from_full_provider_only_with_second_attempt() {
     };
     for node in [&two, &three] {
         let serve = node.infra.mesh.rpc().serve_stream("holds", holds);
-        serve.concurrency_max(1).queue_max(0).await.unwrap();
+        serve.concurrency_max(1).queue_len_max(0).await.unwrap();
         announced(node).await;
     }
     let open = |attempts| {

@@ -40,15 +40,14 @@ fn overloaded(why: &str) -> CallError {
 #[tokio::test]
 async fn procedure_refuses_queued_call_of_greedy_caller_for_another_caller() {
     let (other, node) = pair().await;
-    node.infra.mesh.rpc().serve("hang", hang).concurrency_max(1).queue_max(2).await.unwrap();
+    node.infra.mesh.rpc().serve("hang", hang).concurrency_max(1).queue_len_max(2).await.unwrap();
     let older = [begin(&node, &node, WITHIN).await, begin(&node, &node, WITHIN).await];
     let newest = begin(&node, &node, WITHIN).await;
     let _queued = begin(&other, &node, WITHIN).await;
-    let why = "the queue is full (queue_max = 2), and the caller has more than its share of it";
+    let why = "the queue is full (queue_len_max = 2), and the caller has more than its share of it";
     assert_eq!(newest.await.unwrap(), overloaded(why));
     let refused = begin(&node, &node, WITHIN).await;
-    let why =
-        "the limits of running and queued calls are reached (concurrency_max = 1, queue_max = 2)";
+    let why = "the limits of running and queued calls are reached (concurrency_max = 1, queue_len_max = 2)";
     assert_eq!(refused.await.unwrap(), overloaded(why));
     older.iter().for_each(JoinHandle::abort);
     stop([other, node]).await;
@@ -57,7 +56,7 @@ async fn procedure_refuses_queued_call_of_greedy_caller_for_another_caller() {
 #[tokio::test(start_paused = true)]
 async fn procedure_queues_call_in_place_of_expired_one() {
     let node = node(&authority(), 1).await;
-    node.infra.mesh.rpc().serve("hang", hang).concurrency_max(1).queue_max(1).await.unwrap();
+    node.infra.mesh.rpc().serve("hang", hang).concurrency_max(1).queue_len_max(1).await.unwrap();
     let (running, within) = (begin(&node, &node, WITHIN).await, Duration::from_secs(1));
     for _ in 0..3 {
         let queued = begin(&node, &node, within).await;
@@ -110,7 +109,7 @@ async fn long_queue_is_refused_when_the_runtime_of_its_handlers_ends() {
     let start = Supervisor::new("root").unwrap().child(spec).start(TreeOptions::default());
     let _tree = program.spawn(start).await.unwrap().unwrap();
     let rpc = Rpc::new(node.infra.mesh.names.clone(), tasks);
-    let _served = rpc.serve("hang", hang).concurrency_max(1).queue_max(CALLS.into()).scoped();
+    let _served = rpc.serve("hang", hang).concurrency_max(1).queue_len_max(CALLS.into()).scoped();
     let call = |_| rpc.request::<_, ()>("hang", &()).timeout(WITHIN).into_future();
     let end = async {
         while node.infra.mesh.open_calls() < CALLS.into() {

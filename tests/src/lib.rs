@@ -1,5 +1,7 @@
 //! Simulation, scenarios and tidiness checks of Macula.
 
+#[cfg(doctest)]
+mod api_examples;
 pub mod examples;
 pub mod fuzz;
 pub mod fuzz_peers;

@@ -41,23 +41,7 @@ pub enum WhileRestarting {
 /// By default a crash drops the queued messages, and calls fail until the actor runs again. Here calls wait for the
 /// restart, and senders for a free place:
 ///
-/// ```
-/// # mod macula_workload { pub use macula_supervision::{self as supervision, ractor}; }
-/// use std::time::Duration;
-///
-/// use macula_workload::ractor::Actor;
-/// use macula_workload::supervision::{Mailbox, Overflow, WhileRestarting, Worker};
-///
-/// /// Makes `Handle::send` wait while the mailbox is full or the actor restarts.
-/// fn with_backpressure<A: Actor>(worker: Worker<A>) -> Worker<A> {
-///     let mailbox = Mailbox::default()
-///         .capacity(64)
-///         .overflow(Overflow::Wait)
-///         .while_restarting(WhileRestarting::Wait(Duration::from_secs(2)))
-///         .timeout(Duration::from_secs(10));
-///     worker.mailbox(mailbox)
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/mailbox.md"))]
 ///
 /// Without a node, import the same names from `macula_supervision`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -66,30 +66,7 @@ pub enum PoolError {
 ///
 /// On a node of `macula-workload`:
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_supervision as supervision;
-/// #     pub use supervision::*;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node;
-/// #     impl Node {
-/// #         pub async fn spawn_pool<Q: Send + 'static, R: Send + 'static>(
-/// #             &self, it: WorkerPool<Q, R>,
-/// #         ) -> Result<PoolHandle<Q, R>> { Ok(it.split().1) }
-/// #     }
-/// # }
-/// use macula_workload::supervision::WorkerPool;
-/// use macula_workload::{Node, Result};
-///
-/// async fn count_words(text: String) -> usize {
-///     text.split_whitespace().count()
-/// }
-///
-/// async fn count(node: &Node) -> Result<usize> {
-///     let pool = node.spawn_pool(WorkerPool::new("counters", 4, count_words)?.attempts_max(4)).await?;
-///     Ok(pool.call("to be or not to be".to_owned()).await?)
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/worker_pool.md"))]
 ///
 /// Without a node, with the crate `macula-supervision`:
 ///

@@ -46,35 +46,7 @@ type InitHook = Arc<dyn Fn(&StartContext) -> Result<Init, ExitReason> + Send + S
 ///
 /// On a node of `macula-workload`:
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_supervision as supervision;
-/// #     pub use supervision::*;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node;
-/// #     impl Node {
-/// #         pub async fn spawn_supervisor(&self, it: Supervisor) -> Result<SupervisorHandle> { Ok(it.split().1) }
-/// #     }
-/// # }
-/// use std::time::Duration;
-///
-/// use macula_workload::supervision::{Strategy, Supervisor, Worker};
-/// use macula_workload::{Node, Result};
-///
-/// async fn stage() -> std::io::Result<()> {
-///     std::future::pending().await
-/// }
-///
-/// async fn start(node: &Node) -> Result<()> {
-///     let feed = Supervisor::new("feed")?
-///         .strategy(Strategy::OneForAll) // if one of the two fails, both are restarted
-///         .intensity(3, Duration::from_secs(10)) // a fourth restart in 10 s ends the supervisor
-///         .child(Worker::task("reader", stage)?)
-///         .child(Worker::task("writer", stage)?);
-///     node.spawn_supervisor(feed).await?;
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/supervisor.md"))]
 ///
 /// Without a node, import the types from `macula_supervision`, and [`start`](Self::start) the top supervisor yourself. See
 /// `docs/supervision.md` in the manual.

@@ -54,42 +54,7 @@ type ActorStartFn<A> = dyn Fn(&StartContext) -> Result<Start<A>, ExitReason> + S
 ///
 /// On a node of `macula-workload`:
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_supervision as supervision;
-/// #     pub use supervision::*;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node;
-/// #     impl Node {
-/// #         pub async fn spawn<A: ractor::Actor>(&self, it: Worker<A>) -> Result<Handle<A::Msg>> { Ok(it.split().1) }
-/// #     }
-/// # }
-/// use std::time::Duration;
-///
-/// use macula_workload::ractor::{Actor, ActorProcessingErr, ActorRef};
-/// use macula_workload::supervision::{Backoff, Handle, Worker};
-/// use macula_workload::{Node, Result};
-///
-/// struct Uplink;
-///
-/// impl Actor for Uplink {
-///     type Msg = String;
-///     type State = ();
-///     type Arguments = u16;
-///
-///     async fn pre_start(&self, _: ActorRef<String>, port: u16) -> Result<(), ActorProcessingErr> {
-///         println!("connecting to port {port}");
-///         Ok(())
-///     }
-/// }
-///
-/// async fn start(node: &Node) -> Result<Handle<String>> {
-///     // The function makes the actor and its arguments, again for each restart.
-///     let uplink = Worker::new("uplink", || (Uplink, 5432))?
-///         .backoff(Backoff::exponential(Duration::from_millis(100), Duration::from_secs(10)));
-///     Ok(node.spawn(uplink).await?)
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/worker.md"))]
 ///
 /// Without a node, with the crate `macula-supervision`:
 ///

@@ -45,24 +45,7 @@ pub(super) const ORPHANS_HOLD: &str = "jobs of a stopped publisher";
 
 /// Publish and subscribe, from one node. Clones are the same.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_infra_pubsub as pubsub;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(pubsub::PubSub);
-/// #     impl Node { pub fn pubsub(&self) -> &pubsub::PubSub { &self.0 } }
-/// # }
-/// use macula_workload::{Node, Result};
-///
-/// async fn subscribe_and_publish(node: &Node) -> Result<()> {
-///     let mut temperatures = node.pubsub().receive("home.*.temperature").await?;
-///     node.pubsub().send("home.kitchen.temperature", &21.5).await?;
-///     if let Some(message) = temperatures.next_message().await {
-///         println!("{} is {}", message.topic, message.decode::<f64>()?);
-///     }
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/pub_sub.md"))]
 ///
 /// See `docs/publish-subscribe.md` in the manual.
 #[derive(Debug, Clone)]

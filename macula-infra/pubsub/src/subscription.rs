@@ -27,29 +27,7 @@ pub(super) const ATTEMPTS: u32 = 5;
 /// [`next`](Self::next) acknowledges at once. A dropped subscription gives back its other messages, the
 /// current one too, and another member of its queue group gets them.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_infra_pubsub as pubsub;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(pubsub::PubSub);
-/// #     impl Node { pub fn pubsub(&self) -> &pubsub::PubSub { &self.0 } }
-/// # }
-/// use macula_workload::pubsub::Event;
-/// use macula_workload::{Node, Result};
-///
-/// async fn bill(node: &Node) -> Result<()> {
-///     // Each message goes to one subscriber of the group.
-///     let mut orders = node.pubsub().receive("orders.**").group("billing").await?;
-///     while let Some(event) = orders.next().await {
-///         match event {
-///             Event::Message(message) => println!("{} bytes", message.payload.len()),
-///             Event::Gap(gap) => println!("messages are missing: {gap:?}"),
-///             _ => {}
-///         }
-///     }
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/subscription.md"))]
 #[derive(Debug)]
 #[must_use = "a subscription ends when this is dropped"]
 pub struct Subscription {

@@ -37,23 +37,7 @@ use super::write::MutationContext;
 /// All methods are cancel safe in that states stay consistent. If a future is dropped, its
 /// operation may still have been carried out.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_crdt as crdt;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(crdt::Crdts);
-/// #     impl Node { pub fn crdt(&self) -> &crdt::Crdts { &self.0 } }
-/// # }
-/// use macula_workload::{Node, Result};
-///
-/// async fn enter_lobby(node: &Node) -> Result<()> {
-///     // Nodes can write at the same time, also without a connection. Their states converge.
-///     node.crdt().or_set::<String>("lobby/players").insert(&"ada".to_owned()).await?;
-///     node.crdt().counter("lobby/visits").increment(1).await?;
-///     node.crdt().register::<String>("lobby/colour").set(&"red".to_owned()).await?;
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/crdts.md"))]
 ///
 /// See `docs/replicated-data.md` in the manual.
 #[derive(Debug, Clone)]
@@ -325,24 +309,7 @@ impl Crdts {
 
 /// Typed handle that reads and changes one key. Clones refer to the same key.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_crdt as crdt;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(crdt::Crdts);
-/// #     impl Node { pub fn crdt(&self) -> &crdt::Crdts { &self.0 } }
-/// # }
-/// use macula_workload::crdt::ConsistencyLevel;
-/// use macula_workload::{Node, Result};
-///
-/// async fn visit(node: &Node) -> Result<()> {
-///     // The update returns when most nodes of the bucket have it.
-///     let visits = node.crdt().counter("lobby/visits").with_level(ConsistencyLevel::Majority);
-///     visits.increment(1).await?;
-///     println!("{} visits", visits.value().await?);
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/replicated_key.md"))]
 #[derive(derive_more::Debug)]
 #[debug("ReplicatedKey {{ bucket: {:?}, key: {:?} }}", untyped.bucket, untyped.key)]
 pub struct ReplicatedKey<C, T> {

@@ -27,43 +27,7 @@ pub(crate) type JobHandlerFn = Arc<
 /// The handler, `concurrency_max`, `timeout` and `lease` are for this node. The other options are for the cluster. If nodes
 /// differ in them, those of the last start hold while a node has them. A node that sets none of them follows the others.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_jobs as job;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node;
-/// #     impl Node { pub async fn spawn_queue<J: job::Job>(&self, _: job::Queue<J>) -> Result<()> { Ok(()) } }
-/// # }
-/// use std::time::Duration;
-///
-/// use macula_workload::job::{Job, JobContext, JobError, Queue};
-/// use macula_workload::{Node, Result};
-///
-/// #[derive(serde::Serialize, serde::Deserialize)]
-/// struct Mail {
-///     to: String,
-/// }
-///
-/// impl Job for Mail {
-///     const QUEUE: &str = "mail";
-///     type Output = ();
-/// }
-///
-/// async fn send(mail: Mail, cx: JobContext) -> Result<(), JobError> {
-///     println!("hello {}, in attempt {}", mail.to, cx.attempt());
-///     Ok(())
-/// }
-///
-/// async fn start(node: &Node) -> Result<()> {
-///     let queue = Queue::new()
-///         .concurrency_max(4) // on this node
-///         .rate_max(100, Duration::from_secs(60)) // on all nodes together
-///         .attempts_max(5)
-///         .handle(send);
-///     node.spawn_queue(queue).await?;
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/queue.md"))]
 ///
 /// See `docs/jobs.md` in the manual.
 #[derive(derive_more::Debug)]

@@ -14,36 +14,7 @@ use serde::{Deserialize, Serialize};
 /// A fixed local time has one tick on the day on which the clocks change: after a skipped hour, and in the first pass of a
 /// repeated one. An expression with `*` or `/` in its time of day follows the clock, and so ticks in both passes.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_jobs as job;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node;
-/// #     impl Node { pub async fn spawn_queue<J: job::Job>(&self, _: job::Queue<J>) -> Result<()> { Ok(()) } }
-/// # }
-/// use macula_workload::job::{Cron, Job, JobContext, JobError, Queue};
-/// use macula_workload::{Node, Result};
-///
-/// #[derive(serde::Serialize, serde::Deserialize)]
-/// struct Digest;
-///
-/// impl Job for Digest {
-///     const QUEUE: &str = "digest";
-///     type Output = ();
-/// }
-///
-/// async fn digest(_: Digest, cx: JobContext) -> Result<(), JobError> {
-///     println!("the digest of {:?}", cx.scheduled_at());
-///     Ok(())
-/// }
-///
-/// /// Each tick adds one job, however many nodes run this.
-/// async fn start(node: &Node) -> Result<()> {
-///     let nightly = Cron::new("30 2 * * MON-FRI", "Europe/Berlin")?;
-///     node.spawn_queue(Queue::new().schedule("nightly", nightly, &Digest).handle(digest)).await?;
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/cron.md"))]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[display("{expression} ({zone})")]
 #[doc(alias("crontab", "periodic job"))]

@@ -15,35 +15,7 @@ use crate::wire::{AttemptEnd, check_body};
 ///
 /// A job is stored with the names of its fields. Give a new field `#[serde(default)]`.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_jobs as job;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(job::Jobs);
-/// #     impl Node { pub fn enqueue(&self, it: &impl job::Job) -> job::Enqueue { self.0.enqueue(it) } }
-/// # }
-/// use std::time::Duration;
-///
-/// use macula_workload::job::Job;
-/// use macula_workload::{Node, Result};
-///
-/// #[derive(serde::Serialize, serde::Deserialize)]
-/// struct Mail {
-///     to: String,
-/// }
-///
-/// impl Job for Mail {
-///     const QUEUE: &str = "mail";
-///     type Output = ();
-/// }
-///
-/// async fn remind_in_an_hour(node: &Node) -> Result<()> {
-///     // With an idempotency key, a retry of this call adds no second job.
-///     let mail = Mail { to: "ada".into() };
-///     node.enqueue(&mail).delay(Duration::from_secs(3600)).once("reminder/ada").await?;
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/job.md"))]
 ///
 /// A [`Queue`](crate::Queue) with a handler runs the jobs.
 #[doc(alias("Oban", "Sidekiq", "background job"))]
@@ -125,22 +97,7 @@ impl JobContext {
 
 /// End of an attempt without a result. `?` converts any error or text into a failure, after which the job is repeated.
 ///
-/// ```
-/// # mod macula_workload { pub use macula_platform_jobs as job; }
-/// use std::time::Duration;
-///
-/// use macula_workload::job::JobError;
-///
-/// /// Decides from the HTTP status of a webhook what becomes of its job.
-/// fn outcome(status: u16) -> Result<(), JobError> {
-///     match status {
-///         200..300 => Ok(()),
-///         429 => Err(JobError::snooze(Duration::from_secs(60))),
-///         400..500 => Err(JobError::permanent("the receiver refuses the request")),
-///         _ => Err("the receiver is down".into()), // repeated after the back-off
-///     }
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/job_error.md"))]
 #[derive(Debug, Clone)]
 pub struct JobError(pub(crate) AttemptEnd);
 

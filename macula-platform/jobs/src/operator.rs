@@ -27,20 +27,7 @@ const REBUILD_TIMEOUT: Duration = Duration::from_secs(45);
 ///
 /// Each method can fail as a call to an entity does, and with [`Error::Invalid`] if the cluster has no such queue.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_jobs as job;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(job::Jobs);
-/// #     impl Node { pub fn jobs(&self) -> &job::Jobs { &self.0 } }
-/// # }
-/// use macula_workload::job::JobState;
-/// use macula_workload::{Node, Result};
-///
-/// async fn retry_dead_letters(node: &Node) -> Result<u64> {
-///     Ok(node.jobs().queue("mail").retry_all(JobState::Dead).await?)
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/queue_ref.md"))]
 #[derive(Debug, Clone)]
 pub struct QueueRef {
     jobs: Jobs,

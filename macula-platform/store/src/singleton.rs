@@ -50,24 +50,7 @@ type ElectedChildFactory = dyn Fn(Leadership) -> Result<ChildSpec, InvalidId> + 
 
 /// Child that runs only on the node that leads its election.
 ///
-/// ```
-/// # mod macula_workload { pub use macula_platform_store::{election, singleton}; }
-/// use std::time::Duration;
-///
-/// use macula_workload::election::{Elections, Leadership};
-/// use macula_workload::singleton::Singleton;
-///
-/// /// Runs on one of the nodes that start it. If that node fails, the task runs on another one.
-/// async fn clean(leadership: Leadership) -> std::io::Result<()> {
-///     println!("cleaning with the fencing token {}", leadership.token());
-///     std::future::pending().await
-/// }
-///
-/// /// Start this on each node: `node.spawn_singleton(cleaner(node.elections())).await?`.
-/// fn cleaner(elections: &Elections) -> Singleton {
-///     Singleton::task("cleaner", elections, clean).ttl(Duration::from_secs(2))
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../doc/singleton.md"))]
 #[derive(derive_more::Debug, Clone)]
 #[debug("Singleton {{ id: {id:?}, election: {election:?}, options: {options:?}, .. }}")]
 #[doc(alias = "ClusterSingleton")]
@@ -123,23 +106,7 @@ impl Singleton {
     /// The function gets the leadership under which it runs. `Ok(())` steps down, and so does a second
     /// failure within five seconds: then another node can lead.
     ///
-    /// ```
-    /// # mod macula_workload { pub use macula_platform_store::{election, singleton}; }
-    /// use macula_workload::election::{Elections, Leadership};
-    /// use macula_workload::singleton::Singleton;
-    ///
-    /// async fn send_reports(leadership: Leadership) -> Result<(), std::io::Error> {
-    ///     while leadership.is_valid() {
-    ///         // Only one node of the realm gets here.
-    ///         tokio::time::sleep(std::time::Duration::from_secs(60)).await;
-    ///     }
-    ///     Ok(())
-    /// }
-    ///
-    /// fn reports(elections: &Elections) -> Singleton {
-    ///     Singleton::task("reports", elections, send_reports)
-    /// }
-    /// ```
+    #[cfg_attr(not(doctest), doc = include_str!("../doc/task.md"))]
     #[must_use]
     pub fn task<F, E>(
         name: impl Into<String>,

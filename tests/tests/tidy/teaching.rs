@@ -119,3 +119,20 @@ fn pages_and_examples_name_no_deprecated_item() {
     }
     none(&violations);
 }
+
+#[test]
+fn included_examples_of_lower_crates_are_compiled() {
+    let compiled = std::fs::read_to_string(top().join("tests/src/api_examples.rs")).unwrap();
+    let mut examples = Vec::new();
+    for source in sources() {
+        let Some((package, _)) = source.path.split_once("/src/") else { continue };
+        for attribute in source.text.split("not(doctest),").skip(1) {
+            let path = attribute.split('"').nth(1).unwrap();
+            examples.push(format!("{package}/{}", path.trim_start_matches("../")));
+        }
+    }
+    assert!(!examples.is_empty());
+
+    examples.retain(|example| !compiled.contains(example));
+    assert!(examples.is_empty(), "tests/src/api_examples.rs lacks {examples:?}");
+}

@@ -46,28 +46,7 @@ pub enum ActorCallError {
 ///
 /// On a node of `macula-workload`, `node.spawn(worker)` returns the handle:
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_supervision::{self as supervision, ractor};
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// # }
-/// use std::time::Duration;
-///
-/// use macula_workload::Result;
-/// use macula_workload::ractor::RpcReplyPort;
-/// use macula_workload::supervision::Handle;
-///
-/// enum Msg {
-///     Add(u64),
-///     Total(RpcReplyPort<u64>),
-/// }
-///
-/// async fn add(counter: &Handle<Msg>) -> Result<u64> {
-///     counter.cast(Msg::Add(1))?; // never waits
-///     counter.send(Msg::Add(2)).await?; // with `Overflow::Wait`, waits while the mailbox is full
-///     Ok(counter.timeout(Duration::from_secs(1)).call(Msg::Total).await?) // waits for the reply
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../doc/handle.md"))]
 ///
 /// Without a node, with the crate `macula-supervision`:
 ///

@@ -32,72 +32,7 @@ type ToMessage<M> = Arc<dyn Fn(InboundRequest) -> Result<M, CallError> + Send + 
 
 /// Name in the mesh, with the requests that an actor with messages of type `M` takes under it.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_core::supervision::{self, ractor};
-/// #     pub use macula_infra_calls::{names::service as names, remote};
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(remote::ServiceRegistry, macula_infra_calls::names::Resolver);
-/// #     impl Node {
-/// #         pub fn service<M: Send + 'static>(&self, name: &str) -> names::ActorService<M> {
-/// #             names::ActorService::new(self.0.clone(), name)
-/// #         }
-/// #         pub fn client(&self, name: &str) -> names::ServiceClient { names::ServiceClient::new(&self.1, name) }
-/// #         pub async fn spawn_child(&self, _: supervision::ChildSpec) -> Result<()> { Ok(()) }
-/// #     }
-/// # }
-/// use macula_workload::names::ServiceRequest;
-/// use macula_workload::ractor::{Actor, ActorProcessingErr, ActorRef};
-/// use macula_workload::remote::ReplyTo;
-/// use macula_workload::supervision::Worker;
-/// use macula_workload::{Node, Result};
-///
-/// #[derive(serde::Serialize, serde::Deserialize)]
-/// struct Join {
-///     player: String,
-/// }
-///
-/// impl ServiceRequest for Join {
-///     const NAME: &str = "join";
-///     type Reply = usize;
-/// }
-///
-/// enum Msg {
-///     Join(Join, ReplyTo<usize>),
-/// }
-///
-/// struct Lobby;
-///
-/// impl Actor for Lobby {
-///     type Msg = Msg;
-///     type State = Vec<String>;
-///     type Arguments = ();
-///
-///     async fn pre_start(&self, _: ActorRef<Msg>, (): ()) -> Result<Vec<String>, ActorProcessingErr> {
-///         Ok(Vec::new())
-///     }
-///
-///     async fn handle(
-///         &self, _: ActorRef<Msg>, message: Msg, players: &mut Vec<String>,
-///     ) -> Result<(), ActorProcessingErr> {
-///         let Msg::Join(Join { player }, reply) = message;
-///         players.push(player);
-///         reply.send(players.len()).ok(); // the caller may have gone
-///         Ok(())
-///     }
-/// }
-///
-/// async fn serve(node: &Node) -> Result<()> {
-///     let service = node.service("lobby").on(Msg::Join);
-///     node.spawn_child(service.attach(Worker::new("lobby", || (Lobby, ()))?)).await?;
-///     Ok(())
-/// }
-///
-/// /// Works on any node of the mesh.
-/// async fn join(node: &Node) -> Result<usize> {
-///     Ok(node.client("lobby").call(&Join { player: "ada".into() }).await?)
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../doc/actor_service.md"))]
 #[derive(derive_more::Debug)]
 #[debug("ActorService {{ name: {name:?}, requests: {:?}, .. }}", self.requests.keys())]
 #[must_use = "the name is served once a worker is attached and started"]

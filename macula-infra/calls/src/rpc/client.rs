@@ -28,26 +28,7 @@ pub const TASKS_MAX: usize = 65_536;
 
 /// Client of the procedures of the mesh. Clones share the state.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_infra_calls::rpc;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(rpc::Rpc);
-/// #     impl Node { pub fn rpc(&self) -> &rpc::Rpc { &self.0 } }
-/// # }
-/// use macula_workload::{Node, Result};
-///
-/// async fn area((width, height): (u32, u32)) -> Result<u32, &'static str> {
-///     width.checked_mul(height).ok_or("the area is too large")
-/// }
-///
-/// async fn serve_and_call(node: &Node) -> Result<()> {
-///     node.rpc().serve("geometry.area", area).idempotent().await?;
-///     // On any node:
-///     let area: u32 = node.rpc().request("geometry.area", &(6, 7)).await?;
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../doc/rpc.md"))]
 ///
 /// See `docs/calls.md` in the manual.
 #[derive(derive_more::Debug, Clone)]

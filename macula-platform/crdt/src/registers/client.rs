@@ -34,25 +34,7 @@ pub fn worker(crdts: Crdts) -> Result<(ChildSpec, Registers), InvalidId> {
 /// All methods are cancel safe in that the registers stay whole; a request whose future was dropped
 /// may have been carried out.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_crdt::registers;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(registers::Registers);
-/// #     impl Node { pub fn registers(&self) -> &registers::Registers { &self.0 } }
-/// # }
-/// use macula_workload::{Node, Result};
-///
-/// async fn set_topic(node: &Node) -> Result<()> {
-///     node.registers().put("rooms/7/topic", &"weather").await?;
-///     assert_eq!(node.registers().get::<String>("rooms/7/topic").await?.as_deref(), Some("weather"));
-///
-///     // An empty key is refused, and nothing changes.
-///     let refused = node.registers().put("", &1).await.unwrap_err();
-///     assert_eq!(refused.to_string(), "the key is empty");
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../doc/registers.md"))]
 #[derive(Debug, Clone)]
 pub struct Registers {
     handle: Handle<Message>,

@@ -13,16 +13,7 @@ use super::{EwFlag, OrMap};
 ///
 /// As in Bieniusa et al., *An optimized conflict-free replicated set* (INRIA RR-8083, 2012).
 ///
-/// ```
-/// # mod macula_workload { pub use macula_platform_crdt as crdt; }
-/// use macula_workload::crdt::{Crdts, Error};
-///
-/// /// Takes `node.crdt()`. Ada stays in the set, even if another node removes her at the same time.
-/// async fn enter(crdts: &Crdts) -> Result<(), Error> {
-///     crdts.or_set::<String>("lobby/players").insert(&"ada".to_owned()).await?;
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../doc/or_set.md"))]
 ///
 /// The same conflict between two replicas without a node:
 ///

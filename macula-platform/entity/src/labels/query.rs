@@ -19,26 +19,7 @@ use crate::runtime::EntityRuntime;
 ///
 /// `Entities::label` declares a label, and `Node::find` begins a search.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_entity as entity;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// # }
-/// use macula_workload::Result;
-/// use macula_workload::entity::LabelQuery;
-///
-/// /// Reads all pages. Call this as `large_orders(node.find::<Order>("total"))`.
-/// async fn large_orders(by_total: LabelQuery) -> Result<Vec<String>> {
-///     let query = by_total.range(1_000_u64..).max(500);
-///     let mut page = query.clone().await?;
-///     let mut ids = page.ids;
-///     while let Some(cursor) = page.next {
-///         page = query.clone().after(cursor).await?;
-///         ids.extend(page.ids);
-///     }
-///     Ok(ids)
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../doc/label_query.md"))]
 #[derive(derive_more::Debug, Clone)]
 #[debug("LabelQuery({kind}, {label})")]
 #[must_use = "a search does nothing unless it is awaited"]

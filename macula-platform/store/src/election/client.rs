@@ -48,27 +48,7 @@ pub struct CandidateParts {
 /// The [actor](super::actor) `election` drives all candidacies: no candidate of this node is
 /// elected while it does not run.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_store::election;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(election::Elections);
-/// #     impl Node { pub fn elections(&self) -> &election::Elections { &self.0 } }
-/// # }
-/// use macula_workload::election::{Event, Options};
-/// use macula_workload::{Node, Result};
-///
-/// async fn campaign(node: &Node) -> Result<()> {
-///     let mut candidacy = node.elections().campaign("matchmaker", Options::default())?;
-///     while let Some(event) = candidacy.next().await {
-///         match event {
-///             Event::Elected(leadership) => println!("this node leads, with token {}", leadership.token()),
-///             Event::Deposed { why, .. } => println!("another node may lead now: {why:?}"),
-///         }
-///     }
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../doc/elections.md"))]
 ///
 /// See `docs/elections.md` in the manual.
 #[derive(Debug, Clone)]

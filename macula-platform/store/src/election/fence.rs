@@ -17,17 +17,7 @@ pub use super::error::{GuardError, Stale};
 /// A fence stores one number, in memory. A resource that outlives its process stores the fence with
 /// its data: see [`Fenced`]. Or it begins with the [highest](Self::since) token that is known.
 ///
-/// ```
-/// # mod macula_workload { pub use macula_platform_store::election; }
-/// use macula_workload::election::FencingToken;
-/// use macula_workload::election::fence::Fence;
-///
-/// let fence = Fence::default();
-/// assert!(fence.check(FencingToken(7)).is_ok());
-/// // A later leader uses the resource.
-/// assert!(fence.check(FencingToken(9)).is_ok());
-/// assert!(fence.check(FencingToken(7)).is_err());
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../doc/fence.md"))]
 #[derive(Debug, Default)]
 pub struct Fence(Mutex<FencingToken>);
 

@@ -61,29 +61,7 @@ const REPORT_MARGIN: Duration = Duration::from_millis(500);
 /// All methods are cancel safe in that the cluster's state stays consistent. The request of a
 /// dropped future may or may not be applied.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_store::kv;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(kv::Kv);
-/// #     impl Node { pub fn kv(&self) -> &kv::Kv { &self.0 } }
-/// # }
-/// use macula_workload::kv::command::Compare;
-/// use macula_workload::{Node, Result};
-///
-/// async fn open_and_close(node: &Node) -> Result<()> {
-///     node.kv().put("rooms/blue", "open").await?;
-///     let room = node.kv().get("rooms/blue").await?;
-///     assert!(room.is_some_and(|room| room.value == "open"));
-///
-///     // Changes the value only if it is still the same.
-///     let is_open = Compare::Is("open".into());
-///     if let Err(room) = node.kv().compare_and_set("rooms/blue", is_open, "closed").await? {
-///         println!("the room is {room:?}");
-///     }
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../doc/kv.md"))]
 ///
 /// See `docs/key-value.md` in the manual.
 #[derive(Debug, Clone)]

@@ -96,29 +96,7 @@ pub struct LeaseCheckpoint {
 
 /// Transaction: one of two lists of operations, after a comparison.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_store::kv;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(kv::Kv);
-/// #     impl Node { pub fn kv(&self) -> &kv::Kv { &self.0 } }
-/// # }
-/// use macula_workload::kv::command::{Compare, Txn, TxnCondition, TxnOp};
-/// use macula_workload::{Node, Result};
-///
-/// /// Exchanges a ticket for a seat. Returns false if the ticket is gone.
-/// async fn redeem(node: &Node) -> Result<bool> {
-///     let txn = Txn {
-///         conditions: vec![TxnCondition { key: "tickets/7".into(), holds: Compare::Exists }],
-///         then: vec![
-///             TxnOp::Delete("tickets/7".into()),
-///             TxnOp::Put { key: "seats/7".into(), value: "ada".into(), lease: None },
-///         ],
-///         otherwise: Vec::new(),
-///     };
-///     Ok(node.kv().txn(txn).await?.held)
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../doc/txn.md"))]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Txn {
     /// Conditions.

@@ -50,32 +50,7 @@ pub use live::LiveMap;
 /// Keys are given without the prefix, which usually ends with a slash. Values are stored as MessagePack with the names
 /// of their fields, so that fields with `#[serde(default)]` can be added later. Clones are cheap.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_store::kv;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(kv::Kv);
-/// #     impl Node { pub fn kv(&self) -> &kv::Kv { &self.0 } }
-/// # }
-/// use macula_workload::{Node, Result};
-/// use serde::{Deserialize, Serialize};
-///
-/// #[derive(Clone, Serialize, Deserialize)]
-/// struct Room {
-///     owner: String,
-///     seats: u32,
-/// }
-///
-/// async fn add_seat(node: &Node) -> Result<()> {
-///     let rooms = node.kv().map::<Room>("rooms/");
-///     rooms.insert("blue", &Room { owner: "ada".to_owned(), seats: 4 }).await?;
-///     rooms.update("blue", |room| room.seats += 1).await?;
-///     for room in rooms.entries().all().await? {
-///         println!("{} belongs to {} and has {} seats", room.key(), room.owner, room.seats);
-///     }
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../../doc/map.md"))]
 #[derive(derive_more::Debug)]
 #[debug("Map {{ prefix: {:?}, .. }}", self.client.prefix)]
 pub struct Map<T> {

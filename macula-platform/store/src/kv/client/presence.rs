@@ -33,26 +33,7 @@ struct PresenceRecord {}
 /// A node without contact to the voters is present until its lease has expired. So work that moves to another node
 /// may still run on the old one, and needs [`save`](crate::kv::Entry::save) or a [guarded](crate::kv::Map::guarded) map.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_store::kv;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(kv::Kv);
-/// #     impl Node { pub fn kv(&self) -> &kv::Kv { &self.0 } }
-/// # }
-/// use macula_workload::{Node, Result};
-///
-/// async fn print_workers(node: &Node) -> Result<()> {
-///     let mut workers = node.kv().presence("render/workers").await?;
-///     loop {
-///         println!("{} workers are here", workers.len());
-///         for worker in workers.iter() {
-///             println!("- {worker}");
-///         }
-///         workers.changed().await?;
-///     }
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../../doc/presence.md"))]
 #[derive(Debug, Clone)]
 pub struct Presence {
     keys: LiveMap<PresenceRecord>,

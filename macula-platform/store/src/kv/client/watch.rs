@@ -19,23 +19,7 @@ use crate::kv::wire::{Consistency, KvRequest, KvResponse};
 /// revision, from any voter. So a watch survives changes of the leader, and requests only what its
 /// user reads.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_store::kv;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(kv::Kv);
-/// #     impl Node { pub fn kv(&self) -> &kv::Kv { &self.0 } }
-/// # }
-/// use macula_workload::{Node, Result};
-///
-/// async fn print_changes(node: &Node) -> Result<()> {
-///     let mut watch = node.kv().watch("rooms/", None).await?;
-///     loop {
-///         let change = watch.next().await?;
-///         println!("{:?} is now {:?}", change.key, change.item.map(|item| item.value));
-///     }
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../../doc/watch.md"))]
 #[derive(Debug)]
 pub struct Watch {
     kv: Kv,

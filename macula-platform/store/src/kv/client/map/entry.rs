@@ -18,29 +18,7 @@ use crate::kv::command::{Compare, Revision, TxnOp};
 /// An entry is used like the value itself. Changes stay local until [`save`](Self::save), which succeeds only if
 /// no other client has changed the entry since it was read.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_store::kv;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(kv::Kv);
-/// #     impl Node { pub fn kv(&self) -> &kv::Kv { &self.0 } }
-/// # }
-/// use macula_workload::{Node, Result};
-///
-/// #[derive(Clone, serde::Serialize, serde::Deserialize)]
-/// struct Player { points: u32 }
-///
-/// async fn add_point(node: &Node) -> Result<()> {
-///     let players = node.kv().map::<Player>("game/players/");
-///     if let Some(mut ada) = players.get("ada").await? {
-///         ada.points += 1;
-///         if !ada.save().await? {
-///             println!("{} was changed by another node", ada.key());
-///         }
-///     }
-///     Ok(())
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../../../doc/entry.md"))]
 pub struct Entry<T> {
     key: Arc<str>,
     record: StoredValue<T>,

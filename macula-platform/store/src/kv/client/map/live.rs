@@ -25,25 +25,7 @@ use crate::kv::client::error::Error;
 /// Changes of one transaction appear together. An entry that is [saved](Entry::save) or [removed](Entry::remove)
 /// through this map shows its change at once.
 ///
-/// ```
-/// # mod macula_workload {
-/// #     pub use macula_platform_store::kv;
-/// #     pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-/// #     pub struct Node(kv::Kv);
-/// #     impl Node { pub fn kv(&self) -> &kv::Kv { &self.0 } }
-/// # }
-/// use macula_workload::{Node, Result};
-///
-/// async fn print_flags(node: &Node) -> Result<()> {
-///     let mut flags = node.kv().map::<bool>("flags/").live().await?;
-///     loop {
-///         // Reads from memory, without a request to another node.
-///         let enabled = flags.iter().filter(|flag| **flag).count();
-///         println!("{enabled} of {} flags are on", flags.len());
-///         flags.changed().await?;
-///     }
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("../../../../doc/live_map.md"))]
 #[derive(derive_more::Debug)]
 #[debug("LiveMap {{ prefix: {:?}, len: {:?}, .. }}", self.origin.client.prefix, self.len())]
 #[doc(alias("cache", "informer"))]

@@ -113,11 +113,12 @@ fn poll_node(
     target: &TargetArgs,
     rates: &mut [CounterRate],
 ) -> Result<LastResponses, CommandFailure> {
-    let send = |request: AdminRequest| send(target, request).map(|response| escaped(&response));
-    let MetricsText { text } = read(&send(op::Metrics {}.into())?)?;
+    // Only numbers of this text are shown, and escaping would join its lines.
+    let MetricsText { text } = read(&send(target, AdminRequest::from(op::Metrics {}))?)?;
     let now = TokioClock.now();
     rates.iter_mut().for_each(|rate| rate.take(text.as_deref().unwrap_or_default(), now));
 
+    let send = |request: AdminRequest| send(target, request).map(|response| escaped(&response));
     Ok(LastResponses {
         status: read(&send(op::Status {}.into())?)?,
         peers: read(&send(op::Peers {}.into())?)?,

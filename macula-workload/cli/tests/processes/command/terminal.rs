@@ -77,7 +77,7 @@ fn busy_node() -> ScriptedNode {
         calls += 1_000;
         ok(json!({
             "ready": true,
-            "text": format!("macula_remote_calls_total {calls}"),
+            "text": format!("# TYPE macula_remote_calls_total counter\nmacula_remote_calls_total {calls}\n"),
             "peers": [{ "node": "n1" }, { "node": "n2", "via": "n1" }, { "node": "n3", "path": "tcp" }],
             "connections": [{ "node": "n1" }, { "node": "n2" }, { "node": "n3" }],
         }))

@@ -224,7 +224,8 @@ impl InboundCalls {
     pub(super) fn refuse(&self, link: &Arc<PeerConnection>, id: u64, error: &CallError) {
         ::metrics::counter!(metrics::QUESTIONS, "outcome" => error.kind()).increment(1);
         self.served.count_overload(error);
-        self.put(link, (FAILURE, HeaderFlags::default(), id), &error.to_wire(), false);
+        let failure = error.to_wire().within(link.limits().frame_len_max);
+        self.put(link, (FAILURE, HeaderFlags::default(), id), &failure, false);
     }
 
     /// Sends a frame, or queues it until the lane has capacity. `ends` is true if the frame ends its
@@ -372,7 +373,8 @@ impl CallResponseSink for InboundCalls {
             return self.sent(id, true);
         }
         if let Some(link) = self.link.upgrade() {
-            self.put(&link, (FAILURE, HeaderFlags::default(), id), &error.to_wire(), true);
+            let failure = error.to_wire().within(link.limits().frame_len_max);
+            self.put(&link, (FAILURE, HeaderFlags::default(), id), &failure, true);
         }
     }
 }

@@ -82,6 +82,22 @@ pub struct CallFailure {
     pub max: u64,
 }
 
+impl CallFailure {
+    /// Upper bound of the bytes that an encoded failure has beside its text.
+    const OVERHEAD_LEN: usize = 128;
+
+    /// Cuts the text so that the failure fits into a frame. The error of a handler can quote its whole input.
+    pub(crate) fn within(self, frame_len_max: usize) -> Self {
+        let text_len_max = frame_len_max.saturating_sub(Self::OVERHEAD_LEN);
+        if self.text.len() <= text_len_max {
+            return self;
+        }
+
+        let text = macula_core::escape::truncated(&self.text, text_len_max).into_owned();
+        Self { text, ..self }
+    }
+}
+
 /// Values of [`CallFailure::code`].
 pub mod code {
     pub const BUSY: &str = "busy";

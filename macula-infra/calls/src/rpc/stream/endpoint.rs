@@ -20,6 +20,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::wire::{BACK, CREDIT, END, FINISH, ITEM, RESET, StreamEnd};
+use crate::remote::wire::CallFailure;
 use crate::remote::{CALL_LEN, CallError, Interruption};
 use crate::rpc::proto::flow::{CreditGrant, StreamReadResult, StreamSendError, StreamSide, WINDOW};
 
@@ -156,7 +157,7 @@ impl StreamEndpoint {
 
         let failure = Some(reason.to_wire());
         if self.end(Err(reason)) {
-            self.send_frame(END, &StreamEnd { failure });
+            self.send_end(failure);
             self.cancelled.cancel();
         }
     }
@@ -210,6 +211,13 @@ impl StreamEndpoint {
                 }
             }));
         }
+    }
+
+    /// Tells the other endpoint how the stream has ended.
+    pub(super) fn send_end(self: &Arc<Self>, failure: Option<CallFailure>) {
+        let len_max = CONTROL_LEN_MAX.min(self.item_len_max());
+        let failure = failure.map(|failure| failure.within(len_max));
+        self.send_frame(END, &StreamEnd { failure });
     }
 
     /// Handles items from the other endpoint.

@@ -145,7 +145,7 @@ impl StreamResponder {
     fn end(&self, end: Result<(), CallError>) {
         let failure = end.as_ref().err().map(CallError::to_wire);
         self.endpoint.end(end);
-        self.endpoint.send_frame(END, &StreamEnd { failure });
+        self.endpoint.send_end(failure);
 
         if let Some(streams) = self.streams.as_ref().and_then(Weak::upgrade) {
             let endpoint = streams.accepted.lock().remove(&self.endpoint.id);
@@ -261,7 +261,8 @@ impl ConnectionHandler for ConnectionStreams {
     ) {
         if frame.kind == OPEN {
             if let Err(reason) = self.accept(link, &frame) {
-                let end = StreamEnd { failure: Some(reason.to_wire()) };
+                let failure = reason.to_wire().within(link.limits().frame_len_max);
+                let end = StreamEnd { failure: Some(failure) };
                 // If the lane is full, the caller waits until its timeout.
                 if let Ok(body) = to_body(&end, link.limits().frame_len_max) {
                     drop(link.lane(Lane::Rpc).send_raw((END, BACK, frame.id), &body));

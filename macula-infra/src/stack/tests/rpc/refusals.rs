@@ -1,4 +1,4 @@
-//! Calls that no handler gets.
+//! Calls that are refused, and the reasons that their callers get.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use macula_core::supervision::{HandlerTasks, Supervisor, TreeOptions};
 use macula_infra_calls::remote::{
     CallError, CallRefusal, HEADERS_LEN_MAX, Headers, Unavailability,
 };
-use macula_infra_calls::rpc::{CallOptions, Rpc};
+use macula_infra_calls::rpc::{CallOptions, Rpc, StreamReceiver, StreamSender};
 use tokio::runtime::Builder;
 use tokio::task::JoinHandle;
 
@@ -121,4 +121,28 @@ async fn long_queue_is_refused_when_the_runtime_of_its_handlers_ends() {
     let results = tokio::time::timeout(WITHIN, all).await.unwrap();
     assert!(results.into_iter().filter(|it| it.as_ref().unwrap_err().may_have_run()).count() <= 1);
     node.root.stop().await;
+}
+
+#[tokio::test]
+async fn error_longer_than_a_frame_reaches_its_caller() {
+    let fail = || std::future::ready(Err::<(), _>("é".repeat(100_000)));
+    let (caller, provider) = pair().await;
+    let rpc = provider.infra.mesh.rpc();
+    rpc.serve("call", move |(): ()| fail()).await.unwrap();
+    rpc.serve_stream("stream", move |_: StreamReceiver<()>, _: StreamSender<()>| fail())
+        .await
+        .unwrap();
+
+    let handle = caller.infra.mesh.remote(provider.infra.mesh.node()).handle::<(), ()>("!call");
+    let of_call = handle.timeout(WITHIN).call(&()).await.unwrap_err();
+    let (_sender, mut items) = rpc.stream::<(), ()>("stream").timeout(WITHIN).await.unwrap();
+    let of_stream = items.next().await.unwrap_err();
+
+    for error in [of_call, of_stream] {
+        assert!(
+            matches!(&error, CallError::Failed(text) if text.ends_with("more bytes)")),
+            "{error}"
+        );
+    }
+    stop([caller, provider]).await;
 }

@@ -158,8 +158,10 @@ fn header(
     limits: &Limits,
 ) -> Result<[u8; HEADER_LEN], EncodeError> {
     let max = limits.frame_len_max;
-    let body_len = u32::try_from(len).ok().filter(|_| len <= max);
-    let body_len = body_len.ok_or(EncodeError::TooLong { len, max })?;
+    let body_len = match u32::try_from(len) {
+        Ok(body_len) if len <= max => body_len,
+        _ => return Err(EncodeError::TooLong { len, max }),
+    };
     Ok(FixedHeader { version: VERSION, kind, flags, id, body_len }.encode())
 }
 

@@ -80,8 +80,6 @@ pub use store::embedded::EmbeddedStore;
 pub use store::ownership::OWNER_KEY;
 pub use store::selection::EntityStores;
 pub use store::{EntityStore, RowPage, SharedEntityStore, StoreCommit, StoreFinding, StoreFuture};
-#[doc(hidden)]
-pub use turn::TurnActions as JobActions;
 pub use turn::{
     CommitBarrier, EntityBehavior, EntityInstance, EntityTurn, TurnActions, TurnOutcome,
 };

@@ -36,6 +36,7 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: .ci/run
+      - run: .ci/extended
       - run: .ci/campaigns
 
   others:

@@ -9,10 +9,14 @@ use proc_macro::TokenStream;
 /// Variable whose value `required` makes a test run, and so fail, on a machine that lacks its needs.
 const TOOLS: &str = "MACULA_TOOLS";
 
+/// Need of a test that takes long. It is never met, so that one build serves both tiers.
+const SLOW_TIER: &str = "slow_tier";
+
 /// Marks a test as ignored, with the reason, if one of its needs is missing. Write the attribute above `#[test]`.
 ///
 /// | need | meaning |
 /// |---|---|
+/// | `slow_tier` | the argument `--include-ignored`, even with `MACULA_TOOLS=required` |
 /// | `namespaces` | `unshare`, `ip`, and namespaces of users, networks and mounts |
 /// | `ipv6` | the address `::1` in such a namespace |
 /// | `root` | the tests run as root |
@@ -39,7 +43,9 @@ fn prefix(list: &str, are_required: bool) -> String {
     let read = |variable| format!("const _: Option<&str> = option_env!({variable:?});");
     let reads: String = variables.iter().chain([&TOOLS]).map(read).collect();
     let unset = variables.into_iter().filter(|variable| std::env::var_os(variable).is_none());
-    let absent = tools.into_iter().filter(|tool| !are_required && !is_available(tool));
+    let absent = tools
+        .into_iter()
+        .filter(|tool| *tool == SLOW_TIER || (!are_required && !is_available(tool)));
     match unset.chain(absent).collect::<Vec<_>>().join(", ").as_str() {
         "" => reads,
         missing => format!("{reads} #[ignore = \"needs {missing}\"]"),
@@ -70,6 +76,11 @@ mod tests {
             prefix("sh, no_such_program", false).ends_with("[ignore = \"needs no_such_program\"]")
         );
         assert!(!prefix("sh, no_such_program", true).contains("ignore"));
+    }
+
+    #[test]
+    fn slow_test_is_ignored_also_if_tools_are_required() {
+        assert!(prefix("slow_tier, sh", true).ends_with("[ignore = \"needs slow_tier\"]"));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::process::test_name;
 /// A seed for which a property does not hold. Its `Debug` is its `Display`, for a test's result.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "seed {seed} fails: {reason}\nreplay it with: MACULA_SLOW=1 MACULA_SEED={seed} cargo test -p macula-tests {test} -- --exact --nocapture"
+    "seed {seed} fails: {reason}\nreplay it with: MACULA_SEED={seed} cargo test -p macula-tests {test} -- --include-ignored --exact --nocapture"
 )]
 pub struct FailedSeed {
     /// The seed.

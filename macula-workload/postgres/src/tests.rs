@@ -71,7 +71,7 @@ async fn postgres_store_times_out_on_a_silent_server() {
     assert_contains(open(&url).unwrap().id().await.unwrap_err(), "has not responded within 5 s");
 }
 
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[tokio::test]
 async fn postgres_store_reports_servers_that_cannot_keep_commits() {
     let server = PostgresServer::start(None).unwrap();

@@ -69,7 +69,7 @@ async fn results_return_to_their_entity_in_the_embedded_store() -> Result<()> {
 }
 
 #[cfg(feature = "postgres")]
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn results_return_to_their_entity_in_postgres() {
     let (server, mut config) = (test::PostgresServer::start(None).unwrap(), Config::default());
@@ -137,7 +137,7 @@ fn rules_keep_producers_workers_and_operators_from_a_queue() -> test::Result {
 }
 
 /// The failure of taskforcesh/bullmq#3056.
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn handler_that_blocks_its_whole_runtime_keeps_its_claim() -> test::Result {
     let program =

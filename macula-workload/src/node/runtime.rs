@@ -187,7 +187,7 @@ mod tests {
         assert!(!can_isolate(true));
     }
 
-    #[needs(MACULA_SLOW)]
+    #[needs(slow_tier)]
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn nodes_share_one_runtime_which_ends_after_the_last_of_them() {
         let (first, second) = (Node::start().await.unwrap(), Node::start().await.unwrap());

@@ -45,7 +45,7 @@ async fn failing_task_is_a_warning_and_leaves_the_node_ready() {
     assert!(!node.health().await.is_ready());
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test]
 async fn lasting_overload_is_a_warning_and_leaves_the_node_ready() {
     let folder = std::env::temp_dir().join(format!("macula-overload-{}", std::process::id()));

@@ -25,7 +25,7 @@ const FILE: &str = "counts.txt";
 
 const HEADER: &str = "\
 # Allocations and spawned tasks of one operation, on all nodes together. To write the file again:
-# MACULA_SLOW=1 MACULA_WRITE_COUNTS=1 cargo test --workspace --all-features --test counts
+# MACULA_WRITE_COUNTS=1 cargo test --workspace --all-features --test counts -- --include-ignored
 # operation   callers  allocations  tasks
 ";
 
@@ -116,7 +116,7 @@ async fn measure_all(file: &str, callers: u32, grown: &mut Vec<String>) -> Strin
     rows
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn operations_allocate_and_spawn_no_more_than_recorded() {
     macula_workload::telemetry::install().unwrap();

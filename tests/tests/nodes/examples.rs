@@ -103,7 +103,7 @@ fn pinning() {
     assert!(stdout.contains("a stranger is not: "), "{stdout}");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn coordinator() {
     let stdout = run("coordinator");
@@ -131,7 +131,7 @@ fn configuration() {
     assert!(run("configuration").starts_with("20 changes heard by all, none lost\n"));
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn scoreboard() {
     let stdout = run("scoreboard");

@@ -108,7 +108,7 @@ fn body_decoder_handles_mutated_input() -> Result<(), FailedSeed> {
     smoke("body", fuzz::body)
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn certificate_parser_handles_mutated_input() -> Result<(), FailedSeed> {
     smoke("certificate", fuzz::certificate)

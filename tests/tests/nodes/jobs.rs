@@ -304,7 +304,7 @@ async fn start_workload(
     (pool, leaderships.recv().await.unwrap())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn blocked_program_keeps_membership_vote_and_election_and_is_named_in_log() {
     if macula_tests::process::ran_alone() {

@@ -1,7 +1,7 @@
 //! Slow subscriber beside a fast one, over real connections. The publisher is notified, the fast
 //! subscriber misses nothing, and the memory of the process does not grow.
 //!
-//! `MACULA_SLOW=1 MACULA_SLOW_MESSAGES=1000000 cargo test --release -p macula-tests slow_subscriber`
+//! `MACULA_SLOW_MESSAGES=1000000 cargo test --release -p macula-tests slow_subscriber -- --include-ignored`
 //! runs it with as many messages. The system reports the memory of the whole process, so this file
 //! has only one test. Where the system reports none, the test says that it ran without.
 

@@ -22,14 +22,14 @@ mod verify;
 use macula_infra::transport::tls::Enforcement;
 use test_needs::needs;
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_peers_are_refused_before_any_message() {
     let wrong = matrix::run(&cases::all(), Enforcement::Enforce).await;
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_peers_are_counted_in_report_mode() {
     let wrong = matrix::run(&cases::all(), Enforcement::Report).await;

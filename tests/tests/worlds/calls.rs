@@ -30,13 +30,13 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<Run<counting::Observation>, String
     world(seed).run(&Counting { bug }).map_err(|violation| violation.to_string())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn calls_keep_guarantees_during_faults_and_mesh_heals() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| run(seed, None).map(drop))
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn seeds_have_one_distinct_trace_each() {
     let traces = || (0..2).map(|seed| run(seed, None).unwrap().log).collect::<Vec<_>>();

@@ -204,13 +204,13 @@ fn node_rejoins_within_seconds_after_clock_correction() -> Result<(), FailedSeed
     })
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn node_rejoins_after_loss_of_its_counters() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| run(world(seed).loses_counters()).map(drop))
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn injected_wall_clock_incarnation_is_detected() {
     let bug = MembershipDefect::KeepsIncarnation;

@@ -90,7 +90,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     world.run(&Sharing { remain, bug }).map(drop).map_err(|violation| violation.to_string())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn acknowledged_writes_survive_loss_of_any_node() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| run(seed, None))
@@ -110,7 +110,7 @@ fn run_disks(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     world.run(&Sharing { remain: 3, bug }).map(drop).map_err(|violation| violation.to_string())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn durable_writes_survive_restart_of_all_nodes() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| run_disks(seed, None))
@@ -131,7 +131,7 @@ fn run_restored(seed: u64) -> Result<(), String> {
     world.run(&Sharing { remain: 3, bug }).map(drop).map_err(|violation| violation.to_string())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn restored_backup_keeps_writes_held_by_two_nodes() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, run_restored)
@@ -142,7 +142,7 @@ fn found(bug: Bug, first: u64, run: impl Fn(u64) -> Result<(), String>) -> Faile
     seeds::must_find(first..first + BUG_SEEDS, bug, run)
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn injected_majority_of_one_is_detected() {
     let bug = Bug::TakesOneForAMajority;

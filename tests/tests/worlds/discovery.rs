@@ -69,7 +69,7 @@ fn run(world: World) -> Result<Run<observation::Observation>, String> {
     world.run(&Load).map_err(|violation| violation.to_string())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn mesh_heals_after_crashes_and_kills() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| {
@@ -109,26 +109,26 @@ fn found_in_membership(bug: proto::MembershipDefect) -> String {
     found(bug, |config| config.membership.bug = Some(bug))
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn injected_dht_that_drops_callers_is_detected() {
     let reason = found_in_table(node::DhtDefect::ForgetsItsCallers);
     assert!(reason.contains("was not notified"), "{reason}");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn injected_dht_that_reuses_request_ids_is_detected() {
     found_in_table(node::DhtDefect::NumbersAnew);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn injected_dht_that_forgets_its_records_is_detected() {
     found_in_table(node::DhtDefect::ForgetsWhatItHasPut);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn injected_membership_without_refutation_is_detected() {
     found_in_membership(proto::MembershipDefect::RefutesWithTheSameVersion);

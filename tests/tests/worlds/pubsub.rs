@@ -171,61 +171,61 @@ fn holds(load: &Load) -> Result<(), FailedSeed> {
     })
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn delivery_reports_match_received_messages_during_crashes() -> Result<(), FailedSeed> {
     holds(&DIRECT)
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn at_least_once_messages_arrive_without_crashes() -> Result<(), FailedSeed> {
     holds(&Load { crashes: false, ..DIRECT })
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn queue_group_reports_match_received_messages_during_crashes() -> Result<(), FailedSeed> {
     holds(&QUEUE_GROUP)
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn queue_group_receives_all_at_least_once_messages() -> Result<(), FailedSeed> {
     holds(&Load { crashes: false, ..QUEUE_GROUP })
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn queue_group_handles_all_at_least_once_messages_during_orderly_stops() -> Result<(), FailedSeed> {
     holds(&STOPS)
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn tree_reports_match_received_messages_during_crashes() -> Result<(), FailedSeed> {
     holds(&TREES)
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn tree_delivers_all_at_least_once_messages() -> Result<(), FailedSeed> {
     holds(&Load { crashes: false, ..TREES })
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn relay_reports_match_received_messages_during_crashes() -> Result<(), FailedSeed> {
     holds(&RELAYED)
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn relays_deliver_all_at_least_once_messages() -> Result<(), FailedSeed> {
     holds(&Load { crashes: false, ..RELAYED })
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn relayed_world_contains_all_fault_kinds() {
     let load = Load { crashes: false, storm: Duration::from_secs(6), ..RELAYED };
@@ -245,27 +245,27 @@ fn finds(invariant: &str, bug: PubSubDefect, first: u64, load: &Load) {
     assert!(reason.starts_with(invariant), "{bug:?} is found by something else: {reason}");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn injected_duplicate_delivery_is_detected() {
     let load = Load { crashes: false, ..DIRECT };
     finds("no_duplicates", PubSubDefect::ResendsWhatMayBeThere, 4, &load);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn injected_acknowledgement_of_unread_messages_is_detected() {
     finds("delivered_messages_were_handled", PubSubDefect::AcknowledgesUnread, 0, &STOPS);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn injected_uncounted_drop_is_detected() {
     let load = Load { crashes: false, ending_max: BUG_ENDING_MAX, ..DIRECT };
     finds("each_copy_ends", PubSubDefect::ForgetsTheSlow, 0, &load);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn injected_duplicate_delivery_over_relays_is_detected() {
     finds("no_duplicates", PubSubDefect::ResendsWhatMayBeThere, 18, &RELAYED);

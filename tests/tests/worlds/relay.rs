@@ -75,13 +75,13 @@ fn run(world: World, storm: Storm) -> Result<Run<storm::Observation>, String> {
     world.run(&storm).map_err(|violation| violation.to_string())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn relayed_calls_and_streams_survive_faults_and_mesh_heals() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| run(world(seed), Storm::APART).map(drop))
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn relayed_calls_and_streams_survive_sequential_relay_crashes() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| run(world(seed).faults(CRASHES), Storm::GENTLE).map(drop))
@@ -105,14 +105,14 @@ fn found(bug: ForwardingDefect, faults: Faults) -> FailedSeed {
     })
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn injected_forwarding_over_dead_relay_is_detected() {
     let reason = found(ForwardingDefect::StaysWithTheDead, CRASHES).reason;
     assert!(reason.contains("has broken") || reason.contains("has failed"), "{reason}");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn storm_contains_all_fault_kinds() {
     let log = run(world(0), Storm::APART).unwrap().log;

@@ -13,7 +13,7 @@ use super::discovery::{POLL_INTERVAL, WITHIN, has_members, joined, joining};
 use super::{Config, authority, credentials, spec};
 use crate::mesh::Mesh;
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread")]
 async fn member_that_responds_to_no_probe_stays_until_its_packets_end() {
     let one = joined(1, None).await;
@@ -30,7 +30,7 @@ async fn member_that_responds_to_no_probe_stays_until_its_packets_end() {
     one.root.stop().await;
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_members_keep_connections_only_to_their_neighbours() {
     let first = joined(1, None).await;

@@ -38,7 +38,7 @@ async fn call(node: &Node, body: String) -> Result<usize, CallError> {
     node.infra.mesh.rpc().request("slow", &body).options(options()).await
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread")]
 async fn provider_refuses_bodies_beyond_budget_and_serves_other_callers() {
     let [one, two, three] = three().await;

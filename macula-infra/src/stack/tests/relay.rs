@@ -141,7 +141,7 @@ async fn reservation_at_restarted_relay_outlasts_departure_of_earlier_incarnatio
 }
 
 /// All nodes trust each other, so only the relay separates the realms.
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_relay_isolates_realms() {
     let home = authority();

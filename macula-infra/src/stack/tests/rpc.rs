@@ -162,7 +162,7 @@ async fn actor_procedure_works_after_panic_and_restart() {
     stop([one, two, three]).await;
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread")]
 async fn call_moves_to_another_provider_after_node_stop() {
     let [one, two, three] = three().await;

@@ -454,7 +454,7 @@ proptest! {
         survive(&kinds, &with_replica(&bytes));
     }
 
-    #[needs(MACULA_SLOW)]
+    #[needs(slow_tier)]
     #[test]
     fn decoder_survives_corrupted_messages(
         which in 0..12_usize,

@@ -161,7 +161,7 @@ async fn cycle_between_independent_calls_fails_one_without_effect() {
 }
 
 /// Akka.Persistence.Azure#386.
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn undecodable_entity_is_named_and_kept_and_affects_no_other() {
     let cluster = AccountCluster::of(1).await;
@@ -204,7 +204,7 @@ async fn reply_to_key_is_repeated_by_next_owner_until_its_ttl() {
     assert_eq!(send(&cluster.caller, keyed).await, Ok((3, Some(1))));
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn expired_entity_leaves_no_row_and_no_actor() {
     let options = KindOptions { idle: SECOND, ..KindOptions::default() };
@@ -299,7 +299,7 @@ async fn reminders_follow_steps_of_the_wall_clock() {
     assert_eq!(fired().await, [1, 1]);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn call_names_the_failing_store_whenever_its_time_ends() {
     let cluster = AccountCluster::of(1).await;

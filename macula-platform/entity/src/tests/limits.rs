@@ -155,7 +155,7 @@ async fn busy_entities_of_one_tenant_leave_memory_for_another() {
     assert_eq!(call(&cluster.caller, "quiet/1", AccountOp::Append(1)).await, Ok((1, Some(1))));
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn backlog_of_one_tenant_does_not_delay_reminder_of_another() {
     let mut cluster =
@@ -219,7 +219,7 @@ async fn callers_of_one_entity_leave_capacity_for_its_tenant() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn replies_beside_the_largest_state_survive_a_crash_and_leave_no_row() {
     let options = KindOptions { once_ttl: 30 * SECOND, ..KindOptions::default() };

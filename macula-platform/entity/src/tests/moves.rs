@@ -127,7 +127,7 @@ async fn cancelled_drain_takes_shards_back_and_last_host_keeps_them() {
     assert_eq!(cluster.shards().await, [128, 0]);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn rolling_deploy_moves_shards_only_to_new_hosts() {
     let mut cluster = AccountCluster::of(3).await;
@@ -151,7 +151,7 @@ async fn rolling_deploy_moves_shards_only_to_new_hosts() {
 }
 
 /// akka-core#29034.
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn crash_during_rebalance_blocks_no_other_host() {
     let mut cluster = AccountCluster::of(3).await;

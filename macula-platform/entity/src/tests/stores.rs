@@ -22,7 +22,7 @@ async fn embedded(hosts: usize) -> AccountCluster {
         .await
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn copy_moves_state_reminders_and_messages_and_fails_no_call() {
     let cluster = embedded(2).await;
@@ -50,7 +50,7 @@ async fn copy_moves_state_reminders_and_messages_and_fails_no_call() {
     assert_eq!((cluster.stored("a").await.fired, cluster.stored("b").await.balance), (1, 5));
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn interrupted_copy_leaves_cluster_on_its_old_store() {
     let cluster = embedded(2).await;
@@ -132,7 +132,7 @@ async fn copy_splits_pages_that_exceed_a_transaction() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn copy_that_loses_its_lease_keeps_the_old_store() {
     for has_written in [false, true] {

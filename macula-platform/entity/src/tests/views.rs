@@ -183,13 +183,13 @@ fn world(seed: u64, bug: Option<EntityDefect>) -> Result<(), String> {
     runtime.unwrap().block_on(Box::pin(run(seed, bug))).map_err(|why| format!("seed {seed}: {why}"))
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn followers_and_labels_are_right_under_faults() {
     macula_core::sim::seeds(4).for_each(|seed| world(seed, None).unwrap());
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn view_worlds_detect_missing_notice_and_orphaned_label() {
     for (bug, text) in

@@ -303,7 +303,7 @@ fn world(seed: u64, bug: Option<EntityDefect>) -> Result<usize, String> {
     runtime.block_on(Box::pin(run(seed, bug))).map_err(|why| format!("seed {seed}: {why}"))
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn entity_histories_are_linearizable_under_faults() {
     let results: Vec<_> = macula_core::sim::seeds(SEEDS).map(|seed| world(seed, None)).collect();
@@ -320,43 +320,43 @@ fn finds(bug: EntityDefect) {
     println!("{bug:?}: {:.200}", found.unwrap_or_else(|| panic!("{bug:?} is not found")));
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn entity_worlds_detect_reply_before_commit() {
     finds(EntityDefect::RepliesBeforeCommit);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn entity_worlds_detect_owner_beyond_its_lease() {
     finds(EntityDefect::IgnoresLease);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn entity_worlds_detect_request_handled_twice() {
     finds(EntityDefect::ForgetsReplies);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn entity_worlds_detect_message_handled_twice() {
     finds(EntityDefect::KeepsMessage);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn entity_worlds_detect_reminder_lost_at_eviction() {
     finds(EntityDefect::ForgetsReminderAtEviction);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn entity_worlds_detect_message_that_is_never_found() {
     finds(EntityDefect::NoSweep);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn entity_worlds_detect_effect_of_uncommitted_state() {
     finds(EntityDefect::RunsBeforeCommit);

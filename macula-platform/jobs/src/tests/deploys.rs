@@ -14,7 +14,7 @@ fn cron(expression: &str) -> Cron {
     Cron::new(expression, "UTC").unwrap()
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn options_and_schedules_follow_a_deploy_and_its_rollback() {
     let version = |bytes, times| queue().bytes_max(bytes).schedule("a", cron(times), &task(0, &[]));

@@ -241,7 +241,7 @@ async fn errors_of_a_tenant_stay_within_its_quota() {
     assert!(len < 17 << 10 && cluster.runs(|_| ()).len() as u64 == 2 * count, "{len} bytes");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn largest_jobs_outputs_and_errors_fit_in_bulk() {
     let mut cluster = embedded(queue().concurrency_max(100).attempts_max(2)).await;
@@ -272,7 +272,7 @@ async fn largest_jobs_outputs_and_errors_fit_in_bulk() {
     assert_eq!(cluster.runs(|_| ()).len(), 72);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn longest_keys_fit_in_bulk_and_leave_no_rows() {
     let cluster =
@@ -304,7 +304,7 @@ async fn most_schedules_tick_at_one_time() {
     cluster.ends_with(SCHEDULES_MAX as u64, 0).await;
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn most_claims_are_held_and_taken_back() {
     let (mut cluster, node) = JobCluster::for_crashes(queue().concurrency_max(RUNNING_MAX)).await;

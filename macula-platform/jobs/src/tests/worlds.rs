@@ -333,7 +333,7 @@ fn job_is_not_early_after_the_clock_was_set_back() {
     world(1_789, None).unwrap();
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn job_worlds_detect_planted_bugs() {
     for (defect, symptom) in [

@@ -175,7 +175,7 @@ fn damaged_files_that_were_set_aside_are_never_overwritten() {
     assert!(!disk.has("log.redb").unwrap());
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test]
 async fn snapshot_with_flipped_bit_is_rejected_or_unchanged() {
     let (disk, ..) = written().await;

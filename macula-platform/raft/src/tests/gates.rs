@@ -163,7 +163,7 @@ async fn hanging_disk_stops_member_after_timeout() {
     assert!(proposed.await.unwrap());
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_waiting_for_disk_are_bounded() {
     let (len, count) = (1_usize << 20, 80_u64);

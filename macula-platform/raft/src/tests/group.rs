@@ -108,7 +108,7 @@ async fn restarted_voter_names_leader_only_after_message_of_leader() {
     tokio::time::timeout(SETTLED, all_agree).await.unwrap();
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn flapping_voter_deposes_no_leader() {
     let mut group = Group::<Sum>::of(3, Config::default()).await;

@@ -47,7 +47,7 @@ async fn check(disk: &Faulty) {
     assert!(disk.bytes(FILE).ends_with(b"cannot read them.\n"), "the earlier file is no stub");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test]
 async fn log_of_earlier_release_survives_power_cut_at_each_step_of_its_import() {
     let mut at = 0;

@@ -61,7 +61,7 @@ async fn cluster_replicates_values_that_take_longer_than_a_lease() {
     assert!(group.members.values().all(|other| other.leader() == Some(member.id())));
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn voter_catches_up_on_10_000_entries_during_writes() {
     let group = group(RATE).await;
@@ -98,7 +98,7 @@ async fn new_leader_is_elected_quickly_when_leader_stops_during_long_request() {
     assert!(took < Duration::from_millis(1_200), "{took:?}");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn new_leader_commits_without_sending_entries_that_followers_have() {
     for (count, len) in [(1_000, 1_000), (10, 100_000), (1, 1_000_000)] {

@@ -21,7 +21,7 @@ impl StoreBuilder<Types, LogStore, StateMachineStore<Sum>> for Builder {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn store_passes_openraft_test_suite() {
     Suite::test_all(Builder).unwrap();

@@ -51,7 +51,7 @@ fn bench_supervision_prints_value_and_baseline_of_each_ratio() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn bench_prints_table_without_json_flag() {
     let _alone = one_at_a_time();
@@ -62,7 +62,7 @@ fn bench_prints_table_without_json_flag() {
     assert!(table.contains("\n  restart_to_ready "), "{table}");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn bench_rpc_reports_procedures_first() {
     let _alone = one_at_a_time();
@@ -71,7 +71,7 @@ fn bench_rpc_reports_procedures_first() {
     has_figures(&suite, &["procedure", "procedure_64", "sequential", "callers_64", "isolated_64"]);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn bench_pubsub_reports_all_figures() {
     let _alone = one_at_a_time();
@@ -93,7 +93,7 @@ fn bench_pubsub_reports_all_figures() {
     );
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn bench_dht_reports_all_figures_and_seed() {
     let _alone = one_at_a_time();
@@ -132,7 +132,7 @@ fn bench_dht_reports_all_figures_and_seed() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn bench_crdt_reports_all_figures() {
     let _alone = one_at_a_time();
@@ -165,7 +165,7 @@ fn bench_crdt_reports_all_figures() {
     );
 }
 
-#[needs(MACULA_SLOW, disk)]
+#[needs(slow_tier, disk)]
 #[test]
 fn bench_kv_reports_all_figures_and_disk() {
     let _alone = one_at_a_time();
@@ -199,7 +199,7 @@ fn bench_kv_reports_all_figures_and_disk() {
     }
 }
 
-#[needs(MACULA_SLOW, disk)]
+#[needs(slow_tier, disk)]
 #[test]
 fn bench_entities_reports_all_figures() {
     let _alone = one_at_a_time();
@@ -221,7 +221,7 @@ fn bench_entities_reports_all_figures() {
     );
 }
 
-#[needs(MACULA_SLOW, disk)]
+#[needs(slow_tier, disk)]
 #[test]
 fn bench_jobs_reports_all_figures() {
     let _alone = one_at_a_time();

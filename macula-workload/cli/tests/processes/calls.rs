@@ -5,7 +5,7 @@ use test_needs::needs;
 
 use super::{Folders, Running, assert_echo, macula, run_json, text};
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn nodes_answer_calls_of_same_realm_and_refuse_other_realm() {
     let folders = Folders::new("calls");
@@ -35,7 +35,7 @@ fn nodes_answer_calls_of_same_realm_and_refuse_other_realm() {
     b.wait_for_log("node stopped");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn rpc_calls_are_answered_and_forbidden_calls_are_refused_and_audited() {
     let folders = Folders::new("rpc");

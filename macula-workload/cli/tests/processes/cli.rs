@@ -219,7 +219,7 @@ fn run_check_refuses_damaged_identity_files() {
     printed("revoked.pem");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn demo_recovers_from_all_faults_and_exits_with_0() {
     let output = run(&["demo", "--json", "--seed", "7"]);
@@ -252,7 +252,7 @@ fn demo_recovers_from_all_faults_and_exits_with_0() {
     assert_eq!(duel[3]["moves"].to_string(), r#"["e4","e5","Nf3","Nc6"]"#);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn demo_output_is_plain_in_pipe_and_coloured_on_request() {
     let plain = text(&run(&["demo"]).stdout);

@@ -74,19 +74,19 @@ fn check_client(language: &str) {
     output_of(Command::new(check).arg(poll).args(&polls.urls).envs([SECRET]));
 }
 
-#[needs(MACULA_SLOW, nginx, node, npm)]
+#[needs(slow_tier, nginx, node, npm)]
 #[test]
 fn typescript_package_passes_its_checks_and_runs_manual_behind_nginx() {
     check_client("typescript");
 }
 
-#[needs(MACULA_SLOW, nginx, python3)]
+#[needs(slow_tier, nginx, python3)]
 #[test]
 fn python_package_passes_its_checks_and_runs_manual_behind_nginx() {
     check_client("python");
 }
 
-#[needs(MACULA_SLOW, nginx, curl)]
+#[needs(slow_tier, nginx, curl)]
 #[test]
 fn curl_of_manual_counts_once_at_any_gateway_behind_nginx() {
     let (token, folders) = (PollServer::token(), Folders::new("gateway-curl"));

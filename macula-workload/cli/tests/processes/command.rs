@@ -41,7 +41,7 @@ fn start(folders: &Folders, name: &str, id: &str) -> Running {
     Running::run(macula(&["run", &folders.at(name)]), id.to_owned())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn init_with_join_creates_nodes_that_join_mesh_and_cluster_at_start() {
     let folders = Folders::new("init-join");
@@ -86,7 +86,7 @@ fn init_with_join_creates_nodes_that_join_mesh_and_cluster_at_start() {
     [third, second, first].into_iter().for_each(Running::stop);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn kv_commands_copy_bytes_read_pages_and_use_leases_and_transactions() {
     let folders = Folders::new("kv");

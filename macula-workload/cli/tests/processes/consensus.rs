@@ -1,6 +1,6 @@
 //! Values in the replicated store survive when all processes are killed.
 //!
-//! `MACULA_SLOW=1 MACULA_POWER_ROUNDS=50 cargo test -p macula --test processes consensus` kills all
+//! `MACULA_POWER_ROUNDS=50 cargo test -p macula --test processes consensus -- --include-ignored` kills all
 //! voters that many times.
 
 mod backup;
@@ -105,7 +105,7 @@ fn kill_in_mid_load(folders: &Folders, nodes: &[Running], round: u32) -> Vec<Pai
     })
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn acknowledged_writes_survive_kill_of_all_voters() {
     let rounds = std::env::var("MACULA_POWER_ROUNDS").ok().and_then(|text| text.parse().ok());
@@ -137,7 +137,7 @@ fn acknowledged_writes_survive_kill_of_all_voters() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn forbidden_raft_changes_are_refused_and_audited_while_reads_and_writes_work() {
     let folders = Folders::new("changes");
@@ -216,7 +216,7 @@ fn voter_without_role_to_join_does_not_allow_its_removal_at_its_stop() {
     [first, second].into_iter().for_each(Running::stop);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn raft_status_shows_silent_voters_and_missing_majority() {
     let folders = Folders::new("silent");
@@ -273,7 +273,7 @@ fn raft_status_shows_silent_voters_and_missing_majority() {
     first.stop();
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn node_becomes_voter_by_own_request_right_after_start() {
     let folders = Folders::new("joins");

@@ -96,7 +96,7 @@ fn check_refusals(folders: &Folders, other: &str) {
     assert_eq!(late, json!({ "reached": 2, "members": 2, "wanted": 3 }));
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn crdt_updates_of_one_node_reach_all_nodes() {
     let folders = Folders::new("crdt");
@@ -152,7 +152,7 @@ fn crdt_updates_of_one_node_reach_all_nodes() {
     drop(nodes);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn durable_crdt_bucket_survives_kill_of_node() {
     let folders = Folders::new("crdt-disk");
@@ -206,7 +206,7 @@ fn typed_values_are_put_back_unchanged_and_missed_level_is_an_http_error() {
     node.stop();
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn stopped_node_hands_bucket_over_and_counts_members_after_restart() {
     let folders = Folders::new("crdt-stop");

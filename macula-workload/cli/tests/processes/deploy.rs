@@ -169,7 +169,7 @@ impl Deployment {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn deploys_lose_no_call_job_or_increment() {
     match std::env::var(program::VERSION).as_deref() {

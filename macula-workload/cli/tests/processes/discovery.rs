@@ -7,7 +7,7 @@ use test_needs::needs;
 
 use super::{Folders, Running, macula, run_json, text};
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn dht_record_is_found_after_seed_node_was_killed() {
     let folders = Folders::new("three");

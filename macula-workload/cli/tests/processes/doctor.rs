@@ -44,7 +44,7 @@ fn finds(command: Command, check: &str, words: &str) {
     assert!(found.len() == 1 && found.iter().all(is_found), "{check} ({words}): {found:?}");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn doctor_finds_faults_of_the_mesh() {
     let folders = Folders::new("doctor-mesh");
@@ -72,7 +72,7 @@ fn doctor_finds_faults_of_the_mesh() {
     b.stop();
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn lost_voter_is_reported_while_majority_responds() {
     let folders = Folders::new("doctor-voters");

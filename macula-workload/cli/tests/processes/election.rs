@@ -47,7 +47,7 @@ impl Drop for ElectionCommand {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn election_leader_is_observed_resigns_on_request_and_is_replaced() {
     let folders = Folders::new("election");

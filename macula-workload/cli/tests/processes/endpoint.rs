@@ -71,7 +71,7 @@ impl Endpoint {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn endpoint_refuses_unauthorized_foreign_oversized_and_slow_requests() {
     let folders = Folders::new("endpoint-guard");
@@ -127,7 +127,7 @@ fn send_head(endpoint: &Endpoint, head: &str) -> (u16, TcpStream) {
     (text(&start[9..]).parse().unwrap(), client)
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn endpoint_at_its_limits_serves_probes_and_operators_and_leaves_files_to_the_node() {
     let folders = Folders::new("endpoint-limits");
@@ -333,7 +333,7 @@ fn rpc_callers_lose_no_call_when_provider_is_drained() {
     a.stop();
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn drained_raft_leader_transfers_leadership_to_another_voter() {
     let folders = Folders::new("endpoint-leader");

@@ -43,7 +43,7 @@ fn refusal(folders: &Folders, arguments: &[&str], code: i32) -> String {
     text(&output.stderr)
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn entities_are_listed_found_read_and_called_by_command_and_over_http() {
     let folders = Folders::new("entity");

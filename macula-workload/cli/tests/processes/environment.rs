@@ -48,7 +48,7 @@ fn start_program(mut command: Command, folders: &Folders) -> Running {
     Running::run(command, String::new())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn repeated_stop_signal_aborts_only_after_a_pause() {
     if let Ok(folder) = std::env::var(PROGRAM) {
@@ -178,7 +178,7 @@ fn program_gets_write_error_at_file_size_limit() {
 }
 
 /// The limit counts all threads of a user, and does not apply to root.
-#[needs(MACULA_SLOW, root, prlimit)]
+#[needs(slow_tier, root, prlimit)]
 #[test]
 fn run_reports_thread_limit_without_panic() {
     const IDLE_USER: u32 = 65_531;

@@ -100,7 +100,7 @@ fn waiting_voters_name_differing_expectation_and_missing_role() {
     assert!(remedy.contains("--role voter"), "{remedy}");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn denied_voter_names_the_rule_and_does_not_recover_a_working_cluster() {
     let folders = Folders::new("findings-denied");

@@ -175,7 +175,7 @@ fn node_is_not_ready_while_its_disk_is_full() {
     });
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn store_without_quorum_takes_voters_out_of_service_but_not_clients() {
     let folders = Folders::new("health-quorum");

@@ -160,7 +160,7 @@ fn node_runs_in_a_read_only_folder_and_names_the_keys_that_move_its_files() {
     });
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn both_nodes_warn_when_folder_was_copied() {
     let folders = Folders::new("host-copy");

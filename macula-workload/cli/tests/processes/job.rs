@@ -174,7 +174,7 @@ fn token_of_a_tenant_only_reads_and_adds_its_own_jobs() {
     node.stop();
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn dead_letter_is_in_the_gauges_of_the_owner_and_in_the_doctor_of_any_node() {
     let folders = folders("job-findings");

@@ -123,7 +123,7 @@ impl OperatedCluster {
 /// Metric of the time at which the certificate of a node expires.
 const CERTIFICATE_END: &str = r#"macula_certificate_expiry_timestamp_seconds{certificate="node"}"#;
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn manifest_forms_one_cluster_in_each_order_of_starts() {
     let cluster = OperatedCluster::new("kubernetes-orders");
@@ -134,7 +134,7 @@ fn manifest_forms_one_cluster_in_each_order_of_starts() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn manifest_loses_no_write_in_restarts_lost_volumes_scaling_and_renewal() {
     let cluster = OperatedCluster::new("kubernetes-operation");

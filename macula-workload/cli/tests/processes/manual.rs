@@ -261,7 +261,7 @@ pub(super) fn run(page: &Path, folders: &Folders) -> usize {
     script.blocks
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn manual_commands_succeed_in_order() {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");

@@ -65,7 +65,7 @@ fn check_pair(networks: [Network; 2], listen: &str) {
 }
 
 /// go-libp2p#2913: probes and dials have to leave from the socket that peers observe.
-#[needs(MACULA_SLOW, namespaces, nft)]
+#[needs(slow_tier, namespaces, nft)]
 #[test]
 fn pairs_of_networks_get_best_path_without_failed_call() {
     use Network::{Cone, NoUdp, Public, Symmetric, Unfiltered};
@@ -138,7 +138,7 @@ fn node_that_reaches_relay_over_ipv6_punches_to_peer_with_only_ipv4() {
 }
 
 /// nebula#760.
-#[needs(MACULA_SLOW, namespaces, nft)]
+#[needs(slow_tier, namespaces, nft)]
 #[test]
 fn node_without_udp_joins_over_port_443_and_returns_to_udp() {
     in_lab(|| {
@@ -156,7 +156,7 @@ fn node_without_udp_joins_over_port_443_and_returns_to_udp() {
 }
 
 /// iroh#3461.
-#[needs(MACULA_SLOW, namespaces, nft)]
+#[needs(slow_tier, namespaces, nft)]
 #[test]
 fn calls_continue_while_addresses_of_router_and_host_change() {
     in_lab(|| {
@@ -188,7 +188,7 @@ fn calls_continue_while_addresses_of_router_and_host_change() {
 }
 
 /// tailscale#19457.
-#[needs(MACULA_SLOW, namespaces, nft)]
+#[needs(slow_tier, namespaces, nft)]
 #[test]
 fn direct_path_that_carries_no_data_is_left_for_relay() {
     in_lab(|| {
@@ -207,7 +207,7 @@ fn direct_path_that_carries_no_data_is_left_for_relay() {
 const RELAY_WITHOUT_UDP: &str = "table inet lab { chain own { type filter hook input priority filter; meta l4proto udp drop; }; }";
 
 /// netbird#6034.
-#[needs(MACULA_SLOW, namespaces, nft)]
+#[needs(slow_tier, namespaces, nft)]
 #[test]
 fn relay_without_udp_is_reached_over_tcp_and_coordinates_punching() {
     in_lab(|| {
@@ -228,7 +228,7 @@ fn relay_without_udp_is_reached_over_tcp_and_coordinates_punching() {
     });
 }
 
-#[needs(MACULA_SLOW, namespaces, nft)]
+#[needs(slow_tier, namespaces, nft)]
 #[test]
 fn relay_without_udp_carries_calls_of_nodes_that_cannot_punch() {
     in_lab(|| {
@@ -242,7 +242,7 @@ fn relay_without_udp_carries_calls_of_nodes_that_cannot_punch() {
 }
 
 /// iroh#2169.
-#[needs(MACULA_SLOW, namespaces, nft)]
+#[needs(slow_tier, namespaces, nft)]
 #[test]
 fn busy_direct_path_stays_while_it_loses_packets_and_all_probes() {
     in_lab(|| {
@@ -289,7 +289,7 @@ fn nodes_punch_again_after_restart_of_their_actors() {
     });
 }
 
-#[needs(MACULA_SLOW, namespaces, nft)]
+#[needs(slow_tier, namespaces, nft)]
 #[test]
 fn member_behind_firewall_is_reported_and_then_reached_through_relay() {
     in_lab(|| {
@@ -327,7 +327,7 @@ fn nodes_without_seeds_find_each_other_by_mdns() {
 }
 
 #[cfg(feature = "mdns")]
-#[needs(MACULA_SLOW, namespaces, nft)]
+#[needs(slow_tier, namespaces, nft)]
 #[test]
 fn node_from_mdns_is_dialled_again_after_failed_dial() {
     in_lab(|| {
@@ -350,7 +350,7 @@ fn node_from_mdns_is_dialled_again_after_failed_dial() {
     });
 }
 
-#[needs(MACULA_SLOW, namespaces, nft)]
+#[needs(slow_tier, namespaces, nft)]
 #[test]
 fn nodes_with_loopback_seed_send_nothing_to_other_addresses() {
     in_lab(|| {

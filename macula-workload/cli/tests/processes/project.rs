@@ -196,7 +196,7 @@ fn write_recording_program(top: &Path) {
 }
 
 /// The build script reads files of cargo that are not documented. This test notices when they change.
-#[needs(MACULA_SLOW, git)]
+#[needs(slow_tier, git)]
 #[test]
 fn build_records_url_and_commit_of_cargo_install_git() {
     let folder = Project::named("installed");
@@ -231,7 +231,7 @@ fn build_records_url_and_commit_of_cargo_install_git() {
 }
 
 /// The target folder and the profiles of this workspace spare a part of the compilation.
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn generated_project_compiles_and_names_unsupported_feature_of_ractor() {
     let project = Project::locked("words");

@@ -87,7 +87,7 @@ fn peers_command_shows_relay_of_each_relayed_node() {
 }
 
 /// The second process knows the node from the saved routing table, before it has a connection to the relay.
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn repeated_call_reaches_relayed_node_before_a_dial_times_out() {
     let folders = Folders::new("again");
@@ -108,7 +108,7 @@ fn repeated_call_reaches_relayed_node_before_a_dial_times_out() {
     relay.stop();
 }
 
-#[needs(MACULA_SLOW, procfs)]
+#[needs(slow_tier, procfs)]
 #[test]
 fn relay_memory_contains_no_plaintext_of_calls() {
     let folders = Folders::new("relayed");
@@ -167,7 +167,7 @@ fn macula_in(network: &str, arguments: &[&str]) -> Command {
     command
 }
 
-#[needs(MACULA_SLOW, namespaces)]
+#[needs(slow_tier, namespaces)]
 #[test]
 fn nodes_in_separate_networks_call_each_other_through_relay() {
     in_lab(|| {

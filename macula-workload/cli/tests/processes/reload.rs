@@ -5,7 +5,7 @@ use test_needs::needs;
 
 use super::{Folders, Running, assert_echo, run_json, text};
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn node_reloads_certificate_and_revocations_on_sighup() {
     let folders = Folders::new("reload");

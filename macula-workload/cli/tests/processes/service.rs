@@ -122,7 +122,7 @@ fn start_program(test: &str, folders: &Folders, drain: &str, systemd: &Systemd) 
     program
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn program_handles_signals_from_open_on_and_notifies_systemd() {
     if let Ok(folder) = std::env::var(PROGRAM) {

@@ -396,7 +396,7 @@ impl ShopCluster {
     }
 }
 
-#[needs(MACULA_SLOW, python3)]
+#[needs(slow_tier, python3)]
 #[tokio::test(flavor = "multi_thread")]
 async fn shop_charges_and_ends_each_order_once_through_kill_pause_and_deploy() {
     let mut shop = ShopCluster::new().await;

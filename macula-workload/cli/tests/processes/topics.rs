@@ -43,7 +43,7 @@ fn follow(folders: &Folders, at: &str, pattern: &str) -> KillOnDrop {
     KillOnDrop(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn retained_value_is_latest_of_all_nodes_and_any_node_can_delete_the_value() {
     let folders = Folders::new("retained");
@@ -65,7 +65,7 @@ fn retained_value_is_latest_of_all_nodes_and_any_node_can_delete_the_value() {
     [a, c].into_iter().for_each(Running::stop);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn at_least_once_publish_fails_when_subscribers_are_unknown_or_hang() {
     let folders = Folders::new("promised");

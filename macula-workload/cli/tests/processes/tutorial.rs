@@ -126,13 +126,13 @@ fn play_in_browser(folders: &Folders) {
     shows("not your turn");
 }
 
-#[needs(MACULA_SLOW, rustc)]
+#[needs(slow_tier, rustc)]
 #[test]
 fn getting_started_runs_as_written() {
     follow(GETTING_STARTED, &Folders::new("started"));
 }
 
-#[needs(MACULA_SLOW, rustc, curl, chromedriver)]
+#[needs(slow_tier, rustc, curl, chromedriver)]
 #[test]
 fn tutorial_runs_as_written_and_its_page_plays_a_match() {
     let folders = Folders::new("tutorial");

@@ -57,7 +57,7 @@ fn assert_deletion_makes_room(folders: &Folders) {
     until_done(folders, "a", &["kv", "put", "after", "1"]);
 }
 
-#[needs(MACULA_SLOW, namespaces)]
+#[needs(slow_tier, namespaces)]
 #[test]
 fn voter_that_has_filled_its_volume_still_changes_and_deletes_keys() {
     in_namespaces(|| {
@@ -78,7 +78,7 @@ fn voter_that_has_filled_its_volume_still_changes_and_deletes_keys() {
     });
 }
 
-#[needs(MACULA_SLOW, namespaces)]
+#[needs(slow_tier, namespaces)]
 #[test]
 fn keys_are_deleted_after_a_restart_on_a_volume_that_another_program_has_filled() {
     in_namespaces(|| {
@@ -101,7 +101,7 @@ fn keys_are_deleted_after_a_restart_on_a_volume_that_another_program_has_filled(
     });
 }
 
-#[needs(MACULA_SLOW, namespaces)]
+#[needs(slow_tier, namespaces)]
 #[test]
 fn leader_with_large_volume_keeps_the_limit_of_its_majority() {
     in_namespaces(|| {

@@ -9,7 +9,7 @@ use super::fixture::{
 };
 use crate::harness::PostgresServer;
 
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn store_follows_a_failover_with_several_hosts_and_with_a_moving_address() {
     let primary = PostgresServer::start(None).unwrap();
@@ -43,7 +43,7 @@ async fn store_follows_a_failover_with_several_hosts_and_with_a_moving_address()
     }
 }
 
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn commit_without_its_synchronous_standby_fails_and_ends_at_the_server() {
     let (server, folder) = (PostgresServer::start(None).unwrap(), TestFolder::new());

@@ -9,7 +9,7 @@ use tokio_postgres::types::Type;
 use super::fixture::{TestFolder, assert_contains, findings, put, until_ok, until_says, url_of};
 use crate::harness::PostgresServer;
 
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[tokio::test]
 async fn checks_name_missing_rights_and_settings_that_lose_commits() {
     let (server, folders) =
@@ -57,7 +57,7 @@ async fn checks_name_missing_rights_and_settings_that_lose_commits() {
     until_says("read-only", async || owner.id().await).await;
 }
 
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[tokio::test]
 async fn changed_password_is_read_again_and_another_database_is_not() {
     let (server, folder) = (PostgresServer::start(None).unwrap(), TestFolder::new());
@@ -88,7 +88,7 @@ async fn changed_password_is_read_again_and_another_database_is_not() {
     }
 }
 
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[tokio::test]
 async fn settings_of_the_role_repair_a_store_and_never_change_its_tables() {
     let (server, folder) = (PostgresServer::start(None).unwrap(), TestFolder::new());

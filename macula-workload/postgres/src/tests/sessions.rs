@@ -33,7 +33,7 @@ async fn check_lock(server: &PostgresServer, store: &PostgresStore) {
     assert_eq!(until_ok(async || store.get("a".to_owned()).await).await, None);
 }
 
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_table_leaves_no_statement_at_the_server() {
     let (own, folder) =
@@ -48,7 +48,7 @@ async fn locked_table_leaves_no_statement_at_the_server() {
     assert!(!until_ok(prepared).await.is_empty(), "a direct connection prepares no statements");
 }
 
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn sessions_of_lost_connections_are_ended() {
     let (server, folder) = (PostgresServer::start(None).unwrap(), TestFolder::new());
@@ -66,7 +66,7 @@ async fn sessions_of_lost_connections_are_ended() {
     .await;
 }
 
-#[needs(MACULA_SLOW, postgres, pgbouncer)]
+#[needs(slow_tier, postgres, pgbouncer)]
 #[tokio::test(flavor = "multi_thread")]
 async fn store_works_behind_a_pooler_in_transaction_mode() {
     let (server, folder) = (PostgresServer::start(None).unwrap(), TestFolder::new());

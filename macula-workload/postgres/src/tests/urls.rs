@@ -77,7 +77,7 @@ fn certificate(common_name: &str, names: &[&str], is_authority: bool) -> Certifi
     params
 }
 
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[tokio::test]
 async fn certificates_are_verified_as_the_url_says() {
     let (folder, [key, root_key]) =

@@ -123,7 +123,7 @@ async fn embedded_store_passes_the_tests_of_stores() {
 }
 
 #[cfg(feature = "postgres")]
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_passes_the_tests_of_stores_and_loses_nothing_in_a_crash() {
     let server = PostgresServer::start(None).unwrap();

@@ -13,7 +13,7 @@ use crate::tests::{
 };
 use crate::{Config, Node};
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn node_warns_of_unused_policy_and_missing_authentication() {
     in_own_process(&[], async || {

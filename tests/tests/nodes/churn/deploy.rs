@@ -45,7 +45,7 @@ async fn providers(node: &Node, name: &str) -> Result<BTreeSet<NodeId>> {
     Ok(list.providers.iter().map(|found| found.provider().node()).collect())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn deploy_by_new_identities_loses_no_entry_and_leaves_no_stale_provider() -> Result<()> {
     realm::run(async |mut realm| {

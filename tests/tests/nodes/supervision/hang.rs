@@ -150,7 +150,7 @@ impl Actor for Blocker {
 }
 
 /// In real time: code that never yields cannot be killed, so that nothing may replace it.
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unkillable_child_is_replaced_only_after_it_ends() {
     let (starts, mut begun) = mpsc::channel(8);

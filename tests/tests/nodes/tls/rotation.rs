@@ -94,7 +94,7 @@ async fn replaced(one: &Node, two: &Node, steps: &[(&Authority, Trust)]) {
     load.stop().await;
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread")]
 async fn credentials_rotate_under_load_without_failed_calls() {
     let (old, new) = (pki::authority(), pki::named_authority("home", 98));

@@ -226,13 +226,13 @@ fn run(
     if misbehaviours.contains(&Misbehaviour::HostileText) { audit.check() } else { Ok(()) }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn mesh_works_as_usual_while_one_member_misbehaves() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| run(seed, &double::ALL, None))
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn injected_trust_in_made_up_members_is_detected() {
     let bug = MembershipDefect::CountsUnverifiedNodes;

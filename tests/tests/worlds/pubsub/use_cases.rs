@@ -313,7 +313,7 @@ fn late_subscriber_receives_stored_and_new_messages() {
     assert_eq!(got_by(&seen, 1), numbers.collect::<Vec<_>>());
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn subscriptions_and_announcements_end_with_vanished_client() {
     let world = World::builder(3).storm(VANISHES_AT * 2).vanishes(2, VANISHES_AT);

@@ -140,7 +140,7 @@ fn configure_node(index: usize, config: &mut Config) {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn multi_hop_rpc_through_gateways() {
     for seed in macula_core::sim::seeds(5) {

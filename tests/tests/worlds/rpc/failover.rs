@@ -228,14 +228,14 @@ const CRASHING: Faults = Faults {
     ..Faults::NONE
 };
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn caller_without_failover_is_detected() {
     let failed = world(0, CRASHING, CRASHES + 1).run(&Failing::NO_FAILOVER).unwrap_err();
     assert!(failed.reason.contains("one provider is well"), "{failed}");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn caller_sees_no_error_when_providers_fail() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| {
@@ -244,7 +244,7 @@ fn caller_sees_no_error_when_providers_fail() -> Result<(), FailedSeed> {
     })
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn calls_end_once_and_fail_over_during_faults() -> Result<(), FailedSeed> {
     world::check_all(SEEDS, |seed| {

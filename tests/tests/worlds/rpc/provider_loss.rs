@@ -138,7 +138,7 @@ impl Scenario for Killed {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn calls_continue_promptly_when_provider_is_killed() {
     for seed in 0..2 {

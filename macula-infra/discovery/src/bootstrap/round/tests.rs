@@ -59,7 +59,7 @@ async fn bootstrap_backs_off_when_connected_seed_does_not_become_member() {
     two.root.stop().await;
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread")]
 async fn bootstrap_dials_service_hosts_by_priority() {
     let (one, two) = (PoolNode::start(1).await, PoolNode::start(2).await);

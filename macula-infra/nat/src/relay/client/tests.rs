@@ -162,7 +162,7 @@ fn manager_without_wanted_reservations_is_idle() {
 
 /// Relays appear, disappear and refuse at random. Once they are stable, there are three
 /// reservations again, and the published relays are the reserved ones.
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn number_of_reservations_converges_after_random_failures() {
     for seed in macula_core::sim::seeds(300) {

@@ -84,7 +84,7 @@ fn broadcast(seed: u64, qos: Qos, kills: bool) -> (Audience, BTreeSet<Address>, 
     (audience, killed, published)
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn broadcast_delivers_all_at_least_once_messages_in_order() {
     assert!(usize::try_from(NODES - 1).unwrap() > Config::default().direct_max);
@@ -106,7 +106,7 @@ fn broadcast_delivers_all_at_least_once_messages_in_order() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn broadcast_delivers_at_most_once_messages_without_duplicates() {
     for seed in macula_core::sim::seeds(1) {
@@ -166,7 +166,7 @@ fn broadcast_drops_messages_forged_by_tree_member() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn broadcast_publisher_sends_to_few_members() {
     let (audience, _, published) = broadcast(7, Qos::AtLeastOnce, false);

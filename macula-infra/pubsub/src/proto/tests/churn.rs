@@ -106,7 +106,7 @@ impl Crowd {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn broadcast_reaches_all_remaining_subscribers_under_churn() {
     let mut crowd = Crowd::gather(1);

@@ -1,7 +1,7 @@
 //! Random drains, orderly stops, crashes, pauses and failing members: every job is handled, and a
 //! lasting subscription gets each message or a gap notice.
 //!
-//! `MACULA_SLOW=1 MACULA_SEED=N cargo test -p macula-infra-pubsub proto::tests::deploys` replays one seed.
+//! `MACULA_SEED=N cargo test -p macula-infra-pubsub proto::tests::deploys -- --include-ignored` replays one seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

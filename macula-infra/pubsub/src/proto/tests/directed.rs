@@ -278,7 +278,7 @@ fn replay_has_no_duplicates_after_actor_restart() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn slow_subscriber_delays_no_other_subscriber_and_drops_are_reported() {
     let mut world = World::new(4, 3, Faults::NONE);

@@ -1,6 +1,6 @@
 //! Random loss, lost connections and kills of either end: what is counted is what was seen.
 //!
-//! `MACULA_SLOW=1 MACULA_SEED=N cargo test -p macula-infra-pubsub proto::tests::faults` replays one seed.
+//! `MACULA_SEED=N cargo test -p macula-infra-pubsub proto::tests::faults -- --include-ignored` replays one seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -233,7 +233,7 @@ fn run(seed: u64, scenario: Scenario) -> Result<(), String> {
     check(&outcome, scenario).map_err(|reason| format!("seed {seed}: {reason}"))
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn messages_are_delivered_once_over_unstable_connections() {
     for seed in macula_core::sim::seeds(4) {
@@ -241,7 +241,7 @@ fn messages_are_delivered_once_over_unstable_connections() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn each_delivery_ends_once_when_actors_are_killed() {
     for seed in macula_core::sim::seeds(6) {
@@ -249,7 +249,7 @@ fn each_delivery_ends_once_when_actors_are_killed() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn subscriber_is_notified_of_gap_after_actor_restart() {
     for seed in macula_core::sim::seeds(4) {
@@ -262,7 +262,7 @@ fn is_found(bug: PubSubDefect, kills: Kills) -> bool {
     (0..20).any(|seed| run(seed, Scenario { kills, bug: Some(bug) }).is_err())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn simulation_detects_resend_of_possibly_delivered_message() {
     assert!(is_found(PubSubDefect::ResendsWhatMayBeThere, Kills::Anybody));

@@ -1,7 +1,7 @@
 //! A large audience is found through the directory: nodes of the real DHT on a simulated network,
 //! each of which announces itself where it should, and one that looks for all of them.
 //!
-//! `MACULA_SLOW=1 MACULA_PUBSUB_FULL=1 cargo test --release -p macula-infra-pubsub proto::tests::found`
+//! `MACULA_PUBSUB_FULL=1 cargo test --release -p macula-infra-pubsub proto::tests::found -- --include-ignored`
 //! runs it with more than two thousand. `-- --nocapture` shows the results.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -178,7 +178,7 @@ impl Town {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn publisher_finds_all_subscribers_of_popular_topic() {
     let subscribers = if std::env::var_os("MACULA_PUBSUB_FULL").is_some() { 2_400 } else { 100 };

@@ -40,7 +40,7 @@ fn slow(address: Address) -> usize {
     if address == ONE { 4 } else { 8_192 }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn broadcast_limits_buffered_long_messages_when_member_is_slow() {
     /// Number of messages: together they are longer than what a member may store.
@@ -133,7 +133,7 @@ fn urgent_broadcast_overtakes_queued_messages_at_slow_member() {
     assert_eq!(audience.world.report(PUBLISHER).pending(), 0);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn partitioned_member_gets_all_at_least_once_messages_afterwards() {
     let mut audience = audience(5, Faults::NONE);
@@ -245,7 +245,7 @@ fn broadcast_counts_messages_without_matching_subscription() {
     assert_eq!((report.pending(), report.delivered), (0, 20 * others()));
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn message_in_replay_and_broadcast_is_delivered_once() {
     let mut duplicates = 0;

@@ -145,7 +145,7 @@ fn read_all(mut subscription: pubsub::Subscription) -> tokio::task::JoinHandle<(
     tokio::spawn(async move { while subscription.next().await.is_some() {} })
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread")]
 async fn unauthorized_subscriber_cannot_join_broadcast_tree() {
     let access = RuleSet {

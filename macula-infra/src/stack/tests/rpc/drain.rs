@@ -191,7 +191,7 @@ async fn cancelled_drain_serves_again_and_publishes_names_of_meanwhile() {
     stop([one, two, three]).await;
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_fails_while_providers_are_replaced() {
     let caller = joined(1, None).await;

@@ -1,6 +1,6 @@
 //! Many replicas.
 //!
-//! `MACULA_SLOW=1 MACULA_CRDT_REPLICAS=100 cargo test -p macula-platform-crdt --release many_replicas` runs more.
+//! `MACULA_CRDT_REPLICAS=100 cargo test -p macula-platform-crdt --release many_replicas -- --include-ignored` runs more.
 
 use std::time::Duration;
 

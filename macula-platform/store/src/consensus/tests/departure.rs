@@ -42,7 +42,7 @@ async fn founded(realm: &mut Realm, last: u8) -> BTreeMap<u8, Node> {
     nodes
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn store_serves_client_while_all_voters_get_new_identities() {
     for is_started_first in [true, false] {
@@ -143,7 +143,7 @@ async fn voter_count(of: &Node) -> usize {
     of.consensus.kv.operator().status(None).await.unwrap().members.voters.len()
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn five_voters_keep_one_that_has_stopped_until_it_is_overdue() {
     let realm = &mut Realm::default();

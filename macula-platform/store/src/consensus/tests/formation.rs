@@ -91,7 +91,7 @@ async fn expected_voters_form_one_cluster_and_accept_no_data_before() {
 }
 
 /// Five nodes start while links are cut and disks are lost, so that several of them found a cluster.
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn expected_voters_form_one_cluster_with_all_writes_under_faults() {
     let mut seeds_with_rivals = 0;

@@ -59,7 +59,7 @@ async fn kills(seed: u64, count: u64) -> Result<(), String> {
     if elected < count { Err(format!("seed {seed}: {elected} elections")) } else { Ok(()) }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn new_leader_is_elected_in_bounded_time_after_each_kill() {
     let count = number_of("MACULA_ELECTION_KILLS", KILLS);
@@ -153,7 +153,7 @@ async fn storm(seed: u64, bug: Option<ElectionDefect>, writes: Writes) -> Result
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn deposed_leader_never_acts_or_writes_under_another_leader() {
     let mut all = Seen::default();

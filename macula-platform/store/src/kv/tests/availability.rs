@@ -82,7 +82,7 @@ async fn voter_that_is_cut_off_from_leader_only_reads_and_writes() {
     assert_eq!(world.leader().await, leader);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn watch_on_voter_that_is_cut_off_from_leader_only_gets_events_in_time() {
     // Each follower tries the other voters in another order.
@@ -170,7 +170,7 @@ async fn leader_that_hears_no_voter_is_replaced() {
     );
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_whose_disk_hangs_is_replaced_unless_all_disks_hang() {
     let (world, leader, kv) = cluster().await;
@@ -246,7 +246,7 @@ async fn transfer_of_leadership_waits_for_half_a_lease_only_beside_earlier_relea
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn writes_continue_soon_after_each_transfer_of_leadership() {
     let (mut world, _, kv) = cluster().await;

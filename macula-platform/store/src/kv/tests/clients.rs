@@ -127,7 +127,7 @@ async fn client_follows_redirect_and_stays_with_leader() {
     assert_eq!(asked(leader), before + 1);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn writes_apply_exactly_once_during_leader_failures() {
     const WRITERS: u64 = 3;

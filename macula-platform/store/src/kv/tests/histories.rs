@@ -289,7 +289,7 @@ fn in_virtual_time<T>(what: impl Future<Output = T>) -> T {
     builder.enable_all().start_paused(true).build().unwrap().block_on(what)
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn client_histories_are_linearizable_for_each_key() {
     let seeds = macula_core::sim::seeds(SEEDS);
@@ -326,7 +326,7 @@ fn restored(seeds: impl IntoIterator<Item = u64>, bug: Option<Bug>) -> Option<St
     seeds.find_map(|seed| in_virtual_time(run_faults(seed, bug, Faults::Restores)).err())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn histories_are_linearizable_while_voters_are_restored_from_backups() {
     assert_eq!(restored(macula_core::sim::seeds(6), None), None);
@@ -349,7 +349,7 @@ fn histories_detect_skipped_syncs() {
     finds(Bug::SkippedSyncs);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn histories_detect_clock_drift_beyond_lease_margin() {
     // Three and five voters.

@@ -161,7 +161,7 @@ async fn ended(rates: [u32; 3]) -> Result<usize, String> {
     Arc::into_inner(gone).unwrap().into_inner()
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn lease_never_expires_before_holder_deadline_despite_clock_drift() {
     for rates in [[1_000, 1_000, 1_000], [1_090, 1_000, 1_090], [1_095, 1_095, 1_095]] {

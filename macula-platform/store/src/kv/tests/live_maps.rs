@@ -87,7 +87,7 @@ async fn follow(mut live: LiveMap<u64>, stop: Arc<AtomicBool>) -> LiveMap<u64> {
     live
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn live_map_misses_nothing_between_read_and_watch() {
     for seed in 0..2 {
@@ -112,7 +112,7 @@ async fn live_map_misses_nothing_between_read_and_watch() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn live_map_stays_right_during_leader_failures_and_compaction() {
     let config = raft::Config { snapshot_entries: 40, kept_entries: 5, ..raft::Config::default() };

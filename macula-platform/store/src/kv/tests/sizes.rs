@@ -109,7 +109,7 @@ async fn leader_keeps_the_configured_history_and_at_most_a_quarter_more() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test(start_paused = true)]
 async fn files_stay_small_under_rewriting_and_shrink_after_deletion() {
     let (mut world, kv) =

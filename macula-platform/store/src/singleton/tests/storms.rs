@@ -86,7 +86,7 @@ async fn storm(seed: u64, bug: Option<ElectionDefect>) -> Result<u64, String> {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn singleton_never_runs_twice_at_the_same_time() {
     let seeds = macula_core::sim::seeds(STORMS);
@@ -134,7 +134,7 @@ async fn kills(seed: u64, count: u64) -> Result<(), String> {
     wrong.map_or(Ok(()), |wrong| Err(format!("seed {seed}: {wrong}")))
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn singleton_restarts_on_another_node_in_bounded_time_after_kill() {
     let count = number_of("MACULA_ELECTION_KILLS", KILLS);
@@ -150,7 +150,7 @@ fn finds(bug: ElectionDefect, first: u64) {
     assert!(found.as_ref().is_some_and(|found| !found.contains("heal")), "{bug:?}: {found:?}");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn storm_detects_lease_counted_from_response() {
     finds(ElectionDefect::CountsFromResponse, 6);

@@ -102,7 +102,7 @@ fn under_load(name: &str, disturb: impl FnOnce(&mut ArenaServers<'_>, &dyn Fn())
     assert!(played.into_inner() >= MATCHES);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn arena_fails_no_call_through_join_drain_and_deploy() {
     under_load("arena-deploy", |servers, play_on| {
@@ -122,7 +122,7 @@ fn arena_fails_no_call_through_join_drain_and_deploy() {
     });
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn arena_loses_no_move_through_kill() {
     under_load("arena-kill", |servers, play_on| {
@@ -134,7 +134,7 @@ fn arena_loses_no_move_through_kill() {
 }
 
 /// Pauses the owner of a match until another node has changed the match. The old owner must not answer from memory.
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn arena_reads_no_stale_match_after_pause() {
     under_load("arena-pause", |servers, _play_on| {

@@ -33,7 +33,7 @@ pub(super) fn assert_scored(table: &Value) {
     assert_eq!(table["winner"], json!((scores[0] != scores[1]).then_some(winner)), "{table}");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn arena_scores_matches_and_refuses_illegal_moves_and_strangers() {
     let (folders, frontends) = (arena_folders("arena-rules"), LoadBalancer::default());

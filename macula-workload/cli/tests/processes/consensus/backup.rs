@@ -72,7 +72,7 @@ fn keys_at(revision: u64, mut history: Vec<Applied>) -> BTreeMap<String, String>
     keys
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn backup_under_load_is_restored_into_new_realm_with_keys_of_one_revision() {
     let folders = Folders::new("backup");

@@ -13,7 +13,7 @@ fn using(server: &PostgresServer) -> [String; 1] {
     [format!("entities.postgres_url_file={}", server.url_file().unwrap().display())]
 }
 
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[test]
 fn database_refuses_a_second_cluster_until_that_adopts_it() {
     let server = PostgresServer::start(None).unwrap();
@@ -52,7 +52,7 @@ fn database_refuses_a_second_cluster_until_that_adopts_it() {
     assert!(text(&run(&green, &["doctor", "--set", &sets[0]]).stdout).contains("`fsync = off`"));
 }
 
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[test]
 fn copy_needs_all_hosts_and_the_database_stays_with_a_recovered_cluster() {
     let (server, folders) = (PostgresServer::start(None).unwrap(), Folders::new("entity-recover"));

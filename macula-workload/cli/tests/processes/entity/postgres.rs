@@ -6,7 +6,7 @@ use test_needs::needs;
 use super::{entity, host, refusal, run, write};
 use crate::{Folders, HANG_TIMEOUT, Polling, text};
 
-#[needs(MACULA_SLOW, postgres)]
+#[needs(slow_tier, postgres)]
 #[test]
 fn entities_are_copied_to_postgres_over_verified_tls_and_back() {
     let certified = |_| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();

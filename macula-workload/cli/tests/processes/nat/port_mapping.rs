@@ -37,7 +37,7 @@ fn miniupnpd(folders: &Folders, has_upnp: bool, lifetime_s: u32) -> KillOnDrop {
     daemon
 }
 
-#[needs(MACULA_SLOW, namespaces, nft, miniupnpd)]
+#[needs(slow_tier, namespaces, nft, miniupnpd)]
 #[test]
 fn port_mapping_connects_two_symmetric_nats_directly() {
     in_lab(|| {
@@ -64,7 +64,7 @@ fn port_mapping_connects_two_symmetric_nats_directly() {
 }
 
 /// tailscale#18348, with NAT-PMP. The library renews a mapping of `UPnP` only after an hour.
-#[needs(MACULA_SLOW, namespaces, nft, miniupnpd)]
+#[needs(slow_tier, namespaces, nft, miniupnpd)]
 #[test]
 fn renewed_port_mapping_still_leads_to_the_node() {
     in_lab(|| {
@@ -83,7 +83,7 @@ fn renewed_port_mapping_still_leads_to_the_node() {
 }
 
 /// The clocks of the node jump to each renewal. The library logs each mapping that the router grants, and each expiry.
-#[needs(MACULA_SLOW, namespaces, nft, miniupnpd, faketime)]
+#[needs(slow_tier, namespaces, nft, miniupnpd, faketime)]
 #[test]
 fn port_mapping_is_renewed_for_hours_by_each_protocol() {
     in_lab(|| {

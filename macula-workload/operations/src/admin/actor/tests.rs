@@ -79,7 +79,7 @@ async fn admin_socket_refuses_invalid_requests() {
     insta::assert_snapshot!(all.join("\n"));
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[tokio::test]
 async fn admin_socket_refuses_request_above_maximum_length() {
     let limit = usize::try_from(LINE_LEN_MAX).unwrap();

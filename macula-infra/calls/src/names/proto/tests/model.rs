@@ -212,7 +212,7 @@ fn run(seed: u64, bug: Option<BalancerDefect>) -> Option<String> {
     world.wrong
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn call_invariants_hold_for_random_provider_faults() {
     for seed in macula_core::sim::seeds(300) {

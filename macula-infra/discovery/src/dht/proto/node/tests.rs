@@ -52,7 +52,7 @@ fn record_is_found_by_all_nodes_after_put() {
     assert!(nothing.record.is_none() && nothing.answered > 0);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn record_survives_loss_of_all_initial_replicas() {
     let mut mesh = Mesh::new(2, 40, Faults::NONE);
@@ -249,7 +249,7 @@ fn isolated_node_publishes_records_after_joining_mesh() {
     assert!(mesh.get(Address(20), key("early")).record.is_some());
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn client_republishes_records_after_loss_of_all_servers() {
     let mut mesh = Mesh::new(9, SERVERS_MAX + 1, Faults::NONE);

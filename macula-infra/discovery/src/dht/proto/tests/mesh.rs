@@ -1,7 +1,7 @@
 //! A simulated mesh: how many lookups find exactly the closest, in honest and in bad company.
 //!
 //! The campaign has its size from the environment, and is run by hand in release mode:
-//! `MACULA_SLOW=1 MESH_NODES=10000 MESH_HOSTILE=0.25 cargo test --release -p macula-infra-discovery campaign -- --nocapture`.
+//! `MESH_NODES=10000 MESH_HOSTILE=0.25 cargo test --release -p macula-infra-discovery campaign -- --include-ignored --nocapture`.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -46,7 +46,7 @@ fn line(figures: &Figures, mesh: &DhtSimMesh) -> String {
     )
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn thousand_nodes_find_exact_closest_peers_unless_refresh_is_disabled() {
     let run = |bug| {
@@ -65,7 +65,7 @@ fn thousand_nodes_find_exact_closest_peers_unless_refresh_is_disabled() {
     assert!(bad.exact < 50);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn lookups_stay_exact_under_churn() {
     let mut mesh = joined(&DhtSimPlan::honest(2, 100), None);
@@ -92,7 +92,7 @@ fn same_seed_gives_same_run() {
     assert_eq!(run(), run());
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn lookups_resist_a_quarter_of_malicious_nodes() {
     let plan = DhtSimPlan { hostile: 0.25, ..DhtSimPlan::honest(5, 120) };

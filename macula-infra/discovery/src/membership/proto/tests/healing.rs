@@ -83,7 +83,7 @@ fn node_rejoins_within_seconds_after_restart_with_lower_incarnation() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn mesh_heals_within_a_minute_after_partition_of_a_week() {
     let nodes = if full() { 1_000 } else { 60 };
@@ -92,7 +92,7 @@ fn mesh_heals_within_a_minute_after_partition_of_a_week() {
     assert!(healed < secs(60));
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn mesh_heals_within_a_minute_after_partition_of_a_minute() {
     let nodes = if full() { 1_000 } else { 60 };
@@ -100,7 +100,7 @@ fn mesh_heals_within_a_minute_after_partition_of_a_minute() {
     assert!(healed.is_some());
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn simulation_detects_refutation_without_new_version() {
     let plan = Plan { bug: Some(MembershipDefect::RefutesWithTheSameVersion), ..Plan::new(1, 20) };

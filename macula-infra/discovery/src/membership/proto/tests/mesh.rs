@@ -1,6 +1,6 @@
 //! Measures how soon a mesh detects a crash, and how rarely it is wrong.
 //!
-//! `MACULA_SLOW=1 MACULA_MEMBERSHIP_FULL=1 cargo test --release -p macula-infra-discovery membership -- --nocapture` runs
+//! `MACULA_MEMBERSHIP_FULL=1 cargo test --release -p macula-infra-discovery membership -- --include-ignored --nocapture` runs
 //! all tests at full size. Without the variable they are reduced to what a debug build does in
 //! seconds.
 
@@ -55,7 +55,7 @@ fn crash_is_detected_by_all_nodes_within_five_seconds() {
     assert!(p99 < secs(5), "{p99:?}");
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn one_percent_packet_loss_causes_hardly_any_suspicions() {
     let (nodes, lasts) = if full() { (1_000, secs(1_000)) } else { (100, secs(270)) };

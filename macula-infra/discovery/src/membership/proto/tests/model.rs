@@ -211,7 +211,7 @@ impl Model {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, ..ProptestConfig::default() })]
 
-    #[needs(MACULA_SLOW)]
+    #[needs(slow_tier)]
     #[test]
     fn swim_invariants_hold_for_random_inputs(ops in prop::collection::vec(op(), 0..80)) {
         let mut model = Model::new();

@@ -119,7 +119,7 @@ fn storm(seed: u64, nodes: u32, lasts: Duration) -> (u64, Duration) {
     (ledger.events, healed)
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn membership_recovers_after_network_faults() {
     let (seeds, nodes) = if full() { (1_000, 20) } else { (15, 12) };

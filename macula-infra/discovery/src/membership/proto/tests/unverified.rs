@@ -176,7 +176,7 @@ fn check(swim: &Swim, nodes: u32) -> Result<(), String> {
     Ok(())
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn membership_admits_newcomers_while_member_invents_nodes() {
     let (seeds, mixed_seeds) = if full() { (200, 50) } else { (2, 1) };

@@ -142,7 +142,7 @@ fn pairs_of_nats_become_direct() {
     passes(all_pairs);
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn pair_becomes_direct_after_outage() {
     passes(outage);

@@ -1,6 +1,6 @@
 //! A large audience on a network that loses messages, while nodes come and go.
 //!
-//! `MACULA_SLOW=1 MACULA_PUBSUB_FULL=1 cargo test --release -p macula-infra-pubsub proto::broadcast::plumtree`
+//! `MACULA_PUBSUB_FULL=1 cargo test --release -p macula-infra-pubsub proto::broadcast::plumtree -- --include-ignored`
 //! runs it with more messages and more seeds. `-- --nocapture` shows the results.
 
 mod buffer;
@@ -196,7 +196,7 @@ fn is_full() -> bool {
 }
 
 /// Loses 5 % of the datagrams, and restarts 10 % of the subscribers.
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn subscribers_miss_no_message_under_loss_and_churn() {
     let (subscribers, messages, seeds) = if is_full() { (1_000, 200, 5) } else { (300, 20, 1) };
@@ -212,7 +212,7 @@ fn subscribers_miss_no_message_under_loss_and_churn() {
     }
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn simulation_detects_missing_graft_requests() {
     let misses = |never| broadcast(3, 200, 20, never).whole < 1_000;
@@ -220,7 +220,7 @@ fn simulation_detects_missing_graft_requests() {
     assert!(!misses(false));
 }
 
-#[needs(MACULA_SLOW)]
+#[needs(slow_tier)]
 #[test]
 fn late_member_starts_with_oldest_message_stored_by_publisher() {
     let mut sim = begin(4, 20, Faults { loss: 0.05, ..Faults::NONE }, false);

@@ -192,6 +192,7 @@ impl LabelChecker {
             single.check_row(key, &row).await?;
         }
 
+        // The first round only adds up the keys of labels. If a checksum is left, the second round looks up its keys.
         let checksums = (0..CHECKSUMS).map(|_| AtomicU64::new(0)).collect();
         let pass = LabelPass { checksums, is_second: false, ..single };
         let failure = pass.round().await?;

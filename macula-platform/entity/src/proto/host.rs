@@ -23,6 +23,7 @@
 //!    open shard an idle entity has no queued call, no turn and no uncommitted change.
 //!
 //! In tests and simulated clusters, `invariants` checks the state of the host against these rules after each step.
+//! Only the tests of this crate compare a record with its sealed form, because that needs a copy of each record.
 //!
 //! # Files
 //!

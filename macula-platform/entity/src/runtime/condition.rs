@@ -77,6 +77,7 @@ impl HostCondition {
         self.logged.retain(|_, at| now < *at + FAILURE_TTL);
 
         let Some(reason) = failure else {
+            // The lease and the placement are at the voters, so their success says nothing about the store of the entities.
             if !matches!(operation, HostOperation::Lease | HostOperation::Placement) {
                 self.note_response(now);
             }

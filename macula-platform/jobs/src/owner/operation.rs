@@ -61,6 +61,7 @@ impl QueueOperation {
                 repair::remove(txn)?;
                 Self::Done(encode(&()))
             }
+            // Only the reminder may fire the timer, and no caller. A wait has no work: the host parks its call.
             Request::Timer | Request::Wait => Self::Done(encode(&())),
         })
     }

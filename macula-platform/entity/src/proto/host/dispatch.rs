@@ -106,6 +106,8 @@ impl ShardHost {
         address: &EntityAddress,
         activation: &mut Activation,
     ) -> Option<&'static str> {
+        // A reminder that was set in the future means that a clock was set back, or that the host's sample of it is old. The
+        // next sample decides whether the reminder is corrected, so the entity stays in memory until then.
         let awaits_clock =
             activation.record().last_set_ms().is_some_and(|at| is_ahead(at, wall_ms));
         if awaits_clock {
@@ -239,6 +241,7 @@ impl ShardHost {
                 });
             }
             RangePurpose::Reply(id, _) => self.change_current(now, &id, |host, activation| {
+                // The unread row may have the outcome of the next call, so that call must not run.
                 if let Err(error) = &result
                     && let Some(call) = activation.calls.pop_front()
                 {
@@ -250,6 +253,7 @@ impl ShardHost {
             RangePurpose::Replies(id) => self.change_current(now, &id, |_, activation| {
                 activation.reply_rows.finish_page(result.ok());
             }),
+            // A failed read ends the sweep as an empty page does. Sweeps are periodic, so the next one finds the messages.
             RangePurpose::Inboxes(kind) => self.on_inboxes(now, kind, &result.unwrap_or_default()),
             RangePurpose::Dues { shard, epoch } => self.on_dues(now, shard, epoch, result.ok()),
         }

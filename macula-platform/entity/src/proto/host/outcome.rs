@@ -330,6 +330,7 @@ fn needed_space(
     match source {
         TurnSource::Call(WaitingCall { attempt, stored, .. }) if is_stored(attempt, result) => {
             activation.acknowledge(attempt);
+            // The caller's replies that were read from their rows return to the record with the new outcome.
             if let Some(rows) = stored {
                 rows.acknowledge(attempt);
                 rows.prune(wall_ms);
@@ -337,6 +338,8 @@ fn needed_space(
             }
             needed.record_len += stored_len(attempt, &reply_of(result));
             needed.client = Some(attempt.id.client);
+            // Users have many sessions, which each commit would write again. So their replies move to rows before the record
+            // is full, unless the kind has a host of release 0.2.0, which would not find them there.
             needed.overflows_early = attempt.user.is_some() && !is_mixed;
         }
         _ if changes.is_some_and(|changes| changes.has_rows) => {}

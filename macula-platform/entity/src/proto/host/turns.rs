@@ -91,6 +91,7 @@ impl ShardHost {
                 && activation.record().failures.get(&work).is_none();
             activation.record_start(&work, self.process, is_inherited || is_unconfirmed);
 
+            // The effects of a handler cannot be undone, so the store must have the start and the state that the handler sees.
             if activation.has_uncommitted_record()
                 && !planted!(self.bug, crate::bug::EntityDefect::RunsBeforeCommit)
             {

@@ -395,6 +395,7 @@ impl ElectionCandidate {
                 self.record_seen(revision, Some(holder));
                 self.wait_for_retry(now);
             }
+            // The claim may have created the key, so it is repeated with the same lease.
             ClaimOutcome::Unknown if now < until => {
                 let retry_at = now + self.config.ttl / RETRY_DIVISOR;
                 self.deadlines.set(Timer::Retry, retry_at.min(until));

@@ -130,11 +130,14 @@ pub(super) fn classify_response(
 ) -> KvAttemptResult {
     let declined = match response {
         KvResponse::Declined(declined) => declined,
+        // A keep-alive cannot name its cluster, and another cluster may have a lease with the same
+        // id. So the response names the cluster, and the client compares it.
         KvResponse::Kept { group: Some(cluster), .. }
             if requested.is_some_and(|requested| requested != cluster) =>
         {
             return KvAttemptResult::WrongCluster(cluster);
         }
+        // The voter has not answered this request within its batch, so it is sent again alone.
         KvResponse::Deferred => return KvAttemptResult::Repeat,
         response => return KvAttemptResult::Answered(response),
     };

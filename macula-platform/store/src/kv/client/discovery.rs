@@ -285,6 +285,8 @@ impl VoterDirectory {
     }
 
     /// Asks the other voters, one after the other, until one reports another leader.
+    ///
+    /// The search has no time limit, because the router runs it beside an attempt at `except`.
     pub(super) async fn other_leader(&self, except: NodeId) -> NodeId {
         let mut next = 0;
         loop {

@@ -254,6 +254,7 @@ impl Watch {
         }
 
         let config = &self.kv.inner.config;
+        // The router fills in `group` for each attempt.
         let request = KvRequest::Events {
             prefix: self.prefix.clone(),
             after: self.requested,

@@ -101,6 +101,7 @@ pub(super) fn check_command_keys(
         }
         // The events of all keys are deleted.
         Command::Compact { .. } => read(ALL),
+        // These commands name no key. `check_command` checks the right to revoke a lease.
         Command::Open | Command::Grant { .. } | Command::Revoke { .. } | Command::NoteLeft(_) => {
             Ok(())
         }

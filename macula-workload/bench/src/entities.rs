@@ -29,10 +29,12 @@ const LARGE: usize = 1_000_000;
 
 pub(super) fn run(amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
     run_on_hosts("entities", &["--host-bench-entities"], folder, async |cluster| {
-        let (node, scale) = (cluster.client().clone(), amounts.scale);
+        let node = cluster.client().clone();
+        let scale = amounts.scale;
         if amounts.large {
             return growth(cluster, scale).await;
         }
+
         let mut results = vec![memory(cluster, scale).await?];
         results.extend(rates(&node, scale).await?);
         results.push(first_request(&node, scale).await?);
@@ -85,6 +87,7 @@ async fn cold(
 ) -> anyhow::Result<CallTimings> {
     let first = numbers.start;
     run_callers(node, callers, numbers.len(), move |node, number| async move {
+        // Only every tenth entity gets a reminder.
         let work = if work == Work::WriteAndRemind && number % 10 > 0 { Work::Write } else { work };
         Ok(node
             .entity::<Cold>((first + number).to_string())
@@ -113,6 +116,7 @@ pub(crate) async fn puts(
 async fn memory(cluster: &KvTestbed, scale: usize) -> anyhow::Result<Measure> {
     let count = (3 * ENTITIES / scale).max(300);
     hot(cluster.client(), Work::Read, 64, count / 3, 64).await?;
+
     let before = cluster.resident_bytes(|_| true)?;
     hot(cluster.client(), Work::Read, 64, count, count).await?;
     let each = cluster.resident_bytes(|_| true)?.saturating_sub(before) as f64 / count as f64;
@@ -121,7 +125,8 @@ async fn memory(cluster: &KvTestbed, scale: usize) -> anyhow::Result<Measure> {
 }
 
 async fn rates(node: &Node, scale: usize) -> anyhow::Result<Vec<Measure>> {
-    let (part, entities) = (|whole: usize| (whole / scale).max(8), (ENTITIES / scale).max(1));
+    let part = |whole: usize| (whole / scale).max(8);
+    let entities = (ENTITIES / scale).max(1);
     let mut samples: [Vec<f64>; 6] = Default::default();
     for _ in 0..round_count(scale, ROUNDS) {
         let calls = run_callers(node, 64, part(40_000), |node, number| async move {
@@ -137,6 +142,7 @@ async fn rates(node: &Node, scale: usize) -> anyhow::Result<Vec<Measure>> {
         ];
         samples.iter_mut().zip(round).for_each(|(all, timings)| all.push(timings.rate));
     }
+
     let [calls, reads, puts, writes, single_puts, one_entity] =
         samples.map(|mut all| quantile(&mut all, 0.5));
     Ok(vec![
@@ -154,6 +160,7 @@ async fn rates(node: &Node, scale: usize) -> anyhow::Result<Vec<Measure>> {
 
 /// Returns the median durations of the first and of the second read of stored entities, in microseconds.
 async fn read_twice(node: &Node, numbers: impl Iterator<Item = usize>) -> anyhow::Result<[f64; 2]> {
+    // Idle entities leave memory, so that the first read has to load them from the store.
     tokio::time::sleep(COLD_IDLE + Duration::from_secs(1)).await;
     let mut samples: [Vec<f64>; 2] = Default::default();
     for number in numbers {
@@ -175,14 +182,26 @@ async fn first_request(node: &Node, scale: usize) -> anyhow::Result<Measure> {
         .note("read of a stored entity"))
 }
 
+/// Figures of [`growth`] for one number of stored entities.
+#[derive(Clone, Copy, Default)]
+struct StoredFigures {
+    first_request_us: f64,
+    /// Writes per second.
+    write_rate: f64,
+    takeover_ms: f64,
+}
+
 /// Measures with a tenth of [`LARGE`] stored entities, and then with all. Every tenth has a reminder.
 async fn growth(cluster: &mut KvTestbed, scale: usize) -> anyhow::Result<Vec<Measure>> {
-    let (node, all, mut stored, mut found) =
-        (cluster.client().clone(), (LARGE / scale).max(80), 0, Vec::new());
+    let node = cluster.client().clone();
+    let all = (LARGE / scale).max(80);
+    let mut stored = 0;
+    let mut found = Vec::new();
     for count in [all / 10, all] {
         cold(&node, Work::WriteAndRemind, 256, stored..count).await?;
         stored = count;
         let [first, _] = read_twice(&node, (0..count).step_by(count.div_ceil(1_000))).await?;
+
         let mut writes = Vec::new();
         for _ in 0..round_count(scale, ROUNDS) {
             writes.push(
@@ -190,15 +209,20 @@ async fn growth(cluster: &mut KvTestbed, scale: usize) -> anyhow::Result<Vec<Mea
             );
         }
         let mut takeovers = moves::takeovers(cluster, round_count(scale, 3)).await?;
-        found.push([first, quantile(&mut writes, 0.5), quantile(&mut takeovers, 0.5)]);
+        found.push(StoredFigures {
+            first_request_us: first,
+            write_rate: quantile(&mut writes, 0.5),
+            takeover_ms: quantile(&mut takeovers, 0.5),
+        });
     }
-    let names = [("first_request_1m", "us"), ("write_1024_1m", "1/s"), ("takeover_1m", "ms")];
-    let (tenth, whole) =
-        (found.first().copied().unwrap_or_default(), found.last().copied().unwrap_or_default());
-    let measures = names.into_iter().zip(whole).zip(tenth);
-    Ok(measures
-        .map(|(((name, unit), whole), tenth)| {
-            Measure::new(name, unit, whole).against("a tenth of the entities", tenth)
-        })
-        .collect())
+
+    let tenth = found.first().copied().unwrap_or_default();
+    let whole = found.last().copied().unwrap_or_default();
+    let baseline = "a tenth of the entities";
+    Ok(vec![
+        Measure::new("first_request_1m", "us", whole.first_request_us)
+            .against(baseline, tenth.first_request_us),
+        Measure::new("write_1024_1m", "1/s", whole.write_rate).against(baseline, tenth.write_rate),
+        Measure::new("takeover_1m", "ms", whole.takeover_ms).against(baseline, tenth.takeover_ms),
+    ])
 }

@@ -41,9 +41,11 @@ pub(super) fn run(amounts: Amounts, folder: &Path) -> Result<Suite> {
         enqueue(cluster.client(), JobProducer::Plain, 1).await?;
         wait_done(cluster, 1).await?;
         verify(cluster, 1).await?;
+
         if amounts.large {
             return growth(cluster, amounts.scale).await;
         }
+
         let mut results = vec![latency(cluster, amounts.scale).await?];
         results.extend(rates(cluster, amounts.scale).await?);
         Ok(results)
@@ -57,7 +59,8 @@ fn queue(cluster: &KvTestbed) -> QueueRef {
 /// Enqueues the jobs with the numbers below `count`. Each caller waits for the commit of each job.
 async fn enqueue(node: &Node, source: JobProducer, count: usize) -> Result<()> {
     let send = move |node: Node, number| async move {
-        let (job, key) = (BenchJob::new(number, None), || (number % CALLERS).to_string());
+        let job = BenchJob::new(number, None);
+        let key = || (number % CALLERS).to_string();
         match source {
             JobProducer::Plain => drop(node.enqueue(&job).timeout(TIMEOUT).await?),
             JobProducer::Keyed => drop(node.enqueue(&job).key(key()).timeout(TIMEOUT).await?),
@@ -86,6 +89,7 @@ async fn verify(cluster: &KvTestbed, count: usize) -> Result<Vec<f64>> {
     for name in cluster.voters().map(WorkerLog::procedure) {
         logs.push(cluster.client().rpc().request(&name, &()).timeout(TIMEOUT).await?);
     }
+
     let lost = (0..count).filter(|number| !logs.iter().any(|log| log.contains(*number))).count();
     ensure!(lost == 0, "{lost} of {count} jobs have not run");
     Ok(logs.iter().flat_map(|log| &log.waits).map(|wait| wait.as_secs_f64() * 1e6).collect())
@@ -93,13 +97,15 @@ async fn verify(cluster: &KvTestbed, count: usize) -> Result<Vec<f64>> {
 
 /// Returns the rate of `count` jobs until their ends are committed. Without a source, they wait in the paused queue.
 async fn job_rate(cluster: &KvTestbed, source: Option<JobProducer>, count: usize) -> Result<f64> {
-    let (before, began) = (queue(cluster).status().await?.done, TokioClock.now());
+    let before = queue(cluster).status().await?.done;
+    let began = TokioClock.now();
     match source {
         Some(source) => enqueue(cluster.client(), source, count).await?,
         None => queue(cluster).resume().await?,
     }
     wait_done(cluster, before + count as u64).await?;
     let took = TokioClock.now() - began;
+
     verify(cluster, count).await?;
     Ok(rate(count, took))
 }
@@ -110,15 +116,19 @@ async fn add_backlog(cluster: &KvTestbed, count: usize) -> Result<()> {
 }
 
 async fn latency(cluster: &KvTestbed, scale: usize) -> Result<Measure> {
-    let (node, count, mut single_puts) = (cluster.client(), (300 / scale).max(8), Vec::new());
+    let node = cluster.client();
+    let count = (300 / scale).max(8);
+    let mut single_puts = Vec::new();
     for _ in 0..count {
         single_puts.push(puts(node, 1, 1, PAYLOAD_LEN).await?.longest.as_secs_f64() * 1e6);
     }
+
     for (number, done) in (0..count).zip(queue(cluster).status().await?.done + 1..) {
         node.enqueue(&BenchJob::new(number, Some(TokioClock.since_epoch()))).await?;
         tokio::time::sleep(INTERVAL).await;
         wait_done(cluster, done).await?;
     }
+
     let mut waits = verify(cluster, count).await?;
     Ok(Measure::new("enqueue_to_start", "us", quantile(&mut waits, 0.5))
         .p99(quantile(&mut waits, 0.99))
@@ -140,6 +150,7 @@ async fn rates(cluster: &KvTestbed, scale: usize) -> Result<[Measure; 4]> {
         ];
         samples.iter_mut().zip(round).for_each(|(all, rate)| all.push(rate));
     }
+
     let [backlog, puts, plain, keyed, entities] = samples.map(|mut all| quantile(&mut all, 0.5));
     let beside = |name, rate| Measure::new(name, "1/s", rate).against("puts", puts);
     Ok([
@@ -157,43 +168,75 @@ async fn owner(node: &Node) -> Result<NodeId> {
 
 /// Returns the time from the kill of the queue's owner until the next one has read the first jobs, in milliseconds.
 async fn takeover(cluster: &mut KvTestbed) -> Result<f64> {
-    let (owner, began) = (owner(cluster.client()).await?, TokioClock.now());
+    let owner = owner(cluster.client()).await?;
+    let began = TokioClock.now();
     cluster.kill(owner)?;
     while let Err(error) = queue(cluster).status().await {
         ensure!(TokioClock.now() < began + TIMEOUT, "no node has taken the queue over: {error}");
         tokio::time::sleep(INTERVAL).await;
     }
     let took = TokioClock.now() - began;
+
     cluster.restart(owner)?;
     wait_balanced(cluster).await?;
     Ok(took.as_secs_f64() * 1e3)
 }
 
-/// Returns the figures of [`growth`] for one backlog.
+/// Figures of [`growth`] for one size of the backlog.
+struct BacklogFigures {
+    /// Jobs per second.
+    rate: f64,
+    takeover_ms: f64,
+    owner_memory_mb: f64,
+    /// Mean of the two voters that do not own the queue.
+    voter_memory_mb: f64,
+}
+
+/// Measures memory and takeovers while `count` jobs wait, and then runs the jobs.
 #[expect(clippy::cast_precision_loss, reason = "sizes far below 2^52")]
-async fn with_backlog(cluster: &mut KvTestbed, count: usize, rounds: usize) -> Result<[f64; 4]> {
+async fn with_backlog(
+    cluster: &mut KvTestbed,
+    count: usize,
+    rounds: usize,
+) -> Result<BacklogFigures> {
     add_backlog(cluster, count).await?;
-    let (owner, mut takeovers) = (owner(cluster.client()).await?, Vec::new());
+
+    let owner = owner(cluster.client()).await?;
     let own = cluster.resident_bytes(|node| node == owner)? as f64 / 1e6;
     let others = cluster.resident_bytes(|node| node != owner)? as f64 / 1e6;
+
+    let mut takeovers = Vec::new();
     for _ in 0..rounds {
         takeovers.push(takeover(cluster).await?);
     }
-    Ok([job_rate(cluster, None, count).await?, quantile(&mut takeovers, 0.5), own, others / 2.0])
+
+    Ok(BacklogFigures {
+        rate: job_rate(cluster, None, count).await?,
+        takeover_ms: quantile(&mut takeovers, 0.5),
+        owner_memory_mb: own,
+        voter_memory_mb: others / 2.0,
+    })
 }
 
 async fn growth(cluster: &mut KvTestbed, scale: usize) -> Result<Vec<Measure>> {
-    let (count, rounds) = (1_000_000 / scale, round_count(scale, ROUNDS));
+    let count = 1_000_000 / scale;
+    let rounds = round_count(scale, ROUNDS);
     let tenth = with_backlog(cluster, count / 10, rounds).await?;
     let whole = with_backlog(cluster, count, rounds).await?;
-    let names = [
-        ("backlog_1m", "1/s", "working off a million jobs"),
-        ("takeover_1m", "ms", "from `kill -9` of the queue's owner to the next reply"),
-        ("owner_memory_1m", "MB", "resident memory of the owner, which is a voter too"),
-        ("voter_memory_1m", "MB", "mean of the other two; the embedded store is in each voter"),
-    ];
-    let measure = |(((name, unit, note), whole), tenth)| {
-        Measure::new(name, unit, whole).against("a tenth of the jobs", tenth).note(note)
-    };
-    Ok(names.into_iter().zip(whole).zip(tenth).map(measure).collect())
+
+    let baseline = "a tenth of the jobs";
+    Ok(vec![
+        Measure::new("backlog_1m", "1/s", whole.rate)
+            .against(baseline, tenth.rate)
+            .note("working off a million jobs"),
+        Measure::new("takeover_1m", "ms", whole.takeover_ms)
+            .against(baseline, tenth.takeover_ms)
+            .note("from `kill -9` of the queue's owner to the next reply"),
+        Measure::new("owner_memory_1m", "MB", whole.owner_memory_mb)
+            .against(baseline, tenth.owner_memory_mb)
+            .note("resident memory of the owner, which is a voter too"),
+        Measure::new("voter_memory_1m", "MB", whole.voter_memory_mb)
+            .against(baseline, tenth.voter_memory_mb)
+            .note("mean of the other two; the embedded store is in each voter"),
+    ])
 }

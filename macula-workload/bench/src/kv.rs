@@ -93,7 +93,8 @@ fn report(mut samples: KeyValueSamples, mut failovers: Vec<f64>) -> Vec<Measure>
     let mut of = |select: fn(&mut KeyValueSamples) -> &mut Vec<f64>, part| {
         quantile(select(&mut samples), part)
     };
-    let (append, append_p99) = (of(|all| &mut all.append, 0.5), of(|all| &mut all.append, 0.99));
+    let append = of(|all| &mut all.append, 0.5);
+    let append_p99 = of(|all| &mut all.append, 0.99);
     let append_64 = of(|all| &mut all.append_64, 0.5);
     let append_1024 = of(|all| &mut all.append_1024, 0.5);
     let linearizable = of(|all| &mut all.linearizable, 0.5);

@@ -73,12 +73,15 @@ async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
     let realm = EphemeralRealm::new()?;
     let raw = QuicBaseline::connect(&realm.issue()?, &realm.issue()?).await?;
     let nodes = PubSubTestbed::start(&realm, 1, Sharing::All).await?;
+
     let part = |whole: usize| (whole / scale / ROUNDS).max(100);
     let mut samples = MessageSamples::default();
-    let (count, at_least_once) = (part(5_000_000), PublishOptions::at_least_once());
+    let count = part(5_000_000);
+    let at_least_once = PublishOptions::at_least_once();
     let plain = PublishOptions::default();
     let mut feed = nodes.feed("feed").await?;
     feed.run(part(500_000), plain).await?;
+
     // The measurements alternate in each round, so that a slow phase of the machine affects all of
     // them.
     for _ in 0..ROUNDS {
@@ -120,12 +123,15 @@ async fn with_metrics(realm: &EphemeralRealm, count: usize) -> anyhow::Result<Me
     let without = PubSubTestbed::start(realm, 1, Sharing::All).await?;
     telemetry::set_recording(true);
     let with = PubSubTestbed::start(realm, 1, Sharing::All).await?;
-    let (mut recorded, mut plain) = (with.feed("feed").await?, without.feed("feed").await?);
+
+    let mut recorded = with.feed("feed").await?;
+    let mut plain = without.feed("feed").await?;
     let measured = recording::compare(async |records| {
         let feed = if records { &mut recorded } else { &mut plain };
         feed.run(count, PublishOptions::default()).await
     });
     let measured = measured.await?;
+
     drop((recorded, plain));
     with.stop().await?;
     without.stop().await?;

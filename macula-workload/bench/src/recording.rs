@@ -12,11 +12,12 @@ const PAIRS: usize = 40;
 pub(super) async fn compare(
     mut rate: impl AsyncFnMut(bool) -> anyhow::Result<f64>,
 ) -> anyhow::Result<Measure> {
-    let (mut with, mut ratios) = (Vec::new(), Vec::new());
+    let mut with = Vec::new();
+    let mut ratios = Vec::new();
     for pair in 0..PAIRS {
-        let is_first = pair % 2 == 0;
+        let records_first = pair % 2 == 0;
         let mut without = 0.0;
-        for records in [is_first, !is_first] {
+        for records in [records_first, !records_first] {
             telemetry::set_recording(records);
             let rate = rate(records).await?;
             if records {
@@ -28,6 +29,8 @@ pub(super) async fn compare(
         ratios.extend(with.last().map(|with| with / without));
     }
     telemetry::set_recording(true);
-    let (with, ratio) = (quantile(&mut with, 0.5), quantile(&mut ratios, 0.5));
+
+    let with = quantile(&mut with, 0.5);
+    let ratio = quantile(&mut ratios, 0.5);
     Ok(Measure::new("with_metrics", "1/s", with).against("without metrics", with / ratio))
 }

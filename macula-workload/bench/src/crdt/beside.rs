@@ -82,19 +82,24 @@ fn sets(elements: usize) -> anyhow::Result<Vec<Measure>> {
         black_box(their_set(ACTOR, 0..elements));
         Ok(())
     })?;
-    let (one, other) = (our_set(1, 0..elements)?, our_set(2, half..elements + half)?);
+
+    let one = our_set(1, 0..elements)?;
+    let other = our_set(2, half..elements + half)?;
     let read = |bucket: &Bucket| anyhow::Ok(bucket.read::<OrSet>(KEY)?.context("no set")?.clone());
-    let (mine, yours) = (read(&one)?, read(&other)?);
+    let mine = read(&one)?;
+    let yours = read(&other)?;
     let merges = rate(elements, |begin| {
         let mut set = mine.clone();
         begin();
         black_box(set.join(one.context(), &yours, other.context()));
         Ok(())
     })?;
-    let (theirs, others) =
-        (their_set(ACTOR, 0..elements), their_set((2, 1), half..elements + half));
+
+    let theirs = their_set(ACTOR, 0..elements);
+    let others = their_set((2, 1), half..elements + half);
     let their_merges = rate(elements, |begin| {
-        let (mut set, other) = (theirs.clone(), others.clone());
+        let mut set = theirs.clone();
+        let other = others.clone();
         begin();
         set.merge(other);
         black_box(set);

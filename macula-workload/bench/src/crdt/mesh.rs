@@ -105,8 +105,13 @@ pub(super) fn group(seed: u64, nodes: u32, config: Config) -> anyhow::Result<Sim
 
 /// Changes a key at a replica.
 pub(super) fn write(sim: &mut Sim<ReplicaSim>, at: Address, key: &str, change: KeyMutation) {
-    let (key, level, timeout) = (key.into(), ConsistencyLevel::Local, TIMEOUT);
-    let event = Event::Write { ticket: 0, key, change, level, within: timeout };
+    let event = Event::Write {
+        ticket: 0,
+        key: key.into(),
+        change,
+        level: ConsistencyLevel::Local,
+        within: TIMEOUT,
+    };
     sim.input(at, |moment| Input { wall: moment.since_epoch, event });
 }
 

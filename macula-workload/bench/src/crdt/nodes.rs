@@ -45,20 +45,25 @@ async fn expect_remote_change(subscription: &mut KeySubscription) -> anyhow::Res
 pub(super) async fn measure(scale: usize) -> anyhow::Result<Measure> {
     let realm = EphemeralRealm::new()?;
     let first = start(&realm, None).await?;
-    let (second, third) = (start(&realm, Some(&first)).await?, start(&realm, Some(&first)).await?);
+    let second = start(&realm, Some(&first)).await?;
+    let third = start(&realm, Some(&first)).await?;
     let nodes = [first, second, third];
     wait_connected(&nodes).await?;
+
     let [first, second, third] = &nodes;
     let mut here = second.crdt().subscribe("bench", "bench/").await?;
     let mut there = third.crdt().subscribe("bench", "bench/").await?;
     let counter = first.crdt().counter("bench/counter");
-    let (mut times, mut waits) = (Vec::new(), Vec::new());
+
+    let mut times = Vec::new();
+    let mut waits = Vec::new();
     for _ in 0..(WRITES / scale).max(10) {
         let begin = TokioClock.now();
         counter.increment(1).await?;
         expect_remote_change(&mut here).await?;
         expect_remote_change(&mut there).await?;
         times.push((TokioClock.now() - begin).as_secs_f64() * 1e3);
+
         let begin = TokioClock.now();
         counter.clone().with_level(ConsistencyLevel::All).increment(1).await?;
         waits.push((TokioClock.now() - begin).as_secs_f64() * 1e3);

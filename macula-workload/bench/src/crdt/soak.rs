@@ -58,10 +58,12 @@ fn resident() -> anyhow::Result<f64> {
 /// Measures memory use. Must be the first measurement of a process: freed memory is reused, and
 /// then nothing grows.
 pub(super) fn measure(scale: usize) -> anyhow::Result<[Measure; 2]> {
-    let (few, many) = (memory_after(FIRST)?, memory_after((CHANGES / scale).max(FIRST))?);
+    let few = memory_after(FIRST)?;
+    let many = memory_after((CHANGES / scale).max(FIRST))?;
     let held = Measure::new("soak_memory", "B", many.held)
         .against("after 1,000 adds and removes", few.held)
         .note("two replicas with 100 elements after 1,000,000 adds and removes: states, keys, contexts");
+
     let (end, first) = many.process;
     let process = Measure::new("soak_process", "B", end)
         .against("after the first 1,000 adds and removes", first)

@@ -49,7 +49,8 @@ fn count(sim: &mut Sim<ReplicaSim>, at: Address, number: usize) {
 
 /// Returns the encoded length of a key with its state.
 fn len_of(sim: &Sim<ReplicaSim>, at: Address, number: usize) -> anyhow::Result<usize> {
-    let (key, mut out) = (key(number), Encoder::default());
+    let key = key(number);
+    let mut out = Encoder::default();
     let bucket = sim.machine(at).context("no such replica")?.0.bucket();
     let (key, entry) = bucket.entries(Bound::Included(&*key)).next().context("no such key")?;
     put_state(&mut out, key, entry.state());
@@ -62,10 +63,12 @@ fn differing(sim: &mut Sim<ReplicaSim>, keys: usize, differ: usize) -> anyhow::R
     sim.partition(&[&[Address(0)]]);
     let mut size = 0;
     for turn in 0..differ {
-        let (at, number) = (Address(u32::from(turn % 2 == 0)), turn * (keys / differ));
+        let at = Address(u32::from(turn % 2 == 0));
+        let number = turn * (keys / differ);
         count(sim, at, number);
         size += len_of(sim, at, number)?;
     }
+
     sim.run_until(sim.now() + PARTITION_DURATION)?;
     let before = sim.sent().bytes;
     sim.heal_partition();

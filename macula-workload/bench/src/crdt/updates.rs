@@ -76,7 +76,8 @@ fn scalars(count: usize) -> anyhow::Result<Vec<Measure>> {
     let sum = plain(count, |_, sum: &mut i128| *sum += 1)?;
     let sum_baseline = "adding to a number in a BTreeMap";
     let value: Arc<[u8]> = vec![7; VALUE_LEN].into();
-    let (one, other) = (Arc::clone(&value), Arc::clone(&value));
+    let one = Arc::clone(&value);
+    let other = Arc::clone(&value);
     let put = plain(count, |_, held: &mut Option<Arc<[u8]>>| *held = Some(Arc::clone(&value)))?;
     let put_baseline = "putting a value into a BTreeMap";
     let flip = plain(count, |turn, held: &mut bool| *held = turn % 2 == 0)?;
@@ -220,15 +221,18 @@ fn merges(scale: usize) -> anyhow::Result<Vec<Measure>> {
         let one = element(turn % ELEMENTS);
         Ok(bucket.update(KEY, WALL, move |set: &OrSet, write| set.add(one, write))?)
     };
+
     // Two states of which a half is the same.
     let half = count / 2;
-    let (one, other) = (filled(1, 0..count)?, filled(2, half..count + half)?);
+    let one = filled(1, 0..count)?;
+    let other = filled(2, half..count + half)?;
     let states = rate(count, |begin| {
         let mut set = set_of(&one)?.clone();
         begin();
         black_box(set.join(one.context(), set_of(&other)?, other.context()));
         Ok(())
     })?;
+
     let plain_one: BTreeSet<Arc<[u8]>> = (0..count).map(element).collect();
     let plain_other: BTreeSet<Arc<[u8]>> = (half..count + half).map(element).collect();
     let unions = rate(count, |begin| {

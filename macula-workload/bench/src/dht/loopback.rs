@@ -234,8 +234,8 @@ fn micros(times: Vec<Duration>) -> impl Iterator<Item = f64> {
 }
 
 fn report(mut samples: DhtSamples) -> Vec<Measure> {
-    let (latency, fixed) =
-        (quantile(&mut samples.latency, 0.5), quantile(&mut samples.fixed_latency, 0.5));
+    let latency = quantile(&mut samples.latency, 0.5);
+    let fixed = quantile(&mut samples.fixed_latency, 0.5);
     let request = "a plain call with a request and a response of the same size";
     let cached = quantile(&mut samples.cached, 0.5);
     vec![

@@ -48,8 +48,8 @@ impl<const IS_HOT: bool> Request<BenchCounter<IS_HOT>> for Work {
         cx: &mut EntityContext<BenchCounter<IS_HOT>>,
     ) -> Result<u64> {
         if self != Self::Read {
-            (counter.writes, counter.value) =
-                (counter.writes + 1, Bytes::from_static(&[7; VALUE_LEN]));
+            counter.writes += 1;
+            counter.value = Bytes::from_static(&[7; VALUE_LEN]);
         }
         if self == Self::WriteAndRemind {
             cx.remind("tomorrow", Duration::from_secs(86_400), &Self::Write)?;

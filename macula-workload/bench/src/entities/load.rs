@@ -21,7 +21,8 @@ pub(crate) async fn run_callers<F: Future<Output = anyhow::Result<()>> + Send>(
     count: usize,
     request: impl Fn(Node, usize) -> F + Copy + Send + 'static,
 ) -> anyhow::Result<CallTimings> {
-    let (began, mut tasks) = (TokioClock.now(), JoinSet::new());
+    let began = TokioClock.now();
+    let mut tasks = JoinSet::new();
     for caller in 0..callers.min(count) {
         let node = node.clone();
         tasks.spawn(async move {
@@ -34,6 +35,7 @@ pub(crate) async fn run_callers<F: Future<Output = anyhow::Result<()>> + Send>(
             anyhow::Ok(longest)
         });
     }
+
     let mut longest = Duration::ZERO;
     while let Some(done) = tasks.join_next().await {
         longest = longest.max(done??);

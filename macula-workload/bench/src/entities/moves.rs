@@ -44,23 +44,28 @@ async fn entity_on(
 
 /// Returns the times from the kill of an owner to the next reply, in milliseconds. Every third owner is the leader.
 pub(super) async fn takeovers(cluster: &mut KvTestbed, count: usize) -> anyhow::Result<Vec<f64>> {
-    let (node, mut took) = (cluster.client().clone(), Vec::new());
+    let node = cluster.client().clone();
+    let mut took = Vec::new();
     for round in 0..count {
         let (id, owner) = entity_on(&node, wait_balanced(cluster).await?, round % 3 == 0).await?;
         let write = || node.entity::<Hot>(&id).call(&Work::Write).timeout(TIMEOUT);
-        let (before, began) = (write().await?, TokioClock.now());
+        let before = write().await?;
+        let began = TokioClock.now();
         cluster.kill(owner)?;
         ensure!(write().await? == before + 1, "an acknowledged write was lost");
         took.push((TokioClock.now() - began).as_secs_f64() * 1e3);
+
         cluster.restart(owner)?;
     }
+
     wait_balanced(cluster).await?;
     Ok(took)
 }
 
 /// Returns the longest wait of 16 callers while a host stops gracefully and joins again, in milliseconds.
 async fn planned_move(cluster: &mut KvTestbed, of_leader: bool) -> anyhow::Result<f64> {
-    let (node, is_done) = (cluster.client().clone(), AtomicBool::new(false));
+    let node = cluster.client().clone();
+    let is_done = AtomicBool::new(false);
     let (_, host) = entity_on(&node, wait_balanced(cluster).await?, of_leader).await?;
     let load = async {
         let mut longest = Duration::ZERO;
@@ -69,6 +74,7 @@ async fn planned_move(cluster: &mut KvTestbed, of_leader: bool) -> anyhow::Resul
         }
         anyhow::Ok(longest.as_secs_f64() * 1e3)
     };
+
     let deploy = async {
         cluster.terminate(host).await.context("the host did not stop")?;
         cluster.restart(host)?;
@@ -76,6 +82,7 @@ async fn planned_move(cluster: &mut KvTestbed, of_leader: bool) -> anyhow::Resul
         is_done.store(true, Ordering::Relaxed);
         Ok(())
     };
+
     Ok(tokio::try_join!(load, deploy)?.0)
 }
 
@@ -85,6 +92,7 @@ pub(super) async fn measure(cluster: &mut KvTestbed, count: usize) -> anyhow::Re
         waits.push(planned_move(cluster, round % 3 == 0).await?);
     }
     let mut took = takeovers(cluster, count).await?;
+
     Ok([
         Measure::new("planned_move", "ms", quantile(&mut waits, 0.5))
             .p99(quantile(&mut waits, 1.0))

@@ -235,7 +235,8 @@ impl KvTestbed {
 
     /// Returns the resident memory of the selected voters, in bytes.
     pub(crate) fn resident_bytes(&self, select: impl Fn(NodeId) -> bool) -> anyhow::Result<u64> {
-        let processes = self.voters.iter().filter(|it| select(it.node)).flat_map(|it| &it.process);
+        let processes =
+            self.voters.iter().filter(|voter| select(voter.node)).flat_map(|voter| &voter.process);
         processes.map(|process| resident_bytes_of(process.id())).sum()
     }
 

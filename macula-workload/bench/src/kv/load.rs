@@ -109,11 +109,14 @@ impl Load {
                 anyhow::Ok(())
             });
         }
-        let (load, callers) = (self.clone(), 64);
+
+        let load = self.clone();
+        let callers = 64;
         let each = Arc::new(std::sync::atomic::AtomicUsize::new(0));
         let mut putting = JoinSet::new();
         for caller in 0..callers {
-            let (load, each) = (load.clone(), Arc::clone(&each));
+            let load = load.clone();
+            let each = Arc::clone(&each);
             putting.spawn(async move {
                 while each.fetch_add(1, std::sync::atomic::Ordering::Relaxed) < puts {
                     load.once(KvOperation::Put, key(caller)).await?;
@@ -121,6 +124,7 @@ impl Load {
                 anyhow::Ok(())
             });
         }
+
         while let Some(put) = putting.join_next().await {
             put??;
         }

@@ -6,7 +6,8 @@ use anyhow::Context as _;
 use sysinfo::{Disks, Pid, ProcessRefreshKind, ProcessesToUpdate, System};
 
 pub(crate) fn resident_bytes_of(process: u32) -> anyhow::Result<u64> {
-    let (mut system, id) = (System::new()?, Pid::from_u32(process));
+    let mut system = System::new()?;
+    let id = Pid::from_u32(process);
     let memory = ProcessRefreshKind::nothing().with_memory();
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[id]), false, memory);
     let found = system.process(id).with_context(|| format!("cannot inspect process {process}"))?;

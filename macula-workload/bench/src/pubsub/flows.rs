@@ -77,7 +77,9 @@ impl Feed {
                 anyhow::Ok(subscription)
             });
         }
-        let (pubsub, topic) = (self.pubsub.clone(), self.topic.clone());
+
+        let pubsub = self.pubsub.clone();
+        let topic = self.topic.clone();
         let publisher = tokio::spawn(async move {
             let payload = Bytes::from(vec![7; BODY_LEN]);
             for _ in 0..count {
@@ -125,7 +127,9 @@ impl Feed {
             }
             anyhow::Ok((subscription, took))
         });
-        let (pubsub, topic) = (self.pubsub.clone(), self.topic.clone());
+
+        let pubsub = self.pubsub.clone();
+        let topic = self.topic.clone();
         // The publisher is a task that yields between the messages that are due. Timers count milliseconds, and
         // would cause bursts of a thousand messages. A thread of its own would compete with those of the runtime
         // for the cores, and the result would be the time slice of the operating system.
@@ -135,7 +139,8 @@ impl Feed {
                 let now = TokioClock.now() - begin;
                 let mut payload = vec![7; BODY_LEN];
                 payload.splice(..8, u64::try_from(now.as_nanos())?.to_le_bytes());
-                let (payload, end) = (Bytes::from(payload), count.min(sent + BURST_MAX));
+                let payload = Bytes::from(payload);
+                let end = count.min(sent + BURST_MAX);
                 while sent < end && rate(sent, now.as_secs_f64()) < per_second {
                     // If the message is not accepted, its reader reports the loss.
                     let _published = pubsub.send_bytes(&topic, payload.clone()).outcome().await?;

@@ -60,7 +60,8 @@ async fn testbed(realm: &EphemeralRealm, is_isolated: bool) -> anyhow::Result<Rp
 
 /// Returns the calls a second of `callers` callers, each of which calls the function `each` times.
 async fn function_rate(from: &Node, callers: usize, each: usize) -> anyhow::Result<f64> {
-    let (begin, mut calling) = (TokioClock.now(), JoinSet::new());
+    let begin = TokioClock.now();
+    let mut calling = JoinSet::new();
     for _ in 0..callers {
         let rpc = from.rpc().clone();
         calling.spawn(async move {

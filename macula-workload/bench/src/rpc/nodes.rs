@@ -93,13 +93,17 @@ impl RpcTestbed {
         let mut config = Config::default();
         let gives = &mut config.relay.gives;
         gives.serve = true;
-        (gives.kib_per_s, gives.realm_kib_per_s) = (ledger::KIB_PER_S_MAX, ledger::KIB_PER_S_MAX);
+        gives.kib_per_s = ledger::KIB_PER_S_MAX;
+        gives.realm_kib_per_s = ledger::KIB_PER_S_MAX;
         let relay = node(realm, config).await?;
+
         let mut config = Config::default();
         config.transport.listen.clear();
         let seeds = relay.mesh().listening().into_iter().map(Seed::Address);
         config.mesh.bootstrap.seeds = seeds.collect();
-        let (one, two) = (node(realm, config.clone()).await?, node(realm, config).await?);
+        let one = node(realm, config.clone()).await?;
+        let two = node(realm, config).await?;
+
         let deadline = TokioClock.now() + RESERVATION_TIMEOUT;
         while [&one, &two].iter().any(|node| node.mesh().relay().places().is_empty()) {
             anyhow::ensure!(
@@ -131,8 +135,10 @@ impl RpcTestbed {
         let echo_request = |discard| move |request, reply| EchoRequest { request, reply, discard };
         two.register("workload/echo", &handle, echo_request(false)).scoped()?.keep();
         two.register("workload/swallow", &handle, echo_request(true)).scoped()?.keep();
+
         let remote = one.remote(two.id());
-        let (echo, discard) = (remote.handle("workload/echo"), remote.handle("workload/swallow"));
+        let echo = remote.handle("workload/echo");
+        let discard = remote.handle("workload/swallow");
         Ok((Self { one, two, relay, echo, discard }, handle))
     }
 

@@ -84,9 +84,11 @@ async fn call(
     callers: usize,
     each: usize,
 ) -> anyhow::Result<Vec<f64>> {
-    let (mut calling, mut all) = (JoinSet::new(), Vec::new());
+    let mut calling = JoinSet::new();
+    let mut all = Vec::new();
     for _ in 0..callers {
-        let (rpc, actor) = (from.rpc().clone(), from.client(ACTOR));
+        let rpc = from.rpc().clone();
+        let actor = from.client(ACTOR);
         calling.spawn(async move {
             let request = EchoBody(ByteBuf::from(vec![7; BODY_LEN]));
             let mut times = Vec::with_capacity(each);

@@ -17,16 +17,21 @@ const STARTERS: usize = 8;
 pub(super) async fn measure(children: usize) -> anyhow::Result<Vec<Measure>> {
     // Later cycles reuse the memory of the first.
     let bytes_per_child = cycle(children).await?.bytes_per_child;
-    let (mut rates, mut raw_rates) = (Vec::new(), Vec::new());
-    let (mut stops, mut growths) = (Vec::new(), Vec::new());
+
+    let mut rates = Vec::new();
+    let mut raw_rates = Vec::new();
+    let mut stops = Vec::new();
+    let mut growths = Vec::new();
     // The measurements alternate in each round, so that a slow phase of the machine affects both.
     for _ in 0..ROUNDS {
         raw_rates.push(raw_start(children).await?);
-        let (whole, small) = (cycle(children).await?, cycle(children / 10).await?);
+        let whole = cycle(children).await?;
+        let small = cycle(children / 10).await?;
         rates.push(whole.start_rate);
         stops.push(whole.stop.as_secs_f64());
         growths.push(whole.stop_per_child / small.stop_per_child);
     }
+
     let raw_rate = quantile(&mut raw_rates, 0.5);
     Ok(vec![
         Measure::new("dynamic_start", "1/s", quantile(&mut rates, 0.5))
@@ -67,15 +72,18 @@ async fn cycle(children: usize) -> anyhow::Result<Cycle> {
     start_all(&root, children).await?;
     let start_rate = per_second(children, TokioClock.now() - begin);
     let bytes = resident_bytes()?.saturating_sub(before);
+
     let counts = root.handle().count_children().await?;
     anyhow::ensure!(
         counts.active == children,
         "only {} of {children} children are running",
         counts.active
     );
+
     let begin = TokioClock.now();
     root.stop().await;
     let stop = TokioClock.now() - begin;
+
     Ok(Cycle {
         start_rate,
         bytes_per_child: bytes as f64 / children as f64,

@@ -25,8 +25,10 @@ pub(super) async fn measure(casts: usize, calls: usize) -> anyhow::Result<Vec<Me
     let (spec, handle) = worker.split();
     let root = Supervisor::new("top")?.child(spec).start(TreeOptions::default()).await?;
 
-    let (mut cast, mut raw_cast) = (Vec::new(), Vec::new());
-    let (mut call, mut raw_call) = (Vec::new(), Vec::new());
+    let mut cast = Vec::new();
+    let mut raw_cast = Vec::new();
+    let mut call = Vec::new();
+    let mut raw_call = Vec::new();
     // The measurements alternate in each round, so that a slow phase of the machine affects both.
     for _ in 0..ROUNDS {
         raw_cast.push(raw_casts(&raw, casts, &done).await?);
@@ -34,9 +36,12 @@ pub(super) async fn measure(casts: usize, calls: usize) -> anyhow::Result<Vec<Me
         raw_call.push(raw_calls(&raw, calls).await?);
         call.push(handle_calls(&handle, calls).await?);
     }
+
     raw.stop(None);
     root.stop().await;
-    let (median, raw_median) = (quantile(&mut call, 0.5), quantile(&mut raw_call, 0.5));
+
+    let median = quantile(&mut call, 0.5);
+    let raw_median = quantile(&mut raw_call, 0.5);
     Ok(vec![
         Measure::new("cast", "1/s", quantile(&mut cast, 0.5))
             .against("cast to a raw ActorRef", quantile(&mut raw_cast, 0.5)),
@@ -57,7 +62,8 @@ async fn raw_casts(
     casts: usize,
     done: &Arc<Notify>,
 ) -> anyhow::Result<f64> {
-    let (raw, begin) = (raw.clone(), TokioClock.now());
+    let raw = raw.clone();
+    let begin = TokioClock.now();
     let sender = tokio::spawn(async move {
         for _ in 0..casts {
             raw.cast(CountingMessage::Count)?;
@@ -74,7 +80,8 @@ async fn handle_casts(
     casts: usize,
     done: &Arc<Notify>,
 ) -> anyhow::Result<f64> {
-    let (handle, begin) = (handle.clone(), TokioClock.now());
+    let handle = handle.clone();
+    let begin = TokioClock.now();
     let sender = tokio::spawn(async move {
         for _ in 0..casts {
             handle.cast(CountingMessage::Count)?;
@@ -87,7 +94,8 @@ async fn handle_casts(
 }
 
 async fn raw_calls(raw: &ActorRef<CountingMessage>, calls: usize) -> anyhow::Result<f64> {
-    let (raw, begin) = (raw.clone(), TokioClock.now());
+    let raw = raw.clone();
+    let begin = TokioClock.now();
     tokio::spawn(async move {
         for number in 0..calls as u64 {
             let response =
@@ -101,7 +109,8 @@ async fn raw_calls(raw: &ActorRef<CountingMessage>, calls: usize) -> anyhow::Res
 }
 
 async fn handle_calls(handle: &Handle<CountingMessage>, calls: usize) -> anyhow::Result<f64> {
-    let (handle, begin) = (handle.clone(), TokioClock.now());
+    let handle = handle.clone();
+    let begin = TokioClock.now();
     tokio::spawn(async move {
         for number in 0..calls as u64 {
             let response = handle

@@ -135,7 +135,7 @@ impl DemoCluster {
             loop {
                 let members = operator.status(None).await.map(|status| status.members);
                 let votes = |members: &ClusterMembers| {
-                    members.voters.iter().any(|it| it.node() == Ok(node.id()))
+                    members.voters.iter().any(|voter| voter.node() == Ok(node.id()))
                 };
                 let done = match members {
                     Ok(members) if votes(&members) => operator.replace(node.id(), node.id()).await,

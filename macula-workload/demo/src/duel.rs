@@ -28,7 +28,9 @@ impl Duel {
 /// Plays the match. The node of the rooms must have no other role.
 pub(super) async fn play(cluster: &mut DemoCluster, narrator: Narrator) -> anyhow::Result<()> {
     narrator.chapter("A match continues on another node")?;
-    let (players, mut moves) = (cluster.node(DemoRole::Players)?.clone(), Vec::new());
+
+    let players = cluster.node(DemoRole::Players)?.clone();
+    let mut moves = Vec::new();
     let mut hosts = [DemoRole::Rooms, DemoRole::Scores].into_iter();
     for turns in MOVES {
         let host = hosts.next().context("too few hosts")?;
@@ -37,10 +39,12 @@ pub(super) async fn play(cluster: &mut DemoCluster, narrator: Narrator) -> anyho
             cluster.kill(DemoRole::Rooms).await?;
         }
         cluster.node(host)?.spawn_entities(Duel::entities()).await?;
+
         for turn in turns {
             let began = TokioClock.now();
             moves = players.entity::<Duel>(ID).play(turn.to_owned()).timeout(TIMEOUT).await?;
             let took = TokioClock.now() - began;
+
             let owner = players.entities().owner(&EntityAddress::new(Duel::KIND, ID)?).await?;
             let (name, _) = cluster
                 .nodes()
@@ -49,6 +53,7 @@ pub(super) async fn play(cluster: &mut DemoCluster, narrator: Narrator) -> anyho
             narrator.duel(name, &moves, took)?;
         }
     }
+
     ensure!(moves == MOVES.concat(), "the match has lost a move");
     Ok(())
 }

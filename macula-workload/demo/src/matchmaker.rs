@@ -63,8 +63,11 @@ impl Actor for Matchmaker {
             MatchMsg::Pair(round, reply) => {
                 let round = usize::try_from(round)?;
                 let one = round % PLAYERS.len();
-                let other = (one + 1 + round / PLAYERS.len() % (PLAYERS.len() - 1)) % PLAYERS.len();
-                let (pair, room) = ((one, other), round % ROOMS.len());
+                // The offset is at least 1 and below the number of players, so the two differ.
+                let offset = 1 + round / PLAYERS.len() % (PLAYERS.len() - 1);
+                let other = (one + offset) % PLAYERS.len();
+                let pair = (one, other);
+                let room = round % ROOMS.len();
                 match leadership.check() {
                     // A caller that misses the response repeats its request.
                     Ok(token) => drop(reply.send(Match { pair, room, token })),
@@ -93,18 +96,24 @@ pub(super) struct MatchLocator(watch::Sender<Option<CurrentMatchmaker>>);
 impl MatchLocator {
     /// Makes a node a candidate in the election.
     pub(super) async fn open(&self, name: &str, node: &Node) -> anyhow::Result<()> {
-        let (locator, name, mesh) = (self.clone(), name.to_owned(), node.mesh().clone());
+        let locator = self.clone();
+        let name = name.to_owned();
+        let mesh = node.mesh().clone();
         let served = Mutex::<Option<ServiceRegistration>>::default();
         let make = move |leadership: Leadership| {
             let (spec, handle) = worker(leadership.clone())?;
+
             let mut served = served.lock();
             // The one before has ended, and its name is free.
             drop(served.take());
             *served = mesh.register(NAME, &handle, MatchMsg::Pair).scoped().ok();
-            let (node, token) = (name.clone(), leadership.token());
-            locator.0.send_replace(Some(CurrentMatchmaker { node, token, handle }));
+
+            let current =
+                CurrentMatchmaker { node: name.clone(), token: leadership.token(), handle };
+            locator.0.send_replace(Some(current));
             Ok(spec)
         };
+
         let singleton = Singleton::new("matchmaking", node.elections(), NAME, make);
         node.spawn_singleton(singleton).await.context("no matchmaker is running")?;
         Ok(())
@@ -117,7 +126,7 @@ impl MatchLocator {
     ) -> anyhow::Result<CurrentMatchmaker> {
         let mut locator = self.0.subscribe();
         let is_later = |current: &Option<CurrentMatchmaker>| {
-            current.as_ref().is_some_and(|current| Some(current.token) > token)
+            current.as_ref().is_some_and(|current| token.is_none_or(|token| current.token > token))
         };
         let elected = tokio::time::timeout(TIMEOUT, locator.wait_for(is_later)).await;
         elected
@@ -133,7 +142,8 @@ impl MatchLocator {
 }
 
 fn worker(leadership: Leadership) -> Result<(ChildSpec, Handle<MatchMsg>), InvalidId> {
-    let (first, longest) = (Duration::from_millis(20), Duration::from_millis(200));
+    let first = Duration::from_millis(20);
+    let longest = Duration::from_millis(200);
     let matchmaker = Worker::new("matchmaker", move || (Matchmaker, leadership.clone()))?;
     Ok(matchmaker
         .restart(Restart::Transient)

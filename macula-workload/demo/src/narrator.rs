@@ -121,8 +121,7 @@ impl Narrator {
                 _ => return Ok(()),
             },
             TreeEventKind::Report(report) if report.context == ReportContext::Meltdown => {
-                let (supervisor, reason) = (&report.supervisor, &report.reason);
-                style.red(&format!("meltdown   {supervisor}: {reason}"))
+                style.red(&format!("meltdown   {}: {}", report.supervisor, report.reason))
             }
             TreeEventKind::Report(report) if report.context == ReportContext::ChildTerminated => {
                 style.red(&format!("failed     {path}: {}", report.reason))

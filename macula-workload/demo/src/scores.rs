@@ -126,7 +126,9 @@ impl Board {
         let key = key_of(&self.crdts, &win.player).with_level(ConsistencyLevel::Majority);
         // Only other nodes may have the counts of an earlier incarnation of this node.
         key.read(|_counters| ()).await?;
-        let (round, rounds) = (win.round, self.rounds.clone());
+
+        let round = win.round;
+        let rounds = self.rounds.clone();
         // An empty update also waits until a majority has the earlier changes.
         key.update(move |counters, write| {
             let counted = count_of(counters, &rounds);
@@ -182,7 +184,8 @@ async fn is_connected(node: &Node, count: usize) -> anyhow::Result<bool> {
 }
 
 fn worker(node: &Node) -> Result<Worker<Scoreboard>, InvalidId> {
-    let (crdts, rounds) = (node.crdt().clone(), format!("round/{}", node.id()).into_bytes());
+    let crdts = node.crdt().clone();
+    let rounds = format!("round/{}", node.id()).into_bytes();
     let make = move || (Scoreboard, Board { crdts: crdts.clone(), rounds: rounds.clone() });
     Ok(Worker::new("scoreboard", make)?.mailbox(waiting_mailbox()))
 }

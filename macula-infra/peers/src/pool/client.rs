@@ -288,6 +288,7 @@ impl Pool {
         shared.registry.add(&link, attempt);
         drop(opening);
 
+        // The callback owns the guard. So a worker that is dropped before its start closes the connection.
         let unread = UnstartedConnection { pool: self.clone(), link: Some(Arc::clone(&link)) };
         let ended = Box::new(move |_: &Arc<PeerConnection>, closed| unread.ended(&closed));
         let worker = crate::link::child(&link, ends, endpoint_gone, ended);

@@ -58,6 +58,7 @@ impl OutgoingDial<'_> {
         result
     }
 
+    /// Makes the QUIC connection, and exchanges the hello and the welcome on it.
     async fn connect(&self, mut path: ConnectionPath) -> Result<Connection, DialError> {
         let shared = &self.binding.shared;
         let address = path.remote;
@@ -66,6 +67,8 @@ impl OutgoingDial<'_> {
             overlay.know(node);
         }
 
+        // The TLS verifier learns only the server name. So that name carries the expected node, and the
+        // number under which the verifier leaves its refusal for `connect_error`.
         let number = shared.me.credentials.next_dial();
         let name = DialName { number, expected }.encode();
         let dialler = self.binding.dialler().map_err(|error| {
@@ -75,6 +78,8 @@ impl OutgoingDial<'_> {
 
         let mut attempt =
             dialler.client.connect(Connect::new(self.to).with_server_name(name.as_str()));
+        // The attempt reports a failed handshake only after the closing period, which can outlast the
+        // timeout. This channel gets the error at once.
         let (close_sender, mut closed) = mpsc::channel(1);
         attempt.set_application_context(Box::new(DialCloseSender(close_sender)));
         let connected = tokio::select! {

@@ -275,6 +275,7 @@ impl Shared {
         Ok(stream)
     }
 
+    /// Writes until no frame is pending, and then leaves the stream idle. Opens the stream if there is none.
     async fn write_pending(&self, stream: Option<SendStream>) -> Result<(), Closed> {
         let mut stream = match stream {
             Some(stream) => stream,

@@ -345,6 +345,8 @@ impl Swim {
         }
 
         let is_ping = matches!(body, GossipBody::Ping { .. });
+        // An unknown sender is asked for its record, but not after a response or an `Ask`: two nodes could
+        // otherwise ask each other without end.
         let needs_sender = matches!(
             body,
             GossipBody::Ping { .. }

@@ -211,6 +211,8 @@ impl Traversal {
         self.signal(peer, Signal::Offer { token, candidates, failures });
     }
 
+    /// Handles a signal on the relayed connection. The initiator sends `Offer`, gets `Answer`, and sends
+    /// `Opened`. A signal for the other role, or for an earlier attempt, is ignored.
     pub(super) fn receive_signal(
         &mut self,
         now: Instant,

@@ -283,6 +283,8 @@ impl Policy {
         }
     }
 
+    /// Forgets a connection that has ended, and passes its capacity on. Only an early loss counts for the
+    /// backoff, so that a peer whose connections break at once is not dialled in a loop.
     pub(super) fn on_closed(&mut self, now: Instant, id: ConnId, is_clean: bool) {
         let Some(conn) = self.conns.remove(&id) else { return };
         self.clear_timers(id);

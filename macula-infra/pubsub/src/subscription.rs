@@ -162,6 +162,7 @@ impl Subscription {
         self.shared.receipt(ReaderReceipt { sub: self.state.id, ticket, count: 1, failure });
     }
 
+    /// Acknowledges the previous message, and waits for the next event without acknowledging it.
     pub(super) async fn next_unacknowledged(&mut self) -> Option<Event> {
         loop {
             if let Some(event) = self.take() {

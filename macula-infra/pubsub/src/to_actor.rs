@@ -48,6 +48,8 @@ async fn forward<M: Send + 'static>(
     // No actor reaches this incarnation, so the wait ends when its supervisor has removed the actor.
     let mut removed = pin!(handle.wait_exit(u64::MAX));
     loop {
+        // Each read acknowledges the previous message, which is in the mailbox by then, unless it
+        // was rejected.
         let event = tokio::select! {
             biased;
             _ = &mut removed => None,

@@ -144,6 +144,9 @@ impl Replica {
         if self.has_announced_leave() {
             return;
         }
+
+        // The peer of a running anti-entropy session may have seen and removed these updates. If
+        // they were joined now, the session could miss that removal, so they wait for its end.
         if self.is_early(changes.iter().map(|change| &change.delta.state)) {
             // The peer resends a message that does not fit.
             if self.deferred.len() < DEFERRED_MAX {

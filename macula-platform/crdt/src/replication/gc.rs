@@ -292,6 +292,8 @@ impl Replica {
             self.stability.compaction = Some(compaction);
             self.timers.set(Timer::Compact, now + ms(SCAN_PAUSE_MS));
         } else if compaction.is_settled {
+            // The scan is complete, and no replica waits for its collection. So `begin_survey` can
+            // skip surveys until the member table or the context changes.
             self.stability.compacted = Some((compaction.members, compaction.surveyed));
         }
         self.push_all(now);
@@ -431,7 +433,8 @@ impl Replica {
             return;
         }
 
-        // Without `known`, all local updates count as known, so that none of them comes back.
+        // Without `known`, each update that another member may have had counts as known, so that no
+        // removed one comes back.
         let mut all = self.bucket.context().clone();
         if known.is_none() {
             // The others have dropped the entry of this node, and maybe those of further members.

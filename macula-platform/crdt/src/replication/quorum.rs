@@ -147,6 +147,7 @@ impl Replica {
     /// Completes operations that are done or have timed out, and queries members again that have
     /// not answered.
     pub(super) fn check_pending(&mut self, now: Instant) {
+        // Each step that may complete an operation sets `stale`.
         if !std::mem::take(&mut self.pending.stale) {
             return;
         }

@@ -80,6 +80,7 @@ impl Replica {
         }
         let is_forced = !has_cause && self.syncs.is_multiple_of(FORCED_SYNC_INTERVAL);
         let session = self.rng.next_u64();
+        // If the summaries are equal, the peer has all local changes up to this number.
         let number = self.buffer.seal();
         self.initiated = Some(SyncInitiator::new(peer, session, is_forced, number));
         self.request_step(now);

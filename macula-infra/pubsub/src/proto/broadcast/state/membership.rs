@@ -242,6 +242,7 @@ impl Broadcasts {
         let outputs = std::iter::from_fn(|| receiver.poll_output(now));
         self.out.extend(outputs.map(BroadcastOutput::Actor));
 
+        // `Some` means that a message still waits for the subscribers, and `true` that it can expire.
         let expires = receiver.next_expires();
         if expires.is_some() {
             self.stalled.insert(id);

@@ -92,7 +92,10 @@ pub(crate) fn in_own_process(variables: &[(&str, &str)], test: impl AsyncFnOnce(
     let (_crate, path) = std::any::type_name_of_val(&test).split_once("::").unwrap();
     let (name, _closure) = path.split_once("::{").unwrap();
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", name]).env(OWN_PROCESS, "1").env_remove("NOTIFY_SOCKET");
+    command
+        .args(["--exact", name, "--include-ignored"])
+        .env(OWN_PROCESS, "1")
+        .env_remove("NOTIFY_SOCKET");
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("MACULA_") {
             command.env_remove(name);

@@ -99,6 +99,7 @@ impl RoutingTableFile {
 
             let entries = self.mesh.dht().saved().entries.len();
             let file = Arc::clone(&self);
+            // After a failed write the file may be missing too, and must not be written again at each poll.
             let is_deleted = written > 0
                 && self.last_error.lock().is_none()
                 && macula_core::threads::spawn_blocking(move || !file.path.exists())

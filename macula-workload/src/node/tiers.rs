@@ -92,7 +92,8 @@ pub(super) fn tree(
     let mut consensus = config.consensus();
     let mut settings = config.crdt();
     if is_bootstrap {
-        // A bootstrap node is a client of the voters, and stores nothing.
+        // A bootstrap node is a client of the voters, and stores nothing. The platform is built only for its handles:
+        // the root below does not get that tier.
         consensus =
             consensus::Config { role: consensus::ClusterRole::Client, folder: None, ..consensus };
         settings = crdt::ReplicationConfig::default();

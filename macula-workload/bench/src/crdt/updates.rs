@@ -270,16 +270,16 @@ fn deltas(scale: usize) -> anyhow::Result<Vec<Measure>> {
         delta.encode(&mut out);
         number(out.len())
     };
-    let sets = number(len_of(&State::new(set_of(&sets)?.clone())));
+    let set_len = number(len_of(&State::new(set_of(&sets)?.clone())));
     let counter = counters.read::<PnCounter>(KEY)?.context("the counter does not exist")?.clone();
-    let counters = number(len_of(&State::new(counter)));
+    let counter_len = number(len_of(&State::new(counter)));
     Ok(vec![
         Measure::new("delta_bytes_add", "B", len(&add))
-            .against("the whole set of 10,000 elements", sets),
+            .against("the whole set of 10,000 elements", set_len),
         Measure::new("delta_bytes_remove", "B", len(&remove))
-            .against("the whole set of 10,000 elements", sets),
+            .against("the whole set of 10,000 elements", set_len),
         Measure::new("delta_bytes_count", "B", len(&count))
-            .against("the whole counter of 100 replicas", counters),
+            .against("the whole counter of 100 replicas", counter_len),
     ])
 }
 

@@ -110,7 +110,9 @@ fn be_program(folder: &str) {
 /// Runs a test once more as a program, and waits until its node is open.
 fn start_program(test: &str, folders: &Folders, drain: &str, systemd: &Systemd) -> Running {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", test, "--nocapture"]).env(PROGRAM, folders.at("a"));
+    command
+        .args(["--exact", test, "--include-ignored", "--nocapture"])
+        .env(PROGRAM, folders.at("a"));
     command.env("MACULA_NODE__DRAIN", drain).env("MACULA_LOG", "info");
     systemd.manage(&mut command);
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());

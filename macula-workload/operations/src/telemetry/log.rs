@@ -279,6 +279,10 @@ fn in_subject_crates(directive: &str) -> Vec<String> {
         return vec![directive.replacen("core", "supervision", 1)];
     }
 
+    if let Some(rest) = directive.strip_prefix("macula_workload::node::systemd") {
+        return vec![format!("macula_workload_operations::systemd{rest}")];
+    }
+
     let Some((tier, module)) = directive.split_once("::") else { return Vec::new() };
     let (prefix, subjects): (_, &[_]) = match tier {
         "macula_core" => ("macula", &["supervision"]),
@@ -323,6 +327,11 @@ mod tests {
             (
                 "macula_core::supervision=debug,macula_core=info,x",
                 "macula_supervision",
+                "macula_core",
+            ),
+            (
+                "macula_workload::node::systemd",
+                "macula_workload_operations::systemd",
                 "macula_core",
             ),
             ("macula_workload", "macula_workload_operations::admin", "macula_core"),

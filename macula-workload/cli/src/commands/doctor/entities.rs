@@ -52,6 +52,7 @@ pub(super) fn queues(context: &CheckContext) -> Vec<Finding> {
 
     let of_cluster =
         listing.iter().flat_map(|listing| &listing.queues).flat_map(|queue| &queue.findings);
+    // The listing already has the findings of each queue, but not whether this node reaches the queue.
     let of_node = status
         .warnings
         .iter()

@@ -46,9 +46,12 @@ async fn drain_fails_during_the_start_and_when_it_is_cancelled() {
     assert_fails(answer, ErrorCode::Unavailable, "the node is starting");
 
     let _job = node.drain_signal().hold("job");
-    let (answer, ()) = tokio::join!(ask(&node, "drain", json!({ "force": true })), async {
+    // Each context has its own drain, whose lock orders the beginning and the cancellation.
+    let context = context_of(&node);
+    let drain = respond(call(&context, "drain"), json!({ "force": true }));
+    let (answer, ()) = tokio::join!(drain, async {
         until(async || node.mesh().is_draining()).await;
-        node.cancel_drain().await.unwrap();
+        assert!(context.drain.cancel().await.unwrap());
     });
     assert_fails(answer, ErrorCode::Failed, "the drain was cancelled");
 }

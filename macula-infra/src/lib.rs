@@ -3,6 +3,8 @@
 //! Each subject is a crate in a folder of this one. This crate assembles them: [`stack`] is the supervision subtree that
 //! runs all services, and [`mesh`] the interface for the tiers above. [`port`] carries the requests of those tiers.
 
+// Design decisions: `docs/design.md#crates-configuration-and-clocks`.
+
 mod compat;
 #[cfg(feature = "test-util")]
 pub mod idle_connections;

@@ -507,6 +507,11 @@
 //! | `postgres` | entities are stored in PostgreSQL, with the setting `entities.postgres_url_file` |
 //! | `test-util` | the module `test`, for `[dev-dependencies]` |
 
+// Design decisions:
+// - `docs/design.md#crates-configuration-and-clocks`
+// - `docs/design.md#operation`
+// - `docs/design.md#own-code-beside-libraries`
+
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![doc(test(attr(allow(unused), deny(deprecated))))]
 

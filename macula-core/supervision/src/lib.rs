@@ -152,7 +152,8 @@
 //!
 //! A kill takes effect at an actor's next await. Code that never awaits outlives it, and is
 //! reported as stuck five seconds later. Nothing replaces it while it runs, and a stop continues
-//! without it. A node also logs the path of each actor that blocks its thread for a second.
+//! with its siblings. A tree without a node does not end before that code does. A node also
+//! logs the path of each actor that blocks its thread for a second.
 //!
 //! # Features
 //!
@@ -177,6 +178,8 @@
 //! - An incarnation ends when everything that belongs to it is dropped: the actor, its state, and
 //!   for a supervisor its whole subtree. Only then is its supervisor notified, and only then does a
 //!   replacement start.
+
+// Design decisions: `docs/design.md#supervision`, `docs/design.md#crates-configuration-and-clocks`.
 
 pub mod backoff;
 mod blocking;

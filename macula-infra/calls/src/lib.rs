@@ -3,6 +3,8 @@
 //! [`remote`] calls the actors of a known node, and [`names`] finds the nodes that serve a name. [`rpc`] calls procedures
 //! by name, with single responses or with streams.
 
+// Design decisions: `docs/design.md#calls-procedures-and-streams`.
+
 #![expect(
     clippy::module_name_repetitions,
     reason = "the other crates of the tier use the items by their names alone"

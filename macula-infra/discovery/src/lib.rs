@@ -2,6 +2,10 @@
 //!
 //! [`bootstrap`] finds the mesh, and [`membership`] tracks its live nodes. [`dht`] finds nodes, records and providers.
 
+// Design decisions:
+// - `docs/design.md#connection-pool-and-seeds`
+// - `docs/design.md#dht-realms-and-access-rules`
+
 #![expect(
     clippy::module_name_repetitions,
     reason = "the other crates of the tier use the items by their names alone"

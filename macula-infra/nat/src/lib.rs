@@ -2,6 +2,8 @@
 //!
 //! [`relay`] forwards datagrams to nodes that cannot be dialled, and [`nat`] replaces relayed connections with direct ones.
 
+// Design decisions: `docs/design.md#relays`, `docs/design.md#nat-traversal`.
+
 #![expect(
     clippy::module_name_repetitions,
     reason = "the other crates of the tier use the items by their names alone"

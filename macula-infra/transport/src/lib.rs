@@ -8,6 +8,8 @@
 //! Only this crate depends on the QUIC library (RFC 9000, RFC 9001). The layers above see one `Endpoint`,
 //! whatever its network.
 
+// Design decisions: `docs/design.md#transport`, `docs/design.md#certificates-and-trust`.
+
 mod actor;
 mod admission;
 #[doc(hidden)]

@@ -21,7 +21,9 @@ pub enum Error {
     /// The owner of the entity has no handler for this type of request.
     #[error("{0}")]
     Unsupported(String),
-    /// The stored state, the request or the reply is not of the expected type. Stored data is kept.
+    /// The stored state or the request is not of the expected type. Stored data is kept.
+    ///
+    /// A call whose reply cannot be decoded has run, so it gives [`Unknown`](Self::Unknown).
     #[error("{0}")]
     Undecodable(String),
     /// The handler returned an error, panicked, or took too long. Nothing was committed.

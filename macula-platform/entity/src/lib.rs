@@ -24,6 +24,8 @@
 //!
 //! Begin with the invariants in `proto/host.rs`.
 
+// Design decisions: `docs/design.md#entities`.
+
 #[macro_use(planted)]
 extern crate macula_platform_storage;
 

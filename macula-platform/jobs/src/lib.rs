@@ -11,6 +11,8 @@
 //! | workers | `proto`; its IO is `actor` and `attempt` |
 //! | operators | `operator`, `status` |
 
+// Design decisions: `docs/design.md#jobs`.
+
 mod actor;
 mod attempt;
 mod behavior;

@@ -33,6 +33,8 @@
 //!            machine -> state, snapshots
 //! ```
 
+// Design decisions: `docs/design.md#raft`.
+
 /// Returns true if a test has planted this bug: `planted!(self.bug(), bug::RaftDefect::TrustsCopies)`.
 ///
 /// Only test builds contain the bugs and their types.

@@ -2,6 +2,8 @@
 //!
 //! [`media`] has the folder of a node and the databases in it. Each row is [`checksummed`].
 
+// Design decisions: `docs/design.md#raft`, `docs/design.md#operation`.
+
 /// Returns true if a test has planted this bug: `planted!(self.bug, bug::EntityDefect::RepliesBeforeCommit)`.
 ///
 /// Only test builds contain the bugs and their types.

@@ -109,6 +109,8 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![doc(test(attr(allow(unused))))]
 
+// Design decisions: `docs/design.md#gateway`.
+
 mod addresses;
 mod auth;
 mod builder;

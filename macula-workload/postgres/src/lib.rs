@@ -9,6 +9,8 @@
 //! | the URL and its options | `url`, `settings` |
 //! | the verification of the server | `tls` |
 
+// Design decisions: `docs/design.md#entities`.
+
 mod cancel;
 mod checks;
 mod connection;

@@ -24,7 +24,8 @@ pub fn ran_alone() -> bool {
         return false;
     }
     let mut again = Command::new(std::env::current_exe().expect("the test has no path"));
-    let output = again.args(["--exact", &test_name(), "--nocapture"]).env(ALONE, "1").output();
+    again.args(["--exact", &test_name(), "--include-ignored", "--nocapture"]);
+    let output = again.env(ALONE, "1").output();
     let output = output.expect("the test did not start");
     let text = [&output.stdout, &output.stderr]
         .map(|bytes| String::from_utf8_lossy(bytes).into_owned())

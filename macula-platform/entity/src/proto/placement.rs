@@ -384,10 +384,18 @@ impl ShardPlacement {
     }
 
     /// Closes shards until `count` of them are closing or closed.
+    ///
+    /// The oldest claims go first. A host takes back the shards that a slow receiver leaves free. If it gave up the same
+    /// ones again, they would serve no call until that receiver is in time.
     fn close_shards(&mut self, step: &KindStep<'_>, state: &mut KindPlacement, count: usize) {
         let closing = state.shards.values().filter(|shard| !shard.is_open()).count();
-        let open = state.shards.iter_mut().filter(|(_, shard)| shard.is_open());
-        for (number, shard) in open.take(count.saturating_sub(closing)) {
+        if count <= closing {
+            return;
+        }
+
+        let mut open: Vec<_> = state.shards.iter_mut().filter(|(_, it)| it.is_open()).collect();
+        open.sort_by_key(|(_, shard)| shard.created);
+        for (number, shard) in open.into_iter().take(count - closing) {
             shard.ownership = Ownership::Closing;
             self.orders.push_back(ShardOrder::Close(step.shard(*number)));
         }

@@ -16,7 +16,9 @@ use super::plans::TableHost::{self, Leaving, Staying, Upgraded};
 use super::plans::table;
 use crate::Config;
 use crate::address::ShardId;
-use crate::placement::table::{COPY_KEY, HostOffer, PlacementTable, host_key, shard_key};
+use crate::placement::table::{
+    COPY_KEY, HostOffer, PlacementTable, ShardClaim, host_key, shard_key,
+};
 use crate::proto::placement::{Input, LeaseRenewal, Output, ShardOrder, ShardPlacement};
 use crate::wire::StoreMarker;
 
@@ -286,6 +288,22 @@ fn host_claims_own_share_first_and_that_of_others_after_a_second_without_progres
     assert_eq!(host.handle(Input::TxnDone), "claim 124..126");
     assert_eq!(host.set_hosts(&[Staying(64), Staying(62)]), "open 62..64");
     assert_eq!(host.after(1_000), "check store, claim 126..128");
+}
+
+#[test]
+fn shards_that_were_taken_back_from_a_slow_receiver_stay_open() {
+    let mut host = PlacementDriver::serving(&[Staying(128)]);
+    assert_eq!(host.set_hosts(&[Staying(128), Staying(0)]), "close 0..8");
+    for number in 0..8 {
+        host.handle(Input::Closed(shard(number)));
+        host.table.kinds.get_mut(KIND).unwrap().claims.remove(&number);
+    }
+    assert_eq!(host.publish(), "");
+    assert_eq!(host.after(1_000), "claim 0..8");
+
+    let claim = ShardClaim { node: node(1), lease: 1, created: 9 };
+    host.table.kinds.get_mut(KIND).unwrap().claims.extend((0..8).map(|number| (number, claim)));
+    assert_eq!(host.publish(), "open 0..8, close 8..16");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -78,7 +79,12 @@ impl Drop for StopsPlayers<'_> {
 
 /// Disturbs three servers while the tenants play. The second argument of `disturb` waits for further matches.
 fn under_load(name: &str, disturb: impl FnOnce(&mut ArenaServers<'_>, &dyn Fn())) {
-    let (folders, frontends) = (arena_folders(name), LoadBalancer::default());
+    // One such load keeps two cores busy. Beside a second one, the move of a shard takes most of a call's time limit.
+    static LOAD: Mutex<()> = Mutex::new(());
+    let _alone = LOAD.lock().unwrap_or_else(PoisonError::into_inner);
+
+    let folders = arena_folders(name);
+    let frontends = LoadBalancer::default();
     let mut servers = ArenaServers::new(&folders, &frontends);
     servers.turn_s = 2;
     servers.start_three();
@@ -102,6 +108,14 @@ fn under_load(name: &str, disturb: impl FnOnce(&mut ArenaServers<'_>, &dyn Fn())
     assert!(played.into_inner() >= MATCHES);
 }
 
+/// Checks the responses so far. Clients get no causes, so the message takes them from the logs of the running servers.
+fn assert_no_call_has_failed(servers: &ArenaServers<'_>) {
+    let errors = servers.frontends.errors.lock().unwrap().clone();
+    let lines = servers.running.values().flat_map(|server| server.log.try_iter());
+    let warnings: Vec<_> = lines.filter(|line| line.contains("WARN")).collect();
+    assert!(errors.is_empty(), "planned moves have failed calls: {errors:#?}\n{warnings:#?}");
+}
+
 #[needs(slow_tier)]
 #[test]
 fn arena_fails_no_call_through_join_drain_and_deploy() {
@@ -110,15 +124,16 @@ fn arena_fails_no_call_through_join_drain_and_deploy() {
         servers.balanced(4);
         servers.command("d", &["drain", "--within", "50s"]).unwrap();
         servers.balanced(3);
+        assert_no_call_has_failed(servers);
         servers.remove("d").stop();
         for name in ["a", "b", "c"] {
             play_on();
+            assert_no_call_has_failed(servers);
             servers.remove(name).stop();
             servers.start(name, "new");
         }
         servers.balanced(3);
-        let errors = servers.frontends.errors.lock().unwrap().clone();
-        assert_eq!(errors, Vec::<String>::new(), "planned moves have failed calls");
+        assert_no_call_has_failed(servers);
     });
 }
 

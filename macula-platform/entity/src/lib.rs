@@ -82,10 +82,10 @@ pub use store::embedded::EmbeddedStore;
 pub use store::ownership::OWNER_KEY;
 pub use store::selection::EntityStores;
 pub use store::{EntityStore, RowPage, SharedEntityStore, StoreCommit, StoreFinding, StoreFuture};
-// Names of release 0.3.0.
 pub use turn::{
     CommitBarrier, EntityBehavior, EntityInstance, EntityTurn, TurnActions, TurnOutcome,
 };
+// Names of release 0.3.0.
 #[doc(hidden)]
 pub use turn::{EntityTurn as EntityJob, TurnActions as JobActions, TurnOutcome as JobOutcome};
 pub use wire::EntityMessage;

@@ -92,7 +92,7 @@ struct SharedPayloads {
 pub(crate) struct FollowingPayloads {
     /// `None` if there were no payloads from the start, which needs no allocation.
     all: Option<Arc<SharedPayloads>>,
-    /// This part has the payloads with the indices `from..to`.
+    /// Index of the first payload of this part, which ends before `to`.
     from: usize,
     to: usize,
     /// Offset of the payload `from` in the bytes.

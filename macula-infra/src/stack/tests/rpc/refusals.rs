@@ -135,8 +135,11 @@ async fn error_longer_than_a_frame_reaches_its_caller() {
 
     let handle = caller.infra.mesh.remote(provider.infra.mesh.node()).handle::<(), ()>("!call");
     let of_call = handle.timeout(WITHIN).call(&()).await.unwrap_err();
-    let (_sender, mut items) = rpc.stream::<(), ()>("stream").timeout(WITHIN).await.unwrap();
-    let of_stream = items.next().await.unwrap_err();
+    // The handler may fail before the stream is open, or afterwards.
+    let of_stream = match rpc.stream::<(), ()>("stream").timeout(WITHIN).await {
+        Ok((_sender, mut items)) => items.next().await.unwrap_err(),
+        Err(error) => error,
+    };
 
     for error in [of_call, of_stream] {
         assert!(

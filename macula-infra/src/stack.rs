@@ -303,7 +303,7 @@ fn build(
     let realm = *RealmId::named(&discovery.realm).as_bytes();
     let access = Authorizer::new(credentials.clone(), realm, config.access);
 
-    // Read before a node that nobody can dial loses its role.
+    // The configured role is read first, because a node without an address becomes a client below.
     let is_bootstrap = discovery.role == MemberRole::Bootstrap;
     let listens = !sockets.listening().is_empty() || !discovery.advertise.is_empty();
     if !listens {

@@ -1,6 +1,6 @@
 //! Examples of the lower crates that import `macula_workload`, compiled and run as doc tests.
 //!
-//! Those crates cannot import it without compiling the whole workspace for their own tests. So each keeps such examples in
+//! With that import, the tests of a lower crate would compile the whole workspace. So each crate keeps such examples in
 //! its folder `doc`, and includes them in its documentation.
 
 #[doc = include_str!("../../macula-core/supervision/doc/handle.md")]

@@ -75,14 +75,13 @@ impl Browser {
         browser
     }
 
+    fn post(&self, name: &str, body: &Value) -> http::Response {
+        let path = format!("{}/{name}", self.session);
+        http::ask(&self.address, "POST", &path, &[], &body.to_string())
+    }
+
     pub(super) fn command(&self, name: &str, body: &Value) -> Value {
-        let answer = http::ask(
-            &self.address,
-            "POST",
-            &format!("{}/{name}", self.session),
-            &[],
-            &body.to_string(),
-        );
+        let answer = self.post(name, body);
         assert_eq!(answer.status, 200, "{name}: {}", answer.body);
         answer.json()["value"].clone()
     }
@@ -93,11 +92,12 @@ impl Browser {
 
     /// Waits until an expression is true in the page.
     pub(super) fn until(&self, expression: &str) {
+        let script = format!("return Boolean({expression}) || document.body?.innerText");
         Polling::DEFAULT.until(expression, || {
-            if self.run(&format!("return Boolean({expression})")) == json!(true) {
-                return Ok(());
-            }
-            Err(self.run("return document.body?.innerText").as_str().unwrap_or_default().to_owned())
+            // The driver does not wait for a navigation, and fails a script whose document is replaced.
+            let answer = self.post("execute/sync", &json!({ "script": script, "args": [] }));
+            let holds = answer.status == 200 && answer.json()["value"] == true;
+            if holds { Ok(()) } else { Err(answer.body) }
         });
     }
 

@@ -181,7 +181,7 @@ fn watch_and_sub_continue_after_restart_of_node() {
         let received = BufReader::new(child.stdout.take().unwrap()).lines();
         (child, received.map(Result::unwrap), printed.map(Result::unwrap))
     };
-    let (mut watch, mut events, mut watch_said) = follow(&["kv", "watch", "k/", "--count", "3"]);
+    let (mut watch, mut events, mut watch_said) = follow(&["kv", "watch", "k/"]);
     let (mut sub, mut messages, mut sub_said) = follow(&["sub", "-t", "home.**", "-C", "2"]);
     let publish = |value: &str| {
         while !text(&run(&folders, "a", &["pub", "-t", "home.kitchen", "-m", value]).stdout)
@@ -210,7 +210,7 @@ fn watch_and_sub_continue_after_restart_of_node() {
     until_done(&folders, "a", &["kv", "put", "k/late", "1"]);
     publish("2");
     assert_eq!(messages.next().unwrap(), "home.kitchen 2");
-    assert!(events.any(|event| event.contains("k/late") || event.contains("k/early")));
+    assert!(events.any(|event| event.contains("k/late")));
     assert!(sub.wait().unwrap().success());
     watch.kill().unwrap();
     watch.wait().unwrap();

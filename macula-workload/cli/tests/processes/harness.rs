@@ -12,6 +12,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_tests::seeds::print_uncaptured;
 use serde_json::{Value, json};
 
 pub(crate) use polling::Polling;
@@ -105,13 +106,13 @@ pub(crate) const HANG_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Aborts all tests if this one hangs, and prints its name. Otherwise a test would wait forever for
 /// a process that never answers.
-#[expect(clippy::print_stderr, reason = "the process aborts next")]
 pub(crate) fn start_watchdog(name: &str, timeout: Duration) -> SyncSender<()> {
     let (stop, stopped) = sync_channel(1);
     let name = name.to_owned();
     std::thread::spawn(move || {
         if stopped.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
-            eprintln!("the test with the folders of {name} hangs");
+            // The abort discards all captured output.
+            print_uncaptured(&format!("FAILED: the test with the folders of {name} hangs"));
             std::process::abort();
         }
     });

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::consensus::start;
 use super::election::ElectionCommand;
-use super::{Folders, macula, run_json, text, until_done};
+use super::{Folders, Polling, macula, run_json, text, until_done};
 
 /// Starts a command that waits for a response.
 fn waiting(folders: &Folders, through: &str, words: &[&str]) -> Child {
@@ -25,8 +25,11 @@ fn leader_paused_beyond_lease_loses_leadership_and_serves_no_stale_reads() {
     for voter in &ids[1..] {
         until_done(&folders, "a", &["raft", "add-voter", voter]);
     }
-    let status = run_json(&["raft", "status", "--json", "--config", &folders.configuration("c")]);
-    let at = ids.iter().position(|id| status["leader"] == json!(id)).unwrap();
+    let config = folders.configuration("c");
+    let at = Polling::COMMAND.until("the newest voter knows the leader", || {
+        let status = run_json(&["raft", "status", "--json", "--config", &config]);
+        ids.iter().position(|id| status["leader"] == json!(id)).ok_or(status)
+    });
     let (leader, other) = (names[at], names[(at + 1) % 3]);
     let first = until_done(&folders, leader, &["kv", "put", "x", "1", "--json"]);
     let first: Value = serde_json::from_str(&first).unwrap();
@@ -74,8 +77,10 @@ fn leader_paused_beyond_lease_loses_leadership_and_serves_no_stale_reads() {
     assert_eq!(run_json(&range)["items"].as_array().unwrap().len(), 20);
     // The node is a normal voter again.
     let member = ["raft", "status", "--node", &ids[at], "--json"];
-    let member: Value = serde_json::from_str(&until_done(&folders, other, &member)).unwrap();
-    assert_eq!(member["in_touch"], true, "{member}");
+    Polling::COMMAND.until("the resumed voter is in touch", || {
+        let member: Value = serde_json::from_str(&until_done(&folders, other, &member)).unwrap();
+        if member["in_touch"] == true { Ok(()) } else { Err(member) }
+    });
     drop((held, follows));
     nodes.into_iter().for_each(super::Running::stop);
 }

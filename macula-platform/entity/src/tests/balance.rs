@@ -26,8 +26,17 @@ proptest! {
         let claim = |number: u8| ShardClaim { node: node(number), lease: number.into(), created: 0 };
         table.claims = (0..).zip(owners).map(|(shard, owner)| (shard, claim(hosts[owner % hosts.len()].0))).collect();
         let (mut gave, mut took) = (Vec::new(), Vec::new());
+        let mut idle_steps = 0;
         for (number, _) in hosts.iter().cycle().skip(first).take(300 * hosts.len()) {
             let own = plan(&table, (*number).into(), false, moves_max);
+
+            // A plan depends only on the table. So after an idle step of each host, all further steps are idle.
+            let is_idle = own.release == 0 && own.claim.is_empty();
+            idle_steps = if is_idle { idle_steps + 1 } else { 0 };
+            if idle_steps == hosts.len() {
+                break;
+            }
+
             let owned = table.claims.iter().filter(|(_, claim)| claim.node == node(*number));
             for shard in owned.map(|(shard, _)| *shard).take(own.release).collect::<Vec<_>>() {
                 table.claims.remove(&shard);

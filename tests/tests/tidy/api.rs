@@ -70,10 +70,7 @@ fn sequences_outside_of_the_transport_convert_into_streams() {
 
 #[test]
 fn re_exports_name_their_items() {
-    // A module `compat` names each of its items, so a glob of it exports nothing by accident.
-    let is_glob = |line: &str| {
-        line.trim().starts_with("pub use ") && line.ends_with("*;") && !line.contains("::compat::")
-    };
+    let is_glob = |line: &str| line.trim().starts_with("pub use ") && line.ends_with("*;");
     let all = sources();
     let with_globs = all.iter().filter(|source| code(source).lines().any(is_glob));
     none(&with_globs.map(|source| format!("{}: glob", source.path)).collect::<Vec<_>>());

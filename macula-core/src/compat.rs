@@ -1,6 +1,7 @@
-//! Methods of release 0.1.0 that others have replaced.
+//! Methods of release 0.1.0 that only its programs call.
 
 use crate::identity::Keypair;
+use crate::topic::Pattern;
 
 impl Keypair {
     #[doc(hidden)]
@@ -8,6 +9,14 @@ impl Keypair {
     #[deprecated(note = "use `derive_secret`, whose result is wiped from memory")]
     pub fn derive(&self, purpose: &str) -> [u8; 32] {
         *self.derive_secret(purpose)
+    }
+}
+
+impl Pattern {
+    /// Returns `true` if the pattern is a single topic.
+    #[doc(hidden)]
+    pub fn is_exact(&self) -> bool {
+        !self.as_str().contains('*')
     }
 }
 

@@ -147,7 +147,6 @@ impl Counters {
     }
 
     /// Writes the file again, if another program has deleted or changed it. Waits for the disk.
-    #[doc(hidden)]
     pub fn restore(&self) {
         if self.0.path.as_ref().is_some_and(|path| self.0.file.lock().is_displaced(path)) {
             self.save();

@@ -155,12 +155,6 @@ impl Pattern {
         Ok(Self(text.into()))
     }
 
-    /// Returns the prefix that the [name of a rule](Self::for_rule) stands for, with its last slash.
-    #[doc(hidden)]
-    pub fn path_prefix(&self) -> Option<&str> {
-        self.0.strip_suffix(REST).filter(|prefix| prefix.ends_with('/'))
-    }
-
     /// Returns the pattern as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -181,12 +175,6 @@ impl Pattern {
             Some(at) => self.0.get(..at.saturating_sub(1)).unwrap_or_default(),
             None => &self.0,
         }
-    }
-
-    /// Returns `true` if the pattern is a single topic.
-    #[doc(hidden)]
-    pub fn is_exact(&self) -> bool {
-        !self.0.contains('*')
     }
 
     /// Returns `true` if the pattern matches a topic.
@@ -228,6 +216,19 @@ impl Pattern {
             }
         }
         matches!(others.next(), None | Some(Segment::Rest))
+    }
+}
+
+/// Methods of [`Pattern`] for the other crates of Macula.
+#[doc(hidden)]
+pub trait PatternInternals {
+    /// Returns the prefix that the [name of a rule](Pattern::for_rule) stands for, with its last slash.
+    fn path_prefix(&self) -> Option<&str>;
+}
+
+impl PatternInternals for Pattern {
+    fn path_prefix(&self) -> Option<&str> {
+        self.0.strip_suffix(REST).filter(|prefix| prefix.ends_with('/'))
     }
 }
 

@@ -67,5 +67,12 @@ pub use sections::{
     DataPath, DhtSection, EntitiesSection, Listen, MeshSection, NodeSection, RuntimeSection,
 };
 
+// For the `macula` command.
+#[doc(hidden)]
+pub use self::{
+    postgres::diagnose_postgres, reference::main_reference, secret_files::secret_files,
+    sections::data_folder,
+};
+
 #[doc(hidden)]
 pub use self::compat::*;

@@ -34,7 +34,8 @@ use macula_core::path::Path;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{
     AdminError, BlockingDetector, ChildSpec, Event, ExitReason, Handle, RunningTree, StartedChild,
-    Supervisor, SupervisorHandle, TreeEnvironment, TreeNode, TreeOptions, Worker,
+    Supervisor, SupervisorHandle, SupervisorInternals as _, TreeEnvironment, TreeNode, TreeOptions,
+    Worker,
 };
 use macula_infra::access::Audit;
 use macula_infra::membership::update::MemberRole;
@@ -69,6 +70,8 @@ use tokio::task::JoinSet;
 use crate::config::{self, Config};
 
 pub use builder::Builder;
+#[doc(hidden)]
+pub use builder::ignore_voter_files;
 use error::BOOTSTRAP;
 pub use error::{Error, RunError, SingletonError, StopError};
 pub use macula_core::stopping::{DrainHold, DrainSignal};

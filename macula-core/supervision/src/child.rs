@@ -80,21 +80,6 @@ impl ChildSpec {
         })
     }
 
-    /// Runs the child and its descendants on the runtime of the program, if the tree has another one.
-    #[doc(hidden)]
-    pub fn on_program_runtime(self) -> Self {
-        self.wrap_start(|launcher, request| match request.tree.environment.program.clone() {
-            Some(program) => start_on(&program, launcher, request),
-            None => launcher.start(request),
-        })
-    }
-
-    /// Runs the child and its descendants on a runtime.
-    #[doc(hidden)]
-    pub fn on_runtime(self, runtime: tokio::runtime::Handle) -> Self {
-        self.wrap_start(move |launcher, request| start_on(&runtime, launcher, request))
-    }
-
     /// Passes each start to `start`, together with the child's own launcher.
     fn wrap_start(
         self,
@@ -116,12 +101,6 @@ impl ChildSpec {
         self.launcher.supervisor()
     }
 
-    /// Returns true if the code gives a worker an intensity of its own.
-    #[doc(hidden)]
-    pub fn has_intensity(&self) -> bool {
-        self.launcher.intensity().is_some()
-    }
-
     /// Returns the spec for the state machine of a supervisor.
     pub(super) fn for_machine(&self) -> Spec<Launcher> {
         let status = self.launcher.record().status();
@@ -132,6 +111,36 @@ impl ChildSpec {
             failures: status.failures,
             payload: Arc::clone(&self.launcher),
         }
+    }
+}
+
+/// Methods of [`ChildSpec`] for the other crates of Macula.
+#[doc(hidden)]
+pub trait ChildSpecInternals {
+    /// Runs the child and its descendants on the runtime of the program, if the tree has another one.
+    fn on_program_runtime(self) -> Self;
+
+    /// Runs the child and its descendants on a runtime.
+    fn on_runtime(self, runtime: tokio::runtime::Handle) -> Self;
+
+    /// Returns true if the code gives a worker an intensity of its own.
+    fn has_intensity(&self) -> bool;
+}
+
+impl ChildSpecInternals for ChildSpec {
+    fn on_program_runtime(self) -> Self {
+        self.wrap_start(|launcher, request| match request.tree.environment.program.clone() {
+            Some(program) => start_on(&program, launcher, request),
+            None => launcher.start(request),
+        })
+    }
+
+    fn on_runtime(self, runtime: tokio::runtime::Handle) -> Self {
+        self.wrap_start(move |launcher, request| start_on(&runtime, launcher, request))
+    }
+
+    fn has_intensity(&self) -> bool {
+        self.launcher.intensity().is_some()
     }
 }
 

@@ -11,6 +11,8 @@
 
 mod inbox;
 
+#[doc(hidden)]
+pub use inbox::InputQueueInternals;
 pub use inbox::{InputQueue, InputQueueFull};
 
 use std::fmt::Debug;

@@ -249,8 +249,10 @@ pub use worker::{ActorCallError, Handle, RunTask, Start, TaskWorker, Worker};
 #[doc(hidden)]
 pub use {
     blocking::{BlockingDetector, named_job},
+    child::ChildSpecInternals,
     context::TreeEnvironment,
     handlers::{HandlerPermit, HandlerTasks},
+    supervisor::{ObserverInternals, RunningTreeInternals, SupervisorInternals},
     watchdog::StopWatchdog,
     worker::{background, catch_panic, watched},
 };

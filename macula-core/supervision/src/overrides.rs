@@ -6,7 +6,7 @@ mod values;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::path::Path;
+use crate::path::{Path, PathInternals as _};
 
 use super::policy::{
     AutoShutdown, Backoff, ChildPolicy, Intensity, Restart, Shutdown, Strategy, SupervisorFlags,

@@ -158,24 +158,8 @@ impl Path {
     }
 
     /// Returns the number of `*` in a [pattern](Self::parse_pattern).
-    #[doc(hidden)]
-    pub fn wildcards(&self) -> usize {
+    pub(crate) fn wildcards(&self) -> usize {
         self.0.matches(ANY).count()
-    }
-
-    /// Returns `true` if `path` is the same, or fits this [pattern](Self::parse_pattern).
-    #[doc(hidden)]
-    pub fn matches(&self, path: &Self) -> bool {
-        let mut ids = path.0.split('/');
-        for part in self.0.split('/') {
-            let Some(id) = ids.next() else { return false };
-            // The root splits into one empty id, for which `*` does not stand.
-            let fits = id == part || (part == ANY && !id.is_empty());
-            if !fits {
-                return false;
-            }
-        }
-        ids.next().is_none()
     }
 
     /// Returns the path of a child.
@@ -220,6 +204,28 @@ impl Path {
     }
 }
 
+/// Methods of [`Path`] for the other crates of Macula.
+#[doc(hidden)]
+pub trait PathInternals {
+    /// Returns `true` if `path` is the same, or fits this [pattern](Path::parse_pattern).
+    fn matches(&self, path: &Self) -> bool;
+}
+
+impl PathInternals for Path {
+    fn matches(&self, path: &Self) -> bool {
+        let mut ids = path.0.split('/');
+        for part in self.0.split('/') {
+            let Some(id) = ids.next() else { return false };
+            // The root splits into one empty id, for which `*` does not stand.
+            let fits = id == part || (part == ANY && !id.is_empty());
+            if !fits {
+                return false;
+            }
+        }
+        ids.next().is_none()
+    }
+}
+
 impl AsRef<str> for Path {
     fn as_ref(&self) -> &str {
         &self.0
@@ -240,7 +246,7 @@ impl Debug for Path {
 
 #[cfg(test)]
 mod tests {
-    use super::{ChildId, ID_LEN_MAX, InvalidId, Path};
+    use super::{ChildId, ID_LEN_MAX, InvalidId, Path, PathInternals as _};
 
     #[test]
     fn child_id_refuses_empty_long_and_invalid_text() {

@@ -22,11 +22,10 @@
 mod admin;
 mod child;
 mod exits;
-mod group;
 mod messages;
 mod restart_intensity;
+mod sequences;
 mod settings;
-mod shutdown;
 mod timer;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -43,8 +42,8 @@ use super::exit::ExitReason;
 use super::policy::{Backoff, Restart, Shutdown, Strategy, SupervisorFlags};
 
 use child::{Child, ProbedHandler, StartCause, State};
-use group::{DeferredExit, RestartSequence};
 use restart_intensity::RestartWindow;
+use sequences::{DeferredExit, RestartSequence};
 use timer::{ChildDeadline, Timers};
 
 pub(crate) use child::START_SLOW;
@@ -272,6 +271,71 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 let reason = ExitReason::error("a temporary child is started only once");
                 self.on_start_failed(now, key, reason);
             }
+        }
+    }
+
+    /// Stops a child by its policy. The child must be starting or up.
+    fn stop(&mut self, now: Instant, key: ChildKey) {
+        let Some(child) = self.children.get_mut(&key) else { return };
+        match child.state.clone() {
+            State::Starting { cause, early_exit } => {
+                child.state = State::Aborting { cause, early_exit };
+                self.timers.set(key, child, now + KILL_GRACE, ChildDeadline::Stuck);
+                self.outputs.push_back(Output::AbortStart { key });
+            }
+            State::Up { .. } => {
+                child.reset_failures_if_stable(now, self.child_backoff);
+                child.state = State::Stopping { killed: false };
+                match child.policy.shutdown {
+                    Shutdown::Brutal => return self.kill(now, key),
+                    Shutdown::Timeout(bound) => {
+                        let at = deadline_after(now, bound);
+                        self.timers.set(key, child, at, ChildDeadline::Kill);
+                    }
+                    Shutdown::Infinity => self.timers.clear(key, child),
+                }
+                self.outputs.push_back(Output::Stop { key });
+            }
+            State::Aborting { .. } | State::Stopping { killed: true } => {
+                child.clear_hang();
+                // A child that was already reported as stuck has no timer left that would end the
+                // wait.
+                if child.timer.is_none() {
+                    self.timers.set(key, child, now + KILL_GRACE, ChildDeadline::Stuck);
+                }
+            }
+            State::Down | State::Waiting | State::Stopping { killed: false } => {}
+        }
+    }
+
+    /// Kills a stopping child whose policy allows no further time.
+    fn kill(&mut self, now: Instant, key: ChildKey) {
+        if let Some(child) = self.children.get_mut(&key)
+            && let State::Stopping { killed } = &mut child.state
+        {
+            *killed = true;
+            self.timers.set(key, child, now + KILL_GRACE, ChildDeadline::Stuck);
+            self.outputs.push_back(Output::Kill { key });
+        }
+    }
+
+    /// Handles a child that outlives its kill. Nothing replaces it while it runs, but a shutdown
+    /// continues.
+    fn on_stuck(&mut self, now: Instant, key: ChildKey) {
+        self.event(key, LifecycleChange::Stuck);
+        self.report(now, key, ReportContext::Stuck, ExitReason::Killed);
+
+        if matches!(self.phase, Phase::Ending(_))
+            && let Some(child) = self.children.get_mut(&key)
+        {
+            if let State::Starting { cause, .. } | State::Aborting { cause, .. } = child.state {
+                self.reply_to_start(key, cause, AdminReply::Refused(AdminError::ShuttingDown));
+            }
+            let Some(child) = self.children.get_mut(&key) else { return };
+            child.become_down(key, &mut self.timers, &mut self.live);
+            self.reply_to_waiters(key);
+            self.set_next_state(key, ChildFate::Down);
+            self.advance_shutdown(now);
         }
     }
 

@@ -67,16 +67,23 @@ impl SeededRng {
         self.gen_f64() < probability
     }
 
-    /// Returns `wait`, changed at random by up to `fraction` of it in either direction.
-    #[doc(hidden)]
-    pub fn jitter(&mut self, wait: Duration, fraction: f64) -> Duration {
-        wait.mul_f64(1.0 + fraction.clamp(0.0, 1.0) * (2.0 * self.gen_f64() - 1.0))
-    }
-
     /// Derives an independent stream, so that one component's draws do not affect those of another.
     #[must_use]
     pub fn split(&mut self) -> Self {
         Self::from_seed(self.next_u64())
+    }
+}
+
+/// Methods of [`SeededRng`] for the other crates of Macula.
+#[doc(hidden)]
+pub trait SeededRngInternals {
+    /// Returns `wait`, changed at random by up to `fraction` of it in either direction.
+    fn jitter(&mut self, wait: Duration, fraction: f64) -> Duration;
+}
+
+impl SeededRngInternals for SeededRng {
+    fn jitter(&mut self, wait: Duration, fraction: f64) -> Duration {
+        wait.mul_f64(1.0 + fraction.clamp(0.0, 1.0) * (2.0 * self.gen_f64() - 1.0))
     }
 }
 

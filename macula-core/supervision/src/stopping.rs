@@ -75,16 +75,23 @@ impl DrainSignal {
         self.0.holds.lock().clone()
     }
 
+    async fn wait_for(&self, is_draining: bool) {
+        wait_for(&self.0.changed, || (self.is_draining() == is_draining).then_some(())).await;
+    }
+}
+
+/// Methods of [`DrainSignal`] for the other crates of Macula.
+#[doc(hidden)]
+pub trait DrainSignalInternals {
     /// Begins or cancels the drain, and returns true if that is a change. Programs call the methods of their node.
-    #[doc(hidden)]
-    pub fn set_draining(&self, is_draining: bool) -> bool {
+    fn set_draining(&self, is_draining: bool) -> bool;
+}
+
+impl DrainSignalInternals for DrainSignal {
+    fn set_draining(&self, is_draining: bool) -> bool {
         let is_change = self.0.is_draining.swap(is_draining, Ordering::AcqRel) != is_draining;
         self.0.changed.notify_waiters();
         is_change
-    }
-
-    async fn wait_for(&self, is_draining: bool) {
-        wait_for(&self.0.changed, || (self.is_draining() == is_draining).then_some(())).await;
     }
 }
 
@@ -111,7 +118,7 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Waker};
 
-    use super::DrainSignal;
+    use super::{DrainSignal, DrainSignalInternals as _};
 
     #[test]
     fn signal_wakes_at_begin_and_at_cancellation() {

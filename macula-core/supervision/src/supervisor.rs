@@ -25,8 +25,9 @@ use super::policy::{
 use super::proto::{GiveUpAction, Request, Spec, SupervisorMachine, SupervisorSettings};
 
 pub use handle::{StartedChild, SupervisorHandle};
+pub use launch::SupervisorInternals;
 pub(super) use record::SupervisorRecord;
-pub use tree::{Observer, RunningTree, TreeNode};
+pub use tree::{Observer, ObserverInternals, RunningTree, RunningTreeInternals, TreeNode};
 
 /// Decision of a supervisor's `init`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -203,13 +204,6 @@ impl Supervisor {
     #[must_use]
     pub fn restart_dynamic_children(self) -> Self {
         Self { restarts_dynamic: true, give_up: GiveUpAction::Keep, ..self }
-    }
-
-    /// Makes the supervisor end when a worker exceeds its own intensity.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn escalate_give_up(self) -> Self {
-        Self { give_up: GiveUpAction::Escalate, ..self }
     }
 
     /// Applies the intensity to each child alone: a child without a back-off of its own that

@@ -9,6 +9,7 @@ use macula_workload_operations::admin::http::PublicUrl;
 use macula_workload_operations::admin::{SOCKET_LEN_MAX, SOCKET_PATH_LEN_MAX};
 
 use super::error::{Diagnostic, Error, Problem};
+use super::metered::apply_metered;
 use super::sections::{AdminEndpointSection, AdminSection, Config, DataPath, Listen};
 use super::table::join;
 
@@ -18,7 +19,7 @@ type TableCheck = (&'static str, Result<(), InvalidValue>, fn(InvalidValue) -> P
 impl Config {
     /// Checks that the values are consistent. Each value alone is valid already.
     pub(super) fn checked(mut self) -> Result<Self, Error> {
-        self.apply_metered();
+        apply_metered(&mut self);
 
         let dht = self.dht.node.check().and_then(|()| self.dht.limits.check());
         let checks: [TableCheck; 11] = [

@@ -8,29 +8,6 @@ use macula_workload_operations::admin::op::entity_store::DatabaseReport;
 use super::sections::EntitiesSection;
 
 impl EntitiesSection {
-    /// Checks the database of a configuration without a node, and so not its owner.
-    #[doc(hidden)]
-    pub async fn diagnose_postgres(&self) -> DatabaseReport {
-        DatabaseReport::new(match self.open_postgres() {
-            Ok(store) => match store.as_ref().and_then(|store| store.shared()) {
-                Some(shared) => shared.diagnose().await,
-                None => Vec::new(),
-            },
-            Err(found) if cfg!(feature = "postgres") => {
-                vec![StoreFinding::new(
-                    true,
-                    &found,
-                    "correct the file of `entities.postgres_url_file`",
-                )]
-            }
-            Err(_) => vec![StoreFinding::new(
-                false,
-                "the database was not checked, because this command lacks the feature `postgres`",
-                "start the node, and run the command again",
-            )],
-        })
-    }
-
     /// Reads the URL of the database, if there is one. The store connects when it is used.
     pub(crate) fn open_postgres(&self) -> Result<Option<Arc<dyn EntityStore>>, String> {
         match &self.postgres_url_file {
@@ -48,4 +25,26 @@ impl EntitiesSection {
             ),
         }
     }
+}
+
+/// Checks the database of a configuration without a node, and so not its owner.
+pub async fn diagnose_postgres(section: &EntitiesSection) -> DatabaseReport {
+    DatabaseReport::new(match section.open_postgres() {
+        Ok(store) => match store.as_ref().and_then(|store| store.shared()) {
+            Some(shared) => shared.diagnose().await,
+            None => Vec::new(),
+        },
+        Err(found) if cfg!(feature = "postgres") => {
+            vec![StoreFinding::new(
+                true,
+                &found,
+                "correct the file of `entities.postgres_url_file`",
+            )]
+        }
+        Err(_) => vec![StoreFinding::new(
+            false,
+            "the database was not checked, because this command lacks the feature `postgres`",
+            "start the node, and run the command again",
+        )],
+    })
 }

@@ -35,12 +35,6 @@ impl Config {
         fill(&format!("{}\n{}", CONFIG.reference("", WIDTH), default_policies()))
     }
 
-    /// As [`reference`](Self::reference), without the keys for tuning.
-    #[must_use]
-    pub fn main_reference() -> String {
-        fill(&CONFIG.reference_of("", WIDTH, is_main))
-    }
-
     /// Returns the JSON schema of the configuration (draft 2020-12), for editors.
     #[must_use]
     pub fn schema() -> Value {
@@ -52,6 +46,12 @@ impl Config {
         }
         schema
     }
+}
+
+/// Returns [`Config::reference`] without the keys for tuning.
+#[must_use]
+pub fn main_reference() -> String {
+    fill(&CONFIG.reference_of("", WIDTH, is_main))
 }
 
 pub(super) fn is_main(path: &str) -> bool {

@@ -382,16 +382,6 @@ impl Config {
         &self.warnings
     }
 
-    /// Returns the folder of the files whose keys are "auto", if there is one.
-    #[doc(hidden)]
-    pub fn data_folder(&self) -> Option<PathBuf> {
-        match &self.data_folder {
-            DataPath::Auto => self.tls.directory.clone(),
-            DataPath::None => None,
-            DataPath::At(path) => Some(path.clone()),
-        }
-    }
-
     /// Returns the file that stores the routing table across restarts, if there is one.
     #[doc(hidden)]
     pub fn table_file(&self) -> Option<PathBuf> {
@@ -479,9 +469,18 @@ impl Config {
 
     fn at(&self, path: &DataPath, name: &str) -> Option<PathBuf> {
         match path {
-            DataPath::Auto => self.data_folder().map(|folder| folder.join(name)),
+            DataPath::Auto => data_folder(self).map(|folder| folder.join(name)),
             DataPath::None => None,
             DataPath::At(path) => Some(path.clone()),
         }
+    }
+}
+
+/// Returns the folder of the files whose keys are "auto", if there is one.
+pub fn data_folder(config: &Config) -> Option<PathBuf> {
+    match &config.data_folder {
+        DataPath::Auto => config.tls.directory.clone(),
+        DataPath::None => None,
+        DataPath::At(path) => Some(path.clone()),
     }
 }

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use macula_core::path::Path;
+use macula_core::path::{Path, PathInternals as _};
 use macula_core::supervision::policy::IllegalPolicy;
 use macula_core::supervision::{
-    AutoShutdown, Backoff, ChildPolicy, ChildSpec, Override, Overrides, Restart, SupervisorFlags,
+    AutoShutdown, Backoff, ChildPolicy, ChildSpec, ChildSpecInternals as _, Override, Overrides,
+    Restart, SupervisorFlags,
 };
 use macula_workload_operations::setting::section_path;
 

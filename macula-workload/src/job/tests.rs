@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use macula_core::supervision::ChildSpecInternals as _;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use test_needs::needs;

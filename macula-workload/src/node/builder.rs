@@ -50,13 +50,6 @@ pub(super) struct Simulation {
 }
 
 impl Builder {
-    /// Lets the node start without the voter whose files it has, for a short test of its seeds.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn ignore_voter_files(self) -> Self {
-        Self { ignores_voter_files: true, ..self }
-    }
-
     /// Sets the configuration, instead of the defaults.
     #[must_use]
     pub fn config(self, config: Config) -> Self {
@@ -95,4 +88,10 @@ impl Builder {
     pub fn simulated(self, sockets: Option<Sockets>, seed: u64, incarnation: u64) -> Self {
         Self { simulation: Some(Simulation { sockets, seed, incarnation }), ..self }
     }
+}
+
+/// Lets the node start without the voter whose files it has, for a short test of its seeds.
+#[must_use]
+pub fn ignore_voter_files(builder: Builder) -> Builder {
+    Builder { ignores_voter_files: true, ..builder }
 }

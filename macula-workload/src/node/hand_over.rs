@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_core::path::ChildId;
+use macula_core::supervision::RunningTreeInternals as _;
 use tokio::time::timeout;
 
 use super::Node;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use macula_core::path::Path;
+use macula_core::path::{Path, PathInternals as _};
 use macula_core::settings::HOUR;
 use macula_core::supervision::Event;
 use macula_infra::access::Authorizer;

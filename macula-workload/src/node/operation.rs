@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use super::error::Error;
 use super::reload::{CertificateFiles, ConfigReader, ReloadedTree, Reloader};
 use super::signals::Hangups;
-use crate::config::{Config, DataPath};
+use crate::config::{Config, DataPath, data_folder};
 
 /// State that the admin socket and the admin endpoint share with their node.
 #[derive(Debug)]
@@ -164,7 +164,7 @@ impl AdminInterfaces {
         }
 
         let has_operator = config.admin_socket().is_some() || config.admin_endpoint().is_some();
-        if has_operator || config.data_folder().is_some() {
+        if has_operator || data_folder(config).is_some() {
             let limits = NodeLimits {
                 has_seeds: !config.mesh.bootstrap.seeds.is_empty(),
                 connections_max: config.transport.admission.connections_max,
@@ -188,7 +188,7 @@ fn watched_folders(config: &Config, is_voter: bool) -> Vec<WatchedFolder> {
     let folders = [
         ("consensus", of_voter, false),
         ("crdt", config.crdt().folder, false),
-        ("data", config.data_folder(), true),
+        ("data", data_folder(config), true),
     ];
     let watched = folders.into_iter().filter_map(|(name, path, may_be_read_only)| {
         Some(WatchedFolder { name, path: path?, may_be_read_only })

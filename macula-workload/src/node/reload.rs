@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::os::FileVersion;
-use macula_core::supervision::{ChildSpec, Observer};
+use macula_core::supervision::{ChildSpec, Observer, ObserverInternals as _};
 use macula_core::threads::spawn_blocking;
 use macula_infra::mesh::Mesh;
 use macula_workload_operations::admin::NodeSettingsMap;

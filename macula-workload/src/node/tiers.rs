@@ -8,7 +8,9 @@ use macula_core::counters::Counters;
 use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
-use macula_core::supervision::{Backoff, ChildSpec, Supervisor, SupervisorHandle};
+use macula_core::supervision::{
+    Backoff, ChildSpec, ChildSpecInternals as _, Supervisor, SupervisorHandle,
+};
 use macula_infra::membership::update::MemberRole;
 use macula_infra::mesh::Mesh;
 use macula_infra::stack::Infrastructure;

@@ -50,7 +50,7 @@ struct InboxWaker {
     actor: OnceLock<ActorRef<Wake>>,
     /// Wakes an actor that drives its machine from `post_stop`, where ractor delivers no messages.
     stop_wake: Notify,
-    /// Runtime of the actor, if the tasks of other runtimes wake it [late](InputQueue::batching).
+    /// Runtime of the actor, if the tasks of other runtimes wake it [late](InputQueueInternals::batching).
     runtime: Option<Handle>,
     /// Number of inputs at the end of the queue that wait for a late wake-up. A running actor would take them one by one.
     held: AtomicUsize,
@@ -93,15 +93,6 @@ impl<I> InputQueue<I> {
     #[must_use]
     pub fn new(len_max: usize) -> Self {
         Self::with_runtime(len_max, None)
-    }
-
-    /// Creates a queue for an actor of the current runtime. Under load, a task of another runtime wakes the actor only when
-    /// the task yields, or after about a millisecond. The actor then gets all inputs of the task in one turn.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn batching(len_max: usize) -> Self {
-        let has_threads = |own: &Handle| own.runtime_flavor() == RuntimeFlavor::MultiThread;
-        Self::with_runtime(len_max, Handle::try_current().ok().filter(has_threads))
     }
 
     fn with_runtime(len_max: usize, runtime: Option<Handle>) -> Self {
@@ -186,6 +177,22 @@ impl<I> InputQueue<I> {
 
     pub(super) async fn woken(&self) {
         self.0.waker.stop_wake.notified().await;
+    }
+}
+
+/// Methods of [`InputQueue`] for the other crates of Macula.
+#[doc(hidden)]
+pub trait InputQueueInternals {
+    /// Creates a queue for an actor of the current runtime. Under load, a task of another runtime wakes the actor only when
+    /// the task yields, or after about a millisecond. The actor then gets all inputs of the task in one turn.
+    #[must_use]
+    fn batching(len_max: usize) -> Self;
+}
+
+impl<I> InputQueueInternals for InputQueue<I> {
+    fn batching(len_max: usize) -> Self {
+        let has_threads = |own: &Handle| own.runtime_flavor() == RuntimeFlavor::MultiThread;
+        Self::with_runtime(len_max, Handle::try_current().ok().filter(has_threads))
     }
 }
 

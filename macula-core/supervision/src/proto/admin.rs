@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crate::error::AdminError;
+use crate::exit::ExitReason;
 use crate::overrides::{Overrides, PolicyValue, PolicyValues};
-use crate::path::{ChildId, Path};
+use crate::path::{ChildId, Path, PathInternals as _};
 use crate::policy::{ChildPolicy, Intensity, Restart, SupervisorFlags};
 
 use super::child::{Child, StartCause, State};
 use super::settings::SupervisorSettings;
 use super::{
-    AdminReply, AdminRequestId, ChildCounts, ChildKey, ChildState, HELD_MAX, Phase, Request, Spec,
-    SupervisorMachine, Target,
+    AdminReply, AdminRequestId, ChildCounts, ChildFate, ChildKey, ChildState, HELD_MAX,
+    LifecycleChange, Phase, Request, Spec, SupervisorMachine, Target,
 };
 
 impl<P: Clone + Debug> SupervisorMachine<P> {
@@ -325,6 +326,90 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 child.rank = rank;
                 self.order.insert(rank, key);
             }
+        }
+    }
+}
+
+/// Stops and restarts of one child on request.
+impl<P: Clone + Debug> SupervisorMachine<P> {
+    /// Stops a child on request, and replies when it is down.
+    fn terminate(&mut self, now: Instant, ticket: AdminRequestId, key: ChildKey) {
+        if let Some(group) = &mut self.group {
+            group.cancel_start(key);
+        }
+        // The request replaces what would have followed from the last exit.
+        self.deferred.retain(|exit| exit.key != key);
+
+        let Some(child) = self.children.get_mut(&key) else { return };
+        match child.state {
+            State::Down | State::Waiting => {
+                let waited = child.state == State::Waiting;
+                child.become_down(key, &mut self.timers, &mut self.live);
+                self.release_child(key, ChildFate::Down);
+                self.reply(ticket, AdminReply::Done);
+                if waited {
+                    self.abandon_group_of(now, key);
+                }
+            }
+            State::Starting { .. } | State::Up { .. } => {
+                child.waiters.push(ticket);
+                self.stop(now, key);
+            }
+            State::Aborting { .. } | State::Stopping { .. } => {
+                child.clear_hang();
+                child.restart_requested = false;
+                child.waiters.push(ticket);
+            }
+        }
+    }
+
+    /// Stops a running child, and starts it again once it is down. A requested restart is no
+    /// failure: it neither counts towards the intensity nor begins a back-off.
+    fn restart_running(
+        &mut self,
+        now: Instant,
+        ticket: AdminRequestId,
+        key: ChildKey,
+    ) -> Result<(), AdminError> {
+        let is_due = self.will_start(key);
+        let Some(child) = self.children.get_mut(&key) else { return Ok(()) };
+        if child.policy.restart == Restart::Temporary {
+            return Err(AdminError::Temporary(child.id.clone()));
+        }
+
+        match child.state {
+            State::Up { .. } => {
+                child.restart_requested = true;
+                child.waiters.push(ticket);
+                self.stop(now, key);
+            }
+            State::Waiting => {
+                self.retry(now, key);
+                self.reply(ticket, AdminReply::Done);
+            }
+            State::Down if !is_due => {
+                self.start(now, key, StartCause::Admin { ticket, fresh: false });
+            }
+            State::Down
+            | State::Starting { .. }
+            | State::Aborting { .. }
+            | State::Stopping { .. } => {
+                return Err(AdminError::Restarting(child.id.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a child again that was stopped for a requested restart.
+    pub(super) fn start_again(&mut self, now: Instant, key: ChildKey, reason: &ExitReason) {
+        self.event(key, LifecycleChange::Stopped { reason: reason.clone() });
+        self.set_next_state(key, ChildFate::Restarting);
+        self.reply_to_waiters(key);
+
+        if self.restarts_alone() || !self.is_group_idle() {
+            self.start(now, key, StartCause::Restart);
+        } else if !self.join_group(key) {
+            self.form_group(now, key);
         }
     }
 }

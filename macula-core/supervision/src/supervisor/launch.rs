@@ -21,7 +21,7 @@ use crate::exit::ExitReason;
 use crate::guard::{ExitGuard, ExitListener};
 use crate::path::Path;
 use crate::policy::SupervisorFlags;
-use crate::proto::{ChildFate, Input, SupervisorSettings};
+use crate::proto::{ChildFate, GiveUpAction, Input, SupervisorSettings};
 use crate::record::ChildRecord;
 
 use super::actor::{SupervisorActor, SupervisorEffects};
@@ -62,17 +62,6 @@ impl Supervisor {
     /// If the future is dropped before it is ready, started children are stopped.
     pub async fn start(self, options: TreeOptions) -> Result<RunningTree, StartError> {
         self.start_in(options, TreeEnvironment::default()).await
-    }
-
-    /// Starts the supervisor as [`start`](Self::start) does, as the root of a node.
-    #[doc(hidden)]
-    pub fn start_in(
-        self,
-        options: TreeOptions,
-        environment: TreeEnvironment,
-    ) -> BoxFuture<'static, Result<RunningTree, StartError>> {
-        // Boxed, so that programs do not compile it again.
-        Box::pin(self.start_tree(options, environment))
     }
 
     async fn start_tree(
@@ -122,6 +111,36 @@ impl Supervisor {
         };
         tree.close();
         Err(error)
+    }
+}
+
+/// Methods of [`Supervisor`] for the other crates of Macula.
+#[doc(hidden)]
+pub trait SupervisorInternals {
+    /// Starts the supervisor as [`start`](Supervisor::start) does, as the root of a node.
+    fn start_in(
+        self,
+        options: TreeOptions,
+        environment: TreeEnvironment,
+    ) -> BoxFuture<'static, Result<RunningTree, StartError>>;
+
+    /// Makes the supervisor end when a worker exceeds its own intensity.
+    #[must_use]
+    fn escalate_give_up(self) -> Self;
+}
+
+impl SupervisorInternals for Supervisor {
+    fn start_in(
+        self,
+        options: TreeOptions,
+        environment: TreeEnvironment,
+    ) -> BoxFuture<'static, Result<RunningTree, StartError>> {
+        // Boxed, so that programs do not compile it again.
+        Box::pin(self.start_tree(options, environment))
+    }
+
+    fn escalate_give_up(self) -> Self {
+        Self { give_up: GiveUpAction::Escalate, ..self }
     }
 }
 

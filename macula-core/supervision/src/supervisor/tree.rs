@@ -28,10 +28,10 @@ use super::machine;
 /// Timeout for the response of one supervisor to a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of rounds of [`RunningTree::flush_mailboxes`].
+/// Maximum number of rounds of [`RunningTreeInternals::flush_mailboxes`].
 const FLUSH_ROUNDS_MAX: u32 = 4;
 
-/// Interval at which [`RunningTree::flush_mailboxes`] checks the mailboxes.
+/// Interval at which [`RunningTreeInternals::flush_mailboxes`] checks the mailboxes.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Time in which further signals count as the same request. `timeout` signals both a process and its group.
@@ -173,12 +173,31 @@ impl RunningTree {
         }
     }
 
+    #[cfg(test)]
+    pub(crate) fn supervisor_paths(&self) -> Vec<Path> {
+        self.tree.supervisor_paths()
+    }
+
+    /// Kills the root. Its children are killed with it, in no order.
+    pub fn kill(&self) {
+        if let Some(cell) = self.handle.cell() {
+            cell.kill();
+        }
+    }
+}
+
+/// Methods of [`RunningTree`] for the other crates of Macula.
+#[doc(hidden)]
+pub trait RunningTreeInternals {
     /// Begins a stop: waits until the actors of the workload have handled the messages that are queued now.
     ///
     /// Messages that arrive meanwhile get further rounds. The number of rounds is limited, so a steady load ends the
     /// wait too. The caller limits the time.
-    #[doc(hidden)]
-    pub async fn flush_mailboxes(&self) {
+    fn flush_mailboxes(&self) -> impl Future<Output = ()> + Send;
+}
+
+impl RunningTreeInternals for RunningTree {
+    async fn flush_mailboxes(&self) {
         self.tree.set_stopping();
         let Some(workload) = &self.tree.environment.workload else { return };
 
@@ -195,18 +214,6 @@ impl RunningTree {
                 tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
                 queued.retain(|(last, record)| !record.has_handled(*last));
             }
-        }
-    }
-
-    #[cfg(test)]
-    pub(crate) fn supervisor_paths(&self) -> Vec<Path> {
-        self.tree.supervisor_paths()
-    }
-
-    /// Kills the root. Its children are killed with it, in no order.
-    pub fn kill(&self) {
-        if let Some(cell) = self.handle.cell() {
-            cell.kill();
         }
     }
 }
@@ -245,17 +252,6 @@ impl Observer {
         machine::policy(&tree, path)
     }
 
-    /// Returns true if a running supervisor lists a child that a path or a pattern fits.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn lists(&self, pattern: &Path) -> bool {
-        let supervisors = self.0.upgrade().map(|tree| tree.supervisors()).unwrap_or_default();
-        supervisors
-            .iter()
-            .filter_map(|record| record.machine())
-            .any(|machine| machine.lock().lists(pattern))
-    }
-
     /// Replaces the overrides of the tree. Running children continue under their new policies, without a restart.
     ///
     /// A back-off, a start or a stop that has begun keeps its time.
@@ -278,6 +274,24 @@ impl Observer {
         let tree = self.0.upgrade()?;
         let root = TreeNode::root(&self.supervisor(&Path::root())?);
         Some(root.with_children(tree).await)
+    }
+}
+
+/// Methods of [`Observer`] for the other crates of Macula.
+#[doc(hidden)]
+pub trait ObserverInternals {
+    /// Returns true if a running supervisor lists a child that a path or a pattern fits.
+    #[must_use]
+    fn lists(&self, pattern: &Path) -> bool;
+}
+
+impl ObserverInternals for Observer {
+    fn lists(&self, pattern: &Path) -> bool {
+        let supervisors = self.0.upgrade().map(|tree| tree.supervisors()).unwrap_or_default();
+        supervisors
+            .iter()
+            .filter_map(|record| record.machine())
+            .any(|machine| machine.lock().lists(pattern))
     }
 }
 

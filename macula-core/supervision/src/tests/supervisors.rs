@@ -9,8 +9,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::proto::LifecycleChange;
 use crate::{
-    AdminError, ChildSpec, ExitReason, Init, StartError, Strategy, Supervisor, TreeEnvironment,
-    TreeEventKind, TreeOptions,
+    AdminError, ChildSpec, ChildSpecInternals as _, ExitReason, Init, StartError, Strategy,
+    Supervisor, SupervisorInternals as _, TreeEnvironment, TreeEventKind, TreeOptions,
 };
 
 use super::{counter, start};

@@ -68,7 +68,7 @@ pub(super) fn run(args: &ConfigArgs) -> Result<(), CommandFailure> {
         Some(ConfigCommand::Show { target }) => show(target),
         Some(ConfigCommand::Check(args)) => check(args),
         Some(ConfigCommand::Defaults { main: true }) => {
-            Ok(print(Config::main_reference().trim_end())?)
+            Ok(print(config::main_reference().trim_end())?)
         }
         Some(ConfigCommand::Defaults { main: false }) => Ok(print(Config::reference().trim_end())?),
         Some(ConfigCommand::Schema) => Ok(print(&format!("{:#}", Config::schema()))?),

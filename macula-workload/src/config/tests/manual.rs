@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{Config, load};
 use crate::config::keys::CONFIG;
-use crate::config::reference::{MAIN_KEYS, default_policies, is_main};
+use crate::config::reference::{MAIN_KEYS, default_policies, is_main, main_reference};
 use crate::config::table::WIDTH;
 
 /// Text between the keys and the defaults of the supervision tree.
@@ -121,7 +121,7 @@ fn reference_is_short_and_each_key_is_on_one_page() {
     }
     let rows = pages[0].1.matches("\n| `").count();
     assert!(rows <= 70, "the reference has {rows} keys: move some to the page for tuning");
-    load(&Config::main_reference(), &[], &[]).unwrap();
+    load(&main_reference(), &[], &[]).unwrap();
 }
 
 #[test]

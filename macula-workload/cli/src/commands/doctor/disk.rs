@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::os::{PRIVATE_MODE, create_file, device};
+use macula_workload::config::data_folder;
 use macula_workload::health::DiskSpace;
 
 use super::{CheckContext, Finding, existing};
@@ -24,7 +25,7 @@ const SYNC_BAD: Duration = Duration::from_millis(300);
 /// Returns a folder on each file system with data of the node.
 fn folders(context: &CheckContext) -> Vec<PathBuf> {
     let config = &context.config;
-    let folders = [config.data_folder(), config.consensus().folder, config.crdt().folder];
+    let folders = [data_folder(config), config.consensus().folder, config.crdt().folder];
     let mut devices = BTreeSet::new();
     let folders = folders.iter().flatten().filter_map(|folder| existing(folder));
     let is_new = |folder: &&Path| devices.insert(device(folder).unwrap_or(0));

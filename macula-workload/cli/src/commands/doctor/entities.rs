@@ -4,6 +4,7 @@ use macula_workload::admin::op::entity::EntityKindList;
 use macula_workload::admin::op::entity_store::DatabaseFinding;
 use macula_workload::admin::op::job_queue::{QUEUE_KIND, QueueListing};
 use macula_workload::admin::{AdminRequest, op};
+use macula_workload::config::diagnose_postgres;
 use serde_json::Value;
 
 use super::super::client::read;
@@ -15,7 +16,7 @@ pub(super) fn database(context: &CheckContext) -> Vec<Finding> {
     let report = match ask(context, op::EntityDiagnose {}).and_then(|json| read(&json).ok()) {
         Some(report) => Ok(report),
         None => {
-            runtime().map(|runtime| runtime.block_on(context.config.entities.diagnose_postgres()))
+            runtime().map(|runtime| runtime.block_on(diagnose_postgres(&context.config.entities)))
         }
     };
 

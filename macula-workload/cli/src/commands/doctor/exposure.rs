@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use macula_core::identity::file::{FileError, read_secret};
 use macula_core::os;
 use macula_workload::admin::AnonymousReads;
-use macula_workload::config::Listen;
+use macula_workload::config::{self, Listen};
 use macula_workload::identity::{NODE_KEY, TrustMode};
 
 use super::{CheckContext, Finding};
@@ -20,7 +20,7 @@ pub(super) fn secret_files(context: &CheckContext) -> Vec<Finding> {
     let node_key = context.file(NODE_KEY);
     let join_token =
         if tls.trust == TrustMode::NodeId { tls.join_token_file.as_ref() } else { None };
-    let mut files = context.config.secret_files();
+    let mut files = config::secret_files(&context.config);
     files.extend(CLIENT_KEY_VARIABLES.into_iter().filter_map(std::env::var_os).map(PathBuf::from));
 
     let exposed = files.iter().filter_map(|path| {

@@ -5,6 +5,7 @@ use std::net::ToSocketAddrs as _;
 use macula_workload::admin::op::node::FindingFields;
 use macula_workload::bootstrap::Seed;
 use macula_workload::config::{CrdtSection, DataPath, Listen};
+use macula_workload::node::ignore_voter_files;
 use macula_workload::{Config, Node};
 
 use super::super::runtime;
@@ -115,7 +116,7 @@ fn try_joining(context: &CheckContext) -> anyhow::Result<Vec<Finding>> {
     config.crdt = CrdtSection::default();
 
     runtime()?.block_on(async {
-        let node = Node::builder().config(config).ignore_voter_files().start().await?;
+        let node = ignore_voter_files(Node::builder().config(config)).start().await?;
         let mut peers = node.mesh().membership().peers();
         let found =
             tokio::time::timeout(context.within, peers.wait_for(|peers| !peers.is_empty())).await;

@@ -1,16 +1,17 @@
-//! Sequences over several children: the first start, and the restarts of `one_for_all` and
-//! `rest_for_one`.
+//! Sequences over several children: the first start, the restarts of `one_for_all` and
+//! `rest_for_one`, and the shutdown.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Debug;
 use std::time::Instant;
 
+use crate::error::AdminError;
 use crate::exit::ExitReason;
 use crate::policy::{Restart, Strategy};
 
 use super::child::{Child, StartCause, State};
 use super::exits::RestartAfter;
-use super::{ChildFate, ChildKey, Output, Phase, SupervisorMachine};
+use super::{ChildFate, ChildKey, Output, Phase, STOP_WAVE_MAX, SupervisorMachine};
 
 /// Exit that waits until the active group has finished.
 #[derive(Debug)]
@@ -45,6 +46,7 @@ impl RestartSequence {
     }
 }
 
+/// Groups: the first start, and restarts of several children.
 impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Makes a group of the children that the supervisor starts first.
     ///
@@ -371,5 +373,104 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.decide(now, key, reason);
             }
         }
+    }
+}
+
+/// The shutdown.
+impl<P: Clone + Debug> SupervisorMachine<P> {
+    /// Begins the shutdown: stops all children, then orders [`Output::Finish`].
+    pub(super) fn end(&mut self, now: Instant, reason: ExitReason) {
+        if matches!(self.phase, Phase::Ending(_) | Phase::Ended) {
+            return;
+        }
+
+        self.phase = Phase::Ending(reason);
+        self.outputs.push_back(Output::Ending);
+
+        // No child starts from now on.
+        self.group = None;
+        self.deferred.clear();
+        while let Some((ticket, _)) = self.held.pop_front() {
+            self.refuse(ticket, AdminError::ShuttingDown);
+        }
+        self.cancel_waits();
+
+        if self.dynamic {
+            self.wave = self.children.keys().next().copied();
+            self.stop_wave(now);
+        }
+        self.advance_shutdown(now);
+    }
+
+    fn cancel_waits(&mut self) {
+        for (&key, child) in &mut self.children {
+            if child.state == State::Waiting {
+                child.become_down(key, &mut self.timers, &mut self.live);
+            }
+        }
+    }
+
+    /// Stops the next children of a dynamic supervisor, all at the same time.
+    pub(super) fn stop_wave(&mut self, now: Instant) {
+        let Some(from) = self.wave.take() else { return };
+
+        // The key beyond this wave is the first of the next one.
+        let keys: Vec<ChildKey> =
+            self.children.range(from..).map(|(&key, _)| key).take(STOP_WAVE_MAX + 1).collect();
+        for &key in keys.iter().take(STOP_WAVE_MAX) {
+            self.stop(now, key);
+        }
+
+        self.wave = keys.get(STOP_WAVE_MAX).copied();
+        if self.wave.is_some() {
+            self.timers.set_wave(now);
+        }
+    }
+
+    /// Continues the shutdown, if one has begun.
+    pub(super) fn advance_shutdown(&mut self, now: Instant) {
+        let Phase::Ending(reason) = &self.phase else { return };
+        let reason = reason.clone();
+        if !self.dynamic && self.stop_last(now) {
+            return;
+        }
+        if self.live > 0 || self.wave.is_some() {
+            return;
+        }
+
+        self.phase = Phase::Ended;
+        for key in self.children.keys().copied().collect::<Vec<_>>() {
+            let next = if self.dynamic { ChildFate::Gone } else { ChildFate::Down };
+            self.reply_to_waiters(key);
+            self.set_next_state(key, next);
+        }
+        self.outputs.push_back(Output::Finish(reason));
+    }
+
+    /// Stops the last child in start order that is not down. Returns `false` if all are.
+    fn stop_last(&mut self, now: Instant) -> bool {
+        // Children that are down leave the order, so that the next call does not pass them again.
+        while let Some((&rank, &key)) = self.order.last_key_value() {
+            let Some(child) = self.children.get_mut(&key) else {
+                self.order.remove(&rank);
+                continue;
+            };
+            match child.state {
+                State::Down => {
+                    self.order.remove(&rank);
+                }
+                State::Waiting => {
+                    child.become_down(key, &mut self.timers, &mut self.live);
+                }
+                State::Starting { .. }
+                | State::Up { .. }
+                | State::Aborting { .. }
+                | State::Stopping { .. } => {
+                    self.stop(now, key);
+                    return true;
+                }
+            }
+        }
+        false
     }
 }

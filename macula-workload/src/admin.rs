@@ -27,4 +27,5 @@ pub use macula_workload_operations::admin::{
 pub use macula_workload_operations::admin::fuzz;
 
 #[doc(hidden)]
-pub use crate::compat::paths::admin::*;
+#[expect(deprecated, reason = "programs may still use the released names")]
+pub use crate::compat::paths::admin::{Deed, Request, ask, follow};

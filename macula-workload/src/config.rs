@@ -75,4 +75,4 @@ pub use self::{
 };
 
 #[doc(hidden)]
-pub use self::compat::*;
+pub use self::compat::{Admin, Childless, Consensus, Crdt, Dht, Fault, Mesh, Node, Place, Spot};

@@ -25,7 +25,7 @@ use crate::os::HAS_ADVISORY_LOCKS;
 pub use macula_core::identity::{Keypair, SpkiPin};
 
 #[doc(hidden)]
-pub use self::compat::*;
+pub use self::compat::Mode;
 
 /// The file of a node's key.
 #[doc(hidden)]

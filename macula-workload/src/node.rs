@@ -89,7 +89,8 @@ use tiers::{TierTree, WORKLOAD, tree};
 pub use voter::UnusedVoterFiles;
 
 #[doc(hidden)]
-pub use self::compat::*;
+#[expect(deprecated, reason = "programs may still use the released names")]
+pub use self::compat::declared_tree;
 
 /// Realm of nodes without a configured one.
 const REALM: &str = "default";

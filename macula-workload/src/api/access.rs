@@ -24,4 +24,6 @@ pub use macula_infra::access::Authorizer;
 pub use macula_infra::access::{Action, PermissionRule, RuleEffect, RuleSet};
 
 #[doc(hidden)]
-pub use crate::compat::paths::access::*;
+pub use crate::compat::paths::access::{
+    AUDITED_MAX, Access, Audit, Audited, ChangeRecord, DenialRecord, Effect, RULES_MAX, Rule, Rules,
+};

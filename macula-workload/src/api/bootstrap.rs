@@ -16,4 +16,4 @@ pub use macula_infra::bootstrap::Seed;
 pub use macula_infra::bootstrap::{Config, InvalidSeed};
 
 #[doc(hidden)]
-pub use crate::compat::paths::bootstrap::*;
+pub use crate::compat::paths::bootstrap::needs_zone;

@@ -22,4 +22,7 @@ pub use macula_platform::consensus::{
 pub use macula_platform::consensus::{RebuildError, RecoverError, Recovery};
 
 #[doc(hidden)]
-pub use crate::compat::paths::consensus::*;
+pub use crate::compat::paths::consensus::{
+    Consensus, InvalidConfig, MeshView, Parts, RaftKvParts, Role, Services, Voter, VoterHandles,
+    VoterProblem, VoterServices, has_voter_files, supervisor,
+};

@@ -32,7 +32,11 @@ pub use macula_platform::crdt::{
 };
 
 #[doc(hidden)]
-pub use crate::compat::paths::crdt::*;
+pub use crate::compat::paths::crdt::{
+    Changes, Delivery, Failed, Key, Level, Replicator, Settings, Subscription, bucket, codec,
+    config, context, contract, dot, kind, proto, replication, settings, stamps, state, store,
+    traits, tree, write,
+};
 
 /// Limits of replicated types.
 pub mod limits {
@@ -42,5 +46,5 @@ pub mod limits {
     };
 
     #[doc(hidden)]
-    pub use crate::compat::paths::crdt::limits::*;
+    pub use crate::compat::paths::crdt::limits::{Limits, Refused};
 }

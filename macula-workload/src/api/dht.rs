@@ -27,4 +27,6 @@ pub use macula_infra::dht::proto::records::RecordCondition;
 pub use macula_infra::dht::{Dht, DhtEntry, Error};
 
 #[doc(hidden)]
-pub use crate::compat::paths::dht::*;
+pub use crate::compat::paths::dht::{
+    key, proto, provider, record, rules, signed, validation, wire,
+};

@@ -33,4 +33,6 @@ pub use macula_platform::election::{
 };
 
 #[doc(hidden)]
-pub use crate::compat::paths::election::*;
+pub use crate::compat::paths::election::{
+    CandidateParts, Nomination, Over, Parts, Token, Why, actor, limits, observation, proto,
+};

@@ -42,7 +42,11 @@ pub use macula_platform::kv::{
 };
 
 #[doc(hidden)]
-pub use crate::compat::paths::kv::*;
+pub use crate::compat::paths::kv::{
+    Done, Held, InvalidConfig, Level, NAME, Operator, Parts, Service, Status, StoreClientParts,
+    StoreServer, Stranger, TtlPutResponse, Typed, TypedStore, access_name, access_pattern, actor,
+    expiry, lease_timers, state,
+};
 
 /// Limits of keys, values, transactions and leases.
 pub mod limits {
@@ -53,7 +57,10 @@ pub mod limits {
     };
 
     #[doc(hidden)]
-    pub use crate::compat::paths::kv::limits::*;
+    pub use crate::compat::paths::kv::limits::{
+        ANSWERS_LEN_MAX, ANSWERS_MAX, CLAIMS, DEPARTED, DEPARTED_MAX, EVENTS_LEN_MAX, EVENTS_MAX,
+        EVENTS_SCAN_MAX, PAGE_LEN_MAX, PRESENCE, PRESENCE_TTL_MS, RESTORING, SESSIONS_MAX,
+    };
 }
 
 /// Values, transactions and events.
@@ -64,5 +71,8 @@ pub mod command {
     };
 
     #[doc(hidden)]
-    pub use crate::compat::paths::kv::command::*;
+    pub use crate::compat::paths::kv::command::{
+        Answer, Command, Condition, Holds, Item, KvCommandResult, KvSessionRequest,
+        LeaseCheckpoint, NOBODY, Once, Op, Refusal,
+    };
 }

@@ -14,7 +14,9 @@ pub use macula_infra::membership::Config;
 pub use macula_infra::membership::{DepartureKind, Event, Member, Membership};
 
 #[doc(hidden)]
-pub use crate::compat::paths::membership::*;
+pub use crate::compat::paths::membership::{
+    Parting, Refused, RejectedMessages, config, event, proto, wire,
+};
 
 /// Role and status of members.
 pub mod update {
@@ -22,5 +24,8 @@ pub mod update {
     pub use macula_infra::membership::update::{MemberRole, MemberStatus};
 
     #[doc(hidden)]
-    pub use crate::compat::paths::membership::update::*;
+    pub use crate::compat::paths::membership::update::{
+        Accusation, AccusedStatus, Belief, Claim, MemberState, NodeRecord, Presence, RecordVersion,
+        Role, Seen, SignedNodeRecord, Stamp, Status, Update, Verdict,
+    };
 }

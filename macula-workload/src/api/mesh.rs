@@ -10,4 +10,4 @@
 pub use macula_infra::mesh::Mesh;
 
 #[doc(hidden)]
-pub use crate::compat::paths::mesh::*;
+pub use crate::compat::paths::mesh::{Ending, ShutdownGuard};

@@ -21,4 +21,4 @@ pub use macula_infra::names::service::{ActorService, ServiceClient, ServiceReque
 pub use macula_infra::names::{LocateError, NamedHandle};
 
 #[doc(hidden)]
-pub use crate::compat::paths::names::*;
+pub use crate::compat::paths::names::{Names, Resolver};

@@ -9,4 +9,4 @@ pub use macula_infra::pool::Pool;
 pub use macula_infra::pool::{Config, ConnectError, ProtectReason, Stats};
 
 #[doc(hidden)]
-pub use crate::compat::paths::pool::*;
+pub use crate::compat::paths::pool::{AddressBook, Class, LinkError, config, proto};

@@ -31,4 +31,6 @@ pub use macula_infra::pubsub::{
 };
 
 #[doc(hidden)]
-pub use crate::compat::paths::pubsub::*;
+pub use crate::compat::paths::pubsub::{
+    Doubt, Missed, Published, Reason, Report, Subscribing, config, proto,
+};

@@ -7,4 +7,8 @@
 pub use macula_platform::raft::{ClusterMembers, Config};
 
 #[doc(hidden)]
-pub use crate::compat::paths::raft::*;
+pub use crate::compat::paths::raft::{
+    ConsensusNode, ConsensusNodeParts, ConsensusStartError, DRIFT, Member, Members, Parts,
+    ProposeError, Replicated, ReplicatedState, StartError, actor, bootstrap, checksummed,
+    election_timer, elector, media, minus_drift, sealed, snapshots, timer, types,
+};

@@ -9,4 +9,4 @@ pub use macula_platform::registers::{
 };
 
 #[doc(hidden)]
-pub use crate::compat::paths::registers::*;
+pub use crate::compat::paths::registers::{BUCKET, Change, Changes, Delivery, Origin, worker};

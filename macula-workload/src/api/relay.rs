@@ -7,4 +7,6 @@
 pub use macula_infra::relay::{ClientMode, Config, ForwardingStats, Relay};
 
 #[doc(hidden)]
-pub use crate::compat::paths::relay::*;
+pub use crate::compat::paths::relay::{
+    Bug, Carried, ForwardingDefect, Use, client, ledger, paths, reserver, routes, server,
+};

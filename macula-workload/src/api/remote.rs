@@ -37,4 +37,4 @@ pub use macula_infra::remote::{
 };
 
 #[doc(hidden)]
-pub use crate::compat::paths::remote::*;
+pub use crate::compat::paths::remote::{Refusal, Served, ServiceRegistry, Serving};

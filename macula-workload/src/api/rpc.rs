@@ -31,4 +31,4 @@ pub use macula_infra::rpc::{CallOptions, Options};
 pub use macula_infra::rpc::{METADATA_LEN_MAX, TASKS_MAX};
 
 #[doc(hidden)]
-pub use crate::compat::paths::rpc::*;
+pub use crate::compat::paths::rpc::{Advertised, Provider};

@@ -24,4 +24,4 @@ pub use macula_platform::singleton::ElectedChildError;
 pub use macula_platform::singleton::Singleton;
 
 #[doc(hidden)]
-pub use crate::compat::paths::singleton::*;
+pub use crate::compat::paths::singleton::Invalid;

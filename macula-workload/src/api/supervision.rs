@@ -72,4 +72,7 @@ pub use macula_core::supervision::{
 };
 
 #[doc(hidden)]
-pub use crate::compat::paths::supervision::*;
+pub use crate::compat::paths::supervision::{
+    Absence, BlockingDetector, CallError, ChildKey, Counts, Flags, Key, Presence, Report, Root,
+    TreeEnvironment, What, error, event, exit, path_of, policy, proto, watched,
+};

@@ -9,7 +9,17 @@ pub use macula_infra::transport::{
 };
 
 #[doc(hidden)]
-pub use crate::compat::paths::transport::*;
+#[cfg(feature = "test-util")]
+pub use crate::compat::paths::transport::MemoryNetwork;
+#[doc(hidden)]
+pub use crate::compat::paths::transport::{
+    Admission, Arrival, Broken, Connection, ConnectionLimits, Current, EmptyBody, Endpoint,
+    EndpointActor, EndpointActorState, EndpointFailed, EndpointParts, EndpointSlot,
+    EndpointStartError, Goodbye, IncomingConnection, IncomingHandler, IncomingStreams, LocalNode,
+    Me, Opener, Parts, PeerHandle, Pending, Pulse, Running, Sink, SocketId, Sockets, StartError,
+    Streams, TWIN_HINT, Twin, UNSUPPORTED, Unsupported, UntypedStream, kind, lane, metrics,
+    overlay, worker,
+};
 
 /// Credentials of a node, and its trust in peers.
 pub mod tls {
@@ -20,5 +30,8 @@ pub mod tls {
     };
 
     #[doc(hidden)]
-    pub use crate::compat::paths::transport::tls::*;
+    pub use crate::compat::paths::transport::tls::{
+        ALPN, ALPN_JOIN_PROOF, Judged, Realm, Refusal, Showing, UnusableList, VerifiedPeer, judge,
+        verify_peer,
+    };
 }

@@ -1,6 +1,6 @@
 //! Names that exist only for the programs of earlier releases: former names, and internals that were public.
 //!
-//! Each public module re-exports the module of its name from here. No name may be removed.
+//! Each public module re-exports each item of the module of its name from here. No name may be removed.
 
 #![expect(clippy::module_name_repetitions, reason = "the names are released")]
 

@@ -31,6 +31,7 @@ pub(super) fn run(amounts: Amounts) -> anyhow::Result<Suite> {
     results.extend(beside::measure(amounts.scale)?);
     results.extend(sync::measure(amounts)?);
     results.push(mesh::measure(amounts)?);
+
     let runtime = macula_terminal::process::runtime()?;
     results.push(runtime.block_on(nodes::measure(amounts.scale))?);
     Ok(Suite { seed: Some(amounts.seed), ..Suite::new("crdt", results) })

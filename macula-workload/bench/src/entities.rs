@@ -69,16 +69,14 @@ async fn hot(
     entities: usize,
 ) -> anyhow::Result<CallTimings> {
     run_callers(node, callers, count, move |node, number| async move {
-        Ok(node
-            .entity::<Hot>((number % entities).to_string())
-            .call(&work)
-            .timeout(TIMEOUT)
-            .await
-            .map(drop)?)
+        let entity = node.entity::<Hot>((number % entities).to_string());
+        entity.call(&work).timeout(TIMEOUT).await?;
+        Ok(())
     })
     .await
 }
 
+/// Sends one request to each of the [`Cold`] entities with these numbers.
 async fn cold(
     node: &Node,
     work: Work,
@@ -89,16 +87,14 @@ async fn cold(
     run_callers(node, callers, numbers.len(), move |node, number| async move {
         // Only every tenth entity gets a reminder.
         let work = if work == Work::WriteAndRemind && number % 10 > 0 { Work::Write } else { work };
-        Ok(node
-            .entity::<Cold>((first + number).to_string())
-            .call(&work)
-            .timeout(TIMEOUT)
-            .await
-            .map(drop)?)
+        let entity = node.entity::<Cold>((first + number).to_string());
+        entity.call(&work).timeout(TIMEOUT).await?;
+        Ok(())
     })
     .await
 }
 
+/// Puts `count` values of `len` bytes into the key-value store.
 pub(crate) async fn puts(
     node: &Node,
     callers: usize,
@@ -115,45 +111,54 @@ pub(crate) async fn puts(
 #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
 async fn memory(cluster: &KvTestbed, scale: usize) -> anyhow::Result<Measure> {
     let count = (3 * ENTITIES / scale).max(300);
+    // Requests to a few entities come first, so that one-time costs are not counted.
     hot(cluster.client(), Work::Read, 64, count / 3, 64).await?;
 
     let before = cluster.resident_bytes(|_| true)?;
     hot(cluster.client(), Work::Read, 64, count, count).await?;
-    let each = cluster.resident_bytes(|_| true)?.saturating_sub(before) as f64 / count as f64;
+    let grown = cluster.resident_bytes(|_| true)?.saturating_sub(before);
+    let each = grown as f64 / count as f64;
     Ok(Measure::new("entity_memory", "B", each)
         .note("growth of the hosts' resident memory for each of 30,000 entities"))
+}
+
+/// Requests per second, with a sample for each round.
+#[derive(Default)]
+struct EntityRateSamples {
+    calls: Vec<f64>,
+    reads: Vec<f64>,
+    puts: Vec<f64>,
+    writes: Vec<f64>,
+    single_puts: Vec<f64>,
+    one_entity: Vec<f64>,
 }
 
 async fn rates(node: &Node, scale: usize) -> anyhow::Result<Vec<Measure>> {
     let part = |whole: usize| (whole / scale).max(8);
     let entities = (ENTITIES / scale).max(1);
-    let mut samples: [Vec<f64>; 6] = Default::default();
+
+    let mut samples = EntityRateSamples::default();
     for _ in 0..round_count(scale, ROUNDS) {
         let calls = run_callers(node, 64, part(40_000), |node, number| async move {
             Ok(node.rpc().request::<_, usize>(ECHO, &number).await.map(drop)?)
         });
-        let round = [
-            calls.await?,
-            hot(node, Work::Read, 64, part(40_000), entities).await?,
-            puts(node, 1_024, part(40_000), VALUE_LEN).await?,
-            hot(node, Work::Write, 1_024, part(40_000), entities).await?,
-            puts(node, 1, part(500), VALUE_LEN).await?,
-            hot(node, Work::Write, 64, part(10_000), 1).await?,
-        ];
-        samples.iter_mut().zip(round).for_each(|(all, timings)| all.push(timings.rate));
+        samples.calls.push(calls.await?.rate);
+        samples.reads.push(hot(node, Work::Read, 64, part(40_000), entities).await?.rate);
+        samples.puts.push(puts(node, 1_024, part(40_000), VALUE_LEN).await?.rate);
+        samples.writes.push(hot(node, Work::Write, 1_024, part(40_000), entities).await?.rate);
+        samples.single_puts.push(puts(node, 1, part(500), VALUE_LEN).await?.rate);
+        samples.one_entity.push(hot(node, Work::Write, 64, part(10_000), 1).await?.rate);
     }
 
-    let [calls, reads, puts, writes, single_puts, one_entity] =
-        samples.map(|mut all| quantile(&mut all, 0.5));
     Ok(vec![
-        Measure::new("write_1024", "1/s", writes)
-            .against("puts to the key-value store", puts)
+        Measure::new("write_1024", "1/s", quantile(&mut samples.writes, 0.5))
+            .against("puts to the key-value store", quantile(&mut samples.puts, 0.5))
             .note("1,024 callers, 10,000 entities with 256 bytes of state"),
-        Measure::new("read_64", "1/s", reads)
-            .against("calls of a procedure", calls)
+        Measure::new("read_64", "1/s", quantile(&mut samples.reads, 0.5))
+            .against("calls of a procedure", quantile(&mut samples.calls, 0.5))
             .note("64 callers, 10,000 entities"),
-        Measure::new("write_one_entity_64", "1/s", one_entity)
-            .against("puts, one after another", single_puts)
+        Measure::new("write_one_entity_64", "1/s", quantile(&mut samples.one_entity, 0.5))
+            .against("puts, one after another", quantile(&mut samples.single_puts, 0.5))
             .note("64 callers"),
     ])
 }
@@ -165,9 +170,8 @@ async fn read_twice(node: &Node, numbers: impl Iterator<Item = usize>) -> anyhow
     let mut samples: [Vec<f64>; 2] = Default::default();
     for number in numbers {
         for all in &mut samples {
-            all.push(
-                cold(node, Work::Read, 1, number..number + 1).await?.longest.as_secs_f64() * 1e6,
-            );
+            let read = cold(node, Work::Read, 1, number..number + 1).await?;
+            all.push(read.longest.as_secs_f64() * 1e6);
         }
     }
     Ok(samples.map(|mut all| quantile(&mut all, 0.5)))
@@ -204,9 +208,8 @@ async fn growth(cluster: &mut KvTestbed, scale: usize) -> anyhow::Result<Vec<Mea
 
         let mut writes = Vec::new();
         for _ in 0..round_count(scale, ROUNDS) {
-            writes.push(
-                hot(&node, Work::Write, 1_024, all / 25, (ENTITIES / scale).max(1)).await?.rate,
-            );
+            let entities = (ENTITIES / scale).max(1);
+            writes.push(hot(&node, Work::Write, 1_024, all / 25, entities).await?.rate);
         }
         let mut takeovers = moves::takeovers(cluster, round_count(scale, 3)).await?;
         found.push(StoredFigures {

@@ -123,10 +123,12 @@ async fn latency(cluster: &KvTestbed, scale: usize) -> Result<Measure> {
         single_puts.push(puts(node, 1, 1, PAYLOAD_LEN).await?.longest.as_secs_f64() * 1e6);
     }
 
-    for (number, done) in (0..count).zip(queue(cluster).status().await?.done + 1..) {
+    // Each job ends before the next is enqueued, so each finds an idle queue.
+    let done_before = queue(cluster).status().await?.done;
+    for number in 0..count {
         node.enqueue(&BenchJob::new(number, Some(TokioClock.since_epoch()))).await?;
         tokio::time::sleep(INTERVAL).await;
-        wait_done(cluster, done).await?;
+        wait_done(cluster, done_before + number as u64 + 1).await?;
     }
 
     let mut waits = verify(cluster, count).await?;
@@ -136,28 +138,39 @@ async fn latency(cluster: &KvTestbed, scale: usize) -> Result<Measure> {
         .note("one job at a time; all jobs and puts have a payload of 100 bytes"))
 }
 
+/// Jobs or puts per second, with a sample for each round.
+#[derive(Default)]
+struct JobRateSamples {
+    backlog: Vec<f64>,
+    puts: Vec<f64>,
+    plain: Vec<f64>,
+    keyed: Vec<f64>,
+    entities: Vec<f64>,
+}
+
 async fn rates(cluster: &KvTestbed, scale: usize) -> Result<[Measure; 4]> {
     let part = |whole: usize| (whole / scale).max(8);
-    let mut samples: [Vec<f64>; 5] = Default::default();
+    let mut samples = JobRateSamples::default();
     for _ in 0..round_count(scale, ROUNDS) {
         add_backlog(cluster, part(50_000)).await?;
-        let round = [
-            job_rate(cluster, None, part(50_000)).await?,
-            puts(cluster.client(), CALLERS, part(40_000), PAYLOAD_LEN).await?.rate,
-            job_rate(cluster, Some(JobProducer::Plain), part(50_000)).await?,
-            job_rate(cluster, Some(JobProducer::Keyed), part(4_000)).await?,
-            job_rate(cluster, Some(JobProducer::Entities), part(4_000)).await?,
-        ];
-        samples.iter_mut().zip(round).for_each(|(all, rate)| all.push(rate));
+        samples.backlog.push(job_rate(cluster, None, part(50_000)).await?);
+        samples.puts.push(puts(cluster.client(), CALLERS, part(40_000), PAYLOAD_LEN).await?.rate);
+        samples.plain.push(job_rate(cluster, Some(JobProducer::Plain), part(50_000)).await?);
+        samples.keyed.push(job_rate(cluster, Some(JobProducer::Keyed), part(4_000)).await?);
+        samples.entities.push(job_rate(cluster, Some(JobProducer::Entities), part(4_000)).await?);
     }
 
-    let [backlog, puts, plain, keyed, entities] = samples.map(|mut all| quantile(&mut all, 0.5));
-    let beside = |name, rate| Measure::new(name, "1/s", rate).against("puts", puts);
+    let puts = quantile(&mut samples.puts, 0.5);
+    let beside = |name, mut rates: Vec<f64>| {
+        Measure::new(name, "1/s", quantile(&mut rates, 0.5)).against("puts", puts)
+    };
     Ok([
-        beside("enqueue_and_run", plain).note("1,024 callers, as for the puts"),
-        beside("backlog", backlog).note("50,000 waiting jobs; each worker runs up to 1,024"),
-        beside("with_keys", keyed).note("enqueue and run, with 1,024 keys"),
-        beside("from_entities", entities).note("enqueue and run, by requests to 1,024 entities"),
+        beside("enqueue_and_run", samples.plain).note("1,024 callers, as for the puts"),
+        beside("backlog", samples.backlog)
+            .note("50,000 waiting jobs; each worker runs up to 1,024"),
+        beside("with_keys", samples.keyed).note("enqueue and run, with 1,024 keys"),
+        beside("from_entities", samples.entities)
+            .note("enqueue and run, by requests to 1,024 entities"),
     ])
 }
 

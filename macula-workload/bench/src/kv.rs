@@ -59,6 +59,7 @@ async fn measure(
     let part = |whole: usize, callers: usize| (whole / scale / ROUNDS / callers).max(1);
     let mut samples = KeyValueSamples::default();
     load.run(KvOperation::Put, 64, 1).await?;
+
     // The measurements alternate in each round, so that a slow phase of the machine affects all of
     // them.
     for _ in 0..round_count(scale, ROUNDS) {
@@ -67,12 +68,14 @@ async fn measure(
         samples.append_64.push(rate(appends.len() * 64, appends.iter().sum()));
         let appends = plain.append(1_024, part(100, 1))?;
         samples.append_1024.push(rate(appends.len() * 1_024, appends.iter().sum()));
+
         let put = load.run(KvOperation::Put, 1, part(1_000, 1)).await?;
         samples.sequential.extend(micros(&put.each));
         samples.put_64.push(load.run(KvOperation::Put, 64, part(40_000, 64)).await?.rate());
         samples
             .put_1024
             .push(load.run(KvOperation::Put, 1_024, part(100_000, 1_024)).await?.rate());
+
         let get =
             load.run(KvOperation::Get(Consistency::Linearizable), 64, part(100_000, 64)).await?;
         samples.linearizable.push(get.rate());
@@ -80,6 +83,7 @@ async fn measure(
         samples.lease.push(get.rate());
         samples.events.push(load.watch_rate(WATCHES, part(5_000, 1)).await?);
     }
+
     let failovers = failover::measure(&mut cluster, (FAILOVERS / scale).max(2)).await?;
     cluster.stop().await?;
     Ok((samples, failovers))
@@ -90,34 +94,32 @@ fn micros(times: &[Duration]) -> impl Iterator<Item = f64> {
 }
 
 fn report(mut samples: KeyValueSamples, mut failovers: Vec<f64>) -> Vec<Measure> {
-    let mut of = |select: fn(&mut KeyValueSamples) -> &mut Vec<f64>, part| {
-        quantile(select(&mut samples), part)
-    };
-    let append = of(|all| &mut all.append, 0.5);
-    let append_p99 = of(|all| &mut all.append, 0.99);
-    let append_64 = of(|all| &mut all.append_64, 0.5);
-    let append_1024 = of(|all| &mut all.append_1024, 0.5);
-    let linearizable = of(|all| &mut all.linearizable, 0.5);
+    let append = quantile(&mut samples.append, 0.5);
+    let append_p99 = quantile(&mut samples.append, 0.99);
+    let append_64 = quantile(&mut samples.append_64, 0.5);
+    let append_1024 = quantile(&mut samples.append_1024, 0.5);
+    let linearizable = quantile(&mut samples.linearizable, 0.5);
     let batches = "appends to a file, with one fdatasync for as many values";
+
     vec![
         Measure::new("file_append", "us", append)
             .p99(append_p99)
             .note("256 bytes each, written and synced with fdatasync, one after another"),
-        Measure::new("put_sequential", "us", of(|all| &mut all.sequential, 0.5))
-            .p99(of(|all| &mut all.sequential, 0.99))
+        Measure::new("put_sequential", "us", quantile(&mut samples.sequential, 0.5))
+            .p99(quantile(&mut samples.sequential, 0.99))
             .against("one append with fdatasync", append)
             .note("one caller on a fourth node, values of 256 bytes"),
-        Measure::new("put_64", "1/s", of(|all| &mut all.put_64, 0.5))
+        Measure::new("put_64", "1/s", quantile(&mut samples.put_64, 0.5))
             .against(batches, append_64)
             .note("64 callers"),
-        Measure::new("put_1024", "1/s", of(|all| &mut all.put_1024, 0.5))
+        Measure::new("put_1024", "1/s", quantile(&mut samples.put_1024, 0.5))
             .against(batches, append_1024)
             .note("1,024 callers"),
         Measure::new("get_linearizable_64", "1/s", linearizable)
             .note("64 callers on a fourth node"),
-        Measure::new("get_lease_64", "1/s", of(|all| &mut all.lease, 0.5))
+        Measure::new("get_lease_64", "1/s", quantile(&mut samples.lease, 0.5))
             .against("linearizable reads", linearizable),
-        Measure::new("watch_fan_out", "1/s", of(|all| &mut all.events, 0.5))
+        Measure::new("watch_fan_out", "1/s", quantile(&mut samples.events, 0.5))
             .note("events delivered to 64 watches of one prefix, during puts of 64 callers"),
         Measure::new("failover", "ms", quantile(&mut failovers, 0.5))
             .p99(quantile(&mut failovers, 0.99))

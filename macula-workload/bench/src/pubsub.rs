@@ -92,6 +92,7 @@ async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
         let took = raw.bulk(1, count * FRAME_LEN, FRAMES * FRAME_LEN).await?;
         samples.bulk.push(rate(count, took.as_secs_f64()));
     }
+
     let half = quantile(&mut samples.one_to_one, 0.5) / 2.0;
     for _ in 0..ROUNDS {
         let (paced, mut latencies) = feed.latencies(count, half).await?;
@@ -99,6 +100,7 @@ async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
         samples.latency.push(quantile(&mut latencies, 0.5));
         samples.latency_p99.push(quantile(&mut latencies, 0.99));
     }
+
     let subscriptions = (SUBSCRIPTIONS / scale).max(100);
     let others = nodes.subscribe_unrelated(subscriptions)?;
     let mut wild = nodes.feed("w.feed.one").await?;
@@ -107,10 +109,12 @@ async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
     }
     drop((others, wild, feed));
     nodes.stop().await?;
+
     let count = part(1_000_000);
     samples.framed = unbatched(&realm, count, Sharing::Writes).await?;
     samples.written = unbatched(&realm, count, Sharing::Nothing).await?;
     fan_out(&realm, (FAN_OUT / scale).max(2), part(200_000), &mut samples).await?;
+
     let mut results = report(samples);
     results.push(with_metrics(&realm, part(2_000_000)).await?);
     Ok(results)
@@ -171,19 +175,18 @@ async fn fan_out(
 }
 
 fn report(mut samples: MessageSamples) -> Vec<Measure> {
-    let mut median =
-        |select: fn(&mut MessageSamples) -> &mut Vec<f64>| quantile(select(&mut samples), 0.5);
-    let one_to_one = median(|samples| &mut samples.one_to_one);
-    let frames = median(|samples| &mut samples.frames);
-    let bulk = median(|samples| &mut samples.bulk);
-    let framed = median(|samples| &mut samples.framed);
-    let written = median(|samples| &mut samples.written);
-    let acknowledged = median(|samples| &mut samples.acknowledged);
-    let wildcards = median(|samples| &mut samples.wildcards);
-    let fan_out = median(|samples| &mut samples.fan_out);
-    let latency = median(|samples| &mut samples.latency);
-    let p99 = median(|samples| &mut samples.latency_p99);
-    let paced = median(|samples| &mut samples.paced);
+    let one_to_one = quantile(&mut samples.one_to_one, 0.5);
+    let frames = quantile(&mut samples.frames, 0.5);
+    let bulk = quantile(&mut samples.bulk, 0.5);
+    let framed = quantile(&mut samples.framed, 0.5);
+    let written = quantile(&mut samples.written, 0.5);
+    let acknowledged = quantile(&mut samples.acknowledged, 0.5);
+    let wildcards = quantile(&mut samples.wildcards, 0.5);
+    let fan_out = quantile(&mut samples.fan_out, 0.5);
+    let latency = quantile(&mut samples.latency, 0.5);
+    let p99 = quantile(&mut samples.latency_p99, 0.5);
+    let paced = quantile(&mut samples.paced, 0.5);
+
     let raw = "frames pipelined on one raw stream";
     vec![
         Measure::new("one_to_one", "1/s", one_to_one).against(raw, frames),
@@ -192,7 +195,9 @@ fn report(mut samples: MessageSamples) -> Vec<Measure> {
             .against("the same bytes on one raw stream, in writes of 256 frames", bulk)
             .note("the raw frames are neither encoded nor decoded"),
         Measure::new("latency", "us", latency).p99(p99).note("at half the rate of one_to_one"),
- Measure::new("latency_rate", "1/s", paced).against("one_to_one", one_to_one).note("the rate that was reached during the measurement of latency"),
+        Measure::new("latency_rate", "1/s", paced)
+            .against("one_to_one", one_to_one)
+            .note("the rate that was reached during the measurement of latency"),
         Measure::new("batching_gain", "1/s", one_to_one)
             .against("one write per message", written),
         Measure::new("batching_of_messages", "1/s", one_to_one)

@@ -12,25 +12,27 @@ const PAIRS: usize = 40;
 pub(super) async fn compare(
     mut rate: impl AsyncFnMut(bool) -> anyhow::Result<f64>,
 ) -> anyhow::Result<Measure> {
-    let mut with = Vec::new();
+    let mut rates = Vec::new();
     let mut ratios = Vec::new();
     for pair in 0..PAIRS {
         let records_first = pair % 2 == 0;
+        let mut with = 0.0;
         let mut without = 0.0;
         for records in [records_first, !records_first] {
             telemetry::set_recording(records);
             let rate = rate(records).await?;
             if records {
-                with.push(rate);
+                with = rate;
             } else {
                 without = rate;
             }
         }
-        ratios.extend(with.last().map(|with| with / without));
+        rates.push(with);
+        ratios.push(with / without);
     }
     telemetry::set_recording(true);
 
-    let with = quantile(&mut with, 0.5);
+    let with = quantile(&mut rates, 0.5);
     let ratio = quantile(&mut ratios, 0.5);
     Ok(Measure::new("with_metrics", "1/s", with).against("without metrics", with / ratio))
 }

@@ -22,6 +22,7 @@ pub(super) fn run(amounts: Amounts) -> anyhow::Result<Suite> {
     drop(silent.try_init());
     // Raw ractor's panics are not printed either, so that both sides pay for the same.
     std::panic::set_hook(Box::new(|_| {}));
+
     let runtime = macula_terminal::process::runtime()?;
     let scale = amounts.scale;
     let results = runtime.block_on(async {

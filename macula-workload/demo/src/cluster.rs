@@ -109,19 +109,23 @@ impl DemoCluster {
                 Some(role) if count >= DemoRole::ALL.len() => role.name().to_owned(),
                 _ => format!("node{}", number + 1),
             };
+
             let mut config = Config::default();
             config.node.name.clone_from(&name);
             config.consensus.group.role = cluster_role(number, count);
             let first = members.first().and_then(|first: &DemoNode| first.node.as_ref());
             let seeds = first.into_iter().flat_map(|first| first.mesh().listening());
             config.mesh.bootstrap.seeds = seeds.map(Seed::Address).collect();
+
             let credentials = realm.issue()?;
             let mut member = DemoNode { name, credentials, config, node: None, events: None };
             member.start().await.with_context(|| format!("node {}", member.name))?;
             members.push(member);
         }
+
         let cluster = Self(members);
         cluster.exchange_addresses()?;
+        // The first node is the founder, and votes already.
         for (_, node) in cluster.nodes().take(voters(count)).skip(1) {
             cluster.add_as_voter(node).await?;
         }
@@ -194,8 +198,8 @@ impl DemoCluster {
     }
 
     pub(super) fn member(&mut self, role: DemoRole) -> anyhow::Result<&mut DemoNode> {
-        let index_of = self.index_of(role);
-        self.0.get_mut(index_of).context("no such node")
+        let index = self.index_of(role);
+        self.0.get_mut(index).context("no such node")
     }
 
     pub(super) fn node(&self, role: DemoRole) -> anyhow::Result<&Node> {

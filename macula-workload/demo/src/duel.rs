@@ -31,9 +31,7 @@ pub(super) async fn play(cluster: &mut DemoCluster, narrator: Narrator) -> anyho
 
     let players = cluster.node(DemoRole::Players)?.clone();
     let mut moves = Vec::new();
-    let mut hosts = [DemoRole::Rooms, DemoRole::Scores].into_iter();
-    for turns in MOVES {
-        let host = hosts.next().context("too few hosts")?;
+    for (host, turns) in [DemoRole::Rooms, DemoRole::Scores].into_iter().zip(MOVES) {
         if host != DemoRole::Rooms {
             narrator.kill(cluster.name(DemoRole::Rooms)?)?;
             cluster.kill(DemoRole::Rooms).await?;

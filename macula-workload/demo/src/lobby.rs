@@ -160,6 +160,7 @@ impl Lobby {
     pub(super) async fn open(cluster: &DemoCluster) -> anyhow::Result<Self> {
         scores::open(cluster.scorers(), cluster.scorers().count()).await?;
         let local_rooms = open_rooms(cluster.node(DemoRole::Rooms)?).await?;
+
         let node = cluster.node(DemoRole::Players)?;
         let scoreboards = cluster
             .scorers()
@@ -170,6 +171,7 @@ impl Lobby {
             ROOMS.map(|room| remote.handle(&format!("workload/rooms/{room}")).wait_for_ready());
         let players = open_players(node, &scoreboards).await?;
         let referee = open_tournament(node).await?;
+
         let locator = MatchLocator::default();
         // The first node that takes part is elected, and must be one that can be stopped.
         let first = cluster.node(DemoRole::Rooms)?;
@@ -178,7 +180,8 @@ impl Lobby {
         for (name, node) in cluster.nodes().filter(|(_, node)| node.id() != first.id()) {
             locator.open(name, node).await?;
         }
-        let matchmaker = MatchLocator::from(node);
+
+        let matchmaker = MatchLocator::client(node);
         Ok(Self { players, rooms: rooms.into(), local_rooms, matchmaker, locator, referee })
     }
 

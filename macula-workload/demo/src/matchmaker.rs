@@ -136,7 +136,7 @@ impl MatchLocator {
     }
 
     /// Returns the handle by which a node calls the matchmaker.
-    pub(super) fn from(node: &Node) -> NamedHandle<u32, Match> {
+    pub(super) fn client(node: &Node) -> NamedHandle<u32, Match> {
         node.named(NAME)
     }
 }

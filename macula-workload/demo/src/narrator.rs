@@ -99,6 +99,7 @@ impl Narrator {
         if self.json {
             return self.emit("event", json!({ "node": node, "event": event }), |_| String::new());
         }
+
         let path = &event.path;
         let style = self.style;
         let line = match &event.what {

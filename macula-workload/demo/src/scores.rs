@@ -146,6 +146,7 @@ impl Board {
             Ok(changes.finish())
         })
         .await?;
+
         let points = key
             .with_level(ConsistencyLevel::Local)
             .read(|counters| count_of(counters, POINTS))
@@ -162,6 +163,7 @@ pub(super) async fn open<'a>(
     for node in nodes.clone() {
         node.crdt().open(BUCKET).await?;
     }
+
     for node in nodes {
         let connected = async {
             while !is_connected(node, count).await? {
@@ -172,6 +174,7 @@ pub(super) async fn open<'a>(
         tokio::time::timeout(TIMEOUT, connected)
             .await
             .context("the scoreboards did not connect in time")??;
+
         let handle = node.spawn(worker(node)?).await.context("cannot start the scoreboard")?;
         node.register(NAME, &handle, ReportWin).scoped()?.keep();
     }

@@ -113,9 +113,11 @@ impl Story {
             fence: Fence::default(),
             tokens: Vec::new(),
         };
+
         narrator.chapter(&format!("A game lobby on {nodes} nodes of one realm"))?;
         story.print_trees().await?;
         story.print_matchmaker(None).await?;
+
         let faults = story.faults();
         narrator.chapter(&format!("{ROUNDS} rounds with {} faults", faults.len()))?;
         for round in 1..=ROUNDS {
@@ -144,9 +146,11 @@ impl Story {
     async fn round(&mut self, round: u32) -> anyhow::Result<()> {
         let found = call_named(&self.lobby.matchmaker, &round).await?;
         self.fence.check(found.token)?;
+
         let room = self.lobby.rooms.get(found.room).context("no such room")?;
         let play = Play { pair: found.pair, rng: self.rng.next_u64() };
         let winner = call_remote(room, &play).await?;
+
         let player = self.lobby.players.get(winner).context("no such player")?;
         let Score { round: counted, .. } =
             call_local(player, |reply| PlayerMsg::Won(round, reply)).await?;
@@ -210,11 +214,12 @@ impl Story {
     /// node is back.
     async fn lose_node(&mut self) -> anyhow::Result<()> {
         let before = self.lobby.locator.after(None).await?;
-        let moves = before.node == self.cluster.name(DemoRole::Rooms)?;
+        let loses_matchmaker = before.node == self.cluster.name(DemoRole::Rooms)?;
         self.cluster.leave(DemoRole::Rooms).await?;
-        if moves {
+        if loses_matchmaker {
             self.print_matchmaker(Some(before.token)).await?;
         }
+
         let room = self.lobby.rooms.first().context("no room")?.clone();
         let waiting =
             tokio::spawn(async move { call_remote(&room, &Play { pair: (0, 1), rng: 0 }).await });
@@ -265,7 +270,10 @@ impl Story {
                 }
             }
         }
-        events.iter().for_each(|event| self.count(event));
+
+        for event in &events {
+            self.count(event);
+        }
         Ok(())
     }
 
@@ -285,6 +293,7 @@ impl Story {
         self.print_events()?;
         self.narrator.chapter("The supervision trees at the end")?;
         self.print_trees().await?;
+
         self.narrator.chapter("The scores")?;
         let mut lines = Vec::new();
         for (player, expected) in PLAYERS.into_iter().zip(self.won.iter().copied()) {
@@ -295,11 +304,13 @@ impl Story {
             lines.push(ScoreLine { player, expected, found });
         }
         self.narrator.scores(&lines)?;
+
         if self.cluster.has_dedicated_node(DemoRole::Rooms)
             && self.cluster.has_dedicated_node(DemoRole::Scores)
         {
             super::duel::play(&mut self.cluster, self.narrator).await?;
         }
+
         let total: u32 = lines.iter().map(|line| line.expected).sum();
         let scores_right = total == ROUNDS && lines.iter().all(ScoreLine::is_right);
         let verdict = DemoResult {
@@ -311,6 +322,7 @@ impl Story {
             restarts: self.restarts,
         };
         self.narrator.verdict(&verdict)?;
+
         self.cluster.stop().await?;
         ensure!(verdict.is_good(), "the demo failed: see its result");
         Ok(())
@@ -319,10 +331,12 @@ impl Story {
     /// Returns true if each fault has caused a failure. Otherwise the demo proves nothing.
     fn every_fault_was_seen(&self) -> bool {
         let kinds = ["panic", "killed", "hung", "error", "meltdown"];
-        let gone = u32::from(self.cluster.has_dedicated_node(DemoRole::Rooms));
-        self.failures >= FAULTS.len() - 1
-            && self.returned == gone
-            && kinds.iter().all(|&kind| self.kinds.contains(kind))
+        let has_all_kinds = kinds.iter().all(|&kind| self.kinds.contains(kind));
+
+        // `NodeGone` is an orderly stop, so it counts as a return and not as a failure.
+        let has_all_failures = self.failures >= FAULTS.len() - 1;
+        let stopped_nodes = u32::from(self.cluster.has_dedicated_node(DemoRole::Rooms));
+        has_all_kinds && has_all_failures && self.returned == stopped_nodes
     }
 
     /// Waits until everything runs, on all nodes.

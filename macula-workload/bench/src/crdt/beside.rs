@@ -105,6 +105,7 @@ fn sets(elements: usize) -> anyhow::Result<Vec<Measure>> {
         black_box(set);
         Ok(())
     })?;
+
     Ok(vec![
         Measure::new("crdts_or_set_bytes", "B", sent_len::<OrSet>(&one)?)
             .against("Orswot of crdts 7.3.2", msgpack_len(&theirs)?)
@@ -129,6 +130,7 @@ fn grow_only_sets(elements: usize) -> anyhow::Result<Vec<Measure>> {
         (0..elements).for_each(|number| set.insert(element(number).to_vec()));
         set
     };
+
     let adds = rate(elements, |begin| {
         begin();
         black_box(ours()?);
@@ -139,6 +141,7 @@ fn grow_only_sets(elements: usize) -> anyhow::Result<Vec<Measure>> {
         black_box(theirs());
         Ok(())
     })?;
+
     Ok(vec![
         Measure::new("crdts_g_set_bytes", "B", sent_len::<GSet>(&ours()?)?)
             .against("GSet of crdts 7.3.2", msgpack_len(&theirs())?)
@@ -168,6 +171,7 @@ fn scalars(changes: usize) -> anyhow::Result<Vec<Measure>> {
         }
         Ok(())
     })?;
+
     let mut sums = bucket(1)?;
     let counts = rate(changes, |begin| {
         sums = bucket(1)?;
@@ -186,6 +190,7 @@ fn scalars(changes: usize) -> anyhow::Result<Vec<Measure>> {
         }
         Ok(())
     })?;
+
     Ok(vec![
         Measure::new("crdts_mv_register_bytes", "B", sent_len::<MvRegister>(&ours)?)
             .against("MVReg of crdts 7.3.2", msgpack_len(&theirs)?),

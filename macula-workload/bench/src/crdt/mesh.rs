@@ -84,6 +84,7 @@ impl MachineAdapter for ReplicaSim {
 /// Returns a simulation of replicas that are all connected.
 pub(super) fn group(seed: u64, nodes: u32, config: Config) -> anyhow::Result<Sim<ReplicaSim>> {
     config.check()?;
+
     let near: BTreeSet<u64> = (1..=u64::from(nodes)).collect();
     let make = move |mut start: NodeStart<BenchReplica>| {
         let parts = ReplicaParts {
@@ -117,13 +118,14 @@ pub(super) fn write(sim: &mut Sim<ReplicaSim>, at: Address, key: &str, change: K
 
 /// Returns true if all replicas have the same causal context, and know all members.
 fn is_equal(sim: &Sim<ReplicaSim>) -> bool {
-    let mut machines = sim.machines().map(|(_, member)| &member.0);
     let nodes = sim.addresses().len();
-    let Some(first) = machines.next() else { return true };
-    first.members().len() == nodes
-        && machines.all(|other| {
-            other.bucket().context() == first.bucket().context() && other.members().len() == nodes
-        })
+    let knows_all = |replica: &Replica| replica.members().len() == nodes;
+
+    let mut replicas = sim.machines().map(|(_, member)| &member.0);
+    let Some(first) = replicas.next() else { return true };
+    let context = first.bucket().context();
+    knows_all(first)
+        && replicas.all(|other| other.bucket().context() == context && knows_all(other))
 }
 
 /// Runs until all replicas are equal, and returns the virtual time that it took.
@@ -138,6 +140,7 @@ pub(super) fn measure(amounts: Amounts) -> anyhow::Result<Measure> {
     let nodes = (NODES / scale).max(5);
     let mut sim = group(amounts.seed, nodes, Config::default())?;
     converged(&mut sim)?;
+
     let mut times = Vec::new();
     for round in 0..20 {
         for writer in 0..WRITERS.min(nodes) {
@@ -147,6 +150,7 @@ pub(super) fn measure(amounts: Amounts) -> anyhow::Result<Measure> {
         }
         times.push(converged(&mut sim)?.as_secs_f64() * 1e3);
     }
+
     let median = crate::report::quantile(&mut times, 0.5);
     Ok(Measure::new("converge_100", "ms", median)
         .p99(crate::report::quantile(&mut times, 0.99))

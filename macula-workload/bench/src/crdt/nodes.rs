@@ -70,6 +70,7 @@ pub(super) async fn measure(scale: usize) -> anyhow::Result<Measure> {
         expect_remote_change(&mut here).await?;
         expect_remote_change(&mut there).await?;
     }
+
     for node in nodes {
         node.shutdown().await?;
     }

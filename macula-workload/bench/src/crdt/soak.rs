@@ -19,8 +19,10 @@ const LIVE_ELEMENTS: usize = 100;
 struct MemoryUse {
     /// Bytes held by two replicas that add and remove elements in turn.
     held: f64,
-    /// Resident bytes of the process: at the end, and after the first changes.
-    process: (f64, f64),
+    /// Resident bytes of the process after [`FIRST`] changes.
+    resident_first: f64,
+    /// Resident bytes of the process at the end.
+    resident_end: f64,
 }
 
 fn memory_after(changes: usize) -> anyhow::Result<MemoryUse> {
@@ -31,10 +33,12 @@ fn memory_after(changes: usize) -> anyhow::Result<MemoryUse> {
         if turn == FIRST {
             first = resident()?;
         }
+
         let [one, other] = &mut both;
         let (one, other) = if turn % 2 == 0 { (one, other) } else { (other, one) };
         let add = one.update(KEY, WALL, |set: &OrSet, write| set.add(element(turn), write))?;
         other.join(&add, WALL)?;
+
         if let Some(old) = turn.checked_sub(LIVE_ELEMENTS) {
             // The replica that removes an element is not always the one that added it.
             let gone = element(old);
@@ -42,13 +46,14 @@ fn memory_after(changes: usize) -> anyhow::Result<MemoryUse> {
             one.join(&remove, WALL)?;
         }
     }
+
     let held = both.iter().map(|bucket| {
         let mut out = Encoder::default();
         out.context(bucket.context());
         bucket.weight() + out.len()
     });
     let held = number(held.sum());
-    Ok(MemoryUse { held, process: (resident()?, first) })
+    Ok(MemoryUse { held, resident_first: first, resident_end: resident()? })
 }
 
 fn resident() -> anyhow::Result<f64> {
@@ -64,9 +69,8 @@ pub(super) fn measure(scale: usize) -> anyhow::Result<[Measure; 2]> {
         .against("after 1,000 adds and removes", few.held)
         .note("two replicas with 100 elements after 1,000,000 adds and removes: states, keys, contexts");
 
-    let (end, first) = many.process;
-    let process = Measure::new("soak_process", "B", end)
-        .against("after the first 1,000 adds and removes", first)
+    let process = Measure::new("soak_process", "B", many.resident_end)
+        .against("after the first 1,000 adds and removes", many.resident_first)
         .note("resident memory of the process at the end");
     Ok([held, process])
 }

@@ -80,6 +80,7 @@ fn differing(sim: &mut Sim<ReplicaSim>, keys: usize, differ: usize) -> anyhow::R
 pub(super) fn measure(amounts: Amounts) -> anyhow::Result<Vec<Measure>> {
     let keys = (KEYS / amounts.scale).max(1_000);
     let mut sim = group(amounts.seed, 2, config())?;
+
     // The second replica starts after all writes, and receives all keys.
     sim.crash(Address(1));
     (0..keys).for_each(|number| count(&mut sim, Address(0), number));
@@ -87,6 +88,7 @@ pub(super) fn measure(amounts: Amounts) -> anyhow::Result<Vec<Measure>> {
     sim.start(Address(1));
     converged(&mut sim)?;
     let all = number(usize::try_from(sim.sent().bytes - before)?);
+
     let mut measured = |name, whole_name, few: usize, note| {
         let differ = (few / amounts.scale).clamp(10, keys);
         let (sent, size) = differing(&mut sim, keys, differ)?;
@@ -98,6 +100,7 @@ pub(super) fn measure(amounts: Amounts) -> anyhow::Result<Vec<Measure>> {
             Measure::new(whole_name, "B", whole).against("sending all keys", all),
         ])
     };
+
     let results = [
         measured(
             "sync_bytes_10",

@@ -75,13 +75,16 @@ fn plain<V: Default>(count: usize, mut change: impl FnMut(usize, &mut V)) -> any
 fn scalars(count: usize) -> anyhow::Result<Vec<Measure>> {
     let sum = plain(count, |_, sum: &mut i128| *sum += 1)?;
     let sum_baseline = "adding to a number in a BTreeMap";
+
     let value: Arc<[u8]> = vec![7; VALUE_LEN].into();
     let one = Arc::clone(&value);
     let other = Arc::clone(&value);
     let put = plain(count, |_, held: &mut Option<Arc<[u8]>>| *held = Some(Arc::clone(&value)))?;
     let put_baseline = "putting a value into a BTreeMap";
+
     let flip = plain(count, |turn, held: &mut bool| *held = turn % 2 == 0)?;
     let flip_baseline = "setting a bool in a BTreeMap";
+
     Ok(vec![
         Measure::new(
             "update_g_counter",
@@ -147,6 +150,7 @@ fn collections(count: usize) -> anyhow::Result<Vec<Measure>> {
     let map = plain(count, |turn, map: &mut BTreeMap<Arc<[u8]>, i128>| {
         *map.entry(element(turn % ELEMENTS)).or_default() += 1;
     })?;
+
     Ok(vec![
         Measure::new(
             "update_g_set",
@@ -242,6 +246,7 @@ fn merges(scale: usize) -> anyhow::Result<Vec<Measure>> {
         black_box(set);
         Ok(())
     })?;
+
     Ok(vec![
         Measure::new("merge_pn_counter", "1/s", joined(&count_one)?)
             .note("deltas of another replica"),
@@ -262,6 +267,7 @@ fn deltas(scale: usize) -> anyhow::Result<Vec<Measure>> {
         let delta = other.update(KEY, WALL, |sum: &PnCounter, write| sum.increment(node, write))?;
         counters.join(&delta, WALL)?;
     }
+
     let add = sets.update(KEY, WALL, |set: &OrSet, write| set.add(element(elements), write))?;
     let remove = sets.update(KEY, WALL, |set: &OrSet, _| Ok(set.remove(&element(0))))?;
     let count = counters.update(KEY, WALL, |sum: &PnCounter, write| sum.increment(1, write))?;
@@ -270,9 +276,11 @@ fn deltas(scale: usize) -> anyhow::Result<Vec<Measure>> {
         delta.encode(&mut out);
         number(out.len())
     };
+
     let set_len = number(len_of(&State::new(set_of(&sets)?.clone())));
     let counter = counters.read::<PnCounter>(KEY)?.context("the counter does not exist")?.clone();
     let counter_len = number(len_of(&State::new(counter)));
+
     Ok(vec![
         Measure::new("delta_bytes_add", "B", len(&add))
             .against("the whole set of 10,000 elements", set_len),

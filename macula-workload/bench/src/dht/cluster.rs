@@ -81,15 +81,18 @@ impl DhtTestbed {
         let dht =
             node::Config { requests, limits, query_timeout: QUERY_TIMEOUT, ..Default::default() };
         let usual = transport::Config::default();
+
         let mut servers: Vec<DhtBenchNode> = Vec::with_capacity(SERVERS);
         for _ in 0..SERVERS {
             let seed = servers.first();
             servers.push(DhtBenchNode::start(realm, seed, usual.clone(), dht.clone()).await?);
         }
+
         // The client cannot be dialled, so it stores nothing, and queries other nodes for
         // everything.
         let not_listening = transport::Config { listen: Vec::new(), ..usual };
         let client = DhtBenchNode::start(realm, servers.first(), not_listening, dht).await?;
+
         for server in &servers {
             server.wait_for_peers(SERVERS - 1).await?;
         }
@@ -141,6 +144,7 @@ impl DhtBenchNode {
         let config =
             stack::Config { discovery, transport, ..stack::Config::new(realm.issue()?, 1) };
         let (spec, infra) = stack::spec(config)?;
+
         let mailbox = Mailbox { capacity: 65_536, ..Mailbox::default() };
         let (worker, plain) =
             Worker::new("plain", || (SizedResponder, ()))?.mailbox(mailbox).split();

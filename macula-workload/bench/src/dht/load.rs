@@ -133,8 +133,8 @@ async fn once(dht: &Dht, operation: DhtOperation, name: &[u8], turn: u64) -> any
         }
         DhtOperation::Get | DhtOperation::GetCached => {
             let entry = dht.entry(space::ANY, name);
-            let got =
-                if operation == DhtOperation::Get { entry.fresh() } else { entry }.get().await?;
+            let entry = if operation == DhtOperation::Get { entry.fresh() } else { entry };
+            let got = entry.get().await?;
             anyhow::ensure!(got.record.is_some(), "a stored record was not found");
         }
         DhtOperation::Lookup => {

@@ -68,10 +68,12 @@ pub(super) async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
     let unbatched = DhtTestbed::start(&realm, unbatched).await?;
     let fixed = requests::Config { fixed_delay: Some(FIXED_DELAY), ..usual };
     let fixed = DhtTestbed::start(&realm, fixed).await?;
+
     for cluster in [&batched, &unbatched, &fixed] {
         prepare(cluster).await?;
     }
     let samples = rounds([&batched, &unbatched, &fixed], scale).await?;
+
     for cluster in [batched, unbatched, fixed] {
         cluster.stop().await;
     }
@@ -99,16 +101,19 @@ async fn rounds(
     let plain_get = PlainCalls::new(batched, get)?;
     let plain_find = PlainCalls::new(batched, find)?;
     let pair = [batched.dht(), unbatched.dht()];
+
     let mut samples = DhtSamples::default();
+    // Number of puts of each record so far. `prepare` has made the first.
     let mut before = 1;
     for _ in 0..round_count(scale, ROUNDS) {
         let each = part(4_000, CALLERS);
         samples.put.plain.push(plain_put.rate(part(80_000, CALLERS)).await?);
         samples.put.both(pair, DhtOperation::Put { before }, CALLERS, each).await?;
         before += each as u64;
+
         let changes = part(2_000, CALLERS) as u64;
         samples.changed.push(get_changed(batched.dht(), before..before + changes).await?);
-        // Both clusters have the same sequence numbers.
+        // Each put names the sequence number that it replaces, so the other cluster needs as many puts.
         run_operations(
             unbatched.dht(),
             DhtOperation::Put { before },
@@ -117,15 +122,18 @@ async fn rounds(
         )
         .await?;
         before += changes;
+
         samples.get.plain.push(plain_get.rate(part(80_000, CALLERS)).await?);
         samples.get.both(pair, DhtOperation::Get, CALLERS, part(16_000, CALLERS)).await?;
         samples.find.plain.push(plain_find.rate(part(80_000, CALLERS)).await?);
         samples.find.both(pair, DhtOperation::Find, CALLERS, part(8_000, CALLERS)).await?;
         samples.lookup.both(pair, DhtOperation::Lookup, MANY, part(20_000, MANY)).await?;
+
         let cached =
             run_operations(batched.dht(), DhtOperation::GetCached, CALLERS, part(400_000, CALLERS))
                 .await?;
         samples.cached.push(cached.rate());
+
         let times = run_operations(batched.dht(), DhtOperation::Get, FEW, part(400, FEW)).await?;
         samples.latency.extend(micros(times.each));
         let times = run_operations(fixed.dht(), DhtOperation::Get, FEW, part(400, FEW)).await?;
@@ -207,6 +215,7 @@ async fn sizes(dht: &Dht) -> anyhow::Result<[MessageSizes; 3]> {
     let record = record.signed().clone();
     let providers = dht.entry(space::ANY, &name).providers(CONTACTS_MAX).await?.providers;
     let providers: Vec<_> = providers.iter().map(|found| found.signed().clone()).collect();
+
     let sized = |op: KademliaRpc, result: OpResult| {
         let request = Request { ops: vec![op] }.encode()?.len();
         let response = DhtReply { results: vec![result] }.encode()?.len();

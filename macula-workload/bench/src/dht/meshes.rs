@@ -60,12 +60,14 @@ pub(super) fn measure(amounts: Amounts) -> anyhow::Result<Vec<Measure>> {
     let sizes = Sizes { seed: amounts.seed, scale: amounts.scale };
     // The memory of this mesh is measured before anything else is on the heap.
     let (mut mesh, memory) = join_and_measure_memory(&sizes.plan(10_000))?;
+
     // A simulation uses one thread, so the other meshes run on a second.
     let (honest, others) = std::thread::scope(|scope| {
         let others = scope.spawn(move || others(sizes));
         (honest(&mut mesh, sizes), others.join())
     });
     drop(mesh);
+
     let mut results =
         others.map_err(|_panic| anyhow::anyhow!("a simulated mesh has panicked"))??;
     results.extend(honest?);
@@ -104,10 +106,12 @@ fn honest(mesh: &mut DhtSimMesh, sizes: Sizes) -> anyhow::Result<Vec<Measure>> {
         spread("bytes_10k", "B", &figures.bytes)?
             .note("encoded requests and responses, without the overhead of QUIC"),
     ];
+
     mesh.churn(CHURN, sizes.span(HOUR))?;
     results.push(exact("exact_churn", &run_lookups(mesh, sizes)?).note(
         "the same mesh, right after an hour in which 20 % of the nodes crashed and were replaced",
     ));
+
     mesh.part(sizes.span(PARTITION_DURATION))?;
     mesh.run(sizes.span(RECOVERY_DURATION))?;
     results.push(

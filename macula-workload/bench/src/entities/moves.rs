@@ -15,9 +15,11 @@ use crate::report::{Measure, quantile};
 
 /// Waits until each of the three hosts has a third of the shards, and returns the leader of the voters.
 pub(crate) async fn wait_balanced(cluster: &KvTestbed) -> anyhow::Result<NodeId> {
+    // A third of the 128 shards is at least 42. Each suite has two kinds.
     let is_even = |kind: &&KindShards| {
         kind.free == 0 && kind.hosts.iter().filter(|host| host.shards >= 42).count() == 3
     };
+
     let end = TokioClock.now() + TIMEOUT;
     let placement = || cluster.client().entities().placement();
     while !placement().await.is_ok_and(|placed| placed.kinds.iter().filter(is_even).count() == 2) {
@@ -47,9 +49,11 @@ pub(super) async fn takeovers(cluster: &mut KvTestbed, count: usize) -> anyhow::
     let node = cluster.client().clone();
     let mut took = Vec::new();
     for round in 0..count {
-        let (id, owner) = entity_on(&node, wait_balanced(cluster).await?, round % 3 == 0).await?;
+        let leader = wait_balanced(cluster).await?;
+        let (id, owner) = entity_on(&node, leader, round % 3 == 0).await?;
         let write = || node.entity::<Hot>(&id).call(&Work::Write).timeout(TIMEOUT);
         let before = write().await?;
+
         let began = TokioClock.now();
         cluster.kill(owner)?;
         ensure!(write().await? == before + 1, "an acknowledged write was lost");
@@ -66,7 +70,9 @@ pub(super) async fn takeovers(cluster: &mut KvTestbed, count: usize) -> anyhow::
 async fn planned_move(cluster: &mut KvTestbed, of_leader: bool) -> anyhow::Result<f64> {
     let node = cluster.client().clone();
     let is_done = AtomicBool::new(false);
-    let (_, host) = entity_on(&node, wait_balanced(cluster).await?, of_leader).await?;
+    let leader = wait_balanced(cluster).await?;
+    let (_, host) = entity_on(&node, leader, of_leader).await?;
+
     let load = async {
         let mut longest = Duration::ZERO;
         while !is_done.load(Ordering::Relaxed) {
@@ -83,7 +89,8 @@ async fn planned_move(cluster: &mut KvTestbed, of_leader: bool) -> anyhow::Resul
         Ok(())
     };
 
-    Ok(tokio::try_join!(load, deploy)?.0)
+    let (longest_ms, ()) = tokio::try_join!(load, deploy)?;
+    Ok(longest_ms)
 }
 
 pub(super) async fn measure(cluster: &mut KvTestbed, count: usize) -> anyhow::Result<[Measure; 2]> {

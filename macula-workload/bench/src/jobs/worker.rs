@@ -49,6 +49,16 @@ impl WorkerLog {
     pub(super) fn contains(&self, number: usize) -> bool {
         self.numbers.get(number / 8).is_some_and(|bits| bits & (1 << (number % 8)) > 0)
     }
+
+    fn insert(&mut self, number: usize) {
+        let index = number / 8;
+        if self.numbers.len() <= index {
+            self.numbers.resize(index + 1, 0);
+        }
+        if let Some(bits) = self.numbers.get_mut(index) {
+            *bits |= 1 << (number % 8);
+        }
+    }
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -72,10 +82,11 @@ pub(crate) async fn host(node: &Node) -> Result<()> {
 
 async fn run(log: Arc<Mutex<WorkerLog>>, job: BenchJob, _: JobContext) -> Result<(), JobError> {
     let BenchJob(number, sent, _) = job;
-    let WorkerLog { numbers, waits } = &mut *log.lock().await;
-    waits.extend(sent.map(|sent| TokioClock.since_epoch().saturating_sub(sent)));
-    numbers.resize(numbers.len().max(number / 8 + 1), 0);
-    numbers.get_mut(number / 8).into_iter().for_each(|bits| *bits |= 1 << (number % 8));
+    let mut log = log.lock().await;
+    if let Some(sent) = sent {
+        log.waits.push(TokioClock.since_epoch().saturating_sub(sent));
+    }
+    log.insert(number);
     Ok(())
 }
 

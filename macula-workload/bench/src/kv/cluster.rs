@@ -62,6 +62,7 @@ impl VoterProcess {
         if !founds {
             arguments.extend(["--join", text(&first)?]);
         }
+
         let node = init(&folder, &arguments)?;
         let configuration = folder.join("macula.toml");
         Ok(Self { node, configuration, address, founds, flags, process: None })
@@ -79,6 +80,7 @@ impl VoterProcess {
         for set in sets {
             command.args(["--set", &set]);
         }
+
         let log = std::env::var("MACULA_LOG").unwrap_or_else(|_unset| QUIET.to_owned());
         let command = command.env("MACULA_LOG", log).stdin(Stdio::null()).stdout(Stdio::null());
         self.process = Some(command.spawn().context("cannot start a voter process")?);
@@ -115,6 +117,7 @@ fn init(folder: &Path, arguments: &[&str]) -> anyhow::Result<NodeId> {
     command.arg("init").arg(folder).arg("--json").args(arguments).stderr(Stdio::null());
     let output = command.output().context("cannot run `macula init`")?;
     ensure!(output.status.success(), "`macula init` failed: {}", output.status);
+
     let reported: serde_json::Value = serde_json::from_slice(&output.stdout)?;
     let node = reported
         .get("node")
@@ -136,11 +139,13 @@ impl KvTestbed {
         for voter in &mut voters {
             voter.start(&seeds)?;
         }
+
         let client = scratch.at("client");
         init(&client, &["--join", text(&scratch.at("voter-0"))?, "--role", "operator"])?;
         let seeds = format!("mesh.seeds={seeds}");
         let config = Config::load(Some(&client.join("macula.toml")), [], &[seeds])?;
         let client = Node::builder().config(config).start().await?;
+
         let cluster = Self { voters, client };
         for voter in cluster.voters.iter().filter(|voter| !voter.founds) {
             cluster.add_voter(voter.node).await?;
@@ -156,7 +161,7 @@ impl KvTestbed {
 
     async fn add_voter(&self, node: NodeId) -> anyhow::Result<()> {
         let end = TokioClock.now() + TIMEOUT;
-        // Until all have found one another.
+        // The request fails until the nodes have found one another.
         while let Err(error) = self.kv().operator().add_voter(node).await {
             ensure!(TokioClock.now() < end, "cannot add {node} as a voter: {error}");
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -184,16 +189,17 @@ impl KvTestbed {
     async fn leader(&self) -> anyhow::Result<Option<NodeId>> {
         let operator = self.kv().operator();
         let status = operator.status(None).await?;
-        let leads = |of: &ClusterMemberStatus| of.leader.and_then(|leader| leader.node().ok());
-        let leader = leads(&status);
-        let are_all = status.members.voters.len() == VOTERS && !status.members.is_changing;
-        if !are_all || leader.is_none() {
+        let leader_of = |of: &ClusterMemberStatus| of.leader.and_then(|leader| leader.node().ok());
+        let leader = leader_of(&status);
+        let has_all_voters = status.members.voters.len() == VOTERS && !status.members.is_changing;
+        if !has_all_voters || leader.is_none() {
             return Ok(None);
         }
+
         for voter in &self.voters {
             let theirs = operator.status(Some(voter.node)).await?;
             let is_current = theirs.is_in_touch
-                && leads(&theirs) == leader
+                && leader_of(&theirs) == leader
                 && theirs.term == status.term
                 && theirs.applied >= status.applied;
             if !is_current {
@@ -218,7 +224,10 @@ impl KvTestbed {
     pub(crate) async fn terminate(&mut self, node: NodeId) -> anyhow::Result<()> {
         let running = &mut self.voter(node)?.process;
         // After an error the voter keeps its process, and kills it on drop.
-        running.iter().try_for_each(macula_terminal::os::process::terminate)?;
+        if let Some(process) = running.as_ref() {
+            macula_terminal::os::process::terminate(process)?;
+        }
+
         let mut process = running.take().context("the voter is not running")?;
         let status = tokio::task::spawn_blocking(move || process.wait()).await??;
         ensure!(status.success(), "the voter has ended with {status}");

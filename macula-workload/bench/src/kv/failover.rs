@@ -14,12 +14,15 @@ pub(super) async fn measure(cluster: &mut KvTestbed, count: usize) -> anyhow::Re
         let leader = cluster.wait_settled().await?;
         // A connection to the leader is there, as in the middle of a load.
         cluster.kv().put("failover/before", number.to_string()).await?;
+
         let began = TokioClock.now();
         cluster.kill(leader)?;
         put_until_acknowledged(cluster.kv(), number).await?;
         took.push((TokioClock.now() - began).as_secs_f64() * 1e3);
+
         cluster.restart(leader)?;
     }
+
     cluster.wait_settled().await?;
     for number in 0..count {
         let found = cluster.kv().get(key(number)).await?;

@@ -1,6 +1,7 @@
 //! Callers at one client, and what they measure.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -76,6 +77,7 @@ impl Load {
                 anyhow::Ok(took)
             });
         }
+
         let mut all = Vec::new();
         while let Some(called) = calling.join_next().await {
             all.extend(called??);
@@ -110,15 +112,15 @@ impl Load {
             });
         }
 
-        let load = self.clone();
+        // The callers share one count, so that each watch gets exactly `puts` events.
         let callers = 64;
-        let each = Arc::new(std::sync::atomic::AtomicUsize::new(0));
+        let begun = Arc::new(AtomicUsize::new(0));
         let mut putting = JoinSet::new();
         for caller in 0..callers {
-            let load = load.clone();
-            let each = Arc::clone(&each);
+            let load = self.clone();
+            let begun = Arc::clone(&begun);
             putting.spawn(async move {
-                while each.fetch_add(1, std::sync::atomic::Ordering::Relaxed) < puts {
+                while begun.fetch_add(1, Ordering::Relaxed) < puts {
                     load.once(KvOperation::Put, key(caller)).await?;
                 }
                 anyhow::Ok(())
@@ -128,8 +130,8 @@ impl Load {
         while let Some(put) = putting.join_next().await {
             put??;
         }
-        while let Some(watch_rate) = watching.join_next().await {
-            watch_rate?.context("a watch")?;
+        while let Some(watched) = watching.join_next().await {
+            watched?.context("a watch")?;
         }
         Ok(rate(watches * puts, TokioClock.now() - began))
     }

@@ -90,6 +90,7 @@ impl Feed {
             }
             anyhow::Ok(())
         });
+
         if let Err(error) = publisher.await? {
             // If all subscriptions have ended, the readers know the reason.
             while let Some(ended) = readers.try_join_next() {
@@ -136,10 +137,12 @@ impl Feed {
         let publisher = tokio::spawn(async move {
             let mut sent = 0;
             while sent < count {
+                // The first eight bytes are the time of sending, in nanoseconds since `begin`.
                 let now = TokioClock.now() - begin;
                 let mut payload = vec![7; BODY_LEN];
                 payload.splice(..8, u64::try_from(now.as_nanos())?.to_le_bytes());
                 let payload = Bytes::from(payload);
+
                 let end = count.min(sent + BURST_MAX);
                 while sent < end && rate(sent, now.as_secs_f64()) < per_second {
                     // If the message is not accepted, its reader reports the loss.
@@ -152,6 +155,7 @@ impl Feed {
             }
             anyhow::Ok(())
         });
+
         publisher.await??;
         let (subscription, took) = reader.await??;
         self.subscriptions.push(subscription);

@@ -43,16 +43,8 @@ impl PubSubTestbed {
 
     /// Subscribes all other nodes to a topic, and waits until the publisher knows them.
     pub(super) async fn feed(&self, topic: &str) -> anyhow::Result<Feed> {
-        let subscribe = |node: &Node| {
-            Ok(node
-                .mesh()
-                .pubsub()
-                .receive(topic)
-                .acknowledge_on_arrival()
-                .into_future()
-                .into_inner()?)
-        };
-        let subscriptions: anyhow::Result<_> = self.others.iter().map(subscribe).collect();
+        let subscriptions: anyhow::Result<_> =
+            self.others.iter().map(|node| subscribe(node, topic)).collect();
         Feed::new(self.one.mesh().pubsub().clone(), topic, subscriptions?).await
     }
 
@@ -60,17 +52,7 @@ impl PubSubTestbed {
     /// segment.
     pub(super) fn subscribe_unrelated(&self, count: usize) -> anyhow::Result<Vec<Subscription>> {
         let Some(other) = self.others.first() else { return Ok(Vec::new()) };
-        let subscribe = |number| {
-            let pattern = format!("w.*.{number}");
-            Ok(other
-                .mesh()
-                .pubsub()
-                .receive(&pattern)
-                .acknowledge_on_arrival()
-                .into_future()
-                .into_inner()?)
-        };
-        (0..count).map(subscribe).collect()
+        (0..count).map(|number| subscribe(other, &format!("w.*.{number}"))).collect()
     }
 
     pub(super) async fn stop(self) -> anyhow::Result<()> {
@@ -80,6 +62,12 @@ impl PubSubTestbed {
         }
         Ok(())
     }
+}
+
+fn subscribe(node: &Node, pattern: &str) -> anyhow::Result<Subscription> {
+    let builder = node.mesh().pubsub().receive(pattern).acknowledge_on_arrival();
+    // The future is ready at once, so the result needs no `await`.
+    Ok(builder.into_future().into_inner()?)
 }
 
 async fn node(credentials: Credentials, sharing: Sharing) -> anyhow::Result<Node> {

@@ -59,32 +59,42 @@ pub(super) async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
     let mut raw = QuicBaseline::connect(&realm.issue()?, &realm.issue()?).await?;
     let mut samples = RpcSamples::default();
     let part = |whole: usize| (whole / scale / ROUNDS).max(1);
+
+    // Warm-up, which is not measured.
     sequential(&nodes.echo, part(2_000)).await?;
     sequential(&relayed.echo, part(2_000)).await?;
+
     // The measurements alternate in each round, so that a slow phase of the machine affects both.
     for _ in 0..ROUNDS {
         samples.raw_sequential.extend(micros(raw.ping_pong(part(20_000), BODY_LEN).await?));
         samples.sequential.extend(micros(sequential(&nodes.echo, part(20_000)).await?));
         samples.named.extend(micros(named::sequential(&nodes.one, part(20_000)).await?));
+
         let items = part(1_000_000);
         let raw_time = raw.bulk(1, items * BODY_LEN, BULK_LEN).await?;
         samples.raw_streaming.push(rate(items, raw_time));
         samples.streaming.push(rate(items, named::stream(&nodes.one, items).await?));
+
         let each = (part(400_000) / CALLERS).max(1);
         let raw_time = raw.stream_per_request(CALLERS, each, BODY_LEN).await?;
         samples.raw_callers.push(rate(each * CALLERS, raw_time));
         samples.callers.push(rate(each * CALLERS, concurrent(&nodes.echo, each).await?));
+
         let calls = part(2_000);
         samples.connects.push(rate(calls, raw.connect_per_call(calls, BODY_LEN).await?));
+
+        // All three transfers have the same number of bytes.
         let bodies = (part(200) / BULK_CALLERS).max(1);
         let each = bodies * HUGE_LEN;
         let len = each * BULK_CALLERS;
         samples.raw_bulk.push(gigabits(len, raw.bulk(BULK_CALLERS, each, BULK_LEN).await?));
-        let more = bodies * HUGE_LEN / BULK_LEN;
-        samples.bulk.push(gigabits(len, bulk(&nodes.discard, more, BULK_LEN).await?));
+        let bulk_bodies = bodies * HUGE_LEN / BULK_LEN;
+        samples.bulk.push(gigabits(len, bulk(&nodes.discard, bulk_bodies, BULK_LEN).await?));
         samples.huge.push(gigabits(len, bulk(&nodes.discard, bodies, HUGE_LEN).await?));
+
         measure_relayed(&relayed, &part, &mut samples.relayed).await?;
     }
+
     // Nodes look up some metrics only once, so the runs without metrics have nodes of their own.
     telemetry::set_recording(false);
     let plain = RpcTestbed::direct(&realm).await?;
@@ -94,9 +104,11 @@ pub(super) async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
         Ok(rate(each * CALLERS, concurrent(echo, each).await?))
     });
     let metrics = metrics.await?;
+
     plain.stop().await?;
     nodes.stop().await?;
     relayed.stop().await?;
+
     let mut results = report(samples);
     results.push(metrics);
     Ok(results)
@@ -109,8 +121,10 @@ async fn measure_relayed(
     samples: &mut Relayed,
 ) -> anyhow::Result<()> {
     samples.sequential.extend(micros(sequential(&nodes.echo, part(2_000)).await?));
+
     let each = (part(40_000) / CALLERS).max(1);
     samples.callers.push(rate(each * CALLERS, concurrent(&nodes.echo, each).await?));
+
     let bodies = (part(200) / BULK_CALLERS).max(1);
     let len = bodies * BULK_CALLERS * BULK_LEN;
     samples.bulk.push(gigabits(len, bulk(&nodes.discard, bodies, BULK_LEN).await?));
@@ -131,6 +145,7 @@ fn report(mut samples: RpcSamples) -> Vec<Measure> {
     let raw_streaming = quantile(&mut samples.raw_streaming, 0.5);
     let relayed = &mut samples.relayed;
     let relayed_p99 = quantile(&mut relayed.sequential, 0.99);
+
     let direct = "directly";
     let connection = "a new connection for each call";
     vec![

@@ -14,38 +14,59 @@ use crate::report::{Measure, quantile};
 /// Procedure whose handler is a function.
 const FUNCTION: &str = "bench.function";
 
-/// Names and units of the measures, in the order of the samples.
-const MEASURES: [(&str, &str); 4] = [
-    ("isolated_sequential", "us"),
-    ("isolated_64", "1/s"),
-    ("isolated_function", "1/s"),
-    ("isolated_function_64", "1/s"),
-];
+/// Samples of one pair of nodes.
+#[derive(Default)]
+struct IsolationSamples {
+    /// Latencies of one caller of the actor, in microseconds. The other fields are calls per second.
+    sequential: Vec<f64>,
+    concurrent: Vec<f64>,
+    function: Vec<f64>,
+    function_concurrent: Vec<f64>,
+}
+
+impl IsolationSamples {
+    async fn add_round(&mut self, nodes: &RpcTestbed, scale: usize) -> anyhow::Result<()> {
+        let part = |whole: usize| (whole / scale / ROUNDS).max(1);
+        let each = (part(200_000) / CALLERS).max(1);
+
+        self.sequential.extend(micros(sequential(&nodes.echo, part(20_000)).await?));
+        self.concurrent.push(rate(each * CALLERS, concurrent(&nodes.echo, each).await?));
+        self.function.push(function_rate(&nodes.one, 1, part(20_000)).await?);
+        self.function_concurrent.push(function_rate(&nodes.one, CALLERS, each).await?);
+        Ok(())
+    }
+}
 
 pub(super) async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
     let realm = EphemeralRealm::new()?;
-    let testbeds = [testbed(&realm, true).await?, testbed(&realm, false).await?];
-    let mut samples: [[Vec<f64>; 4]; 2] = Default::default();
-    let part = |whole: usize| (whole / scale / ROUNDS).max(1);
-    let each = (part(200_000) / CALLERS).max(1);
+    let isolated_nodes = testbed(&realm, true).await?;
+    let shared_nodes = testbed(&realm, false).await?;
+
+    let mut isolated = IsolationSamples::default();
+    let mut shared = IsolationSamples::default();
     // The nodes alternate in each round, so that a slow phase of the machine affects both.
     for _ in 0..ROUNDS {
-        for (nodes, [one, many, function, functions]) in testbeds.iter().zip(&mut samples) {
-            one.extend(micros(sequential(&nodes.echo, part(20_000)).await?));
-            many.push(rate(each * CALLERS, concurrent(&nodes.echo, each).await?));
-            function.push(function_rate(&nodes.one, 1, part(20_000)).await?);
-            functions.push(function_rate(&nodes.one, CALLERS, each).await?);
-        }
+        isolated.add_round(&isolated_nodes, scale).await?;
+        shared.add_round(&shared_nodes, scale).await?;
     }
-    for nodes in testbeds {
-        nodes.stop().await?;
-    }
-    let [isolated, shared] = samples.map(|all| all.map(|mut samples| quantile(&mut samples, 0.5)));
-    let measures = MEASURES.into_iter().zip(isolated.into_iter().zip(shared));
-    let measure = |((name, unit), (isolated, shared))| {
-        Measure::new(name, unit, isolated).against("with `node.isolated = false`", shared)
+    isolated_nodes.stop().await?;
+    shared_nodes.stop().await?;
+
+    let compare = |name, unit, mut isolated: Vec<f64>, mut shared: Vec<f64>| {
+        Measure::new(name, unit, quantile(&mut isolated, 0.5))
+            .against("with `node.isolated = false`", quantile(&mut shared, 0.5))
     };
-    Ok(measures.map(measure).collect())
+    Ok(vec![
+        compare("isolated_sequential", "us", isolated.sequential, shared.sequential),
+        compare("isolated_64", "1/s", isolated.concurrent, shared.concurrent),
+        compare("isolated_function", "1/s", isolated.function, shared.function),
+        compare(
+            "isolated_function_64",
+            "1/s",
+            isolated.function_concurrent,
+            shared.function_concurrent,
+        ),
+    ])
 }
 
 async fn testbed(realm: &EphemeralRealm, is_isolated: bool) -> anyhow::Result<RpcTestbed> {

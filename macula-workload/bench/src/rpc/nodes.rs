@@ -112,10 +112,12 @@ impl RpcTestbed {
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+
         one.mesh().add_address(two.id(), [Overlay::address_of(two.id())]);
         let (nodes, _echoes) = Self::between(one, two, Some(relay)).await?;
         let waits = nodes.echo.clone().wait_for_ready();
         waits.timeout(RESERVATION_TIMEOUT).call(&ByteBuf::new()).await?;
+
         let via = nodes.one.mesh().relay_of(nodes.two.id());
         anyhow::ensure!(
             via == nodes.relay.as_ref().map(Node::id),

@@ -33,6 +33,14 @@ enum BenchCallee {
     Actor,
 }
 
+#[derive(Default)]
+struct CalleeSamples {
+    /// Latencies of one caller, in microseconds.
+    times: Vec<f64>,
+    /// Calls per second of many callers.
+    rates: Vec<f64>,
+}
+
 /// Makes a node a provider of the actor and of the procedure.
 pub(crate) async fn serve(node: &Node) -> macula_workload::Result<()> {
     let to_request = |EchoBody(request), reply| EchoRequest { request, reply, discard: false };
@@ -49,30 +57,38 @@ pub(super) async fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
             .await?;
     let node = providers.client();
     named::wait_for_providers(node, &[PROCEDURE], VOTERS).await?;
+
     let part = |whole: usize| (whole / scale / ROUNDS).max(1);
-    let mut samples = [BenchCallee::Procedure, BenchCallee::Actor].map(|to| (to, vec![], vec![]));
-    for (to, ..) in &samples {
-        call(node, *to, CALLERS, part(500)).await?;
+    let mut procedure = CalleeSamples::default();
+    let mut actor = CalleeSamples::default();
+
+    // Warm-up, which is not measured.
+    for to in [BenchCallee::Procedure, BenchCallee::Actor] {
+        call(node, to, CALLERS, part(500)).await?;
     }
+
     // The callees alternate in each round, so that a slow phase of the machine affects both.
     for _ in 0..ROUNDS {
-        for (to, times, rates) in &mut samples {
-            times.extend(call(node, *to, 1, part(20_000)).await?);
+        for (to, samples) in
+            [(BenchCallee::Procedure, &mut procedure), (BenchCallee::Actor, &mut actor)]
+        {
+            samples.times.extend(call(node, to, 1, part(20_000)).await?);
+
             let begin = TokioClock.now();
-            let calls = call(node, *to, CALLERS, part(200_000 / CALLERS)).await?.len();
-            rates.push(rate(calls, TokioClock.now() - begin));
+            let calls = call(node, to, CALLERS, part(200_000 / CALLERS)).await?.len();
+            samples.rates.push(rate(calls, TokioClock.now() - begin));
         }
     }
     providers.stop().await?;
-    let [(_, times, rates), (_, actor_times, actor_rates)] = &mut samples;
+
     let baseline = "calls of an actor by name";
     Ok(vec![
-        Measure::new("procedure", "us", quantile(times, 0.5))
-            .p99(quantile(times, 0.99))
-            .against(baseline, quantile(actor_times, 0.5))
+        Measure::new("procedure", "us", quantile(&mut procedure.times, 0.5))
+            .p99(quantile(&mut procedure.times, 0.99))
+            .against(baseline, quantile(&mut actor.times, 0.5))
             .note("one call after the other, to providers in three other processes"),
-        Measure::new("procedure_64", "1/s", quantile(rates, 0.5))
-            .against(baseline, quantile(actor_rates, 0.5))
+        Measure::new("procedure_64", "1/s", quantile(&mut procedure.rates, 0.5))
+            .against(baseline, quantile(&mut actor.rates, 0.5))
             .note("64 callers, to the same providers"),
     ])
 }

@@ -75,9 +75,16 @@ pub(super) enum CountingMessage {
     Echo(u64, RpcReplyPort<u64>),
 }
 
+pub(super) struct CastCount {
+    count: u64,
+    /// Count at which `done` is notified, and counting begins again.
+    target: u64,
+    done: Arc<Notify>,
+}
+
 impl Actor for CountingActor {
     type Msg = CountingMessage;
-    type State = (u64, u64, Arc<Notify>);
+    type State = CastCount;
     type Arguments = (u64, Arc<Notify>);
 
     async fn pre_start(
@@ -85,14 +92,14 @@ impl Actor for CountingActor {
         _myself: ActorRef<CountingMessage>,
         (target, done): Self::Arguments,
     ) -> Result<Self::State, ActorProcessingErr> {
-        Ok((0, target, done))
+        Ok(CastCount { count: 0, target, done })
     }
 
     async fn handle(
         &self,
         _myself: ActorRef<CountingMessage>,
         message: CountingMessage,
-        (count, target, done): &mut Self::State,
+        CastCount { count, target, done }: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         match message {
             CountingMessage::Count => {

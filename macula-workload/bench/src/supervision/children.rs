@@ -96,6 +96,7 @@ async fn start_all(root: &RunningTree, children: usize) -> anyhow::Result<()> {
     let starters: Vec<_> = (0..STARTERS)
         .map(|starter| {
             let supervisor = root.handle().clone();
+            // The shares differ by at most one, and add up to `children`.
             let share = (children + starter) / STARTERS;
             tokio::spawn(async move {
                 for _ in 0..share {

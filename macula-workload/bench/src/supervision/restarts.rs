@@ -17,9 +17,8 @@ type Started = mpsc::Receiver<(ActorRef<Crash>, Instant)>;
 pub(super) async fn measure(crashes: usize) -> anyhow::Result<Vec<Measure>> {
     let (sender, mut started) = mpsc::channel(4);
     let parent = tokio::spawn(Actor::spawn(None, Respawner, sender)).await??.0;
-    let (_, raw) = tokio::spawn(async move { crash(crashes, &mut started).await }).await??;
+    let (_, mut raw) = tokio::spawn(async move { crash(crashes, &mut started).await }).await??;
     parent.stop_and_wait(None, None).await.ok();
-    let mut raw = raw;
     let raw_median = quantile(&mut raw, 0.5);
 
     let (sender, mut started) = mpsc::channel(4);

@@ -206,6 +206,7 @@ impl Path {
 
 /// Methods of [`Path`] for the other crates of Macula.
 #[doc(hidden)]
+#[expect(clippy::module_name_repetitions, reason = "it is used by its name alone")]
 pub trait PathInternals {
     /// Returns `true` if `path` is the same, or fits this [pattern](Path::parse_pattern).
     fn matches(&self, path: &Self) -> bool;

@@ -10,6 +10,16 @@ use crate::codec::count;
 use crate::context::DotSet;
 use crate::replication::message::Message;
 
+/// Maximum number of symbols: a multiple of the number of keys, and a constant that is added.
+const SYMBOLS_PER_KEY_MAX: u64 = 4;
+const SYMBOLS_EXTRA_MAX: u64 = 8_192;
+
+/// Returns the most symbols that a session needs if the responder has this number of keys. Each symbol
+/// reveals one id at most.
+pub(super) const fn symbols_max(keys: u64) -> u64 {
+    keys.saturating_mul(SYMBOLS_PER_KEY_MAX).saturating_add(SYMBOLS_EXTRA_MAX)
+}
+
 /// Minimum and maximum number of ids per request: twice as many as the last response answered.
 const IDS_MIN: usize = 32;
 const IDS_MAX: usize = 1_024;

@@ -8,7 +8,7 @@ use super::probe::{
     writer,
 };
 use crate::config::Config;
-use crate::replication::member_reports::VERSION_STEP_MAX;
+use crate::replication::membership::VERSION_STEP_MAX;
 use crate::replication::message::Message;
 use crate::replication::{Event, MemberEviction, RememberedMembers};
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::clock::WAIT_MAX;
+use macula_platform_storage::media::StoreError;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::bucket::{Bucket, KeyDelta};
@@ -50,19 +51,6 @@ impl Crdts {
     pub fn key<C: Crdt, T>(&self, key: &str) -> ReplicatedKey<C, T> {
         let bucket = key.split_once('/').map_or("", |(bucket, _)| bucket);
         self.key_in(bucket, key)
-    }
-
-    /// Returns the reason why durable buckets cannot be read or written.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn disk_failure(&self) -> Option<String> {
-        self.0.disk_failure()
-    }
-
-    /// Writes the files again that the next start would not find. Waits for the disk.
-    #[doc(hidden)]
-    pub fn check_files(&self) -> Result<(), macula_platform_storage::media::StoreError> {
-        self.0.check_files()
     }
 
     /// Returns a key in the given bucket, which need not be the first segment of the key.
@@ -176,23 +164,6 @@ impl Crdts {
         tokio::spawn(leaving).await.unwrap_or(Err(Error::NoAnswer))
     }
 
-    /// Waits until other nodes have all data that this node has now. The node remains a member, and accepts writes.
-    ///
-    /// Returns the buckets that no other node has taken over within the time limit, although there are others. The
-    /// drain of a node calls this method.
-    #[doc(hidden)]
-    pub fn hand_over(&self, timeout: Duration) -> BoxFuture<'_, Vec<Arc<str>>> {
-        Box::pin(self.0.hand_over(timeout))
-    }
-
-    /// Hands all buckets over and leaves them, just before the node stops. Further writes are refused, and files stay.
-    ///
-    /// Returns as [`hand_over`](Self::hand_over) does. The node remains a member where it reaches no majority.
-    #[doc(hidden)]
-    pub fn leave_all(&self, timeout: Duration) -> BoxFuture<'_, Vec<Arc<str>>> {
-        Box::pin(self.0.leave_all(timeout))
-    }
-
     /// Checks that a key names a bucket, and that neither is too long. The key need not exist.
     ///
     /// # Errors
@@ -298,12 +269,64 @@ impl Crdts {
         let changes = self.0.open(&bucket.into()).await?.subscribe();
         Ok(KeySubscription { changes, prefix: prefix.into(), lost: 0 })
     }
+}
 
-    /// Returns the number of outgoing frames that were lost, including those that the receiver did
-    /// not accept.
-    #[doc(hidden)]
-    pub fn lost_frames(&self) -> u64 {
-        self.0.outputs().lost()
+/// Methods of [`Crdts`] for the health, the drain and the admin API of a node.
+#[doc(hidden)]
+pub trait CrdtsInternals {
+    /// Returns the reason why durable buckets cannot be read or written.
+    #[must_use]
+    fn disk_failure(&self) -> Option<String>;
+
+    /// Writes the files again that the next start would not find. Waits for the disk.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`].
+    fn check_files(&self) -> Result<(), StoreError>;
+
+    /// Waits until other nodes have all data that this node has now. The node remains a member, and accepts writes.
+    ///
+    /// Returns the buckets that no other node has taken over within the time limit, although there are others. The
+    /// drain of a node calls this method.
+    fn hand_over(&self, timeout: Duration) -> BoxFuture<'_, Vec<Arc<str>>>;
+
+    /// Hands all buckets over and leaves them, just before the node stops. Further writes are refused, and files stay.
+    ///
+    /// Returns as [`hand_over`](Self::hand_over) does. The node remains a member where it reaches no majority.
+    fn leave_all(&self, timeout: Duration) -> BoxFuture<'_, Vec<Arc<str>>>;
+
+    /// Returns the types that a key has on this node now, without a wait for other nodes.
+    ///
+    /// # Errors
+    ///
+    /// As [`Crdts::open`].
+    fn local_kinds(&self, key: &str) -> impl Future<Output = Result<Vec<Kind>, Error>> + Send;
+}
+
+impl CrdtsInternals for Crdts {
+    fn disk_failure(&self) -> Option<String> {
+        self.0.disk_failure()
+    }
+
+    fn check_files(&self) -> Result<(), StoreError> {
+        self.0.check_files()
+    }
+
+    fn hand_over(&self, timeout: Duration) -> BoxFuture<'_, Vec<Arc<str>>> {
+        Box::pin(self.0.hand_over(timeout))
+    }
+
+    fn leave_all(&self, timeout: Duration) -> BoxFuture<'_, Vec<Arc<str>>> {
+        Box::pin(self.0.leave_all(timeout))
+    }
+
+    async fn local_kinds(&self, key: &str) -> Result<Vec<Kind>, Error> {
+        // The type of the handle does not matter, because no state is decoded.
+        let untyped = self.key::<types::EwFlag, ()>(key).untyped;
+        untyped.open().await?.with_replica(|replica| {
+            replica.bucket().slot(&untyped.key).iter().map(|entry| entry.state().kind()).collect()
+        })
     }
 }
 
@@ -352,23 +375,6 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
     #[must_use]
     pub fn in_session(self, session: &Session) -> Self {
         Self { untyped: UntypedKey { session: Some(session.clone()), ..self.untyped }, ..self }
-    }
-
-    /// Returns the types that the key has on this node now, without a wait for other nodes.
-    ///
-    /// # Errors
-    ///
-    /// As [`Crdts::open`].
-    #[doc(hidden)]
-    pub async fn local_kinds(&self) -> Result<Vec<Kind>, Error> {
-        self.untyped.open().await?.with_replica(|replica| {
-            replica
-                .bucket()
-                .slot(&self.untyped.key)
-                .iter()
-                .map(|entry| entry.state().kind())
-                .collect()
-        })
     }
 
     /// Reads the state, which is bottom if the key does not exist. `reader` should return soon, because it

@@ -1,4 +1,4 @@
-//! Methods of release 0.1.0 that others have replaced.
+//! Methods that only programs of release 0.1.0 need.
 
 use std::time::Duration;
 
@@ -14,6 +14,13 @@ impl Crdts {
         async fn hold(&self, bucket: &str) -> Result<(), crate::Error> = open;
         async fn release(&self, bucket: &str, level: ConsistencyLevel, within: Duration) -> Result<(), crate::Error> = leave_bucket;
         async fn retire(&self, bucket: &str, member: u64) -> Result<(), crate::Error> = evict_member;
+    }
+
+    /// Returns the number of outgoing frames that were lost, including those that the receiver did
+    /// not accept.
+    #[doc(hidden)]
+    pub fn lost_frames(&self) -> u64 {
+        self.0.outputs().lost()
     }
 }
 

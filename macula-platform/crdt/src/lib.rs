@@ -86,7 +86,9 @@ pub mod tree;
 mod typed;
 pub mod types;
 
-pub use client::{ChangeEvent, Crdts, KeySubscription, KeySubscriptionUpdate, ReplicatedKey};
+pub use client::{
+    ChangeEvent, Crdts, CrdtsInternals, KeySubscription, KeySubscriptionUpdate, ReplicatedKey,
+};
 pub use config::ReplicationConfig;
 pub use error::Error;
 pub use model::traits::Crdt;

@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::Crdts;
+use crate::CrdtsInternals as _;
 use crate::tests::until;
 
 #[tokio::test]

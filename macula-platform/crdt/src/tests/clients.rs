@@ -7,6 +7,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_platform_storage::harness::node;
 
 use super::{Mesh, SOON, settings, until};
+use crate::CrdtsInternals as _;
 use crate::bucket_store::number_of;
 use crate::stamps::WriteClock;
 use crate::types::GSet;

@@ -3,6 +3,7 @@
 use macula_core::settings::{KIB, MIB};
 
 use super::{Fleet, WITHIN, id, until};
+use crate::CrdtsInternals as _;
 use crate::config::ReplicationConfig;
 use crate::replication::Replica;
 use crate::types::LwwRegister;

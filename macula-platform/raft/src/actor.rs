@@ -123,7 +123,6 @@ impl<R> RaftSlot<R> {
     }
 
     /// Returns true if this process has founded a cluster, although the node has had a voter before.
-    #[doc(hidden)]
     pub fn has_founded_again(&self) -> bool {
         self.0.has_founded_again.load(Ordering::Relaxed)
     }

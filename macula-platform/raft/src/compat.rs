@@ -1,9 +1,10 @@
-//! Methods of release 0.1.0 that others have replaced.
+//! Methods and variants of release 0.1.0 that others have replaced.
 
 use std::sync::Arc;
 
 use crate::actor::{RaftNodeStatus, RaftSlot};
 use crate::bootstrap::RaftCounters;
+use crate::election::election_timer::{Input, Output};
 use crate::types::MemberId;
 use crate::{ConsensusNode, ProposeError, ReplicatedState};
 
@@ -24,4 +25,20 @@ impl MemberId {
 
 impl RaftCounters {
     macula_core::renamed! { fn life(&self) -> u64 = next_incarnation; }
+}
+
+#[doc(hidden)]
+#[expect(non_upper_case_globals, reason = "earlier names of variants")]
+impl Input {
+    #[deprecated(note = "renamed to `LeaderContact`")]
+    pub const Heard: Self = Self::LeaderContact;
+    #[deprecated(note = "renamed to `TransferRequested`")]
+    pub const Hurry: Self = Self::TransferRequested;
+}
+
+#[doc(hidden)]
+#[expect(non_upper_case_globals, reason = "earlier name of a variant")]
+impl Output {
+    #[deprecated(note = "renamed to `SendHeartbeats`")]
+    pub const Beat: Self = Self::SendHeartbeats;
 }

@@ -1,10 +1,9 @@
-//! Code for members of earlier releases, and earlier names. `log/import.rs` converts the log of such a release.
+//! Code for members of earlier releases. `log/import.rs` converts the log of such a release.
 
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesResponse::HigherVote;
 
-use super::election::election_timer::{Input, Output};
 use super::network::RaftPeerClient;
 use super::types::{MemberId, Vote};
 use super::wire::{self, RaftRequestBody, RaftResponse};
@@ -19,20 +18,4 @@ pub(super) async fn follows(member: &RaftPeerClient, leader: MemberId, timeout: 
         return false;
     };
     vote.is_committed() && vote.leader_id().voted_for() == Some(leader)
-}
-
-#[doc(hidden)]
-#[expect(non_upper_case_globals, reason = "earlier names of variants")]
-impl Input {
-    #[deprecated(note = "renamed to `LeaderContact`")]
-    pub const Heard: Self = Self::LeaderContact;
-    #[deprecated(note = "renamed to `TransferRequested`")]
-    pub const Hurry: Self = Self::TransferRequested;
-}
-
-#[doc(hidden)]
-#[expect(non_upper_case_globals, reason = "earlier name of a variant")]
-impl Output {
-    #[deprecated(note = "renamed to `SendHeartbeats`")]
-    pub const Beat: Self = Self::SendHeartbeats;
 }

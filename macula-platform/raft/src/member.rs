@@ -279,7 +279,6 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     }
 
     /// Sets the nodes that may add this member to their cluster without a proven right to vote.
-    #[doc(hidden)]
     pub fn accept_leaders(&self, nodes: BTreeSet<NodeId>) {
         *self.server.admission.accepted_leaders.lock() = nodes;
     }
@@ -351,7 +350,6 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     }
 
     /// Returns true if the files of this member are a copy from before other voters were added.
-    #[doc(hidden)]
     pub fn predates_voters(&self) -> bool {
         self.is_restoring() && self.restored.predates_voters()
     }
@@ -435,7 +433,6 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// # Errors
     ///
     /// [`ProposeError::Failed`]. A log can have files with both names.
-    #[doc(hidden)]
     pub async fn rename_legacy_files(&self) -> Result<(), ProposeError> {
         let log = self.network.log.clone();
         let renamed = macula_core::threads::spawn_blocking(move || log.rename_legacy_files()).await;
@@ -618,7 +615,6 @@ impl<R: ReplicatedState> ConsensusNode<R> {
 /// Behaviour while the disk is full: proposals return an error, and reads continue.
 impl<R: ReplicatedState> ConsensusNode<R> {
     /// Returns the limits that the volume of this member sets.
-    #[doc(hidden)]
     #[must_use]
     pub fn volume_limit(&self) -> VolumeLimit {
         self.volume.borrow().limit

@@ -33,6 +33,11 @@ impl Kv {
         fn with_timeout(&self, within: Duration) -> Self = timeout;
     }
 
+    #[deprecated(note = "use `map`")]
+    pub fn typed<T>(&self) -> TypedStore<T> {
+        TypedStore::new(self.clone())
+    }
+
     #[deprecated(note = "use `get(..).consistency(..)`")]
     pub async fn get_at(
         &self,

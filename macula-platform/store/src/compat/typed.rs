@@ -24,11 +24,9 @@ impl<T> Clone for TypedStore<T> {
     }
 }
 
-impl Kv {
-    #[doc(hidden)]
-    #[deprecated(note = "use `map`")]
-    pub fn typed<T>(&self) -> TypedStore<T> {
-        TypedStore { kv: self.clone(), of: PhantomData }
+impl<T> TypedStore<T> {
+    pub(super) const fn new(kv: Kv) -> Self {
+        Self { kv, of: PhantomData }
     }
 }
 

@@ -36,7 +36,6 @@ pub struct VoterHandles {
     /// Actor of the service.
     pub counting: Handle<macula_core::supervision::RunTask>,
     /// Folder of the member, unless its files are in memory.
-    #[doc(hidden)]
     pub folder: Option<GuardedFolder>,
     pub(super) joiner: Arc<Mutex<Joiner>>,
 }

@@ -80,7 +80,6 @@ impl VoterHandles {
     }
 
     /// Returns the reason and the remedy of a problem, with the details that this voter knows.
-    #[doc(hidden)]
     #[must_use]
     pub fn explain(&self, problem: &VoterProblem) -> (String, String) {
         let obstacle = self.joiner.lock().obstacle.clone();

@@ -9,7 +9,7 @@ use super::error::Error;
 use super::leadership::Replaced;
 use super::name;
 use crate::kv::command::{Event, KeyValue, Revision};
-use crate::kv::{Consistency, Kv, Watch, WatchError, WatchUpdate};
+use crate::kv::{Consistency, Kv, Watch, WatchError, WatchInternals as _, WatchUpdate};
 
 pub use super::name::Leader;
 
@@ -61,7 +61,7 @@ impl Observation {
     /// If these changes are no longer stored, the observation returns the current state, with [`Observed::has_gap`].
     #[must_use]
     pub fn after(mut self, revision: Revision) -> Self {
-        self.0.watch = Some(self.0.kv.watch_after(self.0.key.clone(), revision));
+        self.0.watch = Some(Watch::after(&self.0.kv, self.0.key.clone(), revision));
         self.0.has_reported = true;
         self
     }
@@ -190,7 +190,7 @@ impl KeyWatcher {
     async fn read_key(&mut self) -> Result<KeySnapshot, crate::kv::Error> {
         let to = Some(Bytes::from([self.key.as_ref(), &[0]].concat()));
         let page = self.kv.range(self.key.clone(), to, 1, Consistency::Linearizable).await?;
-        self.watch = Some(self.kv.watch_from(self.key.clone(), page.revision));
+        self.watch = Some(Watch::after_read(&self.kv, self.key.clone(), page.revision));
         let has_gap = std::mem::replace(&mut self.has_reported, true);
         let item = page.items.into_iter().next().map(|(_, item)| item);
         Ok(KeySnapshot { revision: page.revision, item, has_gap })

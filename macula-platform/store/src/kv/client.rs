@@ -1,4 +1,6 @@
 //! Client of the key-value store, for any node.
+//!
+//! This file has the state of [`Kv`], and sends its requests. [`operations`] has the methods that programs call.
 
 mod attempt;
 pub(super) mod backup;
@@ -12,6 +14,7 @@ pub(crate) mod known_voters;
 pub(super) mod lease_list;
 mod legacy;
 pub(super) mod map;
+pub(super) mod operations;
 pub(super) mod operator;
 pub(super) mod presence;
 mod router;
@@ -27,6 +30,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::clock::deadline_after;
+use macula_core::conditions::{ConditionGuard, ConditionSet};
 use macula_core::identity::NodeId;
 use macula_core::stopping::DrainSignal;
 use macula_platform_raft::timer;
@@ -34,12 +38,12 @@ use macula_platform_raft::types::MemberId;
 use parking_lot::Mutex;
 
 use super::command::{
-    Command, Compare, KeyValue, KvCommandResult, KvRejection, KvSessionRequest, LeaseId, Revision,
-    SessionHeader, Txn, TxnCondition, TxnOp,
+    Command, KeyValue, KvCommandResult, KvRejection, KvSessionRequest, LeaseId, Revision,
+    SessionHeader, TxnOp,
 };
 use super::compact_put::CompactPut;
 use super::config::{Config, InvalidStoreConfig};
-use super::state::{KeyPage, after_prefix};
+use super::state::KeyPage;
 use super::validate;
 use super::wire::{self, Apply, Consistency, KvRequest, KvResponse, LeaseUse};
 use batches::{BatchQueues, Batchable};
@@ -150,6 +154,20 @@ impl Kv {
         &self.drain
     }
 
+    pub(crate) fn conditions(&self) -> Option<&ConditionSet> {
+        self.inner.router.voters.parts.call.conditions()
+    }
+
+    /// Shows in the health of the node that the store fails a subsystem, until the guard is dropped.
+    pub(crate) fn degrade(
+        &self,
+        subsystem: &'static str,
+        reason: String,
+    ) -> Option<ConditionGuard> {
+        let remedy = "mend this error of the store, and the node continues by itself";
+        Some(self.conditions()?.degrade(subsystem, reason, remedy))
+    }
+
     /// Returns the same client with another total timeout of a request, instead of [`Config::within_ms`].
     ///
     /// After that time, the client asks the voters for the cause. If one is silent, the error is about 200 ms late.
@@ -170,183 +188,6 @@ impl Kv {
     #[doc(hidden)]
     pub fn for_new_user(&self) -> Self {
         Self { used_cluster: Arc::default(), ..self.clone() }
-    }
-
-    /// Returns a page of keys and values, as they are at one moment: the keys from `from` on, and before `to`.
-    ///
-    /// The page has at most `max` and [`PAGE_MAX`](super::limits::PAGE_MAX) keys. The next page begins after its last
-    /// key.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn range(
-        &self,
-        from: impl Into<Bytes>,
-        to: Option<Bytes>,
-        max: usize,
-        level: Consistency,
-    ) -> Result<KeyPage, Error> {
-        let from = from.into();
-        let max = validate::size(max);
-        validate::prefix(&from)?;
-        if let Some(to) = &to {
-            validate::prefix(to)?;
-        }
-        let request = KvRequest::Range { from, to, max, level, group: None };
-        expected!(self.read(&request, level).await?, KvResponse::Page(page) => page)
-    }
-
-    /// Returns the keys with a prefix, page by page. Each page is a separate linearizable read. The
-    /// keys include the prefix.
-    #[must_use]
-    #[doc(alias("WithPrefix", "scan"))]
-    pub fn prefix(&self, prefix: impl Into<Bytes>) -> Pages {
-        let from: Bytes = prefix.into();
-        let to = after_prefix(&from);
-        Pages { kv: self.clone(), next: Some(from), to }
-    }
-
-    /// Deletes a key. Returns its last value, or `None` if the key did not exist.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
-        let delete = TxnOp::Delete(key.into());
-        let done = self.txn(Txn { then: vec![delete], ..Txn::default() }).await?;
-        Ok(done.found.into_iter().next().flatten())
-    }
-
-    /// Sets the value of a key if a comparison holds. Returns the revision of the change, or the current value if the
-    /// comparison does not hold.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    #[doc(alias("cas", "compare_and_swap"))]
-    pub async fn compare_and_set(
-        &self,
-        key: impl Into<Bytes>,
-        holds: Compare,
-        value: impl Into<Bytes>,
-    ) -> Result<Result<Revision, Option<KeyValue>>, Error> {
-        let key = key.into();
-        let put = TxnOp::Put { key: key.clone(), value: value.into(), lease: None };
-        let conditions = vec![TxnCondition { key: key.clone(), holds }];
-        let done = self.txn(Txn { conditions, then: vec![put], otherwise: vec![TxnOp::Get(key)] });
-        let done = done.await?;
-        Ok(if done.held { Ok(done.revision) } else { Err(done.found.into_iter().next().flatten()) })
-    }
-
-    /// Runs a transaction: compares keys, and then runs one of two lists of operations, atomically.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    #[doc(alias = "transaction")]
-    pub async fn txn(&self, txn: Txn) -> Result<TxnResponse, Error> {
-        let result = self.apply(Command::Txn(txn)).await?;
-        expected!(result, KvCommandResult::Done { held, found, revision } => {
-            TxnResponse { held, found, revision }
-        })
-    }
-
-    /// Applies a transaction only if `key` still exists as it was created at the revision `token`.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Deposed`] if the key does not; otherwise as [`txn`](Self::txn).
-    pub(crate) async fn guarded_txn(
-        &self,
-        mut txn: Txn,
-        key: &Bytes,
-        token: Revision,
-    ) -> Result<TxnResponse, Error> {
-        txn.conditions.push(TxnCondition { key: key.clone(), holds: Compare::CreatedAt(token) });
-        txn.otherwise.push(TxnOp::Get(key.clone()));
-        let mut done = self.txn(txn).await?;
-        if done.held {
-            return Ok(done);
-        }
-
-        // The added read tells whether the guard has failed, or one of the caller's conditions.
-        let newest = done.found.pop().flatten().map(|item| item.created);
-        if newest == Some(token) { Ok(done) } else { Err(Error::Deposed { token, newest }) }
-    }
-
-    /// Grants a lease with a TTL in milliseconds ([`LEASE_TTL_MS`](super::limits::LEASE_TTL_MS)).
-    /// All keys that were put with the lease are deleted when it ends. For the TTL of one key, use
-    /// [`PutBuilder::ttl`](super::PutBuilder::ttl): a lease that is granted here lasts for its TTL even without keys.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    #[doc(alias = "lease")]
-    pub async fn grant(&self, ttl: Duration) -> Result<LeaseGrant, Error> {
-        self.grant_lease(ttl, LeaseUse::Program).await
-    }
-
-    /// Grants a lease for reserved keys, on which no other node can put any.
-    #[doc(hidden)]
-    pub async fn grant_private(&self, ttl: Duration) -> Result<LeaseGrant, Error> {
-        self.grant_lease(ttl, LeaseUse::Subsystem).await
-    }
-
-    pub(super) async fn grant_lease(
-        &self,
-        ttl: Duration,
-        purpose: LeaseUse,
-    ) -> Result<LeaseGrant, Error> {
-        let requested_at = timer::now();
-        let ttl_ms = validate::millis(ttl);
-        let ttl = Duration::from_millis(ttl_ms);
-        let result = self.apply_marked(Command::Grant { ttl_ms }, purpose).await?;
-        expected!(result, KvCommandResult::Granted(lease) => LeaseGrant { lease, ttl, until: requested_at + ttl })
-    }
-
-    /// Renews a lease: it lasts at least for its TTL from the time of this call.
-    ///
-    /// # Errors
-    ///
-    /// [`NoLease`](super::command::KvRejection::NoLease) if the lease has ended, or is about to. After any other [`Error`] the
-    /// lease may or may not be renewed.
-    pub async fn keep_alive(&self, lease: LeaseId) -> Result<LeaseGrant, Error> {
-        // The TTL counts from the first attempt, though maybe only the last one arrived.
-        let requested_at = timer::now();
-        let request = KvRequest::KeepAlive(lease);
-        let answered = self.send(&request, KvRequestTarget::Leader, self.until()).await?;
-        let ttl_ms = expected!(answered.reply, KvResponse::Kept { ttl_ms, .. } => ttl_ms)?;
-        let ttl = Duration::from_millis(ttl_ms);
-        Ok(LeaseGrant { lease, ttl, until: requested_at + ttl })
-    }
-
-    /// Ends a lease, and deletes its keys. Returns their number.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn revoke(&self, lease: LeaseId) -> Result<u64, Error> {
-        let result = self.apply(Command::Revoke { lease }).await?;
-        expected!(result, KvCommandResult::Revoked(keys) => keys)
-    }
-
-    /// Deletes the stored events up to a revision. Watches that still need one of them report a gap.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn compact(&self, revision: Revision) -> Result<(), Error> {
-        let result = self.apply(Command::Compact { revision }).await?;
-        expected!(result, KvCommandResult::Compacted(_) => ())
-    }
-
-    /// Returns the id of the cluster that requests go to, in a form that is stored. A recovery changes the id.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn cluster_id(&self) -> Option<String> {
-        let cluster = self.inner.router.voters.cluster()?;
-        Some(format!("{}/{:x}", cluster.node().ok()?, cluster.incarnation()))
     }
 
     /// Returns the cluster that the users of this handle have used.

@@ -9,3 +9,4 @@ mod save;
 
 pub use file::{Backup, InvalidBackup};
 pub use restore::{Restore, RestoreReport};
+pub(super) use save::save;

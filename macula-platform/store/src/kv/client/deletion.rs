@@ -9,7 +9,6 @@ use macula_core::network::PartPath;
 
 use super::Kv;
 use super::error::Error;
-use super::operator::ClusterAdmin;
 use crate::kv::command::{KvRejection, Txn, TxnCondition, TxnOp};
 use crate::kv::entity_keys::{self, ENTITIES, ENTITY_DELETION, ENTITY_STORE};
 use crate::kv::limits::OPS_MAX;
@@ -21,128 +20,102 @@ use crate::kv::wire::Consistency;
 /// Selection of the keys that are deleted.
 type KeySelection<'a> = &'a (dyn Fn(&[u8]) -> bool + Sync);
 
-impl ClusterAdmin {
-    /// Deletes keys as [`Kv::delete_prefix`] does. A [forced](Self::force) deletion includes entities and their placement.
-    ///
-    /// # Errors
-    ///
-    /// As [`Kv::delete_prefix`].
-    pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64, Error> {
-        self.kv.delete_below(prefix.into(), self.is_forced).await
+/// Deletes the keys with a prefix, except for the reserved ones that have to stay. Returns their number.
+pub(super) fn delete_below(
+    kv: &Kv,
+    prefix: Bytes,
+    is_forced: bool,
+) -> BoxFuture<'_, Result<u64, Error>> {
+    Box::pin(async move {
+        let path = PartPath::Prefix(&prefix);
+        let deletes_rows =
+            path.meets(ENTITIES) && (is_forced || check_unused_rows(kv, &prefix).await?);
+        let guard = if deletes_rows { vec![entity_keys::deletion_mark()] } else { Vec::new() };
+
+        let is_selected = |key: &[u8]| {
+            row_of(key).is_none_or(|row| match row.writers {
+                KeyUsers::LeaseOwner => false,
+                KeyUsers::Hosts if entity_keys::is_row(key) => deletes_rows,
+                KeyUsers::Hosts => is_forced || path.is_within(row.name),
+                _ => path.is_within(row.name),
+            })
+        };
+        delete_selected(kv, prefix.clone(), &is_selected, guard).await
+    })
+}
+
+/// Returns true if a prefix covers rows that entities have left when they moved to another store.
+///
+/// Returns false if it covers no rows, and an error if it covers rows that are in use.
+async fn check_unused_rows(kv: &Kv, prefix: &Bytes) -> Result<bool, Error> {
+    let first = prefix.clone().max(ENTITIES.into());
+    let end = after_prefix(&first);
+    if kv.range(first, end, 1, Consistency::Linearizable).await?.items.is_empty() {
+        return Ok(false);
+    }
+
+    match kv.get(ENTITY_STORE).await? {
+        Some(store) if entity_keys::names_other_store(&store) => Ok(true),
+        _ => Err(Error::HasEntities),
     }
 }
 
-impl Kv {
-    /// Deletes all keys with a prefix, and returns their number.
-    ///
-    /// Reserved keys stay, unless the prefix names them, as `macula/presence/` does. Those of elections always stay.
-    ///
-    /// Up to 128 keys with 1 MiB of values are deleted atomically. More keys are deleted in several steps, in the order
-    /// of the keys. A key that is put meanwhile may stay.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::HasEntities`] if the prefix covers stored entities: only [`ClusterAdmin::delete_prefix`] deletes those. After
-    /// an error that [may have run](Error::may_have_run), some keys may be deleted. The call can be repeated.
-    pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64, Error> {
-        self.delete_below(prefix.into(), false).await
-    }
+/// Deletes the selected keys with a prefix, and returns their number. Each transaction has the conditions `guard`.
+pub(super) fn delete_selected<'a>(
+    kv: &'a Kv,
+    prefix: Bytes,
+    is_selected: KeySelection<'a>,
+    guard: Vec<TxnCondition>,
+) -> BoxFuture<'a, Result<u64, Error>> {
+    // Boxed, so that programs do not compile it again.
+    Box::pin(async move {
+        let mut deleted = 0;
+        match delete_pages(kv, prefix, is_selected, &guard, &mut deleted).await {
+            Ok(()) => Ok(deleted),
+            Err(error) if deleted == 0 => Err(error),
+            Err(error) => Err(error.after_changes(&format!("{deleted} keys were deleted before"))),
+        }
+    })
+}
 
-    fn delete_below(&self, prefix: Bytes, is_forced: bool) -> BoxFuture<'_, Result<u64, Error>> {
-        Box::pin(async move {
-            let path = PartPath::Prefix(&prefix);
-            let deletes_rows =
-                path.meets(ENTITIES) && (is_forced || self.check_unused_rows(&prefix).await?);
-            let guard = if deletes_rows { vec![entity_keys::deletion_mark()] } else { Vec::new() };
+async fn delete_pages(
+    kv: &Kv,
+    prefix: Bytes,
+    is_selected: KeySelection<'_>,
+    guard: &[TxnCondition],
+    deleted: &mut u64,
+) -> Result<(), Error> {
+    let to = after_prefix(&prefix);
+    let mut next = Some(prefix);
+    let delete = |keys: Vec<Bytes>| async move {
+        let then = keys.into_iter().map(TxnOp::Delete).collect();
+        let done = kv.txn(Txn { conditions: guard.to_vec(), then, otherwise: Vec::new() }).await?;
+        if !done.held {
+            return Err(Error::NotDone(format!(
+                "the key {ENTITY_DELETION} exists: delete it first"
+            )));
+        }
+        Ok(size(done.found.iter().flatten().count()))
+    };
 
-            let is_selected = |key: &[u8]| {
-                row_of(key).is_none_or(|row| match row.writers {
-                    KeyUsers::LeaseOwner => false,
-                    KeyUsers::Hosts if entity_keys::is_row(key) => deletes_rows,
-                    KeyUsers::Hosts => is_forced || path.is_within(row.name),
-                    _ => path.is_within(row.name),
-                })
-            };
-            self.delete_selected(prefix.clone(), &is_selected, guard).await
-        })
-    }
-
-    /// Returns true if a prefix covers rows that entities have left when they moved to another store.
-    ///
-    /// Returns false if it covers no rows, and an error if it covers rows that are in use.
-    async fn check_unused_rows(&self, prefix: &Bytes) -> Result<bool, Error> {
-        let first = prefix.clone().max(ENTITIES.into());
-        let end = after_prefix(&first);
-        if self.range(first, end, 1, Consistency::Linearizable).await?.items.is_empty() {
-            return Ok(false);
+    while let Some(from) = next {
+        let page = kv.range(from, to.clone(), OPS_MAX, Consistency::Linearizable).await?;
+        next = page.next_key();
+        let keys = page.items.into_iter().map(|(key, _)| key).filter(|key| is_selected(key));
+        let keys: Vec<Bytes> = keys.collect();
+        if keys.is_empty() {
+            continue;
         }
 
-        match self.get(ENTITY_STORE).await? {
-            Some(store) if entity_keys::names_other_store(&store) => Ok(true),
-            _ => Err(Error::HasEntities),
-        }
-    }
-
-    /// Deletes the selected keys with a prefix, and returns their number. Each transaction has the conditions `guard`.
-    pub(super) fn delete_selected<'a>(
-        &'a self,
-        prefix: Bytes,
-        is_selected: KeySelection<'a>,
-        guard: Vec<TxnCondition>,
-    ) -> BoxFuture<'a, Result<u64, Error>> {
-        // Boxed, so that programs do not compile it again.
-        Box::pin(async move {
-            let mut deleted = 0;
-            match self.delete_pages(prefix, is_selected, &guard, &mut deleted).await {
-                Ok(()) => Ok(deleted),
-                Err(error) if deleted == 0 => Err(error),
-                Err(error) => {
-                    Err(error.after_changes(&format!("{deleted} keys were deleted before")))
+        match delete(keys.clone()).await {
+            // The values have grown since they were read, and do not fit into one result.
+            Err(Error::Refused(KvRejection::TooLong { .. })) => {
+                for key in keys {
+                    *deleted += delete(vec![key]).await?;
                 }
             }
-        })
-    }
-
-    async fn delete_pages(
-        &self,
-        prefix: Bytes,
-        is_selected: KeySelection<'_>,
-        guard: &[TxnCondition],
-        deleted: &mut u64,
-    ) -> Result<(), Error> {
-        let to = after_prefix(&prefix);
-        let mut next = Some(prefix);
-        let delete = |keys: Vec<Bytes>| async move {
-            let then = keys.into_iter().map(TxnOp::Delete).collect();
-            let done =
-                self.txn(Txn { conditions: guard.to_vec(), then, otherwise: Vec::new() }).await?;
-            if !done.held {
-                return Err(Error::NotDone(format!(
-                    "the key {ENTITY_DELETION} exists: delete it first"
-                )));
-            }
-            Ok(size(done.found.iter().flatten().count()))
-        };
-
-        while let Some(from) = next {
-            let page = self.range(from, to.clone(), OPS_MAX, Consistency::Linearizable).await?;
-            next = page.next_key();
-            let keys = page.items.into_iter().map(|(key, _)| key).filter(|key| is_selected(key));
-            let keys: Vec<Bytes> = keys.collect();
-            if keys.is_empty() {
-                continue;
-            }
-
-            match delete(keys.clone()).await {
-                // The values have grown since they were read, and do not fit into one result.
-                Err(Error::Refused(KvRejection::TooLong { .. })) => {
-                    for key in keys {
-                        *deleted += delete(vec![key]).await?;
-                    }
-                }
-                done => *deleted += done?,
-            }
+            done => *deleted += done?,
         }
-        Ok(())
     }
+    Ok(())
 }

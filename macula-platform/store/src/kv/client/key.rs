@@ -13,46 +13,11 @@ use futures_util::future::BoxFuture;
 
 use super::Kv;
 use super::error::{Error, expected};
+use super::ttl::put_with_ttl_if;
 use crate::kv::command::{KeyValue, LeaseId, Revision, Txn, TxnOp};
 use crate::kv::compact_put::CompactPut;
 use crate::kv::validate;
 use crate::kv::wire::{Consistency, KvRequest, KvResponse};
-
-impl Kv {
-    /// Returns the value of a key, or `None` if the key does not exist. Await the result to read.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub fn get(&self, key: impl Into<Bytes>) -> GetBuilder<'_> {
-        let level = Consistency::Linearizable;
-        GetBuilder { kv: Cow::Borrowed(self), key: key.into(), level, running: None }
-    }
-
-    /// Sets the value of a key, and returns the revision of the change. Await the result to write.
-    ///
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # async fn example(kv: macula_platform_store::kv::Kv) -> Result<(), macula_platform_store::kv::Error> {
-    /// kv.put("rooms/blue", "open").await?;
-    /// kv.put("sessions/ada", "blue").ttl(Duration::from_secs(30)).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutBuilder<'_> {
-        PutBuilder {
-            kv: Cow::Borrowed(self),
-            key: key.into(),
-            value: value.into(),
-            lease: KeyLease::Granted(None),
-            running: None,
-        }
-    }
-}
 
 /// Read of a key, which begins when this is awaited. See [`Kv::get`].
 #[derive(derive_more::Debug)]
@@ -65,7 +30,11 @@ pub struct GetBuilder<'a> {
     running: Option<BoxFuture<'a, Result<Option<KeyValue>, Error>>>,
 }
 
-impl GetBuilder<'_> {
+impl<'a> GetBuilder<'a> {
+    pub(super) const fn new(kv: &'a Kv, key: Bytes) -> Self {
+        Self { kv: Cow::Borrowed(kv), key, level: Consistency::Linearizable, running: None }
+    }
+
     /// Sets the read consistency. Default: linearizable.
     pub fn consistency(self, level: Consistency) -> Self {
         Self { level, ..self }
@@ -109,6 +78,10 @@ enum KeyLease {
 }
 
 impl<'a> PutBuilder<'a> {
+    pub(super) const fn new(kv: &'a Kv, key: Bytes, value: Bytes) -> Self {
+        Self { kv: Cow::Borrowed(kv), key, value, lease: KeyLease::Granted(None), running: None }
+    }
+
     /// Deletes the key after `ttl`, unless it is put again.
     ///
     /// The key takes one lease, however often it is put. The lease ends when the key is deleted, or put without it.
@@ -168,7 +141,7 @@ async fn write_key(
         KeyLease::Granted(None) if CompactPut::fits(&key, &value) => {
             return kv.put_compact(&key, &value).await;
         }
-        KeyLease::Ttl(ttl) => Box::pin(kv.put_with_ttl_if(key, value, ttl, None)).await?.done,
+        KeyLease::Ttl(ttl) => Box::pin(put_with_ttl_if(&kv, key, value, ttl, None)).await?.done,
         KeyLease::Granted(lease) => {
             kv.txn(Txn { then: vec![TxnOp::Put { key, value, lease }], ..Txn::default() }).await?
         }

@@ -64,18 +64,13 @@ impl<T> Clone for Map<T> {
     }
 }
 
-impl Kv {
-    /// Returns the keys with a prefix as a [`Map`] with values of one type. Sends nothing.
-    #[must_use]
-    pub fn map<T>(&self, prefix: impl Into<String>) -> Map<T> {
-        let prefix: String = prefix.into();
-        Map::new(MapClient::new(self.clone(), prefix.into()))
-    }
-}
-
 impl<T> Map<T> {
     fn new(client: MapClient) -> Self {
         Self { client: Arc::new(client), of: PhantomData }
+    }
+
+    pub(super) fn with_prefix(kv: Kv, prefix: String) -> Self {
+        Self::new(MapClient::new(kv, prefix.into()))
     }
 
     /// Returns the prefix of the keys.

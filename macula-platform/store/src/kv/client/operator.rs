@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::future::join_all;
-use macula_core::conditions::{ConditionGuard, ConditionSet};
-use macula_core::features::{Feature, Rollout};
 use macula_core::identity::NodeId;
 use macula_platform_raft::types::MemberId;
 use macula_platform_raft::{ClusterMembers, timer};
 
 use super::Kv;
+use super::deletion::delete_below;
 use super::discovery::{KvRequestTarget, VoterDirectory};
 use super::error::{Error, expected};
 use crate::kv::limits::departed_key;
@@ -64,33 +64,20 @@ pub struct VoterHealth {
     pub lost: BTreeMap<MemberId, Option<Duration>>,
 }
 
-impl Kv {
-    /// Returns the client for cluster administration.
-    #[must_use]
-    pub fn operator(&self) -> ClusterAdmin {
-        ClusterAdmin { kv: self.clone(), is_forced: false }
-    }
-
-    pub(crate) fn conditions(&self) -> Option<&ConditionSet> {
-        self.inner.router.voters.parts.call.conditions()
-    }
-
-    /// Shows in the health of the node that the store fails a subsystem, until the guard is dropped.
-    pub(crate) fn degrade(
-        &self,
-        subsystem: &'static str,
-        reason: String,
-    ) -> Option<ConditionGuard> {
-        let remedy = "mend this error of the store, and the node continues by itself";
-        Some(self.conditions()?.degrade(subsystem, reason, remedy))
-    }
-}
-
 impl ClusterAdmin {
     /// Makes changes without a check of the state that they lead to. A change may stop the store then.
     #[must_use]
     pub fn force(self) -> Self {
         Self { is_forced: true, ..self }
+    }
+
+    /// Deletes keys as [`Kv::delete_prefix`] does. A [forced](Self::force) deletion includes entities and their placement.
+    ///
+    /// # Errors
+    ///
+    /// As [`Kv::delete_prefix`].
+    pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64, Error> {
+        delete_below(&self.kv, prefix.into(), self.is_forced).await
     }
 
     pub(super) fn voters(&self) -> &VoterDirectory {
@@ -135,20 +122,6 @@ impl ClusterAdmin {
             status = next;
         }
         status
-    }
-
-    /// Returns whether this node uses a feature of the store, or which voters it waits for. Sends no request.
-    #[doc(hidden)]
-    pub fn rollout(&self, feature: Feature) -> Rollout {
-        // Only a member knows the learners, and whether voters that are down still count.
-        if feature == Feature::KvSharedEntries
-            && let Some(local) = &self.voters().parts.local
-            && let Some(member) = local.0.slot.member()
-            && member.is_in_group()
-        {
-            return local.rollout(&member, feature);
-        }
-        self.voters().rollout(feature)
     }
 
     /// Returns which voters do not respond, or `None` if no voter is found at once.

@@ -44,48 +44,24 @@ fn prefix(name: &str) -> String {
     format!("{PRESENCE}{name}/")
 }
 
-#[doc(hidden)]
-impl Kv {
-    /// Reads which nodes are present under a name, and keeps the set up to date from then on.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn presence(&self, name: &str) -> Result<Presence, Error> {
-        Ok(Presence { keys: self.map(prefix(name)).live().await? })
-    }
-
-    /// Returns a worker that keeps this node present under a name while it runs and the node does not drain, on a lease
-    /// with this TTL. The worker needs no contact to the cluster to start, and gets a new lease after the loss of the old one.
-    ///
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # use macula_core::supervision::Supervisor;
-    /// # fn example(kv: macula_platform_store::kv::Kv) -> Result<(), macula_core::path::InvalidId> {
-    /// let presence = kv.presence_worker("render/workers", Duration::from_secs(2))?;
-    /// let renderer = Supervisor::new("renderer")?.child(presence);
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// [`InvalidId`] if the name cannot be part of the worker's id, which is `presence:NAME` with a colon for each
-    /// slash.
-    pub fn presence_worker(&self, name: &str, ttl: Duration) -> Result<ChildSpec, InvalidId> {
-        let id = format!("presence:{}", name.replace('/', ":"));
-        let node = self.inner.router.voters.parts.node;
-        let renewer = PresenceRenewer::new(self, format!("{}{node}", prefix(name)), ttl);
-        let renewer = Arc::new(renewer);
-        let reason = "the task that keeps the node present has ended";
-        let worker = background::stoppable(&id, reason, renewer::LEAVE_TIMEOUT, move |stop| {
-            Ok(Arc::clone(&renewer).run(stop))
-        })?;
-        Ok(worker.backoff(BACKOFF).into())
-    }
+/// Returns the worker that keeps this node present under a name.
+pub(super) fn worker(kv: &Kv, name: &str, ttl: Duration) -> Result<ChildSpec, InvalidId> {
+    let id = format!("presence:{}", name.replace('/', ":"));
+    let node = kv.inner.router.voters.parts.node;
+    let renewer = PresenceRenewer::new(kv, format!("{}{node}", prefix(name)), ttl);
+    let renewer = Arc::new(renewer);
+    let reason = "the task that keeps the node present has ended";
+    let worker = background::stoppable(&id, reason, renewer::LEAVE_TIMEOUT, move |stop| {
+        Ok(Arc::clone(&renewer).run(stop))
+    })?;
+    Ok(worker.backoff(BACKOFF).into())
 }
 
 impl Presence {
+    pub(super) async fn read(kv: &Kv, name: &str) -> Result<Self, Error> {
+        Ok(Self { keys: kv.map(prefix(name)).live().await? })
+    }
+
     /// Returns whether a node is present.
     #[must_use]
     pub fn contains(&self, node: &NodeId) -> bool {

@@ -30,6 +30,22 @@ pub struct TtlPutResponse {
     pub lease: Option<LeaseId>,
 }
 
+/// Puts a key with a TTL, if its last change was at the revision `expected`. Revision 0 is a key that does not exist.
+///
+/// # Errors
+///
+/// [`Error`].
+pub fn put_with_ttl_if(
+    kv: &Kv,
+    key: Bytes,
+    value: Bytes,
+    ttl: Duration,
+    expected: Option<Revision>,
+) -> BoxFuture<'_, Result<TtlPutResponse, Error>> {
+    // Boxed, so that programs do not compile it again.
+    Box::pin(TtlPut { kv, key, value, ttl, expected }.run())
+}
+
 /// Put with a TTL.
 struct TtlPut<'a> {
     kv: &'a Kv,
@@ -38,21 +54,6 @@ struct TtlPut<'a> {
     ttl: Duration,
     /// Required revision of the key's last change; 0 if the key must not exist.
     expected: Option<Revision>,
-}
-
-impl Kv {
-    /// Puts a key with a TTL, if its last change was at the revision `expected`. Revision 0 is a key that does not exist.
-    #[doc(hidden)]
-    pub fn put_with_ttl_if(
-        &self,
-        key: Bytes,
-        value: Bytes,
-        ttl: Duration,
-        expected: Option<Revision>,
-    ) -> BoxFuture<'_, Result<TtlPutResponse, Error>> {
-        // Boxed, so that programs do not compile it again.
-        Box::pin(TtlPut { kv: self, key, value, ttl, expected }.run())
-    }
 }
 
 impl TtlPut<'_> {

@@ -56,55 +56,12 @@ pub enum WatchUpdate {
     Progress(Revision),
 }
 
-impl Kv {
-    /// Watches the keys with a prefix, after a revision: that of a [`KeyPage`](crate::kv::state::KeyPage) or a
-    /// [`KeyValue`](crate::kv::command::KeyValue), or [that of another watch](Watch::revision). Without a revision, the
-    /// watch reports all changes that are made after this method has returned.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`] if the prefix is too long, or if the current revision cannot be read.
-    pub async fn watch(
-        &self,
-        prefix: impl Into<Bytes>,
-        after: Option<Revision>,
-    ) -> Result<Watch, Error> {
-        let prefix = prefix.into();
-        validate::prefix(&prefix)?;
-        if let Some(after) = after {
-            return Ok(self.watch_after(prefix, after));
-        }
-        let now = self.range(prefix.clone(), None, 0, Consistency::Linearizable).await?.revision;
-        Ok(self.watch_from(prefix, now))
-    }
-
-    /// As [`watch`](Self::watch), after a revision that a user has given.
-    pub(crate) fn watch_after(&self, prefix: Bytes, after: Revision) -> Watch {
-        Watch { is_checked: false, ..self.watch_from(prefix, after) }
-    }
-
-    /// As [`watch`](Self::watch), after a revision that was just read.
-    #[doc(hidden)]
-    pub fn watch_from(&self, prefix: Bytes, read: Revision) -> Watch {
-        Watch {
-            kv: self.clone(),
-            prefix,
-            requested: read,
-            returned: read,
-            noticed: read,
-            is_within_revision: false,
-            wants_progress: false,
-            ready: VecDeque::new(),
-            cluster: self.used_cluster(),
-            is_checked: true,
-            is_overloaded: false,
-            denial: None,
-            ended: None,
-        }
-    }
-}
-
 impl Watch {
+    /// Creates a watch after a revision that a user has given. The first request checks that revision.
+    pub(crate) fn after(kv: &Kv, prefix: Bytes, revision: Revision) -> Self {
+        Self { is_checked: false, ..Self::after_read(kv, prefix, revision) }
+    }
+
     /// Waits for the next event. Events of one revision are returned one after the other.
     ///
     /// # Errors
@@ -182,26 +139,6 @@ impl Watch {
             self.returned = self.requested;
         }
         Ok(None)
-    }
-
-    /// Returns all events that were received, or else requests more. `waits` is whether the voter waits for an event
-    /// if there is none. The result may be empty. Events of one revision are returned together.
-    ///
-    /// # Errors
-    ///
-    /// As [`next`](Self::next).
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped no event is lost.
-    #[doc(hidden)]
-    pub async fn request(&mut self, waits: bool) -> Result<Vec<Event>, WatchError> {
-        if self.ready.is_empty() {
-            let wait_ms = if waits { self.kv.inner.config.watch_wait_ms } else { 0 };
-            self.request_more(wait_ms).await?;
-        }
-        self.returned = self.requested;
-        Ok(std::mem::take(&mut self.ready).into())
     }
 
     /// Returns the revision up to which all events were returned. Another watch can continue from it.
@@ -310,5 +247,56 @@ impl Watch {
     fn end(&mut self, error: WatchError) -> WatchError {
         self.ended = Some(error.clone());
         error
+    }
+}
+
+/// Methods of a [`Watch`] for the parts of Macula that keep a copy of keys.
+#[doc(hidden)]
+pub trait WatchInternals {
+    /// Creates a watch after a revision that was just read, and so needs no check.
+    fn after_read(kv: &Kv, prefix: Bytes, read: Revision) -> Self;
+
+    /// Returns all events that were received, or else requests more. `waits` is whether the voter waits for an event
+    /// if there is none. The result may be empty. Events of one revision are returned together.
+    ///
+    /// # Errors
+    ///
+    /// As [`next`](Watch::next).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped no event is lost.
+    fn request(
+        &mut self,
+        waits: bool,
+    ) -> impl Future<Output = Result<Vec<Event>, WatchError>> + Send;
+}
+
+impl WatchInternals for Watch {
+    fn after_read(kv: &Kv, prefix: Bytes, read: Revision) -> Self {
+        Self {
+            kv: kv.clone(),
+            prefix,
+            requested: read,
+            returned: read,
+            noticed: read,
+            is_within_revision: false,
+            wants_progress: false,
+            ready: VecDeque::new(),
+            cluster: kv.used_cluster(),
+            is_checked: true,
+            is_overloaded: false,
+            denial: None,
+            ended: None,
+        }
+    }
+
+    async fn request(&mut self, waits: bool) -> Result<Vec<Event>, WatchError> {
+        if self.ready.is_empty() {
+            let wait_ms = if waits { self.kv.inner.config.watch_wait_ms } else { 0 };
+            self.request_more(wait_ms).await?;
+        }
+        self.returned = self.requested;
+        Ok(std::mem::take(&mut self.ready).into())
     }
 }

@@ -10,11 +10,11 @@ use macula_platform_raft::harness::Lane;
 use macula_platform_raft::{self as raft, timer};
 use macula_platform_storage::harness::node;
 
-use crate::kv::Kv;
 use crate::kv::command::{Command, Compare, KvRejection, KvSessionRequest, NO_SESSION, Txn, TxnOp};
 use crate::kv::harness::{World, answered};
 use crate::kv::limits::VALUE_LEN_MAX;
 use crate::kv::wire::{self, BATCH_COUNT_MAX, Consistency, KvErrorResponse, KvRequest, KvResponse};
+use crate::kv::{Kv, KvInternals as _};
 
 const COUNT: u64 = 60;
 
@@ -48,7 +48,7 @@ async fn requests_are_batched_only_while_all_voters_announce_the_feature() {
     assert_eq!(requests_of_load(&world, leader, &kv).await, 4);
     let follower = node(leader % 3 + 1);
     world.group.wires.features.lock().insert(follower, FeatureSet::NONE);
-    assert_eq!(kv.operator().rollout(Feature::KvBatches), Rollout::Waiting(vec![follower]));
+    assert_eq!(kv.rollout(Feature::KvBatches), Rollout::Waiting(vec![follower]));
     assert_eq!(requests_of_load(&world, leader, &kv).await, 2 * COUNT);
 }
 

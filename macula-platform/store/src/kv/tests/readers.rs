@@ -10,7 +10,7 @@ use crate::kv::command::KvRejection;
 use crate::kv::harness::World;
 use crate::kv::state::{Events, KeyPage};
 use crate::kv::wire::{KvRequest, KvResponse};
-use crate::kv::{Error, Kv, WatchError, encode_value};
+use crate::kv::{Error, Kv, WatchError, WatchInternals as _, encode_value};
 
 const SHORT: Duration = Duration::from_millis(200);
 

@@ -19,7 +19,7 @@ use crate::kv::harness::World;
 use crate::kv::limits::{ENTITY_STORE, PRESENCE, RESTORING, departed_key};
 use crate::kv::reserved_keys::TABLE;
 use crate::kv::wire::{self, ClusterChange, Forwarded, KvRequest, KvResponse, LeaseQuery};
-use crate::kv::{Consistency, Error};
+use crate::kv::{Consistency, Error, KvInternals as _};
 
 const TTL: Duration = Duration::from_secs(600);
 

@@ -19,7 +19,7 @@ use crate::kv::harness::{World, answered};
 use crate::kv::state::State;
 use crate::kv::state::log_entry::shared_entry;
 use crate::kv::wire::{KvErrorResponse, KvRequest, KvResponse};
-use crate::kv::{Error, Kv, StoreSize};
+use crate::kv::{Error, Kv, KvInternals as _, StoreSize};
 
 const COUNT: u64 = 40;
 
@@ -60,7 +60,7 @@ async fn entries_are_shared_once_all_members_have_the_feature_and_new_members_ne
     }
     kv.operator().add_learner(node(2)).await.unwrap();
     assert_eq!(entries_of_puts(&world, &kv).await, COUNT);
-    let rollout = world.client_at(1, true).operator().rollout(Feature::KvSharedEntries);
+    let rollout = world.client_at(1, true).rollout(Feature::KvSharedEntries);
     assert_eq!(rollout, Rollout::Waiting(vec![node(2)]));
     world.group.wires.features.lock().remove(&node(2));
     assert_eq!(entries_of_puts(&world, &kv).await, 2);

@@ -13,6 +13,7 @@ use crate::election::tests::world::{NAME, Nodes, options};
 use crate::kv::command::KvRejection;
 use crate::kv::harness::World;
 use crate::kv::limits::{LEASES_MAX, PAGE_MAX};
+use crate::kv::put_with_ttl_if;
 use crate::kv::state::Lease;
 use crate::kv::{Error, Kv};
 
@@ -52,7 +53,7 @@ async fn refreshed_key_keeps_its_lease_and_expires_after_last_refresh() {
     }
     // A put whose condition does not hold extends nothing, and leaves no lease.
     tokio::time::sleep(ttl * 3 / 4).await;
-    let refused = kv.put_with_ttl_if("a".into(), "2".into(), ttl, Some(0)).await.unwrap();
+    let refused = put_with_ttl_if(&kv, "a".into(), "2".into(), ttl, Some(0)).await.unwrap();
     assert_eq!((refused.done.held, refused.lease), (false, None));
     only_leases(&kv, &[lease]).await;
     tokio::time::sleep(ttl / 2).await;

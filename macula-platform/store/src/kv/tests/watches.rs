@@ -9,7 +9,7 @@ use macula_platform_storage::harness::node;
 use super::scripted::single;
 use crate::kv::command::{Txn, TxnOp};
 use crate::kv::harness::World;
-use crate::kv::{WatchError, WatchUpdate};
+use crate::kv::{WatchError, WatchInternals as _, WatchUpdate};
 
 /// The next events, as numbers.
 async fn numbers(watch: &mut crate::kv::Watch, count: usize) -> Vec<u64> {

@@ -12,6 +12,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::file::{Backup, KeyGroup};
 use crate::kv::client::Kv;
+use crate::kv::client::deletion::delete_selected;
 use crate::kv::client::error::Error;
 use crate::kv::command::{Compare, KvRejection, LeaseId, Revision, Txn, TxnCondition, TxnOp};
 use crate::kv::entity_keys;
@@ -50,22 +51,6 @@ pub struct RestoreReport {
     pub deleted: u64,
 }
 
-impl Kv {
-    /// Writes the keys of a backup to a store without keys, in any realm.
-    ///
-    /// The keys get new revisions. Keys with a lease get a new lease, with the full TTL. The restore takes many
-    /// transactions, so start the programs that use the keys after its end.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NotEmpty`] and [`Error::Restoring`], unless the restore is [forced](Restore::force). [`Error::Refused`] if the
-    /// backup exceeds the quota. After an error
-    /// that [may have run](Error::may_have_run), the store may have a part of the backup: force the restore again.
-    pub fn restore(&self, backup: &Backup) -> Restore {
-        Restore { kv: self.clone(), backup: backup.clone(), is_forced: false }
-    }
-}
-
 impl IntoFuture for Restore {
     type Output = Result<RestoreReport, Error>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
@@ -82,6 +67,10 @@ impl IntoFuture for Restore {
 }
 
 impl Restore {
+    pub(in crate::kv::client) const fn new(kv: Kv, backup: Backup) -> Self {
+        Self { kv, backup, is_forced: false }
+    }
+
     /// Deletes all keys of the store first, apart from those of elections and of presence.
     pub const fn force(mut self) -> Self {
         self.is_forced = true;
@@ -133,7 +122,7 @@ impl Restore {
 
     async fn write(&self, began: Revision) -> Result<RestoreReport, Error> {
         let deleted = match self.is_forced {
-            true => self.kv.delete_selected(Bytes::new(), &is_data, Vec::new()).await?,
+            true => delete_selected(&self.kv, Bytes::new(), &is_data, Vec::new()).await?,
             false => 0,
         };
 

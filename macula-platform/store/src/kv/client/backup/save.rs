@@ -15,7 +15,7 @@ use macula_platform_raft::timer;
 use super::file::{Backup, KeyGroup};
 use crate::kv::client::Kv;
 use crate::kv::client::error::{Error, WatchError};
-use crate::kv::client::watch::Watch;
+use crate::kv::client::watch::{Watch, WatchInternals as _};
 use crate::kv::command::{Event, KeyValue, LeaseId, Revision};
 use crate::kv::limits::{LEASE_TTL_MS, PAGE_LEN_MAX, PAGE_MAX, RESTORING};
 use crate::kv::reserved_keys::is_data;
@@ -27,22 +27,7 @@ const CATCH_UP_DELAY: Duration = Duration::from_millis(10);
 
 type KeysAtRevision = BTreeMap<Bytes, KeyValue>;
 
-impl Kv {
-    /// Returns all keys and values as they are at one revision, while other clients continue to write.
-    ///
-    /// The backup has all writes that were acknowledged before this call. The keys of elections and of presence are
-    /// left out. The node needs memory for all keys and values, for a moment up to twice.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`]; [`Error::Restoring`] if the store has only a part of a backup. [`Error::Unsupported`] if keys have
-    /// leases while the leader runs release 0.1.0.
-    pub async fn backup(&self) -> Result<Backup, Error> {
-        save(self).await
-    }
-}
-
-fn save(kv: &Kv) -> BoxFuture<'_, Result<Backup, Error>> {
+pub(in crate::kv::client) fn save(kv: &Kv) -> BoxFuture<'_, Result<Backup, Error>> {
     // Boxed, so that programs do not compile it again.
     Box::pin(async move {
         let (revision, mut keys) = read_all(kv).await?;

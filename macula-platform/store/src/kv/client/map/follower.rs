@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use super::client::MapClient;
 use super::view::{MapView, ReadEntry, SharedView};
 use crate::kv::client::error::{Error, WatchError};
-use crate::kv::client::watch::Watch;
+use crate::kv::client::watch::{Watch, WatchInternals as _};
 use crate::kv::command::{Event, KeyValue, Revision};
 
 /// Delay after the first failed request.
@@ -126,7 +126,7 @@ async fn read_once(
     let Some(first) = first else { return Ok(None) };
 
     // Later pages may have changes that earlier ones do not have yet.
-    let mut watch = client.kv.watch_from(client.prefix_key(), first);
+    let mut watch = Watch::after_read(&client.kv, client.prefix_key(), first);
     let until = client.kv.until();
     while watch.revision() < last {
         let before = watch.revision();

@@ -14,7 +14,7 @@ use crate::kv::client::Kv;
 use crate::kv::client::error::Error;
 use crate::kv::client::value::encode_value;
 use crate::kv::command::{KvRejection, LeaseId};
-use crate::kv::wire::Consistency;
+use crate::kv::wire::{Consistency, LeaseUse};
 
 /// Number of renewals in the TTL of a lease.
 const RENEWALS: u32 = 3;
@@ -127,7 +127,7 @@ impl PresenceRenewer {
             }
             lease
         } else {
-            let lease = self.kv.grant_private(self.ttl).await?.lease;
+            let lease = self.kv.grant_lease(self.ttl, LeaseUse::Subsystem).await?.lease;
             *self.lease.lock() = Some(lease);
             lease
         };

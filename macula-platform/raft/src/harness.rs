@@ -178,8 +178,8 @@ pub enum Lane {
     Change,
     /// The voters that a node knows.
     KnownVoters,
-    /// The hosts of entities.
-    Entity,
+    /// A service of a higher layer.
+    Application,
 }
 
 /// A node's way to others, on one lane.

@@ -34,10 +34,10 @@ pub(crate) mod client;
 pub mod command;
 mod compact_put;
 mod config;
-mod entity_keys;
 #[cfg(any(test, feature = "harness"))]
 #[doc(hidden)]
 pub mod harness;
+mod hosted_rows;
 pub mod limits;
 #[doc(hidden)]
 pub mod metrics;
@@ -62,7 +62,7 @@ pub use client::value::encode_value;
 pub use client::watch::{Watch, WatchInternals, WatchUpdate};
 pub use client::{Kv, LeaseGrant, Pages, TxnResponse};
 pub use config::{Config, InvalidStoreConfig, StoreSize};
-pub use entity_keys::{entity_access_name, entity_access_pattern};
+pub use hosted_rows::{row_access_name, row_access_pattern};
 pub use reserved_keys::{access_name, access_pattern};
 pub use server::permissions::check_read;
 pub use server::{StoreServer, actor, lease_timers};

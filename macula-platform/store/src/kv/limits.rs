@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 
-pub use super::entity_keys::{ENTITIES, ENTITY_DELETION, ENTITY_FENCES, ENTITY_STORE, PLACEMENT};
+pub use super::hosted_rows::{HOSTED_ROWS, PLACEMENT, ROW_DELETION, ROW_FENCES, ROW_STORE};
 
 /// Maximum size of a key, in bytes.
 pub const KEY_LEN_MAX: usize = 4 << 10;

@@ -1,11 +1,11 @@
 //! Table of the keys below `macula/`: who may read and write them, and how the store treats them.
 //!
 //! The [voters](super::server::permissions) apply the table in addition to the access rules for the names of the keys.
-//! The keys whose users are `Hosts` have [further rules](super::entity_keys).
+//! The keys whose users are `Hosts` have [further rules](super::hosted_rows).
 
 use macula_core::network::PartPath;
 
-use super::entity_keys::{ENTITIES, ENTITY_DELETION, ENTITY_FENCES, ENTITY_STORE, PLACEMENT};
+use super::hosted_rows::{HOSTED_ROWS, PLACEMENT, ROW_DELETION, ROW_FENCES, ROW_STORE};
 use super::limits::{CLAIMS, DEPARTED, PRESENCE, RESTORING};
 
 /// Prefix of the framework's own keys.
@@ -22,9 +22,9 @@ pub(super) enum KeyUsers {
     NamedNode,
     /// Nodes that may change the cluster.
     Operators,
-    /// Nodes that may use all keys and all entities.
+    /// Nodes that may use all keys, including all hosted rows.
     Restorers,
-    /// Nodes that may call the entities to which the key belongs.
+    /// Nodes that have the right to the hosted rows to which the key belongs.
     Hosts,
     /// No node puts the key, except for a restore. Voters and operators can delete it.
     Nobody,
@@ -62,11 +62,11 @@ table! {
     PRESENCE        Members NamedNode  true    false;
     DEPARTED        Members Operators  true    false;
     RESTORING       Members Restorers  false   false;
-    ENTITY_STORE    Members Hosts      true    true;
+    ROW_STORE       Members Hosts      true    true;
     PLACEMENT       Members Hosts      true    false;
-    ENTITY_DELETION Members Nobody     false   true;
-    ENTITY_FENCES   Hosts   Hosts      true    true;
-    ENTITIES        Hosts   Hosts      false   true;
+    ROW_DELETION    Members Nobody     false   true;
+    ROW_FENCES      Hosts   Hosts      true    true;
+    HOSTED_ROWS     Hosts   Hosts      false   true;
     RESERVED        Members Nobody     false   true;
 }
 

@@ -10,7 +10,7 @@ use macula_core::network::PartPath;
 use super::Kv;
 use super::error::Error;
 use crate::kv::command::{KvRejection, Txn, TxnCondition, TxnOp};
-use crate::kv::entity_keys::{self, ENTITIES, ENTITY_DELETION, ENTITY_STORE};
+use crate::kv::hosted_rows::{self, HOSTED_ROWS, ROW_DELETION, ROW_STORE};
 use crate::kv::limits::OPS_MAX;
 use crate::kv::reserved_keys::{KeyUsers, row_of};
 use crate::kv::state::after_prefix;
@@ -29,13 +29,13 @@ pub(super) fn delete_below(
     Box::pin(async move {
         let path = PartPath::Prefix(&prefix);
         let deletes_rows =
-            path.meets(ENTITIES) && (is_forced || check_unused_rows(kv, &prefix).await?);
-        let guard = if deletes_rows { vec![entity_keys::deletion_mark()] } else { Vec::new() };
+            path.meets(HOSTED_ROWS) && (is_forced || check_unused_rows(kv, &prefix).await?);
+        let guard = if deletes_rows { vec![hosted_rows::deletion_mark()] } else { Vec::new() };
 
         let is_selected = |key: &[u8]| {
             row_of(key).is_none_or(|row| match row.writers {
                 KeyUsers::LeaseOwner => false,
-                KeyUsers::Hosts if entity_keys::is_row(key) => deletes_rows,
+                KeyUsers::Hosts if hosted_rows::is_row(key) => deletes_rows,
                 KeyUsers::Hosts => is_forced || path.is_within(row.name),
                 _ => path.is_within(row.name),
             })
@@ -44,18 +44,18 @@ pub(super) fn delete_below(
     })
 }
 
-/// Returns true if a prefix covers rows that entities have left when they moved to another store.
+/// Returns true if a prefix covers rows that their hosts have left when they moved to another store.
 ///
 /// Returns false if it covers no rows, and an error if it covers rows that are in use.
 async fn check_unused_rows(kv: &Kv, prefix: &Bytes) -> Result<bool, Error> {
-    let first = prefix.clone().max(ENTITIES.into());
+    let first = prefix.clone().max(HOSTED_ROWS.into());
     let end = after_prefix(&first);
     if kv.range(first, end, 1, Consistency::Linearizable).await?.items.is_empty() {
         return Ok(false);
     }
 
-    match kv.get(ENTITY_STORE).await? {
-        Some(store) if entity_keys::names_other_store(&store) => Ok(true),
+    match kv.get(ROW_STORE).await? {
+        Some(store) if hosted_rows::names_other_store(&store) => Ok(true),
         _ => Err(Error::HasEntities),
     }
 }
@@ -91,9 +91,7 @@ async fn delete_pages(
         let then = keys.into_iter().map(TxnOp::Delete).collect();
         let done = kv.txn(Txn { conditions: guard.to_vec(), then, otherwise: Vec::new() }).await?;
         if !done.held {
-            return Err(Error::NotDone(format!(
-                "the key {ENTITY_DELETION} exists: delete it first"
-            )));
+            return Err(Error::NotDone(format!("the key {ROW_DELETION} exists: delete it first")));
         }
         Ok(size(done.found.iter().flatten().count()))
     };

@@ -9,7 +9,7 @@ use macula_platform_raft::ConsensusNode;
 
 use crate::kv::claims::is_member_of;
 use crate::kv::command::{Command, KvRejection, LeaseId, Txn, TxnOp};
-use crate::kv::entity_keys::{self, ENTITIES, KeyUse};
+use crate::kv::hosted_rows::{self, HOSTED_ROWS, KeyUse};
 use crate::kv::limits::RESTORING;
 use crate::kv::reserved_keys::{KeyUsers, RESERVED, access_name, row_of};
 use crate::kv::state::{LeaseOwner, State, after_prefix};
@@ -38,7 +38,7 @@ pub(super) fn check_keys(
         KvRequest::Range { from, to, .. } => {
             let prefix = PartPath::Prefix(common_prefix(from, to.as_deref()));
             // The common prefix may cover rows that the range itself leaves out.
-            if !entity_keys::range_meets_rows(from, to.as_ref()) {
+            if !hosted_rows::range_meets_rows(from, to.as_ref()) {
                 return caller.check_path(prefix).map_err(KvErrorResponse::Forbidden);
             }
             read(prefix)
@@ -61,7 +61,7 @@ pub(super) fn check_keys(
     }
 }
 
-/// Checks whether a caller may read keys. A caller that `votes` has the data of all entities anyway.
+/// Checks whether a caller may read keys. A caller that `votes` has all hosted rows anyway.
 ///
 /// # Errors
 ///
@@ -75,9 +75,9 @@ pub fn check_read(
     caller.check_path(path)?;
     let has_rows = match path {
         PartPath::One(key) => row_of(key).is_some_and(|row| row.readers == KeyUsers::Hosts),
-        PartPath::Prefix(_) => path.meets(ENTITIES),
+        PartPath::Prefix(_) => path.meets(HOSTED_ROWS),
     };
-    if has_rows { entity_keys::check_access(caller, path, KeyUse::Read, votes) } else { Ok(()) }
+    if has_rows { hosted_rows::check_access(caller, path, KeyUse::Read, votes) } else { Ok(()) }
 }
 
 /// Checks whether a caller may use all keys of a command.
@@ -142,18 +142,18 @@ fn check_reserved_write(
             caller.check_operation(cluster_change(member, caller))
         }
         KeyUsers::Hosts => {
-            if !entity_keys::is_row(key) {
+            if !hosted_rows::is_row(key) {
                 // The placement decides who hosts the rows, so it needs the right to their keys.
-                caller.check_path(PartPath::Prefix(ENTITIES.as_bytes()))?;
-            } else if !is_put && !entity_keys::is_guarded(txn) && !is_restoring() {
+                caller.check_path(PartPath::Prefix(HOSTED_ROWS.as_bytes()))?;
+            } else if !is_put && !hosted_rows::is_guarded(txn) && !is_restoring() {
                 // Hosts name their fences, and a forced deletion has its mark. Other deletions are for operators.
                 caller.check_operation(cluster_change(member, caller))?;
             }
 
             let is_new = is_put && member.state().item(key).is_none();
             let usage = if is_new { KeyUse::Create } else { KeyUse::Change };
-            let path = PartPath::One(entity_keys::checked_key(txn, op));
-            entity_keys::check_access(caller, path, usage, &is_voter)
+            let path = PartPath::One(hosted_rows::checked_key(txn, op));
+            hosted_rows::check_access(caller, path, usage, &is_voter)
         }
     }
 }

@@ -10,7 +10,7 @@ use macula_platform_raft::{ConsensusNode, VolumeLimit, VolumePressure};
 
 use super::{KvMember, StoreServer};
 use crate::kv::command::{KvRejection, Txn, TxnOp};
-use crate::kv::entity_keys;
+use crate::kv::hosted_rows;
 use crate::kv::limits::RESTORING;
 use crate::kv::state::State;
 use crate::kv::state::quota::has_reserve;
@@ -95,7 +95,7 @@ pub(super) fn check(
     let is_exempt = |key: &[u8]| {
         has_reserve(key)
             || key == RESTORING.as_bytes()
-            || (entity_keys::is_row(key) && entity_keys::is_deletion(txn))
+            || (hosted_rows::is_row(key) && hosted_rows::is_deletion(txn))
     };
     let is_data = |op: &TxnOp| matches!(op, TxnOp::Put { key, .. } if !is_exempt(key));
     if !txn.then.iter().chain(&txn.otherwise).any(is_data) {

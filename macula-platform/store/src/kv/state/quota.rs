@@ -7,7 +7,7 @@ use macula_core::fair_shares::SHARES;
 
 use super::State;
 use crate::kv::command::{KvRejection, Txn, TxnOp};
-use crate::kv::entity_keys;
+use crate::kv::hosted_rows;
 use crate::kv::limits::{ALL_LEN_MAX, DEPARTED};
 use crate::kv::reserved_keys::row_of;
 use crate::kv::validate::size;
@@ -45,7 +45,7 @@ impl State {
     pub(in crate::kv) fn is_far_from_quota(&self, quota: u64, len: u64) -> bool {
         let quota = quota.min(ALL_LEN_MAX - RESERVE_LEN);
         // No keys have a lower limit than the rows.
-        self.len.saturating_add(len) <= entity_keys::quota(quota)
+        self.len.saturating_add(len) <= hosted_rows::quota(quota)
     }
 
     /// Checks that a transaction would not add to a store that is beyond its limit then. The limit follows from `quota`,
@@ -79,8 +79,8 @@ impl State {
             None => {
                 check(quota, all).or_else(|_full| check(quota + self.reserve_for(ops, load), all))
             }
-            Some(op) if entity_keys::is_row(op.key()) => {
-                check(entity_keys::quota_for(txn, quota), entity_keys::QUOTA_NAME)
+            Some(op) if hosted_rows::is_row(op.key()) => {
+                check(hosted_rows::quota_for(txn, quota), hosted_rows::QUOTA_NAME)
             }
             Some(_) => check(quota, all),
         }

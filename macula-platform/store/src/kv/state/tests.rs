@@ -16,8 +16,8 @@ use crate::kv::command::{
     NO_SESSION, SessionHeader, Txn, TxnCondition, TxnOp,
 };
 use crate::kv::limits::{
-    ALL_LEN_MAX, ANSWERS_LEN_MAX, ANSWERS_MAX, DEPARTED, ENTITIES, ENTITY_DELETION, ENTITY_FENCES,
-    EVENTS_LEN_MAX, EVENTS_MAX, LEASE_KEYS_MAX, OPS_MAX, PAGE_LEN_MAX,
+    ALL_LEN_MAX, ANSWERS_LEN_MAX, ANSWERS_MAX, DEPARTED, EVENTS_LEN_MAX, EVENTS_MAX, HOSTED_ROWS,
+    LEASE_KEYS_MAX, OPS_MAX, PAGE_LEN_MAX, ROW_DELETION, ROW_FENCES,
 };
 use crate::kv::state::quota::WriteLoad;
 use crate::kv::validate::size;
@@ -159,9 +159,9 @@ fn quota_depends_on_purpose_of_keys() {
     let reserve = size(4 * MIB);
     for (key, guard, quota, max) in [
         ("plain", "guard", 100, 100),
-        (ENTITIES, "guard", 1_600, 1_400),
-        (ENTITIES, ENTITY_DELETION, 1_600, 1_500),
-        (ENTITY_FENCES, "guard", 1_600, 1_600 + reserve / 2),
+        (HOSTED_ROWS, "guard", 1_600, 1_400),
+        (HOSTED_ROWS, ROW_DELETION, 1_600, 1_500),
+        (ROW_FENCES, "guard", 1_600, 1_600 + reserve / 2),
         (DEPARTED, "guard", u64::MAX, ALL_LEN_MAX),
         ("plain", "guard", u64::MAX, ALL_LEN_MAX - reserve),
     ] {

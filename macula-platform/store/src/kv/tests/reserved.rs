@@ -16,7 +16,7 @@ use crate::kv::command::{
     Command, Compare, KvSessionRequest, LeaseCheckpoint, NO_SESSION, Txn, TxnCondition, TxnOp,
 };
 use crate::kv::harness::World;
-use crate::kv::limits::{ENTITY_STORE, PRESENCE, RESTORING, departed_key};
+use crate::kv::limits::{PRESENCE, RESTORING, ROW_STORE, departed_key};
 use crate::kv::reserved_keys::TABLE;
 use crate::kv::wire::{self, ClusterChange, Forwarded, KvRequest, KvResponse, LeaseQuery};
 use crate::kv::{Consistency, Error, KvInternals as _};
@@ -93,10 +93,10 @@ async fn rules_for_entities_protect_their_rows_and_their_placement() {
         (client(&world, 50, calling("cart.")).0, client(&world, 51, calling("cart.acme.")).0);
     let shard = "macula/placement/kinds/cart/shard/000";
     let absent = |key: &'static str| TxnCondition { key: key.into(), holds: Compare::Absent };
-    let conditions = vec![absent(ENTITY_STORE), absent("macula/placement/kinds/cart/")];
+    let conditions = vec![absent(ROW_STORE), absent("macula/placement/kinds/cart/")];
     let choice = Txn {
         conditions,
-        then: vec![TxnOp::Put { key: ENTITY_STORE.into(), value: "".into(), lease: None }],
+        then: vec![TxnOp::Put { key: ROW_STORE.into(), value: "".into(), lease: None }],
         ..Txn::default()
     };
     is_forbidden(tenant.txn(choice.clone()).await);

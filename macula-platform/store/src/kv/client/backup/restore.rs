@@ -15,7 +15,7 @@ use crate::kv::client::Kv;
 use crate::kv::client::deletion::delete_selected;
 use crate::kv::client::error::Error;
 use crate::kv::command::{Compare, KvRejection, LeaseId, Revision, Txn, TxnCondition, TxnOp};
-use crate::kv::entity_keys;
+use crate::kv::hosted_rows;
 use crate::kv::limits::{OPS_MAX, PAGE_LEN_MAX, RESTORING};
 use crate::kv::reserved_keys::is_data;
 use crate::kv::validate::size;
@@ -111,7 +111,7 @@ impl Restore {
 
         let mut pages = kv.prefix(Bytes::new());
         while let Some(page) = pages.next().await? {
-            let is_in_use = |key: &[u8]| is_data(key) && !entity_keys::precedes_data(key);
+            let is_in_use = |key: &[u8]| is_data(key) && !hosted_rows::precedes_data(key);
             if let Some((key, _)) = page.items.iter().find(|(key, _)| is_in_use(key)) {
                 return Err(Error::NotEmpty { key: String::from_utf8_lossy(key).into_owned() });
             }

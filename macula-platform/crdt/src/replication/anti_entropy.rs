@@ -62,15 +62,15 @@ const FORCED_SYNC_INTERVAL: u64 = 8;
 /// Maximum delay before another attempt if a session was not possible, in milliseconds.
 const RETRY_DELAY_MS_MAX: u64 = 150;
 
+/// Divisor of the key count. A peer with fewer keys than the quotient requests all of them.
+const PAGING_DIVISOR: u64 = 4;
+
 /// Returns the number of dots.
 fn dot_count(context: &DotSet) -> u64 {
     context.spans().fold(0, |sum: u64, (first, last)| {
         sum.saturating_add(last.saturating_sub(first.counter).saturating_add(1))
     })
 }
-
-/// Divisor of the key count. A peer with fewer keys than the quotient requests all of them.
-const PAGING_DIVISOR: u64 = 4;
 
 // Steps that both sides share.
 impl Replica {

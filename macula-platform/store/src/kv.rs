@@ -54,7 +54,7 @@ pub use client::error::{Error, WatchError};
 pub use client::key::{GetBuilder, PutBuilder};
 pub use client::lease_list::{LeasePage, LeaseStatus};
 pub use client::map::{Entries, Entry, ForEachLive, LiveMap, Map};
-pub use client::operations::KvInternals;
+pub use client::operations::StoreClientInternals;
 pub use client::operator::{ClusterAdmin, VoterHealth};
 pub use client::presence::Presence;
 pub use client::ttl::{TtlPutResponse, put_with_ttl_if};

@@ -20,7 +20,7 @@ use super::name::{self, ElectionRecord};
 use super::observation::{KeySnapshot, KeyWatcher};
 use super::proto::{ClaimOutcome, Config, ElectionCandidate, Input, LeaseKeepAliveOutcome, Output};
 use crate::kv::command::{Compare, KvRejection, LeaseId, Txn, TxnCondition, TxnOp};
-use crate::kv::{Error, Kv, KvInternals as _};
+use crate::kv::{Error, Kv, StoreClientInternals as _};
 
 /// Dependencies that all candidacies of a node share.
 #[derive(Debug, Clone)]

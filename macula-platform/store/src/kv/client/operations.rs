@@ -360,7 +360,7 @@ impl Kv {
 
 /// Methods of [`Kv`] for the other parts of Macula.
 #[doc(hidden)]
-pub trait KvInternals {
+pub trait StoreClientInternals {
     /// Grants a lease for reserved keys, on which no other node can put any.
     ///
     /// # Errors
@@ -379,7 +379,7 @@ pub trait KvInternals {
     fn rollout(&self, feature: Feature) -> Rollout;
 }
 
-impl KvInternals for Kv {
+impl StoreClientInternals for Kv {
     async fn grant_private(&self, ttl: Duration) -> Result<LeaseGrant, Error> {
         self.grant_lease(ttl, LeaseUse::Subsystem).await
     }

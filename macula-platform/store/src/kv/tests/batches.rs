@@ -14,7 +14,7 @@ use crate::kv::command::{Command, Compare, KvRejection, KvSessionRequest, NO_SES
 use crate::kv::harness::{World, answered};
 use crate::kv::limits::VALUE_LEN_MAX;
 use crate::kv::wire::{self, BATCH_COUNT_MAX, Consistency, KvErrorResponse, KvRequest, KvResponse};
-use crate::kv::{Kv, KvInternals as _};
+use crate::kv::{Kv, StoreClientInternals as _};
 
 const COUNT: u64 = 60;
 

@@ -19,7 +19,7 @@ use crate::kv::harness::World;
 use crate::kv::limits::{PRESENCE, RESTORING, ROW_STORE, departed_key};
 use crate::kv::reserved_keys::TABLE;
 use crate::kv::wire::{self, ClusterChange, Forwarded, KvRequest, KvResponse, LeaseQuery};
-use crate::kv::{Consistency, Error, KvInternals as _};
+use crate::kv::{Consistency, Error, StoreClientInternals as _};
 
 const TTL: Duration = Duration::from_secs(600);
 

@@ -19,7 +19,7 @@ use crate::kv::harness::{World, answered};
 use crate::kv::state::State;
 use crate::kv::state::log_entry::shared_entry;
 use crate::kv::wire::{KvErrorResponse, KvRequest, KvResponse};
-use crate::kv::{Error, Kv, KvInternals as _, StoreSize};
+use crate::kv::{Error, Kv, StoreClientInternals as _, StoreSize};
 
 const COUNT: u64 = 40;
 

@@ -27,9 +27,9 @@
 //!
 //! # Files
 //!
-//! The steps are methods of [`ShardHost`]. A call passes them in this order: `lifecycle` admits it, `dispatch` reads its entity,
-//! `turns` starts its handler, `outcome` applies the result, and `commits` writes it and replies. `wakeups` finds the work
-//! that has no caller, and `failures` counts the attempts that fail.
+//! The steps are methods of [`ShardHost`]. A call passes them in this order: `lifecycle` admits it, `turns` reads its entity
+//! and starts its handler, and `outcome` commits the result and replies. `lifecycle` also finds the work that has no caller,
+//! and `outcome` counts the attempts that fail.
 //!
 //! Each other file has the state or the rules of one feature, and does not know the host.
 
@@ -37,15 +37,12 @@ mod activation;
 mod activations;
 pub(super) mod clock;
 pub(super) mod commit_queue;
-mod commits;
-mod dispatch;
-mod failures;
 mod followers;
 mod inbox;
 #[cfg(any(test, feature = "harness"))]
 pub(crate) mod invariants;
 mod kinds;
-mod lifecycle;
+pub(super) mod lifecycle;
 mod messages;
 mod occupancy;
 mod outcome;
@@ -58,7 +55,6 @@ mod suspects;
 mod turn_changes;
 mod turns;
 mod wake_queue;
-pub(super) mod wakeups;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::address::{EntityAddress, QUEUE_KIND, check_kind};
-use crate::config::{KindOptions, KindPolicy};
+use crate::config::KindOptions;
 use crate::error::{EntityStoreError, Error};
 use crate::kind::KindRuntime;
 use crate::labels::check::LabelChecker;
@@ -106,8 +106,8 @@ impl EntityRuntime {
         behavior: Arc<dyn EntityBehavior>,
         supervisor: SupervisorHandle,
     ) -> Option<ChildSpec> {
-        // Queues run no code of the program, so a plain voter needs no file.
-        if KindPolicy::of(kind).has_side_effects {
+        // Only code of the program can end the process, so a node that hosts none needs no file.
+        if behavior.policy().has_side_effects {
             self.0.trials.open();
         }
 
@@ -134,7 +134,7 @@ fn read_clocks() -> (Instant, Duration) {
 fn kind_inputs(kind: Arc<str>, hosted: &KindRuntime) -> [Input; 2] {
     let settings = host::KindSettings {
         options: hosted.options,
-        policy: KindPolicy::of(&kind),
+        policy: hosted.behavior.policy(),
         backoff: hosted.behavior.backoff(),
         has_labels: !hosted.behavior.label_names().is_empty(),
     };

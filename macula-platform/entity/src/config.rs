@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use macula_core::settings::{MINUTE, ms, secs};
 
-use crate::address::QUEUE_KIND;
-
 macula_core::settings! {
     /// Entities that this node hosts.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,25 +49,19 @@ impl Default for KindOptions {
 
 /// Options of a kind that the framework sets, and no program can.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct KindPolicy {
+pub struct KindPolicy {
     /// True if a handler may act outside of its commit, or end the process. A message or a reminder then starts only on a
     /// committed record, and crashes are counted.
-    pub(crate) has_side_effects: bool,
-    /// True if each turn can read and write rows beside the record.
-    pub(crate) has_own_rows: bool,
+    pub has_side_effects: bool,
+    /// True if each turn can read and write rows beside the record. Quotas and repairs look for such rows only in
+    /// [`QUEUE_KIND`](crate::QUEUE_KIND).
+    pub has_own_rows: bool,
     /// True if a full store takes each commit that does not make those rows grow, so that they can be worked off.
-    pub(crate) works_in_full_store: bool,
+    pub works_in_full_store: bool,
 }
 
 impl KindPolicy {
     /// Policy of the kinds whose handlers are code of the program.
     pub(crate) const PROGRAM: Self =
         Self { has_side_effects: true, has_own_rows: false, works_in_full_store: false };
-
-    const QUEUE: Self =
-        Self { has_side_effects: false, has_own_rows: true, works_in_full_store: true };
-
-    pub(crate) fn of(kind: &str) -> Self {
-        if kind == QUEUE_KIND { Self::QUEUE } else { Self::PROGRAM }
-    }
 }

@@ -65,7 +65,7 @@ mod wire;
 pub use actor::HOST_ID;
 pub use address::EntityAddress;
 pub use client::{CallOrigin, EntityRequest, STATE_REQUEST, SessionCall};
-pub use config::{Config, KindOptions};
+pub use config::{Config, KindOptions, KindPolicy};
 pub use error::{EntityStoreError, Error};
 pub use label_value::LabelValue;
 pub use labels::query::LabelQuery;

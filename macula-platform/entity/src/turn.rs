@@ -13,6 +13,7 @@ use macula_core::supervision::Backoff;
 use tokio::sync::oneshot;
 
 use crate::address::{EntityAddress, check_name};
+use crate::config::KindPolicy;
 use crate::error::Error;
 use crate::label_value::{EntityLabels, LabelValue, check_labels};
 use crate::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, RETRY_BACKOFF, millis};
@@ -37,6 +38,11 @@ pub trait EntityBehavior: Debug + Send + Sync {
     /// Returns bytes that are equal for all encodings of a request; `None` if the handlers cannot decode it.
     fn normal_form(&self, _request: &EntityMessage) -> Option<Vec<u8>> {
         None
+    }
+
+    /// Returns how the host treats the turns of the kind.
+    fn policy(&self) -> KindPolicy {
+        KindPolicy::PROGRAM
     }
 
     /// Returns the delays between the attempts of a message or a reminder that fails.

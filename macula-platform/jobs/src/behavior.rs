@@ -8,8 +8,8 @@ use macula_core::machine::Machine as _;
 use macula_core::network::BoxedFuture;
 use macula_core::supervision::Backoff;
 use macula_platform_entity::{
-    EntityBehavior, EntityInstance, EntityRuntime, EntityTurn, Error, OwnRows, RowActions,
-    TurnOutcome,
+    EntityBehavior, EntityInstance, EntityRuntime, EntityTurn, Error, KindPolicy, OwnRows,
+    RowActions, TurnOutcome,
 };
 
 use crate::owner::{
@@ -28,6 +28,11 @@ impl EntityBehavior for QueueBehavior {
         let entities = self.0.clone();
         let owner = QueueOwner::new(Arc::new(move |address| entities.check_access(address)));
         Box::new(QueueInstance { owner })
+    }
+
+    /// The owner runs no code of the program, and stores each job as a row. Workers can empty a queue in a full store.
+    fn policy(&self) -> KindPolicy {
+        KindPolicy { has_side_effects: false, has_own_rows: true, works_in_full_store: true }
     }
 
     /// Returns short delays, because a job of an entity waits in this way while the queue is full.

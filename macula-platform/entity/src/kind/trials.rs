@@ -19,7 +19,6 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::address::EntityAddress;
-use crate::config::KindPolicy;
 use crate::error::Error;
 use crate::turn::{EntityBehavior, unchecked_labels};
 use file::{TrialEntry, TrialFile};
@@ -83,7 +82,7 @@ impl StateTrials {
         state: &Bytes,
     ) -> Result<(), Error> {
         let needs_trial = self.file.lock().as_ref().is_some_and(|file| file.needs_trial(address));
-        if !needs_trial || !KindPolicy::of(address.kind()).has_side_effects {
+        if !needs_trial || !behavior.policy().has_side_effects {
             return Ok(());
         }
 

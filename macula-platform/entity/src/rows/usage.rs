@@ -12,8 +12,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
 
 use super::record::{ENTRY_OVERHEAD, EntityRecord};
-use crate::address::EntityAddress;
-use crate::config::KindPolicy;
+use crate::address::{EntityAddress, QUEUE_KIND};
 use crate::error::EntityStoreError;
 use crate::limits::millis;
 use crate::rows;
@@ -120,7 +119,8 @@ pub(crate) async fn measure(
         };
         for_each_row(store, rows::kind_inboxes(&kind), add_message).await?;
 
-        if KindPolicy::of(&kind).has_own_rows {
+        // This node may not host the kind, and then does not know its policy.
+        if &*kind == QUEUE_KIND {
             let prefix = format!("{}{tenant}/", rows::kind_own_rows(&kind));
             let add_row = |key: &str, value: &Bytes| found.data_len += key.len() + value.len();
             for_each_row(store, prefix, add_row).await?;

@@ -37,6 +37,7 @@ use crate::proto::{EntityNode, Input, Output};
 use crate::rows::{self, usage};
 use crate::runtime::EntityRuntime;
 use crate::runtime::condition::HostOperation;
+use crate::service;
 use crate::store::{EntityStore, StoreCommit};
 use crate::turn::EntityBehavior;
 use crate::wire::{Request, Response, StoreMarker};
@@ -55,73 +56,70 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit of a notification. A sweep finds the messages of one that is lost.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
-#[doc(hidden)]
-impl EntityRuntime {
-    /// Returns the worker that owns shards for this node. Its `version` tells new hosts from old ones in a deploy.
-    ///
-    /// # Errors
-    ///
-    /// Never: [`HOST_ID`] is an id.
-    pub fn host_worker(&self, version: String) -> Result<ChildSpec, InvalidId> {
-        self.0.trials.set_version(&version);
+/// Returns the worker that owns shards for this node. Its `version` tells new hosts from old ones in a deploy.
+///
+/// # Errors
+///
+/// Never: [`HOST_ID`] is an id.
+pub fn host_worker(runtime: &EntityRuntime, version: String) -> Result<ChildSpec, InvalidId> {
+    runtime.0.trials.set_version(&version);
 
-        let runtime = self.clone();
-        let worker = Worker::new(HOST_ID, move || {
-            let parts = &runtime.0.parts;
-            let host = ShardHost::new(parts.config, read_clocks(), parts.client);
-            #[cfg(any(test, feature = "harness"))]
-            let host = host.checked(runtime.0.violation.lock().clone());
-            let placement = ShardPlacement::new(parts.node, version.clone(), parts.config);
-            let node = EntityNode { placement, host };
-            #[cfg(test)]
-            let node = node.with_bug(*runtime.0.bug.lock());
+    let runtime = runtime.clone();
+    let worker = Worker::new(HOST_ID, move || {
+        let parts = &runtime.0.parts;
+        let host = ShardHost::new(parts.config, read_clocks(), parts.client);
+        #[cfg(any(test, feature = "harness"))]
+        let host = host.checked(runtime.0.violation.lock().clone());
+        let placement = ShardPlacement::new(parts.node, version.clone(), parts.config);
+        let node = EntityNode { placement, host };
+        #[cfg(test)]
+        let node = node.with_bug(*runtime.0.bug.lock());
 
-            let inbox = InputQueue::new(HOST_INPUTS_MAX);
-            let effects = HostEffects::new(runtime.clone(), &inbox);
-            (MachineActor::default(), MachineParts::new(node, effects, TokioClock, inbox))
-        });
-        Ok(worker?.shutdown(Shutdown::Timeout(SHUTDOWN_TIMEOUT)).into())
+        let inbox = InputQueue::new(HOST_INPUTS_MAX);
+        let effects = HostEffects::new(runtime.clone(), &inbox);
+        (MachineActor::default(), MachineParts::new(node, effects, TokioClock, inbox))
+    });
+    Ok(worker?.shutdown(Shutdown::Timeout(SHUTDOWN_TIMEOUT)).into())
+}
+
+/// Checks whether this node can begin to host a kind.
+///
+/// # Errors
+///
+/// [`Error::Invalid`] for an invalid or reserved name.
+pub fn check_hostable(kind: &str) -> Result<(), Error> {
+    if [HOST_ID, QUEUE_KIND].contains(&kind) {
+        return Err(Error::Invalid(format!("the kind {kind:?} is reserved")));
+    }
+    check_kind(kind)
+}
+
+/// Hosts a kind, whose actors are children of a dynamic supervisor. Once that is gone, the kind's shards move on.
+///
+/// Returns the worker that checks the labels of the kind, if there are any. The caller has to start that worker.
+#[must_use]
+pub fn host_kind(
+    runtime: &EntityRuntime,
+    kind: &str,
+    options: KindOptions,
+    behavior: Arc<dyn EntityBehavior>,
+    supervisor: SupervisorHandle,
+) -> Option<ChildSpec> {
+    // Only code of the program can end the process, so a node that hosts none needs no file.
+    if behavior.policy().has_side_effects {
+        runtime.0.trials.open();
     }
 
-    /// Checks whether this node can begin to host a kind.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Invalid`] for an invalid or reserved name.
-    pub fn check_kind(kind: &str) -> Result<(), Error> {
-        if [HOST_ID, QUEUE_KIND].contains(&kind) {
-            return Err(Error::Invalid(format!("the kind {kind:?} is reserved")));
-        }
-        check_kind(kind)
-    }
+    let trials = Arc::clone(&runtime.0.trials);
+    let hosted = Arc::new(KindRuntime::new(kind, options, behavior, supervisor, trials));
 
-    /// Hosts a kind, whose actors are children of a dynamic supervisor. Once that is gone, the kind's shards move on.
-    ///
-    /// Returns the worker that checks the labels of the kind, if there are any. The caller has to start that worker.
-    #[must_use]
-    pub fn host_kind(
-        &self,
-        kind: &str,
-        options: KindOptions,
-        behavior: Arc<dyn EntityBehavior>,
-        supervisor: SupervisorHandle,
-    ) -> Option<ChildSpec> {
-        // Only code of the program can end the process, so a node that hosts none needs no file.
-        if behavior.policy().has_side_effects {
-            self.0.trials.open();
-        }
+    // The lock orders this with the start of the host.
+    let mut kinds = runtime.0.kinds.write();
+    kinds.insert(kind.into(), Arc::clone(&hosted));
+    kind_inputs(kind.into(), &hosted).into_iter().for_each(|input| runtime.send_to_host(input));
+    drop(kinds);
 
-        let trials = Arc::clone(&self.0.trials);
-        let hosted = Arc::new(KindRuntime::new(kind, options, behavior, supervisor, trials));
-
-        // The lock orders this with the start of the host.
-        let mut kinds = self.0.kinds.write();
-        kinds.insert(kind.into(), Arc::clone(&hosted));
-        kind_inputs(kind.into(), &hosted).into_iter().for_each(|input| self.send_to_host(input));
-        drop(kinds);
-
-        LabelChecker { runtime: self.clone(), kind: kind.to_owned(), hosted }.into_worker()
-    }
+    LabelChecker { runtime: runtime.clone(), kind: kind.to_owned(), hosted }.into_worker()
 }
 
 /// Returns the monotonic time, and the wall clock just before it.
@@ -415,7 +413,9 @@ impl HostEffects {
 
     fn send_notice(&mut self, node: NodeId, notice: Request) {
         let runtime = self.runtime.clone();
-        self.tasks.spawn(async move { drop(runtime.request(node, notice, NOTIFY_TIMEOUT).await) });
+        self.tasks.spawn(async move {
+            drop(service::request(&runtime, node, notice, NOTIFY_TIMEOUT).await)
+        });
     }
 
     fn record(&mut self, report: KindReport) {

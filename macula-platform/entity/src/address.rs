@@ -72,18 +72,6 @@ impl EntityAddress {
         self.id.split_once('/').map_or("", |(tenant, _)| tenant)
     }
 
-    /// Returns the name of the entity in access rules: `match.acme.7` for `match/acme/7`.
-    #[doc(hidden)]
-    pub fn access_name(&self) -> String {
-        entity_access_name(self.kind(), &self.id)
-    }
-
-    /// Returns the pattern in access rules of all entities whose ids have a prefix. It has whole segments, so it may match more.
-    #[doc(hidden)]
-    pub fn access_pattern(kind: &str, prefix: &str) -> String {
-        entity_access_pattern(kind, prefix)
-    }
-
     /// Returns true for a queue of jobs, which refuses followers and most repairs.
     pub(crate) fn is_queue(&self) -> bool {
         self.kind() == QUEUE_KIND
@@ -107,10 +95,31 @@ impl EntityAddress {
     pub(crate) fn kind_tenant_key(&self) -> u64 {
         fnv1a([self.kind(), "/", self.tenant()].into_iter().flat_map(str::bytes))
     }
+}
+
+/// Names of an [`EntityAddress`] in access rules and in supervisors, for the other crates of Macula.
+#[doc(hidden)]
+pub trait EntityAddressInternals {
+    /// Returns the name of the entity in access rules: `match.acme.7` for `match/acme/7`.
+    fn access_name(&self) -> String;
+
+    /// Returns the pattern in access rules of all entities whose ids have a prefix. It has whole segments, so it may match more.
+    fn access_pattern(kind: &str, prefix: &str) -> String;
 
     /// Returns the id of the entity's actor in its supervisor. Different entities have different ones.
-    #[doc(hidden)]
-    pub fn child_id(&self) -> Result<ChildId, path::InvalidId> {
+    fn child_id(&self) -> Result<ChildId, path::InvalidId>;
+}
+
+impl EntityAddressInternals for EntityAddress {
+    fn access_name(&self) -> String {
+        entity_access_name(self.kind(), &self.id)
+    }
+
+    fn access_pattern(kind: &str, prefix: &str) -> String {
+        entity_access_pattern(kind, prefix)
+    }
+
+    fn child_id(&self) -> Result<ChildId, path::InvalidId> {
         let is_plain = |c: char| c.is_alphanumeric() || "_-.@/".contains(c);
         let legal = |c| {
             if c == '/' {

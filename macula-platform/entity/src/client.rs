@@ -20,7 +20,7 @@ use crate::limits::{RETRY_WINDOW, millis};
 use crate::metrics::CALL_ERRORS;
 use crate::placement::directory::{TableView, owner_in};
 use crate::placement::table::ShardClaim;
-use crate::runtime::EntityRuntime;
+use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::turn::CALLER;
 use crate::wire::{
     CallAttempt, EntityCallId, EntityMessage, IDEMPOTENT_SERIAL, REPAIR_REQUEST, Response,
@@ -97,21 +97,35 @@ impl SessionCall {
     }
 }
 
-impl EntityRuntime {
+/// Caller of entities, with encoded requests and replies.
+#[derive(Debug, Clone, Copy)]
+pub struct EntityClient<'a> {
+    runtime: &'a EntityRuntime,
+}
+
+impl<'a> EntityClient<'a> {
+    /// Returns a caller with the sessions and the rights of a node.
+    #[must_use]
+    pub const fn new(runtime: &'a EntityRuntime) -> Self {
+        Self { runtime }
+    }
+
     /// Calls an entity, and returns its encoded reply.
     ///
     /// # Errors
     ///
     /// [`Error`], which says whether the request may have been committed.
-    #[doc(hidden)]
-    pub async fn call(&self, request: EntityRequest) -> Result<Bytes, Error> {
+    pub async fn call(self, request: EntityRequest) -> Result<Bytes, Error> {
         self.call_from(None, request).await
     }
 
     /// As [`call`](Self::call), on behalf of a user if there is an origin.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    ///
+    /// As [`call`](Self::call).
     pub async fn call_from(
-        &self,
+        self,
         origin: Option<Box<CallOrigin>>,
         request: EntityRequest,
     ) -> Result<Bytes, Error> {
@@ -126,15 +140,18 @@ impl EntityRuntime {
     }
 
     /// Makes a call that may be handled any number of times. The owner stores no reply, and no error is `Unknown`.
-    #[doc(hidden)]
+    ///
+    /// # Errors
+    ///
+    /// As [`call`](Self::call).
     pub async fn call_idempotent(
-        &self,
+        self,
         to: EntityAddress,
         message: EntityMessage,
         timeout: Duration,
     ) -> Result<Bytes, Error> {
-        self.check_access(&to)?;
-        let id = EntityCallId { client: self.0.parts.client, serial: IDEMPOTENT_SERIAL };
+        self.runtime.check_access(&to)?;
+        let id = EntityCallId { client: self.runtime.0.parts.client, serial: IDEMPOTENT_SERIAL };
         let attempt = CallAttempt::new(to, message, id);
         let began = TokioClock.now();
         attempt.check()?;
@@ -142,12 +159,12 @@ impl EntityRuntime {
     }
 
     pub(crate) async fn call_with_retries(
-        &self,
+        self,
         origin: Option<Box<CallOrigin>>,
         request: EntityRequest,
     ) -> Result<Bytes, Error> {
         let EntityRequest { to, message, once, timeout } = request;
-        self.check_access(&to)?;
+        self.runtime.check_access(&to)?;
 
         // Within a handler, the call continues the chain of that handler, and ends with its call.
         let (chain, outer_deadline) =
@@ -161,7 +178,8 @@ impl EntityRuntime {
         let began = TokioClock.now();
         let deadline = deadline_after(began, timeout);
         let deadline = outer_deadline.map_or(deadline, |outer| outer.min(deadline));
-        let ticket = timeout_at(deadline.into(), self.0.sessions.begin(&to, message.len())).await;
+        let ticket =
+            timeout_at(deadline.into(), self.runtime.0.sessions.begin(&to, message.len())).await;
         let (user, session) = match origin {
             Some(origin) => (Some(origin.user), origin.session),
             None => (None, None),
@@ -193,19 +211,19 @@ impl EntityRuntime {
             Some(caller) => tokio::select! {
                 biased;
                 outcome = attempts => outcome,
-                never = Box::pin(self.break_cycles(caller, &to, id)) => match never {},
+                never = Box::pin(cycles::break_cycles(self.runtime, caller, &to, id)) => match never {},
             },
         }
     }
 
     /// Repeats a call until it has an outcome. Once an attempt may have had an effect, giving up is [`Error::Unknown`].
     async fn attempts(
-        &self,
+        self,
         mut attempt: CallAttempt,
         began: Instant,
         mut deadline: Instant,
     ) -> Result<Bytes, Error> {
-        let mut view = self.0.directory.subscribe();
+        let mut view = self.runtime.0.directory.subscribe();
         let mut failures = 0;
         let margin = RESPONSE_MARGIN.min(deadline.saturating_duration_since(began) / 10);
         loop {
@@ -254,7 +272,7 @@ impl EntityRuntime {
             // Without time for its response, a further attempt could only have an unknown outcome.
             if now + margin >= deadline {
                 // The next call learns the cause, even if its time limit is short.
-                self.0.directory.refresh();
+                self.runtime.0.directory.refresh();
                 let reason = self.with_cause(&attempt.to, reason);
                 let reason = format!(
                     "no reply from {} within {}: {reason}",
@@ -268,19 +286,19 @@ impl EntityRuntime {
                 });
             }
             if now >= began + REFRESH_DELAY {
-                self.0.directory.refresh();
+                self.runtime.0.directory.refresh();
             }
         }
     }
 
     /// Completes the reason of the last attempt by the failure of the voters, or by the problem that the owner reports.
-    fn with_cause(&self, to: &EntityAddress, reason: Option<String>) -> String {
+    fn with_cause(self, to: &EntityAddress, reason: Option<String>) -> String {
         let reported = || {
-            let table = self.0.directory.view().ok()?;
+            let table = self.runtime.0.directory.view().ok()?;
             let owner = table.claim(to.shard())?.node;
             table.kinds.get(to.kind())?.hosts.get(&owner)?.offer.problem.clone()
         };
-        match (reason, self.0.directory.failure().or_else(reported)) {
+        match (reason, self.runtime.0.directory.failure().or_else(reported)) {
             (Some(reason), Some(cause)) if !reason.contains(&cause) => format!("{reason}; {cause}"),
             (reason, cause) => reason.or(cause).unwrap_or_else(|| "its shard moves".to_owned()),
         }
@@ -288,7 +306,7 @@ impl EntityRuntime {
 
     /// Sends one attempt, and waits for its response while the shard has no other owner.
     async fn attempt(
-        &self,
+        self,
         attempt: &CallAttempt,
         claim: ShardClaim,
         view: &mut watch::Receiver<TableView>,
@@ -297,7 +315,7 @@ impl EntityRuntime {
         let silence = async {
             while TokioClock.now() + REFRESH_DELAY < deadline {
                 tokio::time::sleep(REFRESH_DELAY).await;
-                self.0.directory.refresh();
+                self.runtime.0.directory.refresh();
             }
             sleep_until(deadline.into()).await;
         };
@@ -311,7 +329,7 @@ impl EntityRuntime {
 
         let reason = tokio::select! {
             biased;
-            response = self.send_attempt(claim.node, attempt, deadline) => return response,
+            response = batches::send_attempt(self.runtime, claim.node, attempt, deadline) => return response,
             true = moved => "has lost the shard",
             () = silence => "has not responded",
         };

@@ -62,22 +62,25 @@ mod tests;
 mod turn;
 mod wire;
 
-pub use actor::HOST_ID;
-pub use address::EntityAddress;
-pub use client::{CallOrigin, EntityRequest, STATE_REQUEST, SessionCall};
+pub use actor::{HOST_ID, check_hostable, host_kind, host_worker};
+pub use address::{EntityAddress, EntityAddressInternals};
+pub use client::{CallOrigin, EntityClient, EntityRequest, STATE_REQUEST, SessionCall};
 pub use config::{Config, KindOptions, KindPolicy};
 pub use error::{EntityStoreError, Error};
 pub use label_value::LabelValue;
-pub use labels::query::LabelQuery;
+pub use labels::query::{LabelQuery, find_by_label};
+pub use operator::adoption::{adopt_store, diagnose_store};
 pub use operator::copy::CopyReport;
 pub use operator::inspect::{EntityPage, EntityPlacement, HostShards, KindShards, KindStatus};
 pub use operator::stored::{
-    InboxMessage, StoredEntity, StoredFailure, StoredReminder, UnhostedKind,
+    InboxMessage, StoredEntity, StoredFailure, StoredReminder, UnhostedKind, read_states,
 };
+pub use operator::unknown_kinds::check_spelling;
 pub use placement::table::ShardMove;
 #[doc(hidden)]
 pub use runtime::condition::HostObstacle;
-pub use runtime::{EntityPublisher, EntityRuntime, EntityRuntimeParts};
+pub use runtime::{EntityPublisher, EntityRuntime, EntityRuntimeInternals, EntityRuntimeParts};
+pub use service::EntityService;
 pub use store::embedded::EmbeddedStore;
 pub use store::ownership::OWNER_KEY;
 pub use store::selection::EntityStores;

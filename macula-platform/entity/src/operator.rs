@@ -1,9 +1,9 @@
 //! Operations for operators. They work on any node, because they read the placement and the store themselves.
 
-mod adoption;
+pub(crate) mod adoption;
 pub(crate) mod copy;
 mod damaged_rows;
 pub(crate) mod inspect;
 mod repair;
 pub(crate) mod stored;
-mod unknown_kinds;
+pub(crate) mod unknown_kinds;

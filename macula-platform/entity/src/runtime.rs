@@ -1,7 +1,7 @@
 //! State that the parts of entities on one node share.
 //!
 //! This folder has the state, and calls none of the parts that use it. `service`, `client`, `operator`, `labels` and `actor` each
-//! add their operations to [`EntityRuntime`].
+//! work on an [`EntityRuntime`].
 
 pub(crate) mod batch;
 pub(crate) mod condition;
@@ -23,7 +23,7 @@ use macula_core::stopping::DrainSignal;
 use macula_platform_store::kv::Kv;
 use parking_lot::{Mutex, RwLock};
 
-use crate::address::EntityAddress;
+use crate::address::{EntityAddress, EntityAddressInternals as _};
 use crate::config::Config;
 use crate::error::Error;
 use crate::kind::KindRuntime;
@@ -36,7 +36,7 @@ use crate::store::EntityStore;
 use crate::store::selection::EntityStores;
 use batch::outbox::CallOutboxes;
 use batch::served::ServedBatches;
-use condition::{HostCondition, HostOperation};
+use condition::{HostCondition, HostObstacle, HostOperation};
 use followed::FollowedEntities;
 use session::CallSessions;
 
@@ -57,7 +57,7 @@ pub struct EntityRuntimeParts {
     pub kv: Kv,
     /// The stores that may have the entities.
     pub stores: EntityStores,
-    /// Client of the [services](EntityRuntime::service) of other nodes.
+    /// Client of the [services](crate::EntityService) of other nodes.
     pub port: Arc<dyn RequestClient>,
     /// Receiver of publications.
     pub publisher: Arc<dyn EntityPublisher>,
@@ -93,11 +93,51 @@ pub(crate) struct Shared {
     pub(crate) bug: Mutex<Option<super::bug::EntityDefect>>,
 }
 
+/// Methods of an [`EntityRuntime`] for the other crates of Macula.
 #[doc(hidden)]
-impl EntityRuntime {
+pub trait EntityRuntimeInternals {
     /// Returns the runtime of a node.
     #[must_use]
-    pub fn new(parts: EntityRuntimeParts) -> Self {
+    fn new(parts: EntityRuntimeParts) -> Self;
+
+    /// Sets the file by which a host finds the states that end its process. Call this before the node hosts a kind.
+    fn record_trials_in(&self, path: PathBuf);
+
+    /// Checks whether the access rules of this node allow it to use an entity.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Forbidden`].
+    fn check_access(&self, address: &EntityAddress) -> Result<(), Error>;
+
+    /// Checks whether the access rules of this node allow it to use all entities of a kind.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Forbidden`].
+    fn check_kind_access(&self, kind: &str) -> Result<(), Error>;
+
+    /// Returns the path of the supervisor of an entity's actor; `None` for the path of any other actor.
+    #[must_use]
+    fn supervisor_of<'a>(&self, actor: &'a Path) -> Option<&'a str>;
+
+    /// Returns true if a node hosts a kind. The voters are asked only if this node knows no host.
+    fn has_host(&self, kind: &str) -> impl Future<Output = Result<bool, Error>> + Send;
+
+    /// Returns the reasons why kinds that this node hosts have never worked here.
+    #[must_use]
+    fn obstacles(&self) -> Vec<HostObstacle>;
+
+    /// Returns the reasons why the checks of labels on this node keep failing.
+    #[must_use]
+    fn label_problems(&self) -> Vec<String>;
+
+    /// Releases the handlers and the tasks of a node that has ended. Later calls fail.
+    fn close(&self);
+}
+
+impl EntityRuntimeInternals for EntityRuntime {
+    fn new(parts: EntityRuntimeParts) -> Self {
         Self(Arc::new(Shared {
             rights: parts.port.own_rights(),
             directory: PlacementDirectory::new(&parts.kv),
@@ -118,20 +158,60 @@ impl EntityRuntime {
         }))
     }
 
-    /// Sets the file by which a host finds the states that end its process. Call this before the node hosts a kind.
-    pub fn record_trials_in(&self, path: PathBuf) {
+    fn record_trials_in(&self, path: PathBuf) {
         self.0.trials.set_path(path);
     }
 
-    /// Checks whether the access rules of this node allow it to use an entity.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Forbidden`].
-    pub fn check_access(&self, address: &EntityAddress) -> Result<(), Error> {
+    fn check_access(&self, address: &EntityAddress) -> Result<(), Error> {
         self.check_part(|| address.access_name())
     }
 
+    fn check_kind_access(&self, kind: &str) -> Result<(), Error> {
+        self.check_part(|| EntityAddress::access_pattern(kind, ""))
+    }
+
+    fn supervisor_of<'a>(&self, actor: &'a Path) -> Option<&'a str> {
+        let (supervisor, _) = actor.as_str().rsplit_once('/')?;
+        let kind = supervisor.strip_prefix("workload/")?;
+        self.0.kinds.read().contains_key(kind).then_some(supervisor)
+    }
+
+    async fn has_host(&self, kind: &str) -> Result<bool, Error> {
+        let has_host = |table: &PlacementTable| table.hosted_kinds().any(|hosted| hosted == kind);
+        let is_own = self.0.kinds.read().contains_key(kind);
+        Ok(is_own
+            || self.0.directory.view().is_ok_and(|table| has_host(&table))
+            || has_host(&self.read_table().await?))
+    }
+
+    fn obstacles(&self) -> Vec<HostObstacle> {
+        let unread = self.0.directory.failure();
+        let kinds = self.0.kinds.read();
+        let condition = self.0.condition.lock();
+        let hosted = kinds.iter().filter(|(_, hosted)| hosted.has_supervisor());
+        let mut obstacles: Vec<_> =
+            hosted.filter_map(|(kind, _)| condition.obstacle(kind, unread.as_deref())).collect();
+        obstacles.dedup();
+        obstacles
+    }
+
+    fn label_problems(&self) -> Vec<String> {
+        self.0
+            .kinds
+            .read()
+            .values()
+            .filter_map(|hosted| hosted.labels.lock().problem.clone())
+            .collect()
+    }
+
+    fn close(&self) {
+        self.0.directory.close();
+        self.0.trials.close();
+        drop(std::mem::take(&mut *self.0.kinds.write()));
+    }
+}
+
+impl EntityRuntime {
     pub(crate) fn check_part(&self, name: impl FnOnce() -> String) -> Result<(), Error> {
         match &self.0.rights {
             Some(rights) if rights.has_part_rules() => {
@@ -139,15 +219,6 @@ impl EntityRuntime {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Checks whether the access rules of this node allow it to use all entities of a kind.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Forbidden`].
-    pub fn check_kind_access(&self, kind: &str) -> Result<(), Error> {
-        self.check_part(|| EntityAddress::access_pattern(kind, ""))
     }
 
     /// Reads the placement from the voters. The copy of this node may be older.
@@ -165,21 +236,6 @@ impl EntityRuntime {
     pub(crate) fn readable_kinds(&self) -> Vec<Arc<str>> {
         let table = self.0.directory.view().unwrap_or_default();
         table.kinds.keys().filter(|kind| self.check_kind_access(kind).is_ok()).cloned().collect()
-    }
-
-    /// Returns the path of the supervisor of an entity's actor; `None` for the path of any other actor.
-    #[must_use]
-    pub fn supervisor_of<'a>(&self, actor: &'a Path) -> Option<&'a str> {
-        let (supervisor, _) = actor.as_str().rsplit_once('/')?;
-        let kind = supervisor.strip_prefix("workload/")?;
-        self.0.kinds.read().contains_key(kind).then_some(supervisor)
-    }
-
-    /// Releases the handlers and the tasks of a node that has ended. Later calls fail.
-    pub fn close(&self) {
-        self.0.directory.close();
-        self.0.trials.close();
-        drop(std::mem::take(&mut *self.0.kinds.write()));
     }
 
     /// Notes the result of an operation of the host, for the status and the log.

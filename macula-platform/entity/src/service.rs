@@ -1,6 +1,5 @@
 //! Requests of callers to this node.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +10,7 @@ use macula_core::network::{
 use macula_core::wire;
 use tokio::sync::oneshot;
 
-use crate::address::EntityAddress;
+use crate::address::{EntityAddress, EntityAddressInternals as _};
 use crate::compat::OwnerFeature;
 use crate::error::Error;
 use crate::proto::Input;
@@ -27,189 +26,178 @@ use crate::wire::{
     REPLY_LIMITS, REQUEST_LIMITS, Request, RequestDigest, Response, StoreMarker,
 };
 
-impl EntityRuntime {
-    /// Returns the handler of the requests of other nodes.
-    #[doc(hidden)]
-    pub fn service(&self) -> Arc<dyn RequestHandler> {
-        Arc::new(self.clone())
+/// Handler of the requests of other nodes.
+#[derive(Debug)]
+pub struct EntityService(pub EntityRuntime);
+
+/// Sends a request to a node, which may be this one.
+pub(crate) async fn request(
+    runtime: &EntityRuntime,
+    node: NodeId,
+    request: Request,
+    timeout: Duration,
+) -> Response {
+    let feature = OwnerFeature::needed_by(&request);
+    let explain = move |response: Response| match feature {
+        Some(feature) if feature.is_missing_in(&response) => Response::Refused(feature.error(node)),
+        _ => response,
+    };
+
+    if node == runtime.0.parts.node {
+        return explain(execute(runtime, &Caller::unrestricted(node), request).await);
     }
 
-    /// Sends a request to a node, which may be this one.
-    pub(crate) async fn request(
-        &self,
-        node: NodeId,
-        request: Request,
-        timeout: Duration,
-    ) -> Response {
-        let feature = OwnerFeature::needed_by(&request);
-        let explain = move |response: Response| match feature {
-            Some(feature) if feature.is_missing_in(&response) => {
-                Response::Refused(feature.error(node))
-            }
-            _ => response,
-        };
-
-        if node == self.0.parts.node {
-            return explain(self.execute(&Caller::unrestricted(node), request).await);
+    let request = match wire::encode(&request) {
+        Ok(request) => request,
+        Err(error) => return Response::Refused(Error::Invalid(error.to_string())),
+    };
+    let retry = |reason: &dyn std::fmt::Display, may_have_run| Response::Retry {
+        reason: format!("its owner {}: {reason}", node.short()),
+        may_have_run,
+    };
+    let response = match runtime.0.parts.port.call(node, request, timeout).await {
+        Ok(response) => {
+            wire::from_body(&response, &REPLY_LIMITS).unwrap_or_else(|error| retry(&error, true))
         }
-
-        let request = match wire::encode(&request) {
-            Ok(request) => request,
-            Err(error) => return Response::Refused(Error::Invalid(error.to_string())),
-        };
-        let retry = |reason: &dyn std::fmt::Display, may_have_run| Response::Retry {
-            reason: format!("its owner {}: {reason}", node.short()),
-            may_have_run,
-        };
-        let response = match self.0.parts.port.call(node, request, timeout).await {
-            Ok(response) => wire::from_body(&response, &REPLY_LIMITS)
-                .unwrap_or_else(|error| retry(&error, true)),
-            Err(RequestClientError::Forbidden(reason)) => {
-                Response::Refused(Error::Forbidden(reason))
-            }
-            Err(RequestClientError::Refused(reason)) => {
-                Response::Refused(Error::Unsupported(reason))
-            }
-            Err(
-                error @ (RequestClientError::Unreachable(_) | RequestClientError::NotServed(_)),
-            ) => retry(&error, false),
-            Err(error) => retry(&error, true),
-        };
-        explain(response)
-    }
-
-    /// Does the part of a call that needs the types of its kind, so that no code of the program runs in the host.
-    fn prepare(&self, caller: &Caller, call: &mut CallAttempt) -> Result<(), Error> {
-        if call.message.name == FOLLOW_REQUEST && call.is_idempotent() {
-            let message = wire::decode(&call.message.body);
-            call.message = message.map_err(|error| Error::Invalid(error.to_string()))?;
-            call.follower = Some(caller.node().into());
-            call.check()?;
-            if call.is_repair() || call.to.is_queue() {
-                return Err(Error::Invalid("repairs and queues cannot be followed".to_owned()));
-            }
+        Err(RequestClientError::Forbidden(reason)) => Response::Refused(Error::Forbidden(reason)),
+        Err(RequestClientError::Refused(reason)) => Response::Refused(Error::Unsupported(reason)),
+        Err(error @ (RequestClientError::Unreachable(_) | RequestClientError::NotServed(_))) => {
+            retry(&error, false)
         }
+        Err(error) => retry(&error, true),
+    };
+    explain(response)
+}
 
-        let kind = || self.0.kinds.read().get(call.to.kind()).cloned();
-        if call.is_repair()
-            && let EntityRepair::ReplaceState(state) = EntityRepair::decode(&call.message)?
-            && let Some(kind) = kind()
-        {
-            kind.behavior.check_state(&call.to, state.clone()).map_err(|error| {
-                Error::Invalid(format!(
-                    "the new state is refused; with it, calls would fail: {error}"
-                ))
-            })?;
-            call.labels = labels_of(&*kind.behavior, &call.to, Some(state))?;
-        }
-
-        if call.is_repair() && EntityRepair::decode(&call.message)? == EntityRepair::Retry {
-            call.has_released_state = self.0.trials.retry(&call.to);
-        }
-
-        if call.once.is_some() {
-            let normal_form = kind().and_then(|kind| kind.behavior.normal_form(&call.message));
-            call.digest = Some(RequestDigest::new(&call.message.body, normal_form.as_deref()));
-        }
-        Ok(())
-    }
-
-    /// Checks that this node reaches the rows of its kinds in a store.
-    async fn check_target(&self, marker: &StoreMarker) -> Result<(), Error> {
-        let store = self.0.parts.stores.open_marked(marker).await?;
-        let keys: Vec<_> = self.0.kinds.read().keys().map(|kind| rows::states(kind)).collect();
-        for key in keys {
-            store.get(key).await?;
-        }
-        Ok(())
-    }
-
-    /// Gives the host those calls of a batch that pass their checks, and waits for the first outcomes.
-    async fn execute_batch(
-        &self,
-        caller: &Caller,
-        client: u64,
-        calls: Vec<BatchedCall>,
-    ) -> Response {
-        let Some(batch) = self.0.batches.open(caller.node(), calls.len()) else {
-            return overloaded();
-        };
-
-        let mut inputs = Vec::with_capacity(calls.len());
-        for (index, call) in calls.into_iter().enumerate() {
-            let mut call = Box::new(call.into_attempt(client));
-            let admitted = admit_call(caller, &call).map_err(|refusal| match refusal {
-                RequestRefusal::Forbidden(reason) => Error::Forbidden(reason),
-                RequestRefusal::Failed(reason) => Error::Unsupported(reason),
-            });
-            match admitted.and_then(|()| self.prepare(caller, &mut call)) {
-                Ok(()) => inputs.push(host::Input::Call(call, batch.responder(index))),
-                Err(error) => batch.finish(index, Response::Refused(error)),
-            }
-        }
-
-        match self.offer_to_host(Input::Batch(inputs)) {
-            Ok(()) => self.0.batches.respond(batch).await,
-            Err(refusal) => refusal,
+/// Does the part of a call that needs the types of its kind, so that no code of the program runs in the host.
+fn prepare(runtime: &EntityRuntime, caller: &Caller, call: &mut CallAttempt) -> Result<(), Error> {
+    if call.message.name == FOLLOW_REQUEST && call.is_idempotent() {
+        let message = wire::decode(&call.message.body);
+        call.message = message.map_err(|error| Error::Invalid(error.to_string()))?;
+        call.follower = Some(caller.node().into());
+        call.check()?;
+        if call.is_repair() || call.to.is_queue() {
+            return Err(Error::Invalid("repairs and queues cannot be followed".to_owned()));
         }
     }
 
-    fn offer_to_host(&self, input: Input) -> Result<(), Response> {
-        let host = self.0.host.read();
-        host.as_ref().ok_or(Response::NotOwner)?.try_push(input).map_err(|_full| overloaded())
+    let kind = || runtime.0.kinds.read().get(call.to.kind()).cloned();
+    if call.is_repair()
+        && let EntityRepair::ReplaceState(state) = EntityRepair::decode(&call.message)?
+        && let Some(kind) = kind()
+    {
+        kind.behavior.check_state(&call.to, state.clone()).map_err(|error| {
+            Error::Invalid(format!("the new state is refused; with it, calls would fail: {error}"))
+        })?;
+        call.labels = labels_of(&*kind.behavior, &call.to, Some(state))?;
     }
 
-    async fn execute(&self, caller: &Caller, request: Request) -> Response {
-        let (sender, response) = oneshot::channel();
-        let responder = CallResponder(Box::new(|response| drop(sender.send(response))));
-        let (input, has_response) = match request {
-            Request::Call(mut call) | Request::UserCall(_, mut call) => {
-                match self.prepare(caller, &mut call) {
-                    Ok(()) => (host::Input::Call(Box::new(call), responder), true),
-                    Err(error) => return Response::Refused(error),
-                }
-            }
-            Request::Calls(client, calls) => {
-                return Box::pin(self.execute_batch(caller, client, calls)).await;
-            }
-            Request::Collect(number) => {
-                return Box::pin(self.0.batches.collect(caller.node(), number)).await;
-            }
-            Request::Waiters(entity) => (host::Input::Waiters(entity, responder), true),
-            Request::Notify(receivers) => (host::Input::Notify(receivers), false),
-            Request::Withdraw { to, id, cycle } => (host::Input::Withdraw { to, id, cycle }, false),
-            Request::Changed(entities) => {
-                self.0.followed.read_again(&entities);
-                return Response::Accepted;
-            }
-            Request::Labels(kind, shards) => {
-                let hosted = self.0.kinds.read().get(&*kind).cloned();
-                let Some(hosted) = hosted else { return Response::NotOwner };
-                let checked = hosted.labels.lock().checked;
-                let reply = encode(&LabelStatus { names: hosted.behavior.label_names(), checked });
-                (host::Input::Confirm { kind: kind.into(), shards, reply, responder }, true)
-            }
-            Request::Problem(entity) => {
-                let reports = self.0.reports.lock();
-                let mut all =
-                    reports.get(entity.kind()).into_iter().flat_map(|report| &report.problems);
-                return match all.find(|(failing, _)| *failing == entity) {
-                    Some((_, reason)) => Response::Refused(Error::Failed(reason.clone())),
-                    None => Response::Accepted,
-                };
-            }
-            Request::CheckStore(marker) => {
-                let checked = Box::pin(self.check_target(&marker)).await;
-                return checked.map_or_else(Response::Refused, |()| Response::Accepted);
-            }
-        };
+    if call.is_repair() && EntityRepair::decode(&call.message)? == EntityRepair::Retry {
+        call.has_released_state = runtime.0.trials.retry(&call.to);
+    }
 
-        let ended = |_| Response::interrupted("its host has ended");
-        match self.offer_to_host(Input::Host(input)) {
-            Ok(()) if has_response => response.await.unwrap_or_else(ended),
-            Ok(()) => Response::Accepted,
-            Err(refusal) => refusal,
+    if call.once.is_some() {
+        let normal_form = kind().and_then(|kind| kind.behavior.normal_form(&call.message));
+        call.digest = Some(RequestDigest::new(&call.message.body, normal_form.as_deref()));
+    }
+    Ok(())
+}
+
+/// Checks that this node reaches the rows of its kinds in a store.
+async fn check_target(runtime: &EntityRuntime, marker: &StoreMarker) -> Result<(), Error> {
+    let store = runtime.0.parts.stores.open_marked(marker).await?;
+    let keys: Vec<_> = runtime.0.kinds.read().keys().map(|kind| rows::states(kind)).collect();
+    for key in keys {
+        store.get(key).await?;
+    }
+    Ok(())
+}
+
+/// Gives the host those calls of a batch that pass their checks, and waits for the first outcomes.
+async fn execute_batch(
+    runtime: &EntityRuntime,
+    caller: &Caller,
+    client: u64,
+    calls: Vec<BatchedCall>,
+) -> Response {
+    let Some(batch) = runtime.0.batches.open(caller.node(), calls.len()) else {
+        return overloaded();
+    };
+
+    let mut inputs = Vec::with_capacity(calls.len());
+    for (index, call) in calls.into_iter().enumerate() {
+        let mut call = Box::new(call.into_attempt(client));
+        let admitted = admit_call(caller, &call).map_err(|refusal| match refusal {
+            RequestRefusal::Forbidden(reason) => Error::Forbidden(reason),
+            RequestRefusal::Failed(reason) => Error::Unsupported(reason),
+        });
+        match admitted.and_then(|()| prepare(runtime, caller, &mut call)) {
+            Ok(()) => inputs.push(host::Input::Call(call, batch.responder(index))),
+            Err(error) => batch.finish(index, Response::Refused(error)),
         }
+    }
+
+    match offer_to_host(runtime, Input::Batch(inputs)) {
+        Ok(()) => runtime.0.batches.respond(batch).await,
+        Err(refusal) => refusal,
+    }
+}
+
+fn offer_to_host(runtime: &EntityRuntime, input: Input) -> Result<(), Response> {
+    let host = runtime.0.host.read();
+    host.as_ref().ok_or(Response::NotOwner)?.try_push(input).map_err(|_full| overloaded())
+}
+
+async fn execute(runtime: &EntityRuntime, caller: &Caller, request: Request) -> Response {
+    let (sender, response) = oneshot::channel();
+    let responder = CallResponder(Box::new(|response| drop(sender.send(response))));
+    let (input, has_response) = match request {
+        Request::Call(mut call) | Request::UserCall(_, mut call) => {
+            match prepare(runtime, caller, &mut call) {
+                Ok(()) => (host::Input::Call(Box::new(call), responder), true),
+                Err(error) => return Response::Refused(error),
+            }
+        }
+        Request::Calls(client, calls) => {
+            return Box::pin(execute_batch(runtime, caller, client, calls)).await;
+        }
+        Request::Collect(number) => {
+            return Box::pin(runtime.0.batches.collect(caller.node(), number)).await;
+        }
+        Request::Waiters(entity) => (host::Input::Waiters(entity, responder), true),
+        Request::Notify(receivers) => (host::Input::Notify(receivers), false),
+        Request::Withdraw { to, id, cycle } => (host::Input::Withdraw { to, id, cycle }, false),
+        Request::Changed(entities) => {
+            runtime.0.followed.read_again(&entities);
+            return Response::Accepted;
+        }
+        Request::Labels(kind, shards) => {
+            let hosted = runtime.0.kinds.read().get(&*kind).cloned();
+            let Some(hosted) = hosted else { return Response::NotOwner };
+            let checked = hosted.labels.lock().checked;
+            let reply = encode(&LabelStatus { names: hosted.behavior.label_names(), checked });
+            (host::Input::Confirm { kind: kind.into(), shards, reply, responder }, true)
+        }
+        Request::Problem(entity) => {
+            let reports = runtime.0.reports.lock();
+            let mut all =
+                reports.get(entity.kind()).into_iter().flat_map(|report| &report.problems);
+            return match all.find(|(failing, _)| *failing == entity) {
+                Some((_, reason)) => Response::Refused(Error::Failed(reason.clone())),
+                None => Response::Accepted,
+            };
+        }
+        Request::CheckStore(marker) => {
+            let checked = Box::pin(check_target(runtime, &marker)).await;
+            return checked.map_or_else(Response::Refused, |()| Response::Accepted);
+        }
+    };
+
+    let ended = |_| Response::interrupted("its host has ended");
+    match offer_to_host(runtime, Input::Host(input)) {
+        Ok(()) if has_response => response.await.unwrap_or_else(ended),
+        Ok(()) => Response::Accepted,
+        Err(refusal) => refusal,
     }
 }
 
@@ -286,7 +274,7 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
     Ok(request)
 }
 
-impl RequestHandler for EntityRuntime {
+impl RequestHandler for EntityService {
     fn serve(&self, from: NodeId, request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
         let served = self.serve_caller(Caller::unrestricted(from), request);
         Box::pin(async move { served.await.map_err(|refusal| refusal.to_string()) })
@@ -297,10 +285,10 @@ impl RequestHandler for EntityRuntime {
         caller: Caller,
         request: Bytes,
     ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
-        let runtime = self.clone();
+        let runtime = self.0.clone();
         Box::pin(async move {
             let request = admit(&caller, &request)?;
-            wire::encode(&runtime.execute(&caller, request).await)
+            wire::encode(&execute(&runtime, &caller, request).await)
                 .map_err(|error| RequestRefusal::Failed(error.to_string()))
         })
     }
@@ -311,12 +299,14 @@ mod tests {
     use std::collections::HashSet;
     use std::sync::Arc;
 
-    use macula_core::network::{Caller, CallerRights, RequestRefusal, ReservedOperation};
+    use macula_core::network::{
+        Caller, CallerRights, RequestHandler as _, RequestRefusal, ReservedOperation,
+    };
     use macula_core::sim::variant_names;
     use macula_core::wire::{decode, encode};
     use macula_platform_storage::harness::node;
 
-    use super::{BATCH_CALLS_MAX, BATCHED_LEN_MAX, Error, Request, admit};
+    use super::{BATCH_CALLS_MAX, BATCHED_LEN_MAX, EntityService, Error, Request, admit};
     use crate::address::EntityAddress;
     use crate::tests::cluster::AccountCluster;
     use crate::wire::{BatchedCall, CallAttempt, EntityCallId, EntityMessage, Response};
@@ -400,8 +390,8 @@ mod tests {
         let batch =
             Request::Calls(1, vec![call("globex/1", 1), call("acme/1", 33), call("acme/1", 1)]);
         let caller = Caller::new(node(1), Arc::new(AcmeOnly));
-        let response =
-            cluster.hosts[&11].runtime.service().serve_caller(caller, encode(&batch).unwrap());
+        let service = EntityService(cluster.hosts[&11].runtime.clone());
+        let response = service.serve_caller(caller, encode(&batch).unwrap());
         let Ok(Response::Outcomes(outcomes, None)) = decode(&response.await.unwrap()) else {
             unreachable!()
         };

@@ -55,7 +55,6 @@ impl EntityMessage {
     /// # Errors
     ///
     /// [`Error::Invalid`].
-    #[doc(hidden)]
     pub fn check_body(&self) -> Result<(), Error> {
         let checked = validate(&self.body, &Limits::for_body(self.body.len()));
         checked.map_err(|error| {

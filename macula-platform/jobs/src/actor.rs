@@ -11,7 +11,9 @@ use macula_core::clock::TokioClock;
 use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
 use macula_core::stopping::DrainHold;
 use macula_core::supervision::{ChildSpec, Shutdown, Worker};
-use macula_platform_entity::{EntityAddress, Error};
+use macula_platform_entity::{
+    EntityAddress, EntityAddressInternals as _, EntityClient, EntityRuntimeInternals as _, Error,
+};
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -24,76 +26,78 @@ use crate::proto::{Input, JobPuller, Output, PULL_INTERVAL, STOP_TIMEOUT};
 use crate::record::JobClaim;
 use crate::wire::{JobPull, QueueDeclaration, Request, TIMEOUT};
 
-impl Jobs {
-    /// Returns the worker of a queue, whose handlers run on the runtime `program`.
-    #[doc(hidden)]
-    pub fn worker(&self, spec: QueueSpec, program: Handle) -> Result<ChildSpec, Error> {
-        self.worker_with(spec, program, None)
+/// Returns the worker of a queue, whose handlers run on the runtime `program`.
+///
+/// # Errors
+///
+/// [`Error::Invalid`] for invalid options, and [`Error::Forbidden`] without the right to the queue.
+pub fn queue_worker(jobs: &Jobs, spec: QueueSpec, program: Handle) -> Result<ChildSpec, Error> {
+    worker_with(jobs, spec, program, None)
+}
+
+/// Returns a further worker, whose id is unique. Once `is_lost` is set, its stop gives no job back.
+///
+/// # Errors
+///
+/// As [`queue_worker`].
+pub fn further_worker(
+    jobs: &Jobs,
+    spec: QueueSpec,
+    program: Handle,
+    is_lost: Arc<AtomicBool>,
+) -> Result<ChildSpec, Error> {
+    worker_with(jobs, spec, program, Some(is_lost))
+}
+
+fn worker_with(
+    jobs: &Jobs,
+    spec: QueueSpec,
+    program: Handle,
+    is_lost: Option<Arc<AtomicBool>>,
+) -> Result<ChildSpec, Error> {
+    let queue = spec.check()?;
+    jobs.0.entities.check_access(&queue)?;
+
+    // A node can have many further workers for one queue, so each gets a random name.
+    let is_further = is_lost.is_some();
+    let name = if is_further {
+        let number = jobs.0.rng.lock().next_u64();
+        address(None, &format!("{:.32}@{number:016x}", queue.id()))?
+    } else {
+        queue.clone()
+    };
+    let id = name.child_id().map_err(|error| Error::Invalid(error.to_string()))?;
+    let lease = spec.lease;
+    let slots = if spec.handler.is_some() { spec.concurrency_max } else { 0 };
+
+    // The client of a gateway chooses the tenant of its worker, and a name alone must create neither a record nor series.
+    let has_settings = spec.declaration.options.is_some() || !spec.declaration.schedules.is_empty();
+    let creates_queue = !is_further || queue.tenant().is_empty() || has_settings;
+    let runner = AttemptRunner::new(queue, spec);
+    if creates_queue {
+        runner.metrics();
     }
 
-    /// Returns a further worker, whose id is unique. Once `is_lost` is set, its stop gives no job back.
-    #[doc(hidden)]
-    pub fn further_worker(
-        &self,
-        spec: QueueSpec,
-        program: Handle,
-        is_lost: Arc<AtomicBool>,
-    ) -> Result<ChildSpec, Error> {
-        self.worker_with(spec, program, Some(is_lost))
-    }
+    let link = Arc::new(QueueLink {
+        jobs: jobs.clone(),
+        runner,
+        program,
+        creates_queue,
+        is_declared: AtomicBool::new(false),
+        name,
+        is_lost: is_lost.unwrap_or_default(),
+    });
+    let worker = Worker::unnamed(move || {
+        // Each input stands for a request or a job, so their number is bounded.
+        let inbox = InputQueue::new(1);
+        let id = link.jobs.0.rng.lock().next_u64();
+        let machine = JobPuller::new(id, lease, slots);
+        let effects = PullerEffects::new(Arc::clone(&link), inbox.clone());
+        (MachineActor::default(), MachineParts::new(machine, effects, TokioClock, inbox))
+    });
 
-    fn worker_with(
-        &self,
-        spec: QueueSpec,
-        program: Handle,
-        is_lost: Option<Arc<AtomicBool>>,
-    ) -> Result<ChildSpec, Error> {
-        let queue = spec.check()?;
-        self.0.entities.check_access(&queue)?;
-
-        // A node can have many further workers for one queue, so each gets a random name.
-        let is_further = is_lost.is_some();
-        let name = if is_further {
-            let number = self.0.rng.lock().next_u64();
-            address(None, &format!("{:.32}@{number:016x}", queue.id()))?
-        } else {
-            queue.clone()
-        };
-        let id = name.child_id().map_err(|error| Error::Invalid(error.to_string()))?;
-        let lease = spec.lease;
-        let slots = if spec.handler.is_some() { spec.concurrency_max } else { 0 };
-
-        // The client of a gateway chooses the tenant of its worker, and a name alone must create neither a record nor series.
-        let has_settings =
-            spec.declaration.options.is_some() || !spec.declaration.schedules.is_empty();
-        let creates_queue = !is_further || queue.tenant().is_empty() || has_settings;
-        let runner = AttemptRunner::new(queue, spec);
-        if creates_queue {
-            runner.metrics();
-        }
-
-        let link = Arc::new(QueueLink {
-            jobs: self.clone(),
-            runner,
-            program,
-            creates_queue,
-            is_declared: AtomicBool::new(false),
-            name,
-            is_lost: is_lost.unwrap_or_default(),
-        });
-        let worker = Worker::unnamed(move || {
-            // Each input stands for a request or a job, so their number is bounded.
-            let inbox = InputQueue::new(1);
-            let id = link.jobs.0.rng.lock().next_u64();
-            let machine = JobPuller::new(id, lease, slots);
-            let effects = PullerEffects::new(Arc::clone(&link), inbox.clone());
-            (MachineActor::default(), MachineParts::new(machine, effects, TokioClock, inbox))
-        });
-
-        let worker =
-            worker.id(id).shutdown(Shutdown::Timeout(STOP_TIMEOUT + Duration::from_secs(1)));
-        Ok(ChildSpec::from(worker).on_runtime(self.0.runtime.clone()))
-    }
+    let worker = worker.id(id).shutdown(Shutdown::Timeout(STOP_TIMEOUT + Duration::from_secs(1)));
+    Ok(ChildSpec::from(worker).on_runtime(jobs.0.runtime.clone()))
 }
 
 /// Connection of a worker to its queue, which outlasts a restart of the actor.
@@ -155,7 +159,9 @@ impl QueueLink {
     async fn wait(self: Arc<Self>) -> Input {
         let queue = self.runner.queue.clone();
         let request = Request::Wait.message();
-        let reply = self.jobs.0.entities.call_idempotent(queue, request, PULL_INTERVAL).await;
+        let reply = EntityClient::new(&self.jobs.0.entities)
+            .call_idempotent(queue, request, PULL_INTERVAL)
+            .await;
         Input::Woken(reply.ok().map(drop))
     }
 }

@@ -8,8 +8,8 @@ use macula_core::machine::Machine as _;
 use macula_core::network::BoxedFuture;
 use macula_core::supervision::Backoff;
 use macula_platform_entity::{
-    EntityBehavior, EntityInstance, EntityRuntime, EntityTurn, Error, KindPolicy, OwnRows,
-    RowActions, TurnOutcome,
+    EntityBehavior, EntityInstance, EntityRuntime, EntityRuntimeInternals as _, EntityTurn, Error,
+    KindPolicy, OwnRows, RowActions, TurnOutcome,
 };
 
 use crate::owner::{

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::random::SeededRng;
 use macula_core::stopping::DrainSignal;
-use macula_platform_entity::{EntityAddress, EntityRuntime, Error, QUEUE_KIND, check_name};
+use macula_platform_entity::{
+    EntityAddress, EntityRuntime, Error, QUEUE_KIND, check_name, read_states,
+};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -16,9 +17,6 @@ use tokio::sync::watch;
 use crate::outbox::JobOutbox;
 use crate::record::QueueRecord;
 use crate::status::QueueStatus;
-
-/// Time between two reads of all queues, for each queue that this node owns, in milliseconds.
-const READ_PAUSE_MS: u64 = 50;
 
 /// Queues of the cluster, as one node sees them.
 #[derive(Debug, Clone)]
@@ -35,14 +33,14 @@ pub(crate) struct Shared {
     /// Queues whose workers run on this node.
     pub(crate) local: watch::Sender<BTreeMap<EntityAddress, LocalQueue>>,
     pub(crate) suspects: SuspectJobs,
-    owned: Mutex<OwnedQueues>,
+    pub(crate) owned: Mutex<OwnedQueues>,
 }
 
 /// Queues that this node owns, as of the last read.
 #[derive(Debug, Default)]
-struct OwnedQueues {
-    queues: Vec<QueueStatus>,
-    fresh_until: Option<Instant>,
+pub(crate) struct OwnedQueues {
+    pub(crate) queues: Vec<QueueStatus>,
+    pub(crate) fresh_until: Option<Instant>,
 }
 
 /// Count of the running jobs of this node that are suspected of ending their process.
@@ -84,22 +82,6 @@ pub(crate) struct LocalQueue {
 }
 
 impl Jobs {
-    /// Returns the queues of a node, whose runtime is the current one. No other process has the seed.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn new(entities: EntityRuntime, drain: DrainSignal, seed: u64) -> Self {
-        Self(Arc::new(Shared {
-            entities,
-            drain,
-            runtime: Handle::current(),
-            rng: SeededRng::from_seed(seed).into(),
-            outboxes: Mutex::default(),
-            local: watch::Sender::default(),
-            suspects: SuspectJobs::default(),
-            owned: Mutex::default(),
-        }))
-    }
-
     /// Reads the queues whose names have a prefix from the store, in order. The read needs no host.
     ///
     /// A queue whose record cannot be decoded is [marked](QueueStatus::is_record_undecodable), so that it hides no other.
@@ -111,36 +93,15 @@ impl Jobs {
         self.read(prefix, false).await
     }
 
-    /// Reads the queues that this node owns. A node without shards of queues reads nothing.
-    ///
-    /// A read passes over all queues. So its result is kept for a time that grows with their number, which bounds the load.
-    #[doc(hidden)]
-    pub async fn owned_queues(&self) -> Result<Vec<QueueStatus>, Error> {
-        let is_stale =
-            self.0.owned.lock().fresh_until.is_none_or(|until| until <= TokioClock.now());
-        if is_stale {
-            let queues = self.read("", true).await?;
-            let pause = Duration::from_millis(READ_PAUSE_MS * queues.len() as u64);
-            *self.0.owned.lock() =
-                OwnedQueues { queues, fresh_until: Some(TokioClock.now() + pause) };
-        }
-        Ok(self.0.owned.lock().queues.clone())
-    }
-
-    /// Returns the queues of this node that it cannot reach or declare, each with the error.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn problems(&self) -> Vec<(String, Error)> {
-        let problem = |(queue, local): (&EntityAddress, &LocalQueue)| {
-            let error = local.declare_error.as_ref().or(local.pull_error.as_ref())?;
-            Some((queue.id().to_owned(), error.clone()))
-        };
-        self.0.local.borrow().iter().filter_map(problem).collect()
-    }
-
-    async fn read(&self, prefix: &str, only_own: bool) -> Result<Vec<QueueStatus>, Error> {
+    pub(crate) async fn read(
+        &self,
+        prefix: &str,
+        only_own: bool,
+    ) -> Result<Vec<QueueStatus>, Error> {
         let mut queues = Vec::new();
-        for (name, state) in Box::pin(self.0.entities.states(QUEUE_KIND, prefix, only_own)).await? {
+        for (name, state) in
+            Box::pin(read_states(&self.0.entities, QUEUE_KIND, prefix, only_own)).await?
+        {
             queues.push(match QueueRecord::decode(&state) {
                 Ok(record) => record.status(name),
                 Err(_) => QueueStatus { name, is_record_undecodable: true, ..Default::default() },

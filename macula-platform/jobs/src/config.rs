@@ -199,13 +199,6 @@ impl<J: Job> Queue<J> {
         self.with(|options| options.once_ttl_ms = ceil_ms(ttl))
     }
 
-    /// Returns the queue without its type.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn into_spec(self) -> QueueSpec {
-        self.0
-    }
-
     fn with(mut self, change: impl FnOnce(&mut QueueOptions)) -> Self {
         change(self.0.declaration.options.get_or_insert_default());
         self
@@ -213,6 +206,12 @@ impl<J: Job> Queue<J> {
 }
 
 impl QueueSpec {
+    /// Returns a queue without its type.
+    #[must_use]
+    pub fn new<J: Job>(queue: Queue<J>) -> Self {
+        queue.0
+    }
+
     /// Checks the options, and returns the entity of the queue.
     pub(crate) fn check(&self) -> Result<EntityAddress, Error> {
         let address = self.address.clone()?;

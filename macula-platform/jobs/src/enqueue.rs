@@ -8,7 +8,9 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_core::network::BoxedFuture;
 use macula_core::wire::normalize;
-use macula_platform_entity::{EntityAddress, EntityRuntime, Error, TurnActions};
+use macula_platform_entity::{
+    EntityAddress, EntityRuntime, EntityRuntimeInternals as _, Error, TurnActions,
+};
 use parking_lot::Mutex;
 
 use crate::client::{Jobs, address};
@@ -88,15 +90,6 @@ macro_rules! job_options {
     };
 }
 
-impl Jobs {
-    /// Returns a job that is stored when it is awaited. Programs call the method of their node.
-    #[doc(hidden)]
-    pub fn enqueue<J: Job>(&self, job: &J) -> Enqueue {
-        let untyped = Enqueue::new(self.clone(), J::QUEUE.into(), encode("the job", job));
-        Enqueue { normalize: normalize::<J>, ..untyped }
-    }
-}
-
 impl Enqueue {
     pub(crate) fn new(jobs: Jobs, queue: Cow<'static, str>, body: Result<Bytes, Error>) -> Self {
         Self {
@@ -109,6 +102,11 @@ impl Enqueue {
             refuses_conflict: false,
             normalize: |_| None,
         }
+    }
+
+    pub(crate) fn typed<J: Job>(jobs: Jobs, job: &J) -> Self {
+        let untyped = Self::new(jobs, J::QUEUE.into(), encode("the job", job));
+        Self { normalize: normalize::<J>, ..untyped }
     }
 
     job_options!();
@@ -157,19 +155,22 @@ impl IntoFuture for Enqueue {
     }
 }
 
-impl<'a, E, J: Job> EntityEnqueue<'a, E, J> {
-    /// Returns a job of the entity `from`. Programs call the method of their context.
-    #[doc(hidden)]
-    pub fn new(
-        entities: &'a EntityRuntime,
-        from: &'a EntityAddress,
-        actions: &'a Mutex<TurnActions>,
-        job: &J,
-    ) -> Result<Self, Error> {
-        let new = NewJob::new(encode("the job", job)?);
-        Ok(Self { entities, from, actions, tenant: None, new, types: PhantomData })
-    }
+/// Returns a job of the entity `from`. Programs call the method of their context.
+///
+/// # Errors
+///
+/// [`Error`] if the job cannot be encoded.
+pub fn enqueue_from_entity<'a, E, J: Job>(
+    entities: &'a EntityRuntime,
+    from: &'a EntityAddress,
+    actions: &'a Mutex<TurnActions>,
+    job: &J,
+) -> Result<EntityEnqueue<'a, E, J>, Error> {
+    let new = NewJob::new(encode("the job", job)?);
+    Ok(EntityEnqueue { entities, from, actions, tenant: None, new, types: PhantomData })
+}
 
+impl<E, J: Job> EntityEnqueue<'_, E, J> {
     job_options!();
 
     /// Sends this entity the request `R` when the job has ended, once. The method of `R` has `#[request(report)]`.

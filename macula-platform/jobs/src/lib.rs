@@ -10,6 +10,7 @@
 //! | the owner of a queue | `owner`; its IO is `behavior`, and its stored form is `record` and `rows` |
 //! | workers | `proto`; its IO is `actor` and `attempt` |
 //! | operators | `operator`, `status` |
+//! | interface to the node | `node` |
 
 // Design decisions: `docs/design.md#jobs`.
 
@@ -25,6 +26,7 @@ mod job;
 pub mod limits;
 #[doc(hidden)]
 pub mod metrics;
+mod node;
 mod operator;
 mod outbox;
 mod owner;
@@ -36,12 +38,14 @@ mod status;
 mod tests;
 mod wire;
 
+pub use actor::{further_worker, queue_worker};
 pub use client::Jobs;
 pub use config::Queue;
 pub use cron::Cron;
-pub use enqueue::{Enqueue, EntityEnqueue};
+pub use enqueue::{Enqueue, EntityEnqueue, enqueue_from_entity};
 pub use job::{Enqueued, Finished, Job, JobContext, JobError, JobReport};
-pub use operator::QueueRef;
+pub use node::JobsInternals;
+pub use operator::{QueueRef, enqueue_encoded};
 pub use status::{JobPage, JobState, QueueStatus, ScheduleStatus, StoredJob};
 #[doc(hidden)]
 pub use {behavior::QueueBehavior, config::QueueSpec};

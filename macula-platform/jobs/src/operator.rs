@@ -49,12 +49,6 @@ impl QueueRef {
         self.send(Request::Status).await
     }
 
-    /// Adds a job in MessagePack, for a caller without its type.
-    #[doc(hidden)]
-    pub fn add(&self, body: Bytes) -> Enqueue {
-        Enqueue::new(self.jobs.clone(), self.name.clone().into(), Ok(body))
-    }
-
     /// Reads at most `max` jobs with a state, after the cursor of the page before.
     pub async fn list(
         &self,
@@ -219,4 +213,9 @@ impl QueueRef {
         let to = address(None, &self.name)?;
         Box::pin(request.send(&self.jobs.0.entities, &to, TIMEOUT)).await
     }
+}
+
+/// Adds a job in MessagePack, for a caller without its type.
+pub fn enqueue_encoded(queue: &QueueRef, body: Bytes) -> Enqueue {
+    Enqueue::new(queue.jobs.clone(), queue.name.clone().into(), Ok(body))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::wire::{Limits, validate};
 use macula_platform_entity::{
-    EntityAddress, EntityMessage, EntityRequest, EntityRuntime, Error, check_name,
+    EntityAddress, EntityClient, EntityMessage, EntityRequest, EntityRuntime, Error, check_name,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -316,9 +316,11 @@ impl Request {
         let is_idempotent =
             matches!(self, Self::Declare(_) | Self::Pull(_) | Self::Status | Self::List(..));
         let reply = if is_idempotent {
-            entities.call_idempotent(to, message, timeout).await
+            EntityClient::new(entities).call_idempotent(to, message, timeout).await
         } else {
-            entities.call(EntityRequest { to, message, once: None, timeout }).await
+            EntityClient::new(entities)
+                .call(EntityRequest { to, message, once: None, timeout })
+                .await
         };
         decode("the reply", &reply?).map_err(|error| Error::Unknown(error.to_string()))
     }

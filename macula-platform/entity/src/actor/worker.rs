@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::reports::ActorReports;
+use crate::address::EntityAddressInternals as _;
 use crate::error::Error;
 use crate::kind::KindRuntime;
 use crate::label_value::{check_labels, valid_labels};

@@ -13,116 +13,110 @@ use tracing::{Instrument as _, Span};
 use crate::runtime::EntityRuntime;
 use crate::runtime::batch::outbox::{OutboxCall, OutboxKey, OutcomeSender};
 use crate::runtime::batch::{BATCH_CALLS_MAX, BATCH_LEN_MAX, BATCHED_LEN_MAX, LINGER};
+use crate::service;
 use crate::wire::{BatchedCall, CallAttempt, Request, Response};
 
 /// Interval at which a batch checks whether a caller still waits.
 const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
 
-impl EntityRuntime {
-    /// Sends an attempt to an owner, which may be this node.
-    pub(crate) async fn send_attempt(
-        &self,
-        owner: NodeId,
-        attempt: &CallAttempt,
-        deadline: Instant,
-    ) -> Response {
-        let mut response = None;
-        // A node that records the spans of calls sends each call alone, with its trace.
-        let span = self
-            .may_batch(owner, attempt)
-            .then(|| tracing::debug_span!(target: CALL_SPAN_TARGET, "entity"));
-        let may_queue = span.as_ref().is_some_and(Span::is_disabled);
+/// Sends an attempt to an owner, which may be this node.
+pub(super) async fn send_attempt(
+    runtime: &EntityRuntime,
+    owner: NodeId,
+    attempt: &CallAttempt,
+    deadline: Instant,
+) -> Response {
+    let mut response = None;
+    // A node that records the spans of calls sends each call alone, with its trace.
+    let span = may_batch(runtime, owner, attempt)
+        .then(|| tracing::debug_span!(target: CALL_SPAN_TARGET, "entity"));
+    let may_queue = span.as_ref().is_some_and(Span::is_disabled);
 
-        // The call counts as open until its response, also if it is sent alone.
-        let _open = may_queue.then(|| {
-            let key = OutboxKey { owner, runtime: Handle::current().id() };
-            let is_oldest = attempt.done_below == attempt.id.serial;
-            let open = self.0.outboxes.open(key, is_oldest, || {
-                let (outcome, receiver) = oneshot::channel();
-                response = Some(receiver);
-                OutboxCall { call: BatchedCall::new(attempt), deadline, outcome }
-            });
-            if open.needs_sender {
-                spawn_stealable(
-                    OutboxSender { runtime: self.clone(), key, has_ended: false }.run(),
-                );
-            }
-            open
+    // The call counts as open until its response, also if it is sent alone.
+    let _open = may_queue.then(|| {
+        let key = OutboxKey { owner, runtime: Handle::current().id() };
+        let is_oldest = attempt.done_below == attempt.id.serial;
+        let open = runtime.0.outboxes.open(key, is_oldest, || {
+            let (outcome, receiver) = oneshot::channel();
+            response = Some(receiver);
+            OutboxCall { call: BatchedCall::new(attempt), deadline, outcome }
         });
-
-        if let Some(response) = response
-            && let Some(response) = response.await.unwrap_or_else(|_| Some(lost(owner)))
-        {
-            return response;
+        if open.needs_sender {
+            spawn_stealable(OutboxSender { runtime: runtime.clone(), key, has_ended: false }.run());
         }
+        open
+    });
 
+    if let Some(response) = response
+        && let Some(response) = response.await.unwrap_or_else(|_| Some(lost(owner)))
+    {
+        return response;
+    }
+
+    let left = deadline.saturating_duration_since(TokioClock.now());
+    let request = |attempt: CallAttempt| match attempt.user.clone() {
+        Some(user) => Request::UserCall(user, attempt),
+        None => Request::Call(attempt),
+    };
+    let alone = Box::pin(service::request(runtime, owner, request(attempt.clone()), left));
+    alone.instrument(span.unwrap_or_else(Span::none)).await
+}
+
+/// Returns false also within the handler of a call, whose deadline and trace a batch would not inherit.
+fn may_batch(runtime: &EntityRuntime, owner: NodeId, attempt: &CallAttempt) -> bool {
+    owner != runtime.0.parts.node
+        && !attempt.is_retry
+        && !attempt.is_repair()
+        && !attempt.is_idempotent()
+        && attempt.chain.is_empty()
+        && attempt.len() <= BATCHED_LEN_MAX
+        && runtime.0.directory.takes_batches(attempt.to.kind(), owner)
+        && runtime.0.parts.port.time_left().is_none()
+}
+
+/// Sends a batch, and collects its outcomes while a caller waits.
+async fn exchange(runtime: EntityRuntime, owner: NodeId, batch: Vec<OutboxCall>) {
+    let Some(deadline) = batch.iter().map(|queued| queued.deadline).max() else { return };
+    let (calls, mut waiting): (_, Vec<_>) =
+        batch.into_iter().map(|queued| (queued.call, Some(queued.outcome))).unzip();
+    let mut request = Request::Calls(runtime.0.parts.client, calls);
+
+    // Each response has at least one outcome, so the number of calls limits the rounds.
+    for round in 0..waiting.len() {
         let left = deadline.saturating_duration_since(TokioClock.now());
-        let request = |attempt: CallAttempt| match attempt.user.clone() {
-            Some(user) => Request::UserCall(user, attempt),
-            None => Request::Call(attempt),
+        let response = tokio::select! {
+            biased;
+            () = all_closed(&waiting) => return,
+            response = service::request(&runtime, owner, request, left) => response,
         };
-        let alone = Box::pin(self.request(owner, request(attempt.clone()), left));
-        alone.instrument(span.unwrap_or_else(Span::none)).await
-    }
 
-    /// Returns false also within the handler of a call, whose deadline and trace a batch would not inherit.
-    fn may_batch(&self, owner: NodeId, attempt: &CallAttempt) -> bool {
-        owner != self.0.parts.node
-            && !attempt.is_retry
-            && !attempt.is_repair()
-            && !attempt.is_idempotent()
-            && attempt.chain.is_empty()
-            && attempt.len() <= BATCHED_LEN_MAX
-            && self.0.directory.takes_batches(attempt.to.kind(), owner)
-            && self.0.parts.port.time_left().is_none()
-    }
-
-    /// Sends a batch, and collects its outcomes while a caller waits.
-    async fn exchange(self, owner: NodeId, batch: Vec<OutboxCall>) {
-        let Some(deadline) = batch.iter().map(|queued| queued.deadline).max() else { return };
-        let (calls, mut waiting): (_, Vec<_>) =
-            batch.into_iter().map(|queued| (queued.call, Some(queued.outcome))).unzip();
-        let mut request = Request::Calls(self.0.parts.client, calls);
-
-        // Each response has at least one outcome, so the number of calls limits the rounds.
-        for round in 0..waiting.len() {
-            let left = deadline.saturating_duration_since(TokioClock.now());
-            let response = tokio::select! {
-                biased;
-                () = all_closed(&waiting) => return,
-                response = self.request(owner, request, left) => response,
-            };
-
-            let for_all = match response {
-                Response::Outcomes(outcomes, rest) => {
-                    for (index, response) in outcomes {
-                        if let Some(caller) = waiting.get_mut(index).and_then(Option::take) {
-                            drop(caller.send(Some(response)));
-                        }
+        let for_all = match response {
+            Response::Outcomes(outcomes, rest) => {
+                for (index, response) in outcomes {
+                    if let Some(caller) = waiting.get_mut(index).and_then(Option::take) {
+                        drop(caller.send(Some(response)));
                     }
-                    let Some(rest) = rest else { return };
-                    request = Request::Collect(rest);
-                    continue;
                 }
-                // The owner has not taken the batch, so each caller can send its call alone.
-                Response::Refused(_)
-                | Response::NotOwner
-                | Response::Retry { may_have_run: false, .. }
-                    if round == 0 =>
-                {
-                    None
-                }
-                Response::Retry { reason, .. } => {
-                    Some(Response::Retry { reason, may_have_run: true })
-                }
-                _ => Some(lost(owner)),
-            };
-
-            for caller in waiting.into_iter().flatten() {
-                drop(caller.send(for_all.clone()));
+                let Some(rest) = rest else { return };
+                request = Request::Collect(rest);
+                continue;
             }
-            return;
+            // The owner has not taken the batch, so each caller can send its call alone.
+            Response::Refused(_)
+            | Response::NotOwner
+            | Response::Retry { may_have_run: false, .. }
+                if round == 0 =>
+            {
+                None
+            }
+            Response::Retry { reason, .. } => Some(Response::Retry { reason, may_have_run: true }),
+            _ => Some(lost(owner)),
+        };
+
+        for caller in waiting.into_iter().flatten() {
+            drop(caller.send(for_all.clone()));
         }
+        return;
     }
 }
 
@@ -155,7 +149,7 @@ impl OutboxSender {
             let mut last = None;
             if round_trip.is_some_and(|time| shared.outboxes.is_near(self.key, time)) {
                 for batch in split(calls) {
-                    last = Some(tokio::spawn(self.runtime.clone().exchange(owner, batch)));
+                    last = Some(tokio::spawn(exchange(self.runtime.clone(), owner, batch)));
                 }
             } else {
                 for queued in calls {

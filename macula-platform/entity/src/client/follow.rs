@@ -12,13 +12,14 @@ use macula_core::identity::NodeId;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, sleep_until, timeout};
 
+use super::batches::send_attempt;
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::limits::{FOLLOW_INTERVAL, millis};
 use crate::placement::directory::owner_in;
 use crate::rows::record::encode;
-use crate::runtime::EntityRuntime;
 use crate::runtime::followed::{ViewChannels, ViewKey, ViewRead};
+use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::wire::{
     CallAttempt, EntityCallId, EntityMessage, FOLLOW_REQUEST, IDEMPOTENT_SERIAL, Response,
 };
@@ -55,25 +56,6 @@ struct ViewReader {
     wanted: watch::Receiver<u64>,
     /// Number of the current read.
     number: u64,
-}
-
-impl EntityRuntime {
-    /// Begins to follow an entity with a request that only reads.
-    #[doc(hidden)]
-    pub fn follow(&self, to: EntityAddress, message: &EntityMessage) -> EncodedFollower {
-        let key = (to, encode(message));
-        let start_reader = |ViewChannels { wanted, reads, permits }| {
-            let (to, body) = key.clone();
-            let message = EntityMessage { name: FOLLOW_REQUEST.to_owned(), body };
-            let id = EntityCallId { client: self.0.parts.client, serial: IDEMPOTENT_SERIAL };
-            let attempt = CallAttempt::new(to, message, id);
-            let reader = ViewReader { runtime: self.clone(), attempt, permits, wanted, number: 0 };
-            self.0.directory.spawn(reader.run(reads))
-        };
-
-        let (reads, first) = self.0.followed.add_follower(&key, start_reader);
-        EncodedFollower { runtime: self.clone(), key, reads, first, last: None }
-    }
 }
 
 impl ViewReader {
@@ -138,7 +120,7 @@ impl ViewReader {
         // A request without a response may have ended its host. The owner of a retry counts such crashes.
         attempt.is_retry = true;
         let response =
-            Box::pin(runtime.send_attempt(owner, &sent, TokioClock.now() + READ_TIMEOUT));
+            Box::pin(send_attempt(runtime, owner, &sent, TokioClock.now() + READ_TIMEOUT));
         let response = timeout(READ_TIMEOUT, response).await;
         attempt.is_retry = match &response {
             Ok(Response::Done(_) | Response::Refused(_)) => false,
@@ -169,6 +151,23 @@ const fn is_outage(error: &Error) -> bool {
 }
 
 impl EncodedFollower {
+    /// Begins to follow an entity with a request that only reads.
+    pub fn new(runtime: &EntityRuntime, to: EntityAddress, message: &EntityMessage) -> Self {
+        let key = (to, encode(message));
+        let start_reader = |ViewChannels { wanted, reads, permits }| {
+            let (to, body) = key.clone();
+            let message = EntityMessage { name: FOLLOW_REQUEST.to_owned(), body };
+            let id = EntityCallId { client: runtime.0.parts.client, serial: IDEMPOTENT_SERIAL };
+            let attempt = CallAttempt::new(to, message, id);
+            let reader =
+                ViewReader { runtime: runtime.clone(), attempt, permits, wanted, number: 0 };
+            runtime.0.directory.spawn(reader.run(reads))
+        };
+
+        let (reads, first) = runtime.0.followed.add_follower(&key, start_reader);
+        Self { runtime: runtime.clone(), key, reads, first, last: None }
+    }
+
     /// Waits for a reply that differs from the last result.
     ///
     /// # Errors

@@ -21,7 +21,8 @@ use super::host_faults::{HostFaults, WithFaults};
 use crate::rows::record::EntityRecord;
 use crate::{
     Config, EmbeddedStore, EntityAddress, EntityBehavior, EntityPublisher, EntityRuntime,
-    EntityRuntimeParts, EntityStore, EntityStores, KindOptions,
+    EntityRuntimeInternals as _, EntityRuntimeParts, EntityService, EntityStore, EntityStores,
+    KindOptions, host_kind, host_worker,
 };
 
 /// Program of the hosts, with the observations of its handlers.
@@ -120,7 +121,7 @@ fn runtime(
     if let Some(path) = &setup.trials {
         runtime.record_trials_in(path.clone());
     }
-    world.group.wires.serve(node(number), Lane::Entity, runtime.service());
+    world.group.wires.serve(node(number), Lane::Entity, Arc::new(EntityService(runtime.clone())));
     runtime
 }
 
@@ -191,7 +192,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
             root = root.child(child);
             kinds.push((kind, WithFaults(behavior, Arc::clone(&self.setup.faults)), supervisor));
         }
-        let root = root.child(runtime.host_worker(self.setup.version.clone()).unwrap());
+        let root = root.child(host_worker(&runtime, self.setup.version.clone()).unwrap());
         let options = TreeOptions {
             entropy: Some(SeededRng::from_seed(self.setup.seed)),
             ..TreeOptions::default()
@@ -199,7 +200,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
         let tree = root.start_in(options, Default::default()).await.unwrap();
         for (kind, behavior, supervisor) in kinds {
             let checker =
-                runtime.host_kind(kind, self.setup.options, Arc::new(behavior), supervisor);
+                host_kind(&runtime, kind, self.setup.options, Arc::new(behavior), supervisor);
             if let Some(checker) = checker {
                 tree.handle().start_child(checker).await.unwrap();
             }

@@ -20,18 +20,19 @@ use macula_platform_store::kv::command::Revision;
 use tokio::time::sleep;
 
 use crate::address::EntityAddress;
+use crate::client::EntityClient;
 use crate::error::Error;
 use crate::kind::KindRuntime;
 use crate::label_value::EntityLabels;
 use crate::limits::{PAGE_ROWS, SHARDS};
 use crate::placement::directory::TableView;
 use crate::placement::table::{KindTable, PlacementTable};
-use crate::rows;
 use crate::rows::record::{EntityRecord, encode};
 use crate::runtime::EntityRuntime;
 use crate::store::EntityStore;
 use crate::turn::labels_of;
 use crate::wire::{EntityMessage, LabelStatus, RELABEL_REQUEST, Request, Response};
+use crate::{rows, service};
 
 /// Shortest time without a move before a check. Each failure doubles the time.
 const DELAY_MIN: Duration = Duration::from_millis(250);
@@ -81,40 +82,33 @@ fn settled(kind: &KindTable) -> Option<(NodeId, Revision)> {
     (equal.count() == usize::from(SHARDS)).then_some((first, last))
 }
 
-impl EntityRuntime {
-    /// Returns the reasons why the checks of labels on this node keep failing.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn label_problems(&self) -> Vec<String> {
-        self.0
-            .kinds
-            .read()
-            .values()
-            .filter_map(|hosted| hosted.labels.lock().problem.clone())
-            .collect()
-    }
-
-    /// Returns true if a label is known to be right for all entities. Fails for a label that the hosts do not have.
-    pub(super) async fn is_label_checked(
-        &self,
-        table: &PlacementTable,
-        kind: &str,
-        label: &str,
-    ) -> Result<bool, Error> {
-        let Some((node, last)) = table.kinds.get(kind).and_then(settled) else { return Ok(false) };
-        match self.label_status(node, kind, Vec::new()).await {
-            Some(LabelStatus { names, .. }) if !names.contains(label) => {
-                Err(Error::Invalid(format!("{kind:?} has no label {label:?}, only {names:?}")))
-            }
-            status => Ok(status.is_some_and(|status| status.checked == last)),
+/// Returns true if a label is known to be right for all entities. Fails for a label that the hosts do not have.
+pub(super) async fn is_label_checked(
+    runtime: &EntityRuntime,
+    table: &PlacementTable,
+    kind: &str,
+    label: &str,
+) -> Result<bool, Error> {
+    let Some((node, last)) = table.kinds.get(kind).and_then(settled) else { return Ok(false) };
+    match label_status(runtime, node, kind, Vec::new()).await {
+        Some(LabelStatus { names, .. }) if !names.contains(label) => {
+            Err(Error::Invalid(format!("{kind:?} has no label {label:?}, only {names:?}")))
         }
+        status => Ok(status.is_some_and(|status| status.checked == last)),
     }
+}
 
-    async fn label_status(&self, node: NodeId, kind: &str, shards: Vec<u8>) -> Option<LabelStatus> {
-        match self.request(node, Request::Labels(kind.to_owned(), shards), STATUS_TIMEOUT).await {
-            Response::Done(Ok(status)) => wire::decode(&status).ok(),
-            _ => None,
-        }
+async fn label_status(
+    runtime: &EntityRuntime,
+    node: NodeId,
+    kind: &str,
+    shards: Vec<u8>,
+) -> Option<LabelStatus> {
+    match service::request(runtime, node, Request::Labels(kind.to_owned(), shards), STATUS_TIMEOUT)
+        .await
+    {
+        Response::Done(Ok(status)) => wire::decode(&status).ok(),
+        _ => None,
     }
 }
 
@@ -177,7 +171,7 @@ impl LabelChecker {
         for node in claims.values().map(|claim| claim.node).collect::<BTreeSet<_>>() {
             let shards =
                 claims.iter().filter(|(_, claim)| claim.node == node).map(|(number, _)| *number);
-            let status = runtime.label_status(node, kind, shards.collect()).await;
+            let status = label_status(runtime, node, kind, shards.collect()).await;
             if status.is_none_or(|status| status.names != hosted.behavior.label_names()) {
                 let reason = format!("the host {} has other labels, or is not ready", node.short());
                 return Err(Error::Unavailable(reason));
@@ -271,6 +265,11 @@ impl LabelPass<'_> {
     /// Makes the owner derive the labels of an entity again, and write or delete the rows of the suspect ones.
     async fn relabel(&self, to: &EntityAddress, suspects: &EntityLabels) -> Result<Bytes, Error> {
         let message = EntityMessage { name: RELABEL_REQUEST.to_owned(), body: encode(suspects) };
-        Box::pin(self.checker.runtime.call_idempotent(to.clone(), message, RELABEL_TIMEOUT)).await
+        Box::pin(EntityClient::new(&self.checker.runtime).call_idempotent(
+            to.clone(),
+            message,
+            RELABEL_TIMEOUT,
+        ))
+        .await
     }
 }

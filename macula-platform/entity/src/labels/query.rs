@@ -5,12 +5,14 @@ use std::ops::{Bound, RangeBounds};
 use macula_core::network::BoxedFuture;
 use macula_platform_store::kv::limits::PAGE_MAX;
 
+use super::check::is_label_checked;
 use crate::address::{check_identifier, check_kind};
 use crate::error::Error;
 use crate::label_value::{LabelValue, check_labels};
 use crate::operator::inspect::EntityPage;
+use crate::operator::unknown_kinds::check_known;
 use crate::rows;
-use crate::runtime::EntityRuntime;
+use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 
 /// Search for the entities with a label, which begins when it is awaited.
 ///
@@ -33,12 +35,9 @@ pub struct LabelQuery {
     max: usize,
 }
 
-impl EntityRuntime {
-    /// Lists the entities of a kind that have a label.
-    #[doc(hidden)]
-    pub fn find(&self, kind: String, label: String) -> LabelQuery {
-        LabelQuery { runtime: self.clone(), kind, label, ranges: Vec::new(), after: None, max: 100 }
-    }
+/// Lists the entities of a kind that have a label.
+pub fn find_by_label(runtime: &EntityRuntime, kind: String, label: String) -> LabelQuery {
+    LabelQuery { runtime: runtime.clone(), kind, label, ranges: Vec::new(), after: None, max: 100 }
 }
 
 impl LabelQuery {
@@ -74,9 +73,9 @@ impl LabelQuery {
 
         let table = runtime.read_table().await?;
         if !table.kinds.contains_key(&**kind) {
-            runtime.check_known(kind).await?;
+            check_known(runtime, kind).await?;
         }
-        let is_partial = !runtime.is_label_checked(&table, kind, label).await?;
+        let is_partial = !is_label_checked(runtime, &table, kind, label).await?;
         let mut page = EntityPage { is_partial, ..EntityPage::default() };
         let Some((marker, _)) = &table.marker else { return Ok(page) };
         let store = runtime.0.parts.stores.open_marked(marker).await?;

@@ -17,104 +17,108 @@ const NOTICE_TIME: Duration = Duration::from_secs(10);
 /// Time limit for reading the marks of the cluster in a diagnosis.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 
-#[doc(hidden)]
-impl EntityRuntime {
-    /// Makes this cluster the owner of its database, and fences all others. Returns the name of the cluster's store, which
-    /// stays the same if the cluster has chosen another one.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Conflict`] with the current owner, unless the adoption is forced. After [`Error::Unknown`], repeat the call.
-    pub async fn adopt_store(&self, name: &str, is_forced: bool) -> Result<String, Error> {
-        let kv = self.0.parts.kv.for_new_user();
-        let store = self.0.parts.stores.find(name)?;
-        let shared = store.shared().ok_or_else(|| {
-            Error::Invalid(format!("no other cluster can reach the store {name:?}"))
-        })?;
-        store.id().await?;
+/// Makes this cluster the owner of its database, and fences all others. Returns the name of the cluster's store, which
+/// stays the same if the cluster has chosen another one.
+///
+/// # Errors
+///
+/// [`Error::Conflict`] with the current owner, unless the adoption is forced. After [`Error::Unknown`], repeat the call.
+pub async fn adopt_store(
+    runtime: &EntityRuntime,
+    name: &str,
+    is_forced: bool,
+) -> Result<String, Error> {
+    let kv = runtime.0.parts.kv.for_new_user();
+    let store = runtime.0.parts.stores.find(name)?;
+    let shared = store
+        .shared()
+        .ok_or_else(|| Error::Invalid(format!("no other cluster can reach the store {name:?}")))?;
+    store.id().await?;
 
-        let local = OwningCluster::local(&kv).await?;
-        let marker = directory::read(&kv).await?.0.marker;
-        if !is_forced {
-            let owner = match OwningCluster::read(&*store).await? {
-                Some(owner) if owner.id == local.id => "belongs to this cluster already".to_owned(),
-                Some(owner) => format!("belongs to the cluster {}", owner.id),
-                None => "names no cluster".to_owned(),
-            };
-            return Err(Error::Conflict(format!(
-                "the database {owner}. Nothing was changed: force the adoption (--force) to stop the entities of each other \
-                 cluster that uses it"
-            )));
-        }
-        compat::check_adoption(shared).await?;
+    let local = OwningCluster::local(&kv).await?;
+    let marker = directory::read(&kv).await?.0.marker;
+    if !is_forced {
+        let owner = match OwningCluster::read(&*store).await? {
+            Some(owner) if owner.id == local.id => "belongs to this cluster already".to_owned(),
+            Some(owner) => format!("belongs to the cluster {}", owner.id),
+            None => "names no cluster".to_owned(),
+        };
+        return Err(Error::Conflict(format!(
+            "the database {owner}. Nothing was changed: force the adoption (--force) to stop the entities of each other \
+             cluster that uses it"
+        )));
+    }
+    compat::check_adoption(shared).await?;
 
-        let chosen = marker.as_ref().map(|(_, revision)| *revision);
-        let current = marker.map_or_else(|| name.to_owned(), |(marker, _)| marker.name);
-        while_paused(&kv, chosen, async |began| {
-            let adopted = async {
-                // Hosts of release 0.2.0 know no owner. The new id keeps them from starting.
-                shared.renew().await?;
-                local.seize(&*store).await?;
-                tokio::time::sleep(NOTICE_TIME).await;
-                let marker = StoreMarker { name: name.to_owned(), id: shared.renew().await? };
-                if current == name { switch(&kv, began, &marker).await } else { Ok(()) }
-            };
-            adopted.await.map_err(|error| {
-                Error::Unknown(format!("the adoption has failed, so repeat it: {error}"))
-            })
+    let chosen = marker.as_ref().map(|(_, revision)| *revision);
+    let current = marker.map_or_else(|| name.to_owned(), |(marker, _)| marker.name);
+    while_paused(&kv, chosen, async |began| {
+        let adopted = async {
+            // Hosts of release 0.2.0 know no owner. The new id keeps them from starting.
+            shared.renew().await?;
+            local.seize(&*store).await?;
+            tokio::time::sleep(NOTICE_TIME).await;
+            let marker = StoreMarker { name: name.to_owned(), id: shared.renew().await? };
+            if current == name { switch(&kv, began, &marker).await } else { Ok(()) }
+        };
+        adopted.await.map_err(|error| {
+            Error::Unknown(format!("the adoption has failed, so repeat it: {error}"))
         })
-        .await?;
-        Ok(current)
+    })
+    .await?;
+    Ok(current)
+}
+
+/// Returns the problems of a store, and changes nothing.
+///
+/// # Errors
+///
+/// [`Error::Conflict`] if this node lacks the store.
+pub async fn diagnose_store(
+    runtime: &EntityRuntime,
+    name: &str,
+) -> Result<Vec<StoreFinding>, Error> {
+    let store = runtime.0.parts.stores.find(name)?;
+    let Some(shared) = store.shared() else { return Ok(Vec::new()) };
+    let mut findings = shared.diagnose().await;
+    if findings.iter().any(|finding| finding.is_error) {
+        return Ok(findings);
     }
 
-    /// Returns the problems of a store, and changes nothing.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Conflict`] if this node lacks the store.
-    pub async fn diagnose_store(&self, name: &str) -> Result<Vec<StoreFinding>, Error> {
-        let store = self.0.parts.stores.find(name)?;
-        let Some(shared) = store.shared() else { return Ok(Vec::new()) };
-        let mut findings = shared.diagnose().await;
-        if findings.iter().any(|finding| finding.is_error) {
-            return Ok(findings);
+    match diagnose_owner(runtime, name, &*store, shared).await {
+        Ok(()) => {}
+        Err(Error::Conflict(found)) => {
+            findings.push(StoreFinding::new(true, &found, "see `macula entity adopt --help`"));
         }
+        Err(error) => {
+            let found = format!("the cluster of the database is unknown: {error}");
+            findings.push(StoreFinding::new(false, &found, "try again"));
+        }
+    }
+    Ok(findings)
+}
 
-        match self.diagnose_owner(name, &*store, shared).await {
-            Ok(()) => {}
-            Err(Error::Conflict(found)) => {
-                findings.push(StoreFinding::new(true, &found, "see `macula entity adopt --help`"));
-            }
-            Err(error) => {
-                let found = format!("the cluster of the database is unknown: {error}");
-                findings.push(StoreFinding::new(false, &found, "try again"));
-            }
+async fn diagnose_owner(
+    runtime: &EntityRuntime,
+    name: &str,
+    store: &dyn EntityStore,
+    shared: &dyn SharedEntityStore,
+) -> Result<(), Error> {
+    let kv = runtime.0.parts.kv.for_new_user().timeout(DIAGNOSIS_TIMEOUT);
+    let marker = directory::read(&kv).await?.0.marker.filter(|(marker, _)| marker.name == name);
+
+    let mut id = None;
+    if shared.exists().await? {
+        if marker.is_none() {
+            check_unclaimed(store).await?;
         }
-        Ok(findings)
+        check_owner(store, &kv).await?;
+        id = Some(store.id().await?);
     }
 
-    async fn diagnose_owner(
-        &self,
-        name: &str,
-        store: &dyn EntityStore,
-        shared: &dyn SharedEntityStore,
-    ) -> Result<(), Error> {
-        let kv = self.0.parts.kv.for_new_user().timeout(DIAGNOSIS_TIMEOUT);
-        let marker = directory::read(&kv).await?.0.marker.filter(|(marker, _)| marker.name == name);
-
-        let mut id = None;
-        if shared.exists().await? {
-            if marker.is_none() {
-                check_unclaimed(store).await?;
-            }
-            check_owner(store, &kv).await?;
-            id = Some(store.id().await?);
-        }
-
-        if marker.is_some_and(|(marker, _)| Some(marker.id) != id) {
-            let reason = "the entities of this cluster are in another database: correct the URL";
-            return Err(Error::Conflict(reason.to_owned()));
-        }
-        Ok(())
+    if marker.is_some_and(|(marker, _)| Some(marker.id) != id) {
+        let reason = "the entities of this cluster are in another database: correct the URL";
+        return Err(Error::Conflict(reason.to_owned()));
     }
+    Ok(())
 }

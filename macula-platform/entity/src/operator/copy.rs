@@ -21,12 +21,12 @@ use crate::error::Error;
 use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX, SHARDS};
 use crate::placement::directory;
 use crate::placement::table::{COPY_KEY, PlacementTable};
-use crate::rows;
 use crate::runtime::EntityRuntime;
 use crate::store::ownership::{check_owner, check_unclaimed, claim};
 use crate::store::selection::put_marker;
 use crate::store::{EntityStore, StoreCommit};
 use crate::wire::{Request, Response, StoreMarker};
+use crate::{rows, service};
 
 const LEASE_TTL: Duration = Duration::from_secs(5);
 
@@ -118,7 +118,14 @@ async fn check_hosts(
     let ask = |host| async move {
         let mut attempts = 1;
         loop {
-            match runtime.request(host, Request::CheckStore(target.clone()), CHECK_TIMEOUT).await {
+            match service::request(
+                runtime,
+                host,
+                Request::CheckStore(target.clone()),
+                CHECK_TIMEOUT,
+            )
+            .await
+            {
                 Response::Retry { .. } if attempts < CHECK_ATTEMPTS_MAX => attempts += 1,
                 response => return (host, response),
             }

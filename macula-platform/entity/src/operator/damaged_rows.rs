@@ -14,53 +14,50 @@ use crate::runtime::EntityRuntime;
 use crate::store::{EntityStore, StoreCommit, for_each_row};
 use crate::wire::repair::EntityRepair;
 
-impl EntityRuntime {
-    /// Deletes the damaged rows that a repair covers. Returns true if there were any.
-    pub(super) async fn delete_damaged_rows(
-        &self,
-        address: &EntityAddress,
-        repair: &EntityRepair,
-    ) -> Result<bool, Error> {
-        let is_deletion = *repair == EntityRepair::Delete;
-        if !repair.overwrites_state() || (address.is_queue() && !is_deletion) {
-            return Ok(false);
-        }
-
-        // A node that cannot reach the store can still ask the owner for the repair itself.
-        let table = self.read_table().await?;
-        let Some((marker, _)) = &table.marker else { return Ok(false) };
-        let Ok(store) = self.0.parts.stores.open_marked(marker).await else { return Ok(false) };
-        let found = damaged_keys(&*store, address, is_deletion).await;
-        if !found.is_ok_and(|keys| !keys.is_empty()) {
-            return Ok(false);
-        }
-
-        // A copy that begins after this check takes a later epoch.
-        let fence = rows::fence(address.shard());
-        let epoch = store.acquire(vec![fence.clone()]).await?;
-        let later = self.read_table().await?;
-        if later.is_copying || later.marker != table.marker {
-            let reason =
-                "the entities are being copied to another store: repeat the repair afterwards";
-            return Err(Error::Conflict(reason.to_owned()));
-        }
-
-        // The owner may have written the rows before the new epoch.
-        let keys = damaged_keys(&*store, address, is_deletion).await?;
-        for chunk in keys.chunks(COMMIT_ROWS_MAX) {
-            let commit = StoreCommit {
-                fences: vec![(fence.clone(), epoch)],
-                writes: chunk.iter().map(|key| (key.clone(), None)).collect(),
-                is_deletion: true,
-            };
-            store.commit(commit).await.map_err(|error| {
-                Error::Unknown(format!(
-                    "damaged rows of {address} may be left, so repeat the repair: {error}"
-                ))
-            })?;
-        }
-        Ok(!keys.is_empty())
+/// Deletes the damaged rows that a repair covers. Returns true if there were any.
+pub(super) async fn delete_damaged_rows(
+    runtime: &EntityRuntime,
+    address: &EntityAddress,
+    repair: &EntityRepair,
+) -> Result<bool, Error> {
+    let is_deletion = *repair == EntityRepair::Delete;
+    if !repair.overwrites_state() || (address.is_queue() && !is_deletion) {
+        return Ok(false);
     }
+
+    // A node that cannot reach the store can still ask the owner for the repair itself.
+    let table = runtime.read_table().await?;
+    let Some((marker, _)) = &table.marker else { return Ok(false) };
+    let Ok(store) = runtime.0.parts.stores.open_marked(marker).await else { return Ok(false) };
+    let found = damaged_keys(&*store, address, is_deletion).await;
+    if !found.is_ok_and(|keys| !keys.is_empty()) {
+        return Ok(false);
+    }
+
+    // A copy that begins after this check takes a later epoch.
+    let fence = rows::fence(address.shard());
+    let epoch = store.acquire(vec![fence.clone()]).await?;
+    let later = runtime.read_table().await?;
+    if later.is_copying || later.marker != table.marker {
+        let reason = "the entities are being copied to another store: repeat the repair afterwards";
+        return Err(Error::Conflict(reason.to_owned()));
+    }
+
+    // The owner may have written the rows before the new epoch.
+    let keys = damaged_keys(&*store, address, is_deletion).await?;
+    for chunk in keys.chunks(COMMIT_ROWS_MAX) {
+        let commit = StoreCommit {
+            fences: vec![(fence.clone(), epoch)],
+            writes: chunk.iter().map(|key| (key.clone(), None)).collect(),
+            is_deletion: true,
+        };
+        store.commit(commit).await.map_err(|error| {
+            Error::Unknown(format!(
+                "damaged rows of {address} may be left, so repeat the repair: {error}"
+            ))
+        })?;
+    }
+    Ok(!keys.is_empty())
 }
 
 /// Returns the keys to delete. A record comes last, so that a repair which is repeated finds the remaining rows.

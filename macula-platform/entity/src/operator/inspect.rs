@@ -7,16 +7,16 @@ use macula_core::identity::NodeId;
 use macula_platform_store::kv::limits::PAGE_MAX;
 
 use super::copy::{CopyReport, copy};
-use super::stored::StoredEntity;
-use crate::address::{EntityAddress, check_kind};
+use super::stored::{StoredEntity, UnhostedKind, kinds_in, overdue, receivers};
+use super::unknown_kinds::check_known;
+use crate::address::{EntityAddress, EntityAddressInternals as _, ShardId, check_kind};
 use crate::error::Error;
 use crate::limits::SHARDS;
-use crate::placement::table::{KindTable, PlacementTable, ShardMove};
-use crate::rows;
+use crate::placement::table::{KindTable, ShardMove};
 use crate::rows::record::EntityRecord;
-use crate::runtime::EntityRuntime;
-use crate::runtime::condition::HostObstacle;
+use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::wire::{Request, Response};
+use crate::{rows, service};
 
 /// Time for which the read of an entity waits for the report of its owner.
 const OWNER_TIMEOUT: Duration = Duration::from_millis(400);
@@ -124,16 +124,6 @@ impl EntityRuntime {
         })
     }
 
-    /// Returns true if a node hosts a kind. The voters are asked only if this node knows no host.
-    #[doc(hidden)]
-    pub async fn has_host(&self, kind: &str) -> Result<bool, Error> {
-        let has_host = |table: &PlacementTable| table.hosted_kinds().any(|hosted| hosted == kind);
-        let is_own = self.0.kinds.read().contains_key(kind);
-        Ok(is_own
-            || self.0.directory.view().is_ok_and(|table| has_host(&table))
-            || has_host(&self.read_table().await?))
-    }
-
     /// Reads which node owns the shard of an entity; `None` if the shard is free.
     ///
     /// # Errors
@@ -142,7 +132,7 @@ impl EntityRuntime {
     pub async fn owner(&self, address: &EntityAddress) -> Result<Option<NodeId>, Error> {
         let owner = self.read_table().await?.claim(address.shard()).map(|claim| claim.node);
         if owner.is_none() {
-            self.check_known(address.kind()).await?;
+            check_known(self, address.kind()).await?;
         }
         Ok(owner)
     }
@@ -160,12 +150,13 @@ impl EntityRuntime {
 
         let mut stored = StoredEntity::read(&*store, address).await?;
         if stored == StoredEntity::default() {
-            return self.check_known(address.kind()).await.map(|()| None);
+            return check_known(self, address.kind()).await.map(|()| None);
         }
 
         if let Some(owner) = table.claim(address.shard())
             && let Response::Refused(Error::Failed(reason)) =
-                self.request(owner.node, Request::Problem(address.clone()), OWNER_TIMEOUT).await
+                service::request(self, owner.node, Request::Problem(address.clone()), OWNER_TIMEOUT)
+                    .await
         {
             stored.problem = Some(reason);
         }
@@ -196,7 +187,7 @@ impl EntityRuntime {
             .max(first.clone());
         let page = store.range(from, rows::end_of(&first), max.clamp(1, PAGE_MAX)).await?;
         if page.rows.is_empty() {
-            self.check_known(kind).await?;
+            check_known(self, kind).await?;
         }
 
         let id = |(key, _): &(String, Bytes)| key.strip_prefix(&states).map(str::to_owned);
@@ -210,51 +201,51 @@ impl EntityRuntime {
         Ok(EntityPage { ids, next, is_partial: false })
     }
 
-    /// Reads the ids and states of a kind that have a prefix, or only those in the shards of this node.
+    /// Reads the kinds that have rows and no host.
     ///
-    /// A record that cannot be decoded has a state of zero bytes.
-    #[doc(hidden)]
-    pub async fn states(
+    /// # Errors
+    ///
+    /// [`Error::Forbidden`] without the right to all entities, or another [`Error`] if the store cannot be read.
+    pub async fn unhosted_kinds(&self) -> Result<Vec<UnhostedKind>, Error> {
+        self.check_part(|| "**".to_owned())?;
+        let Some(store) = self.current_store().await? else { return Ok(Vec::new()) };
+
+        let table = self.read_table().await?;
+        let mut busy = kinds_in(&*store, "inbox/").await?;
+        busy.extend(kinds_in(&*store, "due/").await?);
+        let all = &kinds_in(&*store, "state/").await? | &busy;
+
+        let is_unhosted =
+            |kind: &String| table.kinds.get(kind.as_str()).is_none_or(|kind| kind.hosts.is_empty());
+        let unhosted = all.into_iter().filter(is_unhosted);
+        Ok(unhosted.map(|kind| UnhostedKind { has_work: busy.contains(&kind), kind }).collect())
+    }
+
+    /// Reads at most `max` entities of a kind that have waiting messages or are overdue, in the order of their addresses.
+    ///
+    /// The next page begins `after` the id of the last one.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Forbidden`] without the right to the whole kind, or another [`Error`] if the store cannot be read.
+    pub async fn waiting(
         &self,
         kind: &str,
-        prefix: &str,
-        only_own: bool,
-    ) -> Result<Vec<(String, Bytes)>, Error> {
-        if only_own && self.0.reports.lock().get(kind).is_none_or(|report| report.shards == 0) {
-            return Ok(Vec::new());
-        }
+        after: Option<&str>,
+        max: usize,
+    ) -> Result<Vec<EntityAddress>, Error> {
+        check_kind(kind)?;
+        self.check_kind_access(kind)?;
+        check_known(self, kind).await?;
+        let after = match after {
+            Some(id) => EntityAddress::new(kind, id)?,
+            None => EntityAddress::before(&ShardId { number: 0, kind: kind.into() }),
+        };
 
-        self.check_part(|| EntityAddress::access_pattern(kind, prefix))?;
-        let table =
-            if only_own { self.0.directory.view()? } else { self.read_table().await?.into() };
-        let Some((marker, _)) = &table.marker else { return Ok(Vec::new()) };
-        let store = self.0.parts.stores.open_marked(marker).await?;
-        let states = rows::states(kind);
-
-        let first = format!("{states}{prefix}");
-        let end = rows::end_of(&first);
-        let mut next = Some(first);
-        let mut found = Vec::new();
-        while let Some(from) = next {
-            let page = store.range(from, end.clone(), PAGE_MAX).await?;
-            for (key, row) in &page.rows {
-                let address = EntityAddress::new(kind, key.strip_prefix(&states).unwrap_or(key))?;
-                let is_own = table
-                    .claim(address.shard())
-                    .is_some_and(|claim| claim.node == self.0.parts.node);
-                if only_own && !is_own {
-                    continue;
-                }
-                let state = match EntityRecord::decode(&address, Some(row)) {
-                    Ok(record) => record.state,
-                    // No type decodes from zero bytes, so the caller sees an undecodable state, and not an absent one.
-                    Err(_) => Some(Bytes::new()),
-                };
-                found.extend(state.map(|state| (address.id().to_owned(), state)));
-            }
-            next = page.next_key();
-        }
-        Ok(found)
+        let Some(store) = self.current_store().await? else { return Ok(Vec::new()) };
+        let mut found = receivers(&*store, &after, max).await?;
+        found.extend(overdue(&*store, &after, max).await?);
+        Ok(found.into_iter().take(max).collect())
     }
 
     /// Copies all entities into the store with this name, which the cluster uses from then on. Calls wait meanwhile.
@@ -283,19 +274,5 @@ impl EntityRuntime {
     #[must_use]
     pub fn store_problem(&self) -> Option<String> {
         self.0.condition.lock().problem()
-    }
-
-    /// Returns the reasons why kinds that this node hosts have never worked here.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn obstacles(&self) -> Vec<HostObstacle> {
-        let unread = self.0.directory.failure();
-        let kinds = self.0.kinds.read();
-        let condition = self.0.condition.lock();
-        let hosted = kinds.iter().filter(|(_, hosted)| hosted.has_supervisor());
-        let mut obstacles: Vec<_> =
-            hosted.filter_map(|(kind, _)| condition.obstacle(kind, unread.as_deref())).collect();
-        obstacles.dedup();
-        obstacles
     }
 }

@@ -9,14 +9,16 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
 
+use super::damaged_rows::delete_damaged_rows;
+use super::unknown_kinds::check_known;
 use crate::address::EntityAddress;
-use crate::client::EntityRequest;
+use crate::client::{EntityClient, EntityRequest};
 use crate::error::{EntityStoreError, Error};
 use crate::limits::{RECORD_LEN_MAX, millis};
 use crate::placement::table::PlacementTable;
 use crate::rows::record::failures::EntityWork;
 use crate::rows::record::{EntityRecord, encode};
-use crate::runtime::EntityRuntime;
+use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::store::{EntityStore, StoreCommit};
 use crate::wire::repair::{DROPS_MAX, EntityRepair};
 use crate::wire::{EntityMessage, REPAIR_REQUEST};
@@ -37,9 +39,9 @@ impl EntityRuntime {
         repair: EntityRepair,
     ) -> Result<usize, Error> {
         self.check_kind_access(address.kind())?;
-        self.check_known(address.kind()).await?;
+        check_known(self, address.kind()).await?;
 
-        let was_damaged = Box::pin(self.delete_damaged_rows(address, &repair)).await?;
+        let was_damaged = Box::pin(delete_damaged_rows(self, address, &repair)).await?;
         if was_damaged && address.is_queue() {
             return Ok(1);
         }
@@ -89,7 +91,7 @@ impl EntityRuntime {
 
         let message = EntityMessage { name: REPAIR_REQUEST.to_owned(), body: encode(&repair) };
         let request = EntityRequest { to: to.clone(), message, once: None, timeout: TIMEOUT };
-        match self.call_with_retries(None, request).await {
+        match EntityClient::new(self).call_with_retries(None, request).await {
             Ok(reply) => wire::decode(&reply).map_err(|error| Error::Unknown(error.to_string())),
             Err(Error::Unsupported(_)) => Err(compat::repair_refusal(to)),
             Err(error) => Err(error),

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
+use macula_platform_store::kv::limits::PAGE_MAX;
 
-use crate::address::{EntityAddress, ShardId, check_kind};
+use crate::address::{EntityAddress, EntityAddressInternals as _};
 use crate::error::Error;
 use crate::limits::{PAGE_ROWS, millis};
 use crate::rows;
@@ -153,57 +154,61 @@ impl StoredEntity {
     }
 }
 
-impl EntityRuntime {
-    /// Reads the kinds that have rows and no host.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Forbidden`] without the right to all entities, or another [`Error`] if the store cannot be read.
-    pub async fn unhosted_kinds(&self) -> Result<Vec<UnhostedKind>, Error> {
-        self.check_part(|| "**".to_owned())?;
-        let Some(store) = self.current_store().await? else { return Ok(Vec::new()) };
-
-        let table = self.read_table().await?;
-        let mut busy = kinds_in(&*store, "inbox/").await?;
-        busy.extend(kinds_in(&*store, "due/").await?);
-        let all = &kinds_in(&*store, "state/").await? | &busy;
-
-        let is_unhosted =
-            |kind: &String| table.kinds.get(kind.as_str()).is_none_or(|kind| kind.hosts.is_empty());
-        let unhosted = all.into_iter().filter(is_unhosted);
-        Ok(unhosted.map(|kind| UnhostedKind { has_work: busy.contains(&kind), kind }).collect())
+/// Reads the ids and states of a kind that have a prefix, or only those in the shards of this node.
+///
+/// A record that cannot be decoded has a state of zero bytes.
+///
+/// # Errors
+///
+/// [`Error::Forbidden`] without the right to all of them, or another [`Error`] if the store cannot be read.
+pub async fn read_states(
+    runtime: &EntityRuntime,
+    kind: &str,
+    prefix: &str,
+    only_own: bool,
+) -> Result<Vec<(String, Bytes)>, Error> {
+    if only_own && runtime.0.reports.lock().get(kind).is_none_or(|report| report.shards == 0) {
+        return Ok(Vec::new());
     }
 
-    /// Reads at most `max` entities of a kind that have waiting messages or are overdue, in the order of their addresses.
-    ///
-    /// The next page begins `after` the id of the last one.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Forbidden`] without the right to the whole kind, or another [`Error`] if the store cannot be read.
-    pub async fn waiting(
-        &self,
-        kind: &str,
-        after: Option<&str>,
-        max: usize,
-    ) -> Result<Vec<EntityAddress>, Error> {
-        check_kind(kind)?;
-        self.check_kind_access(kind)?;
-        self.check_known(kind).await?;
-        let after = match after {
-            Some(id) => EntityAddress::new(kind, id)?,
-            None => EntityAddress::before(&ShardId { number: 0, kind: kind.into() }),
-        };
+    runtime.check_part(|| EntityAddress::access_pattern(kind, prefix))?;
+    let table =
+        if only_own { runtime.0.directory.view()? } else { runtime.read_table().await?.into() };
+    let Some((marker, _)) = &table.marker else { return Ok(Vec::new()) };
+    let store = runtime.0.parts.stores.open_marked(marker).await?;
+    let states = rows::states(kind);
 
-        let Some(store) = self.current_store().await? else { return Ok(Vec::new()) };
-        let mut found = receivers(&*store, &after, max).await?;
-        found.extend(overdue(&*store, &after, max).await?);
-        Ok(found.into_iter().take(max).collect())
+    let first = format!("{states}{prefix}");
+    let end = rows::end_of(&first);
+    let mut next = Some(first);
+    let mut found = Vec::new();
+    while let Some(from) = next {
+        let page = store.range(from, end.clone(), PAGE_MAX).await?;
+        for (key, row) in &page.rows {
+            let address = EntityAddress::new(kind, key.strip_prefix(&states).unwrap_or(key))?;
+            let is_own = table
+                .claim(address.shard())
+                .is_some_and(|claim| claim.node == runtime.0.parts.node);
+            if only_own && !is_own {
+                continue;
+            }
+            let state = match EntityRecord::decode(&address, Some(row)) {
+                Ok(record) => record.state,
+                // No type decodes from zero bytes, so the caller sees an undecodable state, and not an absent one.
+                Err(_) => Some(Bytes::new()),
+            };
+            found.extend(state.map(|state| (address.id().to_owned(), state)));
+        }
+        next = page.next_key();
     }
+    Ok(found)
 }
 
 /// Returns the kinds in a table, with one read for each.
-async fn kinds_in(store: &dyn EntityStore, table: &str) -> Result<BTreeSet<String>, Error> {
+pub(super) async fn kinds_in(
+    store: &dyn EntityStore,
+    table: &str,
+) -> Result<BTreeSet<String>, Error> {
     let mut kinds = BTreeSet::new();
     let mut from = table.to_owned();
     for _ in 0..KINDS_MAX {
@@ -218,7 +223,7 @@ async fn kinds_in(store: &dyn EntityStore, table: &str) -> Result<BTreeSet<Strin
 }
 
 /// Returns the first entities after one that have messages: at least `count`, or all.
-async fn receivers(
+pub(super) async fn receivers(
     store: &dyn EntityStore,
     after: &EntityAddress,
     count: usize,
@@ -237,7 +242,7 @@ async fn receivers(
 }
 
 /// Returns the first `count` entities after one whose due time has passed.
-async fn overdue(
+pub(super) async fn overdue(
     store: &dyn EntityStore,
     after: &EntityAddress,
     count: usize,

@@ -13,56 +13,53 @@ use crate::runtime::EntityRuntime;
 /// Time limit of the check of a spelling, after which the call goes on.
 const SPELLING_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl EntityRuntime {
-    /// Checks a kind that a person has typed, before a call. The call itself would wait for the kind's first host.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Unavailable`] if the kind is unknown, and one typing error away from a kind that has a host.
-    #[doc(hidden)]
-    pub async fn check_spelling(&self, kind: &str) -> Result<(), Error> {
-        let check = async {
-            let mut view = self.0.directory.subscribe();
-            let table = view.wait_for(TableView::is_ok).await.ok()?.clone().ok()?;
-            similar_kind(kind, &table)?;
-            self.check_known(kind).await.err()
-        };
-        timeout(SPELLING_TIMEOUT, Box::pin(check)).await.ok().flatten().map_or(Ok(()), Err)
+/// Checks a kind that a person has typed, before a call. The call itself would wait for the kind's first host.
+///
+/// # Errors
+///
+/// [`Error::Unavailable`] if the kind is unknown, and one typing error away from a kind that has a host.
+pub async fn check_spelling(runtime: &EntityRuntime, kind: &str) -> Result<(), Error> {
+    let check = async {
+        let mut view = runtime.0.directory.subscribe();
+        let table = view.wait_for(TableView::is_ok).await.ok()?.clone().ok()?;
+        similar_kind(kind, &table)?;
+        check_known(runtime, kind).await.err()
+    };
+    timeout(SPELLING_TIMEOUT, Box::pin(check)).await.ok().flatten().map_or(Ok(()), Err)
+}
+
+/// Fails for a kind that is certainly unknown. Reads that have found nothing call this.
+pub(crate) async fn check_known(runtime: &EntityRuntime, kind: &str) -> Result<(), Error> {
+    let Some(table) = Box::pin(table_without(runtime, kind)).await else { return Ok(()) };
+    let advice = similar_kind(kind, &table).map_or_else(
+        || "Check the spelling, and whether a node hosts the kind".to_owned(),
+        |similar| format!("Did you mean {similar:?}?"),
+    );
+    let reason = no_host(kind, &table);
+    Err(Error::Unavailable(format!("{reason}. Nothing is stored for it. {advice}")))
+}
+
+/// Returns the table if it has hosts, and neither it nor the store has a trace of the kind.
+async fn table_without(runtime: &EntityRuntime, kind: &str) -> Option<PlacementTable> {
+    // This node's copy of the table keeps the kinds whose hosts have left.
+    let was_seen = runtime.0.directory.view().is_ok_and(|seen| seen.kinds.contains_key(kind));
+    if was_seen || runtime.0.kinds.read().contains_key(kind) {
+        return None;
     }
 
-    /// Fails for a kind that is certainly unknown. Reads that have found nothing call this.
-    pub(crate) async fn check_known(&self, kind: &str) -> Result<(), Error> {
-        let Some(table) = Box::pin(self.table_without(kind)).await else { return Ok(()) };
-        let advice = similar_kind(kind, &table).map_or_else(
-            || "Check the spelling, and whether a node hosts the kind".to_owned(),
-            |similar| format!("Did you mean {similar:?}?"),
-        );
-        let reason = no_host(kind, &table);
-        Err(Error::Unavailable(format!("{reason}. Nothing is stored for it. {advice}")))
+    let (table, _) = directory::read(&runtime.0.parts.kv.for_new_user()).await.ok()?;
+    if table.kinds.contains_key(kind) || table.hosted_kinds().next().is_none() {
+        return None;
     }
 
-    /// Returns the table if it has hosts, and neither it nor the store has a trace of the kind.
-    async fn table_without(&self, kind: &str) -> Option<PlacementTable> {
-        // This node's copy of the table keeps the kinds whose hosts have left.
-        let was_seen = self.0.directory.view().is_ok_and(|seen| seen.kinds.contains_key(kind));
-        if was_seen || self.0.kinds.read().contains_key(kind) {
+    let store = runtime.0.parts.stores.open_marked(&table.marker.as_ref()?.0).await.ok()?;
+    for prefix in [rows::states(kind), rows::kind_inboxes(kind)] {
+        let page = store.range(prefix.clone(), rows::end_of(&prefix), 1).await.ok()?;
+        if !page.rows.is_empty() {
             return None;
         }
-
-        let (table, _) = directory::read(&self.0.parts.kv.for_new_user()).await.ok()?;
-        if table.kinds.contains_key(kind) || table.hosted_kinds().next().is_none() {
-            return None;
-        }
-
-        let store = self.0.parts.stores.open_marked(&table.marker.as_ref()?.0).await.ok()?;
-        for prefix in [rows::states(kind), rows::kind_inboxes(kind)] {
-            let page = store.range(prefix.clone(), rows::end_of(&prefix), 1).await.ok()?;
-            if !page.rows.is_empty() {
-                return None;
-            }
-        }
-        Some(table)
     }
+    Some(table)
 }
 
 fn similar_kind<'a>(kind: &str, table: &'a PlacementTable) -> Option<&'a str> {

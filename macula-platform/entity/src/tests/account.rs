@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    EntityAddress, EntityBehavior, EntityInstance, EntityMessage, EntityRequest, EntityRuntime,
-    EntityTurn, Error, TurnActions, TurnOutcome,
+    EntityAddress, EntityBehavior, EntityClient, EntityInstance, EntityMessage, EntityRequest,
+    EntityRuntime, EntityTurn, Error, TurnActions, TurnOutcome,
 };
 
 pub(super) const KIND: &str = "account";
@@ -94,7 +94,7 @@ pub(super) fn request(id: &str, op: &AccountOp) -> EntityRequest {
 }
 
 pub(super) async fn send(runtime: &EntityRuntime, request: EntityRequest) -> Result<LogEnd, Error> {
-    Ok(wire::decode(&Box::pin(runtime.call(request)).await?).unwrap())
+    Ok(wire::decode(&Box::pin(EntityClient::new(runtime).call(request)).await?).unwrap())
 }
 
 pub(super) async fn call(

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use crate::limits::ID_LEN_MAX;
 use crate::rows::record::{EntityRecord, ReminderEntry};
-use crate::{EntityAddress, EntityMessage, Error, rows};
+use crate::{EntityAddress, EntityAddressInternals as _, EntityMessage, Error, rows};
 
 fn address(id: &str) -> EntityAddress {
     EntityAddress::new("match", id).unwrap()

@@ -9,7 +9,9 @@ use super::account::{AccountOp, call, request, send};
 use super::cluster::AccountCluster;
 use super::log::take_log;
 use crate::runtime::condition::{HostCondition, HostOperation};
-use crate::{EntityAddress, EntityRequest, HostObstacle};
+use crate::{
+    EntityAddress, EntityRequest, EntityRuntimeInternals as _, HostObstacle, check_spelling,
+};
 
 fn count(log: &[String], text: &str) -> usize {
     log.iter().filter(|line| line.contains(text)).count()
@@ -81,7 +83,7 @@ async fn unknown_kind_is_named_unless_it_has_stored_rows() {
             caller.list(kind, "x", None, 1).await.err(),
             caller.stored(&address).await.err(),
             caller.owner(&address).await.err(),
-            caller.check_spelling(kind).await.err(),
+            check_spelling(caller, kind).await.err(),
         ]
     };
     for error in errors("acount").await {

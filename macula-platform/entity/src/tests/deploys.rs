@@ -17,7 +17,7 @@ use super::host_faults::{ALL_OPERATIONS, HostFaults};
 use crate::limits::RECORD_LEN_MAX;
 use crate::placement::table::{HostOffer, host_key};
 use crate::rows::record::EntityRecord;
-use crate::{HostObstacle, rows};
+use crate::{EntityRuntimeInternals as _, HostObstacle, rows};
 
 /// Starts a host of a new version, and returns its obstacles after its first checks.
 async fn deploy(cluster: &mut AccountCluster, faults: HostFaults) -> Vec<HostObstacle> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::network::RequestHandler as _;
 use macula_core::wire;
 use macula_platform_storage::harness::node;
 use test_needs::needs;
@@ -13,7 +14,9 @@ use super::cluster::{AccountCluster, ClusterSetup};
 use crate::limits::{MESSAGES_MAX, PAGE_ROWS, REQUEST_LEN_MAX};
 use crate::rows::record::EntityRecord;
 use crate::wire::{Request, Response};
-use crate::{Config, EntityMessage, EntityRequest, Error, KindOptions, TurnActions, rows};
+use crate::{
+    Config, EntityMessage, EntityRequest, EntityService, Error, KindOptions, TurnActions, rows,
+};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -318,7 +321,7 @@ async fn call_names_the_failing_store_whenever_its_time_ends() {
 #[tokio::test(start_paused = true)]
 async fn node_without_host_is_no_owner_and_refuses_invalid_requests() {
     let cluster = AccountCluster::of(0).await;
-    let service = cluster.caller.service();
+    let service = EntityService(cluster.caller.clone());
     let waiters = wire::encode(&Request::Waiters(address("a"))).unwrap();
     let response = service.serve(node(1), waiters).await.unwrap();
     assert_eq!(wire::decode::<Response>(&response).unwrap(), Response::NotOwner);

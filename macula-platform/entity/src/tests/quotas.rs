@@ -6,7 +6,10 @@ use macula_platform_raft::harness::until;
 
 use super::account::{AccountOp, call, request};
 use super::cluster::{AccountCluster, ClusterSetup};
-use crate::{CallOrigin, Config, EntityRequest, Error, KindOptions, SessionCall};
+use crate::{
+    CallOrigin, Config, EncodedFollower, EntityClient, EntityRequest, Error, KindOptions,
+    SessionCall,
+};
 
 const QUOTA_LEN: usize = 100 << 10;
 const RESERVE_LEN: usize = 64 << 10;
@@ -36,7 +39,8 @@ async fn call_in(
     op: AccountOp,
 ) -> Result<Bytes, Error> {
     let origin = CallOrigin { user: "ada".into(), session: Some(session) };
-    Box::pin(cluster.caller.call_from(Some(origin.into()), request(id, &op))).await
+    Box::pin(EntityClient::new(&cluster.caller).call_from(Some(origin.into()), request(id, &op)))
+        .await
 }
 
 #[tokio::test(start_paused = true)]
@@ -111,7 +115,7 @@ async fn replies_with_a_key_count_although_their_calls_shrink_the_state() {
     for len in (0..20).rev() {
         let shrink = request("acme/a", &long_reply(AccountOp::Pad(len)));
         let keyed = EntityRequest { once: Some(len.to_string()), ..shrink };
-        let result = Box::pin(cluster.caller.call(keyed)).await;
+        let result = Box::pin(EntityClient::new(&cluster.caller).call(keyed)).await;
         assert!(matches!(result, Ok(_) | Err(Error::Full(_))));
     }
     assert!(stored_len(&cluster) <= QUOTA_LEN + RESERVE_LEN, "{} bytes", stored_len(&cluster));
@@ -153,7 +157,10 @@ async fn reading_following_and_failing_on_new_ids_leave_no_row() {
     call(&cluster.caller, "one/a", AccountOp::Read).await.unwrap();
     call(&cluster.caller, "two/a", AccountOp::Fail(1)).await.unwrap_err();
     let read = request("three/a", &AccountOp::Read);
-    cluster.caller.follow(read.to, &read.message).next_reply(secs(60)).await.unwrap();
+    EncodedFollower::new(&cluster.caller, read.to, &read.message)
+        .next_reply(secs(60))
+        .await
+        .unwrap();
     assert_eq!(cluster.rates.lock().commits, 0);
 
     // The outcome of a resent call is stored for ten minutes.
@@ -186,5 +193,5 @@ async fn replies_that_a_volatile_entity_writes_later_count_until_they_expire() {
     tokio::time::sleep(secs(1)).await;
     let read = request("acme/0", &AccountOp::Reply(90_000, AccountOp::Read.into()));
     let keyed = EntityRequest { once: Some("key".to_owned()), ..read };
-    Box::pin(cluster.caller.call(keyed)).await.unwrap();
+    Box::pin(EntityClient::new(&cluster.caller).call(keyed)).await.unwrap();
 }

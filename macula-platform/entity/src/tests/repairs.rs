@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use super::account::{Account, AccountOp, KIND, address, call, request, send};
 use super::cluster::AccountCluster;
 use super::failures::{failing, slow};
-use crate::{EntityRepair, EntityRequest, Error, UnhostedKind, rows};
+use crate::{EncodedFollower, EntityRepair, EntityRequest, Error, UnhostedKind, rows};
 
 /// Replaces the only host whenever it runs a handler of the entity `a`, and returns how often that was.
 async fn replace_hosts(cluster: &mut AccountCluster, is_crash: bool) -> usize {
@@ -68,7 +68,7 @@ async fn call_that_ends_its_hosts_is_set_aside() {
 async fn followed_request_that_ends_its_hosts_is_set_aside() {
     let mut cluster = AccountCluster::of(1).await;
     let fatal = request("a", &slow(3_000, AccountOp::Read));
-    let mut follower = cluster.caller.follow(fatal.to, &fatal.message);
+    let mut follower = EncodedFollower::new(&cluster.caller, fatal.to, &fatal.message);
     assert_eq!(replace_hosts(&mut cluster, true).await, 4);
     let error = follower.next_reply(secs(30)).await.unwrap_err();
     assert!(error.to_string().contains("set aside"), "{error}");

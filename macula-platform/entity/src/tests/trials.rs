@@ -19,8 +19,9 @@ use super::log::take_log;
 use crate::harness::{HostProgram, SimulatedCluster};
 use crate::rows::record::{EntityRecord, encode};
 use crate::{
-    EntityAddress, EntityBehavior, EntityInstance, EntityRepair, EntityRuntime, EntityTurn, Error,
-    HostObstacle, LabelValue, TurnOutcome, rows,
+    EncodedFollower, EntityAddress, EntityBehavior, EntityClient, EntityInstance, EntityRepair,
+    EntityRuntime, EntityRuntimeInternals as _, EntityTurn, Error, HostObstacle, LabelValue,
+    TurnOutcome, rows,
 };
 
 const FATAL_STATE: &str = "ends the decoder";
@@ -135,7 +136,7 @@ impl FragileCluster {
     }
 
     async fn read(&self, id: &str) -> Result<Bytes, Error> {
-        Box::pin(self.nodes.caller.call(request(id, &AccountOp::Read))).await
+        Box::pin(EntityClient::new(&self.nodes.caller).call(request(id, &AccountOp::Read))).await
     }
 }
 
@@ -155,7 +156,8 @@ async fn states_that_end_their_host_are_set_aside_and_named_until_their_repair()
         assert!(cluster.read(id).await.unwrap_err().to_string().contains(&name));
     }
     let read = request("0", &AccountOp::Read);
-    let followed = cluster.host().follow(read.to, &read.message).next_reply(secs(60)).await;
+    let followed =
+        EncodedFollower::new(cluster.host(), read.to, &read.message).next_reply(secs(60)).await;
     assert!(matches!(followed, Err(Error::Undecodable(_))), "{followed:?}");
 
     for (id, repair) in

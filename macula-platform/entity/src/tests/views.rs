@@ -20,8 +20,9 @@ use crate::bug::EntityDefect;
 use crate::harness::{ClusterSetup, HostProgram, SimulatedCluster, millis, pick};
 use crate::rows::record::{EntityRecord, encode};
 use crate::{
-    Config, EntityAddress, EntityBehavior, EntityInstance, EntityPage, EntityRepair, EntityRuntime,
-    Error, LabelValue,
+    Config, EncodedFollower, EntityAddress, EntityBehavior, EntityInstance, EntityPage,
+    EntityRepair, EntityRuntime, EntityRuntimeInternals as _, Error, LabelValue, find_by_label,
+    read_states,
 };
 
 const IDS: [&str; 4] = ["a", "b", "c", "d"];
@@ -65,7 +66,7 @@ impl EntityBehavior for LabelledAccounts {
 }
 
 async fn find(cluster: &ViewCluster) -> Result<EntityPage, Error> {
-    cluster.caller.find(KIND.to_owned(), "len".to_owned()).max(1_000).await
+    find_by_label(&cluster.caller, KIND.to_owned(), "len".to_owned()).max(1_000).await
 }
 
 /// Waits for a list that is not partial.
@@ -125,7 +126,8 @@ async fn run(seed: u64, bug: Option<EntityDefect>) -> Result<(), String> {
     let [mut followers, mut writers, mut tasks] = [(); 3].map(|()| JoinSet::new());
     let replies = IDS.map(|id| {
         let (caller, mut rng) = (cluster.caller.clone(), rng.split());
-        let mut follower = caller.follow(address(id), &request(id, &AccountOp::Read).message);
+        let mut follower =
+            EncodedFollower::new(caller, address(id), &request(id, &AccountOp::Read).message);
         let replies = Arc::new(Mutex::new(Vec::<LogEnd>::new()));
         let seen = Arc::clone(&replies);
         followers.spawn(async move {
@@ -210,7 +212,7 @@ async fn thousands_of_followers_starve_no_call_and_delay_no_drain() {
         let mut read =
             request(&(number % 40).to_string(), &AccountOp::Slow(20, AccountOp::Read.into()));
         read.message.name = (number % 800).to_string();
-        caller.follow(read.to, &read.message)
+        EncodedFollower::new(caller, read.to, &read.message)
     };
     // Without the placement, the first read would fail.
     caller.0.directory.subscribe().wait_for(Result::is_ok).await.unwrap();
@@ -234,7 +236,11 @@ async fn follower_finds_a_change_whose_notice_is_lost() {
     let setup =
         ClusterSetup { bug: Some(EntityDefect::ForgetsFollowers), ..ClusterSetup::default() };
     let cluster = ViewCluster::start(1, setup).await;
-    let mut follower = cluster.caller.follow(address("a"), &request("a", &AccountOp::Read).message);
+    let mut follower = EncodedFollower::new(
+        &cluster.caller,
+        address("a"),
+        &request("a", &AccountOp::Read).message,
+    );
     follower.next_reply(Duration::MAX).await.unwrap();
     call(&cluster.caller, "a", AccountOp::Append(1)).await.unwrap();
     timeout(Duration::from_secs(16), follower.next_reply(Duration::MAX)).await.unwrap().unwrap();
@@ -267,7 +273,8 @@ async fn labels_heal_after_repairs_without_a_host_and_after_a_copy_that_lacks_th
     check_labels(&cluster).await.unwrap();
 
     cluster.rates.lock().rows_read = 0;
-    let page = cluster.caller.find(KIND.to_owned(), "len".to_owned()).equals(0).await.unwrap();
+    let page =
+        find_by_label(&cluster.caller, KIND.to_owned(), "len".to_owned()).equals(0).await.unwrap();
     assert_eq!((page.ids, cluster.rates.lock().rows_read), (vec!["2".to_owned()], 1));
 }
 
@@ -341,7 +348,7 @@ async fn label_that_changes_its_type_is_found_by_both_types() {
     cluster.stop(12).await;
     let earlier = format!("label/account/{}\told", LabelValue::from(7).stored("pad"));
     cluster.memory.rows.lock().insert(earlier, "".into());
-    let pad = || cluster.caller.find(KIND.to_owned(), "pad".to_owned()).max(1);
+    let pad = || find_by_label(&cluster.caller, KIND.to_owned(), "pad".to_owned()).max(1);
     assert_eq!(pad().equals("x").await.unwrap().ids, ["0"]);
     assert_eq!(pad().equals("y").await.unwrap().ids, [""; 0]);
     assert_eq!(pad().equals("7").await.unwrap().ids, ["old"]);
@@ -353,7 +360,7 @@ async fn label_that_changes_its_type_is_found_by_both_types() {
 async fn damaged_record_hides_no_other_state() {
     let cluster = with_stored([0]).await;
     cluster.memory.rows.lock().insert("state/account/!".to_owned(), "damaged".into());
-    let states = cluster.caller.states(KIND, "", false).await.unwrap();
+    let states = read_states(&cluster.caller, KIND, "", false).await.unwrap();
     let found = states.iter().map(|(id, state)| (id.as_str(), state.is_empty()));
     assert_eq!(Vec::from_iter(found), [("!", true), ("0", false)]);
 }
@@ -364,7 +371,9 @@ async fn slow_owner_delays_no_follower_of_another_one() {
     sleep(secs(5)).await;
     let table = cluster.caller.read_table().await.unwrap();
     let owner = |id: &str| table.claim(address(id).shard()).unwrap().node;
-    let follow = |id: &str, op| cluster.caller.follow(address(id), &request(id, &op).message);
+    let follow = |id: &str, op| {
+        EncodedFollower::new(&cluster.caller, address(id), &request(id, &op).message)
+    };
     let ids = (0..1_000).map(|id| id.to_string()).filter(|id| owner(id) != owner("a"));
     let slow: Vec<_> =
         ids.map(|id| follow(&id, AccountOp::Slow(4_000, AccountOp::Read.into()))).collect();
@@ -377,7 +386,8 @@ async fn slow_owner_delays_no_follower_of_another_one() {
 async fn follower_gets_successive_changes_within_milliseconds() {
     let cluster = ViewCluster::of(1).await;
     let host = &cluster.hosts[&11].runtime;
-    let mut follower = host.follow(address("a"), &request("a", &AccountOp::Read).message);
+    let mut follower =
+        EncodedFollower::new(host, address("a"), &request("a", &AccountOp::Read).message);
     follower.next_reply(Duration::MAX).await.unwrap();
     for token in 0..20 {
         call(host, "a", AccountOp::Append(token)).await.unwrap();

@@ -15,7 +15,10 @@ use tokio::time::{sleep, timeout};
 use super::audit::Snapshot;
 use super::program::{ORDER, Probe, Run, Task, wall_ms};
 use crate::client::address;
-use crate::{Enqueue, Job, JobState, Jobs, Queue, QueueRef, QueueStatus, StoredJob};
+use crate::{
+    Enqueue, Job, JobState, Jobs, JobsInternals as _, Queue, QueueRef, QueueSpec, QueueStatus,
+    StoredJob, queue_worker,
+};
 
 pub(super) const MS: Duration = Duration::from_millis(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
@@ -101,7 +104,7 @@ impl JobCluster {
         self.stop_worker(number).await;
         let (host, seed) = (&self.nodes.hosts[&number], self.nodes.probe.event());
         let jobs = Jobs::new(host.runtime.clone(), host.drain.clone(), seed);
-        let worker = jobs.worker(queue.into_spec(), Handle::current()).unwrap();
+        let worker = queue_worker(&jobs, QueueSpec::new(queue), Handle::current()).unwrap();
         let options =
             TreeOptions { entropy: Some(SeededRng::from_seed(seed)), ..TreeOptions::default() };
         let root = Supervisor::new("workers").unwrap().child(worker);

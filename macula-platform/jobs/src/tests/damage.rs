@@ -8,8 +8,8 @@ use macula_platform_entity::Error;
 use super::audit::{OWN_ROWS, RECORD};
 use super::cluster::{HOUR, JobCluster, SECOND, queue};
 use super::program::{Step, Submission, task};
-use crate::JobState;
 use crate::rows::encode;
+use crate::{JobState, JobsInternals as _};
 
 const GARBAGE: Bytes = Bytes::from_static(b"\xc1");
 

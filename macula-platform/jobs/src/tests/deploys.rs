@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::cluster::{HOUR, JobCluster, SECOND, queue, setup};
 use super::program::{Step, Task, peak, slow, task, wall_ms};
-use crate::{Cron, Job, JobState, Queue, QueueStatus};
+use crate::{Cron, Job, JobState, JobsInternals as _, Queue, QueueStatus};
 
 fn cron(expression: &str) -> Cron {
     Cron::new(expression, "UTC").unwrap()

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::cluster::{HOUR, JobCluster, fixed, queue, setup};
 use super::program::task;
-use crate::{Cron, JobState};
+use crate::{Cron, JobState, JobsInternals as _, QueueSpec};
 
 /// Rows of a paused queue with a job in each state and one in its inbox. The values have percent-encoding.
 const SAMPLE: &str = include_str!("format.txt");
@@ -44,7 +44,7 @@ async fn stored_sample_is_read_and_worked_off() {
         .backoff(fixed(HOUR));
     assert_eq!(
         Some(cluster.snapshot().await.record.options),
-        stored.into_spec().declaration.options
+        QueueSpec::new(stored).declaration.options
     );
     let new = || cluster.jobs.enqueue(&task(0, &[]));
     assert!(

@@ -18,7 +18,7 @@ use crate::rows::{ReportTarget, decode, encode};
 use crate::wire::{
     AttemptEnd, DeclaredSchedule, JobPull, NewJob, PullReply, QueueDeclaration, Request, TIMEOUT,
 };
-use crate::{Cron, JobState};
+use crate::{Cron, JobState, JobsInternals as _, QueueSpec, enqueue_encoded};
 
 #[track_caller]
 fn assert_invalid<T: Debug>(result: Result<T, Error>, reason: &str) {
@@ -131,7 +131,7 @@ fn queue_refuses_bad_options() {
         (schedules((1..=65).collect(), 0), "64 schedules"),
         (schedules(vec![1, 2], JOB_LEN_MAX / 2), "together"),
     ] {
-        assert_invalid(queue.into_spec().check(), reason);
+        assert_invalid(QueueSpec::new(queue).check(), reason);
     }
 }
 
@@ -154,7 +154,10 @@ async fn bad_jobs_and_requests_are_refused_and_change_nothing() {
     let once = Submission { once: Some("a".to_owned()), ..Submission::default() };
     assert_invalid(once.place(&cluster.jobs, "a").await, "a job with a report");
     for body in [&b""[..], b"\x92\x01", b"\x01\x01"] {
-        assert_invalid(cluster.queue.add(Bytes::from_static(body)).await, "the job is refused");
+        assert_invalid(
+            enqueue_encoded(&cluster.queue, Bytes::from_static(body)).await,
+            "the job is refused",
+        );
     }
     assert_invalid(cluster.jobs.enqueue(&task(0, &[])).tenant("a/b").await, "slash");
     assert_invalid(cluster.jobs.queue("").status().await, "name of a queue");
@@ -197,8 +200,8 @@ async fn owner_refuses_options_leases_results_and_batches_beyond_their_limits() 
     let unknown_zone = decode("a cron", &encode(&("@daily", "Berlin"))).unwrap();
     let jitter = queue().backoff(Backoff { jitter: f64::NAN, ..fixed(SECOND) });
     for (request, reason) in [
-        (Request::Declare(queue().running_max(0).into_spec().declaration), "running_max"),
-        (Request::Declare(jitter.into_spec().declaration), "jitter"),
+        (Request::Declare(QueueSpec::new(queue().running_max(0)).declaration), "running_max"),
+        (Request::Declare(QueueSpec::new(jitter).declaration), "jitter"),
         (declare(0..65, &daily, b"\x01"), "64 schedules"),
         (declare(0..1, &daily, b"\x92"), "the job is refused"),
         (declare(0..1, &unknown_zone, b"\x01"), "time zone"),

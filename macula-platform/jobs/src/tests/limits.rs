@@ -15,7 +15,7 @@ use super::cluster::{HOUR, JobCluster, MS, SECOND, fixed, queue, setup};
 use super::program::{Step, Submission, Task, peak, slow, task, wall_ms};
 use crate::limits::{ERROR_LEN_MAX, JOB_LEN_MAX, RUNNING_MAX, SCHEDULES_MAX};
 use crate::rows::encode;
-use crate::{Cron, Enqueue, JobState, Queue};
+use crate::{Cron, Enqueue, JobState, JobsInternals as _, Queue};
 
 /// Returns the job with an encoding of this length.
 fn padded(mut task: Task, len: usize) -> Task {

@@ -6,6 +6,7 @@ use tokio::time::sleep;
 use super::cluster::{HOUR, JobCluster, SECOND, queue};
 use super::program::{Step, Submission, Task, slow, task};
 use crate::JobState::{self, Blocked, Dead, Delayed, Ready, Running};
+use crate::JobsInternals as _;
 
 /// Returns a paused queue with seven jobs in each state, and their ids.
 async fn with_all_states() -> (JobCluster, [(JobState, Vec<String>); 5]) {

@@ -9,8 +9,8 @@ use macula_core::clock::{Clock as _, TokioClock, millis};
 use macula_core::network::BoxedFuture;
 use macula_platform_entity::harness::HostProgram;
 use macula_platform_entity::{
-    EntityAddress, EntityBehavior, EntityInstance, EntityMessage, EntityRequest, EntityRuntime,
-    EntityTurn, Error, QUEUE_KIND, TurnOutcome,
+    EntityAddress, EntityBehavior, EntityClient, EntityInstance, EntityMessage, EntityRequest,
+    EntityRuntime, EntityTurn, Error, QUEUE_KIND, TurnOutcome,
 };
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,8 @@ use tokio::time::sleep;
 use super::defects::{QueueDefect, WatchedQueue};
 use crate::rows::{decode, encode};
 use crate::{
-    Enqueue, EntityEnqueue, Finished, Job, JobContext, JobError, JobReport, Jobs, QueueBehavior,
+    Enqueue, Finished, Job, JobContext, JobError, JobReport, Jobs, JobsInternals as _,
+    QueueBehavior, enqueue_from_entity,
 };
 
 pub(super) const ORDER: &str = "order";
@@ -222,7 +223,10 @@ impl Submission {
     pub(super) async fn place(&self, jobs: &Jobs, order: &str) -> Result<(), Error> {
         let message = EntityMessage { name: "place".to_owned(), body: encode(self) };
         let (to, timeout) = (EntityAddress::new(ORDER, order)?, Duration::from_secs(4));
-        jobs.0.entities.call(EntityRequest { to, message, once: None, timeout }).await.map(drop)
+        EntityClient::new(&jobs.0.entities)
+            .call(EntityRequest { to, message, once: None, timeout })
+            .await
+            .map(drop)
     }
 }
 
@@ -256,7 +260,7 @@ impl EntityInstance for Orders {
                 order.reports.push((job.token, id, result.map(|output| output.len())));
             } else {
                 let new: Submission = decode("a submission", &job.message.body)?;
-                let enqueue = EntityEnqueue::new(&self.0, &job.address, &actions, &new.task)?;
+                let enqueue = enqueue_from_entity(&self.0, &job.address, &actions, &new.task)?;
                 let enqueue = with_options!(enqueue, new);
                 if !new.omits_report {
                     enqueue.report::<Order>();

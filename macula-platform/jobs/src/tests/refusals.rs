@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster::{HOUR, JobCluster, queue, setup};
 use super::program::task;
-use crate::Job;
 use crate::limits::ERROR_LEN_MAX;
+use crate::{Job, JobsInternals as _};
 
 #[derive(Serialize, Deserialize)]
 enum Parcel {

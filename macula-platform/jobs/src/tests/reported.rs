@@ -6,7 +6,7 @@ use super::audit::OWN_ROWS;
 use super::cluster::{HOUR, JobCluster, MS, SECOND, fixed, queue, time_ms};
 use super::program::{Step, Task, peak, slow, task, wall_ms};
 use crate::limits::LOSSES_MAX;
-use crate::{Cron, JobState, Queue, rows};
+use crate::{Cron, JobState, JobsInternals as _, Queue, rows};
 
 fn scheduled(expression: &str) -> Queue<Task> {
     queue().schedule("report", Cron::new(expression, "Europe/Berlin").unwrap(), &task(0, &[]))

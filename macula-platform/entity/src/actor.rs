@@ -414,7 +414,7 @@ impl HostEffects {
     fn send_notice(&mut self, node: NodeId, notice: Request) {
         let runtime = self.runtime.clone();
         self.tasks.spawn(async move {
-            drop(service::request(&runtime, node, notice, NOTIFY_TIMEOUT).await)
+            drop(service::request(&runtime, node, notice, NOTIFY_TIMEOUT).await);
         });
     }
 

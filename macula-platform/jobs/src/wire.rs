@@ -315,12 +315,12 @@ impl Request {
         let message = self.message();
         let is_idempotent =
             matches!(self, Self::Declare(_) | Self::Pull(_) | Self::Status | Self::List(..));
+
+        let client = EntityClient::new(entities);
         let reply = if is_idempotent {
-            EntityClient::new(entities).call_idempotent(to, message, timeout).await
+            client.call_idempotent(to, message, timeout).await
         } else {
-            EntityClient::new(entities)
-                .call(EntityRequest { to, message, once: None, timeout })
-                .await
+            client.call(EntityRequest { to, message, once: None, timeout }).await
         };
         decode("the reply", &reply?).map_err(|error| Error::Unknown(error.to_string()))
     }

@@ -104,9 +104,8 @@ async fn label_status(
     kind: &str,
     shards: Vec<u8>,
 ) -> Option<LabelStatus> {
-    match service::request(runtime, node, Request::Labels(kind.to_owned(), shards), STATUS_TIMEOUT)
-        .await
-    {
+    let request = Request::Labels(kind.to_owned(), shards);
+    match service::request(runtime, node, request, STATUS_TIMEOUT).await {
         Response::Done(Ok(status)) => wire::decode(&status).ok(),
         _ => None,
     }
@@ -265,11 +264,7 @@ impl LabelPass<'_> {
     /// Makes the owner derive the labels of an entity again, and write or delete the rows of the suspect ones.
     async fn relabel(&self, to: &EntityAddress, suspects: &EntityLabels) -> Result<Bytes, Error> {
         let message = EntityMessage { name: RELABEL_REQUEST.to_owned(), body: encode(suspects) };
-        Box::pin(EntityClient::new(&self.checker.runtime).call_idempotent(
-            to.clone(),
-            message,
-            RELABEL_TIMEOUT,
-        ))
-        .await
+        let client = EntityClient::new(&self.checker.runtime);
+        Box::pin(client.call_idempotent(to.clone(), message, RELABEL_TIMEOUT)).await
     }
 }

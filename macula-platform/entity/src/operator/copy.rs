@@ -118,14 +118,8 @@ async fn check_hosts(
     let ask = |host| async move {
         let mut attempts = 1;
         loop {
-            match service::request(
-                runtime,
-                host,
-                Request::CheckStore(target.clone()),
-                CHECK_TIMEOUT,
-            )
-            .await
-            {
+            let request = Request::CheckStore(target.clone());
+            match service::request(runtime, host, request, CHECK_TIMEOUT).await {
                 Response::Retry { .. } if attempts < CHECK_ATTEMPTS_MAX => attempts += 1,
                 response => return (host, response),
             }

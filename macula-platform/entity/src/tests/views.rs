@@ -127,7 +127,7 @@ async fn run(seed: u64, bug: Option<EntityDefect>) -> Result<(), String> {
     let replies = IDS.map(|id| {
         let (caller, mut rng) = (cluster.caller.clone(), rng.split());
         let mut follower =
-            EncodedFollower::new(caller, address(id), &request(id, &AccountOp::Read).message);
+            EncodedFollower::new(&caller, address(id), &request(id, &AccountOp::Read).message);
         let replies = Arc::new(Mutex::new(Vec::<LogEnd>::new()));
         let seen = Arc::clone(&replies);
         followers.spawn(async move {
@@ -212,7 +212,7 @@ async fn thousands_of_followers_starve_no_call_and_delay_no_drain() {
         let mut read =
             request(&(number % 40).to_string(), &AccountOp::Slow(20, AccountOp::Read.into()));
         read.message.name = (number % 800).to_string();
-        EncodedFollower::new(caller, read.to, &read.message)
+        EncodedFollower::new(&caller, read.to, &read.message)
     };
     // Without the placement, the first read would fail.
     caller.0.directory.subscribe().wait_for(Result::is_ok).await.unwrap();

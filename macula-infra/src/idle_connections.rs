@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use macula_core::supervision::{RunningTree, Supervisor, TreeOptions};
 use macula_infra_calls::remote::{RemoteService, ServiceRegistry};
-use macula_infra_peers::access::{Authorizer, RuleSet};
+use macula_infra_peers::access::{Authorizer, AuthorizerInternals as _, RuleSet};
 use macula_infra_peers::link::{ConnId, PeerConnection, ProtocolHandlers};
 use macula_infra_transport::tls::Credentials;
 use macula_infra_transport::{AdmissionLimits, Config, Connection, Endpoint, LocalNode, Sockets};

@@ -14,19 +14,19 @@ use macula_core::supervision::Handle;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use macula_infra_calls::names::service::{ActorService, ServiceClient};
+use macula_infra_calls::names::service::{self, ActorService, ServiceClient};
 use macula_infra_calls::names::{LocateError, NamedHandle, Resolver};
 use macula_infra_calls::remote::{CallContext, Remote, ReplyTo, ServedName, actor};
 use macula_infra_calls::rpc::Rpc;
 use macula_infra_discovery::dht::Dht;
 use macula_infra_discovery::membership::Membership;
 use macula_infra_nat::nat::{Nat, PeerPath};
-use macula_infra_nat::relay::Relay;
+use macula_infra_nat::relay::{Relay, RelayInternals as _};
 use macula_infra_peers::access::Authorizer;
 use macula_infra_peers::entitlement::EntitledDirectory;
 use macula_infra_peers::link::PeerConnection;
 use macula_infra_peers::pool::{ConnectError, ProtectReason, Stats};
-use macula_infra_pubsub::PubSub;
+use macula_infra_pubsub::{PubSub, PubSubInternals as _};
 use macula_infra_transport::Sockets;
 use macula_infra_transport::overlay::is_overlay;
 use macula_infra_transport::tls::Credentials;
@@ -93,7 +93,7 @@ impl Mesh {
     /// Returns a handle to the actors of another node, which need not be connected, or even run.
     #[doc(hidden)]
     pub fn remote(&self, node: NodeId) -> Remote {
-        Remote { calling: self.calling.clone(), node }
+        self.calling.remote(node)
     }
 
     /// Serves an actor of this node under a name. Await the result to begin.
@@ -145,18 +145,6 @@ impl Mesh {
         self.names.handle(name)
     }
 
-    /// Begins to describe an actor that takes several types of request under a name.
-    #[doc(hidden)]
-    pub fn service<M: Send + 'static>(&self, name: &str) -> ActorService<M> {
-        ActorService::new(self.calling.served.clone(), name)
-    }
-
-    /// Returns the client of the [service](Self::service) with a name.
-    #[doc(hidden)]
-    pub fn client(&self, name: &str) -> ServiceClient {
-        ServiceClient::new(&self.names, name)
-    }
-
     /// Returns the names of served actors and procedures, with the numbers of their calls.
     #[doc(hidden)]
     pub fn served(&self) -> Vec<ServedName> {
@@ -170,18 +158,6 @@ impl Mesh {
         self.calling.drain();
     }
 
-    /// Accepts calls again after a [drain](Self::drain), and publishes the names again.
-    #[doc(hidden)]
-    pub fn cancel_drain(&self) {
-        self.calling.cancel_drain();
-    }
-
-    /// Returns the signal by which the subsystems of the node take part in a drain.
-    #[doc(hidden)]
-    pub fn drain_signal(&self) -> &DrainSignal {
-        self.calling.served.drain_signal()
-    }
-
     /// Returns true while the node is [drained](Self::drain).
     #[doc(hidden)]
     pub fn is_draining(&self) -> bool {
@@ -192,18 +168,6 @@ impl Mesh {
     #[doc(hidden)]
     pub fn open_calls(&self) -> u64 {
         self.calling.served.open_calls()
-    }
-
-    /// Returns the number of calls of other nodes that this node has refused for lack of capacity.
-    #[doc(hidden)]
-    pub fn overloaded_calls(&self) -> u64 {
-        self.calling.served.overloaded_calls()
-    }
-
-    /// Returns the number of served names and subscribed prefixes that are not in the directory yet.
-    #[doc(hidden)]
-    pub fn unannounced(&self) -> usize {
-        self.names.announced_names().unannounced() + self.pubsub.announced_prefixes().unannounced()
     }
 
     /// Returns the access rules and the log of refusals.
@@ -336,5 +300,53 @@ impl Mesh {
     #[must_use]
     pub const fn credentials(&self) -> &Credentials {
         &self.credentials
+    }
+}
+
+/// Methods of [`Mesh`] for Macula's own crates.
+#[doc(hidden)]
+pub trait MeshInternals {
+    /// Begins to describe an actor that takes several types of request under a name.
+    fn service<M: Send + 'static>(&self, name: &str) -> ActorService<M>;
+
+    /// Returns the client of the [service](Self::service) with a name.
+    fn client(&self, name: &str) -> ServiceClient;
+
+    /// Accepts calls again after a [drain](Mesh::drain), and publishes the names again.
+    fn cancel_drain(&self);
+
+    /// Returns the signal by which the subsystems of the node take part in a drain.
+    fn drain_signal(&self) -> &DrainSignal;
+
+    /// Returns the number of calls of other nodes that this node has refused for lack of capacity.
+    fn overloaded_calls(&self) -> u64;
+
+    /// Returns the number of served names and subscribed prefixes that are not in the directory yet.
+    fn unannounced(&self) -> usize;
+}
+
+impl MeshInternals for Mesh {
+    fn service<M: Send + 'static>(&self, name: &str) -> ActorService<M> {
+        service::describe(self.calling.served.clone(), name)
+    }
+
+    fn client(&self, name: &str) -> ServiceClient {
+        service::client(&self.names, name)
+    }
+
+    fn cancel_drain(&self) {
+        self.calling.cancel_drain();
+    }
+
+    fn drain_signal(&self) -> &DrainSignal {
+        self.calling.served.drain_signal()
+    }
+
+    fn overloaded_calls(&self) -> u64 {
+        self.calling.served.overloaded_calls()
+    }
+
+    fn unannounced(&self) -> usize {
+        self.names.announced_names().unannounced() + self.pubsub.announced_prefixes().unannounced()
     }
 }

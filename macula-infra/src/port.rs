@@ -19,7 +19,8 @@ use macula_infra_calls::remote::{
     CallContext, CallError, CallHandler, CallRefusal, Context, InboundRequest, OutboundCall,
     ServeError, ServiceRegistration, Unavailability, decode, encode, port, respond,
 };
-use macula_infra_peers::access::{Authorizer, ServiceRights};
+use macula_infra_discovery::membership::MembershipInternals as _;
+use macula_infra_peers::access::{Authorizer, AuthorizerInternals as _, ServiceRights};
 
 use crate::mesh::Mesh;
 
@@ -34,6 +35,7 @@ pub struct RemotePortClient {
     path: Arc<str>,
 }
 
+/// The deprecation notes of `asking` and `answering` name these methods, so programs may call them.
 #[doc(hidden)]
 impl Mesh {
     /// Returns a client of a named port on other nodes.

@@ -38,19 +38,21 @@ use macula_core::supervision::{
 use macula_infra_calls::names::Resolver;
 use macula_infra_calls::remote::metrics::CallMetrics;
 use macula_infra_calls::remote::{self, CallContext, RemoteService, ServiceRegistry};
-use macula_infra_calls::rpc::{self, Rpc, StreamService};
+use macula_infra_calls::rpc::{self, Rpc, RpcInternals as _, StreamService};
 use macula_infra_discovery::bootstrap;
 use macula_infra_discovery::dht::key::RealmId;
 use macula_infra_discovery::dht::validation::{RecordPolicy, Validators, space};
-use macula_infra_discovery::dht::{self, Dht, DhtService};
+use macula_infra_discovery::dht::{self, Dht, DhtInternals as _, DhtService};
 use macula_infra_discovery::membership::update::MemberRole;
-use macula_infra_discovery::membership::{self, Membership, MembershipService};
-use macula_infra_nat::nat::{self, Nat, NatService};
-use macula_infra_nat::relay::{self, Relay, RelayService};
-use macula_infra_peers::access::{self, Authorizer};
+use macula_infra_discovery::membership::{
+    self, Membership, MembershipInternals as _, MembershipService,
+};
+use macula_infra_nat::nat::{self, Nat, NatInternals as _, NatService};
+use macula_infra_nat::relay::{self, Relay, RelayInternals as _, RelayService};
+use macula_infra_peers::access::{self, Authorizer, AuthorizerInternals as _};
 use macula_infra_peers::link::ProtocolHandlers;
 use macula_infra_peers::pool::{self, AddressBook, Pool};
-use macula_infra_pubsub::{self as pubsub, PubSub, PubSubService};
+use macula_infra_pubsub::{self as pubsub, PubSub, PubSubInternals as _, PubSubService};
 use macula_infra_transport::contact::Contact;
 use macula_infra_transport::memory::MemoryBudget;
 use macula_infra_transport::overlay::Overlay;

@@ -14,11 +14,24 @@ use crate::names::{LocateError, NamedHandle};
 use crate::remote::{CallError, Context, RemoteHandle, ReplyTo, ServeError};
 use crate::rpc::{
     Advertisement, Broadcast, CallOptions, Options, ProcedureBuilder, ProcedureProvider,
-    RequestBuilder, Rpc, StreamReceiver, StreamSender,
+    RequestBuilder, Rpc, StreamReceiver, StreamSender, set_unless_default,
 };
 
 impl ProcedureBuilder<'_> {
     macula_core::renamed! { const fn queue_max(self, calls: usize) -> Self = queue_len_max; }
+
+    /// Sets the options that differ from their defaults. The others stay as they were set before.
+    #[doc(hidden)]
+    pub fn options(mut self, options: Options) -> Self {
+        let Options { idempotent, concurrency_max, queue_max, metadata } = options;
+        let set = &mut self.options;
+        let default = Options::default();
+        set_unless_default(&mut set.idempotent, idempotent, &default.idempotent);
+        set_unless_default(&mut set.concurrency_max, concurrency_max, &default.concurrency_max);
+        set_unless_default(&mut set.queue_max, queue_max, &default.queue_max);
+        set_unless_default(&mut set.metadata, metadata, &default.metadata);
+        self
+    }
 }
 
 impl Advertisement {

@@ -32,6 +32,7 @@ use macula_core::clock::{Clock as _, TokioClock, format_duration};
 use macula_core::identity::NodeId;
 use macula_core::network::{AnnouncedProvider, NameStoreError};
 use macula_core::random::SeededRng;
+use macula_infra_discovery::dht::find_providers;
 use macula_infra_discovery::dht::{ACTOR, Dht, PROCEDURE};
 use macula_infra_discovery::membership::Membership;
 use macula_infra_discovery::registration::RegisteredNames;
@@ -290,7 +291,7 @@ impl Resolver {
 
         // This node may be among them, and a further one shows that the list is incomplete.
         let name = directory_name(&lookup.name);
-        let (mut found, failure) = self.0.directory.find_some(&name, NODES_MAX + 2).await;
+        let (mut found, failure) = find_providers(&self.0.directory, &name, NODES_MAX + 2).await;
         found.retain(|provider| provider.node != self.0.calling.node());
         if let Some(error) = &failure {
             tracing::debug!(name, %error, "failed to look up a name");
@@ -384,7 +385,7 @@ impl Resolver {
     }
 
     pub(crate) fn remote(&self, node: NodeId) -> Remote {
-        Remote { calling: self.0.calling.clone(), node }
+        self.0.calling.remote(node)
     }
 }
 

@@ -34,6 +34,8 @@ pub use client::RemoteHandle;
 pub use context::Context;
 pub(crate) use context::{inherited, nested_depth};
 pub(crate) use drain::is_peer_draining;
+#[doc(hidden)]
+pub use error::CallErrorInternals;
 pub use error::{CallError, CallRefusal, Interruption, Unavailability};
 pub use headers::{HEADERS_LEN_MAX, HEADERS_MAX, Headers, TRACEPARENT, TRACESTATE, TooManyHeaders};
 pub(crate) use inbound::CALL_LEN;

@@ -32,7 +32,10 @@ pub mod stream;
 pub use crate::names::Balance;
 pub use broadcast::Broadcast;
 pub use calling::{RequestBuilder, StreamBuilder};
+#[doc(hidden)]
+pub use client::RpcInternals;
 pub use client::{Advertisement, ProcedureProvider, Rpc, TASKS_MAX};
+pub(crate) use options::set_unless_default;
 pub use options::{CallOptions, METADATA_LEN_MAX, Options};
 pub use serving::ProcedureBuilder;
 pub use stream::{StreamReceiver, StreamSender, StreamService};

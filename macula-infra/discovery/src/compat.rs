@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::dht::proto::node::{GetProvidersOk, GetRecordOk, ProviderList, PutRecordOk, Quorum};
 use crate::dht::proto::records::RecordCondition;
+use crate::dht::record::SignedRecordEnvelope;
 use crate::dht::{self, Dht};
 
 #[doc(hidden)]
@@ -91,6 +92,20 @@ impl Dht {
         max: usize,
     ) -> Result<GetProvidersOk, dht::Error> {
         self.entry(space, name).providers(max).await.map(without_completeness)
+    }
+
+    /// Stores a record that is already signed.
+    ///
+    /// # Errors
+    ///
+    /// [`dht::Error`].
+    pub async fn put_signed(
+        &self,
+        record: SignedRecordEnvelope,
+        condition: RecordCondition,
+        quorum: Quorum,
+    ) -> Result<PutRecordOk, dht::Error> {
+        self.put_record(self.default_timeout(), record, condition, quorum).await
     }
 }
 

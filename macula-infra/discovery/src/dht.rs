@@ -29,6 +29,10 @@ pub mod wire;
 pub use actor::{DhtParts, worker};
 #[expect(clippy::module_name_repetitions, reason = "`Entry` is that of a map of the store")]
 pub use client::{Dht, DhtEntry};
+#[doc(hidden)]
+pub use client::{DhtEntryInternals, DhtInternals};
+#[doc(hidden)]
+pub use directory::find_providers;
 pub use error::{Error, MembersUnknown};
 pub use session::DhtService;
 pub use store_access::{ACTOR, PROCEDURE, RELAY};

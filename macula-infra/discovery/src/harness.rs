@@ -11,7 +11,7 @@ use crate::dht::key::RealmId;
 use crate::dht::proto::node::{Config, DhtMode};
 use crate::dht::proto::table::RoutingSnapshot;
 use crate::dht::validation::{Limits, RecordPolicy, Validators};
-use crate::dht::{self, Dht, DhtParts};
+use crate::dht::{self, Dht, DhtInternals as _, DhtParts};
 
 /// Returns the handle to a DHT whose actor does not run yet.
 pub fn dht_of(PoolNodeParts { credentials, book, sockets, .. }: &PoolNodeParts) -> Dht {

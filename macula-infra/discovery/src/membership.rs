@@ -80,6 +80,8 @@ pub mod update;
 pub mod wire;
 
 pub use actor::{Listener, MembershipParts, worker};
+#[doc(hidden)]
+pub use client::MembershipInternals;
 pub use client::{Member, Membership};
 pub use config::Config;
 pub use event::{DepartureKind, Event};

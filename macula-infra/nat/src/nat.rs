@@ -23,6 +23,8 @@ pub mod wire;
 
 pub use actor::{NatParts, worker};
 pub use client::Nat;
+#[doc(hidden)]
+pub use client::NatInternals;
 pub use config::Config;
 pub use session::NatService;
 #[expect(

@@ -35,5 +35,7 @@ mod wire;
 pub use actor::worker;
 pub use bug::ForwardingDefect;
 pub use config::{ClientMode, Config};
+#[doc(hidden)]
+pub use handle::RelayInternals;
 pub use handle::{ForwardingStats, Relay};
 pub use session::RelayService;

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use macula_infra_discovery::harness::dht_of;
-use macula_infra_discovery::membership::{self, Membership};
+use macula_infra_discovery::membership::{self, Membership, MembershipInternals as _};
 use macula_infra_peers::access::RuleSet;
 use macula_infra_peers::harness::{PoolNode, PoolNodeParts};
 use macula_infra_peers::link::ProtocolHandlers;
 use macula_infra_transport::overlay::Overlay;
 
-use crate::nat::{Nat, NatService};
-use crate::relay::{Config, Relay, RelayService};
+use crate::nat::{Nat, NatInternals as _, NatService};
+use crate::relay::{Config, Relay, RelayInternals as _, RelayService};
 
 pub(crate) async fn lone_node() -> (PoolNode, Relay) {
     lone_node_with(Config::default(), RuleSet::default()).await

@@ -63,6 +63,8 @@ mod rules;
 mod service_rights;
 mod verdict;
 
+#[doc(hidden)]
+pub use authorizer::AuthorizerInternals;
 pub use authorizer::{Authorizer, Forbidden};
 pub use macula_infra_transport::audit::{AUDITED_MAX, Audit, ChangeRecord, DenialRecord};
 pub use principal::{Principal, ProtectedResource};

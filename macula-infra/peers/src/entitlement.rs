@@ -14,7 +14,7 @@ use macula_core::network::{
     AnnouncedProvider, BoxedFuture, NameStore, NameStoreEntry, NameStoreError,
 };
 
-use crate::access::{Action, Authorizer, ProtectedResource, Verdict};
+use crate::access::{Action, Authorizer, AuthorizerInternals as _, ProtectedResource, Verdict};
 use crate::pool::Pool;
 
 /// Time limit of a connection that only proves roles.

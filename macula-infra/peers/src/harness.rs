@@ -25,7 +25,7 @@ use macula_infra_transport::{
     self as transport, Closed, EndpointParts, EndpointSlot, LocalNode, Sockets,
 };
 
-use crate::access::{Authorizer, RuleSet};
+use crate::access::{Authorizer, AuthorizerInternals as _, RuleSet};
 use crate::link::{
     ConnectionHandler, PeerConnection, ProtocolHandler, ProtocolHandlers, SenderRight,
 };

@@ -13,6 +13,7 @@ use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
 use macula_core::stopping::{DrainHold, DrainSignal};
 use macula_core::supervision::{Start, Worker};
+use macula_infra_peers::access::AuthorizerInternals as _;
 use macula_infra_peers::actor_inbox::AttachGuard;
 use macula_infra_peers::outbound::{FrameSender, OutgoingFrame};
 use macula_infra_transport::contact::Contact;

@@ -314,8 +314,7 @@ impl SubscribeBuilder<'_> {
         Self { options, ..self }
     }
 
-    #[doc(hidden)]
-    pub fn subscribe(self) -> Result<Subscription, SubscribeError> {
+    pub(crate) fn subscribe(self) -> Result<Subscription, SubscribeError> {
         let acknowledges = self.acknowledges || self.options.group.is_some();
         self.pubsub.add_subscription(&self.pattern?, &self.options, acknowledges)
     }

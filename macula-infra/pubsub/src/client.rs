@@ -9,11 +9,14 @@ use bytes::Bytes;
 use futures_util::future::{Either, FutureExt as _};
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
+use macula_core::network::NameStore;
 use macula_core::topic::{InvalidTopic, Pattern, Topic};
 use macula_infra_calls::remote::{Context, TRACEPARENT};
 use macula_infra_calls::trace;
 use macula_infra_discovery::registration::RegisteredNames;
-use macula_infra_peers::access::{Action, Forbidden, ProtectedResource};
+use macula_infra_peers::access::{
+    Action, Authorizer, AuthorizerInternals as _, Forbidden, ProtectedResource,
+};
 use tracing::{Instrument as _, Span};
 
 use super::error::{PublishError, SubscribeError};
@@ -21,10 +24,11 @@ use super::message::{
     DeadLetter, DeliveryReport, GROUP_LEN_MAX, PAYLOAD_LEN_MAX, PublishOptions, PublishOutcome,
     Qos, SubscribeOptions, SubscriberUncertainty,
 };
+use super::proto::Config;
 use super::proto::api::{Input, PublishRequest, ReceivedJob};
 use super::proto::ids::SubId;
 use super::publisher::{TOPICS_MAX, TopicPublisher, TryPublishError};
-use super::shared::Shared;
+use super::shared::{Shared, SubscriberHost};
 use super::subscriber::SubscriberState;
 use super::subscription::Subscription;
 
@@ -51,84 +55,6 @@ pub(super) const ORPHANS_HOLD: &str = "jobs of a stopped publisher";
 #[derive(Debug, Clone)]
 #[doc(alias("pg", "broker"))]
 pub struct PubSub(pub(super) Arc<Shared>);
-
-/// Methods for the node's own components.
-#[doc(hidden)]
-impl PubSub {
-    /// Prepares the stop of the node, for two seconds at most. The node leaves its queue groups,
-    /// gives back their queued messages, and sends all that it has published.
-    pub async fn leave(&self) {
-        let Shared { actor, publishers, has_handed_over, host, .. } = &*self.0;
-        // A later call waits for what has happened since the first one.
-        has_handed_over.store(false, Ordering::Release);
-
-        let handed_over = async {
-            loop {
-                let turn = publishers.turn.notified();
-                let is_queued =
-                    host.drain.holds().contains_key(ORPHANS_HOLD) || !publishers.queue.is_empty();
-                if !is_queued && has_handed_over.load(Ordering::Acquire) {
-                    return;
-                }
-                turn.await;
-            }
-        };
-
-        if actor.send(Input::Leave)
-            && tokio::time::timeout(LEAVE_TIMEOUT, handed_over).await.is_err()
-        {
-            let pending = self.delivery_report_of_all().pending();
-            tracing::info!(pending, "node stops before its subscribers are done with all messages");
-        }
-    }
-
-    /// Publishes a job to its queue group again, in place of its publisher that has stopped.
-    pub(super) async fn adopt(&self, job: ReceivedJob) {
-        let ReceivedJob { topic, payload, priority, group } = job;
-        let options = PublishOptions { priority, ..PublishOptions::at_least_once() };
-        let request =
-            PublishRequest { payload, options, trace: None, group: Some(Arc::clone(&group)) };
-        let published = match self.authorize(Action::Publish, topic.as_str()) {
-            Ok(()) => self.queue(&topic, request).await,
-            Err(reason) => Err(PublishError::Forbidden(reason.to_string())),
-        };
-
-        if !matches!(published, Ok(PublishOutcome::Accepted { .. })) {
-            tracing::warn!(%topic, %group, ?published, "dropped a job whose publisher has stopped");
-        }
-    }
-
-    /// Returns the announced prefixes of subscriptions.
-    pub fn announced_prefixes(&self) -> &RegisteredNames {
-        &self.0.announced
-    }
-
-    /// Ends all subscriptions, because the node has ended.
-    pub fn end(&self) {
-        self.0.subscribers.lock().values().for_each(|subscriber| subscriber.close());
-    }
-
-    /// Removes a node that is gone from the mesh, with its subscriptions.
-    pub fn gone(&self, node: NodeId) {
-        self.0.actor.send_unbounded(Input::Gone { node });
-    }
-
-    /// Continues as a later incarnation of this node that other nodes know.
-    pub fn exceeded(&self, incarnation: u64) {
-        self.0.exceeded.store(incarnation, Ordering::Relaxed);
-        self.0.actor.send_unbounded(Input::Exceeded { incarnation });
-    }
-
-    /// Adds a removed node that is a member again.
-    pub fn returned(&self, node: NodeId) {
-        self.0.actor.send_unbounded(Input::Returned { node });
-    }
-
-    /// Reports that a node has left the mesh gracefully.
-    pub fn left(&self, node: NodeId) {
-        self.0.actor.send_unbounded(Input::Left { node });
-    }
-}
 
 /// Returns the trace context of a message, which belongs to the trace of the call that is being
 /// handled.
@@ -227,6 +153,22 @@ impl PubSub {
         // The caller may try again without yielding.
         self.0.actor.wake();
         Ok(PublishOutcome::WouldBlock)
+    }
+
+    /// Publishes a job to its queue group again, in place of its publisher that has stopped.
+    pub(super) async fn adopt(&self, job: ReceivedJob) {
+        let ReceivedJob { topic, payload, priority, group } = job;
+        let options = PublishOptions { priority, ..PublishOptions::at_least_once() };
+        let request =
+            PublishRequest { payload, options, trace: None, group: Some(Arc::clone(&group)) };
+        let published = match self.authorize(Action::Publish, topic.as_str()) {
+            Ok(()) => self.queue(&topic, request).await,
+            Err(reason) => Err(PublishError::Forbidden(reason.to_string())),
+        };
+
+        if !matches!(published, Ok(PublishOutcome::Accepted { .. })) {
+            tracing::warn!(%topic, %group, ?published, "dropped a job whose publisher has stopped");
+        }
     }
 
     fn check(&self, topic: &Topic, payload: &[u8]) -> Result<(), PublishError> {
@@ -499,5 +441,104 @@ impl PubSub {
     /// If the future is dropped, nothing happens.
     pub async fn announced(&self) {
         self.0.announced.announced().await;
+    }
+}
+
+/// Methods of [`PubSub`] for Macula's own crates.
+#[doc(hidden)]
+pub trait PubSubInternals {
+    /// Creates the pub/sub of a node. Subscriptions are announced and found in `directory`.
+    fn new(
+        node: NodeId,
+        realm: [u8; 32],
+        access: Authorizer,
+        directory: Arc<dyn NameStore>,
+        config: Config,
+        host: SubscriberHost,
+    ) -> Self;
+
+    /// Prepares the stop of the node, for two seconds at most. The node leaves its queue groups,
+    /// gives back their queued messages, and sends all that it has published.
+    fn leave(&self) -> impl Future<Output = ()> + Send;
+
+    /// Returns the announced prefixes of subscriptions.
+    fn announced_prefixes(&self) -> &RegisteredNames;
+
+    /// Ends all subscriptions, because the node has ended.
+    fn end(&self);
+
+    /// Removes a node that is gone from the mesh, with its subscriptions.
+    fn gone(&self, node: NodeId);
+
+    /// Continues as a later incarnation of this node that other nodes know.
+    fn exceeded(&self, incarnation: u64);
+
+    /// Adds a removed node that is a member again.
+    fn returned(&self, node: NodeId);
+
+    /// Reports that a node has left the mesh gracefully.
+    fn left(&self, node: NodeId);
+}
+
+impl PubSubInternals for PubSub {
+    fn new(
+        node: NodeId,
+        realm: [u8; 32],
+        access: Authorizer,
+        directory: Arc<dyn NameStore>,
+        config: Config,
+        host: SubscriberHost,
+    ) -> Self {
+        Self(Arc::new(Shared::new(node, realm, access, directory, config, host)))
+    }
+
+    async fn leave(&self) {
+        let Shared { actor, publishers, has_handed_over, host, .. } = &*self.0;
+        // A later call waits for what has happened since the first one.
+        has_handed_over.store(false, Ordering::Release);
+
+        let handed_over = async {
+            loop {
+                let turn = publishers.turn.notified();
+                let is_queued =
+                    host.drain.holds().contains_key(ORPHANS_HOLD) || !publishers.queue.is_empty();
+                if !is_queued && has_handed_over.load(Ordering::Acquire) {
+                    return;
+                }
+                turn.await;
+            }
+        };
+
+        if actor.send(Input::Leave)
+            && tokio::time::timeout(LEAVE_TIMEOUT, handed_over).await.is_err()
+        {
+            let pending = self.delivery_report_of_all().pending();
+            tracing::info!(pending, "node stops before its subscribers are done with all messages");
+        }
+    }
+
+    fn announced_prefixes(&self) -> &RegisteredNames {
+        &self.0.announced
+    }
+
+    fn end(&self) {
+        self.0.subscribers.lock().values().for_each(|subscriber| subscriber.close());
+    }
+
+    fn gone(&self, node: NodeId) {
+        self.0.actor.send_unbounded(Input::Gone { node });
+    }
+
+    fn exceeded(&self, incarnation: u64) {
+        self.0.exceeded.store(incarnation, Ordering::Relaxed);
+        self.0.actor.send_unbounded(Input::Exceeded { incarnation });
+    }
+
+    fn returned(&self, node: NodeId) {
+        self.0.actor.send_unbounded(Input::Returned { node });
+    }
+
+    fn left(&self, node: NodeId) {
+        self.0.actor.send_unbounded(Input::Left { node });
     }
 }

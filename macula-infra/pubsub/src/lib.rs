@@ -124,9 +124,14 @@ mod wire;
 
 pub use actor::{PubSubParts, worker};
 pub use builder::{PublishBuilder, SubscribeBuilder};
+#[doc(hidden)]
+pub use client::PubSubInternals;
 pub use client::{PubSub, QUEUE_LEN_MAX, SUBSCRIPTIONS_MAX};
 pub use error::{InvalidPayload, PublishError, SubscribeError};
 pub use handler::{HandlerBuilder, HandlerSubscription};
+#[cfg(any(test, feature = "harness"))]
+#[doc(hidden)]
+pub use harness::PubSubHarness;
 pub use message::{
     DeadLetter, DeliveryReport, DropReason, Event, GROUP_LEN_MAX, Gap, GapReason, Message,
     PAYLOAD_LEN_MAX, Priority, PublishOptions, PublishOutcome, Qos, Replay, SubscribeOptions,

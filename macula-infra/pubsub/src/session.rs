@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use macula_core::wire::{Frame, Limits, MessageKind};
 use macula_infra_calls::trace;
-use macula_infra_peers::access::{Action, Principal, ProtectedResource};
+use macula_infra_peers::access::{Action, AuthorizerInternals as _, Principal, ProtectedResource};
 use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight};
 use macula_infra_peers::outbound::read_long_body;
 use macula_infra_transport::Closed;

@@ -18,7 +18,6 @@ use macula_infra_peers::access::Authorizer;
 use macula_infra_peers::actor_inbox::ActorSender;
 use parking_lot::Mutex;
 
-use super::client::PubSub;
 use super::message::DeadLetter;
 use super::metrics;
 use super::proto::api::Input;
@@ -103,10 +102,8 @@ pub(super) struct Shared {
     pub(super) payloads: ::metrics::Histogram,
 }
 
-#[doc(hidden)]
-impl PubSub {
-    /// Creates the pub/sub of a node. Subscriptions are announced and found in `directory`.
-    pub fn new(
+impl Shared {
+    pub(super) fn new(
         node: NodeId,
         realm: [u8; 32],
         access: Authorizer,
@@ -136,7 +133,7 @@ impl PubSub {
             |_| Bytes::new(),
         );
 
-        Self(Arc::new(Shared {
+        Self {
             node,
             realm,
             access,
@@ -159,11 +156,9 @@ impl PubSub {
             dead_letters: Mutex::default(),
             has_handed_over: AtomicBool::new(false),
             payloads: ::metrics::histogram!(metrics::PAYLOAD),
-        }))
+        }
     }
-}
 
-impl Shared {
     /// Passes a receipt to the actor.
     pub(super) fn receipt(&self, receipt: ReaderReceipt) {
         let notify = || self.actor.send_unbounded(Input::Receipts { queue: self.receipts.clone() });

@@ -12,6 +12,7 @@ use macula_core::random::SeededRng;
 use macula_core::stopping::DrainSignal;
 use macula_core::supervision::HandlerTasks;
 use macula_core::topic::Topic;
+use macula_infra_discovery::dht::DhtInternals as _;
 use macula_infra_discovery::dht::validation::space;
 use macula_infra_discovery::harness::{dht_of, start_dht};
 use macula_infra_discovery::registration;
@@ -19,7 +20,9 @@ use macula_infra_peers::harness::{PoolNode, PoolNodeParts, REALM};
 use macula_infra_peers::link::ProtocolHandlers;
 use macula_infra_peers::outbound::FrameSender;
 
-use crate::{Config, PubSub, PubSubParts, PubSubService, SubscriberHost, worker};
+use crate::{
+    Config, PubSub, PubSubInternals as _, PubSubParts, PubSubService, SubscriberHost, worker,
+};
 
 pub(crate) async fn start() -> (PoolNode, PubSub) {
     start_with_seed(1).await

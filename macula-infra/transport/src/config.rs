@@ -114,7 +114,6 @@ pub struct ConnectionLimits {
 
 impl Config {
     /// Returns the limits of a connection.
-    #[doc(hidden)]
     pub fn connection_limits(&self) -> ConnectionLimits {
         let Self { body_len_max, lane_len_max, writes_apart, .. } = *self;
         ConnectionLimits { limits: self.limits(), body_len_max, lane_len_max, writes_apart }

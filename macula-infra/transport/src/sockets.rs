@@ -144,7 +144,6 @@ impl Sockets {
 
     /// Returns a simulated socket on a network in memory. With port 0 the node only dials.
     #[cfg(feature = "turmoil")]
-    #[doc(hidden)]
     pub fn in_memory(network: super::memory_network::MemoryNetwork, address: SocketAddr) -> Self {
         let listeners =
             if address.port() == 0 { Vec::new() } else { vec![SocketRole::new(address, true)] };

@@ -44,11 +44,6 @@ pub struct ActorService<M> {
 }
 
 impl<M: Send + 'static> ActorService<M> {
-    #[doc(hidden)]
-    pub fn new(registry: ServiceRegistry, name: &str) -> Self {
-        Self { registry, name: name.into(), requests: BTreeMap::new() }
-    }
-
     /// Adds a type of request. `message` makes the actor's message, and is usually a variant of its enum.
     ///
     /// # Panics
@@ -103,6 +98,12 @@ impl<M: Send + 'static> ActorService<M> {
     }
 }
 
+/// Begins to describe an actor that `registry` serves under a name.
+#[doc(hidden)]
+pub fn describe<M>(registry: ServiceRegistry, name: &str) -> ActorService<M> {
+    ActorService { registry, name: name.into(), requests: BTreeMap::new() }
+}
+
 /// Decodes the name and the body of a request.
 fn only_entry<Q: DeserializeOwned>(request: &InboundRequest) -> Result<(String, Q), CallError> {
     let mut entries: BTreeMap<String, Q> = request.decode()?;
@@ -121,11 +122,6 @@ fn only_entry<Q: DeserializeOwned>(request: &InboundRequest) -> Result<(String, 
 pub struct ServiceClient(NamedHandle<(), ()>);
 
 impl ServiceClient {
-    #[doc(hidden)]
-    pub fn new(names: &Resolver, name: &str) -> Self {
-        Self(names.handle(name))
-    }
-
     /// Returns a client whose calls have another time limit than five seconds.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
@@ -159,4 +155,10 @@ impl ServiceClient {
     pub async fn call<Q: ServiceRequest>(&self, request: &Q) -> Result<Q::Reply, CallError> {
         self.0.with_types().call(&BTreeMap::from([(Q::NAME, request)])).await
     }
+}
+
+/// Returns the client of the service with a name.
+#[doc(hidden)]
+pub fn client(names: &Resolver, name: &str) -> ServiceClient {
+    ServiceClient(names.handle(name))
 }

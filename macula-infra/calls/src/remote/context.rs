@@ -56,8 +56,7 @@ impl PartialEq for Context {
 impl Eq for Context {}
 
 impl Context {
-    #[doc(hidden)]
-    pub const fn new(caller: NodeId, deadline: Instant, headers: Headers) -> Self {
+    pub(crate) const fn new(caller: NodeId, deadline: Instant, headers: Headers) -> Self {
         Self { caller, deadline, headers, depth: 0, service: None }
     }
 
@@ -158,6 +157,7 @@ pub(crate) fn nested_depth() -> u8 {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
     use macula_core::clock::{Clock as _, TokioClock};
     use macula_core::identity::Keypair;
 
@@ -182,5 +182,12 @@ mod tests {
         let (timeout, headers) = inner.await;
         assert_eq!((timeout, headers.get(TRACEPARENT)), (Duration::from_secs(3), Some(parent)));
         assert_eq!(Context::current(), None);
+    }
+
+    #[test]
+    fn context_of_port_never_drains() {
+        let caller = Keypair::from_seed([1; 32]).node_id();
+        let context = Context::new(caller, TokioClock.now(), Headers::default());
+        assert_eq!((context.is_draining(), context.draining().now_or_never()), (false, None));
     }
 }

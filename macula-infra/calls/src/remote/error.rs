@@ -214,8 +214,7 @@ impl CallError {
         }
     }
 
-    #[doc(hidden)]
-    pub fn too_large(what: &'static str, len: usize, max: usize) -> Self {
+    pub(crate) fn too_large(what: &'static str, len: usize, max: usize) -> Self {
         let wide = |of| u64::try_from(of).unwrap_or(u64::MAX);
         Self::TooLarge { what, len: wide(len), max: wide(max) }
     }
@@ -241,10 +240,20 @@ impl CallError {
             closed => Self::Interrupted(Interruption::ConnectionLost(closed.to_string())),
         }
     }
+}
 
-    /// Converts a failure from the wire. `within` is the timeout of the caller.
-    #[doc(hidden)]
-    pub fn from_wire(failure: CallFailure, timeout: Duration) -> Self {
+/// Methods of [`CallError`] for Macula's own crates.
+#[doc(hidden)]
+pub trait CallErrorInternals {
+    /// Converts a failure from the wire. `timeout` is that of the caller.
+    fn from_wire(failure: CallFailure, timeout: Duration) -> Self;
+
+    /// Converts the error to its wire type.
+    fn to_wire(&self) -> CallFailure;
+}
+
+impl CallErrorInternals for CallError {
+    fn from_wire(failure: CallFailure, timeout: Duration) -> Self {
         let CallFailure { code, text, len, max } = failure;
         match code.as_str() {
             code::BUSY => Self::Refused(CallRefusal::Busy(text)),
@@ -264,9 +273,7 @@ impl CallError {
         }
     }
 
-    /// Converts the error to its wire type.
-    #[doc(hidden)]
-    pub fn to_wire(&self) -> CallFailure {
+    fn to_wire(&self) -> CallFailure {
         let (code, text) = match self {
             Self::Refused(CallRefusal::Busy(text)) => (code::BUSY, text.clone()),
             Self::Refused(CallRefusal::Overloaded(text)) => (code::OVERLOADED, text.clone()),
@@ -320,7 +327,7 @@ impl From<SendFrameError> for CallError {
 
 #[cfg(test)]
 mod tests {
-    use super::{CallError, CallRefusal, Interruption, Unavailability};
+    use super::{CallError, CallErrorInternals as _, CallRefusal, Interruption, Unavailability};
     use std::time::Duration;
 
     #[test]
@@ -357,5 +364,13 @@ mod tests {
         assert!(too_large("answer").may_have_run());
         assert!(!CallError::Refused(CallRefusal::Busy(String::new())).may_have_run());
         assert!(CallError::TimedOut { within: Duration::ZERO }.may_have_run());
+    }
+
+    #[test]
+    fn call_error_names_the_part_that_is_too_large() {
+        for (what, part) in [("question", "request"), ("answer", "response"), ("item", "item")] {
+            let text = format!("the {part} has 9 bytes, and must have at most 8");
+            assert_eq!(CallError::too_large(what, 9, 8).to_string(), text);
+        }
     }
 }

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use super::error::{CallError, CallRefusal, Interruption};
+use super::error::{CallError, CallErrorInternals as _, CallRefusal, Interruption};
 use super::metrics;
 use super::reply::{
     CallResponseSink, Encodes, InboundCall, InboundCallParts, accepted_requests, encode_response,

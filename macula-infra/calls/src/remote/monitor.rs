@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use macula_core::identity::NodeId;
 use macula_core::wire::HeaderFlags;
+use macula_infra_discovery::membership::MembershipInternals as _;
 use macula_infra_peers::link::ConnectionGuard;
 use macula_infra_transport::EmptyBody;
 use macula_infra_transport::lane::Lane;

@@ -33,6 +33,11 @@ impl CallContext {
         self.pool.node()
     }
 
+    /// Returns a handle to the actors of a node.
+    pub fn remote(&self, node: NodeId) -> Remote {
+        Remote { calling: self.clone(), node }
+    }
+
     /// Returns the maximum length of a request or response, in bytes.
     pub fn body_len_max(&self) -> usize {
         self.pool.limits().body_len_max
@@ -61,10 +66,8 @@ impl CallContext {
 /// ```
 #[derive(Debug, Clone)]
 pub struct Remote {
-    #[doc(hidden)]
-    pub calling: CallContext,
-    #[doc(hidden)]
-    pub node: NodeId,
+    pub(crate) calling: CallContext,
+    pub(crate) node: NodeId,
 }
 
 impl Remote {

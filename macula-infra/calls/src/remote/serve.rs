@@ -18,7 +18,9 @@ use macula_core::supervision::{Availability, ExitReason, Handle, SendError};
 use macula_core::topic::{InvalidTopic, Topic};
 use macula_core::wire::{Limits, from_body};
 use macula_infra_discovery::registration::{ProviderPermit, ProviderQuota, RegistrationChange};
-use macula_infra_peers::access::{Action, Authorizer, Forbidden, Principal, ProtectedResource};
+use macula_infra_peers::access::{
+    Action, Authorizer, AuthorizerInternals as _, Forbidden, Principal, ProtectedResource,
+};
 use macula_infra_transport::PeerHandle;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
-use super::error::{CallError, CallRefusal, Interruption};
+use super::error::{CallError, CallErrorInternals as _, CallRefusal, Interruption};
 use super::inbound::InboundCalls;
 use super::serve::ServiceRegistry;
 use super::wire::{

@@ -81,12 +81,6 @@ impl Advertisement {
 }
 
 impl Rpc {
-    #[doc(hidden)]
-    pub fn new(names: Resolver, tasks: HandlerTasks) -> Self {
-        let metrics = CallMetrics::new(metrics::CALLS, metrics::CALL_DURATION);
-        Self(Arc::new(Shared { names, tasks, metrics }))
-    }
-
     /// Returns the supervisor of the tasks that handle calls.
     pub(super) fn tasks(&self) -> HandlerTasks {
         self.0.tasks.clone()
@@ -218,5 +212,19 @@ impl Rpc {
 
     fn body_len_max(&self) -> usize {
         self.0.names.calling().body_len_max()
+    }
+}
+
+/// Methods of [`Rpc`] for Macula's own crates.
+#[doc(hidden)]
+pub trait RpcInternals {
+    /// Creates the procedures of a node. `tasks` supervises the handlers of calls.
+    fn new(names: Resolver, tasks: HandlerTasks) -> Self;
+}
+
+impl RpcInternals for Rpc {
+    fn new(names: Resolver, tasks: HandlerTasks) -> Self {
+        let metrics = CallMetrics::new(metrics::CALLS, metrics::CALL_DURATION);
+        Self(Arc::new(Shared { names, tasks, metrics }))
     }
 }

@@ -70,7 +70,7 @@ impl CallOptions {
 }
 
 /// Sets an option, unless the value is its default.
-pub(super) fn set_unless_default<T: PartialEq>(option: &mut T, value: T, default: &T) {
+pub(crate) fn set_unless_default<T: PartialEq>(option: &mut T, value: T, default: &T) {
     if value != *default {
         *option = value;
     }

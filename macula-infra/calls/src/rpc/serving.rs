@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 
 use super::client::{Advertisement, Rpc};
 use super::handler;
-use super::options::{Options, set_unless_default};
+use super::options::Options;
 use super::stream::{self, StreamReceiver, StreamSender};
 use crate::remote::{CallHandler, Context, ReplyTo, ServeError, actor};
 
@@ -145,7 +145,7 @@ impl Rpc {
 pub struct ProcedureBuilder<'a> {
     rpc: &'a Rpc,
     name: Result<Topic, ServeError>,
-    options: Options,
+    pub(crate) options: Options,
     handler: Box<HandlerFactory>,
 }
 
@@ -178,19 +178,6 @@ impl ProcedureBuilder<'_> {
     /// Sets at most 512 bytes that callers see in [`Rpc::list_providers`]. Default: none.
     pub fn metadata(mut self, metadata: impl Into<Bytes>) -> Self {
         self.options.metadata = metadata.into();
-        self
-    }
-
-    /// Sets the options that differ from their defaults. The others stay as they were set before.
-    #[doc(hidden)]
-    pub fn options(mut self, options: Options) -> Self {
-        let Options { idempotent, concurrency_max, queue_max, metadata } = options;
-        let set = &mut self.options;
-        let default = Options::default();
-        set_unless_default(&mut set.idempotent, idempotent, &default.idempotent);
-        set_unless_default(&mut set.concurrency_max, concurrency_max, &default.concurrency_max);
-        set_unless_default(&mut set.queue_max, queue_max, &default.queue_max);
-        set_unless_default(&mut set.metadata, metadata, &default.metadata);
         self
     }
 

@@ -20,7 +20,7 @@ use macula_infra_transport::lane::Lane;
 use ractor::Actor;
 use tokio::task::JoinSet;
 
-use super::client::Dht;
+use super::client::{Dht, DhtInternals as _};
 use super::metrics;
 use super::proto::limits::DhtPenaltyReason;
 use super::proto::node::{Config, DhtMode, Input, Kademlia, Output, RecordRole};

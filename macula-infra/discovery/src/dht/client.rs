@@ -38,7 +38,7 @@ use super::wire::DhtRejectReason;
 use super::{metrics, record};
 use crate::registration::ProviderQuota;
 
-pub use entry::DhtEntry;
+pub use entry::{DhtEntry, DhtEntryInternals};
 
 /// Maximum number of records, and of providers, that are remembered for the actor's next
 /// incarnation, unless the configuration has another one.
@@ -88,60 +88,11 @@ struct Shared {
     quota: ProviderQuota,
 }
 
-/// Methods for the node's own components.
-#[doc(hidden)]
+/// Methods for the actor and the sessions.
 impl Dht {
-    pub fn new(
-        credentials: Credentials,
-        own: Contact,
-        rules: RecordPolicy,
-        saved: RoutingSnapshot,
-        book: AddressBook,
-        timeout: Duration,
-    ) -> Self {
-        let shared = Arc::new(Shared {
-            actor: ActorSender::default(),
-            permits: Mutex::default(),
-            credentials,
-            skew: SkewWatch::new(rules.limits.skew_max),
-            rules: Arc::new(rules),
-            own,
-            book,
-            timeout,
-            knows_mesh: OnceLock::new(),
-            waiting: Mutex::default(),
-            next_command: AtomicU64::new(1),
-            next_request: AtomicU64::new(0),
-            stats: Mutex::default(),
-            saved: Mutex::new(saved),
-            peers: Mutex::default(),
-            published: Mutex::new(Publications::new(PUBLISHED_MAX)),
-            quota: ProviderQuota::default(),
-        });
-        Self { shared, space: space::NAME }
-    }
-
-    /// Returns the quota of the providers of this node.
-    pub fn quota(&self) -> &ProviderQuota {
-        &self.shared.quota
-    }
-
-    /// Returns a handle whose names as a [name store](macula_core::network::NameStore) are those of
-    /// another key space.
-    pub fn in_space(&self, space: &'static str) -> Self {
-        Self { shared: Arc::clone(&self.shared), space }
-    }
-
     /// Returns the key space of the names as a name store.
     pub(super) const fn space(&self) -> &'static str {
         self.space
-    }
-
-    /// Makes puts with a quorum of most or all nodes wait until this node knows its mesh. A node
-    /// that has just started would else count only itself.
-    pub fn wait_for_mesh(&self, knows_mesh: watch::Receiver<bool>) {
-        // A process has one membership.
-        drop(self.shared.knows_mesh.set(knows_mesh));
     }
 
     /// Returns a receiver that becomes true once this node knows its mesh, if the node has a membership.
@@ -155,10 +106,6 @@ impl Dht {
 
     pub(super) fn publications(&self) -> &Mutex<Publications> {
         &self.shared.published
-    }
-
-    pub fn actor(&self) -> &ActorSender<Input> {
-        &self.shared.actor
     }
 
     /// Sends the actor a request or a reply of a peer, and holds its memory until the actor has handled it.
@@ -176,10 +123,6 @@ impl Dht {
         // early.
         let handled = permits.len().saturating_sub(inbox.len());
         permits.drain(..handled);
-    }
-
-    pub fn rules(&self) -> &Arc<RecordPolicy> {
-        &self.shared.rules
     }
 
     pub(super) fn skew(&self) -> &SkewWatch {
@@ -213,21 +156,6 @@ impl Dht {
     pub(super) fn closed(&self, node: NodeId) {
         let is_connected = self.shared.peers.lock().closed(node);
         self.shared.actor.send(Input::Lost { node, is_connected });
-    }
-
-    /// Reports members of the mesh that are new, or have new addresses.
-    pub fn add_members(&self, mut contacts: Vec<Contact>) {
-        let mut peers = self.shared.peers.lock();
-        contacts.retain(|contact| !peers.is_foreign(contact.node));
-        contacts.iter().for_each(|contact| peers.remove_former(contact.node));
-        drop(peers);
-        self.shared.actor.send(Input::MembersAdded(contacts));
-    }
-
-    /// Reports that a peer has left the mesh.
-    pub fn gone(&self, node: NodeId) {
-        self.shared.skew.retain(&|other| other != node);
-        self.shared.actor.send(Input::Gone(node));
     }
 
     /// Fails the commands that are pending from the previous incarnation of the actor.
@@ -291,6 +219,7 @@ impl Dht {
     }
 }
 
+/// Commands and statistics. Earlier releases have documented the public methods.
 #[doc(hidden)]
 impl Dht {
     /// Returns a recent snapshot of the routing table, to save in a file.
@@ -393,32 +322,11 @@ impl Dht {
         }
     }
 
-    /// Returns the first record found under a name, which may be outdated. The search does not wait for nodes that do
-    /// not respond.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn get_any(&self, space: &str, name: &[u8]) -> Result<GetRecordOk, Error> {
-        let key = self.checked_key(space, name)?;
-        self.fetch(self.shared.timeout, Command::GetAny { key }).await
+    pub(crate) fn default_timeout(&self) -> Duration {
+        self.shared.timeout
     }
 
-    /// Stores a record that is already signed.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`].
-    pub async fn put_signed(
-        &self,
-        record: record::SignedRecordEnvelope,
-        condition: RecordCondition,
-        quorum: Quorum,
-    ) -> Result<PutRecordOk, Error> {
-        self.put_record(self.shared.timeout, record, condition, quorum).await
-    }
-
-    async fn put_record(
+    pub(crate) async fn put_record(
         &self,
         timeout: Duration,
         record: record::SignedRecordEnvelope,
@@ -451,10 +359,132 @@ impl Dht {
             other => Err(unexpected(&other)),
         }
     }
+}
+
+/// Methods of [`Dht`] for Macula's own crates.
+#[doc(hidden)]
+pub trait DhtInternals {
+    /// Creates the DHT of a node. `timeout` is the default timeout of a command.
+    fn new(
+        credentials: Credentials,
+        own: Contact,
+        rules: RecordPolicy,
+        saved: RoutingSnapshot,
+        book: AddressBook,
+        timeout: Duration,
+    ) -> Self;
+
+    /// Returns the quota of the providers of this node.
+    fn quota(&self) -> &ProviderQuota;
+
+    /// Returns a handle whose names as a [name store](macula_core::network::NameStore) are those of
+    /// another key space.
+    fn in_space(&self, space: &'static str) -> Self;
+
+    /// Makes puts with a quorum of most or all nodes wait until this node knows its mesh. A node
+    /// that has just started would else count only itself.
+    fn wait_for_mesh(&self, knows_mesh: watch::Receiver<bool>);
+
+    /// Returns the sender of inputs to the actor.
+    fn actor(&self) -> &ActorSender<Input>;
+
+    /// Returns the limits and validators of records and providers.
+    fn rules(&self) -> &Arc<RecordPolicy>;
+
+    /// Reports members of the mesh that are new, or have new addresses.
+    fn add_members(&self, contacts: Vec<Contact>);
+
+    /// Reports that a peer has left the mesh.
+    fn gone(&self, node: NodeId);
+
+    /// Returns the first record found under a name, which may be outdated. The search does not wait for nodes that do
+    /// not respond.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    fn get_any(
+        &self,
+        space: &str,
+        name: &[u8],
+    ) -> impl Future<Output = Result<GetRecordOk, Error>> + Send;
 
     /// Withdraws all providers of this node, and hands the stored entries to other nodes, for at most five
     /// seconds. The node provides nothing afterwards. Its orderly stop calls this.
-    pub async fn leave(&self) {
+    fn leave(&self) -> impl Future<Output = ()> + Send;
+}
+
+impl DhtInternals for Dht {
+    fn new(
+        credentials: Credentials,
+        own: Contact,
+        rules: RecordPolicy,
+        saved: RoutingSnapshot,
+        book: AddressBook,
+        timeout: Duration,
+    ) -> Self {
+        let shared = Arc::new(Shared {
+            actor: ActorSender::default(),
+            permits: Mutex::default(),
+            credentials,
+            skew: SkewWatch::new(rules.limits.skew_max),
+            rules: Arc::new(rules),
+            own,
+            book,
+            timeout,
+            knows_mesh: OnceLock::new(),
+            waiting: Mutex::default(),
+            next_command: AtomicU64::new(1),
+            next_request: AtomicU64::new(0),
+            stats: Mutex::default(),
+            saved: Mutex::new(saved),
+            peers: Mutex::default(),
+            published: Mutex::new(Publications::new(PUBLISHED_MAX)),
+            quota: ProviderQuota::default(),
+        });
+        Self { shared, space: space::NAME }
+    }
+
+    fn quota(&self) -> &ProviderQuota {
+        &self.shared.quota
+    }
+
+    fn in_space(&self, space: &'static str) -> Self {
+        Self { shared: Arc::clone(&self.shared), space }
+    }
+
+    fn wait_for_mesh(&self, knows_mesh: watch::Receiver<bool>) {
+        // A process has one membership.
+        drop(self.shared.knows_mesh.set(knows_mesh));
+    }
+
+    fn actor(&self) -> &ActorSender<Input> {
+        &self.shared.actor
+    }
+
+    fn rules(&self) -> &Arc<RecordPolicy> {
+        &self.shared.rules
+    }
+
+    fn add_members(&self, mut contacts: Vec<Contact>) {
+        let mut peers = self.shared.peers.lock();
+        contacts.retain(|contact| !peers.is_foreign(contact.node));
+        contacts.iter().for_each(|contact| peers.remove_former(contact.node));
+        drop(peers);
+        self.shared.actor.send(Input::MembersAdded(contacts));
+    }
+
+    fn gone(&self, node: NodeId) {
+        self.shared.skew.retain(&|other| other != node);
+        self.shared.actor.send(Input::Gone(node));
+    }
+
+    async fn get_any(&self, space: &str, name: &[u8]) -> Result<GetRecordOk, Error> {
+        let key = self.checked_key(space, name)?;
+        self.fetch(self.shared.timeout, Command::GetAny { key }).await
+    }
+
+    async fn leave(&self) {
         self.shared.published.lock().close();
         match self.ask(LEAVE_MAX, Command::Leave).await {
             Ok(DhtQueryResult::Left { unconfirmed: records @ 1.. }) => {

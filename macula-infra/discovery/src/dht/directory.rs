@@ -7,7 +7,7 @@ use macula_core::network::{
     AnnouncedProvider, BoxedFuture, NameStore, NameStoreEntry, NameStoreError,
 };
 
-use super::client::Dht;
+use super::client::{Dht, DhtEntryInternals as _, DhtInternals as _};
 use super::error::Error;
 use super::proto::node::{DhtQueryError, PutRecordOk};
 use super::proto::records::RecordCondition;
@@ -48,22 +48,20 @@ fn announced(entry: &VerifiedProviderEntry) -> AnnouncedProvider {
     AnnouncedProvider { node: provider.node(), metadata: provider.metadata.clone() }
 }
 
-impl Dht {
-    /// Returns up to `max` providers of a name, and the failure by which some of these may be missing.
-    #[doc(hidden)]
-    pub async fn find_some(
-        &self,
-        name: &str,
-        max: usize,
-    ) -> (Vec<AnnouncedProvider>, Option<NameStoreError>) {
-        match self.entry(self.space(), name).providers(max).await {
-            Ok(list) => {
-                let is_partial = !list.is_complete && list.providers.len() < max;
-                let why = || NameStoreError::Unavailable("the search was not completed".into());
-                (list.providers.iter().map(announced).collect(), is_partial.then(why))
-            }
-            Err(error) => (Vec::new(), Some(error.into())),
+/// Returns up to `max` providers of a name, and the failure by which some of these may be missing.
+#[doc(hidden)]
+pub async fn find_providers(
+    dht: &Dht,
+    name: &str,
+    max: usize,
+) -> (Vec<AnnouncedProvider>, Option<NameStoreError>) {
+    match dht.entry(dht.space(), name).providers(max).await {
+        Ok(list) => {
+            let is_partial = !list.is_complete && list.providers.len() < max;
+            let why = || NameStoreError::Unavailable("the search was not completed".into());
+            (list.providers.iter().map(announced).collect(), is_partial.then(why))
         }
+        Err(error) => (Vec::new(), Some(error.into())),
     }
 }
 

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::wire::{Frame, MessageKind};
-use macula_infra_peers::access::Authorizer;
+use macula_infra_peers::access::{Authorizer, AuthorizerInternals as _};
 use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight};
 use macula_infra_peers::outbound::read_long_body;
 use macula_infra_peers::pool::AddressBook;
@@ -19,7 +19,7 @@ use macula_infra_transport::memory::{MemoryPermit, MemoryPurpose, decoded_len};
 use macula_infra_transport::overlay::is_overlay;
 use parking_lot::Mutex;
 
-use super::client::Dht;
+use super::client::{Dht, DhtInternals as _};
 use super::proto::node::Input;
 use super::proto::requests::{DhtOutboundFailure, RequestId};
 use super::wire::{self, BODY_LEN_MAX, DhtReply, Request};

@@ -13,6 +13,7 @@ use macula_infra_transport::contact::Contact;
 use macula_infra_transport::harness::{authority, credentials, framed};
 use macula_infra_transport::memory::MemoryBudget;
 
+use super::client::DhtInternals as _;
 use super::key::RealmId;
 use super::proto::node::{CommandId, DhtQueryResult, Quorum};
 use super::session::REQUEST;

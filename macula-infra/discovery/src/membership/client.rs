@@ -105,28 +105,6 @@ pub(super) struct OwnAnnouncement {
 }
 
 impl Membership {
-    #[doc(hidden)]
-    pub fn new(credentials: Credentials, seeds: Vec<Contact>, config: &Config) -> Self {
-        Self(Arc::new(Shared {
-            actor: ActorSender::default(),
-            credentials,
-            events: broadcast::Sender::new(EVENTS_MAX),
-            members: DashMap::new(),
-            members_max: config.members_max,
-            names: DashMap::new(),
-            peers: watch::Sender::default(),
-            version: Mutex::default(),
-            features: Mutex::new(FeatureSet::ALL),
-            seeds: Mutex::new(seeds),
-            own: Mutex::default(),
-            departures: DepartureWaiters::default(),
-            limits: Mutex::new(Limits::new(config)),
-            departed: watch::Sender::default(),
-            is_founder: AtomicBool::new(false),
-            is_known: watch::Sender::default(),
-        }))
-    }
-
     /// Subscribes to changes of members from now on. A slow subscriber learns how many events it
     /// has missed.
     #[must_use]
@@ -173,27 +151,6 @@ impl Membership {
             return Some(Arc::from(RELEASE));
         }
         self.0.members.get(&node).and_then(|entry| entry.seen.release().cloned())
-    }
-
-    /// Returns true for a member of release 0.1.0.
-    #[doc(hidden)]
-    pub fn runs_first_release(&self, node: NodeId) -> bool {
-        self.version_of(node).as_deref() == Some(super::legacy::FIRST_RELEASE)
-    }
-
-    /// Returns the features that a member or this node announces. `None` for a node that is no member.
-    #[doc(hidden)]
-    pub fn features_of(&self, node: NodeId) -> Option<FeatureSet> {
-        if node == self.0.credentials.node() {
-            return Some(*self.0.features.lock());
-        }
-        self.0.members.get(&node).map(|entry| entry.seen.features())
-    }
-
-    /// Sets the features that this node announces from its start on.
-    #[doc(hidden)]
-    pub fn set_features(&self, features: FeatureSet) {
-        *self.0.features.lock() = features;
     }
 
     /// Stores the current name of a node.
@@ -250,31 +207,6 @@ impl Membership {
         self.0.members.contains_key(&node)
     }
 
-    /// Returns the contact of a member.
-    #[doc(hidden)]
-    pub fn contact(&self, node: NodeId) -> Option<Contact> {
-        self.0.members.get(&node).map(|entry| entry.seen.presence().contact.clone())
-    }
-
-    /// Changes the addresses that this node announces.
-    #[doc(hidden)]
-    pub fn set_addresses(&self, addresses: Vec<SocketAddr>) {
-        // The lock is held until the change is sent, so the actor gets changes in their order.
-        let mut own = self.0.own.lock();
-        if let Some(own) = own.as_mut()
-            && own.addresses != addresses
-        {
-            own.addresses.clone_from(&addresses);
-            self.0.actor.send_unbounded(Input::ChangeRecord { addresses, role: own.role });
-        }
-    }
-
-    /// Returns the addresses that this node announces.
-    #[doc(hidden)]
-    pub fn own_addresses(&self) -> Vec<SocketAddr> {
-        self.0.own.lock().as_ref().map(|own| own.addresses.clone()).unwrap_or_default()
-    }
-
     /// Joins the mesh of these members. Attempts are repeated until one succeeds.
     pub fn join(&self, seeds: Vec<Contact>) {
         let mut known = self.0.seeds.lock();
@@ -304,13 +236,6 @@ impl Membership {
         drop(tokio::time::timeout(LEAVE_TIMEOUT, announced).await);
     }
 
-    /// Returns a token that is cancelled once this incarnation of a node, or a later one, has
-    /// departed.
-    #[doc(hidden)]
-    pub fn departure(&self, node: NodeId, incarnation: u64) -> Arc<CancellationToken> {
-        self.0.departures.of(node, incarnation)
-    }
-
     /// Returns the numbers of rejected messages.
     #[doc(hidden)]
     pub fn refused(&self) -> RejectedMessages {
@@ -338,6 +263,96 @@ impl Membership {
 
         self.0.actor.send(Input::Message { from, message });
         Ok(())
+    }
+}
+
+/// Methods of [`Membership`] for Macula's own crates.
+#[doc(hidden)]
+pub trait MembershipInternals {
+    /// Creates the membership of a node that joins through `seeds`.
+    fn new(credentials: Credentials, seeds: Vec<Contact>, config: &Config) -> Self;
+
+    /// Returns true for a member of release 0.1.0.
+    fn runs_first_release(&self, node: NodeId) -> bool;
+
+    /// Returns the features that a member or this node announces. `None` for a node that is no member.
+    fn features_of(&self, node: NodeId) -> Option<FeatureSet>;
+
+    /// Sets the features that this node announces from its start on.
+    fn set_features(&self, features: FeatureSet);
+
+    /// Returns the contact of a member.
+    fn contact(&self, node: NodeId) -> Option<Contact>;
+
+    /// Changes the addresses that this node announces.
+    fn set_addresses(&self, addresses: Vec<SocketAddr>);
+
+    /// Returns the addresses that this node announces.
+    fn own_addresses(&self) -> Vec<SocketAddr>;
+
+    /// Returns a token that is cancelled once this incarnation of a node, or a later one, has
+    /// departed.
+    fn departure(&self, node: NodeId, incarnation: u64) -> Arc<CancellationToken>;
+}
+
+impl MembershipInternals for Membership {
+    fn new(credentials: Credentials, seeds: Vec<Contact>, config: &Config) -> Self {
+        Self(Arc::new(Shared {
+            actor: ActorSender::default(),
+            credentials,
+            events: broadcast::Sender::new(EVENTS_MAX),
+            members: DashMap::new(),
+            members_max: config.members_max,
+            names: DashMap::new(),
+            peers: watch::Sender::default(),
+            version: Mutex::default(),
+            features: Mutex::new(FeatureSet::ALL),
+            seeds: Mutex::new(seeds),
+            own: Mutex::default(),
+            departures: DepartureWaiters::default(),
+            limits: Mutex::new(Limits::new(config)),
+            departed: watch::Sender::default(),
+            is_founder: AtomicBool::new(false),
+            is_known: watch::Sender::default(),
+        }))
+    }
+
+    fn runs_first_release(&self, node: NodeId) -> bool {
+        self.version_of(node).as_deref() == Some(super::legacy::FIRST_RELEASE)
+    }
+
+    fn features_of(&self, node: NodeId) -> Option<FeatureSet> {
+        if node == self.0.credentials.node() {
+            return Some(*self.0.features.lock());
+        }
+        self.0.members.get(&node).map(|entry| entry.seen.features())
+    }
+
+    fn set_features(&self, features: FeatureSet) {
+        *self.0.features.lock() = features;
+    }
+
+    fn contact(&self, node: NodeId) -> Option<Contact> {
+        self.0.members.get(&node).map(|entry| entry.seen.presence().contact.clone())
+    }
+
+    fn set_addresses(&self, addresses: Vec<SocketAddr>) {
+        // The lock is held until the change is sent, so the actor gets changes in their order.
+        let mut own = self.0.own.lock();
+        if let Some(own) = own.as_mut()
+            && own.addresses != addresses
+        {
+            own.addresses.clone_from(&addresses);
+            self.0.actor.send_unbounded(Input::ChangeRecord { addresses, role: own.role });
+        }
+    }
+
+    fn own_addresses(&self) -> Vec<SocketAddr> {
+        self.0.own.lock().as_ref().map(|own| own.addresses.clone()).unwrap_or_default()
+    }
+
+    fn departure(&self, node: NodeId, incarnation: u64) -> Arc<CancellationToken> {
+        self.0.departures.of(node, incarnation)
     }
 }
 

@@ -14,6 +14,7 @@ use macula_core::random::SeededRng;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
 use macula_core::supervision::{Start, Worker};
 use macula_core::wire::{HeaderFlags, MessageKind};
+use macula_infra_discovery::membership::MembershipInternals as _;
 use macula_infra_peers::actor_inbox::AttachGuard;
 use macula_infra_peers::link::{ConnId, PeerConnection};
 use macula_infra_peers::pool::{DialTarget, Pool};

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::InputQueue;
 use macula_core::identity::NodeId;
-use macula_infra_discovery::membership::Membership;
+use macula_infra_discovery::membership::{Membership, MembershipInternals as _};
 use macula_infra_peers::actor_inbox::{ActorSender, AttachGuard};
 use macula_infra_peers::link::{ConnId, PeerConnection};
 use macula_infra_transport::contact::is_public;
@@ -68,23 +68,6 @@ pub(super) struct Shared {
 }
 
 impl Nat {
-    #[doc(hidden)]
-    pub fn new(relay: Relay, membership: Membership, is_enabled: bool) -> Self {
-        Self(Arc::new(Shared {
-            actor: ActorSender::default(),
-            relay,
-            membership,
-            is_enabled,
-            links: Mutex::default(),
-            reachability: watch::Sender::default(),
-            interfaces: watch::Sender::default(),
-            reasons: Mutex::default(),
-            failed: Mutex::default(),
-            relays: Mutex::default(),
-            introduced: Mutex::default(),
-        }))
-    }
-
     /// Returns how other nodes reach this one, as far as its peers have shown.
     #[must_use]
     pub fn reachability(&self) -> Reachability {
@@ -178,12 +161,6 @@ impl Nat {
         })
     }
 
-    /// Forgets the failed dials of a node that has connected, or whose record has changed.
-    #[doc(hidden)]
-    pub fn forget_failures(&self, node: NodeId) {
-        self.0.failed.lock().remove(&node);
-    }
-
     /// Attaches a new incarnation of the actor, and announces all connections to it.
     pub(super) fn attach(&self, inbox: &InputQueue<Input>) -> AttachGuard<Input> {
         self.0.reasons.lock().clear();
@@ -228,5 +205,37 @@ impl Nat {
         let fits = |link: &Link| link.peer == peer && (link.route == Route::Relayed) == is_relayed;
         let (_link, connection) = links.values().rev().find(|(link, _)| fits(link))?;
         connection.upgrade()
+    }
+}
+
+/// Methods of [`Nat`] for Macula's own crates.
+#[doc(hidden)]
+pub trait NatInternals {
+    /// Creates the NAT traversal of a node. `is_enabled` is false if its sockets reach no other machine.
+    fn new(relay: Relay, membership: Membership, is_enabled: bool) -> Self;
+
+    /// Forgets the failed dials of a node that has connected, or whose record has changed.
+    fn forget_failures(&self, node: NodeId);
+}
+
+impl NatInternals for Nat {
+    fn new(relay: Relay, membership: Membership, is_enabled: bool) -> Self {
+        Self(Arc::new(Shared {
+            actor: ActorSender::default(),
+            relay,
+            membership,
+            is_enabled,
+            links: Mutex::default(),
+            reachability: watch::Sender::default(),
+            interfaces: watch::Sender::default(),
+            reasons: Mutex::default(),
+            failed: Mutex::default(),
+            relays: Mutex::default(),
+            introduced: Mutex::default(),
+        }))
+    }
+
+    fn forget_failures(&self, node: NodeId) {
+        self.0.failed.lock().remove(&node);
     }
 }

@@ -9,15 +9,17 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
 use macula_core::wire::{Frame, HeaderFlags, MessageKind, from_body, to_body};
+use macula_infra_discovery::membership::MembershipInternals as _;
 use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight};
 use macula_infra_peers::pool::metrics::remembered;
 use macula_infra_transport::lane::Lane;
 use macula_infra_transport::{Carrier, Closed, PathEvent};
 use parking_lot::Mutex;
 
-use super::client::{FailedDials, Nat};
+use super::client::{FailedDials, Nat, NatInternals as _};
 use super::proto::{Input, Link, Route};
 use super::wire::{FIRST_KIND, INTRODUCE, Introduce, RELAYING, REPORT, Report, SIGNAL, WANTED};
+use crate::relay::RelayInternals as _;
 
 /// Rate limit of the frames of one connection. Further ones are dropped.
 const FRAMES: TokenRate = TokenRate { per_s: 20, burst: 40 };

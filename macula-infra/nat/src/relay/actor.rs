@@ -13,16 +13,16 @@ use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{Start, Worker};
 use macula_core::wire::to_body;
-use macula_infra_discovery::dht::Dht;
 use macula_infra_discovery::dht::proto::node::Quorum;
 use macula_infra_discovery::dht::validation::space;
-use macula_infra_peers::access::{Action, Verdict};
+use macula_infra_discovery::dht::{Dht, DhtEntryInternals as _, DhtInternals as _};
+use macula_infra_peers::access::{Action, AuthorizerInternals as _, Verdict};
 use macula_infra_peers::actor_inbox::AttachGuard;
 use ractor::Actor;
 use tokio::task::JoinSet;
 
 use super::client::{Input, Output, ReservationManager};
-use super::handle::{KEY, Relay, SERVICE};
+use super::handle::{KEY, Relay, RelayInternals as _, SERVICE};
 use super::metrics;
 use super::wire::{RESERVE, Reserve};
 

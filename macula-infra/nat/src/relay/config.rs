@@ -46,13 +46,11 @@ impl Config {
     }
 
     /// Returns true if the node relays for others, or may use relays.
-    #[doc(hidden)]
     pub fn is_on(&self) -> bool {
         self.gives.serve || self.uses != ClientMode::Never
     }
 
     /// Returns the number of relays at which the node should have a reservation.
-    #[doc(hidden)]
     pub const fn reservations_wanted(&self, can_be_dialled: bool) -> usize {
         match self.uses {
             ClientMode::Always => self.places,

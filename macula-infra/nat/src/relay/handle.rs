@@ -12,8 +12,10 @@ use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::wire::{HeaderFlags, Limits, MessageKind, from_body, to_body};
 use macula_infra_discovery::dht::validation::space;
-use macula_infra_discovery::dht::{Dht, RELAY};
-use macula_infra_peers::access::{Action, Authorizer, ProtectedResource, Verdict};
+use macula_infra_discovery::dht::{Dht, DhtInternals as _, RELAY};
+use macula_infra_peers::access::{
+    Action, Authorizer, AuthorizerInternals as _, ProtectedResource, Verdict,
+};
 use macula_infra_peers::actor_inbox::ActorSender;
 use macula_infra_peers::entitlement::may_provide;
 use macula_infra_peers::link::{ConnectionGuard, PeerConnection};
@@ -85,53 +87,6 @@ pub struct ForwardingStats {
 }
 
 impl Relay {
-    #[doc(hidden)]
-    pub fn new(
-        overlay: Overlay,
-        dht: Dht,
-        access: Authorizer,
-        config: Config,
-        has_address: bool,
-    ) -> Self {
-        let relay = Self(Arc::new(Shared {
-            overlay,
-            frames: RwLock::default(),
-            dht,
-            access,
-            config,
-            actor: ActorSender::default(),
-            reservations: Mutex::new(ReservationTable::new(config.gives)),
-            routes: Mutex::default(),
-            relays: Mutex::default(),
-            has_reservation: watch::Sender::default(),
-            has_address,
-            is_needed: AtomicBool::new(false),
-            waiting: Mutex::default(),
-        }));
-        #[cfg(any(test, feature = "turmoil"))]
-        relay.0.routes.lock().plant(config.bug);
-
-        let shared = Arc::downgrade(&relay.0);
-        relay.0.overlay.carry(Box::new(move |datagram| {
-            if let Some(shared) = shared.upgrade() {
-                Self(shared).send_packet(datagram);
-            }
-        }));
-        relay
-    }
-
-    /// Sets the connection pool.
-    #[doc(hidden)]
-    pub fn connect(&self, pool: Pool) {
-        *self.0.frames.write() = Some(FrameSender::new(pool));
-    }
-
-    /// Removes the connection pool. The pool refers to this relay, so both would outlive the node.
-    #[doc(hidden)]
-    pub fn disconnect(&self) {
-        *self.0.frames.write() = None;
-    }
-
     fn pool(&self) -> Option<Pool> {
         self.0.frames.read().as_ref().map(|frames| frames.pool().clone())
     }
@@ -149,12 +104,6 @@ impl Relay {
         links.iter().any(|link| {
             link.node() == node && !link.is_draining() && !is_overlay(link.peer().address)
         })
-    }
-
-    /// Reports a new node, or new addresses of one.
-    #[doc(hidden)]
-    pub fn on_mesh_change(&self) {
-        self.0.actor.send(Input::Changed);
     }
 
     /// Returns true if the access rules are known to allow a node to be a relay.
@@ -184,23 +133,9 @@ impl Relay {
         }
     }
 
-    /// Returns the number of relays at which this node should have a reservation now.
-    #[doc(hidden)]
-    pub fn reservations_wanted(&self) -> usize {
-        self.0
-            .config
-            .reservations_wanted(self.0.has_address && !self.0.is_needed.load(Ordering::Relaxed))
-    }
-
     /// Subscribes to whether this node has a reservation.
     pub(crate) fn has_reservation(&self) -> watch::Receiver<bool> {
         self.0.has_reservation.subscribe()
-    }
-
-    /// Returns true if this node is a relay.
-    #[doc(hidden)]
-    pub fn serves(&self) -> bool {
-        self.0.config.gives.serve
     }
 
     /// Returns the network of the connection to a relay.
@@ -215,13 +150,6 @@ impl Relay {
             found.inspect_err(|error| tracing::debug!(%error, "relay lookup failed")).ok()?;
         let nodes = found.providers.into_iter().map(|relay| relay.provider().node());
         Some(self.entitled(nodes.filter(|node| *node != self.0.access.node()).collect()).await)
-    }
-
-    /// Reports the departure of a node.
-    #[doc(hidden)]
-    pub fn gone(&self, node: NodeId) {
-        self.0.actor.send(Input::Lost { relay: node });
-        self.0.routes.lock().lost(TokioClock.now(), node);
     }
 
     /// Protects the connection to a relay, or ends the protection.
@@ -332,24 +260,6 @@ impl Relay {
         }));
     }
 
-    /// Returns the relays that a node lists in its DHT record: the newest one, or any that is found first.
-    #[doc(hidden)]
-    pub async fn reached(&self, node: NodeId, takes_any: bool) -> Option<Vec<NodeId>> {
-        let found = if takes_any {
-            self.0.dht.get_any(space::NODE, node.as_bytes()).await
-        } else {
-            self.0.dht.entry(space::NODE, node.as_bytes()).fresh().get().await
-        };
-        let found = found.inspect_err(|error| {
-            tracing::debug!(node = node.short(), %error, "failed to look up the relays of a node");
-        });
-
-        let record = found.ok()?.record?;
-        let limits = Limits::for_body(RECORD_LEN_MAX);
-        let relays = self.learn(from_body(&record.record().value, &limits).ok()?)?;
-        Some(self.entitled(relays).await)
-    }
-
     /// Returns the relays that the access rules allow. Connects to those whose roles matter.
     pub(super) async fn entitled(&self, relays: Vec<NodeId>) -> Vec<NodeId> {
         let Some(pool) = self.pool() else { return Vec::new() };
@@ -402,6 +312,123 @@ impl Relay {
         let record = ReachabilityRecord { relays: relays.iter().map(contact).collect() };
         let body = to_body(&record, RECORD_LEN_MAX);
         body.inspect_err(|error| tracing::error!(%error, "failed to encode the relay record")).ok()
+    }
+}
+
+/// Methods of [`Relay`] for Macula's own crates.
+#[doc(hidden)]
+pub trait RelayInternals {
+    /// Creates the relaying of a node. `has_address` is true if the node listens, or advertises an address.
+    fn new(
+        overlay: Overlay,
+        dht: Dht,
+        access: Authorizer,
+        config: Config,
+        has_address: bool,
+    ) -> Self;
+
+    /// Sets the connection pool.
+    fn connect(&self, pool: Pool);
+
+    /// Removes the connection pool. The pool refers to this relay, so both would outlive the node.
+    fn disconnect(&self);
+
+    /// Reports a new node, or new addresses of one.
+    fn on_mesh_change(&self);
+
+    /// Returns the number of relays at which this node should have a reservation now.
+    fn reservations_wanted(&self) -> usize;
+
+    /// Returns true if this node is a relay.
+    fn serves(&self) -> bool;
+
+    /// Reports the departure of a node.
+    fn gone(&self, node: NodeId);
+
+    /// Returns the relays that a node lists in its DHT record: the newest one, or any that is found first.
+    fn reached(
+        &self,
+        node: NodeId,
+        takes_any: bool,
+    ) -> impl Future<Output = Option<Vec<NodeId>>> + Send;
+}
+
+impl RelayInternals for Relay {
+    fn new(
+        overlay: Overlay,
+        dht: Dht,
+        access: Authorizer,
+        config: Config,
+        has_address: bool,
+    ) -> Self {
+        let relay = Self(Arc::new(Shared {
+            overlay,
+            frames: RwLock::default(),
+            dht,
+            access,
+            config,
+            actor: ActorSender::default(),
+            reservations: Mutex::new(ReservationTable::new(config.gives)),
+            routes: Mutex::default(),
+            relays: Mutex::default(),
+            has_reservation: watch::Sender::default(),
+            has_address,
+            is_needed: AtomicBool::new(false),
+            waiting: Mutex::default(),
+        }));
+        #[cfg(any(test, feature = "turmoil"))]
+        relay.0.routes.lock().plant(config.bug);
+
+        let shared = Arc::downgrade(&relay.0);
+        relay.0.overlay.carry(Box::new(move |datagram| {
+            if let Some(shared) = shared.upgrade() {
+                Self(shared).send_packet(datagram);
+            }
+        }));
+        relay
+    }
+
+    fn connect(&self, pool: Pool) {
+        *self.0.frames.write() = Some(FrameSender::new(pool));
+    }
+
+    fn disconnect(&self) {
+        *self.0.frames.write() = None;
+    }
+
+    fn on_mesh_change(&self) {
+        self.0.actor.send(Input::Changed);
+    }
+
+    fn reservations_wanted(&self) -> usize {
+        self.0
+            .config
+            .reservations_wanted(self.0.has_address && !self.0.is_needed.load(Ordering::Relaxed))
+    }
+
+    fn serves(&self) -> bool {
+        self.0.config.gives.serve
+    }
+
+    fn gone(&self, node: NodeId) {
+        self.0.actor.send(Input::Lost { relay: node });
+        self.0.routes.lock().lost(TokioClock.now(), node);
+    }
+
+    async fn reached(&self, node: NodeId, takes_any: bool) -> Option<Vec<NodeId>> {
+        let found = if takes_any {
+            self.0.dht.get_any(space::NODE, node.as_bytes()).await
+        } else {
+            self.0.dht.entry(space::NODE, node.as_bytes()).fresh().get().await
+        };
+        let found = found.inspect_err(|error| {
+            tracing::debug!(node = node.short(), %error, "failed to look up the relays of a node");
+        });
+
+        let record = found.ok()?.record?;
+        let limits = Limits::for_body(RECORD_LEN_MAX);
+        let relays = self.learn(from_body(&record.record().value, &limits).ok()?)?;
+        Some(self.entitled(relays).await)
     }
 }
 

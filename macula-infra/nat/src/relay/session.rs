@@ -9,6 +9,7 @@ use macula_core::clock::{Clock as _, TokioClock, millis};
 use macula_core::identity::NodeId;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
 use macula_core::wire::{Frame, HeaderFlags, MessageKind, from_body};
+use macula_infra_peers::access::AuthorizerInternals as _;
 use macula_infra_peers::link::{
     ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight, unsupported,
 };

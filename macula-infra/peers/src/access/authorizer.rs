@@ -1,20 +1,37 @@
-//! Decisions about requests of connected peers and of this node.
+//! Decisions about requests of connected peers, of other known nodes, and of this node.
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use macula_core::audit::{ChangeRecorder as _, RequestOrigin, RequestedChange};
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::conditions::ConditionSet;
 use macula_core::identity::{Keypair, NodeId};
+use macula_core::network::{JOIN_CLUSTER, VotingRight};
 use macula_core::topic::Pattern;
 use macula_infra_transport::PeerHandle;
 use macula_infra_transport::audit::Audit;
 use macula_infra_transport::tls::Credentials;
+use parking_lot::Mutex;
 
-use super::principal::{Principal, ProtectedResource};
+use super::principal::{Principal, ProtectedResource, has_role};
 use super::rules::{Action, DenyReason, PermissionRule, RuleEffect, RuleSet, names_part_of};
-use super::verdict::NodeCache;
+use super::verdict::Verdict;
+
+/// Name under which voters announce themselves.
+const VOTERS: &str = "macula.consensus";
+
+/// Maximum number of nodes whose roles are remembered. Roles of further nodes replace others.
+const NODES_MAX: usize = 65_536;
+
+/// Minimum interval between audit entries about the same node.
+const REPORT_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Maximum number of audit entries about different nodes in that time.
+const REPORTED_MAX: usize = 256;
 
 /// Denial of an action, with the reason as text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,22 +55,10 @@ pub(super) struct Shared {
     rules: ArcSwap<RuleSet>,
     /// Patterns of the rules that can name a part of a service.
     part_patterns: ArcSwap<Vec<Pattern>>,
-    pub(super) cache: NodeCache,
+    cache: NodeCache,
 }
 
 impl Authorizer {
-    #[doc(hidden)]
-    pub fn new(credentials: Credentials, realm: [u8; 32], rules: RuleSet) -> Self {
-        let part_patterns = ArcSwap::from_pointee(rules.part_patterns());
-        Self(Arc::new(Shared {
-            credentials,
-            realm,
-            rules: ArcSwap::from_pointee(rules),
-            part_patterns,
-            cache: NodeCache::default(),
-        }))
-    }
-
     /// Returns the current rules.
     #[must_use]
     pub fn rules(&self) -> Arc<RuleSet> {
@@ -86,18 +91,6 @@ impl Authorizer {
             || self.0.rules.load().restricts_calls_of(ProtectedResource::Dotted(operation))
     }
 
-    /// Checks whether a client of this node, which has these roles and is no node itself, may perform an action.
-    ///
-    /// # Errors
-    ///
-    /// The reason of the denial, which is not audited.
-    #[doc(hidden)]
-    pub fn check_roles(&self, roles: &[String], action: Action, name: &str) -> Result<(), String> {
-        let decided =
-            self.0.rules.load().decide(None, roles, action, ProtectedResource::Dotted(name));
-        decided.map_err(|reason| reason.to_string())
-    }
-
     /// Returns true if a rule names a [part of a service](crate::access#parts-of-a-service), such as `macula.kv`.
     pub(super) fn names_part_of(&self, service: ProtectedResource<'_>) -> bool {
         self.0.part_patterns.load().iter().any(|pattern| names_part_of(pattern, service))
@@ -113,59 +106,6 @@ impl Authorizer {
     #[must_use]
     pub fn audit(&self) -> &Audit {
         self.0.credentials.audit()
-    }
-
-    /// Returns the conditions that the health check of this node shows.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn conditions(&self) -> &ConditionSet {
-        self.0.credentials.conditions()
-    }
-
-    /// Returns the id of this node.
-    #[doc(hidden)]
-    pub fn node(&self) -> NodeId {
-        self.0.credentials.node()
-    }
-
-    /// Returns the key of this node, which signs its messages.
-    #[doc(hidden)]
-    pub fn keypair(&self) -> &Keypair {
-        self.0.credentials.keypair()
-    }
-
-    /// Returns true if a peer uses the names of this node's realm.
-    #[doc(hidden)]
-    pub fn is_of_this_realm(&self, peer: &PeerHandle) -> bool {
-        peer.uses_realm == self.0.realm
-    }
-
-    /// Checks whether a node may perform an action.
-    ///
-    /// # Errors
-    ///
-    /// [`Forbidden`], which is audited.
-    #[doc(hidden)]
-    pub fn authorize(
-        &self,
-        principal: Principal<'_>,
-        action: Action,
-        name: ProtectedResource<'_>,
-    ) -> Result<(), Forbidden> {
-        let decided = if principal.realm != self.0.realm {
-            Err(DenyReason::Realm)
-        } else if !principal.is_trusted && name.is_internal() {
-            Err(DenyReason::Unauthenticated)
-        } else {
-            self.0.rules.load().decide(Some(principal.node), principal.roles, action, name)
-        };
-
-        decided.map_err(|reason| {
-            let reason = reason.to_string();
-            let (name, _separator) = name.parts();
-            self.audit_denial(principal.node, action, name, &reason);
-            Forbidden { node: principal.node, action, name: name.to_owned(), reason }
-        })
     }
 
     /// Returns true if this node or a peer may perform an action with a topic, or with any topic that a pattern
@@ -190,9 +130,149 @@ impl Authorizer {
                 .is_some_and(|roles| rules.decide_among(Some(node), &roles, decides).is_ok())
     }
 
+    /// Returns this node with its roles.
+    fn own_principal<'a>(&self, roles: &'a [String]) -> Principal<'a> {
+        Principal { node: self.node(), roles, realm: self.0.realm, is_trusted: true }
+    }
+
+    /// Returns the roles of this node, or those that another node has proved.
+    fn roles_of(&self, node: NodeId) -> Option<Arc<[String]>> {
+        if node == self.node() {
+            return Some(self.0.credentials.own_roles());
+        }
+        self.0.cache.roles.lock().get(&node).cloned()
+    }
+}
+
+/// Methods of [`Authorizer`] for Macula's own crates.
+#[doc(hidden)]
+pub trait AuthorizerInternals {
+    /// Creates the authorizer of a node that uses the names of `realm`.
+    fn new(credentials: Credentials, realm: [u8; 32], rules: RuleSet) -> Self;
+
+    /// Returns the conditions that the health check of this node shows.
+    #[must_use]
+    fn conditions(&self) -> &ConditionSet;
+
+    /// Returns the id of this node.
+    fn node(&self) -> NodeId;
+
+    /// Returns the key of this node, which signs its messages.
+    fn keypair(&self) -> &Keypair;
+
+    /// Returns true if a peer uses the names of this node's realm.
+    fn is_of_this_realm(&self, peer: &PeerHandle) -> bool;
+
+    /// Checks whether a node may perform an action.
+    ///
+    /// # Errors
+    ///
+    /// [`Forbidden`], which is audited.
+    fn authorize(
+        &self,
+        principal: Principal<'_>,
+        action: Action,
+        name: ProtectedResource<'_>,
+    ) -> Result<(), Forbidden>;
+
+    /// Checks whether this node itself may perform an action.
+    ///
+    /// # Errors
+    ///
+    /// As [`authorize`](Self::authorize).
+    fn authorize_self(&self, action: Action, name: ProtectedResource<'_>) -> Result<(), Forbidden>;
+
+    /// Checks whether a client of this node, which has these roles and is no node itself, may perform an action.
+    ///
+    /// # Errors
+    ///
+    /// The reason of the denial, which is not audited.
+    fn check_roles(&self, roles: &[String], action: Action, name: &str) -> Result<(), String>;
+
     /// Adds a denial to the audit that other code has decided.
-    #[doc(hidden)]
-    pub fn audit_denial(
+    fn audit_denial(&self, node: NodeId, action: impl Into<&'static str>, name: &str, reason: &str);
+
+    /// Remembers the roles of a connected peer.
+    fn remember(&self, peer: &PeerHandle);
+
+    /// Forgets the roles of unknown nodes, and returns the number of the remaining nodes.
+    fn retain_roles(&self, is_known: &dyn Fn(NodeId) -> bool) -> usize;
+
+    /// Decides on an action of any node of this realm. Denials are not audited.
+    fn verdict(&self, node: NodeId, action: Action, name: ProtectedResource<'_>) -> Verdict;
+
+    /// Returns the right of a node to be a voter, or `None` if that depends on its roles, which are unknown.
+    fn voting_right(&self, node: NodeId) -> Option<VotingRight>;
+
+    /// Adds a denial to the audit, unless there was an entry about the same node lately.
+    fn report(&self, node: NodeId, action: Action, name: ProtectedResource<'_>, reason: &str);
+}
+
+impl AuthorizerInternals for Authorizer {
+    fn new(credentials: Credentials, realm: [u8; 32], rules: RuleSet) -> Self {
+        let part_patterns = ArcSwap::from_pointee(rules.part_patterns());
+        Self(Arc::new(Shared {
+            credentials,
+            realm,
+            rules: ArcSwap::from_pointee(rules),
+            part_patterns,
+            cache: NodeCache::default(),
+        }))
+    }
+
+    fn conditions(&self) -> &ConditionSet {
+        self.0.credentials.conditions()
+    }
+
+    fn node(&self) -> NodeId {
+        self.0.credentials.node()
+    }
+
+    fn keypair(&self) -> &Keypair {
+        self.0.credentials.keypair()
+    }
+
+    fn is_of_this_realm(&self, peer: &PeerHandle) -> bool {
+        peer.uses_realm == self.0.realm
+    }
+
+    fn authorize(
+        &self,
+        principal: Principal<'_>,
+        action: Action,
+        name: ProtectedResource<'_>,
+    ) -> Result<(), Forbidden> {
+        let decided = if principal.realm != self.0.realm {
+            Err(DenyReason::Realm)
+        } else if !principal.is_trusted && name.is_internal() {
+            Err(DenyReason::Unauthenticated)
+        } else {
+            self.0.rules.load().decide(Some(principal.node), principal.roles, action, name)
+        };
+
+        decided.map_err(|reason| {
+            let reason = reason.to_string();
+            let (name, _separator) = name.parts();
+            self.audit_denial(principal.node, action, name, &reason);
+            Forbidden { node: principal.node, action, name: name.to_owned(), reason }
+        })
+    }
+
+    fn authorize_self(&self, action: Action, name: ProtectedResource<'_>) -> Result<(), Forbidden> {
+        if self.0.rules.load().allows_all() {
+            return Ok(());
+        }
+        let roles = self.0.credentials.own_roles();
+        self.authorize(self.own_principal(&roles), action, name)
+    }
+
+    fn check_roles(&self, roles: &[String], action: Action, name: &str) -> Result<(), String> {
+        let decided =
+            self.0.rules.load().decide(None, roles, action, ProtectedResource::Dotted(name));
+        decided.map_err(|reason| reason.to_string())
+    }
+
+    fn audit_denial(
         &self,
         node: NodeId,
         action: impl Into<&'static str>,
@@ -202,27 +282,89 @@ impl Authorizer {
         self.0.credentials.audit_denial(Some(node), action.into(), name, reason);
     }
 
-    /// Checks whether this node itself may perform an action.
-    ///
-    /// # Errors
-    ///
-    /// As [`authorize`](Self::authorize).
-    #[doc(hidden)]
-    pub fn authorize_self(
-        &self,
-        action: Action,
-        name: ProtectedResource<'_>,
-    ) -> Result<(), Forbidden> {
-        if self.0.rules.load().allows_all() {
-            return Ok(());
+    fn remember(&self, peer: &PeerHandle) {
+        // A peer that failed verification and was only reported has no roles.
+        let roles = if peer.trusted { peer.roles.as_slice() } else { &[] };
+        let mut known = self.0.cache.roles.lock();
+        if known.len() >= NODES_MAX && !known.contains_key(&peer.node) {
+            known.pop_first();
         }
-        let roles = self.0.credentials.own_roles();
-        self.authorize(self.own_principal(&roles), action, name)
+        known.insert(peer.node, roles.into());
     }
 
-    /// Returns this node with its roles.
-    fn own_principal<'a>(&self, roles: &'a [String]) -> Principal<'a> {
-        Principal { node: self.node(), roles, realm: self.0.realm, is_trusted: true }
+    fn retain_roles(&self, is_known: &dyn Fn(NodeId) -> bool) -> usize {
+        let mut roles = self.0.cache.roles.lock();
+        roles.retain(|node, _| is_known(*node));
+        roles.len()
+    }
+
+    fn verdict(&self, node: NodeId, action: Action, name: ProtectedResource<'_>) -> Verdict {
+        let rules = self.rules();
+        if rules.rules.is_empty() {
+            return Verdict::Allowed;
+        }
+        rules.verdict(node, self.roles_of(node).as_deref(), action, name)
+    }
+
+    fn voting_right(&self, node: NodeId) -> Option<VotingRight> {
+        let rules = self.rules();
+        let roles = self.roles_of(node);
+        let name = ProtectedResource::Dotted(VOTERS);
+        if let Verdict::Denied(_) = rules.verdict(node, roles.as_deref(), Action::Advertise, name) {
+            return Some(VotingRight::Denied);
+        }
+
+        let roles = roles?;
+        let names_voters = |rule: &PermissionRule| {
+            rule.mentions(VOTERS) && rule.matches_request(Action::Advertise, name)
+        };
+        let is_proven = has_role(&roles, JOIN_CLUSTER.roles)
+            || rules.first_decision(Some(node), &roles, names_voters) == Some(Ok(()))
+            || self.denial_of(Some(node), &roles, JOIN_CLUSTER).is_none();
+        Some(if is_proven { VotingRight::Proven } else { VotingRight::Unproven })
+    }
+
+    fn report(&self, node: NodeId, action: Action, name: ProtectedResource<'_>, reason: &str) {
+        let is_due = self.0.cache.reported.lock().insert(TokioClock.now(), node);
+        if is_due {
+            self.audit_denial(node, action, name.parts().0, reason);
+        }
+    }
+}
+
+/// Nodes that were connected, and nodes that were reported.
+#[derive(Debug, Default)]
+struct NodeCache {
+    roles: Mutex<BTreeMap<NodeId, Arc<[String]>>>,
+    reported: Mutex<AuditedNodes>,
+}
+
+/// Nodes with a recent audit entry. Each refusal for lack of memory looks here, so no step visits all nodes.
+#[derive(Debug, Default)]
+struct AuditedNodes {
+    nodes: BTreeSet<NodeId>,
+    /// The same nodes, the oldest entry first.
+    by_age: VecDeque<AuditedNode>,
+}
+
+#[derive(Debug)]
+struct AuditedNode {
+    node: NodeId,
+    until: Instant,
+}
+
+impl AuditedNodes {
+    /// Adds a node. Returns false if the node has a recent entry, or if too many nodes have one.
+    fn insert(&mut self, now: Instant, node: NodeId) -> bool {
+        while let Some(expired) = self.by_age.pop_front_if(|oldest| oldest.until <= now) {
+            self.nodes.remove(&expired.node);
+        }
+
+        if self.nodes.len() >= REPORTED_MAX || !self.nodes.insert(node) {
+            return false;
+        }
+        self.by_age.push_back(AuditedNode { node, until: now + REPORT_INTERVAL });
+        true
     }
 }
 
@@ -230,7 +372,9 @@ impl Authorizer {
 mod tests {
     use macula_infra_transport::harness::{authority, credentials, node_id};
 
-    use super::{Action, Authorizer, PermissionRule, RuleEffect, RuleSet};
+    use super::{
+        Action, Authorizer, AuthorizerInternals as _, PermissionRule, RuleEffect, RuleSet,
+    };
 
     #[test]
     fn authorizer_allows_pattern_if_any_of_its_topics_is_allowed() {

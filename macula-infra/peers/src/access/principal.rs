@@ -56,3 +56,7 @@ impl<'a> ProtectedResource<'a> {
         self.segments().next() == Some(Segment::Exact(INTERNAL))
     }
 }
+
+pub(super) fn has_role(roles: &[String], any_of: &[&str]) -> bool {
+    roles.iter().any(|role| any_of.contains(&role.as_str()))
+}

@@ -207,7 +207,6 @@ impl RuleSet {
     }
 
     /// Returns a warning for each dotted name of keys or buckets, which covers more than those below a prefix.
-    #[doc(hidden)]
     pub fn warnings(&self) -> Vec<String> {
         let warning = |(number, name): (usize, &Pattern)| {
             let (service, prefix) =

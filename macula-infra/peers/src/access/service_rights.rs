@@ -8,8 +8,8 @@ use macula_core::network::{
 };
 use macula_infra_transport::PeerHandle;
 
-use super::authorizer::Authorizer;
-use super::principal::{Principal, ProtectedResource};
+use super::authorizer::{Authorizer, AuthorizerInternals as _};
+use super::principal::{Principal, ProtectedResource, has_role};
 use super::rules::{Action, PermissionRule, names_part_of};
 
 /// Maximum length of a name in the audit, in bytes. Keys can be longer.
@@ -175,10 +175,6 @@ impl Authorizer {
         let roles: Vec<String> = operation.roles.iter().map(|role| format!("{role:?}")).collect();
         Some(format!("the realm reserves this for nodes with the role {}", roles.join(" or ")))
     }
-}
-
-pub(super) fn has_role(roles: &[String], any_of: &[&str]) -> bool {
-    roles.iter().any(|role| any_of.contains(&role.as_str()))
 }
 
 fn shortened(name: &str) -> &str {

@@ -199,7 +199,6 @@ impl PeerConnection {
     }
 
     /// Counts a log line that the peer has caused. Returns false if the line has to be left out.
-    #[doc(hidden)]
     pub fn may_log(&self) -> bool {
         self.log_limit.allows(self.node())
     }

@@ -253,7 +253,6 @@ impl ConnectionHandlers {
 #[cfg(any(test, feature = "harness"))]
 impl PeerConnection {
     /// Returns true if a frame or a long body of a kind has reached its service.
-    #[doc(hidden)]
     pub fn has_passed(&self, kind: MessageKind) -> bool {
         let service = self.handlers.of(kind.0);
         service.is_some_and(|service| service.passed.load(Ordering::Relaxed) & bit(kind) != 0)

@@ -70,7 +70,7 @@ pub struct ConnectionPoolParts {
 }
 
 impl Pool {
-    #[doc(hidden)]
+    /// Creates a pool without connections.
     pub fn new(parts: ConnectionPoolParts) -> Self {
         let ConnectionPoolParts { node, limits, services, book, endpoint, peers } = parts;
         Self(Arc::new(Shared {
@@ -95,7 +95,6 @@ impl Pool {
         self.0.node
     }
 
-    #[doc(hidden)]
     pub fn limits(&self) -> &ConnectionLimits {
         &self.0.limits
     }
@@ -124,7 +123,6 @@ impl Pool {
     }
 
     /// Returns the connection that new operations use, of each connected peer in the order of their ids.
-    #[doc(hidden)]
     pub fn used_links(&self) -> Vec<Arc<PeerConnection>> {
         let mut links: Vec<_> = self.0.used.iter().map(|link| Arc::clone(link.value())).collect();
         links.sort_unstable_by_key(|link| link.node());
@@ -132,7 +130,6 @@ impl Pool {
     }
 
     /// Closes the connections to a dead incarnation of a peer, and to all earlier ones, at once.
-    #[doc(hidden)]
     pub fn close_incarnation(&self, peer: NodeId, incarnation: u64) {
         let is_lost = |link: &&Arc<PeerConnection>| {
             link.node() == peer && link.peer().incarnation <= incarnation
@@ -164,14 +161,12 @@ impl Pool {
     }
 
     /// Sets the nodes that the membership has declared dead.
-    #[doc(hidden)]
     pub fn set_dead(&self, nodes: BTreeSet<NodeId>) {
         self.0.dead.set(nodes);
     }
 
     /// Makes the pool and all services forget the nodes that are not connected, and that the membership
     /// does not remember.
-    #[doc(hidden)]
     pub fn retain_nodes(&self, is_remembered: impl Fn(NodeId) -> bool) {
         let connected: BTreeSet<NodeId> = self.links().iter().map(|link| link.node()).collect();
         let is_known = |node| connected.contains(&node) || is_remembered(node);
@@ -183,7 +178,6 @@ impl Pool {
     }
 
     /// Returns true if the membership has declared a node dead, and there is no connection to it.
-    #[doc(hidden)]
     pub fn is_gone(&self, node: NodeId) -> bool {
         self.0.dead.contains(node) && !self.0.used.contains_key(&node)
     }
@@ -204,14 +198,12 @@ impl Pool {
     }
 
     /// Returns the round-trip time of the connection to a peer, if there is one.
-    #[doc(hidden)]
     pub fn round_trip(&self, peer: NodeId) -> Option<std::time::Duration> {
         let used = self.0.used.get(&peer).map(|entry| Arc::clone(entry.value()));
         used?.peer().round_trip()
     }
 
     /// Acquires the connection to a peer, if there is one.
-    #[doc(hidden)]
     pub fn try_acquire(&self, peer: NodeId) -> Option<ConnectionGuard> {
         let used = self.0.used.get(&peer).map(|entry| Arc::clone(entry.value()));
         used.and_then(|link| link.acquire())
@@ -247,7 +239,6 @@ impl Pool {
     /// # Errors
     ///
     /// [`ConnectError`]: this dial made no connection.
-    #[doc(hidden)]
     pub async fn dial(
         &self,
         address: SocketAddr,
@@ -259,7 +250,6 @@ impl Pool {
     }
 
     /// Adds an incoming connection.
-    #[doc(hidden)]
     pub fn adopt(&self, connection: Connection, endpoint_gone: CancellationToken) {
         self.add(connection, endpoint_gone, ADOPTED);
     }
@@ -315,7 +305,6 @@ impl Pool {
     }
 
     /// Adds addresses of a peer that third nodes have reported.
-    #[doc(hidden)]
     pub fn add_hint(&self, peer: NodeId, addresses: &[SocketAddr]) {
         let before = self.0.book.addresses(peer);
         self.0.book.add_hint(peer, addresses);
@@ -325,7 +314,6 @@ impl Pool {
     }
 
     /// Adds the addresses that a member of the mesh has signed.
-    #[doc(hidden)]
     pub fn add_member(&self, peer: NodeId, addresses: &[SocketAddr]) {
         self.0.book.add_member(peer, addresses);
         self.0.registry.send(Input::Learned { peer });

@@ -16,7 +16,6 @@ use crate::link::PeerConnection;
 /// Time after which the services learn that a dial has had no response.
 const LATE_DIAL_DELAY: Duration = Duration::from_secs(1);
 
-#[doc(hidden)]
 impl Pool {
     /// Returns the endpoint, and a token that is cancelled when it has ended. `None` while it restarts.
     pub fn endpoint(&self) -> Option<(Endpoint, CancellationToken)> {

@@ -12,6 +12,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use super::super::proto::api::Input;
 use super::super::{DEAD_LETTERS_MAX, DropReason, Event, GapReason, Message, SubscribeError};
 use super::{feed, pass, start, terminate, unknown_node};
+use crate::PubSubInternals as _;
 
 type Numbers = Arc<Mutex<Vec<u32>>>;
 

@@ -9,6 +9,7 @@ use super::super::proto::sharding;
 use super::super::publisher::TryPublishError;
 use super::super::{DropReason, PublishError, PublishOutcome, SubscriberUncertainty};
 use super::{feed, pass, restart, start, terminate, unknown_node};
+use crate::PubSubInternals as _;
 
 #[tokio::test(start_paused = true)]
 async fn publisher_waits_while_actor_is_down() {

@@ -16,7 +16,7 @@ use macula_infra_discovery::dht::key::{KademliaId, RealmId};
 use macula_infra_discovery::dht::proto::node::{Command, DhtQueryResult, Quorum};
 use macula_infra_discovery::dht::validation::space;
 use macula_infra_peers::access::{Action, PermissionRule, RuleEffect, RuleSet};
-use macula_infra_pubsub::{Event, PublishOutcome, SubscribeOptions};
+use macula_infra_pubsub::{Event, PubSubHarness as _, PublishOutcome, SubscribeOptions};
 
 use super::discovery::{POLL_INTERVAL, WITHIN, finds, has_members, joining};
 use super::names::stop;
@@ -344,7 +344,8 @@ impl Realms {
             .receive(all.as_str())
             .options(options.clone())
             .acknowledge_on_arrival()
-            .subscribe()
+            .into_future()
+            .into_inner()
             .unwrap();
         let intruder = of(&self.intruder);
         let lies = intruder.send_bytes(&room, Bytes::from("lies")).outcome().await;
@@ -353,7 +354,8 @@ impl Realms {
             .receive(all.as_str())
             .options(options.clone())
             .acknowledge_on_arrival()
-            .subscribe()
+            .into_future()
+            .into_inner()
             .unwrap();
         let two = of(&self.two);
         let heard = async {
@@ -385,7 +387,8 @@ impl Realms {
             .receive(vault.as_str())
             .options(options.clone())
             .acknowledge_on_arrival()
-            .subscribe()
+            .into_future()
+            .into_inner()
             .unwrap();
         let one = self.one.infra.mesh.node();
         let put_down = |action: &'static str, name: &'static str| async move {

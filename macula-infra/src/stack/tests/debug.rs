@@ -5,10 +5,12 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use macula_infra_calls::rpc::{CallOptions, Options, StreamReceiver, StreamSender};
+use macula_infra_discovery::dht::DhtInternals as _;
 use macula_infra_peers::access::RuleSet;
 
 use super::rpc::topic;
 use super::{Ask, authority, node};
+use crate::mesh::MeshInternals as _;
 
 #[track_caller]
 fn assert_shows(value: &dyn Debug, text: &str) {

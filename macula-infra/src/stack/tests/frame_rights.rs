@@ -9,9 +9,10 @@ use macula_core::wire::{Limits, MessageKind, from_body, to_body};
 use macula_infra_calls::remote::wire::{
     CALL, CallFailure, CallRequest, FAILURE, MONITOR, MonitorRequest,
 };
-use macula_infra_calls::remote::{CallError, CallRefusal};
+use macula_infra_calls::remote::{CallError, CallErrorInternals as _, CallRefusal};
 use macula_infra_calls::rpc::stream::WINDOW;
 use macula_infra_calls::rpc::stream::wire::{END, OPEN, StreamEnd, StreamOpenRequest};
+use macula_infra_discovery::dht::DhtInternals as _;
 use macula_infra_discovery::dht::key::RealmId;
 use macula_infra_peers::harness::{declared_kinds, until};
 use macula_infra_peers::link::{PeerConnection, SenderRight};

@@ -43,7 +43,8 @@ fn subscribe(node: &Node, pattern: &str, options: &SubscribeOptions) -> Subscrip
         .receive(pattern.as_str())
         .options(options.clone())
         .acknowledge_on_arrival()
-        .subscribe()
+        .into_future()
+        .into_inner()
         .unwrap()
 }
 

@@ -9,7 +9,7 @@ use macula_infra_calls::rpc::{CallOptions, StreamReceiver, StreamSender};
 use macula_infra_discovery::bootstrap::{self, Seed};
 use macula_infra_discovery::dht::validation::space;
 use macula_infra_discovery::membership::event::{DepartureKind, Event};
-use macula_infra_nat::relay::{self, ForwardingStats};
+use macula_infra_nat::relay::{self, ForwardingStats, RelayInternals as _};
 use macula_infra_transport::overlay::is_overlay;
 use macula_infra_transport::tls::Credentials;
 use test_needs::needs;

@@ -92,7 +92,6 @@ impl BodyStreams {
 
     /// Sends bytes as they are on a stream of their own, and ends it.
     #[cfg(any(test, feature = "harness"))]
-    #[doc(hidden)]
     #[expect(clippy::unwrap_used, reason = "only tests use it")]
     pub async fn send_raw(&self, bytes: &'static [u8]) {
         let mut stream = self.peer.open().await.unwrap();

@@ -328,7 +328,6 @@ impl Credentials {
     }
 
     /// Returns the conditions that the health check of this node shows.
-    #[doc(hidden)]
     pub fn conditions(&self) -> &ConditionSet {
         &self.0.conditions
     }

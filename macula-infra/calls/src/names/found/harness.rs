@@ -10,7 +10,6 @@ use macula_core::network::AnnouncedProvider;
 use super::Freshness;
 use crate::names::Resolver;
 
-#[doc(hidden)]
 impl Resolver {
     /// Adds a node to the cache as the only one that serves a name.
     pub async fn cache(&self, name: &str, node: NodeId) {

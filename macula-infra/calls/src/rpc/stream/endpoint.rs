@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::wire::{BACK, CREDIT, END, FINISH, ITEM, RESET, StreamEnd};
 use crate::remote::wire::CallFailure;
-use crate::remote::{CALL_LEN, CallError, Interruption};
+use crate::remote::{CALL_LEN, CallError, CallErrorInternals as _, Interruption};
 use crate::rpc::proto::flow::{CreditGrant, StreamReadResult, StreamSendError, StreamSide, WINDOW};
 
 /// The longest control message of a stream, in bytes.

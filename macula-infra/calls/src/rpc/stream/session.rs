@@ -23,8 +23,8 @@ use super::wire::{
     BACK, CREDIT, END, FINISH, FIRST_KIND, ITEM, OPEN, RESET, StreamEnd, StreamOpenRequest,
 };
 use crate::remote::{
-    CallError, CallHandler, CallRefusal, CallResponseSink, Encodes, Headers, InboundCall,
-    InboundCallParts, InboundRequest, ServiceRegistry,
+    CallError, CallErrorInternals as _, CallHandler, CallRefusal, CallResponseSink, Encodes,
+    Headers, InboundCall, InboundCallParts, InboundRequest, ServiceRegistry,
 };
 use crate::rpc::handler::{HandlerFn, ProcedureTask, ProcedureTaskPool};
 use crate::rpc::options::Options;

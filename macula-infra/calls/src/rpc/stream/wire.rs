@@ -62,7 +62,7 @@ mod tests {
     use std::borrow::Cow;
 
     use super::{CreditGrant, StreamEnd, StreamOpenRequest};
-    use crate::remote::{CallError, Headers};
+    use crate::remote::{CallError, CallErrorInternals as _, Headers};
     use crate::rpc::proto::flow::WINDOW;
     use data_encoding::HEXLOWER;
     use macula_core::wire::{Limits, from_body, to_body};

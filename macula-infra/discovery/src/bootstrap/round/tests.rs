@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use super::super::dns::tests::{ipv4, name_server, srv};
 use super::super::{Config, Seed};
 use super::{BootstrapParts, DiscoveryRound, NODES_MAX, SeedState, dial, dial_in_order};
-use crate::membership::{self, Membership};
+use crate::membership::{self, Membership, MembershipInternals as _};
 
 /// Creates the parts of a node that never gets a member, since its membership has no actor.
 fn parts(node: &PoolNode, config: Config) -> BootstrapParts {

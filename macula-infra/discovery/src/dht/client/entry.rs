@@ -188,36 +188,6 @@ impl DhtEntry<'_> {
         self.provide_without_quota(metadata.into()).await
     }
 
-    /// Publishes a provider whose owner has a permit of the quota, or needs none.
-    #[doc(hidden)]
-    pub async fn provide_without_quota(self, metadata: Bytes) -> Result<PutRecordOk, Error> {
-        let Self { dht, space, name, quorum, .. } = self;
-        let ttl = self.checked_ttl(dht.shared.rules.limits.provider_ttl_max)?;
-        let key = dht.checked_key(space, name)?;
-
-        let provider = DhtProviderRecord {
-            realm: dht.shared.rules.realm,
-            space: space.to_owned(),
-            name: name.to_vec(),
-            contact: dht.shared.own.clone(),
-            metadata,
-            issued_at: Duration::ZERO,
-            expires_at: Duration::ZERO,
-        };
-        dht.shared.published.lock().add_provider(&provider, ttl);
-
-        let stored =
-            dht.store(self.step_timeout(), Command::Provide { provider, ttl, quorum }).await;
-        let is_invalid = match &stored {
-            Err(Error::Failed(DhtQueryError::Refused(reason))) => !reason.is_of_rules(),
-            _ => false,
-        };
-        if is_invalid {
-            dht.shared.published.lock().remove_provider(&key);
-        }
-        stored
-    }
-
     /// Withdraws this node as a provider of the name.
     ///
     /// # Errors
@@ -289,6 +259,46 @@ impl DhtEntry<'_> {
     }
 }
 
+/// Methods of [`DhtEntry`] for Macula's own crates.
+#[doc(hidden)]
+pub trait DhtEntryInternals {
+    /// Publishes a provider whose owner has a permit of the quota, or needs none.
+    fn provide_without_quota(
+        self,
+        metadata: Bytes,
+    ) -> impl Future<Output = Result<PutRecordOk, Error>> + Send;
+}
+
+impl DhtEntryInternals for DhtEntry<'_> {
+    async fn provide_without_quota(self, metadata: Bytes) -> Result<PutRecordOk, Error> {
+        let Self { dht, space, name, quorum, .. } = self;
+        let ttl = self.checked_ttl(dht.shared.rules.limits.provider_ttl_max)?;
+        let key = dht.checked_key(space, name)?;
+
+        let provider = DhtProviderRecord {
+            realm: dht.shared.rules.realm,
+            space: space.to_owned(),
+            name: name.to_vec(),
+            contact: dht.shared.own.clone(),
+            metadata,
+            issued_at: Duration::ZERO,
+            expires_at: Duration::ZERO,
+        };
+        dht.shared.published.lock().add_provider(&provider, ttl);
+
+        let stored =
+            dht.store(self.step_timeout(), Command::Provide { provider, ttl, quorum }).await;
+        let is_invalid = match &stored {
+            Err(Error::Failed(DhtQueryError::Refused(reason))) => !reason.is_of_rules(),
+            _ => false,
+        };
+        if is_invalid {
+            dht.shared.published.lock().remove_provider(&key);
+        }
+        stored
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -301,6 +311,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::{Dht, DhtQueryError, Error, MembersUnknown, Quorum, RecordCondition};
+    use crate::dht::DhtInternals as _;
     use crate::dht::key::RealmId;
     use crate::dht::proto::table::RoutingSnapshot;
     use crate::dht::validation::{RecordPolicy, space};

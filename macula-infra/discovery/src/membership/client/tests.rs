@@ -20,6 +20,7 @@ use super::super::update::{
 };
 use super::super::wire::{MESSAGE_LEN_MAX, NodeRecordSigner, Seal, decode_for, encode};
 use super::{BodyLimits, Config, GossipRejection, Membership, RejectedMessages};
+use crate::membership::MembershipInternals as _;
 
 fn key(seed: u8) -> Keypair {
     Keypair::from_seed([seed; 32])

@@ -6,6 +6,7 @@ use macula_infra_transport::harness::{BarePeer, message_of};
 use macula_infra_transport::{UNSUPPORTED, Unsupported};
 
 use super::*;
+use crate::relay::RelayInternals as _;
 use crate::relay::server::{Config, GRACE, ReservationTable};
 use crate::relay::wire::Reserve;
 use crate::tests::lone_node;

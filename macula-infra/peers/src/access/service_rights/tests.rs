@@ -11,7 +11,8 @@ use macula_infra_transport::tls::{Credentials, Enforcement, KeyAndChain, RealmAu
 
 use super::ServiceRights;
 use crate::access::{
-    Action, Authorizer, PermissionRule, Principal, ProtectedResource, RuleEffect, RuleSet,
+    Action, Authorizer, AuthorizerInternals as _, PermissionRule, Principal, ProtectedResource,
+    RuleEffect, RuleSet,
 };
 
 const NOW: Duration = Duration::from_secs(1_800_000_000);

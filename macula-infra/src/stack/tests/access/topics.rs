@@ -4,8 +4,8 @@ use bytes::Bytes;
 use macula_core::topic::{Pattern, Topic};
 use macula_infra_peers::access::{Action, RuleEffect, RuleSet};
 use macula_infra_pubsub::{
-    self as pubsub, DropReason, Event, PublishError, PublishOptions, PublishOutcome,
-    SubscribeError, SubscribeOptions,
+    self as pubsub, DropReason, Event, PubSubHarness as _, PublishError, PublishOptions,
+    PublishOutcome, SubscribeError, SubscribeOptions,
 };
 use test_needs::needs;
 
@@ -38,7 +38,7 @@ async fn unauthorized_publish_and_subscribe_are_refused_and_audited() {
     // At the node itself it is an error.
     let client = ruled(3, &["player"], Some(&server), rules).await;
     let pubsub = client.infra.mesh.pubsub();
-    let more = pubsub.receive(pattern.as_str()).acknowledge_on_arrival().subscribe();
+    let more = pubsub.receive(pattern.as_str()).acknowledge_on_arrival().into_future().into_inner();
     assert!(matches!(more, Err(SubscribeError::Forbidden(_))));
     let told = pubsub.send_bytes(&room, Bytes::from("hello")).outcome().await;
     assert!(matches!(told, Err(PublishError::Forbidden(_))), "{told:?}");
@@ -106,7 +106,8 @@ async fn forbidden_pattern_does_not_affect_other_patterns() {
             .pubsub()
             .receive(pattern.as_str())
             .acknowledge_on_arrival()
-            .subscribe()
+            .into_future()
+            .into_inner()
             .unwrap()
     };
     let mut all: Vec<_> = (0..1_100).map(subscribe).collect();
@@ -167,7 +168,14 @@ async fn unauthorized_subscriber_cannot_join_broadcast_tree() {
     }
     let (feed, all) = (topic("feed.news"), "feed.*".parse::<Pattern>().unwrap());
     let subscribe = |node: &Node| {
-        node.infra.mesh.pubsub().receive(all.as_str()).acknowledge_on_arrival().subscribe().unwrap()
+        node.infra
+            .mesh
+            .pubsub()
+            .receive(all.as_str())
+            .acknowledge_on_arrival()
+            .into_future()
+            .into_inner()
+            .unwrap()
     };
     let mut stolen = subscribe(&thief);
     let _readers = [&one, &two].map(subscribe).map(read_all);
@@ -239,7 +247,8 @@ async fn broadcast_continues_when_one_node_refuses_publisher() {
         .receive(all.as_str())
         .options(options.clone())
         .acknowledge_on_arrival()
-        .subscribe()
+        .into_future()
+        .into_inner()
         .unwrap();
     let _never = strict
         .infra
@@ -248,7 +257,8 @@ async fn broadcast_continues_when_one_node_refuses_publisher() {
         .receive(all.as_str())
         .options(options.clone())
         .acknowledge_on_arrival()
-        .subscribe()
+        .into_future()
+        .into_inner()
         .unwrap();
     let pubsub = publisher.infra.mesh.pubsub();
     let known = async {

@@ -8,6 +8,7 @@ use macula_infra_discovery::dht::proto::lookup::DhtStopReason;
 use macula_infra_discovery::dht::proto::node::{self as dht, Quorum};
 use macula_infra_discovery::dht::proto::records::RecordCondition;
 use macula_infra_discovery::dht::validation::space;
+use macula_infra_discovery::membership::MembershipInternals as _;
 use macula_infra_discovery::membership::event::{DepartureKind, Event};
 use macula_infra_peers::outbound::{FrameSender, OutgoingFrame};
 use macula_infra_transport::contact::Contact;

@@ -9,6 +9,7 @@ use macula_core::driver::InputQueue;
 use macula_infra_calls::names::{Balance, LocateError};
 use macula_infra_calls::remote::CallError;
 use macula_infra_discovery::bootstrap::Seed;
+use macula_infra_discovery::dht::DhtInternals as _;
 
 use super::super::discovery::WITHIN;
 use super::super::{Ask, Node, authority, credentials, node, node_of};

@@ -12,6 +12,7 @@ use super::super::discovery::WITHIN;
 use super::super::rpc::announced;
 use super::super::{Ask, Counter, Node, authority, node};
 use super::{stop, three};
+use crate::mesh::MeshInternals as _;
 
 #[derive(Serialize, Deserialize)]
 struct AddRequest(u64);

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use macula_core::supervision::{ExitReason, Supervisor, TreeOptions, Worker};
 use macula_infra_pubsub::{
-    DropReason, HandlerSubscription, Priority, PublishOptions, Qos, SubscribeOptions, Subscription,
+    DropReason, HandlerSubscription, Priority, PubSubInternals as _, PublishOptions, Qos,
+    SubscribeOptions, Subscription,
 };
 use parking_lot::Mutex;
 use ractor::RpcReplyPort;
@@ -16,6 +17,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use super::super::{Ask, Counter};
 use super::{Node, POLL_INTERVAL, WITHIN, all_ended, has_subscribers, mesh, of, stop, topic};
+use crate::mesh::MeshInternals as _;
 
 /// Numbers of the jobs that were handled.
 type Handled = Arc<Mutex<BTreeSet<u32>>>;

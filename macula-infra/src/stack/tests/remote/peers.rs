@@ -10,7 +10,9 @@ use macula_core::wire::{Frame, HeaderFlags, Limits, MessageKind, from_body, to_b
 use macula_infra_calls::remote::wire::{
     BULK, CALL, CallFailure, CallRequest, FAILURE, REPLY, code,
 };
-use macula_infra_calls::remote::{CallError, CallRefusal, Interruption, ReplyTo, Unavailability};
+use macula_infra_calls::remote::{
+    CallError, CallErrorInternals as _, CallRefusal, Interruption, ReplyTo, Unavailability,
+};
 use macula_infra_discovery::dht::key::RealmId;
 use macula_infra_peers::link::{ConnectionLimits, PeerConnection};
 use macula_infra_transport::harness::{authority, credentials};

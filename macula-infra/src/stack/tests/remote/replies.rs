@@ -9,15 +9,16 @@ use macula_core::topic::Topic;
 use macula_core::wire::EncodeError;
 use macula_infra_calls::remote::reply::encode_response;
 use macula_infra_calls::remote::{
-    CallError, CallRefusal, Context, Headers, Interruption, ReplyTo, ServeError, Unavailability,
+    CallError, CallErrorInternals as _, CallRefusal, Interruption, ReplyTo, ServeError,
+    Unavailability,
 };
 use macula_infra_peers::pool::ConnectError;
-use macula_infra_transport::harness::{authority, credentials};
 use macula_infra_transport::lane::SendFrameError;
 use ractor::RpcReplyPort;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{Job, LONG, Unencodable, hands, single, stop, zeros};
+use crate::mesh::MeshInternals as _;
 use crate::stack::tests::{Ask, pair};
 
 #[test]
@@ -63,26 +64,11 @@ async fn reply_to_call_has_caller_and_deadline() {
 }
 
 #[test]
-fn context_of_port_never_drains() {
-    let caller = credentials(&authority(), 1).node();
-    let context = Context::new(caller, TokioClock.now(), Headers::default());
-    assert_eq!((context.is_draining(), context.draining().now_or_never()), (false, None));
-}
-
-#[test]
 fn response_that_cannot_be_encoded_counts_as_handled() {
     let long = encode_response(&zeros(100), 10).unwrap_err();
     assert!(matches!(long, CallError::TooLarge { what: "answer", max: 10, .. }), "{long:?}");
     let invalid = encode_response(&Unencodable, 10).unwrap_err();
     assert!(matches!(&invalid, CallError::NotUnderstood(why) if why.contains("on purpose")));
-}
-
-#[test]
-fn call_error_names_the_part_that_is_too_large() {
-    for (what, part) in [("question", "request"), ("answer", "response"), ("item", "item")] {
-        let text = format!("the {part} has 9 bytes, and must have at most 8");
-        assert_eq!(CallError::too_large(what, 9, 8).to_string(), text);
-    }
 }
 
 #[test]

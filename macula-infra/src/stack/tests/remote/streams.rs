@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use macula_core::wire::{HeaderFlags, Limits, MessageKind, from_body};
-use macula_infra_calls::remote::{CallError, CallRefusal, Interruption};
+use macula_infra_calls::remote::{CallError, CallErrorInternals as _, CallRefusal, Interruption};
 use macula_infra_calls::rpc::stream::wire::{
     BACK, CREDIT, END, FINISH, ITEM, OPEN, RESET, StreamEnd, StreamOpenRequest,
 };

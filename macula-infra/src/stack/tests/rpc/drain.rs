@@ -17,6 +17,7 @@ use super::super::discovery::{POLL_INTERVAL, WITHIN, joined, joining};
 use super::super::names::{stop, three};
 use super::super::{Ask, Node, authority, credentials, node_of};
 use super::{advertise_name, announced, call, topic};
+use crate::mesh::MeshInternals as _;
 use crate::stack::Config;
 
 pub(super) async fn until(mut holds: impl FnMut() -> bool) {

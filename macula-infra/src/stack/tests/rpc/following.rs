@@ -9,6 +9,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::InputQueue;
 use macula_infra_calls::remote::{CallError, CallRefusal, ServeError};
 use macula_infra_calls::rpc::{Balance, CallOptions, Options, StreamReceiver, StreamSender};
+use macula_infra_discovery::dht::DhtInternals as _;
 use macula_infra_discovery::dht::proto::node::Quorum;
 use macula_infra_discovery::dht::validation::space;
 use serde::{Deserialize, Serialize};

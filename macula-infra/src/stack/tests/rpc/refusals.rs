@@ -9,7 +9,7 @@ use macula_core::supervision::{HandlerTasks, Supervisor, TreeOptions};
 use macula_infra_calls::remote::{
     CallError, CallRefusal, HEADERS_LEN_MAX, Headers, Unavailability,
 };
-use macula_infra_calls::rpc::{CallOptions, Rpc, StreamReceiver, StreamSender};
+use macula_infra_calls::rpc::{CallOptions, Rpc, RpcInternals as _, StreamReceiver, StreamSender};
 use tokio::runtime::Builder;
 use tokio::task::JoinHandle;
 

@@ -3,18 +3,16 @@
 //! | module | content |
 //! |---|---|
 //! | `api` | messages, inputs and outputs |
-//! | `swim` | the state, its invariants, and the dispatch of inputs |
-//! | `merge` | merge of received updates |
+//! | `swim` | the state, its invariants, the dispatch of inputs, and the composition of messages |
+//! | `merge` | merge of received updates, and verification of reported nodes |
 //! | `table` | members, departed members, and checksums of the view |
 //! | `unverified` | reported nodes that do not count as members yet |
 //! | `neighbours` | the few members that this node probes and gossips with |
 //! | `probe_list` | order of probes, and random choices of members |
-//! | `probing` | direct and indirect pings, and liveness by the packets of the transport |
-//! | `suspicion` | suspicion and removal of members |
+//! | `probing` | direct and indirect pings, liveness by the packets of the transport, suspicion and removal |
 //! | `suspicion_timeout` | time in which a suspect can refute |
 //! | `health` | local health of this node (Lifeguard), and its stalls |
 //! | `broadcasts` | updates to piggyback, and how often each was sent |
-//! | `gossip` | composition of messages, and push of updates |
 //! | `anti_entropy` | exchange of whole views |
 //! | `first_view` | whether this node knows the members |
 //! | `lifecycle` | joining, refuting, reconnecting and leaving |
@@ -30,14 +28,12 @@ mod broadcasts;
 #[cfg(any(test, feature = "turmoil"))]
 mod bug;
 mod first_view;
-mod gossip;
 mod health;
 mod lifecycle;
 mod merge;
 mod neighbours;
 mod probe_list;
 mod probing;
-mod suspicion;
 mod suspicion_timeout;
 mod swim;
 mod table;

@@ -1,16 +1,17 @@
-//! Merges received updates.
+//! Merges received updates, and verifies the nodes that they report without proof.
 
 use std::sync::Arc;
 use std::time::Instant;
 
 use macula_core::identity::NodeId;
+use macula_infra_transport::tls::TrustStatus;
 
 use super::super::event::{DepartureKind, event};
 use super::super::update::{
     Accusation, AccusedStatus, MemberState, MemberStatus, SignedNodeRecord, Update,
 };
 use super::api::GossipBody;
-use super::swim::{Swim, Timer};
+use super::swim::{Stage, Swim, Timer};
 use super::table::{DepartedMember, MemberEntry};
 
 impl Swim {
@@ -216,6 +217,54 @@ impl Swim {
         let max = self.config.departed_max;
         if let Some(removed) = self.departed.insert(gone, max, &mut self.entropy) {
             self.broadcasts.remove(removed);
+        }
+    }
+}
+
+/// Reported nodes whose records do not prove that they belong to the mesh.
+impl Swim {
+    /// Returns the number of reported nodes that do not count as members yet.
+    #[must_use]
+    pub fn unverified_len(&self) -> usize {
+        self.unverified.len()
+    }
+
+    /// Returns true if a record shows that its node belongs to the mesh. The connection has proved
+    /// the identity of a node that sends its own record.
+    pub(super) fn is_proven(&self, from: NodeId, record: &SignedNodeRecord) -> bool {
+        from == record.node()
+            || record.trust_status() == TrustStatus::Proven
+            || planted!(self.config.bug, super::bug::MembershipDefect::CountsUnverifiedNodes)
+    }
+
+    /// Stores a reported node until it proves that it belongs to the mesh. A node that cannot be
+    /// dialled has to contact this one.
+    pub(super) fn add_unverified(&mut self, from: NodeId, record: &SignedNodeRecord) {
+        let contact = &record.presence().contact;
+        if contact.addresses.is_empty() || record.trust_status() == TrustStatus::Unlisted {
+            return;
+        }
+        if !self.unverified.add(from, contact, self.config.unverified_max) {
+            self.stats.refused += 1;
+        }
+    }
+
+    /// Handles a message that could not be sent: its receiver may not exist.
+    pub(super) fn on_undelivered(&mut self, now: Instant, to: NodeId) {
+        if !self.unverified.on_failure(now, to) {
+            self.on_disconnected(now, to);
+        }
+    }
+
+    /// Requests the records of some reported nodes from these nodes themselves.
+    pub(super) fn check_unverified(&mut self, now: Instant) {
+        if self.stage != Stage::Active {
+            return;
+        }
+        self.unverified.expire(now);
+        while let Some(contact) = self.unverified.next(now) {
+            let nodes = vec![contact.node];
+            self.send_to(contact, true, GossipBody::Ask { nodes });
         }
     }
 }

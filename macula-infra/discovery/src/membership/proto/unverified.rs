@@ -11,11 +11,6 @@ use std::time::{Duration, Instant};
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
 use macula_infra_transport::contact::Contact;
-use macula_infra_transport::tls::TrustStatus;
-
-use super::super::update::SignedNodeRecord;
-use super::api::GossipBody;
-use super::swim::{Stage, Swim};
 
 /// Part of the list that one member can take.
 const REPORTER_SHARE: usize = 8;
@@ -76,7 +71,7 @@ impl Unverified {
 
     /// Adds a reported node. Returns false if there are too many. Once the list is full, the member
     /// with the most nodes on it loses its latest one.
-    fn add(&mut self, reporter: NodeId, contact: &Contact, max: usize) -> bool {
+    pub(super) fn add(&mut self, reporter: NodeId, contact: &Contact, max: usize) -> bool {
         let node = contact.node;
         if self.waiting.contains_key(&node) || self.requested.contains_key(&node) {
             return true;
@@ -115,7 +110,7 @@ impl Unverified {
     }
 
     /// Returns the node of the next request.
-    fn next(&mut self, now: Instant) -> Option<Contact> {
+    pub(super) fn next(&mut self, now: Instant) -> Option<Contact> {
         let is_paused = self.paused_until.is_some_and(|until| now < until);
         if is_paused || self.waiting.is_empty() || self.requested.len() >= self.requests_max {
             return None;
@@ -162,58 +157,11 @@ impl Unverified {
     }
 
     /// Removes the nodes that have not responded in time.
-    fn expire(&mut self, now: Instant) {
+    pub(super) fn expire(&mut self, now: Instant) {
         let overdue = self.requested.iter().filter(|(_, (_, until))| *until <= now);
         let overdue: Vec<NodeId> = overdue.map(|(node, _)| *node).collect();
         for node in overdue {
             self.on_failure(now, node);
-        }
-    }
-}
-
-impl Swim {
-    /// Returns the number of reported nodes that do not count as members yet.
-    #[must_use]
-    pub fn unverified_len(&self) -> usize {
-        self.unverified.len()
-    }
-
-    /// Returns true if a record shows that its node belongs to the mesh. The connection has proved
-    /// the identity of a node that sends its own record.
-    pub(super) fn is_proven(&self, from: NodeId, record: &SignedNodeRecord) -> bool {
-        from == record.node()
-            || record.trust_status() == TrustStatus::Proven
-            || planted!(self.config.bug, super::bug::MembershipDefect::CountsUnverifiedNodes)
-    }
-
-    /// Stores a reported node until it proves that it belongs to the mesh. A node that cannot be
-    /// dialled has to contact this one.
-    pub(super) fn add_unverified(&mut self, from: NodeId, record: &SignedNodeRecord) {
-        let contact = &record.presence().contact;
-        if contact.addresses.is_empty() || record.trust_status() == TrustStatus::Unlisted {
-            return;
-        }
-        if !self.unverified.add(from, contact, self.config.unverified_max) {
-            self.stats.refused += 1;
-        }
-    }
-
-    /// Handles a message that could not be sent: its receiver may not exist.
-    pub(super) fn on_undelivered(&mut self, now: Instant, to: NodeId) {
-        if !self.unverified.on_failure(now, to) {
-            self.on_disconnected(now, to);
-        }
-    }
-
-    /// Requests the records of some reported nodes from these nodes themselves.
-    pub(super) fn check_unverified(&mut self, now: Instant) {
-        if self.stage != Stage::Active {
-            return;
-        }
-        self.unverified.expire(now);
-        while let Some(contact) = self.unverified.next(now) {
-            let nodes = vec![contact.node];
-            self.send_to(contact, true, GossipBody::Ask { nodes });
         }
     }
 }

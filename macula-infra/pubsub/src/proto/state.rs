@@ -2,13 +2,11 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `publishing` | dispatch of this node's messages to their recipients |
-//! | `assigning` | jobs of queue groups, and the ends of deliveries |
+//! | `publishing` | dispatch of this node's messages to their recipients, and jobs of queue groups |
 //! | `sending` | discovery of subscribers, and the publisher's ends of sessions |
 //! | `receiving` | the subscriber's ends of sessions, and local subscriptions |
 //! | `peers` | nodes that come and go, and gap notices |
 //! | `retained_replication` | retained values |
-//! | `draining` | drain and orderly stop |
 //!
 //! # Invariants
 //!
@@ -19,18 +17,21 @@
 //! - `senders` has no session with this node itself. Local subscriptions get messages directly.
 //! - Each input and timeout ends with `emit_changes`, which collects the outputs of the components.
 //!   Batches and reports mostly wait in `deferred` until `flush`, so that many inputs share them.
+//!
+//! # Drain and orderly stop
+//!
+//! A draining node pauses its queue groups, gives back the jobs that its members have not begun,
+//! and offers its retained values to other nodes. Its subscribers finish what they have.
 
-pub(super) mod assigning;
-mod draining;
 pub(super) mod peers;
-mod publishing;
+pub(super) mod publishing;
 pub(super) mod receiving;
 mod retained_replication;
 mod sending;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use macula_core::deadlines::TimerQueue;
 use macula_core::identity::NodeId;
@@ -39,29 +40,33 @@ use macula_core::random::SeededRng;
 use macula_core::topic::Pattern;
 use parking_lot::Mutex;
 
-use super::super::message::{DeliveryOutcome, DeliveryReport, DropReason, GapReason};
+use super::super::message::{DeadLetter, DeliveryOutcome, DeliveryReport, DropReason, GapReason};
 use super::api::{Input, Output, PubSubIdentity, Weight};
 use super::archive::Archive;
 use super::broadcast::{BroadcastOutput, Broadcasts};
 use super::flow::QueuedDelivery;
-use super::ids::{PublisherIncarnation, SessionId, Ticket, TopicId};
+use super::ids::{PublisherIncarnation, SessionId, SubId, Ticket, TopicId};
 use super::jobs::{MemberLoads, WaitingJobs};
-use super::message::{DeliveryTarget, InterestKey, SessionMessage};
+use super::message::{DeliveryFailure, DeliveryTarget, InterestKey, SessionMessage};
 use super::receiver::ReceiverSession;
 use super::retained::RetainedReplicas;
-use super::sender::SenderSession;
+use super::sender::{SenderSession, SessionState};
 use super::sharding::PrefixShards;
 use super::subscribers::Subscribers;
 use super::topics::TopicTable;
 
-pub(crate) use assigning::{RETRY_INITIAL, RETRY_MAX};
 use peers::{AbsentSubscriber, CrashedSubscriber, KnownPublisher};
+pub(crate) use publishing::{RETRY_INITIAL, RETRY_MAX};
 
 /// Reason for refusing a node of another realm, for the node and for the audit log.
 pub(crate) const OTHER_REALM: &str = "the node belongs to another realm";
 
 /// Maximum number of sessions as publisher, and as subscriber.
 const SESSIONS_MAX: usize = 8_192;
+
+/// Time for which a drain waits until publishers have confirmed all receipts. Further messages may
+/// keep some unconfirmed.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timer of the state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -301,6 +306,46 @@ impl PubSubState {
         &mut self.deferred.reports.entry(topic).or_default().report
     }
 
+    /// Ends deliveries that their subscribers are done with. Failed jobs get another attempt.
+    fn settle(
+        &mut self,
+        now: Instant,
+        deliveries: impl IntoIterator<Item = (QueuedDelivery, Option<DeliveryFailure>)>,
+    ) {
+        let mut ended = Vec::new();
+        for (mut delivery, failure) in deliveries {
+            let handled_at = failure.is_none().then_some(now);
+            let node = self.loads.release(&mut delivery, handled_at);
+            match failure {
+                None => ended.push((delivery, DeliveryOutcome::Delivered)),
+                Some(failure) if delivery.is_for_any_member() => {
+                    self.retry_job(now, delivery, node, failure);
+                }
+                Some(DeliveryFailure::Failed(_) | DeliveryFailure::Undecodable) => {
+                    let outcome = DeliveryFailure::outcome(failure);
+                    delivery.singles().for_each(|single| self.give_up(single, outcome));
+                }
+                Some(_) => ended.push((delivery, DeliveryFailure::outcome(failure))),
+            }
+        }
+
+        self.end_deliveries(ended);
+        self.capacity_freed(now);
+    }
+
+    /// Ends a message that subscribers have not handled, and reports it as a dead letter.
+    fn give_up(&mut self, delivery: QueuedDelivery, outcome: DeliveryOutcome) {
+        if let DeliveryOutcome::Dropped(reason) = outcome {
+            let stored = &delivery.run.stored;
+            let origin = self.local_origin(stored.flow());
+            let message =
+                origin.message(stored.topic.clone(), stored.payload.clone(), stored.sequence);
+            let group = delivery.target.groups.first().map(|group| group.to_string());
+            self.out.push_back(Output::DeadLetter(Box::new(DeadLetter { message, group, reason })));
+        }
+        self.end_deliveries([(delivery, outcome)]);
+    }
+
     /// Counts ended deliveries.
     fn end_deliveries(
         &mut self,
@@ -389,6 +434,109 @@ impl PubSubState {
                 }
             }
         }
+    }
+}
+
+/// Drain and orderly stop.
+impl PubSubState {
+    /// Begins or cancels a drain.
+    fn set_draining(&mut self, now: Instant, is_draining: bool) {
+        let is_draining = is_draining || self.is_leaving;
+        self.capacity_freed(now);
+        if is_draining == self.subscribers.is_draining() {
+            return;
+        }
+
+        self.subscribers.set_draining(is_draining);
+        self.restart_drain_wait();
+        self.hand_over_values(now, is_draining);
+        if is_draining {
+            self.recall_jobs();
+        }
+    }
+
+    /// Begins the stop of the node. Messages that have arrived since a drain are waited for too.
+    fn leave(&mut self, now: Instant) {
+        self.is_leaving = true;
+        self.set_draining(now, true);
+        self.restart_drain_wait();
+    }
+
+    /// Makes a drain wait for all messages that are queued for subscribers now.
+    fn restart_drain_wait(&mut self) {
+        self.drain_ticket = self.subscribers.next_ticket();
+        self.is_drained = false;
+        self.timers.clear(Timer::Drained);
+    }
+
+    /// Takes over the jobs of a publisher that has stopped gracefully. This node passes on those that it does not handle.
+    fn take_over_jobs(&mut self, publisher: NodeId) {
+        self.subscribers.orphan_jobs(publisher);
+        if self.subscribers.is_draining() {
+            self.recall_jobs();
+        }
+    }
+
+    /// Gives back the queued jobs that their publishers, or this node, can assign to another member.
+    fn recall_jobs(&mut self) {
+        let mut recalled: BTreeMap<SubId, Vec<Ticket>> = BTreeMap::new();
+        for (sub, ticket, origin) in self.subscribers.unfinished_jobs() {
+            let receiver = self.receivers.get_mut(&origin.publisher);
+            let flow = receiver.and_then(|receiver| receiver.flow(origin.flow));
+            let is_awaited_by_peer = flow.is_some_and(|flow| flow.expects(ticket));
+            let is_assigned_here =
+                self.subscribers.is_orphan(ticket) || self.unsettled.contains_key(&ticket);
+            if is_awaited_by_peer || is_assigned_here {
+                recalled.entry(sub).or_default().push(ticket);
+            }
+        }
+
+        let recall = |(from, tickets)| Output::Recall { from, tickets };
+        self.out.extend(recalled.into_iter().map(recall));
+    }
+
+    /// Returns `true` if a drain has to wait for pub/sub. Before a drain, the result tells whether
+    /// it would have to.
+    pub(crate) fn holds_drain(&self) -> bool {
+        if self.subscribers.is_draining() {
+            return !self.is_drained;
+        }
+        self.subscribers.first_awaited().is_some()
+            || self.subscribers.has_members()
+            || self.replicas.is_replica
+    }
+
+    /// Ends the wait of a drain once subscribers are done with the messages from before it, and
+    /// their publishers know. Later messages, outside of queue groups, could come for ever.
+    fn check_drained(&mut self, now: Instant) {
+        if !self.subscribers.is_draining() || self.is_drained {
+            return;
+        }
+
+        let has_unfinished =
+            self.subscribers.first_awaited().is_some_and(|ticket| ticket < self.drain_ticket);
+        if has_unfinished || !self.replicas.offered.is_empty() {
+            return;
+        }
+
+        self.is_drained = self
+            .receivers
+            .values()
+            .all(|receiver| !receiver.is_unconfirmed() && !receiver.has_more());
+        self.start_timer(Timer::Drained, now + CONFIRM_TIMEOUT);
+    }
+
+    /// Returns `true` once a node that stops has nothing more to hand over.
+    pub(crate) fn has_handed_over(&self) -> bool {
+        let is_delivered =
+            |sender: &SenderSession| sender.is_delivered() || sender.state != SessionState::Open;
+        self.is_leaving
+            && self.deferred.at.is_none()
+            && self.is_drained
+            && self.unsettled.is_empty()
+            && self.jobs.count() == 0
+            && self.topics.parked.is_empty()
+            && self.senders.values().all(is_delivered)
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 use macula_core::topic::Topic;
 
-use super::assigning::VACANT_AFTER_DROP;
+use super::publishing::VACANT_AFTER_DROP;
 use super::{OTHER_REALM, PubSubState, SESSIONS_MAX, Timer};
 use crate::message::Qos;
 use crate::proto::api::{Output, ReceivedJob};

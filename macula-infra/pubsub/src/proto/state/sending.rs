@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 use macula_core::topic::{Pattern, Topic};
 
-use super::assigning::{VACANT_AFTER_DROP, VACANT_AFTER_NODE};
+use super::publishing::{VACANT_AFTER_DROP, VACANT_AFTER_NODE};
 use super::{PubSubState, SESSIONS_MAX, Timer};
 use crate::message::{DeliveryOutcome, DropReason, GapReason, Qos, SubscriberUncertainty};
 use crate::proto::api::{Output, TopicAudience, UnsentMessage};

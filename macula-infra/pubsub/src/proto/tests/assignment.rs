@@ -5,7 +5,7 @@ use super::super::ids::{FlowId, SubId};
 use super::super::message::{
     DeliveryFailure, FlowEntry, FlowReport, GROUPS_MAX, InterestEntry, InterestState,
 };
-use super::super::state::assigning::MOVES_MAX;
+use super::super::state::publishing::MOVES_MAX;
 use super::super::subscribers::SubscriptionSpec;
 use super::scripted::{Scripted, WORKERS, flow_report, interest, peer};
 use super::subscription_table::spec;

@@ -6,7 +6,7 @@ use super::super::ids::{SubId, TopicId};
 use super::super::message::{
     DeliveryFailure, FlowReport, GROUPS_MAX, InterestEntry, InterestState, SessionMessage,
 };
-use super::super::state::assigning::VACANCIES_MAX;
+use super::super::state::publishing::VACANCIES_MAX;
 use super::super::subscribers::SubscriberCapacity;
 use super::scripted::{FEED, FIRST, SECOND, Scripted, flow_report, interest, peer};
 use super::world::ms;

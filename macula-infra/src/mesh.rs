@@ -305,6 +305,7 @@ impl Mesh {
 
 /// Methods of [`Mesh`] for Macula's own crates.
 #[doc(hidden)]
+#[expect(clippy::module_name_repetitions, reason = "the trait has the name of its type")]
 pub trait MeshInternals {
     /// Begins to describe an actor that takes several types of request under a name.
     fn service<M: Send + 'static>(&self, name: &str) -> ActorService<M>;

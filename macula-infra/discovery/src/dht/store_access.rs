@@ -6,7 +6,9 @@
 //! rules.
 
 use macula_core::identity::NodeId;
-use macula_infra_peers::access::{Action, Authorizer, ProtectedResource, Verdict};
+use macula_infra_peers::access::{
+    Action, Authorizer, AuthorizerInternals, ProtectedResource, Verdict,
+};
 
 use super::validation::{StoreAccess, space};
 
@@ -23,7 +25,7 @@ impl StoreAccess for Authorizer {
     fn verdict(&self, node: NodeId, space: &str, name: &[u8]) -> Verdict {
         let name = String::from_utf8_lossy(name);
         let Some(resource) = resource(space, &name) else { return Verdict::Allowed };
-        match Self::verdict(self, node, Action::Store, resource) {
+        match AuthorizerInternals::verdict(self, node, Action::Store, resource) {
             Verdict::Denied(reason) => {
                 let node = node.short();
                 Verdict::Denied(format!("{node} may not store under {name:?}: {reason}"))

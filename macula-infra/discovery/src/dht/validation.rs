@@ -13,7 +13,7 @@ pub(super) use macula_core::clock::millis;
 use macula_core::identity::NodeId;
 use macula_core::settings::{DAY, HOUR, InvalidValue, MINUTE, Settings as _, secs};
 use macula_core::wire::EncodeError;
-use macula_infra_peers::access::{AuthorizerInternals as _, Verdict};
+use macula_infra_peers::access::Verdict;
 
 use super::key::RealmId;
 

@@ -136,7 +136,7 @@ impl Authorizer {
     }
 
     /// Returns the roles of this node, or those that another node has proved.
-    fn roles_of(&self, node: NodeId) -> Option<Arc<[String]>> {
+    pub(super) fn roles_of(&self, node: NodeId) -> Option<Arc<[String]>> {
         if node == self.node() {
             return Some(self.0.credentials.own_roles());
         }

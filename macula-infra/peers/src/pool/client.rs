@@ -95,6 +95,7 @@ impl Pool {
         self.0.node
     }
 
+    /// Returns the limits of each connection.
     pub fn limits(&self) -> &ConnectionLimits {
         &self.0.limits
     }

@@ -344,8 +344,7 @@ impl Realms {
             .receive(all.as_str())
             .options(options.clone())
             .acknowledge_on_arrival()
-            .into_future()
-            .into_inner()
+            .await
             .unwrap();
         let intruder = of(&self.intruder);
         let lies = intruder.send_bytes(&room, Bytes::from("lies")).outcome().await;
@@ -354,8 +353,7 @@ impl Realms {
             .receive(all.as_str())
             .options(options.clone())
             .acknowledge_on_arrival()
-            .into_future()
-            .into_inner()
+            .await
             .unwrap();
         let two = of(&self.two);
         let heard = async {
@@ -387,8 +385,7 @@ impl Realms {
             .receive(vault.as_str())
             .options(options.clone())
             .acknowledge_on_arrival()
-            .into_future()
-            .into_inner()
+            .await
             .unwrap();
         let one = self.one.infra.mesh.node();
         let put_down = |action: &'static str, name: &'static str| async move {

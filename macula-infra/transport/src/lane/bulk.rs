@@ -91,6 +91,10 @@ impl BodyStreams {
     }
 
     /// Sends bytes as they are on a stream of their own, and ends it.
+    ///
+    /// # Panics
+    ///
+    /// If the stream cannot be opened or written.
     #[cfg(any(test, feature = "harness"))]
     #[expect(clippy::unwrap_used, reason = "only tests use it")]
     pub async fn send_raw(&self, bytes: &'static [u8]) {

@@ -12,6 +12,10 @@ use crate::names::Resolver;
 
 impl Resolver {
     /// Adds a node to the cache as the only one that serves a name.
+    ///
+    /// # Panics
+    ///
+    /// If the lookup has left no entry for the name.
     pub async fn cache(&self, name: &str, node: NodeId) {
         self.lookup(name, Freshness::Since(TokioClock.now()), None).await;
         let mut cache = self.0.found.lock();

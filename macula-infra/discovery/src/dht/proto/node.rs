@@ -61,7 +61,7 @@ use macula_infra_transport::contact::Contact;
 
 use super::cache::Cache;
 use super::density::Estimator;
-use super::limits::{self, DhtPenaltyReason, Limits};
+use super::limits::{DhtPenaltyReason, Limits};
 use super::peer::KeyedContact;
 use super::providers::Providers;
 use super::published::Republisher;
@@ -337,7 +337,7 @@ impl Kademlia {
         self.operations.insert(id, DhtOperationContext { peer, purpose });
     }
 
-    fn penalize(&mut self, now: Instant, peer: NodeId, offence: limits::DhtPenaltyReason) {
+    fn penalize(&mut self, now: Instant, peer: NodeId, offence: DhtPenaltyReason) {
         self.stats.blamed += u64::from(offence.is_deliberate());
         if self.limits.penalize(now, peer, offence) {
             self.table.forget(&KeyedContact::new(Contact::new(peer, [])));

@@ -38,7 +38,7 @@ async fn unauthorized_publish_and_subscribe_are_refused_and_audited() {
     // At the node itself it is an error.
     let client = ruled(3, &["player"], Some(&server), rules).await;
     let pubsub = client.infra.mesh.pubsub();
-    let more = pubsub.receive(pattern.as_str()).acknowledge_on_arrival().into_future().into_inner();
+    let more = pubsub.receive(pattern.as_str()).acknowledge_on_arrival().await;
     assert!(matches!(more, Err(SubscribeError::Forbidden(_))));
     let told = pubsub.send_bytes(&room, Bytes::from("hello")).outcome().await;
     assert!(matches!(told, Err(PublishError::Forbidden(_))), "{told:?}");
@@ -247,8 +247,7 @@ async fn broadcast_continues_when_one_node_refuses_publisher() {
         .receive(all.as_str())
         .options(options.clone())
         .acknowledge_on_arrival()
-        .into_future()
-        .into_inner()
+        .await
         .unwrap();
     let _never = strict
         .infra
@@ -257,8 +256,7 @@ async fn broadcast_continues_when_one_node_refuses_publisher() {
         .receive(all.as_str())
         .options(options.clone())
         .acknowledge_on_arrival()
-        .into_future()
-        .into_inner()
+        .await
         .unwrap();
     let pubsub = publisher.infra.mesh.pubsub();
     let known = async {

@@ -33,7 +33,8 @@ use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
 use macula_core::settings::InvalidValue;
 use macula_core::supervision::{
-    ChildSpec, Handle, HandlerTasks, Strategy, Supervisor, SupervisorHandle, Worker,
+    ChildSpec, ChildSpecInternals as _, Handle, HandlerTasks, Strategy, Supervisor,
+    SupervisorHandle, Worker,
 };
 use macula_infra_calls::names::Resolver;
 use macula_infra_calls::remote::metrics::CallMetrics;

@@ -45,13 +45,15 @@ use futures_util::future::BoxFuture;
 use macula_core::supervision::{
     AdminError, Availability, StartedChild, Supervisor, SupervisorHandle, background,
 };
-use macula_platform::entity::{KindOptions, QUEUE_KIND};
+use macula_platform::entity::{EntityRuntimeInternals as _, KindOptions, QUEUE_KIND};
 #[doc(inline)]
 pub use macula_platform::jobs::{
     Cron, Enqueue, Enqueued, EntityEnqueue, Finished, Job, JobContext, JobError, JobPage,
     JobReport, JobState, Jobs, Queue, QueueRef, QueueStatus, ScheduleStatus, StoredJob, limits,
 };
-use macula_platform::jobs::{QueueBehavior, QueueSpec};
+use macula_platform::jobs::{
+    JobsInternals as _, QueueBehavior, QueueSpec, further_worker, queue_worker,
+};
 use macula_workload_operations::health::queues;
 use tokio::sync::oneshot;
 
@@ -86,7 +88,7 @@ impl Node {
     /// [`Invalid`](crate::entity::Error::Invalid) for an invalid option, and [`Forbidden`](crate::entity::Error::Forbidden).
     /// [`AdminError`] if this node has the queue already, or is a bootstrap node.
     pub async fn spawn_queue<J: Job>(&self, queue: Queue<J>) -> crate::Result<StartedChild> {
-        self.spawn_queue_spec(queue.into_spec()).await
+        self.spawn_queue_spec(QueueSpec::new(queue)).await
     }
 
     /// Runs a further worker of a queue, for a process outside of the mesh that can come and go. Gateways use this.
@@ -103,7 +105,7 @@ impl Node {
     pub async fn attach_worker<J: Job>(&self, queue: Queue<J>) -> crate::Result<AttachedWorker> {
         let (_stop, stop) = oneshot::channel();
         let is_lost = Arc::default();
-        self.attach_spec(queue.into_spec(), Arc::clone(&is_lost), stop)
+        self.attach_spec(QueueSpec::new(queue), Arc::clone(&is_lost), stop)
             .await
             .map_err(crate::Error::other)??;
         Ok(AttachedWorker { is_lost, _stop })
@@ -124,7 +126,7 @@ impl Node {
 
     fn spawn_queue_spec(&self, spec: QueueSpec) -> BoxFuture<'_, crate::Result<StartedChild>> {
         Box::pin(async move {
-            let worker = self.jobs().worker(spec, self.program_runtime())?;
+            let worker = queue_worker(self.jobs(), spec, self.program_runtime())?;
             let workers = self.job_workers().get_or_try_init(|| self.start_jobs()).await?;
             Ok(workers.start_child(worker).await?)
         })
@@ -140,7 +142,7 @@ impl Node {
         let node = self.clone();
         let (started, result) = oneshot::channel();
         let start = async move {
-            let worker = node.jobs().further_worker(spec, node.program_runtime(), is_lost)?;
+            let worker = further_worker(node.jobs(), spec, node.program_runtime(), is_lost)?;
             let workers = node.job_workers().get_or_try_init(|| node.start_jobs()).await?;
             let id = worker.id().cloned().ok_or(AdminError::Unavailable)?;
             workers.start_child(worker).await?;

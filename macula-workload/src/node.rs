@@ -39,7 +39,7 @@ use macula_core::supervision::{
 };
 use macula_infra::access::Audit;
 use macula_infra::membership::update::MemberRole;
-use macula_infra::mesh::{Mesh, RegisterBuilder, ShutdownGuard};
+use macula_infra::mesh::{Mesh, MeshInternals as _, RegisterBuilder, ShutdownGuard};
 use macula_infra::names::service::{ActorService, ServiceClient};
 use macula_infra::names::{LocateError, NamedHandle};
 use macula_infra::pool::AddressBook;
@@ -53,7 +53,7 @@ use macula_platform::crdt::state::Kinds;
 use macula_platform::crdt::{self, Crdts};
 use macula_platform::election::Elections;
 use macula_platform::entity::EntityRuntime;
-use macula_platform::jobs::Jobs;
+use macula_platform::jobs::{Jobs, JobsInternals as _};
 use macula_platform::kv::Kv;
 use macula_platform::registers::Registers;
 use macula_platform::singleton::Singleton;

@@ -22,7 +22,7 @@ use macula_platform::crdt::codec::{Decoder, Encoder};
 use macula_platform::crdt::state::{self, Kinds};
 use macula_platform::crdt::traits::Delta;
 use macula_platform::crdt::{Session, replication};
-use macula_platform::entity::{self, EntityAddress};
+use macula_platform::entity::{self, EntityAddress, EntityAddressInternals as _};
 use macula_platform::jobs::Cron;
 use macula_platform::kv::state::State;
 use macula_platform::raft::{self, ReplicatedState as _};

@@ -6,7 +6,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts, Wake};
+use macula_core::driver::{
+    Effects, InputQueue, InputQueueInternals as _, MachineActor, MachineParts, Wake,
+};
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::path::InvalidId;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use macula_core::path::{self, ChildId};
-use macula_platform_store::kv::{entity_access_name, entity_access_pattern};
+use macula_platform_store::kv::{row_access_name, row_access_pattern};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
@@ -112,11 +112,11 @@ pub trait EntityAddressInternals {
 
 impl EntityAddressInternals for EntityAddress {
     fn access_name(&self) -> String {
-        entity_access_name(self.kind(), &self.id)
+        row_access_name(self.kind(), &self.id)
     }
 
     fn access_pattern(kind: &str, prefix: &str) -> String {
-        entity_access_pattern(kind, prefix)
+        row_access_pattern(kind, prefix)
     }
 
     fn child_id(&self) -> Result<ChildId, path::InvalidId> {

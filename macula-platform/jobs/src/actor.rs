@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use macula_core::clock::TokioClock;
 use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
 use macula_core::stopping::DrainHold;
-use macula_core::supervision::{ChildSpec, Shutdown, Worker};
+use macula_core::supervision::{ChildSpec, ChildSpecInternals as _, Shutdown, Worker};
 use macula_platform_entity::{
     EntityAddress, EntityAddressInternals as _, EntityClient, EntityRuntimeInternals as _, Error,
 };

@@ -36,7 +36,7 @@ use macula_core::clock::millis;
 use macula_core::path::InvalidId;
 use macula_core::supervision::{
     AutoShutdown, ChildPolicy, ChildSpec, ExitReason, Restart, Shutdown, Strategy, Supervisor,
-    Worker,
+    SupervisorInternals as _, Worker,
 };
 use ractor::ActorProcessingErr;
 

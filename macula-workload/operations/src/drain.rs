@@ -11,9 +11,9 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::{ChildId, Path};
 use macula_core::stopping::DrainSignal;
 use macula_core::supervision::{Observer, SupervisorHandle};
-use macula_infra::mesh::Mesh;
+use macula_infra::mesh::{Mesh, MeshInternals as _};
 use macula_platform::consensus::Consensus;
-use macula_platform::crdt::Crdts;
+use macula_platform::crdt::{Crdts, CrdtsInternals as _};
 use tokio::sync::Mutex;
 
 /// Path of the supervisor of the election actor, which resigns when it is stopped gracefully.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use macula_core::wire;
 use macula_platform::entity::{
-    CallOrigin, EntityAddress, EntityMessage, EntityRequest, EntityRuntime, Error, REPLY_LIMITS,
-    SessionCall,
+    CallOrigin, EncodedFollower, EntityAddress, EntityClient, EntityMessage, EntityRequest,
+    EntityRuntime, Error, REPLY_LIMITS, SessionCall,
 };
 use serde::de::DeserializeOwned;
 
@@ -107,7 +107,7 @@ impl<E: Entity> EntityRef<E> {
     /// hide a request of the kind that is named `follow`.
     #[doc(alias("watch", "subscribe"))]
     pub fn follow<R: Request<E>>(entity: &Self, request: &R) -> EntityFollower<R::Reply> {
-        let follow = |to| Ok(entity.runtime.follow(to, &request::encode(request)?));
+        let follow = |to| Ok(EncodedFollower::new(&entity.runtime, to, &request::encode(request)?));
         EntityFollower::new(entity.address.clone().and_then(follow))
     }
 
@@ -232,5 +232,5 @@ fn send(
     origin: Option<Box<CallOrigin>>,
     request: EntityRequest,
 ) -> BoxFuture<'_, Result<bytes::Bytes, Error>> {
-    Box::pin(runtime.call_from(origin, request))
+    Box::pin(EntityClient::new(runtime).call_from(origin, request))
 }

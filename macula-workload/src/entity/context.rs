@@ -9,8 +9,10 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::topic::Topic;
 use macula_core::wire;
 use macula_infra::pubsub::PAYLOAD_LEN_MAX;
-use macula_platform::entity::{CommitBarrier, EntityAddress, EntityRuntime, Error, TurnActions};
-use macula_platform::jobs::{Cron, EntityEnqueue, Job};
+use macula_platform::entity::{
+    CommitBarrier, EntityAddress, EntityRuntime, EntityRuntimeInternals as _, Error, TurnActions,
+};
+use macula_platform::jobs::{Cron, EntityEnqueue, Job, enqueue_from_entity};
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -242,7 +244,7 @@ impl<E: Entity> EntityContext<E> {
     ///
     /// [`Error::Invalid`] for a job that cannot be encoded or is too long.
     pub fn enqueue<J: Job>(&self, job: &J) -> Result<EntityEnqueue<'_, E, J>, Error> {
-        EntityEnqueue::new(&self.runtime, &self.address, &self.actions, job)
+        enqueue_from_entity(&self.runtime, &self.address, &self.actions, job)
     }
 
     /// Publishes a message after the commit, at most once.

@@ -12,8 +12,8 @@ use futures_util::future::BoxFuture;
 use macula_core::supervision::{AdminError, Backoff, Supervisor, SupervisorHandle};
 use macula_platform::entity::limits::RETRY_BACKOFF;
 use macula_platform::entity::{
-    EntityBehavior, EntityRuntime, Error, FOLLOW_REQUEST, KindOptions, LabelQuery, LabelValue,
-    RELABEL_REQUEST, check_identifier,
+    EntityBehavior, Error, FOLLOW_REQUEST, KindOptions, LabelQuery, LabelValue, RELABEL_REQUEST,
+    check_hostable, check_identifier, find_by_label, host_kind, host_worker,
 };
 
 use super::call::EntityRef;
@@ -218,7 +218,7 @@ impl Node {
         &self,
         entities: Entities<E>,
     ) -> crate::Result<SupervisorHandle> {
-        EntityRuntime::check_kind(E::KIND)?;
+        check_hostable(E::KIND)?;
 
         let mut handlers = BTreeMap::new();
         for (name, handler) in entities.handlers {
@@ -266,7 +266,7 @@ impl Node {
         Box::pin(async move {
             let version =
                 self.entity_version().map_or_else(|| PROGRAM_VERSION.clone(), str::to_owned);
-            match self.spawn_child(self.entities().host_worker(version)?).await {
+            match self.spawn_child(host_worker(self.entities(), version)?).await {
                 // The host serves all kinds.
                 Ok(_) | Err(AdminError::AlreadyStarted(_) | AdminError::Restarting(_)) => {}
                 Err(error) => return Err(error.into()),
@@ -278,7 +278,7 @@ impl Node {
                 .intensity_per_child();
             let supervisor = self.spawn_supervisor(supervisor).await?;
 
-            let checker = self.entities().host_kind(kind, options, behavior, supervisor.clone());
+            let checker = host_kind(self.entities(), kind, options, behavior, supervisor.clone());
             if let Some(checker) = checker
                 && let Some(id) = checker.id().cloned()
             {
@@ -304,7 +304,7 @@ impl Node {
     /// Awaiting it gives a page, or an [`Error`]: [`Invalid`](Error::Invalid) for a label that the hosts do not have, and
     /// [`Forbidden`](Error::Forbidden) without the right to the whole kind.
     pub fn find<E: Entity>(&self, label: &str) -> LabelQuery {
-        self.entities().find(E::KIND.to_owned(), label.to_owned())
+        find_by_label(self.entities(), E::KIND.to_owned(), label.to_owned())
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::supervision::ChildSpecInternals as _;
+use macula_platform::jobs::{QueueSpec, queue_worker};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use test_needs::needs;
@@ -152,7 +153,7 @@ fn handler_that_blocks_its_whole_runtime_keeps_its_claim() -> test::Result {
             seen.lock().push((cx.attempt(), cx.is_cancelled()));
             async { Ok(0) }
         });
-        let worker = node.jobs().worker(queue.into_spec(), blocked.clone())?;
+        let worker = queue_worker(node.jobs(), QueueSpec::new(queue), blocked.clone())?;
         // The start comes from the runtime of the handlers, as it does in the workload tier.
         node.start_jobs().await?.start_child(worker.on_runtime(blocked)).await?;
         node.enqueue(&Halve(0)).await?;

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use macula_infra::mesh::Mesh;
-use macula_platform::entity::{EntityRuntime, EntityRuntimeParts, EntityStores};
+use macula_infra::mesh::{Mesh, MeshInternals as _};
+use macula_platform::entity::{
+    EntityRuntime, EntityRuntimeInternals as _, EntityRuntimeParts, EntityService, EntityStores,
+};
 use macula_platform::kv::Kv;
 
 use super::entity_topics::QueueingPublisher;
@@ -33,7 +35,7 @@ pub(super) fn runtime(
 }
 
 pub(super) fn serve(mesh: &Mesh, runtime: &EntityRuntime) -> Result<(), Error> {
-    mesh.serve_port(PORT, runtime.service())?.keep();
+    mesh.serve_port(PORT, Arc::new(EntityService(runtime.clone())))?.keep();
     Ok(())
 }
 

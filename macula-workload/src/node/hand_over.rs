@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_core::path::ChildId;
 use macula_core::supervision::RunningTreeInternals as _;
+use macula_infra::dht::DhtInternals as _;
+use macula_infra::pubsub::PubSubInternals as _;
+use macula_platform::crdt::CrdtsInternals as _;
 use tokio::time::timeout;
 
 use super::Node;

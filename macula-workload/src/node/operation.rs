@@ -9,7 +9,7 @@ use macula_core::identity::file::{create_private_folder, remove_temporary_files}
 use macula_core::supervision::{ChildSpec, RunningTree};
 use macula_infra::membership::update::MemberRole;
 use macula_infra::mesh::Mesh;
-use macula_platform::entity::EntityRuntime;
+use macula_platform::entity::{EntityRuntime, EntityRuntimeInternals as _};
 use macula_platform::jobs::Jobs;
 use macula_platform::tier::Platform;
 use macula_workload_operations::admin::{

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::supervision::{ExitReason, StopWatchdog};
+use macula_infra::mesh::MeshInternals as _;
 use macula_workload_operations::drain::OpenWork;
 use macula_workload_operations::systemd::ServiceManager;
 use tokio::task::{JoinError, JoinSet};

@@ -14,6 +14,7 @@ use macula_core::identity::NodeId;
 use macula_core::identity::file::{read_public, write_private};
 use macula_infra::contact::Contact;
 use macula_infra::dht::proto::table::{RoutingSnapshot, SavedPeer};
+use macula_infra::membership::MembershipInternals as _;
 use macula_infra::membership::proto::SEEDS_MAX;
 use macula_infra::membership::update::MemberStatus;
 use macula_infra::mesh::Mesh;

@@ -11,11 +11,12 @@ use macula_core::random::SeededRng;
 use macula_core::supervision::{
     Backoff, ChildSpec, ChildSpecInternals as _, Supervisor, SupervisorHandle,
 };
+use macula_infra::membership::MembershipInternals as _;
 use macula_infra::membership::update::MemberRole;
-use macula_infra::mesh::Mesh;
+use macula_infra::mesh::{Mesh, MeshInternals as _};
 use macula_infra::stack::Infrastructure;
 use macula_platform::crdt::state::Kinds;
-use macula_platform::entity::EntityRuntime;
+use macula_platform::entity::{EntityRuntime, EntityRuntimeInternals as _};
 use macula_platform::tier::Platform;
 use macula_platform::{consensus, crdt};
 

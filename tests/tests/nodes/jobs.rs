@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, mpsc::sync_channel};
 use std::time::Duration;
 
+use macula_infra::mesh::MeshInternals as _;
 use macula_tests::nodes::{Wait, config_with_seed, start_node};
 use macula_workload::config::Listen;
 use macula_workload::identity::EphemeralRealm;

@@ -21,7 +21,7 @@ const PURE_MODULES: [&str; 52] = [
     "macula-platform/store/src/consensus/joining/decision.rs",
     "macula-platform/store/src/consensus/joining/proto.rs",
     "macula-platform/store/src/kv/claims.rs",
-    "macula-platform/store/src/kv/entity_keys.rs",
+    "macula-platform/store/src/kv/hosted_rows",
     "macula-platform/store/src/kv/reserved_keys.rs",
     "macula-core/supervision/src/backoff.rs",
     "macula-core/src/fair_shares.rs",

@@ -13,7 +13,7 @@ use dashmap::mapref::entry::Entry;
 use futures_util::future::BoxFuture;
 use macula_core::identity::NodeId;
 use macula_core::path::{InvalidId, Path};
-use macula_core::stopping::DrainSignal;
+use macula_core::stopping::{DrainSignal, DrainSignalInternals as _};
 use macula_core::supervision::{Availability, ExitReason, Handle, SendError};
 use macula_core::topic::{InvalidTopic, Topic};
 use macula_core::wire::{Limits, from_body};

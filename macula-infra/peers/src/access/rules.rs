@@ -3,7 +3,7 @@
 use macula_core::identity::NodeId;
 use macula_core::network::PartPath;
 use macula_core::settings::{InvalidValue, check_range};
-use macula_core::topic::{Pattern, Segment};
+use macula_core::topic::{Pattern, PatternInternals as _, Segment};
 
 use super::principal::ProtectedResource;
 

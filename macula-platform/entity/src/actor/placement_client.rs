@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use macula_platform_store::kv::command::{KvRejection, LeaseId, Txn};
-use macula_platform_store::kv::{self, Kv};
+use macula_platform_store::kv::{self, Kv, StoreClientInternals as _};
 
 use crate::proto::placement::{Input, LeaseRenewal};
 use crate::runtime::EntityRuntime;

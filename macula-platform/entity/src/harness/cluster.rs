@@ -7,8 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, RuntimeClock, TokioClock};
 use macula_core::random::SeededRng;
-use macula_core::stopping::DrainSignal;
-use macula_core::supervision::{Backoff, RunningTree, Supervisor, TreeOptions};
+use macula_core::stopping::{DrainSignal, DrainSignalInternals as _};
+use macula_core::supervision::{
+    Backoff, RunningTree, Supervisor, SupervisorInternals as _, TreeOptions,
+};
 use macula_platform_raft as raft;
 use macula_platform_raft::harness::{From, Lane, until};
 use macula_platform_storage::harness::node;
@@ -102,7 +104,7 @@ fn runtime(
         ("memory", faulty(Arc::new(WithFaults(Arc::clone(memory), Arc::clone(&setup.faults))))),
     ];
     stores.rotate_left(usize::from(setup.is_embedded));
-    let port = From(Arc::clone(&world.group.wires), node(number), Lane::Entity);
+    let port = From(Arc::clone(&world.group.wires), node(number), Lane::Application);
     let runtime = EntityRuntime::new(EntityRuntimeParts {
         node: node(number),
         config: setup.config,
@@ -121,7 +123,11 @@ fn runtime(
     if let Some(path) = &setup.trials {
         runtime.record_trials_in(path.clone());
     }
-    world.group.wires.serve(node(number), Lane::Entity, Arc::new(EntityService(runtime.clone())));
+    world.group.wires.serve(
+        node(number),
+        Lane::Application,
+        Arc::new(EntityService(runtime.clone())),
+    );
     runtime
 }
 

@@ -11,9 +11,9 @@ use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::{self, Stream};
 use macula_core::identity::NodeId;
-use macula_platform_store::kv::Kv;
 use macula_platform_store::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
-use macula_platform_store::kv::limits::ENTITY_STORE;
+use macula_platform_store::kv::limits::ROW_STORE;
+use macula_platform_store::kv::{Kv, StoreClientInternals as _};
 use tokio::time::sleep;
 
 use crate::address::ShardId;
@@ -192,7 +192,7 @@ async fn pause(kv: &Kv, lease: LeaseId, chosen: Option<Revision>) -> Result<Revi
     let conditions = vec![
         TxnCondition { key: COPY_KEY.into(), holds: Compare::Absent },
         TxnCondition {
-            key: ENTITY_STORE.into(),
+            key: ROW_STORE.into(),
             holds: chosen.map_or(Compare::Absent, Compare::ModifiedAt),
         },
     ];

@@ -7,8 +7,8 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_platform_store::kv::command::Event;
-use macula_platform_store::kv::limits::{ENTITY_STORE, PLACEMENT};
-use macula_platform_store::kv::{Kv, Watch};
+use macula_platform_store::kv::limits::{PLACEMENT, ROW_STORE};
+use macula_platform_store::kv::{Kv, Watch, WatchInternals as _};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -140,7 +140,7 @@ pub(crate) async fn read(kv: &Kv) -> Result<(PlacementTable, Watch), Error> {
         last = page.revision;
     }
 
-    let mut watch = kv.watch_from(PLACEMENT.into(), first.unwrap_or(last));
+    let mut watch = Watch::after_read(kv, PLACEMENT.into(), first.unwrap_or(last));
     // Later pages are newer than the first one.
     while watch.revision() < last {
         let events = watch.request(false).await;
@@ -166,7 +166,7 @@ fn apply(table: &mut PlacementTable, events: &[Event]) {
 async fn probe(kv: &Kv, failure: &VoterFailure) -> Infallible {
     loop {
         sleep(READ_INTERVAL).await;
-        let read = kv.clone().timeout(PROBE_TIMEOUT).get(ENTITY_STORE).await;
+        let read = kv.clone().timeout(PROBE_TIMEOUT).get(ROW_STORE).await;
         *failure.lock() = read.err().map(|error| error.to_string());
     }
 }

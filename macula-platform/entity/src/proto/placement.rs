@@ -22,7 +22,7 @@ use macula_core::identity::NodeId;
 use macula_core::machine::Machine;
 use macula_core::wire;
 use macula_platform_store::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
-use macula_platform_store::kv::limits::ENTITY_STORE;
+use macula_platform_store::kv::limits::ROW_STORE;
 
 use super::balance::{self, BalancePlan};
 use super::offer::OwnOffer;
@@ -477,8 +477,7 @@ impl ShardPlacement {
         let absent = |key| TxnCondition { key, holds: Compare::Absent };
         let mut conditions: Vec<_> = keys.clone().map(absent).collect();
         conditions.push(absent(COPY_KEY.into()));
-        conditions
-            .push(TxnCondition { key: ENTITY_STORE.into(), holds: Compare::ModifiedAt(marker) });
+        conditions.push(TxnCondition { key: ROW_STORE.into(), holds: Compare::ModifiedAt(marker) });
         let value = Bytes::from(self.node.to_string());
         let put = |key| TxnOp::Put { key, value: value.clone(), lease: Some(step.lease) };
         (!shards.is_empty()).then(|| Txn {

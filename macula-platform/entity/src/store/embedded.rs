@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_platform_store::kv::command::{Compare, KvRejection, Txn, TxnCondition, TxnOp};
 use macula_platform_store::kv::limits::{
-    ENTITIES, ENTITY_DELETION, ENTITY_FENCES, OPS_MAX, RESTORING,
+    HOSTED_ROWS, OPS_MAX, RESTORING, ROW_DELETION, ROW_FENCES,
 };
 use macula_platform_store::kv::{self, Consistency, Kv};
 
@@ -47,7 +47,7 @@ impl EntityStore for EmbeddedStore {
 
     fn acquire(&self, fences: Vec<String>) -> StoreFuture<'_, u64> {
         let put = |fence: &String| TxnOp::Put {
-            key: key_of(ENTITY_FENCES, fence),
+            key: key_of(ROW_FENCES, fence),
             value: Bytes::new(),
             lease: None,
         };
@@ -62,17 +62,17 @@ impl EntityStore for EmbeddedStore {
 
     fn get(&self, key: String) -> StoreFuture<'_, Option<Bytes>> {
         Box::pin(
-            async move { Ok(self.0.get(key_of(ENTITIES, &key)).await?.map(|item| item.value)) },
+            async move { Ok(self.0.get(key_of(HOSTED_ROWS, &key)).await?.map(|item| item.value)) },
         )
     }
 
     fn range(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
         Box::pin(async move {
-            let from = key_of(ENTITIES, &from);
-            let to = key_of(ENTITIES, &to);
+            let from = key_of(HOSTED_ROWS, &from);
+            let to = key_of(HOSTED_ROWS, &to);
             let page = self.0.range(from, Some(to), max, Consistency::Linearizable).await?;
             let rows = page.items.into_iter().map(|(key, item)| {
-                let key = key.get(ENTITIES.len()..).unwrap_or_default();
+                let key = key.get(HOSTED_ROWS.len()..).unwrap_or_default();
                 (String::from_utf8_lossy(key).into_owned(), item.value)
             });
             Ok(RowPage { rows: rows.collect(), has_more: page.has_more })
@@ -81,17 +81,17 @@ impl EntityStore for EmbeddedStore {
 
     fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
         let conditions = commit.fences.iter().map(|(fence, epoch)| TxnCondition {
-            key: key_of(ENTITY_FENCES, fence),
+            key: key_of(ROW_FENCES, fence),
             holds: Compare::ModifiedAt(*epoch),
         });
-        let deletion = TxnCondition { key: ENTITY_DELETION.into(), holds: Compare::Absent };
+        let deletion = TxnCondition { key: ROW_DELETION.into(), holds: Compare::Absent };
         // A transaction with the most conditions is refused by a full store, and its entities then commit one by one.
         let marks_deletion = commit.is_deletion && commit.fences.len() < OPS_MAX;
         let conditions = conditions.chain(marks_deletion.then_some(deletion));
 
         let then = commit.writes.into_iter().map(|(key, value)| match value {
-            Some(value) => TxnOp::Put { key: key_of(ENTITIES, &key), value, lease: None },
-            None => TxnOp::Delete(key_of(ENTITIES, &key)),
+            Some(value) => TxnOp::Put { key: key_of(HOSTED_ROWS, &key), value, lease: None },
+            None => TxnOp::Delete(key_of(HOSTED_ROWS, &key)),
         });
         let txn = Txn { conditions: conditions.collect(), then: then.collect(), ..Txn::default() };
         Box::pin(async move {

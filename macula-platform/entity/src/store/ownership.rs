@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::wire;
-use macula_platform_store::kv::Kv;
 use macula_platform_store::kv::command::Revision;
-use macula_platform_store::kv::limits::ENTITY_STORE;
+use macula_platform_store::kv::limits::ROW_STORE;
+use macula_platform_store::kv::{Kv, StoreClientInternals as _};
 use serde::{Deserialize, Serialize};
 
 use super::{EntityStore, RowPage, StoreCommit, StoreFuture};
@@ -51,7 +51,7 @@ fn refusal(owner: &str) -> Error {
 impl OwningCluster {
     /// Returns the marks of this node's cluster.
     pub(crate) async fn local(kv: &Kv) -> Result<Self, Error> {
-        let marker = kv.for_new_user().get(ENTITY_STORE).await?.map(|item| item.created);
+        let marker = kv.for_new_user().get(ROW_STORE).await?.map(|item| item.created);
         let id = kv
             .cluster_id()
             .ok_or_else(|| Error::Unavailable("this node knows no cluster".to_owned()))?;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use macula_core::wire;
 use macula_platform_store::kv::Kv;
 use macula_platform_store::kv::command::{Compare, Txn, TxnCondition, TxnOp};
-use macula_platform_store::kv::limits::{ENTITY_STORE, PLACEMENT, RESTORING};
+use macula_platform_store::kv::limits::{PLACEMENT, RESTORING, ROW_STORE};
 
 use super::EntityStore;
 use super::embedded::EmbeddedStore;
@@ -69,7 +69,7 @@ impl EntityStores {
             check_owner(&*store, &self.kv).await?;
             return Err(Error::Conflict(format!(
                 "the entities of this cluster are in the {} database with the id {}, and this node reaches the one with the id {}: \
-                 correct its URL, or delete the key {ENTITY_STORE} to begin without them",
+                 correct its URL, or delete the key {ROW_STORE} to begin without them",
                 marker.name, marker.id, found.id
             )));
         }
@@ -85,7 +85,7 @@ impl EntityStores {
 
         let absent =
             |key: &str| TxnCondition { key: key.to_owned().into(), holds: Compare::Absent };
-        let mut conditions = vec![absent(ENTITY_STORE), absent(RESTORING)];
+        let mut conditions = vec![absent(ROW_STORE), absent(RESTORING)];
         conditions.extend(kind.map(|kind| absent(&format!("{PLACEMENT}kinds/{kind}/"))));
         kv.txn(Txn { conditions, then: vec![put_marker(&marker)?], ..Txn::default() }).await?;
         Ok(())
@@ -94,5 +94,5 @@ impl EntityStores {
 
 pub(crate) fn put_marker(marker: &StoreMarker) -> Result<TxnOp, Error> {
     let value = wire::encode(marker).map_err(|error| Error::Invalid(error.to_string()))?;
-    Ok(TxnOp::Put { key: Bytes::from(ENTITY_STORE), value, lease: None })
+    Ok(TxnOp::Put { key: Bytes::from(ROW_STORE), value, lease: None })
 }

@@ -23,7 +23,7 @@ async fn append_to_all(cluster: &AccountCluster, token: u8) -> u64 {
         assert_eq!(end, Ok((token.into(), Some(token_of_id))));
     };
     join_all((0..200).map(append)).await;
-    asked.lock()[&(node(11), Lane::Entity as u8)]
+    asked.lock()[&(node(11), Lane::Application as u8)]
 }
 
 #[tokio::test(start_paused = true)]

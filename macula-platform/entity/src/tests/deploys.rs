@@ -7,6 +7,7 @@ use macula_core::settings::{ms, secs};
 use macula_core::wire;
 use macula_platform_raft::harness::until;
 use macula_platform_storage::harness::node;
+use macula_platform_store::kv::StoreClientInternals as _;
 use macula_platform_store::kv::command::{Txn, TxnOp};
 use parking_lot::Mutex;
 use tokio::time::sleep;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::machine::Machine as _;
 use macula_core::path::{ChildId, Path};
+use macula_core::stopping::DrainSignalInternals as _;
 use macula_platform_storage::harness::node;
 use macula_platform_store::kv::command::KeyValue;
 use parking_lot::Mutex;

@@ -113,6 +113,6 @@ async fn copy_refuses_silent_hosts_and_names_those_of_an_earlier_release() {
         "{error}"
     );
     cluster.rates.lock().calls = 0.0;
-    cluster.world.group.wires.serve(node(12), Lane::Entity, Arc::new(EarlierRelease));
+    cluster.world.group.wires.serve(node(12), Lane::Application, Arc::new(EarlierRelease));
     assert_eq!(cluster.caller.copy_to("memory", false).await.unwrap().unchecked_hosts, [node(12)]);
 }

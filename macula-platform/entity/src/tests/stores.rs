@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use macula_platform_raft::harness::until;
-use macula_platform_store::kv::limits::{ENTITIES, PLACEMENT};
+use macula_platform_store::kv::limits::{HOSTED_ROWS, PLACEMENT};
 use test_needs::needs;
 use tokio::time::sleep;
 
@@ -128,7 +128,7 @@ async fn copy_splits_pages_that_exceed_a_transaction() {
     assert_eq!(cluster.caller.copy_to("kv", false).await.unwrap().entities, 3);
     let kv = cluster.world.client_at(99, false);
     for id in 0..3 {
-        assert!(kv.get(format!("{ENTITIES}state/account/{id}")).await.unwrap().is_some());
+        assert!(kv.get(format!("{HOSTED_ROWS}state/account/{id}")).await.unwrap().is_some());
     }
 }
 
@@ -139,7 +139,7 @@ async fn copy_that_loses_its_lease_keeps_the_old_store() {
         let mut cluster = embedded(1).await;
         let kv = cluster.world.client();
         for id in 0..300 {
-            kv.put(format!("{ENTITIES}state/account/{id}"), "").await.unwrap();
+            kv.put(format!("{HOSTED_ROWS}state/account/{id}"), "").await.unwrap();
         }
         let mut copy = Box::pin(cluster.caller.copy_to("memory", false));
         let reached = async {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::{ChildId, Path};
 use macula_core::random::SeededRng;
+use macula_core::stopping::DrainSignalInternals as _;
 use parking_lot::Mutex;
 use test_needs::needs;
 use tokio::task::JoinSet;

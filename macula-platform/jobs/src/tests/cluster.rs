@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use macula_core::random::SeededRng;
 use macula_core::stopping::DrainSignal;
-use macula_core::supervision::{Backoff, RunningTree, Supervisor, TreeOptions};
+use macula_core::supervision::{
+    Backoff, RunningTree, Supervisor, SupervisorInternals as _, TreeOptions,
+};
 use macula_platform_entity::QUEUE_KIND;
 use macula_platform_entity::harness::{ClusterSetup, SimulatedCluster};
 use tokio::runtime::Handle;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::{ChildId, Path};
 use macula_core::random::SeededRng;
+use macula_core::stopping::DrainSignalInternals as _;
 use macula_core::supervision::Backoff;
 use macula_platform_entity::harness::{CALLER, ClusterSetup, millis, pick};
 use macula_platform_entity::{Error, HOST_ID, QUEUE_KIND};

@@ -9,6 +9,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::error_code::ErrorCode;
 use macula_core::path::InvalidId;
 use macula_core::supervision::{ChildSpec, Worker};
+use macula_infra::access::AuthorizerInternals as _;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde_json::{Map, Value};
 use tokio::io::{

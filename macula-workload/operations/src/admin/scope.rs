@@ -7,8 +7,8 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::error_code::ErrorCode;
 use macula_core::network::{Caller, PartPath};
-use macula_infra::access::{Action, Authorizer, ServiceRights};
-use macula_platform::entity::EntityAddress;
+use macula_infra::access::{Action, Authorizer, AuthorizerInternals as _, ServiceRights};
+use macula_platform::entity::{EntityAddress, EntityAddressInternals as _};
 use macula_platform::kv::check_read;
 use macula_platform::kv::command::LeaseId;
 

@@ -8,8 +8,8 @@ use macula_core::supervision::{ChildKind, ChildState, ExitReason, Observer, Tree
 use macula_infra::access::Action;
 use macula_infra::mesh::Mesh;
 use macula_platform::consensus::{Consensus, VoterHandles, VoterProblem};
-use macula_platform::entity::{EntityRuntime, HostObstacle};
-use macula_platform::jobs::Jobs;
+use macula_platform::entity::{EntityRuntime, EntityRuntimeInternals as _, HostObstacle};
+use macula_platform::jobs::{Jobs, JobsInternals as _};
 
 use super::finding::{Health, NodeFinding, ReportedFindings};
 use super::kind::FindingKind;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use macula_core::counters::Counters;
-use macula_platform::crdt::Crdts;
+use macula_platform::crdt::{Crdts, CrdtsInternals as _};
 use macula_platform::raft::media::{FileStorage as _, GuardedFolder};
 
 use super::finding::{NodeFinding, ReportedFindings};

@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
+use macula_infra::access::AuthorizerInternals as _;
+use macula_infra::mesh::MeshInternals as _;
 use macula_infra::pubsub::DropReason;
 use macula_infra::relay;
-use macula_platform::crdt::Crdts;
+use macula_platform::crdt::{Crdts, CrdtsInternals as _};
 
 use super::check::HealthCheck;
 use super::finding::NodeFinding;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock, millis};
-use macula_platform::jobs::{Jobs, QueueStatus};
+use macula_platform::jobs::{Jobs, JobsInternals as _, QueueStatus};
 
 use super::finding::{NodeFinding, ReportedFindings};
 use super::kind::FindingKind as Kind;

@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::ChildId;
 use macula_core::supervision::{Handle, Supervisor, Worker};
+use macula_infra::mesh::MeshInternals as _;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::random::SeededRng;
 use macula_core::topic::{Pattern, Topic};
+use macula_infra::mesh::MeshInternals as _;
 use macula_infra::pubsub::{
     DeliveryReport, Event, Priority, PubSub, PublishOptions, PublishOutcome, Qos, SubscribeOptions,
     Subscription,

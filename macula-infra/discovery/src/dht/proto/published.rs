@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::deadlines::TimerQueue;
 use macula_core::identity::NodeId;
-use macula_core::random::SeededRng;
+use macula_core::random::{SeededRng, SeededRngInternals as _};
 use macula_core::settings::{DAY, HOUR, InvalidValue, Settings as _, secs};
 
 use super::peer::KeyedContact;

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::deadlines::TimerQueue;
 use macula_core::identity::NodeId;
-use macula_core::random::SeededRng;
+use macula_core::random::{SeededRng, SeededRngInternals as _};
 use macula_core::settings::{
     DAY, GIB, HOUR, InvalidValue, KIB, MIB, Settings as _, check_range, secs,
 };

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
-use macula_core::random::SeededRng;
+use macula_core::random::{SeededRng, SeededRngInternals as _};
 use macula_core::settings::{DAY, HOUR, InvalidValue, MINUTE, Settings as _, check_range, secs};
 use macula_infra_transport::contact::Contact;
 use serde::{Deserialize, Serialize};

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use macula_core::random::SeededRngInternals as _;
 
 use super::super::config::Config;
 use super::super::error::ConnectError;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
+use macula_core::random::SeededRngInternals as _;
 use macula_infra_transport::DialError;
 use macula_infra_transport::contact::ADDRESSES_MAX;
 use macula_infra_transport::overlay::is_overlay;

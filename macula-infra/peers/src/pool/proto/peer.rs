@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::NodeId;
-use macula_core::random::SeededRng;
+use macula_core::random::{SeededRng, SeededRngInternals as _};
 
 use super::super::config::Config;
 use super::api::{AcquireId, AttemptId, ProtectReason};

@@ -13,7 +13,7 @@ use macula_core::identity::{Keypair, NodeId};
 use macula_core::machine::Machine as _;
 use macula_core::wire;
 use macula_platform_store::kv::command::{Compare, Event, KeyValue, LeaseId, Txn, TxnOp};
-use macula_platform_store::kv::limits::ENTITY_STORE;
+use macula_platform_store::kv::limits::ROW_STORE;
 
 use crate::Config;
 use crate::address::ShardId;
@@ -118,7 +118,7 @@ impl HostMesh {
         ids.sort_unstable();
         let (nodes, mut store): (BTreeMap<_, _>, _) =
             ((0..).zip(ids).collect(), ModelStore::default());
-        store.write(ENTITY_STORE.into(), Some(Bytes::new()), None);
+        store.write(ROW_STORE.into(), Some(Bytes::new()), None);
         let offer =
             HostOffer { version: "a".into(), start: Some(<_>::default()), ..<_>::default() };
         for (lease, node) in nodes.range(..hosts) {

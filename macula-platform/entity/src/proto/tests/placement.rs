@@ -9,7 +9,7 @@ use macula_core::settings::{ms, secs};
 use macula_core::wire;
 use macula_platform_storage::harness::node;
 use macula_platform_store::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
-use macula_platform_store::kv::limits::ENTITY_STORE;
+use macula_platform_store::kv::limits::ROW_STORE;
 
 use super::driver::KIND;
 use super::plans::TableHost::{self, Leaving, Staying, Upgraded};
@@ -164,7 +164,7 @@ fn host_offers_itself_after_store_check_and_claims_shards_in_guarded_batches() {
     let guards = [
         TxnCondition { key: shard_key(&shard(127)), holds: Compare::Absent },
         TxnCondition { key: COPY_KEY.into(), holds: Compare::Absent },
-        TxnCondition { key: ENTITY_STORE.into(), holds: Compare::ModifiedAt(MARKER) },
+        TxnCondition { key: ROW_STORE.into(), holds: Compare::ModifiedAt(MARKER) },
     ];
     assert_eq!(host.conditions, guards);
 }

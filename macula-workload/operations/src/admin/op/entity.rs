@@ -6,8 +6,8 @@ use std::time::Duration;
 use macula_core::error_code::ErrorCode;
 use macula_core::wire;
 use macula_platform::entity::{
-    EntityAddress, EntityMessage, EntityRequest, HostShards, KindShards, KindStatus, QUEUE_KIND,
-    ShardMove,
+    EntityAddress, EntityClient, EntityMessage, EntityRequest, HostShards, KindShards, KindStatus,
+    QUEUE_KIND, ShardMove, check_spelling, find_by_label,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -227,7 +227,7 @@ impl Handler for EntityFind {
     const HAS_USER_DATA: bool = true;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let mut query = call.node.entities.find(self.kind, self.label).max(self.max);
+        let mut query = find_by_label(&call.node.entities, self.kind, self.label).max(self.max);
         if let Some(value) = self.equals {
             query = query.equals(value);
         }
@@ -313,8 +313,8 @@ impl Handler for EntityInvoke {
             timeout: timeout(self.within_ms)?,
         };
 
-        call.node.entities.check_spelling(&self.kind).await?;
-        to_json(&call.node.entities.call(request).await?, ErrorCode::Unknown)
+        check_spelling(&call.node.entities, &self.kind).await?;
+        to_json(&EntityClient::new(&call.node.entities).call(request).await?, ErrorCode::Unknown)
     }
 
     fn resources(&self) -> Vec<DataResource<'_>> {

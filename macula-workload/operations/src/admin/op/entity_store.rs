@@ -1,6 +1,6 @@
 //! Operations on the database of the entities.
 
-use macula_platform::entity::StoreFinding;
+use macula_platform::entity::{StoreFinding, adopt_store, diagnose_store};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +28,7 @@ pub struct EntityAdoptResult {
 impl Handler for EntityAdopt {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         Ok(EntityAdoptResult {
-            store: Box::pin(call.node.entities.adopt_store(STORE, self.force)).await?,
+            store: Box::pin(adopt_store(&call.node.entities, STORE, self.force)).await?,
         })
     }
 }
@@ -53,7 +53,7 @@ pub struct DatabaseFinding {
 
 impl Handler for EntityDiagnose {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        Ok(DatabaseReport::new(Box::pin(call.node.entities.diagnose_store(STORE)).await?))
+        Ok(DatabaseReport::new(Box::pin(diagnose_store(&call.node.entities, STORE)).await?))
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use macula_core::error_code::ErrorCode;
 use macula_core::wire;
-use macula_platform::jobs::{Enqueued, JobState, StoredJob};
+use macula_platform::jobs::{Enqueued, JobState, StoredJob, enqueue_encoded};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -148,7 +148,7 @@ impl Handler for JobAdd {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let body = wire::encode(&AnyValue(self.body)).map_err(RequestFailure::invalid)?;
         let (queue, _) = open(call.node, &self.queue).await?;
-        let mut job = queue.add(body);
+        let mut job = enqueue_encoded(&queue, body);
 
         if let Some(at_ms) = self.at_ms {
             let at = UNIX_EPOCH.checked_add(Duration::from_millis(at_ms));

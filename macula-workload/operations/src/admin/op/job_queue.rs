@@ -2,7 +2,7 @@
 
 use macula_core::error_code::ErrorCode;
 pub use macula_platform::entity::QUEUE_KIND;
-use macula_platform::entity::{Error, check_name};
+use macula_platform::entity::{EntityRuntimeInternals as _, Error, check_name};
 use macula_platform::jobs::{QueueRef, QueueStatus, ScheduleStatus};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

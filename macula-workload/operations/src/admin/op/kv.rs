@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_platform::kv::command::{Compare, KeyValue, Txn, TxnCondition, TxnOp};
-use macula_platform::kv::{Consistency, Kv, TtlPutResponse, TxnResponse};
+use macula_platform::kv::{Consistency, Kv, TtlPutResponse, TxnResponse, put_with_ttl_if};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -160,7 +160,7 @@ impl Handler for KvPut {
 
         let (done, lease) = if let Some(ttl) = ttl_ms.map(Duration::from_millis) {
             let TtlPutResponse { done, lease, .. } =
-                kv.put_with_ttl_if(key, value, ttl, expected).await?;
+                put_with_ttl_if(&kv, key, value, ttl, expected).await?;
             if let Some(lease) = lease {
                 call.grant.lease_granted(lease, ttl);
             }

@@ -7,6 +7,7 @@ use macula_core::audit::{RequestOrigin, RequestedChange};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::error_code::ErrorCode;
 use macula_core::features::{Feature, Rollout};
+use macula_platform::kv::StoreClientInternals as _;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -121,7 +122,7 @@ impl Handler for Status {
         let leader = voter.and_then(|voter| voter.leader()).and_then(|leader| leader.node().ok());
 
         let feature_status = |feature: &Feature| {
-            let (state, nodes) = match consensus.kv.operator().rollout(*feature) {
+            let (state, nodes) = match consensus.kv.rollout(*feature) {
                 Rollout::Active => ("active", Vec::new()),
                 Rollout::Held => ("held", Vec::new()),
                 Rollout::Waiting(nodes) => ("waiting", nodes),

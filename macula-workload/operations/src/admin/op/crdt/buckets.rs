@@ -6,7 +6,9 @@ use futures_util::FutureExt as _;
 use macula_platform::crdt::kind::Kind;
 use macula_platform::crdt::limits::UpdateRefused;
 use macula_platform::crdt::types::EwFlag;
-use macula_platform::crdt::{ConsistencyLevel, Crdt, Crdts, Error, ReplicatedKey, UpdateFailure};
+use macula_platform::crdt::{
+    ConsistencyLevel, Crdt, Crdts, CrdtsInternals as _, Error, ReplicatedKey, UpdateFailure,
+};
 
 use crate::admin::failure::RequestFailure;
 use crate::admin::op::timeout;
@@ -101,7 +103,7 @@ pub(super) async fn hold(crdts: &Crdts, bucket: &str) -> Result<(), Error> {
 
 /// Returns the types that a key has on this node.
 pub(super) async fn kinds_of(crdts: &Crdts, key: &str) -> Result<Vec<Kind>, Error> {
-    crdts.key::<EwFlag, ()>(key).local_kinds().await
+    crdts.local_kinds(key).await
 }
 
 /// Reads a key at a level, whatever its type is, so that this node has the data of other members.

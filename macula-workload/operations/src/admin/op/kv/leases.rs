@@ -206,6 +206,7 @@ async fn leases_of_keys(kv: &Kv) -> Result<LeaseListPage, RequestFailure> {
 mod tests {
     use std::time::Duration;
 
+    use macula_platform::kv::put_with_ttl_if;
     use serde_json::json;
 
     #[tokio::test]
@@ -214,7 +215,8 @@ mod tests {
         let (kv, ttl) = (node.kv(), Duration::from_secs(600));
         kv.put("plain", "1").await.unwrap();
         kv.grant(ttl).await.unwrap();
-        let lease = kv.put_with_ttl_if("leased".into(), "1".into(), ttl, None).await.unwrap().lease;
+        let lease =
+            put_with_ttl_if(kv, "leased".into(), "1".into(), ttl, None).await.unwrap().lease;
         let leases = json!([{ "lease": lease, "keys": ["leased"] }]);
         let expected = json!({ "leases": leases, "has_more": false, "complete": false });
         assert_eq!(json!(super::leases_of_keys(kv).await.unwrap()), expected);

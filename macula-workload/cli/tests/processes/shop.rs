@@ -78,6 +78,8 @@ struct MockBank {
     /// Card of each key.
     charges: BTreeMap<String, u64>,
     holds_next: Option<oneshot::Sender<HeldCharge>>,
+    /// Open requests of the cards that get no response in any attempt.
+    stalled: BTreeMap<u64, Vec<TcpStream>>,
 }
 
 impl MockBank {
@@ -115,6 +117,10 @@ impl MockBank {
             return Some((stream, "declined"));
         }
         self.charges.entry(key.to_owned()).or_insert(card);
+        if let Some(requests) = self.stalled.get_mut(&card) {
+            requests.push(stream);
+            return None;
+        }
         if let Some(test) = self.holds_next.take() {
             test.send(HeldCharge { server, card, stream }).ok();
             return None;
@@ -407,10 +413,15 @@ async fn shop_charges_and_ends_each_order_once_through_kill_pause_and_deploy() {
     let mut script = WarehouseScript::install(&shop).await;
     let warehouse = WarehouseScript(script.spawn().unwrap());
 
-    let mut held = shop.hold_charge().await;
-    shop.until_stuck(&[held.card.to_string()]).await;
-    held.stream.write_all(b"paid").await.unwrap();
-    drop(held);
+    // On a busy machine the worker can lose its lease. A response to the next attempt would then end the stuck order.
+    let HeldCharge { card, stream, .. } = shop.hold_charge().await;
+    shop.bank.lock().stalled.insert(card, vec![stream]);
+    shop.until_stuck(&[card.to_string()]).await;
+    let requests = shop.bank.lock().stalled.remove(&card).unwrap();
+    for mut stream in requests {
+        // Only the last attempt still waits.
+        stream.write_all(b"paid").await.ok();
+    }
     shop.finish_orders().await;
 
     // In both faults, the order of the held charge can end only after the lease of its worker.

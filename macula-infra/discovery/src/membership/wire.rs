@@ -305,6 +305,7 @@ pub(super) fn decode_for(
 
     let certificates = message.certificates.iter().map(|chain| (chain.node, chain));
     let verifier = RecordVerifier { receiver, certificates: certificates.collect() };
+    // An invalid signature fails the message. An unproven node does not: its record carries the trust status.
     let updates = verifier.verify(message.updates, UPDATES_MAX)?;
 
     let body = match message.body {
@@ -313,6 +314,7 @@ pub(super) fn decode_for(
         GossipBody::PingReq { nonce, target, wait } => GossipBody::PingReq { nonce, target, wait },
         GossipBody::Nack { nonce } => GossipBody::Nack { nonce },
         GossipBody::Gossip => GossipBody::Gossip,
+        // `compare_views` checks the number of sums.
         GossipBody::Digest { sums } => GossipBody::Digest { sums },
         GossipBody::Page(page) => {
             check_len("entries", page.entries.len(), PAGE_ENTRIES_MAX)?;

@@ -337,6 +337,7 @@ impl Replica {
         let known = self.group.members.entry(to).map(|_| {
             let context = self.bucket.context();
             let Some(evicted) = self.group.members.known_of(to) else {
+                // The result has a marker that it covers all of the member's incarnations up to the last one named.
                 return known_of_member(context, to);
             };
             let mut known = context.of_node(to);

@@ -329,6 +329,7 @@ impl ShardHost {
             Err(error @ EntityStoreError::Full(_)) => {
                 for id in &group.entities {
                     if self.kinds.settings(id.address.kind()).policy.works_in_full_store {
+                        // Turns of such kinds then add no data for a while, so that those which free some can commit.
                         self.commits.note_full_store(now);
                     }
                     self.fail_commit(now, id, &error);

@@ -492,6 +492,7 @@ impl ShardHost {
             Ok(EntityRepair::Retry) => {
                 let count = activation.record().failures.failed().count();
                 activation.change_record(|record| record.failures.retry_now() > 0);
+                // A state that was set aside after crashes counts too. The owner released it before it queued this call.
                 let count = count + usize::from(call.attempt.has_released_state);
                 return self.finish_repair(address, activation, call, count);
             }
@@ -505,6 +506,7 @@ impl ShardHost {
                     outcome.actions.expire(None);
                 }
                 outcome.state = Some(state);
+                // No handler runs, so the owner derived the labels from the new state before it queued this call.
                 outcome.actions.labels = Some(call.attempt.labels.clone());
                 1_usize
             }

@@ -1,8 +1,8 @@
 //! DHT of one node: all components in one state machine.
 //!
 //! The caller submits a [`Command`], and gets one [`DhtQueryResult`] or one [`DhtQueryError`] by
-//! its deadline. A command becomes a query: a [lookup](super::lookup) whose steps are
-//! [requests](super::requests) to other nodes. A put then stores with the nodes that were found,
+//! its deadline. A command becomes a query: a [lookup] whose steps are
+//! [requests] to other nodes. A put then stores with the nodes that were found,
 //! and reports the result of each. Every message to another node expects a response: replication,
 //! repair and refresh are queries and requests like all others.
 //!

@@ -163,6 +163,7 @@ impl JobPuller {
             lease_s: ceil_ms(self.lease).div_ceil(1_000),
             held,
             results,
+            // Each unsent result counts against the slots, so that results do not pile up behind new claims.
             slots: self.free_slots().saturating_sub(unsent_results),
             ..JobPull::default()
         };

@@ -145,6 +145,8 @@ impl BootstrapParts {
 
         let is_only_seed = !round.targets.is_empty() && !round.has_others();
         if lookups.pending().next().is_none() && is_only_seed {
+            // A new node waits for the view of a member. No seed can send one here, so this node counts its own view as
+            // complete if it reaches no other node.
             self.membership.set_founder();
         }
         seeds.lock().lookups = lookups;

@@ -87,6 +87,8 @@ impl ViewReader {
             reads.send_replace(Some(ViewRead { number: self.number, result, outage }));
 
             sleep_until((began + READ_INTERVAL).into()).await;
+            // A read also follows without a notice, because notices can be lost, and the owner forgets a node that has not
+            // read for twice `FOLLOW_INTERVAL`.
             let delay = outage.map(|outage| outage.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX));
             tokio::select! {
                 biased;

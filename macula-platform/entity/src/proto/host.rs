@@ -191,6 +191,8 @@ impl ShardHost {
         // After a step, all timers are wrong.
         if let Some(step) = self.clock.set(now, clock) {
             if step == ClockStep::Back {
+                // Reminders from before the step now have due times that are too late, and a usual scan ends before them.
+                // The last read of an inbox now seems to cover messages that are yet to be sent.
                 self.shards.request_full_scans();
                 self.activations.values_mut().for_each(|found| found.inbox.reset_times());
             }
@@ -235,6 +237,8 @@ impl ShardHost {
                     return self.shards.finish_closing(&shard);
                 }
                 self.timers.set(Timer::Close(shard.clone()), now + CLOSE_TIMEOUT);
+                // In a shard that closes, an entity leaves memory once its turn and its commits have ended. If one remains
+                // here, `end_activation` finishes the closing later.
                 self.advance_shard(now, &shard);
                 self.finish_closing(&shard);
             }
@@ -266,6 +270,7 @@ impl ShardHost {
             return self.timers.set(Timer::Acquire, now + ACQUIRE_DELAY);
         };
 
+        // Without an epoch, the entities of a shard were not read, and its scans and wakes were dropped.
         for shard in self.shards.finish_request(*epoch) {
             self.advance_shard(now, &shard);
             self.set_timer_by(Timer::Sweep(Arc::clone(&shard.kind)), now);
@@ -282,6 +287,8 @@ impl ShardHost {
         if let Ok(found) = &mut result
             && !found.to_wake.is_empty()
         {
+            // The measurement has not counted the expired replies of these entities. An entity deletes such replies only
+            // while it is in memory, so its owner has to wake it.
             let entities = std::mem::take(&mut found.to_wake);
             self.outputs.push_back(Output::Notify(entities.into_iter().collect()));
         }

@@ -306,6 +306,8 @@ impl QueueTxn {
         self.load()?;
         self.record.first_row =
             self.window.rows.keys().next().map_or(self.window.end, |first| *first);
+        // The owner wakes a parked worker only if this time is set. After `load`, the window has a job without a claim if
+        // any decodable ready row has one.
         self.record.ready_since_ms =
             self.window.unclaimed().next().map(|(_, job)| job.due_ms.unwrap_or(job.at_ms));
         Ok(())

@@ -238,6 +238,7 @@ impl Swim {
             let sample = now.saturating_duration_since(probe.sent_at);
             self.round_trip.sample(sample);
             if let Some(member) = self.members.get_mut(&from) {
+                // The value is from the last traffic check, which may be old. A faster ping replaces it.
                 member.round_trip = member.round_trip.min(sample);
             }
         }

@@ -447,6 +447,8 @@ impl PubSubState {
             if let Some(orphan) = self.subscribers.take_orphan(ticket)
                 && failure.is_some()
             {
+                // The publisher of an orphan has stopped gracefully, and cannot repeat the job. So this node publishes it
+                // again.
                 self.out.push_back(Output::Orphan(orphan));
             }
 

@@ -220,6 +220,7 @@ impl Activation {
             occupancy: OccupancyEntry::Uncounted,
             last_used: now,
             leaves_at_once: false,
+            // `schedule` takes this time for a timer that has fired, and so sets the first one.
             timer_at: now,
             wake: None,
         }
@@ -435,6 +436,8 @@ impl Activation {
     /// Returns true if a message or a reminder from before a time may still have to be handled.
     pub(super) fn has_work_before(&self, at_ms: u64) -> bool {
         self.inbox.may_have_message_before(at_ms)
+            // A turn deletes its entity by an expiry at the time zero. That expiry waits for no work, not even for work with
+            // the time zero.
             || self.due_work(at_ms).any(|(due_ms, _)| due_ms.max(1) <= at_ms)
     }
 

@@ -88,6 +88,7 @@ impl HostClock {
             }
         }
 
+        // A failure names its reminder with the due time, so a moved reminder loses its failure and its back-off.
         record.prune_failures();
         has_changed
     }

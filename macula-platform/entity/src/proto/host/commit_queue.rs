@@ -128,6 +128,7 @@ fn take_group(
         }
 
         commit.writes.extend(changes.rows.iter().cloned());
+        // A full store should take a deletion, so a group counts as one only if all its changes do.
         commit.is_deletion &= changes.is_deletion;
         group.epochs.insert(shard.clone(), epoch);
         group.entities.push(id);

@@ -201,6 +201,8 @@ impl ShardHost {
         let Some(mut activation) = self.activations.remove(address) else { return };
         let scan_at = self.next_scan(now, &activation, refusal);
 
+        // A sealed commit may still reach the store, so growth counts until the next measurement. Replies that were only in
+        // memory end here, and the negative reservation frees their quota.
         let growth = activation.uncommitted().map(|changes| changes.growth).sum();
         self.quotas.settle(address, growth, false);
         self.quotas.reserve(address, -activation.unwritten_growth);
@@ -215,6 +217,7 @@ impl ShardHost {
         }
 
         self.occupancy.remove(address, &mut activation.occupancy);
+        // An entity that is not busy releases its part of the limits on woken entities.
         self.wakes.follow(now, address, &mut activation, false);
         self.suspects.release(address);
         self.kinds.remove_active(address.kind());
@@ -225,6 +228,7 @@ impl ShardHost {
         {
             self.set_timer_by(Timer::Scan(address.shard().clone()), at);
         }
+        // A shard that closes may have waited for this entity as its last one.
         self.finish_closing(address.shard());
     }
 
@@ -325,6 +329,7 @@ impl ShardHost {
                     activation.inbox.note_unread();
                 }
                 if is_new {
+                    // `finish_load` deletes the row with this time from the index, unless the record has the same time.
                     activation.indexed_due = reason.due_ms;
                     host.wakes.begin(&address, activation);
                 }

@@ -114,6 +114,8 @@ impl ShardHost {
         let wall_ms = self.wall_ms(now);
         let is_mixed = self.mixed_kinds.contains(address.kind());
         if let Some(needed) = needed_space(activation, &mut source, &result, wall_ms, is_mixed) {
+            // A mixed kind has a host of release 0.2.0. As the next owner, that host would not find replies in rows of their
+            // own, and could run their calls again.
             if is_mixed && overflow::would_begin(activation.record(), needed) {
                 let error = compat::overflow_refusal(address);
                 return self.refuse_turn(now, address, activation, source, error);
@@ -245,6 +247,8 @@ impl ShardHost {
 
         if is_stored {
             activation.change_record(|record| {
+                // `overflow::look_up` reads no row for a session that is in the record. So the earlier replies of the caller
+                // return to the record with the new one.
                 record.add_replies(stored.map(|rows| *rows).unwrap_or_default());
                 record.store_outcome(&attempt, &outcome, wall_ms, millis(options.once_ttl));
                 if charge.is_discarded {
@@ -431,6 +435,7 @@ impl ShardHost {
     ) {
         let unstored = self.problems.take_unstored(address);
         activation.change_record(|record| {
+            // An attempt that ends removes its start from the record. So a start by another process counts as a crash.
             let has_crashed = record.failures.count_crashes(self.process, self.wall_ms(now));
             let worst = record.failures.failed().max_by_key(|(_, failure)| failure.crashes);
             if let Some((work, failure)) = worst {

@@ -158,6 +158,7 @@ impl TurnChanges {
         }
 
         if let Some(own) = actions.rows {
+            // For a kind that works in a full store, the seal marks a commit without such growth as a deletion.
             activation.pending.adds_data |= own.growth > 0;
             for (key, value) in own.rows.into_writes() {
                 activation.pending.set_row(key, value);
@@ -194,6 +195,7 @@ impl TurnChanges {
             });
         }
 
+        // The host has reserved these bytes of the quota, and settles them when the commit or the activation ends.
         activation.pending.growth += self.growth;
         actions.publications
     }

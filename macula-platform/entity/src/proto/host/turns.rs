@@ -99,6 +99,7 @@ impl ShardHost {
         let id = ActivationId { address: address.clone(), number: activation.number };
         let wall_ms = self.wall_ms(now);
         if activation.load == LoadPhase::Done {
+            // The collection deletes expired replies that have moved from the record to rows of their own.
             overflow::collect(&id, activation, wall_ms, &mut self.outputs);
             while activation.running.is_none()
                 && activation.pending.has_capacity()
@@ -144,6 +145,8 @@ impl ShardHost {
         } else {
             self.occupancy.set_idle(address, &mut activation.occupancy, &mut self.numbers);
         }
+        // A woken entity counts against the limits of the wake queue. This step releases both limits if the entity is idle,
+        // and one of them at `wake_at` otherwise.
         let wake_at = self.wakes.follow(now, address, activation, is_busy);
 
         let leaves_at =
@@ -272,6 +275,8 @@ impl ShardHost {
     /// Starts the next turn, or settles a request without one. Returns false if nothing could be done.
     fn start_turn(&mut self, now: Instant, id: &ActivationId, activation: &mut Activation) -> bool {
         let wall_ms = self.wall_ms(now);
+        // A host whose clock was behind may have moved reminders to earlier times. That is undone before work is chosen,
+        // because those reminders would run too early.
         activation.change_reminders(|record| self.clock.restore(record, wall_ms));
         self.remove_expired(&id.address, activation, wall_ms);
 
@@ -296,6 +301,8 @@ impl ShardHost {
             {
                 return false;
             }
+            // Only a limited number of turns with an earlier crash run at once. If this one has to wait, `start_wakes` runs
+            // this step again.
             if self.suspects.admit(&id.address, activation.record().failures.crashes(&work)) {
                 return self.start_background(now, &id.address, activation, work, due_ms);
             }
@@ -479,6 +486,7 @@ impl ShardHost {
                 self.respond(address, call.responder, Response::Refused(error));
                 return true;
             }
+            // Only messages in memory can be removed, so the repair waits for a new read of the inbox.
             Ok(EntityRepair::DropMessages(_)) if !activation.inbox.refresh(call.attempt.id) => {
                 activation.calls.push_front(call);
                 return false;
@@ -560,6 +568,7 @@ impl ShardHost {
         }
 
         if activation.record().obsolete_ms().is_some_and(|at| at <= wall_ms) {
+            // If that leaves the record empty, the commit deletes its row.
             activation.shrink_record(|record| record.clear_history());
         }
 

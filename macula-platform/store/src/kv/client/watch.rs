@@ -237,6 +237,8 @@ impl Watch {
             }
             Error::Refused(refusal) => self.end(WatchError::Refused(refusal)),
             Error::ClusterReplaced { used, found, .. } => {
+                // This error notifies the user. So the handle accepts the new cluster, and drops the sessions of the old
+                // one.
                 self.kv.set_used_cluster(found);
                 self.end(WatchError::ClusterReplaced { after, used, found })
             }

@@ -1,6 +1,6 @@
 //! Client of the key-value store, for any node.
 //!
-//! This file has the state of [`Kv`], and sends its requests. [`operations`] has the methods that programs call.
+//! [`Kv`] holds the state of a client, and sends its requests. [`operations`] has the methods that programs call.
 
 mod attempt;
 pub(super) mod backup;

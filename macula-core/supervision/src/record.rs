@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::pin::pin;
+use std::time::Duration;
 
 use tokio::sync::Notify;
 
@@ -92,6 +93,18 @@ impl ChildStatus {
     }
 }
 
+/// Load of a worker at one moment.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WorkerLoad {
+    /// Number of messages that are known to wait, by any reference.
+    pub(crate) mailbox_len: usize,
+    pub(crate) capacity: usize,
+    /// Number of messages whose handlers have begun, in all incarnations.
+    pub(crate) handled: u64,
+    /// Time for which the current handler has run.
+    pub(crate) busy_for: Option<Duration>,
+}
+
 /// Record of a child in the tree, independent of the child's type.
 pub(crate) trait ChildRecord: Any + Send + Sync {
     fn status(&self) -> ChildStatus;
@@ -111,6 +124,19 @@ pub(crate) trait ChildRecord: Any + Send + Sync {
     /// turns are short and never wait.
     fn liveness_count(&self) -> u64 {
         0
+    }
+
+    /// Returns the load of a worker.
+    fn load(&self) -> Option<WorkerLoad> {
+        None
+    }
+
+    /// Makes a worker count the messages to its `ActorRef` before its next handler.
+    fn request_count(&self) {}
+
+    /// Returns the variant of the message in whose handler an incarnation has failed, or was killed.
+    fn failed_message(&self, _incarnation: u64) -> Option<String> {
+        None
     }
 
     /// Returns the number of the last queued message, if the child belongs to the tree with this id and has one.
